@@ -1,4 +1,4 @@
-"""A set that is iterated in the order of insertion."""
+"""A set that iterates in insertion order."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ T = TypeVar("T")
 
 
 class OrderedSet(dict[T, None]):
-    """Replaces `set` for elements hashed by address, whose order would differ from run to run."""
+    """A set that iterates in insertion order, so that runs are reproducible."""
 
     def __init__(self, items: Iterable[T] = ()) -> None:
         super().__init__(dict.fromkeys(items))

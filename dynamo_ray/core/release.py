@@ -1,4 +1,4 @@
-"""The version of this code; it is defined only here."""
+"""The release number of dynamo_ray, which is defined only here."""
 
 from __future__ import annotations
 

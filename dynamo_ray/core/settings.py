@@ -1,4 +1,4 @@
-"""The settings of a cluster: N, R, W, durability, limits and times. Invalid ones are rejected."""
+"""The settings of a cluster (N, R, W, durability, limits and time-outs) and their validation."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ SIBLINGS = 256
 
 
 class SettingsError(ValueError):
-    """An invalid setting or combination of settings; the message names it."""
+    """Raised for an invalid setting or combination of settings."""
 
 
 class Durability(Enum):
-    """Levels of durability, from the weakest to the strongest.
+    """Durability levels, from the weakest to the strongest.
 
-    `answers_after` is what a node waits for before it acknowledges a change: the change in memory,
-    its append to the log, or the fsync. `survives_process` and `survives_power` say whether all
-    acknowledged changes survive the end of the process, however it ends, and a power loss.
+    `answers_after` is what a node waits for before it acknowledges a write: the change in memory,
+    the append to the log, or the fsync. `survives_process` and `survives_power` say whether all
+    acknowledged writes survive a crash of the process and a power loss, respectively.
     """
 
     memory = "change", False, False
@@ -35,10 +35,11 @@ class Durability(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """Limits on clients' requests, never on repair, hints or merges (rule bounded-resources).
+    """Size limits for client requests, and rate limits for background work.
 
-    The last two limit background work, in bytes per second: `repair_bytes` for comparisons of
-    copies, `transfer_bytes` for a node that gives partitions away (rule background-budget).
+    Repair, hint delivery and merges are exempt from the size limits (rule bounded-resources).
+    `repair_bytes` limits anti-entropy and `transfer_bytes` limits a node's outgoing slot moves,
+    both in bytes per second (rule background-budget).
     """
 
     key_bytes: int = 1024
@@ -58,12 +59,12 @@ class Limits:
 
 @dataclass(frozen=True, slots=True)
 class Times:
-    """Durations in seconds. `timeout_max_s` is the longest time-out that a caller may request.
+    """The time-outs and intervals of a cluster, in seconds.
 
-    The bytes of an expired value are purged after `purge_s`. The remains of a delete or of an
-    expired value are removed after `grace_s`, ten days by default (rules joint-removal and
-    dated-versions). Every two owners of a partition compare their copies every `repair_s`. A node
-    that has changed since its last snapshot writes the next one after `snapshot_s`.
+    `timeout_max_s` is the longest time-out that a caller may request. The bytes of an expired value
+    are purged after `purge_s`. Tombstones and expired versions are removed after `grace_s` (rules
+    joint-removal and dated-versions). Each pair of owners compares its copies every `repair_s`. A
+    node whose data has changed writes a snapshot every `snapshot_s`.
     """
 
     timeout_s: float = 2.0
@@ -80,20 +81,20 @@ class Times:
 
     @property
     def peer_s(self) -> float:
-        """The time-out of requests that a node sends to another node on its own initiative."""
+        """The time-out of background requests from one node to another."""
         return self.timeout_max_s / 2
 
     @property
     def remember_s(self) -> float:
-        """The time for which nodes keep the put ids of replaced versions, to recognise retries."""
+        """How long nodes keep the put ids of replaced versions, to recognise retries."""
         return 10 * self.timeout_max_s
 
     @property
     def message_s(self) -> float:
-        """The longest time for which a message of an operation can still arrive and take effect.
+        """The longest time after an operation starts in which its messages can still take effect.
 
-        An operation and all its messages end at most two lingers after its time-out. The rest
-        allows for clocks that run at different speeds.
+        All messages expire at most `2 * linger_s` after the operation's time-out. The remainder is
+        a safety margin for clock drift.
         """
         return 2 * (self.timeout_max_s + self.linger_s)
 
@@ -102,9 +103,9 @@ class Times:
 class Settings:
     """Settings that are fixed when a cluster is created. Raises SettingsError if they are invalid.
 
-    `n` is the number of copies, `r` and `w` the number of answers that a read and a write need
-    (Dynamo §4.5), `partitions` the number of partitions of the ring (Dynamo §6.2). `durability` is
-    the name of a level in Durability.
+    `n` is the number of copies of each key. `r` and `w` are the read and write quorums (Dynamo
+    §4.5). `partitions` is the number of partitions of the ring (Dynamo §6.2). `durability` is
+    "memory", "written" or "synced".
     """
 
     n: int = 3
@@ -117,7 +118,7 @@ class Settings:
 
     def __post_init__(self) -> None:
         if not 1 <= self.n <= 16:
-            raise SettingsError(f"n is {self.n}; a key has 1 to 16 copies")
+            raise SettingsError(f"n is {self.n}; the number of copies must be from 1 to 16")
         for name, value in (("r", self.r), ("w", self.w)):
             if not 1 <= value <= self.n:
                 raise SettingsError(f"{name} is {value}; it must be from 1 to n = {self.n}")
@@ -134,25 +135,29 @@ class Settings:
 
     def _check_pairs(self) -> None:
         limits, times = self.limits, self.times
-        for low, high, why in (
-            (times.timeout_s, times.timeout_max_s, "timeout_s is above timeout_max_s"),
-            (2 * times.heartbeat_s, times.suspect_s, "suspect_s is below two heartbeats"),
-            (limits.key_bytes, 65_535, "key_bytes is above 65535"),
+        for low, high, rule in (
+            (times.timeout_s, times.timeout_max_s, "timeout_s must not exceed timeout_max_s"),
+            (2 * times.heartbeat_s, times.suspect_s, "suspect_s must be at least 2 * heartbeat_s"),
+            (limits.key_bytes, 65_535, "key_bytes must not exceed 65535"),
             (
                 2 * limits.sibling_bytes,
                 limits.frame_bytes,
-                "frame_bytes is below two sibling_bytes",
+                "frame_bytes must be at least 2 * sibling_bytes",
             ),
-            (2 * limits.value_bytes, limits.frame_bytes, "frame_bytes is below two value_bytes"),
+            (
+                2 * limits.value_bytes,
+                limits.frame_bytes,
+                "frame_bytes must be at least 2 * value_bytes",
+            ),
         ):
             if low > high:
-                raise SettingsError(f"{why}; change one of them")
+                raise SettingsError(f"invalid settings: {rule}")
 
     def to_dict(self) -> dict[str, Any]:
-        """Return the settings as plain values, for JSON and the wire.
+        """Return the settings as a dict of plain values, for JSON and the wire.
 
-        Settings that came after the first release are included only if they differ from the
-        default, because programs of the first release reject names that they do not know.
+        Settings that were added after the first release are included only if they differ from the
+        default, because the first release rejects unknown names.
         """
         plain = asdict(self)
         if self.limits.siblings == SIBLINGS:
@@ -161,15 +166,15 @@ class Settings:
 
 
 def check_names(kind: type[Settings | Limits | Times], what: str, given: Any) -> None:
-    """Raise SettingsError if `given` has a name that is no field of `kind`."""
+    """Raise SettingsError if the mapping `given` has a key that is not a field of `kind`."""
     known = [one.name for one in fields(kind)]
     for name in given if isinstance(given, Mapping) else ():
         if name not in known:
-            raise SettingsError(f"{what} has no {name!r}; it has {', '.join(known)}")
+            raise SettingsError(f"{what} has no setting {name!r}; use one of {', '.join(known)}")
 
 
 def settings_from(given: dict[str, Any]) -> Settings:
-    """Decode what `Settings.to_dict` returned. Raises SettingsError for an unknown name."""
+    """Build Settings from a dict. Raises SettingsError for unknown names or invalid values."""
     check_names(Settings, "a cluster", given)
     check_names(Limits, "limits", given.get("limits"))
     check_names(Times, "times", given.get("times"))

@@ -1,9 +1,8 @@
-"""`value`: a decorator for dataclasses that are frozen for the type checker only.
+"""The `value` decorator, for dataclasses that are frozen for the type checker only.
 
-At run time Python freezes a dataclass by setting each field through `object.__setattr__`. This
-makes creating a message of eight fields cost six times as much as its bytes (measured), and a put
-creates some twenty messages and effects. So mypy enforces the freezing instead: assigning to a
-field of a `value` is a type error (tests/core/test_values.py), and nothing is checked at run time.
+A frozen dataclass sets each field through `object.__setattr__`, which is slow, and a put creates
+about twenty messages and effects. So mypy enforces immutability instead: assigning to a field of a
+`value` is a type error (tests/core/test_values.py), but nothing is checked at run time.
 """
 
 from __future__ import annotations

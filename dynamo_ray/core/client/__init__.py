@@ -1,1 +1,1 @@
-"""A client's decisions: which coordinator to try next, how to combine answers, how much to send."""
+"""Client logic without I/O: coordinator failover, operation ids and flow control."""

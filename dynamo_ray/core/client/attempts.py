@@ -1,25 +1,18 @@
-"""A client's request, tried at one coordinator after another until one answers.
+"""Failover of a client's request: it is sent to one coordinator after another until one answers.
 
-    start ─► sent ── answered ────────────────────────────► Answered
-               │ connection lost, or refused: try the next coordinator, with the same put ids
-               │ two are overloaded: Answered(overloaded); the caller decides how long to wait
-               │ silent: try the next one as well; the first good answer counts
-               │ some keys unavailable: try one other coordinator for those keys, once
-               └ time is up, or none is left: Answered(unavailable; unknown if maybe applied)
+The next coordinator is tried if the connection is lost or the request is refused, and in parallel
+if the current one is unresponsive. The first successful answer counts. After two coordinators
+report overload, the request fails, and the caller decides when to retry. Resending a put is safe,
+because nodes recognise its put ids (rule known-outcomes).
 
-Coordinators are interchangeable. A put may go to another one, because nodes recognise its put ids
-(rule known-outcomes). While several coordinators work on a request, a bad answer waits for a better
-one.
+Keys that one coordinator reports as unavailable are retried at one other coordinator, because the
+first may be cut off from the nodes. More retries would only multiply the load during a real outage.
+Keys with an unknown outcome are not retried here; that is the caller's decision.
 
-Unavailable means that nothing was applied, but it is only one coordinator's view: this coordinator
-may itself be cut off from the nodes, or suspect them wrongly. So one other coordinator is tried.
-More would not help: if nodes are really gone, every request would go to every coordinator. Keys
-with an unknown end are not retried here; that is the caller's decision.
-
-A write that may have been done already is sent with the option `again`. A coordinator of an earlier
-release refuses options that it does not know, so it gets the request again without the newest one.
-For exact keys an unrecorded refusal of such a write is not final, because the other copy may still
-take effect.
+A write that may already have been applied is resent with the option `again`. A coordinator of an
+earlier release refuses unknown options, and then gets the request without the newest one. For exact
+keys, a failed condition is not final while another attempt may still take effect, unless the owners
+have recorded the failure.
 """
 
 from __future__ import annotations
@@ -49,7 +42,7 @@ from dynamo_ray.core.values import value
 ROUNDS = 3
 PAUSE_S = 0.05
 MOST_BUSY = 2
-# Temporary refusals of one coordinator.
+# Refusals after which another coordinator may still accept the request.
 NOT_BEGUN = frozenset({Code.OVERLOADED, Code.NOT_READY, Code.EXPIRED, Code.TOO_OLD})
 # The answer of a coordinator whose release has no exact keys. Another one may be newer.
 STRANGE = Refused(Code.BAD_REQUEST, unknown(ClientExact.KIND))
@@ -66,13 +59,13 @@ class Attempt:
 
 @value
 class Answered:
-    """Effect: give the caller this reply, which is a Refused if no coordinator answered."""
+    """Effect: return this reply to the caller. It is a Refused if no coordinator answered."""
 
     reply: Any
 
 
 class Attempts:
-    """The state machine of one request: `coordinators` are in the order in which to try them."""
+    """The state machine that tries one request at `coordinators`, in order, until one answers."""
 
     def __init__(self, message: Any, coordinators: Sequence[Any]) -> None:
         self._message = message
@@ -86,7 +79,7 @@ class Attempts:
         self._retried_rows: list[int] | None = None
         self._pending = 0
         self._maybe_applied = False
-        self._known_options = len(RequestOptions._fields)  # to all coordinators tried so far
+        self._known_options = len(RequestOptions._fields)  # how many options are safe to send
         self._busy = 0
         self._refusal: Refused | None = None
         self._partial: Any = None
@@ -96,7 +89,7 @@ class Attempts:
         return self._try_next()
 
     def on_reply(self, reply: Any, request: Any = None) -> list[Attempt | Answered]:
-        """Handle a reply; `request` is the request as that coordinator received it."""
+        """Handle a coordinator's reply to `request`, and return the next attempt or the answer."""
         if self.answered:
             return []
         self._pending -= 1
@@ -132,7 +125,7 @@ class Attempts:
         return self._try_next()
 
     def on_silence(self, silent: Any, reachable: Sequence[Any] = ()) -> list[Attempt | Answered]:
-        """Try another coordinator, too. `reachable` are all that can be reached now."""
+        """Handle an unresponsive coordinator `silent` by also trying another `reachable` one."""
         if self.answered:
             return []
         if self._retried_rows is not None:
@@ -147,17 +140,17 @@ class Attempts:
         return self._try_next()
 
     def on_deadline(self) -> list[Attempt | Answered]:
-        """End the request because the caller's time is up. It may still be applied."""
+        """Finish the request because it has timed out. A write may still be applied later."""
         if self.answered:
             return []
         if self._retried_rows is not None:
             return self._end_second(maybe_applied=True)
         if self._partial is not None:
             return self._answer(self._partial)
-        return self._answer(Refused(Code.UNKNOWN, "no coordinator answered in time"))
+        return self._answer(Refused(Code.UNKNOWN, "no coordinator answered before the time-out"))
 
     def _mark_maybe_applied(self) -> None:
-        """Mark a write as `again` from now on, because a coordinator may have begun it."""
+        """Record that a coordinator may have applied the write, and flag all resends as retries."""
         self._maybe_applied = True
         if isinstance(self._message, ClientExact):
             self._message = replace(self._message, again=True)
@@ -175,7 +168,7 @@ class Attempts:
         return [Attempt(self._tried[-1], message if rows is None else narrowed(message, rows))]
 
     def _try_next(self) -> list[Attempt | Answered]:
-        """Try the next coordinator; silent ones only if no other is working on the request."""
+        """Try the next coordinator. Unresponsive ones are retried only if no attempt is pending."""
         if self._pending and (not self._left or self._left[0].coordinator in self._silent):
             return []
         if self._partial is not None and not self._pending:
@@ -190,10 +183,10 @@ class Attempts:
         return [attempt]
 
     def _try_other(self) -> list[Attempt | Answered]:
-        """Try one other coordinator for the keys that were unavailable.
+        """Retry the unavailable keys at one other coordinator.
 
-        If a silent coordinator may still answer for all keys, send the whole request, and use the
-        better of the two answers.
+        If an earlier attempt is still pending, resend all keys, so that the answers can be
+        combined.
         """
         rows, fresh = unavailable_rows(self._partial), self._untried()
         if self._has_other or not rows or not fresh:
@@ -212,17 +205,17 @@ class Attempts:
 
     def _on_second(self, reply: Any, rows: Sequence[int]) -> list[Attempt | Answered]:
         if isinstance(reply, Refused) and reply.code == Code.OVERLOADED:
-            # This coordinator reaches the nodes, so load is the reason that counts.
+            # This coordinator can reach the nodes, so report overload rather than unavailability.
             return self._answer(refused(self._partial, rows, reply))
         if isinstance(reply, Refused):
             return self._end_second(maybe_applied=reply.code not in NOT_BEGUN | ALWAYS_REFUSED)
         return self._answer(filled(self._partial, rows, reply, is_strict(self._message)))
 
     def _end_second(self, maybe_applied: bool) -> list[Attempt | Answered]:
-        """Use the first answer, because the second coordinator did not give one.
+        """Handle a second coordinator's failure to answer the retry of the unavailable keys.
 
-        If the second one may have applied a write, these keys end as unknown. If it has not begun,
-        try another in its place.
+        If it cannot have started the retry, try another coordinator. Otherwise return the first
+        coordinator's answer, in which the retried writes get the outcome unknown.
         """
         rows, self._retried_rows = self._retried_rows or (), None
         if not maybe_applied:
@@ -238,7 +231,7 @@ class Attempts:
         return self._answer(self._refusal or Refused(Code.UNAVAILABLE, text))
 
     def _honest(self, reply: Any) -> Any:
-        """End a refused write as unknown if it may have been applied (rule known-outcomes)."""
+        """Turn failures into unknown if the write may have been applied (rule known-outcomes)."""
         if not self._maybe_applied or not changes(self._message):
             return reply
         if isinstance(reply, Refused) and reply.code not in ALWAYS_REFUSED:
@@ -254,10 +247,6 @@ class Attempts:
 
 
 # ---- combining the answers of several coordinators, key by key
-#
-# An answer that is not good for all keys may be improved by another one. That is either an answer
-# to the whole request, sent to another coordinator while the first was silent (`better`), or one
-# for only the keys that the first found unavailable (`narrowed`, `filled`).
 
 COLUMNS: Mapping[type, tuple[str, ...]] = {
     ClientPut: ("keys", "values", "contexts", "put_ids", "ttls_ms"),
@@ -299,7 +288,7 @@ def count_of(reply: Any) -> int:
 
 
 def recorded(reply: ExactDone, is_sure: bool) -> ExactDone:
-    """Return the answer with an unknown end for refused writes, unless the refusal `is_sure`."""
+    """Return `reply` with failed conditions reported as unknown outcomes, unless `is_sure`."""
     rows = () if is_sure else [row for row, end in enumerate(reply.ends) if end != End.DONE]
     failed = {failure.index for failure in reply.failures}
     open_ends = [Failure(row, Code.UNKNOWN, 0, 0) for row in rows if row not in failed]
@@ -315,7 +304,7 @@ def is_final(reply: Any) -> bool:
 
 
 def better(one: Any, other: Any) -> Any:
-    """Combine two answers to one request: a key that succeeded in either has succeeded."""
+    """Combine two answers to the same request. A key succeeds if it succeeded in either."""
     if isinstance(one, Refused) or isinstance(other, Refused):
         return other if isinstance(one, Refused) else one
     failed = {failure.index for failure in one.failures}
@@ -342,10 +331,10 @@ def narrowed(message: Any, rows: Sequence[int]) -> Any:
 
 
 def filled(reply: Any, rows: Sequence[int], part: Any, strict: bool) -> Any:
-    """Return `reply` with the results for these rows replaced by those in `part`.
+    """Return `reply` with the results at `rows` replaced by those of the retry's reply, `part`.
 
-    Coordinators of earlier releases mark a whole answer as degraded if one of its keys is. In a
-    strict answer that can only refer to keys that failed.
+    For a `strict` get the old degraded flag is cleared, because earlier releases set it for the
+    whole reply if any key failed.
     """
     affected = set(rows)
     failures = [failure for failure in reply.failures if failure.index not in affected]

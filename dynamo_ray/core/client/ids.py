@@ -1,12 +1,11 @@
-"""Ids of operations on exact keys: a time, a client and a number.
+"""Generates the ids of operations on exact keys.
 
-    u64 ms since 1970 · 5 client · u24 number
+An id has 16 bytes: the time (u64, ms since 1970), the client id (5 bytes) and a counter (u24).
 
-When an owner has forgotten the ids up to some time, it refuses all older ids, because such an
-operation may already have been done. A client with a slow clock would be refused again and again.
-So answers contain the time up to which ids are forgotten, and a clock that is behind continues from
-there (a hybrid logical clock). Ids from a clock that is far ahead are refused, and the client sets
-its clock back; otherwise all other clocks would follow it.
+Owners remember only recent ids and refuse older ones, which could be duplicates. A client with a
+slow system clock would always be refused, so replies contain the oldest acceptable time and the
+client advances to it (a hybrid logical clock). Ids far in the future are refused, too, and that
+client sets its time back. Otherwise all other clients would have to follow it.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ SET_BACK_MS = 1000
 
 
 class IdClock:
-    """Ids of one client. Their time is the wall clock, set forward if owners forgot later ids."""
+    """Generates one client's operation ids from a hybrid logical clock."""
 
     def __init__(self, client: bytes) -> None:
         assert len(client) == CLIENT_BYTES
@@ -26,10 +25,10 @@ class IdClock:
         self._number = 0
         self._ahead_ms = 0
         self._latest_ms = 0
-        self._open: dict[int, int] = {}  # time -> number of its operations that have not ended
+        self._open: dict[int, int] = {}  # start time -> number of unfinished operations
 
     def begin(self, wall_ms: int, count: int) -> list[bytes]:
-        """Return new ids. `end` must be called once their operations are over."""
+        """Return `count` new operation ids. Pass them to `end` when the operations finish."""
         self._latest_ms = latest_ms = max(self._latest_ms, wall_ms + self._ahead_ms)
         if count:
             self._open[latest_ms] = self._open.get(latest_ms, 0) + count
@@ -49,10 +48,10 @@ class IdClock:
         return min(self._open, default=self._latest_ms)
 
     def learn(self, met_ms: int, wall_ms: int, is_refused: bool = False) -> None:
-        """Set the clock so that later ids are above `met_ms`, unless this clock made that time.
+        """Advance the time in future ids beyond `met_ms`, a time from the cluster's reply.
 
-        `is_refused`: owners refused ids because of their time, so `met_ms` is close to the
-        cluster's time, and the clock may be set back to it.
+        `is_refused` means that owners rejected ids because of their time. Then the time is set back
+        to `met_ms` if it is far ahead.
         """
         if met_ms > self._latest_ms:
             self._ahead_ms = max(self._ahead_ms, met_ms + 1 - wall_ms)

@@ -1,19 +1,14 @@
-"""A limit on the requests that a client has in flight: as many as are answered soon, and no more.
+"""A congestion window that limits how much data a client has in flight.
 
-Requests beyond the limit wait in the client instead of at a coordinator or a node. There they cost
-nothing and keep their order, and their time-out has not started, so load is not mistaken for
-failure.
+Requests beyond the window wait in the client, where they keep their order and their time-out has
+not started. So overload is not mistaken for failure.
 
-    answered soon ─► the window grows by what was answered (it doubles in a round trip)
-    answered late, timed out, or refused for load ─► the window is halved, once for all in flight
+The window doubles per round trip while answers are prompt. It is halved when a request is slow,
+times out or is refused because of load. Slowness is relative to the lowest latency seen, so a
+distant cluster gets a large window, too. As in TCP, the time to wait for an answer is estimated
+from recent latencies.
 
-An answer is late if it takes much longer than the quickest one, so a distant cluster has a wide
-window, too.
-
-How long to wait for an answer depends on how long recent answers took, as in TCP: a computer that
-is busy with something else is not lost. This estimate decays with each answer and with time.
-
-Sizes are weights of requests: their bytes, plus KEY_WEIGHT for each key. Times are in seconds.
+The size of a request is its weight: its bytes, plus KEY_WEIGHT per key. Times are in seconds.
 """
 
 from __future__ import annotations
@@ -29,17 +24,17 @@ MOST = 8 * 1024 * 1024
 SHARES = 4
 # An answer may take this many times as long as the slowest recent one.
 PATIENCE = 4
-FORGETS = 0.95  # the decay of the patience at each answer
-HALF_LIFE_S = 10.0  # the half-life of the patience while no answer comes
+FORGETS = 0.95  # the decay of the estimated waiting time at each answer
+HALF_LIFE_S = 10.0  # the half-life of that estimate while no answer arrives
 
 
 class Window:
-    """The weight in flight and its limit. A single request may always be sent, however large."""
+    """A client's congestion window. If nothing is in flight, a request of any size may be sent."""
 
     def __init__(self, late_s: float) -> None:
         self.size = float(FIRST)
         self.in_flight = 0
-        self._patience_s = 0.0  # its value at the last answer
+        self._patience_s = 0.0  # the estimated waiting time, as of the last answer
         self._answered_at = 0.0
         self._late_s = late_s
         self._quickest_s = late_s
@@ -59,7 +54,7 @@ class Window:
         self.in_flight += weight
 
     def on_answer(self, weight: int, sent_at: float, now: float, is_load: bool = False) -> None:
-        """Count a request as ended. `is_load`: it was refused because of load, or timed out."""
+        """Adapt the window to a finished request. `is_load` means overload or a time-out."""
         was_full = 2 * self.in_flight >= self.size
         self.in_flight -= weight
         took_s = now - sent_at

@@ -1,1 +1,1 @@
-"""Client requests at a coordinator: route, send to nodes, count to a quorum, answer."""
+"""How a coordinator handles client requests: it routes them to nodes and counts the quorum."""

@@ -1,4 +1,4 @@
-"""The refusals of whole client requests, before anything is done for them."""
+"""Admission control: the checks that a client request must pass before a coordinator starts it."""
 
 from __future__ import annotations
 
@@ -8,33 +8,32 @@ from dynamo_ray.core.messages.exact import ClientExact
 from dynamo_ray.core.messages.messages import ClientGet, ClientPut, Code, Refused
 from dynamo_ray.core.settings import Limits
 
-EXPIRED = Refused(Code.EXPIRED, "the request's time ran out before the coordinator could start it")
+EXPIRED = Refused(Code.EXPIRED, "the request timed out before the coordinator could start it")
 
 
 def refusal(
     message: Any, is_late: bool, waiting: int, limits: Limits, has_share: bool = False
 ) -> Refused | None:
-    """Return the refusal of a client's request, or None if it is accepted.
+    """Return the reason to refuse a client's request, or None if the request is accepted.
 
-    A request that `is_late` waited here while this process was paused, and its caller has given up
-    or tried another coordinator. `waiting` is the number of groups that callers wait for. At the
-    limit only clients that have less than their share are accepted (`has_share`). So a busy client
-    can fill the room that others leave, but no more.
+    `is_late` means that the request has already expired. `waiting` is the current number of
+    unanswered requests. Once that reaches `limits.in_flight`, a request is accepted only if its
+    client uses less than its fair share (`has_share`), so a busy client cannot lock others out.
     """
     if is_late:
         return EXPIRED
     if not isinstance(message, ClientPut | ClientGet | ClientExact):
-        return Refused(Code.BAD_REQUEST, "this message is not a client request")
+        return Refused(Code.BAD_REQUEST, f"expected a client request, got {type(message).__name__}")
     count = len(message.keys)
     if count > limits.batch_keys:
-        text = f"{count} keys in one request; the limit is {limits.batch_keys}"
+        text = f"{count} keys in one request; the limit is {limits.batch_keys}, so split it"
         return Refused(Code.BAD_REQUEST, text)
     values = () if isinstance(message, ClientGet) else message.values
     size = sum(map(len, filter(None, values))) if count > 1 else 0
     if size > limits.batch_bytes:
-        text = f"{size:,} bytes in one request; the limit is {limits.batch_bytes:,}"
+        text = f"{size:,} bytes in one request; the limit is {limits.batch_bytes:,}, so split it"
         return Refused(Code.BAD_REQUEST, text)
     if waiting >= limits.in_flight and not has_share:
-        text = f"the coordinator has {waiting} requests in flight; try again"
+        text = f"the coordinator is overloaded with {waiting} requests in flight"
         return Refused(Code.OVERLOADED, text)
     return None

@@ -1,9 +1,7 @@
-"""The answers to a message that was sent in parts, combined into one for its state machine.
+"""Combines the replies to a message that had to be split across several nodes.
 
-    all parts answered    the answers are combined row by row
-    some did not          a failure, as if the whole message had failed
-
-A Mint is never sent in parts: its put starts again as several puts (`Coordinator._split_put`).
+If all parts succeed, their replies are joined into one. Otherwise the whole message has failed. A
+Mint is never split this way: its put restarts as several puts (`Coordinator._split_put`).
 """
 
 from __future__ import annotations
@@ -18,7 +16,7 @@ from dynamo_ray.core.values import value
 
 @value
 class Failed:
-    """The end of a call without an answer. If `maybe_applied`, it may have changed the keys."""
+    """The result of a call that got no reply. The node may have run it if `maybe_applied`."""
 
     maybe_applied: bool
 
@@ -35,7 +33,7 @@ class CombinedReply:
         self._open += len(parts) - 1
 
     def on_end(self, part: Part, end: Any) -> Any:
-        """Return the end of the whole message if this was the last part, else None."""
+        """Record one part's reply or failure. Return the combined result after the last part."""
         self._ends.append((part, end))
         self._open -= 1
         if self._open:

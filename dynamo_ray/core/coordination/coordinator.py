@@ -1,15 +1,11 @@
-"""The coordinator of ordinary keys: runs the state machines of puts and gets (Dynamo §4.5, §5).
+"""The coordinator of ordinary keys, which runs the state machines of puts and gets (Dynamo §4.5).
 
-    client ─ request ─► its turn ─► groups by route ─► Put, Get ─ ToNode(call) ─► nodes
-    client ◄─ ToClient ◄─── gathered ◄──────────────── Done      replies, failures, suspicions ─┘
-
-Turns, calls and deadlines are those of all keys (coordination/owner_calls.py).
-
-    begun ─► answered ─► closed        the caller waits until the operation is answered;
-      └────────────────────┘           late replies and stand-ins are awaited until it is closed
+A client's request is split into groups of keys with the same route, and each group gets its own Put
+or Get. An operation stays open after the client has its answer, to handle late replies and
+stand-ins. Queueing, calls and deadlines are shared with exact keys (coordination/owner_calls.py).
 
 If a mint takes unusually long, another owner is tried as well (coordination/speculation.py). If a
-node refuses a request because it has another ring, the request goes to the present owners
+node refuses a request because it has a different ring, the request goes to the current owners
 (coordination/rerouting.py).
 """
 
@@ -53,7 +49,7 @@ from dynamo_ray.core.messages.messages import (
 )
 from dynamo_ray.core.versions.version import decode
 
-ELSEWHERE = Refused(Code.OTHER_EPOCH, "the owners of the keys have changed")
+ELSEWHERE = Refused(Code.OTHER_EPOCH, "the owners of the keys have changed; retry the request")
 
 
 class Coordinator(OwnerCalls[Operation]):
@@ -68,7 +64,7 @@ class Coordinator(OwnerCalls[Operation]):
     # ---- the fast path handles simple requests until something unusual happens
 
     def allows_fast_path(self, client: Hashable, now: float) -> bool:
-        """True if nothing waits, the nodes have room, and none of them is known to be slow."""
+        """True if the client's request may take the fast path: no queue, overload or slow node."""
         fairness, limit = self._fairness, self._limit
         limit.is_shared = fairness.is_shared(client, now)
         has_room = limit.has_room and self._unanswered < self._limits.in_flight
@@ -94,11 +90,11 @@ class Coordinator(OwnerCalls[Operation]):
     def take_over(
         self, request: FastPathRequest, is_answered: bool, sent: SentCalls, now: float, wall_ms: int
     ) -> tuple[list[Out], list[tuple[ToNode, SentCall]]]:
-        """Continue a request that the fast path has begun, and perhaps answered.
+        """Move a request from the fast path to the state machines, which replay it from the start.
 
-        New state machines begin it again, but nothing that the fast path has `sent` is sent again:
-        they get the replies that have come, and wait for the others. Returns the other effects, and
-        the calls whose replies are awaited, each with the call of the fast path that will get it.
+        Calls that the fast path has already `sent` are not repeated; their replies are reused.
+        Returns the effects to perform, and the calls that still await a reply, each as a pair of
+        the state machine's call and the matching call of the fast path.
         """
         if not is_answered:
             self._count_answered(request.client, request.weight, not request.is_put, 0.0)
@@ -123,10 +119,10 @@ class Coordinator(OwnerCalls[Operation]):
         return self._effects(), awaited
 
     def _begin_again(self, request: FastPathRequest, sent: SentCalls) -> list[Out]:
-        """Start a request of the fast path as of the time when it began.
+        """Replay the start of a fast-path request in new state machines, and return their effects.
 
-        Returns the effects. Messages to which a reply has come are first, in the order of the
-        replies: the caller's answer came from the first R of them, and must be the same here.
+        Calls that already have a reply come first, in order of arrival, so that the replay computes
+        its answer from the same R replies as the fast path did.
         """
         assert request.message is not None
         self._now, self._wall_ms = request.began, request.wall_ms
@@ -146,7 +142,7 @@ class Coordinator(OwnerCalls[Operation]):
     # ---- all other requests
 
     def on_ring(self, ring: Ring, now: float, wall_ms: int) -> list[Out]:
-        """Use this ring. Replies and acknowledgements of removed nodes no longer count."""
+        """Switch to a new ring, and stop counting replies from nodes that it no longer contains."""
         before = {member.node for member in self.routing.ring.members}
         gone = before.difference(member.node for member in ring.members)
         self._removed |= gone
@@ -165,7 +161,7 @@ class Coordinator(OwnerCalls[Operation]):
         return self.speculation.wakes_at()
 
     def on_wake(self, now: float, wall_ms: int, silence_s: Silence) -> list[Out]:
-        """Try another owner for mints that a slow and silent node has not answered."""
+        """Send each overdue mint to a second owner, if the budget for speculation allows it."""
         self._now, self._wall_ms = now, wall_ms
         for call in self.speculation.late(now, silence_s):
             operation = self._by_call[call]
@@ -207,11 +203,10 @@ class Coordinator(OwnerCalls[Operation]):
             self._begin(Operation(before.request, before.results, group, self.routing))
 
     def _split_put(self, operation: Operation, send: Send) -> None:
-        """Start a put again as one put per route, because its keys no longer have the same owners.
+        """Restart a put as one put per route, because its keys no longer have the same owners.
 
-        Each new put finds its own minter. If an earlier minter may still answer for all the keys,
-        wait for it instead: other minters would only make siblings. If a minter that was given up
-        mints after all, its versions stay at that node until they are read or repaired.
+        Does nothing while a node is still minting the original put, because a second mint would
+        only create siblings.
         """
         put, results = operation.state_machine, operation.results
         assert isinstance(put, Put) and isinstance(results, PutRequest)
@@ -239,7 +234,7 @@ class Coordinator(OwnerCalls[Operation]):
         self._answer_if_done(operation.request, results)
 
     def _perform(self, operation: Operation, effects: Sequence[Send | Done]) -> None:
-        """Carry out the effects of an operation's state machine, and note if it has ended."""
+        """Perform the effects of an operation's state machine, and close it if it has finished."""
         machine, now = operation.state_machine, self._now
         ring, suspected = self.routing.ring, self.routing.suspected
         is_closed, may_send = machine.closed, now < operation.end
@@ -250,7 +245,7 @@ class Coordinator(OwnerCalls[Operation]):
             elif may_send and operation.must_split(effect, ring):
                 self._split_put(operation, effect)
             elif effect.node in suspected and not (is_closed or effect.node in operation.suspected):
-                unsent.append(effect)  # `on_suspected` came before the message, and will not follow
+                unsent.append(effect)  # already suspected, so no `on_suspected` will follow
             elif may_send:
                 for call in calls_of(effect, operation.parts(effect, ring)):
                     self._send(operation, call, is_awaited=not is_closed)
@@ -260,7 +255,7 @@ class Coordinator(OwnerCalls[Operation]):
             if steps is not None and steps.is_over:
                 self._out.append(ToClient(operation.request.to, steps))
         elif machine.answered and operation.is_waited_for:
-            # The caller's deadline may be near; the work after the answer has its own.
+            # The caller's deadline may be near, so the remaining work gets a new one.
             self._on_answered(operation)
             operation.deadline = now + self._times.linger_s
         for send in unsent:
@@ -324,7 +319,7 @@ class Coordinator(OwnerCalls[Operation]):
             self._perform(operation, operation.state_machine.on_suspected(node))
 
     def _on_answer(self, operation: Operation, sent: Call, end: Any) -> None:
-        """Pass the end of a call to its state machine, once all parts of the message have ended."""
+        """Pass a call's reply or failure to its state machine, combining split messages first."""
         if sent.combined is not None:
             end = sent.combined.on_end(sent.part, end)
             if end is None:
@@ -332,7 +327,7 @@ class Coordinator(OwnerCalls[Operation]):
         is_expired = isinstance(end, Refused) and end.code == Code.EXPIRED
         is_over = operation.is_waited_for and operation.deadline <= self._now
         if is_expired and is_over and not operation.is_obsolete(sent.send):
-            # The time is up for every node, so this refusal is no sign of load.
+            # The operation's own deadline has passed, so this refusal does not indicate overload.
             effects = operation.state_machine.on_deadline()
         else:
             effects = operation.on_end(sent.send, end)
@@ -348,5 +343,5 @@ class Coordinator(OwnerCalls[Operation]):
 
 
 def _key_of(effect: ToNode) -> tuple[bytes, int, bytes]:
-    """Return the key of a call in SentCalls."""
+    """Return (node, message kind, first key), which identifies a call that the fast path sent."""
     return effect.node, effect.message.KIND, effect.message.keys[0]

@@ -1,14 +1,11 @@
-"""Requests for exact keys at a coordinator: choose an owner to propose, and judge its answer.
+"""Requests for exact keys at a coordinator, which forwards each operation to one of its owners.
 
-    ClientExact ─► its turn ─► rows by their owners ─ Operate ─► first healthy owner
-    ExactDone ◄─ every row has its end ◄─────┤
-                                             ├ it did not start: try the next owner
-                                             ├ lost, may have started: the next one, with `again`
-                                             └ all were tried: unavailable, or again after a pause
+That owner proposes the change, and all owners vote on it (core/exact/). Any owner can propose, but
+the coordinator picks the first healthy one, so that proposers rarely compete. If that owner refuses
+or fails, the next one is tried, with the flag `again` if an earlier attempt may have started. After
+all owners were tried, the operation fails as unavailable, or is retried after a pause.
 
-Turns, calls and deadlines are those of all keys (coordination/owner_calls.py). The owners vote on
-each change (core/exact/). A coordinator only finds an owner to propose it. Any owner can propose;
-the coordinator chooses the first healthy one, so that all requests for a key meet there.
+Queueing, calls and deadlines are shared with ordinary keys (coordination/owner_calls.py).
 """
 
 from __future__ import annotations
@@ -34,23 +31,23 @@ MOST_PAUSE_S = 0.2
 SPARE_S = 0.2
 # Temporary refusals: the owner may accept the request a moment later.
 TEMPORARY = frozenset({Code.OTHER_EPOCH, Code.NOT_READY, Code.OVERLOADED, Code.EXPIRED})
-NOT_DONE = "no owner of the key could carry out the operation in time"
+NOT_DONE = "no owner of the key could complete the operation before the time-out"
 
 
 class RowGroup(KeyGroup):
-    """Rows of a request whose keys had the same owners when the request started."""
+    """The operations of a client request whose keys had the same owners when it started."""
 
     __slots__ = ()
     results: ExactResults
 
 
 class OwnerRequest:
-    """Rows of a group that are sent to an owner, and how the owners before it refused them.
+    """One attempt to have an owner run some operations, with the history of earlier attempts.
 
-    `is_awaited` is True until the owner replies or is suspected. `again` is True if the request was
-    marked as a possible retry. `tried` are the owners that got the rows in this round, and
-    `informed` those that were sent this side's view after they refused. `may_retry` is True if one
-    of them may accept the rows a moment later.
+    `is_awaited` is True until the owner replies or is suspected. `again` is True if the attempt was
+    flagged as a possible duplicate. `tried` holds the owners that were already tried, and
+    `informed` those with which the coordinator has exchanged views. `may_retry` is True if some
+    owner's refusal was only temporary.
     """
 
     __slots__ = (
@@ -88,13 +85,13 @@ class OwnerRequest:
         return following
 
     def on_refused(self, why: Failure) -> None:
-        """Record a refusal. Of several reasons the most lasting one is reported to the client."""
+        """Record an owner's refusal for the client. Permanent reasons override temporary ones."""
         self.may_retry = self.may_retry or why.code in TEMPORARY
-        if self.reason is None or _weight(why) > _weight(self.reason):
+        if self.reason is None or _severity(why) > _severity(self.reason):
             self.reason = why
 
 
-def _weight(why: Failure) -> tuple[bool, int, int]:
+def _severity(why: Failure) -> tuple[bool, int, int]:
     return why.code not in TEMPORARY, why.code, why.received
 
 
@@ -118,7 +115,7 @@ class ExactRequests(OwnerCalls[RowGroup]):
         return self._effects()
 
     def on_tick(self, now: float, wall_ms: int) -> list[Out]:
-        """Answer requests that have timed out. Rows that may still take effect end as unknown."""
+        """Fail timed-out operations. Those that may still take effect get the outcome unknown."""
         out = super().on_tick(now, wall_ms)
         self._paused = {one: at for one, at in self._paused.items() if one.group in self._groups}
         return out
@@ -158,7 +155,7 @@ class ExactRequests(OwnerCalls[RowGroup]):
         self._close(group)
         self._answer_if_done(group.request, results)
 
-    # ---- the results of each row
+    # ---- replies of owners
 
     def _handle(self, group: RowGroup, call: int, request: OwnerRequest, end: Any) -> None:
         failures: Sequence[Failure]
@@ -192,18 +189,18 @@ class ExactRequests(OwnerCalls[RowGroup]):
                 continue
             if done.ends[at] == End.DONE or request.again or results.copies[row] == 1:
                 results.end(row, done, at)
-            else:  # another copy is open: its answer decides
+            else:  # another owner may still run the operation, so wait for that owner's reply
                 results.copies[row] -= 1
 
     def _on_row_failure(self, request: OwnerRequest, failure: Failure) -> None:
         results, row, code = request.group.results, request.rows[failure.index], failure.code
-        is_long = code == Code.TOO_LONG  # the answer was too long, so the owner has started it
+        is_long = code == Code.TOO_LONG  # the reply was too long, so the operation has run
         if row not in results.left or code == Code.UNKNOWN:
             return
         if is_long and not results.is_read(row):
             return
         if code == Code.EXPIRED and results.copies[row] > 1:
-            # The owners no longer remember if an earlier copy took effect.
+            # The owners no longer remember whether an earlier attempt took effect.
             results.fail(row, failure._replace(code=Code.UNKNOWN))
         elif is_long or code == Code.EXPIRED or code in ALWAYS_REFUSED:
             results.fail(row, failure)
@@ -211,7 +208,7 @@ class ExactRequests(OwnerCalls[RowGroup]):
             results.copies[row] -= 1
             request.on_refused(failure)
 
-    # ---- from owner to owner
+    # ---- trying the next owner
 
     def _resume(self, group: RowGroup, request: OwnerRequest) -> None:
         self._send_to_next(request)
@@ -240,11 +237,11 @@ class ExactRequests(OwnerCalls[RowGroup]):
     def _send(self, request: OwnerRequest, epoch: bytes) -> None:
         results, rows = request.group.results, request.rows
         if self._now >= results.last_at:
-            self._give_up(request, NOT_DONE)  # rows that may still be done wait for the deadline
+            self._give_up(request, NOT_DONE)  # writes that may take effect wait for the deadline
             return
-        unfit = request.tried | self.routing.suspected
+        excluded = request.tried | self.routing.suspected
         owners = self.routing.ring.owners(results.partitions[rows[0]])
-        node = next((owner for owner in owners if owner not in unfit), None)
+        node = next((owner for owner in owners if owner not in excluded), None)
         if node is None:
             self._end_round(request)
             return
@@ -273,15 +270,15 @@ class ExactRequests(OwnerCalls[RowGroup]):
 
 
 def _failure_of_all(message: Any, count: int) -> list[Failure]:
-    """Return one failure per row if an owner's reply is no result for these rows, else nothing."""
+    """Return `count` failures if an owner's reply is a refusal or malformed, else an empty list."""
     if isinstance(message, ExactDone) and len(message.ends) == count:
         return []
-    code, text = int(Code.UNKNOWN), "the answer of an owner could not be decoded"
+    code, text = int(Code.UNKNOWN), "an owner of the key sent a malformed reply"
     if isinstance(message, Refused):
         code, text = message.code, message.text
     if code == Code.BAD_REQUEST:
         code, text = TOO_OLD.code, TOO_OLD.text
     elif code == Code.EXPIRED:
-        # Here the request came too late. For a row, EXPIRED would mean that its id is forgotten.
+        # The request merely arrived late. For a single row, EXPIRED means that its id is forgotten.
         code = Code.NOT_READY
     return [Failure(at, code, 0, 0, text) for at in range(count)]

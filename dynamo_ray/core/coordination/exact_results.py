@@ -1,8 +1,8 @@
-"""The rows of a ClientExact: how each one ended, and to how many owners it was sent.
+"""Collects the results of a client's operations on exact keys at a coordinator.
 
-An operation that was sent to several owners still takes effect only once, because they recognise
-its id. But a refusal that was not recorded is valid only for one of the copies sent. So it is final
-only if no other copy is open; otherwise the other owner's answer decides (rule known-outcomes).
+An operation may be sent to several owners, but takes effect only once, because they recognise its
+id. A failed condition, however, is not always recorded, so another attempt could still succeed.
+Such a result is final only when no other attempt is outstanding (rule known-outcomes).
 """
 
 from __future__ import annotations
@@ -15,7 +15,11 @@ from dynamo_ray.core.settings import Limits
 
 
 class ExactResults(RowResults):
-    """`copies`: how many owners may carry out each row. No owner is tried after `last_at`."""
+    """The results so far of a client's operations on exact keys, one row per operation.
+
+    `copies` counts, per row, the attempts that may still take effect. `last_at` is the time after
+    which no further owner is tried.
+    """
 
     def __init__(
         self, message: ClientExact, limits: Limits, partitions: Sequence[int], last_at: float
@@ -60,7 +64,7 @@ class ExactResults(RowResults):
         )
 
     def reply(self, wall_ms: int = 0) -> ExactDone:
-        """Omit current values of refused writes if too long together; the client must get them."""
+        """Build the client's reply, omitting the current values of refused writes if too large."""
         refused = [row for row, end in enumerate(self._ends) if end != End.DONE]
         if self.size(refused) > self._most_bytes:
             for row in refused:

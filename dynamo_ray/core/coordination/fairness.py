@@ -1,15 +1,9 @@
 """Fair queueing at a coordinator, so that a busy client does not slow down the others.
 
-    request ─► nothing waits, and the nodes have room (concurrency_limit.py) ─► started
-                  └─ else ─► its client's queue ─► its turn (deficit round robin) ─► started
-
-Requests that the nodes have no room for wait here, in one queue per client, and the queues take
-turns by weight. A request is started group by group (coordination/requests.py), so other clients
-get turns between the groups of a long one. A group may be heavier than what is left of a turn; its
-client's next turn then comes later.
-
-A small request of a client that has little in progress does not wait at all. However busy the
-others are, it is delayed only by what is already in progress at the nodes.
+While the nodes are at capacity (concurrency_limit.py), requests wait here in one queue per client,
+and the queues are served by deficit round robin. A large request is started one group of keys at a
+time, so other clients get turns in between. A small request of a client with little in progress
+bypasses the queues.
 """
 
 from __future__ import annotations
@@ -27,11 +21,11 @@ LATELY_S = 60.0
 
 
 class QueuedRequest:
-    """A client's request that is being started; `waiting` are its groups that have not started.
+    """A client's request that waits to be started, one group of keys at a time.
 
-    `waiting` is None before the first turn; until then nothing was done for the request. The next
-    group is the last one in the list. After `begin_by` no group is started, because the nodes would
-    hardly finish it by `deadline`. `steps` is set if the client requested a trace.
+    `waiting` holds the groups that have not started, in reverse order, or None until the request is
+    split. No group is started after `begin_by`, because it would probably miss `deadline`. `steps`
+    records a trace, if the client requested one.
     """
 
     __slots__ = ("begin_by", "client", "deadline", "message", "steps", "to", "waiting")
@@ -55,7 +49,7 @@ class QueuedRequest:
 
 
 class ClientQueue:
-    """The waiting requests of one client, and the weight that it may still start in this turn."""
+    """One client's waiting requests, and its remaining credit in the deficit round robin."""
 
     __slots__ = ("client", "credit", "waiting")
 
@@ -76,7 +70,7 @@ class Fairness:
         self._shared_until = 0.0
 
     def is_shared(self, client: Hashable, now: float) -> bool:
-        """True if several clients have sent requests lately; `client` is sending one now."""
+        """Record a request from `client`. Return whether several clients were active recently."""
         if self._last != (client,):
             if self._last:
                 self._shared_until = now + LATELY_S
@@ -91,7 +85,7 @@ class Fairness:
         return (count + 1) * clients <= most
 
     def is_light(self, request: QueuedRequest) -> bool:
-        """True if this request and its client's others are small, and none of these waits."""
+        """True if the request is small and its client is not busy, so it may skip the queue."""
         message = request.message
         if request.client in self._queues:
             return False
@@ -108,7 +102,7 @@ class Fairness:
         self.waiting += 1
 
     def next(self) -> QueuedRequest:
-        """Return the request whose turn it is; at least one must wait. `on_turn` must follow."""
+        """Return the waiting request to serve next. The caller must then call `on_turn`."""
         turns = self._turns
         while True:
             queue = turns[0]
@@ -117,12 +111,12 @@ class Fairness:
                 turns.rotate(-1)
             elif queue.waiting:
                 return queue.waiting[0]
-            else:  # its queue is empty, and was only kept until its debt was paid
+            else:  # an empty queue is kept only until its credit is positive again
                 del self._queues[queue.client]
                 turns.popleft()
 
     def on_turn(self, weight: int, is_done: bool) -> None:
-        """Charge the client for what it started; `is_done` if the request has nothing left."""
+        """Deduct `weight` from the current client's credit. Dequeue its request if `is_done`."""
         queue = self._turns[0]
         queue.credit -= weight
         if is_done:
@@ -148,11 +142,11 @@ class Fairness:
     # ---- groups in progress
 
     def weight(self, client: Hashable, weight: int, reads: int) -> int:
-        """Add the expected size of the values read, which is that in the client's last gets."""
+        """Return `weight` plus the bytes that this client's `reads` are expected to return."""
         return weight + self._value_sizes.get(client, 0) * reads
 
     def reads_much(self, client: Hashable) -> bool:
-        """True if the client's gets return large values. Forgotten once nothing is in progress."""
+        """True if the client's recent gets returned large values."""
         return client in self._value_sizes
 
     def on_found(self, client: Hashable, size: int, keys: int) -> None:

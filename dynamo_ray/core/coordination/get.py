@@ -1,15 +1,12 @@
-"""The state machine of gets: read from the owners, answer at R, then read repair (Dynamo §4.5, §5).
+"""The state machine of a get: read from the owners, answer after R replies, then read repair.
 
-    start ─► reading ── R owners answered ─────────► Done ─► late answers ─► read repair ─► closed
-               │ an owner fails: a node further down the preference list is tried in its place
-               └ all have answered or failed, but fewer than R owners answered:
-                   strict: unavailable · sloppy: the states found, degraded (unavailable if none);
-                   overloaded instead, if R owners would answer but for their load
+Only owners count towards R, and only if they can prove that they hold all writes that they
+acknowledged (rule proven-copies). If too few do, a strict get fails. A sloppy get also reads from
+stand-ins, and returns the states that it found as a degraded result, or fails if it found none. The
+failure is reported as overload if R owners could have answered with less load.
 
-Only an owner's answer counts towards R, and only if the owner can prove that it holds all it ever
-acknowledged (rule proven-copies). A stand-in's answer never counts, but the states in it are merged
-in. Answers are compared as bytes and merged only where they differ. Read repair waits until no
-answer is pending, so that each outdated node gets one message.
+Replies are compared as bytes and merged only where they differ. Read repair waits for all replies,
+so that each outdated node gets one message (Dynamo §4.5, §5).
 """
 
 from __future__ import annotations
@@ -54,19 +51,19 @@ class Get:
         self._busy = 0  # owners that refused because of load
         self.answered = False
         self.closed = False
-        # States from late answers with something that the answer to the caller lacked.
+        # States in which a late reply showed a write that the caller's answer lacked.
         self.missed: list[bytes] = []
 
     def start(self) -> list[OperationEffect]:
-        """Read from healthy owners. If they are fewer than R, add suspected ones and stand-ins."""
+        """Read from the healthy owners and, if fewer than R, from suspected ones and stand-ins."""
         suspected = self._route.suspected
         healthy = [owner for owner in self._route.owners if owner not in suspected]
         effects = [effect for owner in healthy for effect in self._fetch_from(owner)]
         if len(healthy) < self._r:
             for owner in self._route.owners:
                 if owner in suspected:
-                    # A suspected node may still be alive, so its answer is welcome. Only a strict
-                    # get waits for it, because it cannot use other nodes.
+                    # A suspected node may still be alive. Only a strict get waits for it, because a
+                    # strict get cannot use stand-ins.
                     if not self._strict:
                         self._not_awaited.add(owner)
                     effects += self._fetch_from(owner)
@@ -92,7 +89,7 @@ class Get:
     def on_refused(
         self, node: bytes, code: int, request: Any = None, text: str = ""
     ) -> list[OperationEffect]:
-        """Give up if the answer was too long for one node, because it would be for all."""
+        """Handle a node's refusal. If its reply would be too long, the whole get fails."""
         if code == Code.TOO_LONG and not self.answered:
             return self._give_up(Code.TOO_LONG)
         if code in BUSY and node in self._pending.intersection(self._route.owners):
@@ -108,11 +105,11 @@ class Get:
         return self._replace(node) + self._check()
 
     def on_unsent(self, send: Send) -> list[OperationEffect]:
-        """Handle a message that was not sent, because its receiver is suspected by now."""
+        """Handle a fetch that was not sent because its node is now suspected."""
         return self.on_failure(send.node, False)
 
     def on_suspected(self, node: bytes) -> list[OperationEffect]:
-        """Stop waiting for a silent node, unless R cannot be reached without it."""
+        """Stop waiting for a suspected node, unless R cannot be reached without it."""
         if self.answered or node not in self._pending - self._not_awaited:
             return self.on_failure(node)
         self._not_awaited.add(node)
@@ -123,7 +120,7 @@ class Get:
         return effects + self._check()
 
     def on_removed(self, nodes: frozenset[bytes]) -> list[OperationEffect]:
-        """Discard removed nodes' answers, and read from the replacements, which may hold more."""
+        """Discard the replies of nodes that left the cluster, and read from their replacements."""
         effects: list[OperationEffect] = []
         for node in sorted(self._counted & nodes) if not self.answered else ():
             self._counted.discard(node)
@@ -148,7 +145,7 @@ class Get:
         return [Send(node, self._fetch)]
 
     def _replace(self, node: bytes) -> list[OperationEffect]:
-        """Try stand-ins for an owner that will not count, if the other owners cannot reach R."""
+        """Read from stand-ins if, without `node`, too few owners remain to reach R."""
         if self.answered or node not in self._route.owners:
             return []
         waiting = self._pending.intersection(self._route.owners) - self._not_awaited
@@ -156,7 +153,7 @@ class Get:
         return self._fetch_from_stand_ins() if short else []
 
     def _fetch_from_stand_ins(self) -> list[OperationEffect]:
-        """Read from as many stand-ins as there are owners: any may hold what an owner missed."""
+        """Read from one stand-in per owner, because any of them may hold a missed write."""
         if self._strict:
             return []
         effects: list[OperationEffect] = []
@@ -196,7 +193,7 @@ class Get:
         return [Done(GetOutcome(states, degraded, failures))]
 
     def _failure(self, in_time: bool) -> tuple[Code, int, int, str]:
-        """Return why fewer than R owners answered: silent nodes may only be overloaded."""
+        """Return (code, required, received, message) for a get that missed its read quorum."""
         counted = len(self._counted)
         if counted + self._busy >= self._r:
             return Code.OVERLOADED, self._r, counted, TOO_MUCH
@@ -225,7 +222,7 @@ class Get:
 
 
 def merge_columns(columns: list[States]) -> list[bytes | None] | None:
-    """Merge several answers key by key. Equal states are not decoded."""
+    """Merge the nodes' replies, each a list of states, into one state per key."""
     if not columns:
         return None
     result = list(columns[0])

@@ -1,10 +1,4 @@
-"""The results of a put by key: the states and contexts that were minted, and the keys refused.
-
-Mint ─ on_minted ─► states of the live keys ─► Merge for the other owners
-          │              ▲
-          │              └─ on_late: the same puts with other dots, merged with the first
-          └─ refused by the minter: each key fails alone      outcome: all results, by key
-"""
+"""The per-key results of minting a batch of puts: new states, contexts and failures."""
 
 from __future__ import annotations
 
@@ -26,14 +20,14 @@ from dynamo_ray.core.versions.merge import merge, merge_all
 from dynamo_ray.core.versions.mint import CONCURRENT, stored_put_id
 from dynamo_ray.core.versions.repeats import mark_of, with_mark
 
-NO_WRITES = "nodes accept no writes because their disks are full or failing; free or replace them"
-TOO_MUCH = "the storage nodes are overloaded; try again in a moment"
+NO_WRITES = "the nodes refuse writes because their disks are full or failing; check the disks"
+TOO_MUCH = "the storage nodes are overloaded"
 
 
 class MintedKeys:
-    """The keys of one Mint, by their rows; `live` are those that were not refused."""
+    """The per-key results of one Mint request. `live` holds the indexes of the accepted keys."""
 
-    # Defaults on the class, because most puts change few of them.
+    # Class-level defaults save time, because most puts change few of them.
     _failures: Sequence[Failure] = ()
     _contexts: Sequence[bytes | None] = ()
     _merge = Merge((), (), ())
@@ -43,11 +37,11 @@ class MintedKeys:
         self.live: Sequence[int] = range(len(mint.keys))
 
     def on_minted(self, minted: Minted, w: int, doubtful: bool) -> bool:
-        """Record the first answer. Returns True if the minter's own copy lacks marks.
+        """Record the first reply to the mint. Return True if the minter must be sent an update.
 
-        If `doubtful`, another node may mint, or have minted, these puts, too. Then a refusal by
-        this minter is not final, and the states and contexts get marks that cover what the other
-        node would make (versions/repeats.py).
+        `doubtful` means that another node may mint the same puts. Then a refusal is not final, and
+        marks are added to the states and contexts to cover that duplicate (versions/repeats.py).
+        The minter needs an update if its own copy lacks these marks.
         """
         states, self._contexts = minted.states, minted.clocks
         if doubtful or self._mint.again:
@@ -59,7 +53,7 @@ class MintedKeys:
             codes = minted.codes
             self.live = [row for row, code in enumerate(codes) if code == Code.OK]
             self._failures = [
-                _failure(row, _honest(code, doubtful), w)
+                _failure(row, _reported_code(code, doubtful), w)
                 for row, code in enumerate(codes)
                 if code != Code.OK
             ]
@@ -67,10 +61,9 @@ class MintedKeys:
         return states != minted.states
 
     def on_late(self, minted: Minted) -> bool:
-        """Merge the versions that an earlier candidate minted after all. True if states changed.
+        """Merge a late reply from a second node that minted the same puts.
 
-        Both versions are the writer's own, so its context covers both if it has not been answered
-        yet.
+        The writer's contexts are extended to cover both versions. Returns True if a state changed.
         """
         states, contexts = list(self._merge.states), list(self._contexts)
         late_contexts = minted.clocks
@@ -92,7 +85,7 @@ class MintedKeys:
         return self._merge if owner is None else replace(self._merge, hint_for=owner)
 
     def outcome(self, code: Code, w: int, received: int, reason: str) -> PutOutcome:
-        """Return the caller's result: keys that did not fail by themselves end with `code`."""
+        """Return the result for the caller. Every key that the minter accepted gets `code`."""
         if code == Code.OK:
             return PutOutcome(self._contexts, tuple(self._failures))
         failures = [
@@ -120,9 +113,10 @@ def _marks(mint: Mint) -> list[Dot]:
 
 
 def _merged_siblings(mint: Mint, states: Sequence[bytes | None]) -> Sequence[bytes | None]:
-    """Merge the siblings that several rows add to one key into the last of these rows.
+    """Return `states` with all concurrent puts to the same key merged into one state.
 
-    Otherwise the other owners would merge them one by one. The earlier rows become None.
+    The last of these puts gets the merged state and the earlier ones get None, so that the other
+    owners merge once per key.
     """
     if mint.contexts.count(CONCURRENT) < 2:
         return states
@@ -141,7 +135,7 @@ def _merged_siblings(mint: Mint, states: Sequence[bytes | None]) -> Sequence[byt
 
 
 def _failure(row: int, code: int, w: int) -> Failure:
-    """Return one row's failure. Rows differ, because a node with a full disk accepts deletes."""
+    """Return the Failure to report for one key that the minting node refused with `code`."""
     if code == Code.READ_ONLY:
         return Failure(row, Code.UNAVAILABLE, w, 0, NO_WRITES)
     if code == Code.OVERLOADED:
@@ -149,6 +143,6 @@ def _failure(row: int, code: int, w: int) -> Failure:
     return Failure(row, code, w, 0)
 
 
-def _honest(code: int, doubtful: bool) -> int:
-    """Return UNKNOWN if an earlier minter may have applied the put (rule known-outcomes)."""
+def _reported_code(code: int, doubtful: bool) -> int:
+    """Return `code`, or UNKNOWN if another node may have applied the put (rule known-outcomes)."""
     return Code.UNKNOWN if doubtful and code not in ALWAYS_REFUSED else code

@@ -1,7 +1,7 @@
-"""The candidates to mint a put: one after another, and a second one at once if the first is late.
+"""Chooses the nodes that are to mint a put.
 
-next ─► in progress ─► ended (minted, refused, failed)
-           └─ late ──┘   the next candidate is tried as well; the first answer counts
+Candidates are tried one at a time. If one is slow, the next is tried in parallel, and the first
+reply counts.
 """
 
 from __future__ import annotations
@@ -44,13 +44,13 @@ class Minting:
         return was
 
     def take_back(self, node: bytes) -> None:
-        """Put a candidate that gets no request after all back to the front."""
+        """Undo the choice of `node`, whose mint was never sent, and make it the next candidate."""
         if self.on_end(node):
             self._candidates = (node, *self._candidates[self._tried :])
             self._tried = 0
 
     def on_late(self, node: bytes) -> bool:
-        """Note a slow candidate. Returns True if another healthy owner should be tried."""
+        """Record that `node` is slow to mint. Return True if another owner should be tried."""
         if node not in self.in_progress:
             return False
         self._late |= {node}

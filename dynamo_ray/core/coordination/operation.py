@@ -1,4 +1,4 @@
-"""A group of a client's request in flight at a coordinator, with its open calls and deadline."""
+"""A put or get in flight at a coordinator, with its open calls and its deadlines."""
 
 from __future__ import annotations
 
@@ -26,10 +26,10 @@ from dynamo_ray.core.messages.messages import (
 
 
 class Call(NamedTuple):
-    """A request to a node: `send` is the state machine's effect, `part` what was really sent.
+    """A request that a coordinator sent to a node.
 
-    They differ if the ring has changed since the operation began. `combined` is set if the
-    message was sent in several parts.
+    `send` is what the state machine requested, and `part` is what was actually sent. They differ if
+    the ring has changed meanwhile. `combined` collects the replies if the message was split.
     """
 
     send: Send
@@ -43,16 +43,14 @@ class Call(NamedTuple):
 
 
 class Operation(KeyGroup):
-    """A group of a request in flight: its state machine, its open calls, and its deadlines.
+    """A put or get in flight, for those keys of a client request that share a route.
 
-    After `end` nothing is sent for it, and receivers do nothing for it: a coordinator that was
-    paused for long must not resume with writes that the others have forgotten since (rule
-    joint-removal).
+    `end` is the time after which no message of the operation is sent or takes effect. It stops a
+    coordinator that was paused from bringing back deleted data (rule joint-removal).
 
-    `suspected` are the nodes that were suspected when its request was split into groups; its route
-    already avoids them. `ring` is the ring of that time. `reached` has for each node that got a
-    message the nodes in whose place it got it, because one copy must not count for two owners.
-    `begun_ms` is when it began, by the wall clock.
+    `ring` and `suspected` are the ring and the suspected nodes at the operation's creation.
+    `reached` maps each actual receiver to the nodes that its messages were meant for, so that one
+    copy never counts for two owners. `begun_ms` is the wall time of the start.
     """
 
     __slots__ = (
@@ -84,7 +82,7 @@ class Operation(KeyGroup):
         self.reached: dict[bytes, set[bytes]] = {}
 
     def is_obsolete(self, send: Send) -> bool:
-        """True for a Mint that is no longer waited for: sent again, it would be a second put."""
+        """True if `send` is a mint that is no longer awaited, and so must not be sent again."""
         if not isinstance(send.message, Mint):
             return False
         return not (isinstance(self.state_machine, Put) and self.state_machine.mints_at(send.node))
@@ -103,7 +101,7 @@ class Operation(KeyGroup):
         return len({ring.owners(partition) for partition in message.partitions}) > 1
 
     def retry_parts(self, call: Call, ring: Ring, suspected: frozenset[bytes]) -> list[Part] | None:
-        """Return the parts in which to send a refused message again; None to give up."""
+        """Return a refused call's message, split among the current owners, or None to give up."""
         send = call.send
         if call.tries >= TRIES or self.is_obsolete(send):
             return None
@@ -119,7 +117,7 @@ class Operation(KeyGroup):
             self.reached[node] = {meant}
 
     def on_end(self, send: Send, reply: Any) -> list[OperationEffect]:
-        """Pass a reply or Failed to the state machine. An unexpected reply is a failure."""
+        """Pass a node's reply to the state machine. An unexpected reply counts as a failure."""
         machine, node, message = self.state_machine, send.node, send.message
         if isinstance(reply, Refused) and reply.code != Code.UNKNOWN:
             return machine.on_refused(node, reply.code, message, reply.text)
@@ -134,13 +132,13 @@ class Operation(KeyGroup):
         return machine.on_failure(node, maybe_applied, message)
 
     def _is_free(self, parts: Sequence[Part], send: Send) -> bool:
-        """True if no node that would get a copy this way has got one in another node's place."""
+        """True if sending `parts` would not let one node's copy count twice towards the quorum."""
         others = _held_by(parts) - _held_by([send])
         return all(self.reached.get(node, set()) <= {send.node} for node in others)
 
 
 def calls_of(send: Send, parts: Sequence[Part], before: Call | None = None) -> list[Call]:
-    """Return the calls for these parts; `before` is the refused call that they replace, if any."""
+    """Return one Call per part of a message. `before` is the refused call that is being retried."""
     if before is None and len(parts) == 1:
         return [Call(send, parts[0])]
     combined, tries = (before.combined, before.tries + 1) if before is not None else (None, 1)
@@ -152,7 +150,7 @@ def calls_of(send: Send, parts: Sequence[Part], before: Call | None = None) -> l
 
 
 def _held_by(sent: Iterable[Part | Send]) -> set[bytes]:
-    """Return the nodes that will hold a copy, now or once hints are delivered."""
+    """Return the receivers of these messages, and the owners that their hints name."""
     return {
         node for one in sent for node in (one.node, getattr(one.message, "hint_for", b"")) if node
     }

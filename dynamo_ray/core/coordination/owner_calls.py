@@ -1,25 +1,16 @@
-"""Clients' requests at a coordinator, and its calls to the owners of the keys, for all keys.
+"""The base class of coordinators: it queues client requests and tracks the calls to nodes.
 
-    request ─► its turn ─► groups of keys with the same owners ─► ToNode(call) ─► owners
-    answer  ◄─ ToClient ◄─ what replies mean: the subclass ◄─ replies, failures, suspicions
+`Coordinator` (ordinary keys) and `ExactRequests` (exact keys) decide what the replies mean. The
+base class starts requests fairly (coordination/fairness.py), matches replies to calls, and handles
+deadlines and suspected nodes. If a node refuses a call because its ring differs, both sides
+exchange views and the call is retried.
 
-`Coordinator` counts quorums for ordinary keys, and `ExactRequests` finds one owner that proposes
-the change of an exact key. Both get from here:
+A coordinator holds only the requests in flight, so any coordinator can serve any request, and
+losing one loses no data. Callers pass in the time: `now` is monotonic time in seconds, and
+`wall_ms` is wall time.
 
-- turns: if clients send more than the owners can process, they take turns
-  (coordination/fairness.py)
-- calls: each has a number, and belongs to the group that waits for its reply
-- other owners: if a node refuses a call because it has another ring, both sides exchange their
-  views, once for all calls that wait for that node. Then the call is resumed
-- deadlines and suspicions, by group
-
-A coordinator holds nothing but the requests in flight, so any coordinator can take any request, and
-losing one loses no data. Time is an argument: `now` in seconds of this process's monotonic clock,
-`wall_ms` of its wall clock.
-
-Only groups that a caller waits for count against the bound on requests (rule bounded-resources). A
-node that hangs keeps answered groups open until it is suspected. Their number is bounded by the
-calls that may be open to one node, plus those that wait for an exchange of views.
+Only unanswered requests count against the in-flight limit (rule bounded-resources). Answered ones
+may stay open while a node hangs, but the limit on open calls per node keeps their number small.
 """
 
 from __future__ import annotations
@@ -44,7 +35,7 @@ from dynamo_ray.core.values import value
 
 @value
 class ToNode:
-    """Effect: send a request to a node; it expires `timeout_s` from now on the node's clock."""
+    """Effect: send a request to a node, which drops it if it cannot start within `timeout_s`."""
 
     node: bytes
     call: int
@@ -63,11 +54,11 @@ Out = ToNode | ToClient | Exchange
 
 
 class KeyGroup:
-    """Keys of a client's request that are started together, because they have the same `owners`.
+    """Keys of a client's request that are processed together, because they have the same owners.
 
-    `results` are those of the request, and `rows` the group's part of them. `weight` estimates the
-    work for the owners (coordination/concurrency_limit.py), and `reads` is the number of keys to
-    read. `calls` are the open calls, by number; each has a `node`.
+    `rows` are the indexes of these keys in the request, and `results` collects the results of the
+    whole request. `weight` estimates the work for the owners (coordination/concurrency_limit.py).
+    `reads` is the number of keys to read. `calls` holds the open calls by call number.
     """
 
     __slots__ = (
@@ -124,7 +115,7 @@ class OwnerCalls(ABC, Generic[G]):
 
     @property
     def in_flight(self) -> int:
-        """The number of groups in progress, answered ones included, plus the requests that wait."""
+        """The number of queued requests plus open groups of keys, including answered ones."""
         return len(self._groups) + self._fairness.waiting
 
     # ---- events
@@ -139,10 +130,10 @@ class OwnerCalls(ABC, Generic[G]):
         client: Hashable = None,
         steps: Steps | None = None,
     ) -> list[Out]:
-        """Start a client's request, queue it for its turn, or refuse it at once as a whole.
+        """Start, queue or refuse a client's request, and return the effects.
 
-        `expires` is a reading of this coordinator's clock, made by the client. Requests with an
-        equal `client` share one part of the owners' capacity. `steps` records a trace.
+        `expires` is the deadline in this coordinator's monotonic time. `client` identifies the
+        sender for fair queueing. `steps`, if given, records a trace.
         """
         fairness, limit, most = self._fairness, self._limit, self._limits.in_flight
         limit.is_shared = fairness.is_shared(client, now)
@@ -193,7 +184,7 @@ class OwnerCalls(ABC, Generic[G]):
     def on_suspected(
         self, suspected: frozenset[bytes], new: frozenset[bytes], now: float, wall_ms: int
     ) -> list[Out]:
-        """Stop waiting for `new` suspects. Their calls stay open: a late reply is still useful."""
+        """Update the suspected nodes, and stop waiting for the `new` ones. Late replies count."""
         self._now, self._wall_ms = now, wall_ms
         self.routing = replace(self.routing, suspected=suspected)
         for group in list(self._groups) if new else ():
@@ -214,29 +205,29 @@ class OwnerCalls(ABC, Generic[G]):
 
     @abstractmethod
     def wakes_at(self) -> float | None:
-        """Return when `on_wake` should be called next, on the monotonic clock."""
+        """Return the monotonic time at which to call `on_wake`, or None if no timer is set."""
 
     @abstractmethod
     def on_wake(self, now: float, wall_ms: int, silence_s: Silence) -> list[Out]:
-        """Continue what waited until now. `silence_s` is the time since a node's last message."""
+        """Handle timers that are due. `silence_s(node)` is the time since a node's last message."""
 
-    # ---- what depends on the kind of keys
+    # ---- implemented separately for ordinary and exact keys
 
     @abstractmethod
     def _split(self, request: QueuedRequest) -> tuple[RowResults, Sequence[G]]:
-        """Check a request, and split its valid rows into groups."""
+        """Validate a request. Return its result collector, and its keys grouped by owners."""
 
     @abstractmethod
     def _start(self, group: G) -> None:
-        """Send the first calls of a group."""
+        """Send the first calls to the owners of a group of keys."""
 
     @abstractmethod
     def _handle(self, group: G, call: int, sent: Any, end: Any) -> None:
-        """Handle the end of a call: a reply, or Failed."""
+        """Handle the result `end` of a call, which is either the node's reply or a Failed."""
 
     @abstractmethod
     def _resume(self, group: G, sent: Any) -> None:
-        """Send a call again whose node had another ring; both rings are probably equal by now."""
+        """Retry a call that a node refused because of its epoch, after views were exchanged."""
 
     @abstractmethod
     def _on_silent(self, group: G, calls: Sequence[Any]) -> None:
@@ -244,12 +235,12 @@ class OwnerCalls(ABC, Generic[G]):
 
     @abstractmethod
     def _on_deadline(self, group: G) -> None:
-        """End a group whose time is up."""
+        """Finish a group of keys whose deadline has passed."""
 
-    # ---- turns
+    # ---- queueing
 
     def _effects(self) -> list[Out]:
-        """Start waiting requests while the owners have room, and return the event's effects."""
+        """Start queued requests while the nodes have capacity, and return all pending effects."""
         fairness, limit = self._fairness, self._limit
         while fairness.waiting and limit.has_room:
             request, weight = fairness.next(), 0
@@ -262,7 +253,7 @@ class OwnerCalls(ABC, Generic[G]):
         return out
 
     def _start_next(self, request: QueuedRequest, is_light: bool = False) -> int:
-        """Start the next group; return its weight. If `is_light`, it takes no room."""
+        """Start the request's next group of keys. Return the weight charged, 0 if `is_light`."""
         if request.waiting is None:
             results, groups = self._split(request)
             request.waiting = list(reversed(groups))
@@ -324,7 +315,7 @@ class OwnerCalls(ABC, Generic[G]):
         is_awaited: bool = True,
         is_owner: bool = True,
     ) -> int:
-        """Record a call and return its new number. `kind` and `is_owner` are for a trace."""
+        """Register a call to a node and return its number. `kind` and `is_owner` are traced."""
         self._last_call = call = self._last_call + 1
         if is_awaited:
             self._by_call[call] = group

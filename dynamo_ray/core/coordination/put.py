@@ -1,24 +1,16 @@
-"""The state machine of puts: mint at an owner, copy to the others, answer at W (Dynamo §4.5, §4.6).
+"""The state machine of a put: mint at one owner, copy to the others, answer after W copies.
 
-                  minted               W acks: Done(ok)
-    start ─► MINTING ─────► SPREADING ─────────────────► … stragglers, stand-ins ─► closed
-               │  refused, failed: try the next candidate, with the same put ids
-               │  late: try the next healthy owner as well; the first answer counts
-               └─ no candidate left: Done(unavailable; overloaded if a node refused due to load;
-                                     unknown once a mint may have been applied)
+A coordinator cannot mint, because it has no counter that survives a restart. So it sends the value
+to one owner, gets back the delta, and sends the delta to the other owners. If the mint is refused,
+fails or is slow, the next candidate gets it with the same put ids, and the first reply counts.
 
-A coordinator cannot mint (it has no counter that survives a restart). So it sends the value to one
-owner, gets back the delta for the key's state, and sends the delta to the other owners. Only nodes
-that have merged and persisted it count towards W. Under a sloppy quorum stand-ins with a hint count
-too, under a strict one only owners. The work goes on after the answer: if an owner fails later, a
-stand-in still gets its copy.
+A node counts towards W once it has merged and persisted the delta. Stand-ins count under a sloppy
+quorum, but not under a strict one (Dynamo §4.5, §4.6). They replace owners that are unresponsive or
+overloaded, even after the caller has its answer. If no stand-in is available, the put waits for the
+owner or resends the copy until the deadline.
 
-A node that is silent or overloaded may still be alive. Stand-ins take its place; if there are none,
-the put waits for its answer, or sends the copy again, until the caller's time is up.
-
-Once a mint was sent a put has one of three ends: ok, unknown, or a refusal by every receiver (rule
-known-outcomes). Events name the node that they come from. They may come late, twice or after the
-end without doing harm.
+A put is reported as failed only if no node can have applied it. Otherwise its outcome is ok or
+unknown (rule known-outcomes). Late and duplicate events are harmless.
 """
 
 from __future__ import annotations
@@ -44,7 +36,7 @@ from dynamo_ray.core.messages.messages import (
 
 
 class QuorumState(Enum):
-    """The result of a count. PENDING also means that an event decided nothing."""
+    """Whether a quorum is met, can no longer be met (LOST), or is still undecided."""
 
     PENDING = "pending"
     MET = "met"
@@ -52,14 +44,14 @@ class QuorumState(Enum):
 
 
 def verdict(required: int, received: int, possible: int) -> QuorumState:
-    """Judge a count; `possible` are the acknowledgements received plus those that may come."""
+    """Return the state of a quorum. `possible` counts received plus outstanding acks."""
     if received >= required:
         return QuorumState.MET
     return QuorumState.LOST if possible < required else QuorumState.PENDING
 
 
 NO_MEMORY = "the nodes' memory is full"
-# Ends that mean that every minter refused without applying anything.
+# Outcomes for which no node has applied the put.
 NOT_BEGUN = frozenset({Code.UNAVAILABLE, Code.NO_MEMORY, Code.OVERLOADED})
 
 
@@ -70,9 +62,12 @@ class Phase(Enum):
 
 
 class Put:
-    """Puts that share a route. If `doubtful`, an earlier attempt may have applied them."""
+    """The state machine for a batch of puts that share a route.
 
-    # Defaults on the class, because most puts change few of them.
+    `doubtful` means that an earlier attempt may already have applied them.
+    """
+
+    # Class-level defaults save time, because most puts change few of them.
     _phase = Phase.MINTING
     answered = False
     _reason = ""
@@ -97,12 +92,12 @@ class Put:
         self._represented: dict[bytes, bytes] = {}
         self._pending: set[bytes] = set()
         self._silent: set[bytes] = set()  # suspected while they had an open call
-        self._deferred: set[bytes] = set()  # refused a copy for now; to be sent it again
+        self._deferred: set[bytes] = set()  # nodes that could not accept a copy yet
         self._retry_ticks = 0
         self._acks: set[bytes] = set()
         self._removed: frozenset[bytes] = frozenset()
         self._results = MintedKeys(mint)
-        self.minter = b""  # the node whose mint was the first to be answered
+        self.minter = b""  # the first node that replied to the mint
 
     @property
     def closed(self) -> bool:
@@ -132,17 +127,15 @@ class Put:
         return self._mint_at_next() if is_due else []
 
     def on_split(self, node: bytes) -> bool:
-        """Take back a mint that was not sent, because the keys no longer have the same owners.
+        """Cancel an unsent mint for `node`, because the keys no longer have the same owners.
 
-        Returns True if no other node is minting: then the put may start again, as one put for each
-        route. Otherwise that happens once the present minters have failed, because this candidate
-        is next again.
+        Returns True if no other node is minting, so that the put can restart as one put per route.
         """
         self._minting.take_back(node)
         return not self._minting.in_progress
 
     def mints_at(self, node: bytes) -> bool:
-        """True while the put waits for that node to mint, and no node has confirmed a mint."""
+        """True if the put is waiting for `node` to mint, and no other node has minted it yet."""
         return self._phase is Phase.MINTING and node in self._minting.in_progress
 
     def on_merged(self, node: bytes) -> list[OperationEffect]:
@@ -150,7 +143,7 @@ class Put:
         self._silent.discard(node)
         if self._phase is Phase.SPREADING:
             self._acks.add(node)
-        return self._after_vote()
+        return self._check_quorum()
 
     def on_refused(
         self, node: bytes, code: int, request: Any = None, text: str = ""
@@ -158,7 +151,7 @@ class Put:
         if is_too_new(code, request) and self.mints_at(node):
             return [Send(node, replace(request, again=False))]
         if code in BUSY:
-            # Report load, whatever other nodes lack: this node may accept the put a moment later.
+            # Overload takes precedence over other reasons, because a retry may soon succeed.
             self._reason = text if code == Code.OVERLOADED and text else TOO_MUCH
             self._failure_code = Code.OVERLOADED
         elif self._failure_code == Code.OVERLOADED:
@@ -177,19 +170,19 @@ class Put:
         if self._phase is Phase.MINTING:
             return self._not_minted(node, maybe_applied)
         if isinstance(request, Mint) and self._minting.on_end(node):
-            return self._after_vote()
+            return self._check_quorum()
         is_over = self._phase is Phase.CLOSED or isinstance(request, Mint)
         effects = None if is_over else self._replace(node)
-        return [] if effects is None else effects + self._after_vote()
+        return [] if effects is None else effects + self._check_quorum()
 
     def on_unsent(self, send: Send) -> list[OperationEffect]:
-        """Handle a message that was not sent, because its receiver is suspected by now."""
+        """Handle a message that was not sent because its node is now suspected."""
         if isinstance(send.message, Merge):
             return self.on_deferred(send.node)
         return self.on_failure(send.node, False, send.message)
 
     def on_suspected(self, node: bytes) -> list[OperationEffect]:
-        """Continue with other nodes in place of a silent one. Its late answer still counts."""
+        """Use another node in place of a suspected one, whose late reply still counts."""
         if self._phase is Phase.MINTING and self._minting.on_end(node):
             self._silent.add(node)
             return self._mint_at_next() if self._minting.is_stuck else []
@@ -197,23 +190,23 @@ class Put:
             return []
         effects = self._replace(node) or []
         self._silent.add(node)
-        return effects + self._after_vote()
+        return effects + self._check_quorum()
 
     def on_deferred(self, node: bytes) -> list[OperationEffect]:
-        """Handle that a node takes no copy now: use a stand-in, or send the copy again later."""
+        """Handle a node that cannot accept its copy now, by using a stand-in or retrying later."""
         effects = self._replace(node) if self._phase is Phase.SPREADING else None
         if effects is None:
             return []
         if not effects:
             self._deferred.add(node)
-        return effects + self._after_vote()
+        return effects + self._check_quorum()
 
     @property
     def has_deferred(self) -> bool:
         return bool(self._deferred) and not self.answered
 
     def retry_deferred(self) -> list[OperationEffect]:
-        """Send copies again that no node took, at growing intervals."""
+        """Resend the copies that nodes could not accept, with exponential backoff over ticks."""
         self._retry_ticks += 1
         if self._retry_ticks & (self._retry_ticks - 1):
             return []
@@ -221,10 +214,9 @@ class Put:
         return [effect for node in later for effect in self._send(node)]
 
     def on_removed(self, nodes: frozenset[bytes]) -> list[OperationEffect]:
-        """Discard the acknowledgements of owners that were removed or replaced.
+        """Discard the acks of owners that left the cluster, and send copies to their replacements.
 
-        The replacement of such an owner may have been rebuilt before the other owners had this put.
-        So it is sent a copy, and counts once it has acknowledged that.
+        A replacement may have been rebuilt before the other owners had this put.
         """
         gone = nodes.intersection(self._route.owners)
         held = sorted(self._acks & gone) if self._phase is Phase.SPREADING else []
@@ -233,7 +225,7 @@ class Put:
         return [effect for node in held for effect in self._send(node)]
 
     def on_deadline(self) -> list[OperationEffect]:
-        """End the caller's wait. A second call ends the work that goes on after the answer."""
+        """Time out the put or, if it is already answered, stop placing the remaining copies."""
         if self.answered:
             self._phase = Phase.CLOSED
             return []
@@ -283,7 +275,7 @@ class Put:
             return self._send(node) + self._spread(node)
         self._acks.add(node)
         own = self._send(node) if lacks_marks else []
-        return own + self._spread(node) + self._after_vote()
+        return own + self._spread(node) + self._check_quorum()
 
     def _spread(self, minter: bytes) -> list[OperationEffect]:
         effects: list[OperationEffect] = []
@@ -298,7 +290,7 @@ class Put:
         return effects
 
     def _replace(self, node: bytes) -> list[OperationEffect] | None:
-        """Stop expecting a copy at a node, and try a stand-in. None if no copy was expected."""
+        """Send a failed node's copy to a stand-in. Return None if the node had no copy pending."""
         if node in self._silent:  # a stand-in was already tried when it was suspected
             self._silent.discard(node)
             return []
@@ -324,14 +316,14 @@ class Put:
         behind = sorted(self._acks | self._pending | {node})
         return [effect for one in behind for effect in self._send(one)]
 
-    def _after_vote(self) -> list[OperationEffect]:
+    def _check_quorum(self) -> list[OperationEffect]:
         if self._phase is not Phase.SPREADING:
             return []
         effects: list[OperationEffect] = []
         if not self.answered:
             received = self._counted(self._acks)
-            hoped = self._pending | self._silent | self._deferred
-            possible = received + self._counted(hoped - self._acks)
+            outstanding = self._pending | self._silent | self._deferred
+            possible = received + self._counted(outstanding - self._acks)
             now = verdict(self._w, received, possible)
             if now is QuorumState.MET:
                 effects = self._end(Code.OK, received)

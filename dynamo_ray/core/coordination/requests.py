@@ -1,13 +1,11 @@
-"""A client's request at a coordinator: checked, split by route, and gathered into one reply.
+"""Validates a client's put or get request, splits it by route, and builds the reply.
 
-    ClientPut ─► PutRequest ─► groups of keys that share a route, each with a Put of its own
-                     ▲                     │ Done(outcome)
-                     └── on_outcome ◄──────┘     … all groups done: PutDone
+Each group of keys with the same route gets its own Put or Get state machine. An invalid key does
+not affect the other keys. If all keys fail because of overload, the whole request is refused,
+because clients retry such refusals automatically.
 
-An invalid key fails alone; the other keys are processed. If the nodes could start none of the keys
-because of load, the whole request is refused, because clients retry such refusals by themselves.
-Contexts are opened and sealed here: storage nodes see clocks, clients see tokens
-(versions/context.py).
+This module also converts between the opaque context tokens that clients see and the clocks that
+storage nodes see (versions/context.py).
 """
 
 from __future__ import annotations
@@ -51,7 +49,7 @@ from dynamo_ray.core.versions.version import (
     clock_of,
 )
 
-# Reasons for which one node does not mint a key, but another one may.
+# Failures of a mint that may not occur at another node.
 RETRIED_ELSEWHERE = frozenset({Code.NO_MEMORY, Code.UNAVAILABLE, Code.OVERLOADED})
 
 
@@ -68,9 +66,9 @@ class RoutingContext:
 
 
 class Group(NamedTuple):
-    """Keys of a request that share a route: their rows in the request, and their state machine.
+    """The keys of a request that share a route, and the Put or Get that handles them.
 
-    `owners` are the owners according to the route, and `epoch` is the digest of them (rule
+    `rows` are the indexes of the keys in the request. `epoch` is the digest of `owners` (rule
     same-ring). `weight` estimates the work for the nodes (coordination/concurrency_limit.py).
     """
 
@@ -98,17 +96,17 @@ class PutRequest(RowResults):
     def split_again(
         self, group: Group, routing: RoutingContext, slow: frozenset[bytes]
     ) -> list[Group]:
-        """Split a group that no node has minted, because its keys no longer share a route."""
+        """Regroup the keys of a put that is not minted yet, because their routes have changed."""
         assert isinstance(group.state_machine, Put)
         return self._groups(group.rows, routing, slow, group.state_machine.doubtful)
 
     def retry_elsewhere(
         self, group: Group, outcome: PutOutcome, routing: RoutingContext, slow: frozenset[bytes]
     ) -> list[Group]:
-        """Start keys again at another minter, if this one had no room for them but minted others.
+        """Return new groups that retry, at another node, the keys that the minter could not store.
 
-        Nothing was applied for these keys. The outcome of the other keys is recorded here. Returns
-        no groups if the outcome is final for all keys.
+        Records the results of the group's other keys. If the minter refused none or all of the
+        keys, records nothing and returns an empty list.
         """
         refused = {f.index for f in outcome.failures if f.code in RETRIED_ELSEWHERE}
         if not 0 < len(refused) < len(group.rows):
@@ -188,7 +186,7 @@ class PutRequest(RowResults):
 
 
 class GetRequest(RowResults):
-    """A ClientGet, from its checks to its GetDone. Hides expired values (rule dated-versions)."""
+    """A client's get request and its results. Expired values are hidden (rule dated-versions)."""
 
     def __init__(self, message: ClientGet, routing: RoutingContext) -> None:
         super().__init__(message, routing.settings.limits)
@@ -209,7 +207,7 @@ class GetRequest(RowResults):
     def reply(self, wall_ms: int) -> GetDone | Refused:
         if self._failures and (refused := _busy(self._message, self._failures)):
             return refused
-        # Both lists check simple states inline: a function call per key would cost more.
+        # The common case is inlined in both lists, to save a function call per key.
         states = [
             state
             if state is None or (state.startswith(SIMPLE_HEAD) and state[SIMPLE_EXPIRY] == NEVER)

@@ -1,13 +1,11 @@
-"""New receivers for messages if the ring has changed since their operation began (rule same-ring).
+"""Redirects an operation's messages if the ring has changed since it started (rule same-ring).
 
-An operation keeps the route with which it began. A message for the previous owner of a slot goes to
-the slot's present owner, whose answer counts in its place: the previous owner answered nothing, and
-the present owner holds all that it ever acknowledged (rule sealed-handover). So the state machines
-of puts and gets need not handle ring changes.
+A message for the previous owner of a slot goes to the current owner, whose reply counts instead.
+That is safe, because the current owner holds all writes that the previous one acknowledged (rule
+sealed-handover). So the state machines of puts and gets need not handle ring changes.
 
-Keys that shared a route may have different owners now. Then the message is sent in parts, and their
-answers are combined (coordination/combined_reply.py). A Mint is the exception: what is minted at
-different nodes continues as separate puts.
+If keys that shared a route now have different owners, the message is split and the replies are
+combined (coordination/combined_reply.py). A Mint is not split; it continues as separate puts.
 """
 
 from __future__ import annotations
@@ -23,7 +21,7 @@ TRIES = 6
 
 
 class Part(NamedTuple):
-    """Some rows of a message (None: all), with the receiver, the message to send, and the epoch."""
+    """The part of a message that goes to one node. `rows` are its key indexes, or None for all."""
 
     rows: Sequence[int] | None
     node: NodeId
@@ -38,21 +36,21 @@ def rerouted(
     message: Any,
     rows: Sequence[int] | None = None,
 ) -> list[Part] | None:
-    """Return the parts in which a message that was `meant_for` a node goes to the present owners.
+    """Redirect a message for the node `meant_for` to the current owners, split as needed.
 
-    `owners` are those of the operation's route. `rows` restricts the message to one part that was
-    sent before. Returns None if no node can take the place of `meant_for` for some of the keys.
+    `owners` are the owners when the operation started. `rows`, if given, selects some of the keys.
+    Returns one Part per receiver, or None if some key has no suitable receiver.
     """
     if type(message) not in COLUMNS:
         return None
-    going: dict[tuple[NodeId, ...], list[int]] = {}
+    rows_by_owners: dict[tuple[NodeId, ...], list[int]] = {}
     for row in range(len(message.partitions)) if rows is None else rows:
-        going.setdefault(ring.owners(message.partitions[row]), []).append(row)
-    is_whole = rows is None and len(going) == 1
+        rows_by_owners.setdefault(ring.owners(message.partitions[row]), []).append(row)
+    is_whole = rows is None and len(rows_by_owners) == 1
     parts = []
-    for present, some in going.items():
+    for present, some in rows_by_owners.items():
         part = message if is_whole else with_rows(message, COLUMNS[type(message)], some)
-        found = _placed(present, owners, meant_for, part)
+        found = _redirect(present, owners, meant_for, part)
         if found is None:
             return None
         epoch = ring.epoch_of(part.partitions[0])
@@ -60,13 +58,13 @@ def rerouted(
     return parts
 
 
-def _placed(
+def _redirect(
     present: tuple[NodeId, ...], owners: tuple[NodeId, ...], meant_for: NodeId, message: Any
 ) -> tuple[NodeId, Any] | None:
-    """Return the receiver among the `present` owners, and its message; None if there is none."""
+    """Return (receiver, message) after the owners changed to `present`, or None if no node fits."""
     if meant_for in owners:
         node = present[owners.index(meant_for)]
-        # an owner of another slot gets its own message: one copy must not count twice
+        # A node that owned another slot gets its own message, and must not count twice.
         return None if node != meant_for and node in owners else (node, message)
     if meant_for in present:
         return None  # this stand-in has become an owner

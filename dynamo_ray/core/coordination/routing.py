@@ -1,14 +1,8 @@
 """Routes: the nodes that should get a partition's requests now (Dynamo §4.3, §4.6).
 
-The ring defines who owns a partition, and changes with the membership. A route is one observer's
-view of which nodes should get the requests for it now. It is made for one operation and never
-changes.
-
-    owners     the first N nodes of the preference list, whether they can be reached or not
-    spares     the nodes after them; the healthy ones stand in for owners that cannot be reached
-    suspected  the nodes that this observer believes to be unreachable
-
-`StandIns` assigns the spares of one operation: each at most once, to one owner.
+A route is an immutable snapshot of one member's view. Its `owners` are the first N nodes of the
+preference list, reachable or not. Its `spares` are the remaining nodes, from which stand-ins are
+chosen. `suspected` are the nodes that the member believes to be unreachable.
 """
 
 from __future__ import annotations
@@ -24,7 +18,10 @@ Place = tuple[str, str]  # zone, computer
 
 @value
 class Route:
-    """Owners and spares, each in the order to try them. `places`: which nodes may fail together."""
+    """A partition's owners and possible stand-ins (`spares`), each in order of preference.
+
+    `places` maps each node to its zone and machine.
+    """
 
     owners: tuple[NodeId, ...]
     spares: tuple[NodeId, ...]
@@ -56,9 +53,8 @@ def minters(
 ) -> tuple[NodeId, ...]:
     """Return the nodes that may mint, in the order in which to try them.
 
-    First healthy owners (the `slow` ones last), then healthy spares, then suspected owners:
-    suspicion is only one observer's guess. Under a strict quorum no spare is tried, because a
-    spare's copy does not count.
+    Healthy owners come first (the `slow` ones last), then healthy stand-ins, then suspected owners.
+    Under a strict quorum stand-ins are omitted, because their copies do not count.
     """
     spares = () if strict else route.healthy_spares
     healthy = route.healthy_owners
@@ -81,16 +77,16 @@ class StandIns:
         self._used |= {node}
 
     def next_for(self, owner: NodeId) -> NodeId | None:
-        """Choose a spare for the owner's copy, if possible in a zone or machine without another."""
+        """Pick an unused stand-in for `owner`, preferring a zone or machine without a copy."""
         free = [node for node in self._route.healthy_spares if node not in self._used]
         if not free:
             return None
         self._replaced |= {owner}
-        found = self._apart(free) if self._route.places else free[0]
+        found = self._most_isolated(free) if self._route.places else free[0]
         self._used |= {found}
         return found
 
-    def _apart(self, free: list[NodeId]) -> NodeId:
+    def _most_isolated(self, free: list[NodeId]) -> NodeId:
         places = self._route.places
         others = self._used.union(self._route.healthy_owners) - self._replaced
         taken = {places[node] for node in others}

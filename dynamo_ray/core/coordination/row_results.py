@@ -1,4 +1,4 @@
-"""The results of a client's request. A row is a key with everything that belongs to it."""
+"""Collects the per-key results of a client's request. A row is one key and its arguments."""
 
 from __future__ import annotations
 
@@ -10,11 +10,14 @@ from dynamo_ray.core.messages.exact import ClientExact
 from dynamo_ray.core.messages.messages import ClientGet, ClientPut, Code, Failure
 from dynamo_ray.core.settings import Limits
 
-CROWDED = "the request's time ran out while it waited behind others at the coordinator"
+CROWDED = "the request timed out in the coordinator's queue, because the cluster is overloaded"
 
 
 class RowResults(ABC):
-    """Results by row, answered together. Rows of invalid size fail alone. `left`: not ended yet."""
+    """Collects one result per key of a request. `left` holds the indexes of unfinished keys.
+
+    Keys and values of invalid size fail at once, without affecting the others.
+    """
 
     def __init__(self, message: ClientPut | ClientGet | ClientExact, limits: Limits) -> None:
         self.left = set(range(len(message.keys)))
@@ -35,15 +38,15 @@ class RowResults(ABC):
         self._failures.append(why._replace(index=row))
 
     def on_not_started(self, rows: Iterable[int], copies: int) -> None:
-        """Fail rows whose turn did not come in time, while others of the request were started."""
+        """Fail the keys at `rows`, because they timed out in the coordinator's queue."""
         for row in rows:
             code = Code.UNKNOWN if self.is_doubtful(row) else Code.OVERLOADED
             self.fail(row, Failure(row, code, copies, 0, CROWDED))
 
     def is_doubtful(self, row: int) -> bool:
-        """True if the row is a write that may take effect although no answer came."""
+        """True if the write at index `row` may take effect although no node has confirmed it."""
         return False
 
     @abstractmethod
     def reply(self, wall_ms: int) -> Any:
-        """Return the client's answer, once no row is left."""
+        """Return the reply to the client. Called once every key has a result."""

@@ -1,22 +1,15 @@
 """Speculative mints: if a mint takes unusually long, another owner is tried as well.
 
-    mint ─► begin by 2 × p99, or drop it ─► answered within another p99 ─► fine
-                                                └─ not: the node is slow; try the next owner
+This saves a put from waiting until the slow node is suspected. But two mints create two versions of
+one put, and if only one of them is overwritten, the old value reappears (rule known-outcomes). So
+the first node must start the mint within twice its p99 latency, or drop it. The second node is
+tried only after that time, plus the time for a reply.
 
-A silent node is suspected after `suspect_s`, and a request need not wait that long. But a second
-mint is not as harmless as a second read: the two make two versions of one put (rule
-known-outcomes). If one of them is replaced, the other remains beside the version that replaced it,
-as an old value that came back. So the first node must start the mint within a short time, by its
-own clock, or drop it, and the second node is tried only after that time plus the time for an
-answer. A node that was paused therefore drops, when it resumes, the mints that another node has
-done meanwhile.
+A node counts as slow until it acknowledges a write, and meanwhile other nodes mint first. Only a
+small share of all mints may be speculative, so that overload is not doubled. If the coordinator's
+own timer fires late, it does not blame the nodes for missing replies.
 
-While a node is slow, other nodes are tried first for mints, so nothing is done twice. A node counts
-as slow until it is seen to have persisted something. Only a share of the mints may be speculative,
-so that overload is not doubled. A coordinator that wakes up late itself draws no conclusion from
-missing answers.
-
-Times are readings of the coordinator's monotonic clock, in seconds.
+Times are in seconds of the coordinator's monotonic time.
 """
 
 from __future__ import annotations
@@ -30,13 +23,13 @@ from dynamo_ray.core.messages.messages import Code, Merged, Minted, Refused
 
 QUANTILE = 0.99
 LEAST_S = 0.05  # shorter waits are normal jitter
-ANSWER_S = 0.15  # the time for an answer to arrive: waiting for it is better than a second mint
+ANSWER_S = 0.15  # the minimum time to wait for a reply before a second mint
 UNKNOWN_S = 0.1  # the assumed p99 of a node with too few samples
-FAULT_S = 1.0  # slower answers were delayed by a fault and are no sample of the normal latency
+FAULT_S = 1.0  # higher latencies are caused by faults, and are not sampled
 SHARE = 0.05  # the share of all mints that may be speculative
 BURST = 50.0
 LATE_WAKE_S = 0.025
-MOST_KEYS = 64  # mints of more keys are not watched: they take long because of their size
+MOST_KEYS = 64  # larger mints are slow because of their size, and are never speculated on
 
 
 Silence = Callable[[bytes], float]
@@ -46,9 +39,9 @@ class Speculation:
     def __init__(self) -> None:
         self._latencies: dict[bytes, Latencies] = {}
         self._open: dict[int, tuple[bytes, float]] = {}
-        self._agenda: list[tuple[float, int]] = []
+        self._timers: list[tuple[float, int]] = []
         self.slow: frozenset[bytes] = frozenset()
-        """The nodes that were late and have persisted nothing since. Other nodes mint first."""
+        """The nodes that were slow to mint and have acknowledged no write since."""
         self._tokens = BURST
         self.speculated = 0
 
@@ -61,23 +54,23 @@ class Speculation:
         return (latencies.quantile(QUANTILE) if latencies else None) or UNKNOWN_S
 
     def patience_s(self, node: bytes) -> tuple[float, float]:
-        """Return in how many seconds a node must begin a mint, and when to try another node."""
+        """Return the seconds in which `node` must start a mint, and until another node is tried."""
         usual_s = self.p99_s(node)
         begin_s = max(LEAST_S, 2 * usual_s)
         return begin_s, begin_s + max(ANSWER_S, usual_s)
 
     def on_paces(self, node: bytes, mints: int, took_s: Sequence[float]) -> None:
-        """Record the latencies `took_s` of some of `mints` that were not watched one by one."""
+        """Record that the fast path sent `mints` mints to `node`; `took_s` samples latencies."""
         self._tokens = min(BURST, self._tokens + SHARE * mints)
         for one_s in (one_s for one_s in took_s if one_s <= FAULT_S):
             self._latencies.setdefault(node, Latencies()).add(one_s)
 
     def on_mint(self, call: int, node: bytes, now: float) -> float:
-        """Record a mint. Returns within how many seconds the node must begin or drop it."""
+        """Record a mint sent to `node`. Return the seconds within which the node must start it."""
         begin_s, late_s = self.patience_s(node)
         self._open[call] = node, now
         self._tokens = min(BURST, self._tokens + SHARE)
-        heappush(self._agenda, (now + late_s, call))
+        heappush(self._timers, (now + late_s, call))
         return begin_s
 
     def on_reply(self, call: int, node: bytes, message: Any, now: float) -> None:
@@ -105,7 +98,7 @@ class Speculation:
             self.slow -= {node}
 
     def on_suspected(self, nodes: frozenset[bytes]) -> None:
-        """Forget that these nodes are slow: they get no requests while they are suspected."""
+        """Stop treating these nodes as slow, because suspected nodes are avoided anyway."""
         self.slow -= nodes
 
     def on_speculated(self) -> None:
@@ -113,15 +106,14 @@ class Speculation:
         self._tokens -= 1.0
 
     def late(self, now: float, silence_s: Silence) -> list[int]:
-        """Return the calls that have waited too long, and mark their nodes as slow.
+        """Return the call numbers of overdue mints, and record their nodes as slow.
 
-        `silence_s` returns how long ago the last message came from a node. If one came well after
-        the mint was sent, the node has read the mint, and begun or dropped it. Its answer is on its
-        way, and a second mint would only make a second version.
+        `silence_s(node)` is the time since the node's last message. A mint is not overdue if its
+        node has sent a message since, because the reply is then probably on its way.
         """
         found = []
-        while self._agenda and self._agenda[0][0] <= now:
-            due, call = heappop(self._agenda)
+        while self._timers and self._timers[0][0] <= now:
+            due, call = heappop(self._timers)
             if call not in self._open:
                 continue
             node, sent_at = self._open[call]
@@ -133,29 +125,26 @@ class Speculation:
         return found
 
     def postpone(self, call: int, now: float) -> None:
-        heappush(self._agenda, (now + LEAST_S, call))
+        heappush(self._timers, (now + LEAST_S, call))
 
     def wakes_at(self) -> float | None:
-        while self._agenda and self._agenda[0][1] not in self._open:
-            heappop(self._agenda)
-        return self._agenda[0][0] if self._agenda else None
+        while self._timers and self._timers[0][1] not in self._open:
+            heappop(self._timers)
+        return self._timers[0][0] if self._timers else None
 
 
 GROWTH = 1.25
-EDGES = tuple(0.0005 * GROWTH**turn for turn in range(45))  # seconds, upper ends
+EDGES = tuple(0.0005 * GROWTH**turn for turn in range(45))  # upper edges of buckets, in seconds
 KEEP = 2000.0  # at this many samples all counts are halved
 ENOUGH = 50  # the least number of samples for a quantile
 
 
 class Latencies:
-    """A histogram of durations in seconds that forgets old samples.
+    """A latency histogram, in seconds, in which old samples decay.
 
-    Buckets grow by a quarter, so a quantile is at most a quarter too high on any scale. Durations
-    above the last edge count in the last bucket. After every KEEP samples all counts are halved, so
-    that old samples weigh little.
-
-    Law: at least the requested share of the samples, by their present weight, is at or below a
-    quantile.
+    Each bucket is 25 % wider than the previous one, so quantiles are at most 25 % too high, and
+    never too low unless they exceed the last bucket. All counts are halved when their sum reaches
+    KEEP.
     """
 
     __slots__ = ("_counts", "_samples", "_weight")
@@ -174,7 +163,7 @@ class Latencies:
             self._weight /= 2
 
     def quantile(self, share: float) -> float | None:
-        """Return the duration that this share of the samples stays within; None if too few."""
+        """Return the latency at quantile `share` (0 to 1), or None if there are too few samples."""
         if self._samples < ENOUGH:
             return None
         wanted, below = share * self._weight, 0.0

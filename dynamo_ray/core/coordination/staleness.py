@@ -1,21 +1,15 @@
-"""Staleness of reads: a prediction (PBS, Bailis et al., VLDB 2012), and a count of what happened.
+"""Predicts and counts stale reads (Probabilistically Bounded Staleness, Bailis et al., VLDB 2012).
 
-    write  ── mint ──► an owner ── merge ──► the others         W copies: acknowledged
-                                                └─ t later ─► a read of all; R answers decide
+A read misses a write if its first R replies all come from owners that do not have the write yet.
+From measured writes and reads, `misses` predicts for each W and R how long after its
+acknowledgement a write can be missed. With R + W > N that time is never above 0.
 
-A read misses the write if its first R answers all come from owners that did not have the write when
-the read reached them. `misses` takes measured pairs of a write and a read, assumes any age between
-them, and computes for each W and R below which age the read would have missed the write. Laws:
+The paper samples the delays of writes and reads independently, which needs synchronised system
+clocks and lets a read overtake a write that is queued at the same node. This module measures the
+difference of the two delays instead (`lags`).
 
-- with R + W > N no age is above 0: an owner that acknowledged is among the first R
-- the older the write, and the larger R or W, the less likely it is missed
-
-The paper samples the delays of copies and of reads independently. That needs synchronised clocks,
-and lets a read overtake a copy that is queued at the same node. Here the difference of the two
-delays is measured: for how long after a copy was sent a read still misses it (`lags`).
-
-The prediction ignores stand-ins and nodes that do not answer. `StaleReads` counts what really
-happened to reads. All times are in ms.
+The prediction ignores stand-ins and unresponsive nodes. `StaleReads` counts the stale reads that
+actually occur. All times are in ms.
 """
 
 from __future__ import annotations
@@ -33,10 +27,10 @@ QUANTILES = 200
 
 @value
 class Probe:
-    """Durations of a write and a read that ran at the same time.
+    """The measured latencies of one write and a concurrent read, in ms.
 
-    `minted` is the duration of the mint, `merges` those of the merges at the other owners, and
-    `fetches` those of the read at each owner.
+    `minted` is the latency of the mint, `merges` that of the merge at each other owner, and
+    `fetches` that of the read at each owner.
     """
 
     minter: str
@@ -47,27 +41,27 @@ class Probe:
 
 @value
 class Lag:
-    """Sorted durations of a node's merges, and the `lags` of its copies.
+    """Estimates how long a write that was sent to one node stays invisible to reads there.
 
-    A copy that was acknowledged late is assumed to have arrived late.
+    `merges` holds the node's sorted write latencies, and `lags` the quantiles of the invisible
+    time. A write with a high latency is assumed to have a correspondingly high lag.
     """
 
     merges: Sequence[float]
     lags: Sequence[float]
 
     def of(self, took: float) -> float:
-        """Return for how long a read misses a copy that was acknowledged after `took`."""
+        """Return how many ms a write stays invisible to reads, given its latency `took`."""
         rank = bisect_left(self.merges, took) * QUANTILES // len(self.merges)
         return min(took, self.lags[min(rank, QUANTILES - 1)])
 
 
 def lags(reads: Iterable[tuple[float, bool]]) -> list[float]:
-    """Return quantiles of how long after a copy was sent to a node a read of it misses the copy.
+    """Estimate how long a write stays invisible at a node after it is sent. Return quantiles.
 
-    `reads` has for each read how long after the copy it was sent, and if it missed the copy. One
-    read shows only if the copy was there at that moment, so the share of misses is fitted as a
-    function that never rises (pool adjacent violators). A node that never missed a copy has lags of
-    -inf.
+    Each item of `reads` holds the time from sending the write to sending a read, and whether that
+    read missed the write. The miss rate is fitted as a non-increasing function of that time (pool
+    adjacent violators). If no read missed a write, all quantiles are -inf.
     """
     in_order = sorted(reads)
     blocks: list[tuple[int, int, float]] = []  # misses, reads, and the end of the interval
@@ -87,11 +81,10 @@ def lags(reads: Iterable[tuple[float, bool]]) -> list[float]:
 
 
 def misses(probes: Iterable[Probe], lag_of: Mapping[str, Lag]) -> dict[Pair, list[float]]:
-    """Return for each W and R the sorted ages below which the reads miss the writes.
+    """Predict how long after its acknowledgement a write can still be missed by a read.
 
-    There is one age for each probe. What delays one copy may delay another one, and a busy node
-    also answers late. So a write and a read stay together as they were measured; only the age
-    between them varies.
+    Returns a sorted list of times for each (W, R), one per probe. The latencies of a probe are kept
+    together rather than sampled independently, because they are correlated.
     """
     found: dict[Pair, list[float]] = {}
     for probe in probes:
@@ -111,16 +104,16 @@ def misses(probes: Iterable[Probe], lag_of: Mapping[str, Lag]) -> dict[Pair, lis
 
 
 def share_above(ages: Sequence[float], age: float) -> float:
-    """Return the probability that a write of this age is missed, from sorted ages of `misses`."""
+    """Return the fraction of the sorted `ages` that are greater than `age`."""
     return (len(ages) - bisect_right(ages, age)) / len(ages) if ages else 0.0
 
 
 class Observation(NamedTuple):
-    """An observed write and a read of the same key.
+    """The measured timing of one write and one read of the same key.
 
-    `acks` are the times at which copies were acknowledged, in order, and `began` is the time at
-    which the read was sent to the owners, by the same clock. `is_stale` says for each answer, in
-    order of arrival, if the write was missing.
+    `acks` holds the sorted times at which the owners acknowledged the write, and `began` is the
+    time at which the read was sent. `is_stale` says for each reply to the read, in order of
+    arrival, whether it lacked the write.
     """
 
     acks: Sequence[float]
@@ -128,7 +121,7 @@ class Observation(NamedTuple):
     is_stale: Sequence[bool]
 
     def age(self, w: int) -> float:
-        """Return the time from W acknowledgements to the read; below 0 if the read was first."""
+        """Return the time from the write's `w`-th ack to the read, which may be negative."""
         return self.began - self.acks[w - 1]
 
     def is_missed(self, r: int) -> bool:
@@ -136,7 +129,7 @@ class Observation(NamedTuple):
 
 
 class ProbeCall(NamedTuple):
-    """A message to a node, and its times by one clock. `is_stale`: a read missed the write."""
+    """The send and reply times of a request to a node. `is_stale` is set if a read was stale."""
 
     node: str
     sent: float
@@ -151,7 +144,7 @@ class Probes:
         self._reads: dict[str, list[tuple[float, bool]]] = {}
 
     def add(self, copies: Sequence[ProbeCall], reads: Sequence[ProbeCall]) -> None:
-        """Add a write to all owners of a key, the minter first, and a read from all of them."""
+        """Record one probe: a write to each owner (minter first) and a read from each owner."""
         first, *others = copies
         merges = {copy.node: copy.answered - copy.sent for copy in others}
         fetches = {read.node: read.answered - read.sent for read in reads}
@@ -178,23 +171,25 @@ class Probes:
 def stale_reads(
     observations: Sequence[Observation], pair: Pair, low: float, high: float
 ) -> tuple[int, int]:
-    """Return how many reads missed a write, of how many, for ages from `low` to below `high`."""
+    """Return (stale reads, all reads) under the (W, R) in `pair`.
+
+    Only reads that started from `low` to `high` ms after the write's acknowledgement are counted.
+    """
     w, r = pair
     fitting = [one for one in observations if low <= one.age(w) < high]
     return sum(one.is_missed(r) for one in fitting), len(fitting)
 
 
-# ---- what really happened
+# ---- stale reads that actually occurred
 
 EDGES_MS = (1, 2, 5, 10, 20, 50, 100, 200, 500, 1000, 10_000)
 
 
 class StaleReads:
-    """Counts a coordinator's reads, and those that missed a write, by the age of the write.
+    """Counts a coordinator's reads, and its stale reads by the age of the missed write.
 
-    A read missed a write if a reply that came after its answer contains a write from before the
-    read. The age is the time from the mint to the start of the read, so writes count even if they
-    were not yet acknowledged.
+    A read was stale if a late reply contains an earlier write that the client's answer lacked. The
+    age is measured from the mint, so writes count even if they were not yet acknowledged.
     """
 
     __slots__ = ("_counts", "reads")
@@ -204,7 +199,7 @@ class StaleReads:
         self._counts = [0] * (len(EDGES_MS) + 1)
 
     def add(self, age_ms: float) -> None:
-        """Count a read that missed a write of this age. Writes after the read began are ignored."""
+        """Count a read that missed a write `age_ms` old. Negative ages are ignored."""
         if age_ms >= 0:
             self._counts[bisect_left(EDGES_MS, age_ms)] += 1
 

@@ -1,11 +1,8 @@
-"""The trace of one request at a coordinator.
+"""Records the trace of one request at a coordinator: every message to a node, and every reply.
 
-    begun ─► sent ─► ended, suspected ─► … ─► closed: no reply is awaited; the trace is sent
-                             └─ answered: the caller has its answer, the work goes on
-
-The Coordinator and ExactRequests report every message that they send for the request, and every
-reply. A trace only records and decides nothing. Times are readings of the coordinator's monotonic
-clock; the trace contains them in ms since the request came.
+Recording continues after the client has its answer, until no reply is outstanding. It never affects
+how the request is handled. Arguments are in monotonic seconds, and the finished trace shows ms
+since the request arrived.
 """
 
 from __future__ import annotations
@@ -17,13 +14,13 @@ from dynamo_ray.core.coordination.combined_reply import Failed
 from dynamo_ray.core.coordination.get import merge_columns
 from dynamo_ray.core.messages.messages import Code, Fetched, Minted, Refused
 
-# How long after the answer the trace waits for late replies, stand-ins and read repairs. It is
-# enough to suspect a node that hangs and to give its copy to another.
+# How long after the answer the trace waits for late replies, stand-ins and read repairs. This is
+# long enough to suspect a node that hangs and to send its copy to a stand-in.
 HOLD_S = 1.0
 
 
 class TracedCall:
-    """A message to a node. `kind` is mint, merge, fetch, operate or repair."""
+    """The trace of one call to a node. `kind` is mint, merge, fetch, operate or repair."""
 
     __slots__ = (
         "end",
@@ -54,7 +51,7 @@ class TracedCall:
 
 
 class Steps:
-    """The trace of one request. A `group` is a set of keys that is processed and closed as one."""
+    """Records the trace of one client request: its calls to nodes and their replies."""
 
     def __init__(self, now: float) -> None:
         self._began = now
@@ -104,7 +101,7 @@ class Steps:
     # ---- the finished trace
 
     def to_dict(self, name: Callable[[bytes], str], now: float) -> dict[str, Any]:
-        """Return the trace as plain values for JSON, in the form that client/traces.py reads."""
+        """Return the trace as a dict for JSON. `name` maps a node id to the node's name."""
         latest = self._latest()
         called = {call.node for call in self._all_calls}
         return {
@@ -141,7 +138,7 @@ class Steps:
         return row
 
     def _latest(self) -> dict[Hashable, Any]:
-        """Return for each group the merge of all states that were read."""
+        """Return the merge of all states that nodes returned, for each group of keys."""
         columns: dict[Hashable, list[Any]] = {}
         for call in self._all_calls:
             if isinstance(call.end, Fetched):

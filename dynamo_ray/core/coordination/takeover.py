@@ -1,4 +1,4 @@
-"""Data to hand a request from a coordinator's fast path over to its state machines."""
+"""The data with which a coordinator's fast path hands a request over to the state machines."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from dynamo_ray.core.values import value
 
 @value
 class FastPathRequest:
-    """A request of the fast path. `message` is None while only the fast path has read it."""
+    """A client request that the fast path has started. `message` is None until it is decoded."""
 
     to: Any
     message: ClientPut | ClientGet | None
@@ -24,7 +24,7 @@ class FastPathRequest:
 
 
 class SentCall(NamedTuple):
-    """A call that the fast path made for a request, and its reply, if any, received at `at`."""
+    """A call that the fast path sent to a node, with the reply (or None) and its arrival time."""
 
     call: int
     at: float

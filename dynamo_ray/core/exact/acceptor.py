@@ -1,18 +1,13 @@
 """An owner's votes on exact keys (the acceptor of CASPaxos).
 
-    Vote ─► does this node have all votes of its slot, and do both sides know the same lines?
-              no: refuse, and return the lines known here
-              yes, for each key: show · promise, if above every promise · accept, if not below one
+The acceptor votes only if it has all earlier votes of its slot and knows the same lines (vote
+histories) as the proposer. Otherwise it refuses and returns its own lines. A ballot from other
+lines is refused, because an owner that began a new line does not know the old line's promises. Each
+ballot is promised only once, so it is harmless if two proposers create the same ballot.
 
-Each ballot is promised only once, so two proposers may make the same ballot without harm. A ballot
-that was made under other lines is refused: the owner that began a new line does not know what was
-promised under the old one.
-
-Promises need no fsync of their own. From time to time the acceptor reserves a range of ballots on
-disk. After a restart, or once another node has the slot, every ballot of that range counts as
-promised for all keys of the partition.
-
-Rules one-vote-history, one-promise and fsynced-votes.
+Promises need no fsync of their own. Instead, the acceptor occasionally reserves a range of ballots
+on disk. After a restart or a move of the slot, the whole range counts as promised for all keys of
+the partition (rules one-vote-history, one-promise and fsynced-votes).
 """
 
 from __future__ import annotations
@@ -52,7 +47,7 @@ Row = tuple[int, bytes, bytes | None]  # partition, key, register
 
 
 class BallotRequest(NamedTuple):
-    """The request for one key in a Vote, which explains the fields."""
+    """A proposer's read, prepare or accept request for one key."""
 
     ballot: bytes
     content: bytes | None
@@ -64,23 +59,21 @@ class Acceptor:
     def __init__(self, me: bytes, registers: Registers, copies: int) -> None:
         self.registers = registers
         self.closed: frozenset[int] = frozenset()
-        """Partitions that are about to change hands; this node does not vote for them."""
+        """The partitions in which this node has stopped voting, because they are being moved."""
         self._me = me
         self._copies = copies
         self._memories: dict[int, Memory] = {}
         self._invalidated: dict[int, bytes] = {}
         self._promised: dict[int, bytes] = {}
-        """The ballot up to which an earlier run or owner had reserved promises, by partition. It
-        counts as promised for all keys.
-        """
+        """By partition, the highest ballot that was reserved before a restart or a move."""
         self._slots: dict[int, tuple[int, int]] = {}  # partition -> slot and its generation
         self._complete: set[int] = set()
         self.without_votes: set[int] = set()
-        """Partitions of which this node owns a slot but lacks votes that were given for it."""
+        """The partitions in which this node owns a slot but lacks its earlier votes."""
         self._since: dict[tuple[int, bytes], tuple[bytes, int]] = {}
         self._placed: tuple[Mapping[int, Slot], Ring] | None = None
 
-    # ---- the slots for which it may vote
+    # ---- the slots for which this node may vote
 
     def on_placement(self, placement: Placement) -> list[Record]:
         slots, ring = placement.view.slots, placement.ring
@@ -93,8 +86,8 @@ class Acceptor:
         for partition in self._slots:
             self._update_votes(partition)
         kept: list[Row] = []
-        for partition, of in enumerate(self.registers.maps):
-            if KEY not in of:
+        for partition, stored in enumerate(self.registers.maps):
+            if KEY not in stored:
                 continue
             memory, owned = self.memory(partition), self._slots.get(partition)
             if owned is not None:
@@ -108,9 +101,8 @@ class Acceptor:
     def _owned(self, placement: Placement) -> Iterator[tuple[int, tuple[int, int]]]:
         """Yield (partition, (slot, generation)) for each slot whose published owner is this node.
 
-        A node can also own a slot because the previous owner was removed or replaced. Until the
-        node publishes that, the published generation is the previous owner's, so the slot is left
-        out.
+        An inherited slot is skipped until this node has published it, because until then the view
+        has the previous owner's generation.
         """
         for slot, owner in enumerate(placement.ring.slots):
             published = placement.view.slots.get(slot, Slot(0, placement.founded.slots[slot]))
@@ -118,7 +110,7 @@ class Acceptor:
                 yield slot // self._copies, (slot, published.generation)
 
     def record_founding(self, partitions: Iterable[int]) -> list[Record]:
-        """Record that these slots never had any votes, so none are missing."""
+        """Record that this node lacks no votes in these partitions, because none were ever cast."""
         rows: list[Row] = []
         for partition in partitions:
             slot, generation = self._slots[partition]
@@ -140,11 +132,11 @@ class Acceptor:
         return memory
 
     def take_over(self, partition: int, memory: Memory) -> None:
-        """Count all ballots as promised that another owner or an earlier run had reserved."""
+        """Treat all ballots that were reserved before a restart or a move as promised."""
         self._promised[partition] = max(memory.reserved, self._promised.get(partition, NO_BALLOT))
 
     def mark_incomplete(self, partitions: Iterable[int]) -> list[Record]:
-        """Treat these votes as incomplete, whatever the disk says and even if the log fails."""
+        """Record that this node may lack votes in these partitions, even if the log write fails."""
         rows: list[Row] = []
         for partition in partitions:
             memory = self.memory(partition)
@@ -187,7 +179,7 @@ class Acceptor:
     # ---- votes
 
     def on_vote(self, to: Any, message: Vote, now_ms: int) -> list[Record | Reply]:
-        """Vote on each key. The reply waits until everything that it shows is fsynced."""
+        """Vote on each key of a request. The reply is held back until its data is fsynced."""
         rows: list[Row] = []
         votes: list[KeyVote] = []
         columns = message.ballots, message.contents, message.following, message.accepted
@@ -212,16 +204,16 @@ class Acceptor:
         return [*changed, *self.registers.reply(to, voted, shown)]
 
     def register(self, partition: int, key: bytes) -> Register:
-        """Return the register of a key. For a missing key it has the promise for all such keys."""
-        given = self.registers.maps[partition].get(key)
+        """Return a key's register. A missing key gets an empty one with the floor's promise."""
+        encoded = self.registers.maps[partition].get(key)
         memory = self.memory(partition)
-        register = NOTHING if given is None else register_from(given)
-        least = memory.floor.promised if given is None else register.promised
+        register = NOTHING if encoded is None else register_from(encoded)
+        least = memory.floor.promised if encoded is None else register.promised
         promised = max(least, self._promised[partition])
         return Register(promised, register.accepted, register.content)
 
     def age_ms(self, partition: int, key: bytes, content: bytes, now_ms: int) -> int:
-        """Return how long this node has known the value's lifetime, by its own clock; 0 if none."""
+        """Return the ms since this node first saw the value's TTL, or 0 if it has no TTL."""
         ttl_ms, since = lifetime_of(content)
         if not ttl_ms:
             if self._since:
@@ -235,7 +227,7 @@ class Acceptor:
     def _vote(
         self, place: Place, memory: Memory, request: BallotRequest, rows: list[Row], now_ms: int
     ) -> KeyVote:
-        """Do one request of a Vote, unless a greater ballot is promised. Changes go to `rows`."""
+        """Handle a read, prepare or accept for one key. Records to log are appended to `rows`."""
         ballot, content, following, sender_accepted = request
         promised, accepted, held = self.register(*place)
         if ballot != NO_BALLOT:
@@ -256,7 +248,7 @@ class Acceptor:
     def _promise(
         self, place: Place, memory: Memory, ballot: bytes, register: Register, rows: list[Row]
     ) -> None:
-        """Store a promise. It needs no record if its ballot is within the reserved range."""
+        """Store a promise. It is normally logged only if its ballot exceeds the reserved range."""
         if ballot > memory.reserved:
             reserved = ballot_of(memory.lines, number_of(ballot) + RESERVED, LAST)
             rows.append(self.store(place[0], memory._replace(reserved=reserved)))
@@ -264,7 +256,7 @@ class Acceptor:
             rows.append((*place, register.to_bytes()))
 
     def on_failed(self, partitions: Iterable[int]) -> None:
-        """Drop cached state of partitions whose changes were undone; `on_placement` restores it."""
+        """Drop the cached state of partitions that were rolled back after a log failure."""
         self._placed = None
         for partition in partitions:
             self._memories.pop(partition, None)

@@ -1,15 +1,13 @@
-"""Lines, ballots and registers, with which the owners of an exact key agree, as bytes.
+"""The byte encodings of the lines (vote histories), ballots and registers of exact keys.
 
-    line      u32 number · 8 id        one unbroken memory of a slot's votes
-    lines     one line per slot of a partition, in the order of the slots
-    ballot    lines · u64 number · 8 node; b"" is below every ballot
-    register  u16 length · promised · u16 length · accepted · content
+    line      number (u32), id (8 bytes)
+    lines     one line per slot of the partition, in slot order
+    ballot    lines, number (u64), node id (8 bytes); b"" is lower than every ballot
+    register  length (u16), promised ballot, length (u16), accepted ballot, content
 
-All numbers are big-endian, so ballots are compared as bytes: first by the lines under which they
-were made. If the votes of a slot are lost with a node or its disk, the slot gets another line with
-a greater number. To merge two versions of a partition's lines, take the greater line of each slot.
-
-Rule one-vote-history.
+Numbers are big-endian, so ballots can be compared as bytes, and the lines take precedence. A slot
+whose votes were lost gets a new line with a greater number. Two sets of lines are merged by taking
+the greater line of each slot (rule one-vote-history).
 """
 
 from __future__ import annotations
@@ -45,7 +43,7 @@ def merged_lines(one: bytes, other: bytes) -> bytes:
 
 
 def with_new_line(lines: bytes, copy: int, id_: bytes) -> bytes:
-    """Return the lines with a new line for this slot; `id_` are 8 bytes that were never used."""
+    """Return `lines` with a new line for the slot at index `copy`. `id_` must be 8 unique bytes."""
     (number,) = NUMBER.unpack_from(line_of(lines, copy))
     start = LINE_BYTES * copy
     return lines[:start] + NUMBER.pack(number + 1) + id_ + lines[start + LINE_BYTES :]
@@ -64,7 +62,7 @@ def is_under(ballot: bytes, lines: bytes) -> bool:
 
 
 class Register(NamedTuple):
-    """An owner's record of a key."""
+    """An owner's Paxos state of an exact key: promised ballot, accepted ballot and content."""
 
     promised: bytes = NO_BALLOT
     accepted: bytes = NO_BALLOT
@@ -80,7 +78,7 @@ NOTHING = Register()
 
 
 def register_from(given: bytes) -> Register:
-    """Decode a register that `to_bytes` encoded. Raises struct.error if bytes are missing."""
+    """Decode a register from bytes. Raises struct.error if they are truncated."""
     middle = LENGTH.size + LENGTH.unpack_from(given)[0]
     end = middle + LENGTH.size + LENGTH.unpack_from(given, middle)[0]
     return Register(given[LENGTH.size : middle], given[middle + LENGTH.size : end], given[end:])

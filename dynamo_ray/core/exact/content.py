@@ -1,18 +1,18 @@
-"""The content of an exact key, and how an operation changes it: a function of the content alone.
+"""The content of an exact key, and the pure function that applies an operation to it.
 
-    u8 has a value · u64 version · u64 lifetime in ms · 16 id of the operation that began the
-    lifetime · 16 greatest forgotten id · u16 number of remembered operations · for each: 16 id
-    · u32 ms from the time before which its client has ended all operations to the id's own time
-    · u8 end · u64 version · i64 sum · and at last the value
+A content is encoded as a header, one entry per remembered operation, and the value:
 
-A content remembers the operations that made it, so that a retry gets the same answer and is not
-done again. Operation ids begin with a time, then the client. An id is remembered until a later
-operation of the same client says that the client has ended the earlier one, or for `REMEMBERED_MS`.
-An operation whose id may have been forgotten is refused as too late, because it may have been done
-before (rule known-outcomes). So a client that keeps counting leaves only one id.
+    header  has a value (u8), version (u64), lifetime in ms (u64), id of the operation that set the
+            lifetime (16 bytes), greatest forgotten id (16 bytes), number of entries (u16)
+    entry   operation id (16 bytes), the id's time minus the client's `settled_ms` (u32),
+            outcome (u8), version (u64), sum of an add (i64)
 
-Refusals and other results that change nothing are remembered only if another copy of the operation
-may exist: then the result is final, however late the other copy arrives.
+A content remembers recent operations, so that a retry gets the same result and is not applied
+twice. An id is kept until its client reports the operation as finished, or for `REMEMBERED_MS`. An
+operation whose id may have been forgotten is refused as too late (rule known-outcomes).
+
+A refused write is remembered only if it is flagged as a retry, so that a delayed duplicate gets the
+same result.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ TIME = struct.Struct(">Q")
 REMEMBERED_MS = 60_000
 REMEMBERED = 1024
 AHEAD_MS = 86_400_000
-LEAP = 1 << 40  # more versions than are given between a backup and its restoration
+LEAP = 1 << 40  # exceeds the number of versions that can be used between a backup and a restore
 NO_SUM = -(1 << 63)
-LEAST, MOST = NO_SUM + 1, (1 << 63) - 1  # of a number that can be added to
+LEAST, MOST = NO_SUM + 1, (1 << 63) - 1  # the range of a sum
 HEAD = struct.Struct(">BQQ16s16sH")
 ENTRY = struct.Struct(">16sIBQq")
 CLIENT = slice(8, 13)
@@ -45,12 +45,12 @@ class Operation(NamedTuple):
     ttl_ms: int = 0
     id: bytes = b""
     settled_ms: int = 0
-    """Operations which the client began before this time have ended and are not retried."""
+    """All operations that the client started before this time have finished."""
     again: bool = False
 
 
 class Result(NamedTuple):
-    """The result of an operation. `end` is None if it is no longer known whether it was done."""
+    """The result of an operation on an exact key. `end` is the outcome, or None if unknown."""
 
     end: End | None
     version: int = 0
@@ -58,15 +58,13 @@ class Result(NamedTuple):
 
 
 class Content(NamedTuple):
-    """A key's content. `done`: remembered operations, oldest first. Deletion keeps the version."""
+    """An exact key's value, version, lifetime and recent operations (`done`, oldest first)."""
 
     value: bytes | None = None
     version: int = 0
     ttl_ms: int = 0
     since: bytes = NO_ID
-    """The operation with which the lifetime began. The version does not identify it: two contents
-    that were made without knowledge of each other may have the same version.
-    """
+    """The id of the operation that set the lifetime. Unlike a version, it is always unique."""
     forgotten: bytes = NO_ID
     done: bytes = b""
 
@@ -86,7 +84,7 @@ class Content(NamedTuple):
 
 
 def content_from(given: bytes) -> Content:
-    """Decode a content that `to_bytes` encoded; b"" is an empty one. Raises struct.error."""
+    """Decode an exact key's content; b"" gives an empty one. Raises struct.error if truncated."""
     if not given:
         return Content()
     has_value, version, ttl_ms, since, forgotten, count = HEAD.unpack_from(given)
@@ -96,7 +94,7 @@ def content_from(given: bytes) -> Content:
 
 
 def lifetime_of(given: bytes) -> tuple[int, bytes]:
-    """Return the value's lifetime in ms (0: for ever) and the operation that began it."""
+    """Return a value's lifetime in ms (0 if none), and the id of the write that set it."""
     if not given:
         return 0, NO_ID
     has_value, _, ttl_ms, since, _, _ = HEAD.unpack_from(given)
@@ -104,12 +102,12 @@ def lifetime_of(given: bytes) -> tuple[int, bytes]:
 
 
 def expired(content: Content) -> Content:
-    """Return the content after its lifetime has ended: a deletion that belongs to no operation."""
+    """Return the content with its expired value deleted and its version incremented."""
     return content._replace(value=None, version=content.version + 1, ttl_ms=0, since=NO_ID)
 
 
 def apply(content: Content, operation: Operation) -> tuple[Content, Result]:
-    """Return the content after the operation (the same object if unchanged) and the result."""
+    """Apply an operation. Return the new content (the same object if unchanged) and the result."""
     if operation.kind == Kind.GET:
         return content, Result(End.DONE, content.shown, content.value)
     earlier = _remembered(content, operation.id)
@@ -120,7 +118,7 @@ def apply(content: Content, operation: Operation) -> tuple[Content, Result]:
     written = _written(content, operation)
     if isinstance(written, End):
         refusal = Result(written, content.shown, content.value)
-        # If another copy of the operation may exist, it must get the same result.
+        # A duplicate of the operation must get the same result.
         return _remembering(content, operation, refusal) if operation.again else content, refusal
     total = written.value if operation.kind == Kind.ADD else None
     result = Result(End.DONE, written.version, total)
@@ -128,11 +126,11 @@ def apply(content: Content, operation: Operation) -> tuple[Content, Result]:
 
 
 def _written(content: Content, operation: Operation) -> Content | End:
-    """Return the content after a write, or why the write is refused."""
+    """Return the content after a write, or the reason why the write is refused."""
     kind, value, condition, ttl_ms, id_, *_ = operation
     version = content.version + 1
     if kind == Kind.RESTORE:
-        # A key without any history has only the version that the partition's floor gives it.
+        # The version of a key that was never written comes from the floor, and does not count.
         has_history = content.value is not None or content.done
         if has_history and content.version >= (condition or 0):
             return End.REFUSED
@@ -164,25 +162,25 @@ def _sum(held: bytes | None, amount: bytes | None) -> int | None:
 
 
 def _remembered(content: Content, id_: bytes) -> Result | None:
-    """Return the result that an operation had when it was done before, if that is known here."""
+    """Return the recorded result of the operation `id_`, or None if it is not remembered."""
     done, at = content.done, content.done.find(id_)
     while at >= 0 and at % ENTRY.size:
         at = done.find(id_, at + 1)
     if at < 0:
         return None
     *_, end, version, total = ENTRY.unpack_from(done, at)
-    if end != End.DONE:  # return the present value only if it is still the one from then
+    if end != End.DONE:  # include the value only if it has not changed since the refusal
         return Result(End(end), version, content.value if version == content.shown else None)
     return Result(End.DONE, version, b"%d" % total if total != NO_SUM else None)
 
 
 def _may_be_forgotten(content: Content, id_: bytes) -> bool:
-    """True if an earlier copy of the operation may have been done and forgotten since."""
+    """True if the operation `id_` is so old that it may have been applied and then forgotten."""
     return id_ <= content.forgotten or TIME.unpack_from(id_)[0] < _settled_ms(content.done, id_)
 
 
 def _settled_ms(done: bytes, id_: bytes) -> int:
-    """Return the time before which the client has ended all operations, by its last one here."""
+    """Return the time before which the client that sent `id_` has finished all operations."""
     client = id_[CLIENT]
     at = done.rfind(client)
     while at >= 0 and at % ENTRY.size != CLIENT.start:
@@ -194,7 +192,7 @@ def _settled_ms(done: bytes, id_: bytes) -> int:
 
 
 def _remembering(content: Content, operation: Operation, result: Result) -> Content:
-    """Return the content with this operation among those that it remembers."""
+    """Return the content with the operation and its result added to the remembered operations."""
     is_sum = result.end == End.DONE and result.value is not None
     total, id_ = int(result.value or b"0") if is_sum else NO_SUM, operation.id
     assert result.end is not None
@@ -206,10 +204,10 @@ def _remembering(content: Content, operation: Operation, result: Result) -> Cont
 
 
 def pruned(content: Content) -> Content:
-    """Return the content without the oldest operations and those that their clients have ended.
+    """Return the content after forgetting the operations that are finished or too old.
 
-    Age follows from the ids alone, relative to their median time. So no node's clock and no single
-    client's clock decides which operations others may still retry.
+    Age is measured against the median time of the remembered ids, so that no single wrong system
+    clock decides which operations may still be retried.
     """
     if len(content.done) <= ENTRY.size:
         return content
@@ -233,8 +231,8 @@ def pruned(content: Content) -> Content:
 
 
 def is_ahead(id_: bytes, wall_ms: int) -> bool:
-    """True if the id's time is more than a day in the future.
+    """True if the time in an operation id is more than a day ahead of `wall_ms`.
 
-    Once such an id is forgotten, operations of all other clients would count as too late.
+    Such ids are refused, because they would later make all other clients' ids look too old.
     """
     return bool(wall_ms) and bool(id_) and TIME.unpack_from(id_)[0] > wall_ms + AHEAD_MS

@@ -1,19 +1,15 @@
-"""Recovery of an owner's votes after a node or the owner's own disk was lost.
+"""Recovers a slot's votes on exact keys after its node or disk was lost.
 
-    owns a slot, lacks its votes ─► begins a line ─► Inherit, page by page, from the other owners
-        ▲ lines have grown                               │ N - Q + 1 copied whole
-        └────────────────────────────────────────────────┴─► all of it in one record: it votes
+The heir begins a new line (vote history), and copies all registers from N - Q + 1 other owners,
+where Q is a majority. It stores them in one log record, and then starts to vote.
 
-The new line invalidates the votes of the slot's earlier line: every other owner notes it durably
-before it sends the heir anything. Whatever a majority had accepted until then is held by at least
-one of N - Q + 1 owners, so the heir gets it. Meanwhile the other owners go on without the heir.
-What they accept is held by a majority among them, so the heir does not need it.
+Each owner stores the new line durably before it sends a page, and from then on ignores votes of the
+old line. Every value that a majority had accepted until then is held by at least one of the copied
+owners. Later values are accepted by a majority without the heir.
 
-An owner that lacks votes itself does not count: two owners that lost their disks would only agree
-on an empty partition. Heirs wait until enough other owners have all their votes. If that is no
-longer possible, only an operator can end the wait (`accept_loss`). Then the heir uses what is left
-at all owners, itself included, and everything else that was acknowledged is lost. Versions
-continue far above all that may have been used. Rule one-vote-history.
+Owners that lack votes themselves do not count. If too few others remain, the heir waits until an
+operator accepts the loss (`accept_loss`). It then merges what all owners still have, and raises all
+versions far above any that may have been used (rule one-vote-history).
 """
 
 from __future__ import annotations
@@ -41,12 +37,12 @@ from dynamo_ray.core.messages.messages import Code, Refused, Reply, Send
 AT_ONCE = 8
 AGAIN_MS = 500
 VOTES_MISSING = Refused(
-    Code.NOT_READY, "this node itself lacks votes of the partition; ask another owner"
+    Code.NOT_READY, "this node also lacks votes of the partition; copy them from another owner"
 )
 
 
 class Heir:
-    """An attempt to copy what the other owners have of one partition."""
+    """The progress of an heir that copies one partition's registers from the other owners."""
 
     __slots__ = ("after", "copied", "lines", "memory", "open_requests", "registers", "since_ms")
 
@@ -55,13 +51,13 @@ class Heir:
         self.since_ms = now_ms
         self.after: dict[bytes, bytes] = {}  # owner -> the last key that it sent
         self.open_requests: dict[bytes, Inherit] = {}
-        """The current request to each owner; late pages of an earlier attempt do not count."""
+        """The pending request to each owner. Replies to any other request are ignored."""
         self.copied: set[bytes] = set()
         self.registers: dict[bytes, bytes] = {}
         self.memory: Memory | None = None
 
     def add_page(self, page: Inherited) -> None:
-        """Merge a page: for each key keep the register that accepted the greatest ballot."""
+        """Merge an owner's page of registers, keeping the greatest accepted ballot per key."""
         for key, register in zip(page.keys, page.registers, strict=True):
             held = self.registers.get(key)
             if accepted_in(register) > (accepted_in(held) if held is not None else NO_BALLOT):
@@ -84,11 +80,11 @@ class Heirs:
 
     @property
     def needed(self) -> int:
-        """Number of owners to copy, so that one of them has whatever a majority accepted."""
+        """How many owners an heir must copy from, so that they overlap with every majority."""
         return self._ring.copies - (self._ring.copies // 2 + 1) + 1
 
     def on_incarnation(self, incarnation: bytes) -> None:
-        """Set the id of new lines: 8 bytes that no other line has. No line begins before that."""
+        """Set the unique id for new lines. Recovery of votes cannot start before this call."""
         self._id = incarnation[-8:]
 
     def on_ring(self, ring: Ring) -> None:
@@ -98,7 +94,7 @@ class Heirs:
                 del self._heirs[partition]
 
     def accept_loss(self, partitions: Iterable[int]) -> set[int]:
-        """Accept lost votes, as an operator ordered; return the partitions that lack votes here."""
+        """Let recovery go ahead despite lost votes. Return the given partitions that lack votes."""
         lost = self._acceptor.without_votes.intersection(partitions)
         self._accepts_loss |= lost
         for partition in lost:
@@ -146,12 +142,12 @@ class Heirs:
             return [self._begin_voting(partition, heir)] if is_enough else []
         # Wait for all other owners: one that was unreachable may have what the others lack.
         is_all = len(heir.copied) == self._ring.copies - 1
-        return [self._vote_with_what_is_left(partition, heir)] if is_all else []
+        return [self._recover_with_loss(partition, heir)] if is_all else []
 
     # ---- replies to heirs
 
     def on_inherit(self, to: Any, message: Inherit) -> list[Record | Reply]:
-        """Store the heir's lines, and send it a page once they are on disk."""
+        """Handle an heir's request: store its lines durably, then send a page of registers."""
         acceptor, partition = self._acceptor, message.partition
         rows = acceptor.merge_lines(partition, message.lines)
         out: list[Record | Reply] = [acceptor.registers.put(rows)] if rows else []
@@ -166,12 +162,12 @@ class Heirs:
         return [*out, *acceptor.registers.reply_after_all(to, reply)]
 
     def _page(self, partition: int, after: bytes) -> tuple[list[bytes], list[bytes], bool]:
-        of = self._acceptor.registers.maps[partition]
+        stored = self._acceptor.registers.maps[partition]
         keys, registers, size = list[bytes](), list[bytes](), 0
-        for key in sorted(key for key in of if key > after and key != KEY):
+        for key in sorted(key for key in stored if key > after and key != KEY):
             if size > self._page_bytes:
                 return keys, registers, False
-            register = of[key]
+            register = stored[key]
             keys.append(key)
             registers.append(register)
             size += len(key) + len(register)
@@ -180,7 +176,7 @@ class Heirs:
     # ---- copying
 
     def _begin(self, partition: int, now_ms: int) -> Iterator[Any]:
-        """Begin a new line, unless this run has already begun one and not voted in it yet."""
+        """Start to recover a partition's votes, in a new line unless a previous try began one."""
         acceptor, owned = self._acceptor, self._acceptor.slot_of(partition)
         assert owned is not None
         memory, copy = acceptor.memory(partition), owned[0] % self._ring.copies
@@ -191,14 +187,14 @@ class Heirs:
             yield acceptor.registers.put([acceptor.store(partition, memory)])
         self._heirs[partition] = heir = Heir(memory.lines, now_ms)
         if self._ring.copies == 1:  # there is no other owner to copy from
-            yield self._vote_with_what_is_left(partition, heir)
+            yield self._recover_with_loss(partition, heir)
         else:
             yield from self._request_from_others(partition, heir, frozenset())
 
     def _request_from_others(
         self, partition: int, heir: Heir, unreachable: frozenset[bytes]
     ) -> Iterator[Any]:
-        # Requests in flight end by themselves.
+        # Pending requests are not repeated, because they time out by themselves.
         skipped = {self._me, *heir.copied, *heir.open_requests, *unreachable}
         for node in self._ring.owners(partition):
             if node not in skipped:
@@ -209,8 +205,8 @@ class Heirs:
         heir.open_requests[node] = request = Inherit(partition, heir.lines, after, accepts_loss)
         return [Send(node, request)]
 
-    def _vote_with_what_is_left(self, partition: int, heir: Heir) -> Record:
-        """Vote with the registers that are left at all other owners and this node."""
+    def _recover_with_loss(self, partition: int, heir: Heir) -> Record:
+        """Finish a recovery with data loss: use the surviving registers and raise all versions."""
         own = self._acceptor.registers.maps[partition]
         keys = [key for key in own if key != KEY]
         memory = self._acceptor.memory(partition)
@@ -229,9 +225,11 @@ class Heirs:
         assert owned is not None and heir.memory is not None
         line = line_of(heir.lines, owned[0] % self._ring.copies)
         memory = Memory(heir.lines, held_of(*owned, line), heir.memory.floor)
-        of = acceptor.registers.maps[partition]
+        stored = acceptor.registers.maps[partition]
         rows: list[tuple[int, bytes, bytes | None]] = [
-            (partition, key, None) for key in list(of) if key != KEY and key not in heir.registers
+            (partition, key, None)
+            for key in list(stored)
+            if key != KEY and key not in heir.registers
         ]
         for key, register in heir.registers.items():
             _, accepted, content = register_from(register)
@@ -239,5 +237,5 @@ class Heirs:
         rows.append(acceptor.store(partition, memory))
         del self._heirs[partition]
         self._accepts_loss.discard(partition)
-        self._begun.pop(partition, None)  # it votes in this line now, and must not begin it again
+        self._begun.pop(partition, None)  # a later recovery must begin a new line
         return acceptor.registers.put(rows)

@@ -1,16 +1,13 @@
-"""An owner's record of a partition as a whole, beside the registers of its keys.
+"""An owner's per-partition metadata for exact keys (Memory), stored beside the registers.
 
-    lines     the lines of the partition, as far as this node knows them
-    held      slot, generation and line of which it has all votes; b"" if some may be missing
-    floor     for all forgotten keys together: the greatest promise, operation id and version
-    reserved  the ballot up to which any key's promise may exist without a record of its own
+    lines     the partition's lines (vote histories), as far as this node knows them
+    held      the slot, generation and line of which this node has all votes, or b"" if none
+    floor     the greatest promise, operation id and version of all removed keys
+    reserved  the highest ballot that may have been promised without a log record
 
-The votes count only while the node owns the slot in that generation and the line is the slot's
-current one. A node that gets a slot together with its registers goes on in the line; a node that
-gets it without them begins a new line. Registers that a giver has sent are marked as `SEALED` until
-the slot changes hands, because the giver may still keep it.
-
-Rule one-vote-history.
+A node's votes count only while it owns the slot in that generation and the line is current. A node
+that receives a slot with its registers continues the line; otherwise it begins a new one. Received
+registers stay `SEALED` until the move completes, because it may fail (rule one-vote-history).
 """
 
 from __future__ import annotations
@@ -25,14 +22,14 @@ from dynamo_ray.core.exact.content import NO_ID, Content
 from dynamo_ray.core.membership.membership import Slot
 
 KEY = b""
-"""The key of this record among the registers of the partition; all other keys are longer."""
+"""The key under which a partition's metadata is stored. Clients cannot use an empty key."""
 SIZES = struct.Struct(">HHHH")
 SLOT = struct.Struct(">BIQ")
 HELD, SEALED = 1, 2
 
 
 class Floor(NamedTuple):
-    """The promise, operation id and version that count for every key without a register."""
+    """The promise, operation id and version assumed for every exact key without a register."""
 
     promised: bytes = NO_BALLOT
     id: bytes = NO_ID
@@ -75,10 +72,10 @@ class Memory(NamedTuple):
         return self.held == held_of(slot, generation, line_of(self.lines, copy))
 
     def kept(self, slot: int, generation: int, copy: int) -> Memory:
-        """Return the record as it is once this node owns the slot in this generation.
+        """Return this metadata updated for the node owning `slot` in `generation`.
 
-        The votes stay valid if they were sealed for this generation, or held in the one before:
-        then this node itself began the new generation.
+        The votes stay valid if they were received for this generation in a move, or if this node
+        already held them in the previous generation.
         """
         line = line_of(self.lines, copy)
         before = held_of(slot, generation - 1, line) if generation else b""
@@ -87,7 +84,7 @@ class Memory(NamedTuple):
         return self
 
     def given(self, me: bytes, slots: Mapping[int, Slot]) -> Memory:
-        """Drop votes if another node owns the slot by now. The view that says so can be lost."""
+        """Return this metadata with its votes invalidated if another node now owns the slot."""
         if self.held:
             _, slot, generation = SLOT.unpack_from(self.held)
             now = slots.get(slot)
@@ -105,7 +102,7 @@ def held_of(slot: int, generation: int, line: bytes, how: int = HELD) -> bytes:
 
 
 def memory_from(given: bytes) -> Memory:
-    """Decode a record that `to_bytes` encoded. Raises struct.error if bytes are missing."""
+    """Decode a partition's metadata from bytes. Raises struct.error if they are truncated."""
     ends = list(accumulate(SIZES.unpack_from(given), initial=SIZES.size))
     lines, held, floor, reserved = (given[start:end] for start, end in pairwise(ends))
     return Memory(lines, held, floor_from(floor), reserved)

@@ -1,11 +1,8 @@
-"""A storage node's part in exact keys: the requests that it serves and sends, and its registers.
+"""A storage node's state machine for exact keys, which dispatches events to its components.
 
-    Operate ─► Proposer ─ Vote ─► Acceptors of all owners, this node included
-    Inherit ─► Heirs             slot without its votes ─► Heirs ─ Inherit ─► other owners
-    Forget  ─► delete tombstone  expired value, old tombstone ─► Sweep ─► Proposer
-
-The node requests its own vote in the same way as the votes of others. Rules one-vote-history,
-one-promise and fsynced-votes.
+The Proposer runs clients' operations, the Acceptor votes, Heirs recovers lost votes, and the Sweep
+finds expired values and old tombstones. The node requests its own vote in the same way as the votes
+of other owners (rules one-vote-history, one-promise and fsynced-votes).
 """
 
 from __future__ import annotations
@@ -29,9 +26,7 @@ from dynamo_ray.core.messages.messages import Code, Effect, LocalCaller, Refused
 from dynamo_ray.core.settings import Settings
 
 CHORE_MS = 1000
-TOO_MUCH = Refused(
-    Code.OVERLOADED, "the node already works on its maximum of exact keys; retry later"
-)
+TOO_MUCH = Refused(Code.OVERLOADED, "the node has too many operations on exact keys in progress")
 Out = Effect | Record
 
 
@@ -44,20 +39,23 @@ class Owner:
         self.acceptor = Acceptor(me, self.registers, ring.copies)
         self._me = me
         self._copies = ring.copies
-        self._most = settings.limits.in_flight
+        self._max_in_flight = settings.limits.in_flight
         self._proposer = Proposer(me, self.acceptor, ring, page_bytes)
         self._heirs = Heirs(me, self.acceptor, ring, page_bytes)
         self._sweep = Sweep(me, self.acceptor)
         self._sweep.ring = ring
         self._placement = placement
         self._founding: dict[int, tuple[int, int] | None] = {}
-        """Slots that never had any votes, until the record of that is fsynced."""
+        """The slots of a new node that never had votes, kept until that fact is fsynced."""
         self._founded_at: int | None = None
 
     def begin(
         self, placement: Placement, unsure: Iterable[int] = (), is_new: bool = False
     ) -> list[Record]:
-        """Handle the first event. `unsure`: votes may be missing. `is_new`: it never voted."""
+        """Initialise the node's votes at startup, and return the records to log.
+
+        `unsure` lists partitions whose votes may be lost. `is_new` means that the node never voted.
+        """
         out = self.acceptor.mark_incomplete(unsure)
         self._placement = placement
         out += self.acceptor.on_placement(placement)
@@ -72,7 +70,7 @@ class Owner:
             self._sweep.ring = placement.ring
             self._heirs.on_ring(placement.ring)
             out += self._proposer.on_ring(placement.ring, placement.owned(self._me))
-        return self._take(out)
+        return self._route_local(out)
 
     def accept_loss(self, partitions: Iterable[int]) -> set[int]:
         return self._heirs.accept_loss(partitions)
@@ -83,18 +81,20 @@ class Owner:
     def on_request(
         self, to: Any, message: Any, expires_ms: int, now_ms: int, no_room: Refused | None = None
     ) -> list[Out]:
-        """Handle a request. `no_room` is the refusal of whatever grows (rule bounded-resources)."""
+        """Handle a request. If `no_room` is set, writes that need more space get that refusal."""
         if isinstance(message, Operate):
-            if self._proposer.in_flight >= self._most:
+            if self._proposer.in_flight >= self._max_in_flight:
                 return [Reply(to, TOO_MUCH)]
             refused = {} if no_room is None else self._refused_rows(message, no_room)
-            return self._take(self._proposer.on_operate(to, message, expires_ms, now_ms, refused))
+            return self._route_local(
+                self._proposer.on_operate(to, message, expires_ms, now_ms, refused)
+            )
         if no_room is not None and isinstance(message, Vote):
             values = [content_from(one or b"").value for one in message.contents]
             rows = zip(message.partitions, message.keys, values, strict=True)
             if any(self._grows(*row) for row in rows):
                 return [Reply(to, no_room)]
-        return self._take(self._perform(to, message, now_ms))
+        return self._route_local(self._perform(to, message, now_ms))
 
     def _refused_rows(self, message: Operate, no_room: Refused) -> dict[int, Refused]:
         values = zip(message.partitions, message.keys, message.values, strict=True)
@@ -105,32 +105,32 @@ class Owner:
         return value is not None and len(value) > len(held or b"")
 
     def on_entrust(self, to: Any, page: Entrust, slot: int, generation: int) -> list[Out]:
-        taken = on_entrust(self.acceptor, to, page, slot, generation, self._copies)
-        return self._take(taken)
+        effects = on_entrust(self.acceptor, to, page, slot, generation, self._copies)
+        return self._route_local(effects)
 
     def has_sent(self, request: Any) -> bool:
         return isinstance(request, Inherit | Forget) or self._proposer.has_sent(request)
 
     def on_peer(self, node: bytes, request: Any, reply: Any, now_ms: int) -> list[Out]:
-        return self._take(self._end_of(node, request, reply, now_ms))
+        return self._route_local(self._on_reply(node, request, reply, now_ms))
 
     def on_synced(self, position: int) -> list[Out]:
         if self._founded_at is not None and position >= self._founded_at:
             self._founding = {}
-        return self._take(self.registers.on_synced(position))
+        return self._route_local(self.registers.on_synced(position))
 
     def on_failed(self, cut_back: bool) -> list[Out]:
         waited, touched = self.registers.on_failed(cut_back)
         self._founded_at = None
         self.acceptor.on_failed(touched)
-        # Unless the log was cut back, a restart may still find these records. Other nodes then see
-        # the same as with a slow disk: they had no reply so far, and must not get a refusal now.
+        # Unless the log was truncated, a restart may still find these records, so a refusal could
+        # be wrong. Other nodes get no reply instead, as if the disk were slow.
         refused = [one for one in waited if cut_back or isinstance(one.to, LocalCaller)]
-        return self._take([Reply(one.to, UNDONE) for one in refused])
+        return self._route_local([Reply(one.to, UNDONE) for one in refused])
 
     def on_tick(self, now_ms: int, wall_ms: int, unreachable: frozenset[bytes]) -> list[Out]:
         self._proposer.wall_ms = wall_ms
-        # Again, in case the record of an earlier call was undone.
+        # Repeated at every tick, in case an earlier call's record was rolled back.
         out: list[Out] = [*self.acceptor.on_placement(self._placement)]
         if self._founding and self._founded_at is None:
             out += self._record_founding()
@@ -138,15 +138,15 @@ class Owner:
         out += self._heirs.on_tick(now_ms, unreachable)
         expired, dead = self._sweep.on_tick(now_ms, wall_ms)
         for partition, key in expired:
-            look = Operate([key], [partition], [Kind.GET], [None], [None], [0], [b""])
-            out += self._proposer.on_operate(None, look, now_ms + CHORE_MS, now_ms)
+            get = Operate([key], [partition], [Kind.GET], [None], [None], [0], [b""])
+            out += self._proposer.on_operate(None, get, now_ms + CHORE_MS, now_ms)
         for place in dead:
             if unreachable.isdisjoint(self._placement.ring.owners(place[0])):
                 out += self._proposer.forget(place)
-        return self._take(out)
+        return self._route_local(out)
 
     def on_wake(self, now_ms: int) -> list[Out]:
-        return self._take(self._proposer.on_wake(now_ms))
+        return self._route_local(self._proposer.on_wake(now_ms))
 
     def _record_founding(self) -> list[Record]:
         slot_of = self.acceptor.slot_of
@@ -168,10 +168,10 @@ class Owner:
         for key, partition, ballot in zip(
             message.keys, message.partitions, message.ballots, strict=True
         ):
-            given = self.registers.maps[partition].get(key)
-            if given is None or not self.acceptor.votes_for(partition):
+            encoded = self.registers.maps[partition].get(key)
+            if encoded is None or not self.acceptor.votes_for(partition):
                 continue
-            promised, accepted, content = register_from(given)
+            promised, accepted, content = register_from(encoded)
             held = content_from(content)
             if accepted == ballot and held.value is None:
                 memory = self.acceptor.memory(partition)
@@ -181,15 +181,15 @@ class Owner:
         out: list[Out] = [self.registers.put(rows)] if rows else []
         return [*out, *self.registers.reply_after_all(to, Forgotten())]
 
-    def _end_of(self, node: bytes, request: Any, reply: Any, now_ms: int) -> list[Out]:
+    def _on_reply(self, node: bytes, request: Any, reply: Any, now_ms: int) -> list[Out]:
         if isinstance(request, Inherit):
             return self._heirs.on_peer(node, request, reply, now_ms)
         if isinstance(request, Forget) or not self._proposer.has_sent(request):
             return []
         return [*self._proposer.on_peer(node, request, reply, now_ms)]
 
-    def _take(self, effects: Iterable[Any]) -> list[Out]:
-        """Serve requests that the node sent to itself; drop replies that nothing waits for."""
+    def _route_local(self, effects: Iterable[Any]) -> list[Out]:
+        """Process the node's messages to itself, and return the remaining effects."""
         out: list[Out] = []
         waiting = deque(effects)
         while waiting:
@@ -199,7 +199,7 @@ class Owner:
                 waiting.extend(self._perform(caller, effect.message, self._proposer.now_ms))
             elif isinstance(effect, Reply) and isinstance(effect.to, LocalCaller):
                 request, now_ms = effect.to.request, self._proposer.now_ms
-                waiting.extend(self._end_of(self._me, request, effect.message, now_ms))
+                waiting.extend(self._on_reply(self._me, request, effect.message, now_ms))
             elif not (isinstance(effect, Reply) and effect.to is None):
                 out.append(effect)
         return out

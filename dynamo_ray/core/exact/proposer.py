@@ -1,17 +1,12 @@
 """One owner's proposals on exact keys (the proposer of CASPaxos).
 
-    waits ─► would anything change?
-      no ──► READING    a majority has accepted the same ballot ─► answer
-      yes ─► PREPARING  a majority promises ─► apply the operations to the latest content
-               └──────► ACCEPTING  a majority accepts ─► answer, and keep the next ballot
+All operations that wait for a key are batched into one round. If they change nothing, the proposer
+only checks that a majority has accepted the same ballot. Otherwise it runs prepare and accept.
+Owners that accept a ballot also promise the next one, so the next round can skip the prepare.
 
-All operations that wait for a key share one ballot. Owners that accept a ballot also promise the
-next one, so the next proposal can skip the first step; such a ballot is used once. A refused
-proposal starts again with a greater ballot, after a pause that grows. If some owner had already
-accepted an operation, the retry finds it by its id. Any owner may propose at any time, but
-coordinators choose the first healthy one, so two proposers rarely compete.
-
-Rules one-promise and known-outcomes.
+A refused round is retried with a greater ballot, after exponential backoff. The retry recognises
+operations that were already accepted by their ids. Any owner may propose, but coordinators choose
+the first healthy one, so proposers rarely compete (rules one-promise and known-outcomes).
 """
 
 from __future__ import annotations
@@ -40,17 +35,17 @@ from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.exact import Forget, KeyVote, Operate, Vote, Voted
 from dynamo_ray.core.messages.messages import Code, Effect, Refused, Reply, Send, Wake
 
-TOGETHER = 256  # operations in one ballot; the content must remember all of them
+TOGETHER = 256  # the most operations in one round; the content must remember all of them
 KEPT = 4096
 PAUSE_MS = 2
 PAUSE_MS_MAX = 200
 SILENT_MS = 100
 WITHOUT_VOTES = (
-    "{} of {} owners of the key have lost their votes and must first copy them from enough others;"
-    " see `dynamo-ray status`"
+    "{} of the key's {} owners have lost their votes and must first recover them from the other"
+    " owners; see `dynamo-ray status`"
 )
 NONE_REFUSED: Mapping[int, Refused] = {}
-# Greatest ratio between two clocks, each of which may run 1 % too fast or too slowly.
+# The greatest ratio between the rates of two system clocks, each of which may drift by 1 %.
 DRIFT = 1.01 / 0.99
 
 
@@ -59,15 +54,15 @@ class Step(Enum):
     PREPARING = 2
     ACCEPTING = 3
     PAUSED = 4
-    """Too few owners voted. Late votes are ignored until the round starts again."""
+    """The round is backing off before a retry, because too few owners voted."""
 
 
 class Round:
-    """The proposal for one key that is in progress.
+    """A CASPaxos round in progress for one key.
 
-    `votes` are those for the present step. Of the other owners, `refused` have replied, `lost`
-    cannot be reached, and `without_votes` are those that refused because they lack earlier votes.
-    `own_accepted` and `own_content` are what this node had accepted when the round began.
+    `votes` holds the successful replies in the current step. `refused` holds the owners that
+    refused, `without_votes` those of them that lack earlier votes, and `lost` the unreachable ones.
+    `own_accepted` and `own_content` are this node's accepted ballot and content at the start.
     """
 
     __slots__ = (
@@ -101,12 +96,12 @@ class Round:
         self.lines = b""
         self.content = Content()
         self.applied: list[PendingOperation] = []
-        """The operations whose changes are in `content`."""
+        """The operations that change the key in this round."""
         self.is_removal = not waiting
-        """True if the round is to delete a tombstone, which no client has requested."""
+        """True if the round removes a tombstone, rather than running clients' operations."""
 
     def begin_step(self, step: Step, lines: bytes, ballot: bytes, now_ms: int) -> None:
-        """Begin a step. Votes for earlier steps no longer count."""
+        """Start the next phase of the round, and discard the votes of the previous one."""
         self.step, self.lines, self.ballot, self.began_ms = step, lines, ballot, now_ms
         self.votes: dict[bytes, KeyVote] = {}
         self.refused: set[bytes] = set()
@@ -123,14 +118,14 @@ class Proposer:
         self._number = 0
         self._queues: dict[Place, deque[PendingOperation]] = {}
         self._rounds: dict[Place, Round] = {}
-        self._kept: dict[Place, tuple[bytes, bytes]] = {}  # the next ballot, and the accepted one
+        self._kept: dict[Place, tuple[bytes, bytes]] = {}  # promised next ballot, accepted ballot
         self._pauses: dict[Place, int] = {}
         self._open_requests: dict[int, tuple[Vote, list[Round], list[Step], set[bytes]]] = {}
         self._outbox: list[Round] = []
         self._unreachable: frozenset[bytes] = frozenset()
         self.now_ms = 0
         self.wall_ms = 0
-        """The wall clock at the last tick."""
+        """The wall time at the last tick."""
 
     @property
     def quorum(self) -> int:
@@ -138,7 +133,7 @@ class Proposer:
 
     @property
     def in_flight(self) -> int:
-        """The load: the number of rounds, of which those in a pause count twice."""
+        """The number of rounds in progress. Rounds that are backing off count twice."""
         return len(self._rounds) + len(self._pauses)
 
     # ---- events
@@ -215,7 +210,7 @@ class Proposer:
                 self._pauses.pop(place, None)
                 self._begin_next(place, out)
             elif place not in self._pauses:
-                self._check_silence(current, out)
+                self._check_unresponsive(current, out)
         for place in [place for place, queue in self._queues.items() if not queue]:
             if place not in self._rounds:
                 del self._queues[place]
@@ -239,9 +234,9 @@ class Proposer:
     # ---- rounds
 
     def _begin_next(self, place: Place, out: list[Effect]) -> None:
-        """Start a round for all queued operations, unless another one is in progress.
+        """Start a round for a key's queued operations, unless one is already in progress.
 
-        A round that only deletes a tombstone is abandoned for it.
+        A round that only removes a tombstone is abandoned in favour of the new one.
         """
         queue, current = self._queues.get(place), self._rounds.get(place)
         if not queue or (current is not None and not current.is_removal):
@@ -260,7 +255,7 @@ class Proposer:
             self._begin_round(current, out)
 
     def _begin_round(self, current: Round, out: list[Effect]) -> None:
-        """Choose the first step by this node's own register: read, accept at once, or prepare."""
+        """Start a round with a read, an accept or a prepare, depending on the local register."""
         acceptor, place = self._acceptor, current.place
         register = acceptor.register(*place)
         lines = acceptor.memory(place[0]).lines
@@ -268,7 +263,7 @@ class Proposer:
         held = content_from(register.content)
         age_ms = acceptor.age_ms(*place, register.content, self.now_ms)
         following, accepted = self._kept.pop(place, (NO_BALLOT, NO_BALLOT))
-        if self._applied(current, _present(held, age_ms), age_ms) == held:
+        if self._applied(current, _after_expiry(held, age_ms), age_ms) == held:
             current.begin_step(Step.READING, lines, NO_BALLOT, self.now_ms)
             self._outbox.append(current)
             if following:
@@ -296,13 +291,13 @@ class Proposer:
     def _on_vote(
         self, current: Round, node: bytes, vote: KeyVote | None, out: list[Effect]
     ) -> None:
-        """Count a vote for the present step; None if the owner did not answer."""
+        """Count an owner's vote in the current phase. `vote` is None if it did not reply."""
         if vote is None:
             current.lost.add(node)
         elif not vote.done:
             if vote.lines:
-                out += self._learn(current.place[0], vote.lines)
-            # It has the same lines and does not vote, so it lacks votes or gives the slot away.
+                out += self._merge_lines(current.place[0], vote.lines)
+            # An owner that refuses despite equal lines lacks votes, or is giving its slot away.
             if vote.lines == current.lines and current.place[0] not in self._acceptor.closed:
                 current.without_votes.add(node)
             self._number = max(self._number, number_of(vote.promised))
@@ -318,9 +313,9 @@ class Proposer:
             return
         self._check_refusals(current, out)
 
-    def _check_silence(self, current: Round, out: list[Effect]) -> None:
+    def _check_unresponsive(self, current: Round, out: list[Effect]) -> None:
         if current.refused and self.now_ms - current.began_ms > SILENT_MS:
-            self._on_refused(current, out)  # the owners that refused may know more by now
+            self._on_refused(current, out)  # the owners that refused may be able to vote by now
         elif self._unreachable:
             current.lost |= self._unreachable.intersection(self._ring.owners(current.place[0]))
             self._check_refusals(current, out)
@@ -340,7 +335,7 @@ class Proposer:
         is_settled = len({vote.accepted for vote in votes}) == 1
         held, age_ms = _latest(votes)
         self._expire(current.waiting, out)
-        after = self._applied(current, _present(held, age_ms), age_ms)
+        after = self._applied(current, _after_expiry(held, age_ms), age_ms)
         if not current.waiting or (after == held and is_settled):
             self._end(current, out)
         elif current.step is Step.READING:
@@ -382,7 +377,7 @@ class Proposer:
         self._end(current, out)
 
     def _on_refused(self, current: Round, out: list[Effect]) -> None:
-        """Retry after a pause, because too few owners voted. Fail at once if too few can vote."""
+        """Handle a round that missed its majority: retry later, or fail if too few can vote."""
         able = self._ring.copies - len(current.lost | current.without_votes)
         if able < self.quorum:
             count = len(current.without_votes)
@@ -393,7 +388,7 @@ class Proposer:
                 self._answer(one, out)
         if current.waiting:
             self._pause(current, out)
-        else:  # it was to delete a tombstone, or all operations have ended
+        else:  # a tombstone removal, or all operations have failed
             del self._rounds[current.place]
             self._begin_next(current.place, out)
 
@@ -434,7 +429,7 @@ class Proposer:
         self._number += 1
         return ballot_of(lines, self._number, self._me)
 
-    def _learn(self, partition: int, lines: bytes) -> list[Any]:
+    def _merge_lines(self, partition: int, lines: bytes) -> list[Any]:
         rows = self._acceptor.merge_lines(partition, lines)
         return [self._acceptor.registers.put(rows)] if rows else []
 
@@ -453,7 +448,7 @@ class Proposer:
             out.append(Reply(one.request.to, reply))
 
     def _flush(self) -> list[Effect]:
-        """Send the pending votes, with one message for all keys that have the same owners."""
+        """Return the pending vote requests, batching keys that have the same owners."""
         outbox, self._outbox = self._outbox, []
         groups: dict[tuple[bytes, ...], list[Round]] = {}
         for one in outbox:
@@ -485,11 +480,10 @@ class Proposer:
 
 
 def _latest(votes: list[KeyVote]) -> tuple[Content, int]:
-    """Return the latest content that the votes show, and its age in ms.
+    """Return the content with the greatest ballot among the votes, and its age in ms.
 
-    The latest content is the one with the greatest ballot; if no owner has accepted any, it is the
-    merged floor. The age is the greatest that an owner reports: the writer of the value began to
-    count before any owner did.
+    If no owner has accepted a content, return the merged floor. The age is the greatest one
+    reported, which is safe because the value was written before any owner saw it.
     """
     latest = max([vote.accepted for vote in votes])
     shown = [vote for vote in votes if vote.accepted == latest]
@@ -503,6 +497,6 @@ def _latest(votes: list[KeyVote]) -> tuple[Content, int]:
     return floor.content, age_ms
 
 
-def _present(content: Content, age_ms: int) -> Content:
+def _after_expiry(content: Content, age_ms: int) -> Content:
     is_over = content.value is not None and 0 < content.ttl_ms * DRIFT < age_ms
     return expired(content) if is_over else content

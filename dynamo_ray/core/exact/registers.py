@@ -1,11 +1,8 @@
-"""The registers of one node. No other process sees a change before it is fsynced.
+"""A node's registers of exact keys, whose changes stay invisible to others until they are fsynced.
 
-    put ─► the map changes ─► Record(position) ─► log, fsync ─► on_synced ─► answers that waited
-                                                    └─ failed ─► on_failed: undone, latest first
-
-A vote that a power loss takes back could be given a second time, differently. So at every
-durability level an answer waits for the fsync of everything that it shows. Changes that were not
-fsynced have been seen by no other node, and may be undone. Rule fsynced-votes.
+A vote that is lost in a power failure could be cast again differently. So at every durability
+level, a reply waits until the registers that it shows are fsynced. If the log fails, the unsynced
+changes can safely be rolled back, because no other node has seen them (rule fsynced-votes).
 """
 
 from __future__ import annotations
@@ -23,7 +20,7 @@ Place = tuple[int, bytes]  # partition and key
 
 @value
 class Record:
-    """Effect: log and fsync these registers, then call `on_synced`. None deletes a key."""
+    """Effect: log and fsync these registers, then call `on_synced`. None deletes a register."""
 
     position: int
     partitions: Sequence[int]
@@ -35,8 +32,8 @@ class Record:
 class Registers:
     def __init__(self, maps: list[dict[bytes, bytes]]) -> None:
         self.maps = maps
-        self.mark: Callable[[Sequence[int], Sequence[bytes]], None] = _unheard
-        """Called with the partitions and keys of each change."""
+        self.mark: Callable[[Sequence[int], Sequence[bytes]], None] = _ignore_change
+        """A callback that gets the partitions and keys of each change."""
         self._watched: dict[int, dict[bytes, None]] = {}
         self._position = 0
         self._is_torn = False
@@ -45,20 +42,20 @@ class Registers:
         self._waiting: deque[tuple[int, Reply]] = deque()
 
     def put(self, rows: Iterable[tuple[int, bytes, bytes | None]]) -> Record:
-        """Change registers, all or none. Answers that show them wait for this record's fsync."""
+        """Atomically apply (partition, key, register) changes, and return the record to log."""
         self._position += 1
         before: list[tuple[Place, bytes | None]] = []
         partitions, keys, states = list[int](), list[bytes](), list[bytes | None]()
         for partition, key, register in rows:
-            of = self.maps[partition]
-            before.append(((partition, key), of.get(key)))
+            stored = self.maps[partition]
+            before.append(((partition, key), stored.get(key)))
             self._pending[partition, key] = self._position
             if partition in self._watched:
                 self._watched[partition][key] = None
             if register is None:
-                of.pop(key, None)
+                stored.pop(key, None)
             else:
-                of[key] = register
+                stored[key] = register
             partitions.append(partition)
             keys.append(key)
             states.append(register)
@@ -67,11 +64,11 @@ class Registers:
         return Record(self._position, partitions, keys, states)
 
     def promise(self, place: Place, register: bytes) -> bool:
-        """Change a register's promise without a record. Returns False if that is not possible.
+        """Store a promise in memory only. Return False, changing nothing, if it must be logged.
 
-        A record is needed while another one of the key is not fsynced yet. It is also needed if a
-        restart may find an accept that was undone here: no other node has seen that accept, and it
-        would have a lower ballot than this promise.
+        It must be logged if the key has an unsynced record. It must also be logged after a failed
+        append that is still in the log, because a restart could revive an accept with a lower
+        ballot.
         """
         partition, key = place
         if place in self._pending or self._is_torn:
@@ -81,7 +78,7 @@ class Registers:
         return True
 
     def watch(self, partition: int) -> dict[bytes, None]:
-        """Return a dict of the partition's keys, to which later changes add their keys."""
+        """Start to track a partition's changes. Return its keys; changed keys are added later."""
         self._watched[partition] = watched = dict.fromkeys(self.maps[partition])
         return watched
 
@@ -89,7 +86,7 @@ class Registers:
         self._watched.pop(partition, None)
 
     def reply(self, to: Any, message: Any, shown: Iterable[Place]) -> list[Reply]:
-        """Return the reply if all these places are fsynced, else hold it back until they are."""
+        """Return the reply now if the keys in `shown` are fsynced, else defer it until they are."""
         pending = self._pending
         after = max([pending.get(place, 0) for place in shown], default=0) if pending else 0
         reply = Reply(to, message)
@@ -99,7 +96,7 @@ class Registers:
         return []
 
     def reply_after_all(self, to: Any, message: Any) -> list[Reply]:
-        """Like `reply`, but wait for all changes."""
+        """Return the reply now if all changes so far are fsynced, else defer it until they are."""
         if not self._queue:
             return [Reply(to, message)]
         self._waiting.append((self._position, Reply(to, message)))
@@ -117,10 +114,11 @@ class Registers:
         return due
 
     def on_failed(self, cut_back: bool) -> tuple[list[Reply], list[int]]:
-        """Undo all changes after the last fsync, because the log did not store them.
+        """Roll back all changes since the last fsync, because the log failed to store them.
 
-        Returns the replies that waited, which must not be sent, and the partitions that changed
-        back. Unless the log was `cut_back`, a restart may still find the records.
+        Returns the deferred replies, which must not be sent, and the affected partitions.
+        `cut_back` is True if the failed records were truncated from the log, so that a restart
+        cannot find them.
         """
         touched: dict[int, None] = {}
         self._is_torn = not cut_back
@@ -140,5 +138,5 @@ class Registers:
         return [reply for _, reply in waiting], list(touched)
 
 
-def _unheard(partitions: Sequence[int], keys: Sequence[bytes]) -> None:
-    """Ignore a change. This is a named function so that the state machine can be copied."""
+def _ignore_change(partitions: Sequence[int], keys: Sequence[bytes]) -> None:
+    """Do nothing. This default callback is a named function so that its owner can be copied."""

@@ -8,8 +8,8 @@ from dynamo_ray.core.exact.content import TIME, Operation, Result
 from dynamo_ray.core.messages.exact import ExactDone, Operate
 from dynamo_ray.core.messages.messages import Code, Failure
 
-TOO_LATE = "too late: the key no longer remembers whether an earlier copy of this was done"
-AHEAD = "the client's clock is more than a day ahead of the cluster's"
+TOO_LATE = "the operation is too old: the owners no longer remember whether it was already applied"
+AHEAD = "the client's system clock is more than a day ahead of the cluster's; correct the time"
 
 
 class Request:
@@ -38,7 +38,7 @@ class Request:
         self._left -= 1
 
     def take_reply(self) -> ExactDone | None:
-        """Return the reply once every row has ended, else None. The reply is returned only once."""
+        """Return the reply, only once, when all operations have finished. Otherwise return None."""
         if self._left or self._is_answered:
             return None
         self._is_answered = True
@@ -47,7 +47,7 @@ class Request:
 
 
 class PendingOperation:
-    """One operation in progress. `is_offered`: its change was sent to owners, to accept it."""
+    """A client's operation at a proposer. `is_offered` is True once it was sent in an accept."""
 
     __slots__ = ("is_offered", "is_over", "operation", "request", "row")
 
@@ -64,7 +64,7 @@ class PendingOperation:
     def fail(
         self, code: Code, required: int, received: int, text: str = "", clock: int = 0
     ) -> None:
-        """End the operation as failed, or as unknown if an owner may have accepted it."""
+        """Finish the operation as failed, or as unknown if an owner may have accepted it."""
         if self.is_over:
             return
         self.is_over = True
@@ -73,11 +73,10 @@ class PendingOperation:
         self.request.on_failure(self.row, (code, required, received, text), clock)
 
     def end(self, answer: Result, left_ms: int, forgotten: bytes) -> None:
-        """End the operation with its answer.
+        """Finish the operation with its result.
 
-        An answer without an `end` means that the operation came too late. If it was not offered to
-        any owner, it was not done here. A client that sent it more than once must assume that
-        another copy may have been done.
+        If the operation's id was too old to check for duplicates, it fails as expired, or as
+        unknown if it was already sent in an accept.
         """
         if self.is_over:
             return
@@ -96,6 +95,6 @@ def pending_operations(
     request = Request(to, message, expires_ms)
     columns = message.kinds, message.values, message.conditions, message.ttls_ms, message.ids
     return request, [
-        PendingOperation(request, row, Operation(*given, message.settled_ms, message.again))
-        for row, given in enumerate(zip(*columns, strict=True))
+        PendingOperation(request, row, Operation(*fields, message.settled_ms, message.again))
+        for row, fields in enumerate(zip(*columns, strict=True))
     ]

@@ -1,10 +1,9 @@
-"""Removal of expired values and of tombstones of exact keys, without a request of a client.
+"""Finds expired values and old tombstones of exact keys, so that they can be removed.
 
-At each tick a node looks at a few of its exact keys. A get, like one of a client, deletes an
-expired value. A tombstone is removed in two steps: all owners accept it under one ballot, then
-each deletes it (rule one-promise). It stays for as long as retries of earlier operations may
-arrive. The first owner of a partition does all that; the other owners try later, in case the first
-one lacks the key or cannot do it.
+At each tick a node checks a few of its exact keys. An expired value is deleted by running a get on
+it. A tombstone is kept while retries of earlier operations may arrive. Then all owners accept it
+under one ballot, and each removes it (rule one-promise). The partition's first owner does this
+work. The other owners try later, in case the first one lacks the key or fails.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from dynamo_ray.core.membership.ring import Ring
 KEYS_A_TICK = 50
 PARTITIONS_A_TICK = 64
 MOST_A_TICK = 20
-TICKS_BETWEEN = 16  # average time between two attempts of an owner that is not the first
+TICKS_BETWEEN = 16  # the average number of ticks between two attempts of any owner but the first
 
 
 class Sweep:
@@ -35,13 +34,13 @@ class Sweep:
 
     def on_tick(self, now_ms: int, wall_ms: int) -> tuple[list[Place], list[Place]]:
         """Return the keys whose values have expired, and those whose tombstones may be removed."""
-        expired, dead = list[Place](), list[Place]()
+        expired, tombstones = list[Place](), list[Place]()
         for _ in range(KEYS_A_TICK):
             place = next(self._keys)
-            if place is None or self.ring is None or len(expired) + len(dead) >= MOST_A_TICK:
+            if place is None or self.ring is None or len(expired) + len(tombstones) >= MOST_A_TICK:
                 break
-            given = self._acceptor.registers.maps[place[0]].get(place[1])
-            content = content_in(given) if given else b""
+            encoded = self._acceptor.registers.maps[place[0]].get(place[1])
+            content = content_in(encoded) if encoded else b""
             ttl_ms, _ = lifetime_of(content)
             if not content or (content[0] and not ttl_ms):
                 continue  # nearly all keys
@@ -56,14 +55,14 @@ class Sweep:
                 expired.append(place)
             elif not content[0] and last_ms(content) < wall_ms - REMEMBERED_MS - later_ms:
                 if not later_ms or self._may_try(place[1], now_ms):
-                    dead.append(place)
-        return expired, dead
+                    tombstones.append(place)
+        return expired, tombstones
 
     def _may_try(self, key: bytes, now_ms: int) -> bool:
-        """True in one of `TICKS_BETWEEN` ticks on average.
+        """Return True in a pseudo-random one of every `TICKS_BETWEEN` ticks.
 
-        If the clocks are minutes off, all owners are due at once. If each of them tried at every
-        tick, none would succeed, and neither would a client's write.
+        With skewed system clocks, all owners may want to remove a tombstone at once. If they all
+        tried at every tick, their ballots would block each other and clients' writes.
         """
         return crc32(self._me + key + now_ms.to_bytes(8, "big")) % TICKS_BETWEEN == 0
 
@@ -73,15 +72,15 @@ class Sweep:
             for start in range(0, len(maps), PARTITIONS_A_TICK):
                 some = range(start, min(start + PARTITIONS_A_TICK, len(maps)))
                 for partition in [one for one in some if len(maps[one]) > 1]:
-                    ring, of = self.ring, maps[partition]
+                    ring, stored = self.ring, maps[partition]
                     if ring is not None and self._me in ring.owners(partition):
-                        for key in [key for key in of if key != KEY]:
+                        for key in [key for key in stored if key != KEY]:
                             yield partition, key
                 yield None
 
 
 def last_ms(content: bytes) -> int:
-    """Return when the last remembered operation began, by its client's clock."""
+    """Return the wall time in the id of the last operation that an encoded content records."""
     *_, forgotten, count = HEAD.unpack_from(content)
     done = content[HEAD.size + (count - 1) * ENTRY.size :] if count else forgotten
     return int(TIME.unpack_from(done)[0])

@@ -1,16 +1,11 @@
-"""Transfer of a slot's votes to its next owner, which goes on in the same line.
+"""Transfers a slot's votes on exact keys to its next owner, which continues the same line.
 
-    giver     sends all registers, and again those that change ─► closed: the rest ─► its memory
-    receiver  drops what it had of the partition ─► takes everything, fsynced ─► sealed
+The giver sends all registers, and resends those that change. It then stops voting, and sends the
+remaining changes and the partition's metadata. It votes again only if the move fails. Each page
+carries the move's token (repair/receive.py), so a delayed page cannot overwrite a later one.
 
-Pages belong to the session of one offer (repair/receive.py), so a delayed page cannot
-overwrite a later one. The giver votes for the slot until it closes the partition, and after
-that only if the move fails.
-
-A node of an older release takes no votes and gives none. It may still take a slot for which no
-votes were ever given, because then nothing is missing.
-
-Rules one-vote-history and sealed-handover.
+A node of a release without exact keys can receive a slot only if no votes were ever cast for it
+(rules one-vote-history and sealed-handover).
 """
 
 from __future__ import annotations
@@ -27,7 +22,7 @@ NEAR_KEYS = 100
 
 
 class VoteTransfer:
-    """The giver's side: the registers of one partition that are still to be sent."""
+    """The giver's side of a move of exact keys: tracks the registers that are still to be sent."""
 
     def __init__(self, acceptor: Acceptor, partition: int, page_bytes: int) -> None:
         self._acceptor = acceptor
@@ -36,22 +31,26 @@ class VoteTransfer:
         self._is_first = True
         self._left = acceptor.registers.watch(partition)
         self.is_taken = False
-        """True once the receiver has everything, fsynced."""
+        """True once the receiver has fsynced all registers."""
 
     @property
     def is_near(self) -> bool:
         return not self._is_first and len(self._left) <= NEAR_KEYS
 
     def next(self, token: bytes, is_closed: bool) -> Entrust:
-        """Return the next page. Once the partition is closed, the last page also has the memory."""
-        of, keys = self._acceptor.registers.maps[self._partition], list[bytes]()
+        """Return the next page of registers to send to the receiver of the move.
+
+        Once the giver has stopped voting (`is_closed`), the last page adds the partition's
+        metadata.
+        """
+        stored, keys = self._acceptor.registers.maps[self._partition], list[bytes]()
         registers, size = list[bytes | None](), 0
         for key in list(self._left):
             if size > self._page_bytes:
                 break
             del self._left[key]
             if key != KEY:
-                register = of.get(key)
+                register = stored.get(key)
                 keys.append(key)
                 registers.append(register)
                 size += len(key) + len(register or b"")
@@ -61,30 +60,32 @@ class VoteTransfer:
         return Entrust(self._partition, token, is_first, keys, registers, memory)
 
     def on_taken(self, page: Entrust, reply: Any) -> bool:
-        is_there = isinstance(reply, Entrusted)
+        is_stored = isinstance(reply, Entrusted)
         if isinstance(reply, Refused) and reply.code == Code.BAD_REQUEST:  # an older release
             memory = self._acceptor.memory(self._partition)
-            is_there = memory.floor == Floor() and not memory.reserved and not page.registers
-        self.is_taken = is_there and bool(page.memory)
-        return is_there
+            is_stored = memory.floor == Floor() and not memory.reserved and not page.registers
+        self.is_taken = is_stored and bool(page.memory)
+        return is_stored
 
     def end(self) -> None:
-        """Stop tracking changes, whether the move succeeded or failed."""
+        """Stop tracking changed registers, because the move has succeeded or failed."""
         self._acceptor.registers.unwatch(self._partition)
 
 
 def on_entrust(
     acceptor: Acceptor, to: Any, page: Entrust, slot: int, generation: int, copies: int
 ) -> list[Any]:
-    """The receiver's side: take a page of a slot that will be this node's in this generation."""
-    partition, of = page.partition, acceptor.registers.maps[page.partition]
-    memory, given = acceptor.memory(partition), dict(zip(page.keys, page.registers, strict=True))
+    """Store a page of registers at the receiver of a move, and acknowledge it after the fsync."""
+    partition, stored = page.partition, acceptor.registers.maps[page.partition]
+    memory, incoming = acceptor.memory(partition), dict(zip(page.keys, page.registers, strict=True))
     rows: list[tuple[int, bytes, bytes | None]] = []
     if page.first:
         memory = Memory(memory.lines)
-        rows += [(partition, key, None) for key in list(of) if key != KEY and key not in given]
+        rows += [
+            (partition, key, None) for key in list(stored) if key != KEY and key not in incoming
+        ]
         rows.append(acceptor.store(partition, memory))
-    rows += [(partition, key, register) for key, register in given.items()]
+    rows += [(partition, key, register) for key, register in incoming.items()]
     if page.memory:
         received = memory_from(page.memory)
         copy, held = slot % copies, b""

@@ -1,1 +1,1 @@
-"""Messages between members: requests and replies as frozen data, and their form in a frame."""
+"""The requests and replies that clients and members exchange, and their wire encoding."""

@@ -1,16 +1,13 @@
-"""Check that a node and the sender of a request mean the same owners (rule same-ring).
+"""Checks that a node and the sender of a request agree on the owners (rule same-ring).
 
-Every request carries an epoch, a digest of its sender's view:
+Most requests carry the epoch of one partition's owners. Requests that remove data (Confirm, Reap)
+or span all partitions (Range) carry the epoch of the whole ring. A stand-in that delivers a copy
+sends the special epoch OWNERS, which any current owner accepts. The epoch is None in a node's
+requests to itself, and in requests that do not depend on owners.
 
-    of the partition's owners   for requests about keys of one route
-    of the whole ring           for requests that may make owners delete data (Confirm, Reap), since
-                                all owners must be known, and for all partitions at once (Range)
-    OWNERS                      for a copy that a stand-in delivers: any present owner may take it
-
-If the epochs differ, the node refuses the request. Both sides then exchange their views, and the
-request is judged again. So no node serves a partition that it gave away, and nothing is reaped
-while some member does not know a new node. The epoch is `None` for requests of a node to itself,
-and for those that do not depend on owners.
+If the epochs differ, the node refuses the request, and both sides exchange views before a retry. So
+no node serves a partition that it gave away, and no tombstone is removed while some member does not
+know a new node.
 """
 
 from __future__ import annotations
@@ -27,9 +24,9 @@ from dynamo_ray.core.values import value
 
 OWNERS = b""
 OTHER_EPOCH = Refused(
-    Code.OTHER_EPOCH, "the sender and this node know different owners; exchange views and try again"
+    Code.OTHER_EPOCH, "the sender and this node disagree on the owners; exchange views and retry"
 )
-CLOSED = Refused(Code.NOT_READY, "the partition is about to change hands; try another node")
+CLOSED = Refused(Code.NOT_READY, "this node is handing the partition over; try another node")
 
 
 @value
@@ -51,7 +48,10 @@ def epoch_for(ring: Ring, message: Any) -> bytes:
 def judge(
     ring: Ring, owned: frozenset[int], closed: frozenset[int], message: Any, epoch: bytes | None
 ) -> Refused | None:
-    """Return why a node that owns `owned` may not serve a request; `closed` take no writes now."""
+    """Return the refusal for a request with a wrong epoch or a blocked write, else None.
+
+    `owned` holds the node's partitions, and `closed` those that accept no writes during a move.
+    """
     if epoch is None:
         return None
     if isinstance(message, Mint | Merge | Fetch | Vote | Operate | Forget):
@@ -64,8 +64,8 @@ def judge(
         return None if epoch == ring.epoch else OTHER_EPOCH
     else:
         partitions = (message.partition,)
-        if not _is_there(ring, message.partition):
-            return None  # clients may send any number; repair/compare.py refuses it
+        if not _is_partition(ring, message.partition):
+            return None  # an invalid partition number, which repair/compare.py refuses
     if epoch == OWNERS and isinstance(message, Merge):
         if not owned.issuperset(partitions):
             return OTHER_EPOCH
@@ -77,5 +77,5 @@ def judge(
     return None
 
 
-def _is_there(ring: Ring, partition: Any) -> bool:
+def _is_partition(ring: Ring, partition: Any) -> bool:
     return type(partition) is int and 0 <= partition < ring.partitions

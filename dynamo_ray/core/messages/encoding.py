@@ -1,12 +1,11 @@
-"""Conversion of messages to plain fields and back. In a frame the fields follow the envelope.
+"""Converts messages to the plain fields of a wire frame, and back.
 
-A message of kind K consists of the fields of its dataclass, in order. A message of a client is
-checked completely before anything uses it: its columns have one length and the right types. Other
-members hold the cluster's secret and run this code, so their columns are only unpacked.
+A message is encoded as the fields of its dataclass, in order. Messages from clients are fully
+validated. Messages from members are trusted, because members hold the cluster's secret.
 
-Clients of the first releases do not know that a single key may be refused because of load, and
-would not try again. So this refusal is sent in a form that they know: as unavailable, although as
-many nodes as are needed can be reached. No other failure has that form.
+Clients of the first releases do not know that a single key can fail because of overload, and would
+not retry. So that failure is encoded as UNAVAILABLE with `received` equal to `required`, a
+combination that no other failure has.
 """
 
 from __future__ import annotations
@@ -126,21 +125,21 @@ _BYTES, _INTS = frozenset({bytes}), frozenset({int})
 _BYTES_OR_NONE = frozenset({bytes, type(None)})
 _INTS_OR_NONE = frozenset({int, type(None)})
 _EXACT_KINDS = frozenset(map(int, Kind))
-DIGITS = 19  # of a number that can be added
-# Replaces the answer of a member that does not know exact keys.
+DIGITS = 19  # the most digits of a number that can be added
+# Replaces the reply of a member that does not support exact keys.
 TOO_OLD = Refused(
     Code.TOO_OLD,
-    "the cluster runs an earlier version, which has no exact keys; upgrade all its members",
+    "the cluster runs an earlier release, which has no exact keys; upgrade all its members",
 )
-# The answer to a put that keeps an expiry, while some member would take that for a duration.
+# Refuses a put that keeps the current expiry, while some member would misread that as a lifetime.
 KEEPS_NONE = Refused(
     Code.BAD_REQUEST,
-    "members of an earlier version cannot keep a value's expiry; give the put a lifetime",
+    "a put cannot keep the current expiry until all members are upgraded; pass a lifetime instead",
 )
 
 
 class BadMessageError(ValueError):
-    """Raised for fields that form no valid message; the text says which."""
+    """Raised if the fields of a frame do not form a valid message."""
 
 
 def _getter(cls: Any) -> Callable[[Any], tuple[Any, ...]]:
@@ -156,27 +155,27 @@ def _done_getter(cls: Any) -> Callable[[Any], tuple[Any, ...]]:
 
     def fields_of(message: Any) -> tuple[Any, ...]:
         if message.failures:
-            message = replace(message, failures=[_to_all(one) for one in message.failures])
+            message = replace(message, failures=[_encode_overload(one) for one in message.failures])
         return getter(message)
 
     return fields_of
 
 
-def _to_all(failure: Failure) -> Failure:
+def _encode_overload(failure: Failure) -> Failure:
     if failure.code != Code.OVERLOADED:
         return failure
     needed = max(1, failure.required)
     return failure._replace(code=Code.UNAVAILABLE, required=needed, received=needed)
 
 
-def _from_all(failure: Failure) -> Failure:
+def _decode_overload(failure: Failure) -> Failure:
     if failure.code != Code.UNAVAILABLE or not 0 < failure.required <= failure.received:
         return failure
     return failure._replace(code=Code.OVERLOADED, received=0)
 
 
 def _mint_getter(cls: Any) -> Callable[[Any], tuple[Any, ...]]:
-    """Omit `again` where it is false, because members before release 0.6 do not know that field."""
+    """Return an encoder for Mint that omits a false `again`, which releases before 0.6 reject."""
     getter = _getter(cls)
     return lambda message: getter(message) if message.again else getter(message)[:-1]
 
@@ -204,11 +203,12 @@ def to_fields(message: Any) -> tuple[Any, ...]:
 
 
 def unknown(kind: int) -> str:
+    # Do not reword: clients recognise earlier releases by comparing this text.
     return f"no message is of kind {kind}"
 
 
 def from_fields(kind: int, given: Sequence[Any]) -> Any:
-    """Return the message that a frame holds. Raises BadMessageError if it holds none."""
+    """Decode a message from its kind and fields. Raises BadMessageError if they are invalid."""
     cls = _BY_KIND.get(kind) if type(kind) is int else None
     if cls is None:
         raise BadMessageError(unknown(kind))
@@ -218,7 +218,8 @@ def from_fields(kind: int, given: Sequence[Any]) -> Any:
         else:
             message = cls(*given)
     except TypeError as error:
-        raise BadMessageError(f"a {cls.__name__} cannot have {len(given)} fields") from error
+        text = f"malformed {cls.__name__} message: {len(given)} is the wrong number of fields"
+        raise BadMessageError(text) from error
     if kind in CLIENT_KINDS:
         _check_client(message)
     elif kind in _DONE_KINDS and message.failures != []:
@@ -229,13 +230,12 @@ def from_fields(kind: int, given: Sequence[Any]) -> Any:
 def _with_failures(message: Any) -> Any:
     try:
         failures = [Failure(*row) for row in message.failures]
-        if not isinstance(
-            message, ExactDone
-        ):  # clients of the first releases do not know exact keys
-            failures = [_from_all(failure) for failure in failures]
+        # Overload is encoded specially only for releases that predate exact keys.
+        if not isinstance(message, ExactDone):
+            failures = [_decode_overload(failure) for failure in failures]
         return replace(message, failures=tuple(failures))
     except TypeError as error:
-        raise BadMessageError("a reply contains invalid failures") from error
+        raise BadMessageError("malformed reply: its list of failures cannot be decoded") from error
 
 
 def _check_client(message: ClientPut | ClientGet | ClientExact | ClientRange) -> None:
@@ -257,7 +257,7 @@ def _check_client(message: ClientPut | ClientGet | ClientExact | ClientRange) ->
         )
     _check_columns(columns)
     if not are_valid(message.options):
-        raise BadMessageError("an option of a request has a wrong type or is out of range")
+        raise BadMessageError("r or w must be from 0 to 2^31 - 1, and flags must be booleans")
     if isinstance(message, ClientPut):
         _check_put(message)
 
@@ -267,9 +267,10 @@ def _check_columns(columns: tuple[tuple[Any, Any], ...]) -> None:
     count = len(first) if isinstance(first, list | tuple) else -1
     for column, types in columns:
         if not isinstance(column, list | tuple) or len(column) != count:
-            raise BadMessageError("the columns of a request differ in length")
+            raise BadMessageError("malformed request: each list must have one entry per key")
         if not types.issuperset(map(type, column)):
-            raise BadMessageError("a column of a request has a value of the wrong type")
+            names = " or ".join(sorted(one.__name__ for one in types))
+            raise BadMessageError(f"malformed request: a list has an entry that is not {names}")
 
 
 def _check_exact(message: ClientExact) -> None:
@@ -284,40 +285,38 @@ def _check_exact(message: ClientExact) -> None:
         )
     )
     if type(message.settled_ms) is not int or not 0 <= message.settled_ms < 2**63:
-        raise BadMessageError("a time must be a number from 0 to 2^63 - 1")
+        raise BadMessageError("the request field settled_ms must be an integer from 0 to 2^63 - 1")
     if type(message.again) is not bool:
-        raise BadMessageError("again must be true or false")
+        raise BadMessageError("the request field `again` must be true or false")
     if not message.keys:
         return
     if not _EXACT_KINDS.issuperset(message.kinds):
-        raise BadMessageError("an operation on an exact key has an unknown kind")
+        raise BadMessageError("an exact operation must be a get, put, delete, add or restore")
     ttls_ms = set(message.ttls_ms) - {KEPT_MS}
     if ttls_ms and (min(ttls_ms) < 0 or max(ttls_ms) > TTL_MAX_MS):
-        raise BadMessageError("a lifetime must be from 0 to 100 years")
+        raise BadMessageError("a value's lifetime (TTL) must be from 0 to 100 years")
     if any(version is not None and not 0 <= version < 2**63 for version in message.conditions):
-        raise BadMessageError("a version must be a number from 0 to 2^63 - 1")
+        raise BadMessageError("the version in a condition must be an integer from 0 to 2^63 - 1")
     conditions = zip(message.kinds, message.conditions, strict=True)
     if any(kind == Kind.RESTORE and not version for kind, version in conditions):
-        raise BadMessageError("a value to restore must have its earlier version as the condition")
+        raise BadMessageError("a restore must pass the key's backed-up version as its condition")
     for kind, value, id_ in zip(message.kinds, message.values, message.ids, strict=True):
         if len(id_) != (0 if kind == Kind.GET else PUT_ID_BYTES):
-            raise BadMessageError(
-                f"a write must have an id of {PUT_ID_BYTES} bytes, and a get none"
-            )
+            raise BadMessageError(f"a write needs a {PUT_ID_BYTES}-byte id, and a get an empty id")
         if (value is None) != (kind in (Kind.GET, Kind.DELETE)):
-            raise BadMessageError("puts and additions must have a value, and nothing else may")
+            raise BadMessageError("a put, add or restore needs a value; a get or delete takes none")
         if kind == Kind.ADD and not is_number(value or b""):
-            raise BadMessageError(f"only whole numbers of at most {DIGITS} digits can be added")
+            raise BadMessageError(f"the amount to add must be an integer of up to {DIGITS} digits")
 
 
 def _check_range(message: ClientRange) -> None:
     if type(message.prefix) is not bytes or type(message.after) is not bytes:
-        raise BadMessageError("the prefix and the key to start after must be bytes")
-    for number, least in ((message.most, 1), (message.r, 0)):
+        raise BadMessageError("`prefix` and `after` of a request to list keys must be bytes")
+    for name, number, least in (("the page size", message.most, 1), ("r", message.r, 0)):
         if type(number) is not int or not least <= number < 2**31:
-            raise BadMessageError("a number of a request is out of range")
+            raise BadMessageError(f"{name} must be an integer from {least} to 2^31 - 1")
     if type(message.exact) is not bool:
-        raise BadMessageError("exact must be true or false")
+        raise BadMessageError("the request field `exact` must be true or false")
 
 
 def is_number(text: bytes) -> bool:
@@ -329,6 +328,6 @@ def _check_put(message: ClientPut) -> None:
     if not message.keys:
         return
     if min(message.ttls_ms) < 0 or max(message.ttls_ms) > LONGEST_MS:
-        raise BadMessageError("a lifetime must be from 0 to 100 years")
+        raise BadMessageError("a value's lifetime (TTL) must be from 0 to 100 years")
     if {PUT_ID_BYTES} != set(map(len, message.put_ids)):
-        raise BadMessageError(f"a put id must have {PUT_ID_BYTES} bytes")
+        raise BadMessageError(f"a put id must be {PUT_ID_BYTES} bytes long")

@@ -1,13 +1,11 @@
 """Messages about exact keys, each of which is a linearizable register (core/exact/).
 
-    client ─ ClientExact ─► coordinator ─ Operate ─► first healthy owner ─ Vote ─► all owners
-           ◄─ ExactDone ──              ◄─ Operated ─                    ◄─ Voted ─
-    heir ─ Inherit ─► other owners ─► Inherited        giver ─ Entrust ─► receiver ─► Entrusted
-    proposer ─ Forget ─► all owners, once each of them has accepted the same tombstone
+A client sends ClientExact to a coordinator, which sends Operate to one owner, which sends Vote to
+all owners. Inherit and Entrust copy registers to a new owner, and Forget removes tombstones.
 
-An operation is a row of columns: its `kind`, its value, and its condition. The condition is the
-version that the key must have: 0 if it must hold nothing, None if any version will do. Versions are
-counters that never return, so they serve as fencing tokens. A key that holds nothing shows 0.
+An operation has a kind, a value and a condition. The condition is the version that the key must
+have: 0 means that the key must be absent, and None accepts any version. The version of an exact key
+is a counter that never repeats, so it can serve as a fencing token.
 """
 
 from __future__ import annotations
@@ -26,35 +24,36 @@ class Kind(IntEnum):
     PUT = 1
     DELETE = 2
     ADD = 3
-    """Add the decimal number in `values` to that of the key, which is 0 if it holds nothing."""
+    """Add a decimal integer to the key's value. An absent key counts as 0."""
     RESTORE = 4
-    """Put the value that a backup has of the key, unless the key has reached that version again.
+    """Write a value from a backup, unless the key has reached the backup's version again.
 
-    The condition is the version in the backup. The new version is far above it, because some
-    versions may have been used after the backup.
+    The condition is the version in the backup. The new version is far above it, to skip the
+    versions that may have been used after the backup.
     """
 
 
 class End(IntEnum):
-    """How an operation ended at a key."""
+    """The outcome of an operation on an exact key."""
 
     DONE = 0
     REFUSED = 1
-    """The condition did not hold. Version and value show what the key holds instead.
+    """The condition was not met. The reply contains the key's current version and value.
 
-    Like NO_NUMBER this is final only if the operation was sent once, or with `again`.
+    This outcome is final only if the operation was sent once, or was flagged as a retry. The same
+    applies to NO_NUMBER.
     """
     NO_NUMBER = 2
-    """The key holds a value that is no number, or the sum would be too long."""
+    """An add failed, because the key's value is not an integer or the sum would overflow."""
 
 
 @value
 class ClientExact:
-    """Operations of a client on exact keys.
+    """A client's batch of operations on exact keys, as parallel lists.
 
-    `ids`: 16 bytes for each operation that writes (core/client/ids.py), and b"" for a get.
-    `settled_ms`: all operations that the client began before this time have ended. `again`: the
-    same ids may have been sent before.
+    `ids` holds a 16-byte id for each write (core/client/ids.py), and b"" for each get. `settled_ms`
+    is a time before which all of the client's operations have finished. `again` is True if the same
+    ids may have been sent before.
     """
 
     KIND: ClassVar[int] = 60
@@ -70,12 +69,12 @@ class ClientExact:
 
 @value
 class ExactDone:
-    """The result of each operation. `failures` has those without a result, and why.
+    """The reply to a batch of operations on exact keys, as parallel lists.
 
-    `versions` and `values` are what the key holds, for a get and for a condition that did not hold.
-    For a write they have its new version, and for an addition the sum, too. `left_ms`: how long the
-    value will live at least, 0 for ever. `clock`: the client's next ids must have a later time,
-    because these keys have forgotten all ids up to it, or an id of this request has that time.
+    `ends` holds the outcomes. A get or a failed condition returns the key's current version and
+    value. A write returns the new version, and an add also returns the sum. `left_ms` is the
+    value's minimum remaining lifetime, or 0 if it never expires. `clock` is a time in ms that the
+    client's next operation ids must exceed. `failures` lists the operations that have no result.
     """
 
     KIND: ClassVar[int] = 61
@@ -89,7 +88,7 @@ class ExactDone:
 
 @value
 class Operate:
-    """Request of a coordinator to an owner: propose these rows of a ClientExact."""
+    """A coordinator's request that an owner propose a client's operations on exact keys."""
 
     KIND: ClassVar[int] = 62
     keys: Sequence[bytes]
@@ -105,14 +104,14 @@ class Operate:
 
 @value
 class Vote:
-    """Ballots for several keys of one route. For each key this is one of three requests:
+    """A proposer's CASPaxos request to an owner, for several keys with the same route.
 
-        ballot b""              return what was accepted
-        a ballot, content None  promise it, and return what was accepted
-        a ballot and a content  accept that content, and promise `following` unless it is b""
+    For each key, an empty ballot is a read, a ballot without a content is a prepare, and a ballot
+    with a content is an accept. An accept also requests a promise for the ballot in `following`, if
+    that is not empty.
 
-    `lines` are the lines of the partition known to the sender. `accepted` is the ballot that the
-    sender has accepted: a voter with the same one omits the content.
+    `lines` are the partition's lines (vote histories) as the proposer knows them. `accepted` is the
+    proposer's own accepted ballot; an owner with the same one omits the content from its reply.
     """
 
     KIND: ClassVar[int] = 64
@@ -127,7 +126,7 @@ class Vote:
 
 @value
 class Voted:
-    """The columns of a KeyVote for each key. All that they show is fsynced."""
+    """An owner's votes on several keys, as parallel lists. Sent only after they are fsynced."""
 
     KIND: ClassVar[int] = 65
     done: Sequence[bool]
@@ -144,12 +143,12 @@ class Voted:
 
 
 class KeyVote(NamedTuple):
-    """A reply to one request of a Vote: whether it was done, and what the voter has of the key.
+    """An owner's reply to a read, prepare or accept for one exact key.
 
-    If it was not done, the reason is either `promised`, a greater ballot, or `lines`: the voter has
-    these lines, or some votes are missing there. `accepted` is the ballot of `content`, which is
-    None if the sender has it. `age_ms`: for how long the voter has had it. `floor` is set if
-    the voter has accepted nothing (core/exact/memory.py).
+    `done` is False if the owner refused. Then either `promised` is a conflicting ballot, or `lines`
+    shows that the owner knows different lines or lacks votes. `accepted` is the ballot of
+    `content`, which is None if the proposer already has it. `age_ms` is how long the owner has
+    known the value's lifetime. `floor` is set if the owner has accepted nothing for the key.
     """
 
     done: bool
@@ -163,9 +162,10 @@ class KeyVote(NamedTuple):
 
 @value
 class Inherit:
-    """Request of an heir to another owner for a page of its registers, after a key.
+    """An heir's request to another owner for a page of registers, starting after the key `after`.
 
-    `accepts_loss`: an operator has accepted lost votes, so owners that lack votes reply, too.
+    If `accepts_loss` is set, an operator has accepted data loss, so even owners that lack votes
+    reply.
     """
 
     KIND: ClassVar[int] = 66
@@ -177,10 +177,10 @@ class Inherit:
 
 @value
 class Inherited:
-    """A page of registers, in the order of the keys. `last`: nothing follows.
+    """A page of registers for an heir, sorted by key. `last` is True for the final page.
 
-    If `lines` is not b"", the owner knows other lines than the heir, and there is no page. `memory`
-    is the owner's own record of the partition (core/exact/memory.py).
+    `memory` is the sender's metadata of the partition (core/exact/memory.py). If the sender knows
+    different lines than the heir, it returns them in `lines`, and the page is empty.
     """
 
     KIND: ClassVar[int] = 67
@@ -193,10 +193,10 @@ class Inherited:
 
 @value
 class Entrust:
-    """Transfer of registers of a slot that was offered under `token`.
+    """A page of registers that a slot's giver sends to its receiver during a move.
 
-    `first`: the receiver must drop its own registers of this partition. `memory` is set in the last
-    page of a session: the votes are complete, and count once the receiver owns the slot.
+    `token` identifies the move. If `first` is set, the receiver drops its old registers of the
+    partition. The last page includes `memory`, the giver's metadata of the partition.
     """
 
     KIND: ClassVar[int] = 68
@@ -210,17 +210,17 @@ class Entrust:
 
 @value
 class Entrusted:
-    """The page was taken. After the last one everything is fsynced."""
+    """The receiver's acknowledgement that it has stored a page of registers during a move."""
 
     KIND: ClassVar[int] = 69
 
 
 @value
 class Forget:
-    """Request to delete keys that still have the tombstone which all owners accepted.
+    """A request to remove the tombstones of exact keys, after all owners have accepted them.
 
-    `ballots`: those under which it was accepted. The promises, ids and versions of these keys then
-    count for every key of the partition that does not exist.
+    A key is removed only if its accepted ballot still equals the one in `ballots`. Its promise,
+    operation ids and version are merged into the partition's floor.
     """
 
     KIND: ClassVar[int] = 70
@@ -231,6 +231,6 @@ class Forget:
 
 @value
 class Forgotten:
-    """Reply to a Forget: it was done wherever the tombstone was still there."""
+    """An owner's acknowledgement of a request to remove tombstones of exact keys."""
 
     KIND: ClassVar[int] = 71

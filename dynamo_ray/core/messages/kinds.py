@@ -1,21 +1,21 @@
-"""Kinds of small requests that any member answers. Their fields are plain values.
+"""The kind numbers of administrative requests and their replies, whose fields are plain values.
 
-    VIEW    []                     the whole view                  -> VIEWED [rows, charter JSON]
-    NEWS    [rows]                 new entries of a view           -> HEARD []
-    DIGESTS [digests]              of the sender: see gossip.py    -> KNOWN [buckets, rows]
-    STATUS  []                                                     -> STATUSED [JSON]
-    WHERE   [key]                                                  -> LOCATED [JSON]
-    SCAN    [partition, after]  a storage node's keys after a key  -> SCANNED [keys, size, complete]
-    COPY    [partition, after]  the same with states               -> COPIED [keys, states, size,
-                                                                              complete]
-    REPAIR  [partition or -1]      compare at once: one, or all    -> REPAIRED [JSON]
-            [the same, True]       accept that votes are lost, too; needs the cluster's secret
-    LIST    [partition, after]     COPY for exact keys, with marks -> COPIED
+    request                     purpose                           reply
+    VIEW []                     get the whole view                VIEWED [rows, charter JSON]
+    NEWS [rows]                 announce new entries of a view    HEARD []
+    DIGESTS [digests]           compare views (gossip.py)         KNOWN [buckets, rows]
+    STATUS []                   get a member's status             STATUSED [JSON]
+    WHERE [key]                 locate a key                      LOCATED [JSON]
+    SCAN [partition, after]     get a page of keys                SCANNED [keys, size, complete]
+    COPY [partition, after]     get a page of keys and states     COPIED [keys, states, size,
+    LIST [partition, after]     get a page of exact keys                  complete]
+    REPAIR [partition or -1]    repair one partition or all now   REPAIRED [JSON]
 
-A page with fewer keys than its size is the last one. `complete` is false if the node cannot prove
-that it still has everything that it acknowledged of the partition (rule proven-copies), or all
-votes of its slot. A request to an owner may also have the owners' epoch (rule same-ring). Marks
-are in marks.py.
+REPAIR with a second field True also accepts the loss of votes, and needs the cluster's secret. LIST
+returns summaries (marks.py) in place of states. A request to an owner may include an epoch.
+
+A page with fewer than `size` keys is the last one. `complete` is false if the node may lack writes
+that it acknowledged, or votes of its slot (rule proven-copies).
 
 The kinds of the data path are in messages.py. Kind 0 belongs to the package `wire`.
 """

@@ -1,10 +1,8 @@
-"""Marks of exact keys, which storage nodes send for listings and comparisons, as bytes.
+"""The encoding of an exact key's summary (Mark), which nodes send in place of its value.
 
-    version  u64, 0 if the key holds nothing        size  u32, of the value
-    ballot   under which that was accepted
-
-Of the marks that owners send for a key, the one with the greatest ballot shows what was
-accepted last by any of them.
+A summary consists of the version (u64, 0 if the key is absent), the size of the value (u32) and the
+accepted ballot. Among the owners' summaries of a key, the one with the greatest ballot is the
+latest. These summaries are unrelated to the marks in a clock.
 """
 
 from __future__ import annotations
@@ -16,7 +14,7 @@ HEAD = struct.Struct(">QI")
 
 
 class Mark(NamedTuple):
-    """An owner's accepted state of a key, without the value. A later mark is greater."""
+    """An owner's summary of an exact key: the accepted ballot, the version and the value's size."""
 
     ballot: bytes
     version: int
@@ -27,6 +25,6 @@ class Mark(NamedTuple):
 
 
 def mark_from(given: bytes) -> Mark:
-    """Decode a mark that `to_bytes` encoded. Raises struct.error if bytes are missing."""
+    """Decode an exact key's summary from bytes. Raises struct.error if they are truncated."""
     version, size = HEAD.unpack_from(given)
     return Mark(given[HEAD.size :], version, size)

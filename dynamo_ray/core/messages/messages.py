@@ -1,13 +1,11 @@
-"""Requests, replies, effects and outcomes of the data path, as frozen data.
+"""The requests, replies, effects and outcomes of puts and gets, as immutable data.
 
-The unit of work is a list of keys that share a route; a single put is a list of one. A message
-about keys has parallel columns: the i-th partition, value, state … belongs to the i-th key.
-Messages say only what is to be done. Their expiry, ring epoch and call number are in the envelope,
-which the callers of the state machines handle.
+A message covers a list of keys and has parallel lists (columns), whose i-th entries belong to the
+i-th key. The expiry, epoch and call number are not part of a message, but of its envelope.
 
-Requests to a storage node: Mint, Merge, Fetch.   Its replies: Minted, Merged, Fetched, Refused.
-Requests of a client: ClientPut, ClientGet.       A coordinator's replies: PutDone, GetDone.
-Any request of a client in a ClientTraced:        its reply in a Traced.
+Clients send ClientPut and ClientGet to a coordinator, which replies with PutDone and GetDone.
+Coordinators send Mint, Merge and Fetch to nodes, which reply with Minted, Merged and Fetched. Any
+request may also be answered with Refused.
 """
 
 from __future__ import annotations
@@ -23,7 +21,7 @@ from dynamo_ray.core.versions.version import clock_of
 
 
 class Code(IntEnum):
-    """The end of an operation, or why a message was refused. Refused messages have no effect."""
+    """Status codes: the outcome of an operation, or the reason why a request was refused."""
 
     OK = 0
     UNAVAILABLE = 1
@@ -43,23 +41,23 @@ class Code(IntEnum):
     TOO_LONG = 15
     NO_MEMORY = 16
     TOO_OLD = 17
-    """The receiver runs an earlier release, which does not know the request."""
+    """The request is not supported by the earlier release that the receiving member runs."""
 
 
-# Refusals that depend on the request alone, so every earlier receiver refused it, too. Any other
-# refusal is true of one receiver only: an earlier one may have applied the request.
+# Refusals that depend on the request alone, so earlier attempts were refused, too. After any other
+# refusal, an earlier attempt may still have been applied.
 ALWAYS_REFUSED = frozenset({Code.INVALID_CONTEXT, Code.KEY_SIZE, Code.VALUE_SIZE, Code.BAD_REQUEST})
-# Refusals because of load: nothing was begun, and a retry may succeed a moment later.
+# Refusals because of load. Nothing was applied, and a retry may succeed a moment later.
 BUSY = frozenset({Code.OVERLOADED, Code.EXPIRED})
 
 
 @value
 class Mint:
-    """Make one new dot for each key. A value of None is a delete; `contexts` are clocks or None.
+    """A request that a node create a new version of each key. A value of None is a delete.
 
-    `hint_for`: the owner for which the receiver stands in, b"" if it is an owner. `again`: the puts
-    may have been minted elsewhere (versions/repeats.py). This field is sent only if it is true, and
-    nodes before release 0.6 refuse it.
+    `contexts` holds clocks or None. If the receiver is a stand-in, `hint_for` names the owner.
+    `again` is True if the puts may already have been minted elsewhere (versions/repeats.py); nodes
+    before release 0.6 refuse that flag.
     """
 
     KIND: ClassVar[int] = 10
@@ -75,7 +73,10 @@ class Mint:
 
 @value
 class Merge:
-    """Merge these states. `durable`: reply only once they are fsynced (rule durable-release)."""
+    """A request that a node merge these states into its own copies of the keys.
+
+    If `durable` is set, the node replies only after the fsync (rule durable-release).
+    """
 
     KIND: ClassVar[int] = 11
     keys: Sequence[bytes]
@@ -87,7 +88,7 @@ class Merge:
 
 @value
 class Fetch:
-    """Send the complete states of these keys."""
+    """A request for a node's complete states of these keys."""
 
     KIND: ClassVar[int] = 12
     keys: Sequence[bytes]
@@ -102,7 +103,7 @@ COLUMNS: dict[type, tuple[str, ...]] = {
 
 
 def with_rows(message: Any, columns: Iterable[str], rows: Sequence[int]) -> Any:
-    """Return the message with only these rows of its columns."""
+    """Return a copy of the message in which each list in `columns` has only the indexes `rows`."""
     return replace(
         message, **{name: [getattr(message, name)[row] for row in rows] for name in columns}
     )
@@ -110,10 +111,10 @@ def with_rows(message: Any, columns: Iterable[str], rows: Sequence[int]) -> Any:
 
 @value
 class Minted:
-    """For each key, what the put adds to its state (versions/mint.py), and its next context.
+    """A node's reply to a mint: for each key, the delta and the context for the next put.
 
-    If a key's code in `codes` is not OK, the key was refused, and its state and context are None.
-    An empty `codes` means that all are OK, an empty `contexts` that each is the clock of its state.
+    A key whose code is not OK was refused, and its state and context are None. If `codes` is empty,
+    all keys are OK. If `contexts` is empty, each context equals the clock of its delta.
     """
 
     KIND: ClassVar[int] = 20
@@ -123,23 +124,23 @@ class Minted:
 
     @property
     def clocks(self) -> Sequence[bytes | None]:
-        """The context of each key, even if `contexts` is empty."""
+        """The context of each key, derived from its delta if the reply omitted the contexts."""
         return self.contexts or [clock_of(state or b"") for state in self.states]
 
 
 @value
 class Merged:
-    """All states were merged and persisted."""
+    """A node's acknowledgement that it has merged and persisted all states of a request."""
 
     KIND: ClassVar[int] = 21
 
 
 @value
 class Fetched:
-    """The states that the node holds, or None for each key of which it holds nothing.
+    """A node's reply to a read: the state of each key, or None if the node lacks the key.
 
-    If `complete` is False, None proves nothing: the node is a stand-in, or an owner that cannot
-    prove that it holds all it acknowledged (rule proven-copies).
+    `complete` is False if the node is a stand-in or may have lost writes, so that a missing key
+    proves nothing (rule proven-copies).
     """
 
     KIND: ClassVar[int] = 22
@@ -149,7 +150,7 @@ class Fetched:
 
 @value
 class Frames:
-    """Encoded replies of the fast path. `calls`: the requests to refuse if the log fails."""
+    """Replies that the fast path has encoded, and the calls to refuse if the log write fails."""
 
     frames: bytes
     calls: Sequence[int] = ()
@@ -157,7 +158,7 @@ class Frames:
 
 @value
 class Refused:
-    """Reply of a receiver that did nothing: the reason, as a code and as a sentence for display."""
+    """The reply to a request that was refused without effect, with a code and an error message."""
 
     KIND: ClassVar[int] = 23
     code: int
@@ -166,7 +167,7 @@ class Refused:
 
 @value
 class AllRefused:
-    """The same refusal for each of these calls, instead of `Frames`."""
+    """One refusal that answers several fast-path calls, in place of their prepared replies."""
 
     calls: Sequence[int]
     refused: Refused
@@ -174,7 +175,10 @@ class AllRefused:
 
 @value
 class ClientPut:
-    """A client's puts and deletes. Contexts are tokens, None (replace), or b"" (CONCURRENT)."""
+    """A client's batch of puts and deletes, as parallel lists.
+
+    A context is a token from an earlier call, None to overwrite, or b"" to add a sibling.
+    """
 
     KIND: ClassVar[int] = 40
     keys: Sequence[bytes]
@@ -202,9 +206,12 @@ def is_too_new(code: int, request: Any) -> bool:
 
 
 class Failure(NamedTuple):
-    """Why the key at `index` failed: the code and the numbers that explain it."""
+    """The failure of the key at `index` of a request.
 
-    index: int  # type: ignore[assignment]  # shadows tuple.index, which nobody needs here
+    `required` and `received` are the needed and actual replies, or the allowed and actual size.
+    """
+
+    index: int  # type: ignore[assignment]  # harmlessly shadows tuple.index
     code: int
     required: int
     received: int
@@ -213,7 +220,7 @@ class Failure(NamedTuple):
 
 @value
 class PutDone:
-    """For each key the context for its next put (None if it failed), and the failures."""
+    """The reply to a client's puts, with each key's new context (None if its put failed)."""
 
     KIND: ClassVar[int] = 50
     contexts: Sequence[bytes | None]
@@ -222,10 +229,10 @@ class PutDone:
 
 @value
 class GetDone:
-    """For each key its state (None: not found, or failed) and the seal of its context.
+    """The reply to a client's gets: each key's state, or None if it is absent or the get failed.
 
-    `degraded`: fewer than R owners answered, and stand-ins filled in. It is True or False for all
-    keys, or lists the rows for which it is true.
+    `seals` authenticate the contexts of the keys. `degraded` says whether fewer than R owners
+    replied, either as one bool for all keys or as a list of the affected indexes.
     """
 
     KIND: ClassVar[int] = 51
@@ -249,7 +256,7 @@ def degraded_of(flags: Sequence[bool]) -> bool | list[int]:
 
 @value
 class ClientTraced:
-    """A client's request whose steps it wants to see. Older receivers reject it without effect."""
+    """Wraps a client's request to have it traced. Earlier releases refuse it without effect."""
 
     KIND: ClassVar[int] = 52
     kind: int
@@ -258,7 +265,7 @@ class ClientTraced:
 
 @value
 class Traced:
-    """The reply to the request itself, and its steps as JSON (coordination/steps.py)."""
+    """Wraps the reply to a traced request, and adds the trace as JSON in `steps`."""
 
     KIND: ClassVar[int] = 53
     kind: int
@@ -279,7 +286,7 @@ class Send:
 
 @value
 class Done:
-    """Effect: answer the caller. Work may go on after that (stragglers, read repair)."""
+    """Effect: answer the caller. Replication or read repair may continue afterwards."""
 
     outcome: PutOutcome | GetOutcome
 
@@ -288,9 +295,9 @@ class Done:
 class Persist:
     """Effect: append these records to the log, in order of `position`, then call `on_persisted`.
 
-    Columns are as in `storage`. A state of None deletes the key at this node, and a state may be a
-    delta (versions/deltas.py). `hints` are the owners for which the copy is kept (node ids,
-    concatenated), so that copy and hint are one record (rule copy-with-hint).
+    A state may be a delta (versions/deltas.py), or None to delete the key at this node. Each entry
+    of `hints` holds the concatenated ids of the owners for which the copy is kept, so that a copy
+    and its hints are written atomically (rule copy-with-hint).
     """
 
     position: int
@@ -302,9 +309,9 @@ class Persist:
 
 @value
 class Reply:
-    """Effect: reply to `to`, once the log is persisted up to `after` (rule persist-first).
+    """Effect: send a reply once the log is persisted up to position `after` (rule persist-first).
 
-    `durable`: wait for the fsync up to there at every durability level (rule durable-release).
+    If `durable` is set, wait for the fsync at every durability level (rule durable-release).
     """
 
     to: Any
@@ -315,19 +322,19 @@ class Reply:
 
 @value
 class LocalCaller:
-    """The node itself as the sender of a request. The reply is handled like another node's."""
+    """The reply address of a request that a node sends to itself."""
 
     request: Any
 
 
 @value
 class Renew:
-    """Effect: an append failed and was undone; start a new incarnation (rule persist-first)."""
+    """Effect: start a new incarnation, because a log append failed (rule persist-first)."""
 
 
 @value
 class Wake:
-    """Effect: call `on_wake` after this time, which is usually less than until the next tick."""
+    """Effect: set a timer that calls `on_wake` after `after_ms` milliseconds."""
 
     after_ms: int
 

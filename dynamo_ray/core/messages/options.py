@@ -1,12 +1,11 @@
 """The options of a client's request, which travel unchanged from the client to the coordinator.
 
-On the wire they are the last fields of the request. Those of later releases come last and have a
-default. Trailing options that have their default are not sent, so members of earlier releases
-accept every request that uses none of them. They refuse any other request without side effects, and
-get it again without the newest option.
+They are the last fields of the request on the wire, with newer options last. Trailing options that
+have their default value are not sent, so earlier releases accept every request that does not use
+them. If an earlier release refuses a request, the client resends it without the newest option.
 
-The fast paths (native/courier.c, native/front.c) know only the options without a default. Requests
-with others take the slow path.
+The fast paths (native/courier.c, native/front.c) support only the original options, `quorum` and
+`strict`. Requests with other options take the slow path.
 """
 
 from __future__ import annotations
@@ -15,11 +14,10 @@ from typing import Any, NamedTuple
 
 
 class RequestOptions(NamedTuple):
-    """The options of reads and writes. Each default is 0 or False.
+    """The options of a client's read or write.
 
-    - `quorum`: how many nodes must answer; 0 for the cluster's default.
-    - `strict`: only the key's owners count, no stand-ins.
-    - `again`: the puts may have been done already. Known since release 0.6.
+    `quorum` is the number of nodes that must reply, or 0 for the cluster's default. If `strict` is
+    set, stand-ins do not count. `again` flags puts that may already have been applied (since 0.6).
     """
 
     quorum: int
@@ -28,7 +26,7 @@ class RequestOptions(NamedTuple):
 
     @property
     def is_basic(self) -> bool:
-        """True if every release knows all options that are set."""
+        """True if no option is set that an earlier release would reject."""
         return not any(self[ALWAYS_SENT:])
 
     @property
@@ -39,7 +37,7 @@ class RequestOptions(NamedTuple):
         return self[:count]
 
     def first(self, count: int) -> RequestOptions:
-        """Return the options for a receiver that knows only so many fields."""
+        """Return only the first `count` options, for an earlier release that knows no others."""
         known: tuple[Any, ...] = self[:count]
         return RequestOptions(*known)
 

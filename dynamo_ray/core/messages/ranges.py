@@ -1,11 +1,8 @@
-"""Messages about all keys that begin with a prefix, whatever partitions they are in.
+"""Messages that list the keys with a given prefix, across all partitions.
 
-Range requests the next of these keys from a node, under the epoch of the whole ring; the reply is a
-Ranged. ClientRange requests a page of them from a coordinator (reading/ranging.py); the reply is a
-RangeDone.
-
-A node sends no values. Of a key's state it sends what is left without them, which merges as states
-do (rule one-merge); of an exact key it sends the mark (marks.py).
+A client sends ClientRange to a coordinator (reading/ranging.py), which sends Range to every node.
+Nodes reply without values. For an ordinary key they send the state with its values stripped, which
+still merges correctly (rule one-merge). For an exact key they send a summary (marks.py).
 """
 
 from __future__ import annotations
@@ -45,10 +42,10 @@ class Range:
 
 @value
 class Ranged:
-    """Keys in ascending order, each with its state or mark. `last`: the node has no more of them.
+    """A node's page of keys in ascending order, each with its metadata but without values.
 
-    `doubted`: the partitions that the node owns and cannot prove complete (rule proven-copies),
-    or of which it lacks votes.
+    `last` is True if the node has no further matching keys. `doubted` lists the node's partitions
+    in which it may lack writes or votes (rule proven-copies).
     """
 
     KIND: ClassVar[int] = 73
@@ -72,11 +69,11 @@ class ClientRange:
 
 @value
 class RangeDone:
-    """Keys in ascending order. The next page begins after `end`, unless this was the `last` one.
+    """A page of sorted keys for a client. Unless `last` is set, the next page starts after `end`.
 
-    In each partition, `needed` owners must send all that they hold. `received` is the lowest number
-    that did so in any partition. Keys of the `incomplete` partitions, in which it was less than
-    `needed`, may be missing. `old` nodes run an earlier release, which does not know this request.
+    Each partition requires complete replies from `needed` owners, and `received` is the lowest
+    number that any partition got. `incomplete` counts the partitions that got too few, whose keys
+    may be missing. `old` counts the nodes whose release cannot list keys.
     """
 
     KIND: ClassVar[int] = 75
@@ -90,7 +87,7 @@ class RangeDone:
 
 
 def bare(state: bytes) -> bytes:
-    """Return a state without its values: the same clock, dots and stamps."""
+    """Return a key's state with the bytes of its values removed and all metadata kept."""
     if is_simple(state):
         return state[:LENGTH_AT] + NO_LENGTH if state[KIND_AT] == Kind.VALUE else state
     versions = [
@@ -101,7 +98,7 @@ def bare(state: bytes) -> bytes:
 
 
 def has_value(state: bytes, now_ms: int) -> bool:
-    """True if a state, bare or not, shows readers a value at `now_ms`."""
+    """True if the state has a version that is neither deleted nor expired at `now_ms`."""
     now = now_ms.to_bytes(8, "big")
     if is_simple(state):
         expiry = state[SIMPLE_EXPIRY]

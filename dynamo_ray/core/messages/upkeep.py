@@ -1,10 +1,9 @@
-"""Messages between storage nodes for background work: repair, transfers of slots, and removal.
+"""Messages between storage nodes for background work.
 
-Confirm, Reap       before anything is deleted for good (repair/reap.py)   Confirmed, Merged
-Copy, Scan          a page of a partition (replica/pages.py)               Copied, Scanned
-Compare, Descend,   which keys of two owners differ: from the roots of     Compared, Descended,
-Enumerate           their trees to the keys (repair/sync.py)               Enumerated
-Offer, Seal         a slot is to change hands (repair/handover.py)         Offered, Sealed
+- Confirm and Reap remove tombstones (repair/reap.py).
+- Copy and Scan read a partition page by page (replica/pages.py).
+- Compare, Descend and Enumerate find differing keys in two Merkle trees (repair/sync.py).
+- Offer and Seal move a slot to another node (repair/handover.py).
 """
 
 from __future__ import annotations
@@ -17,7 +16,11 @@ from dynamo_ray.core.values import value
 
 @value
 class Confirm:
-    """Request to confirm that owners hold exactly these states, fsynced, and others nothing."""
+    """A request to check that keys are safe to garbage-collect.
+
+    An owner confirms a key if its fsynced state has the given digest. Any other node confirms it if
+    it does not hold the key.
+    """
 
     KIND: ClassVar[int] = 13
     keys: Sequence[bytes]
@@ -27,9 +30,10 @@ class Confirm:
 
 @value
 class Reap:
-    """Request to delete keys whose digest is unchanged, or these writers in their clocks.
+    """A request to garbage-collect keys, if their states still have the given digests.
 
-    `writers`: None for the whole key, or concatenated writer ids (rule joint-removal).
+    An entry of `writers` is None to remove the whole key. Otherwise it holds the concatenated
+    writer ids to remove from the key's clock (rule joint-removal).
     """
 
     KIND: ClassVar[int] = 14
@@ -41,7 +45,7 @@ class Reap:
 
 @value
 class Copy:
-    """Request for a page of a partition: the keys after `after`, in order, with their states."""
+    """A request for the next page of a partition's keys and states, after the key `after`."""
 
     KIND: ClassVar[int] = 38
     partition: int
@@ -50,14 +54,14 @@ class Copy:
 
 @value
 class CopyWithin(Copy):
-    """Like Copy, for keys with a prefix. Nodes do not send it; earlier releases do not know it."""
+    """A request for a page of a partition, limited to keys with `prefix`. Used only in-process."""
 
     prefix: bytes
 
 
 @value
 class Scan:
-    """Like Copy, without the states."""
+    """A request for the next page of a partition's keys (no states), after the key `after`."""
 
     KIND: ClassVar[int] = 36
     partition: int
@@ -66,7 +70,7 @@ class Scan:
 
 @value
 class Compare:
-    """Request to compare the root of a partition's tree, and to send the branches if it differs."""
+    """A request to compare a partition's Merkle root, and to return the branches if it differs."""
 
     KIND: ClassVar[int] = 15
     partition: int
@@ -75,7 +79,7 @@ class Compare:
 
 @value
 class Descend:
-    """Request for the digests of the buckets in these branches."""
+    """A request for the bucket digests below these branches of a partition's Merkle tree."""
 
     KIND: ClassVar[int] = 16
     partition: int
@@ -84,7 +88,7 @@ class Descend:
 
 @value
 class Enumerate:
-    """Request for a page of the keys in these buckets: those after `after`, in order."""
+    """A request for the next page of keys in these Merkle tree buckets, after the key `after`."""
 
     KIND: ClassVar[int] = 17
     partition: int
@@ -94,7 +98,7 @@ class Enumerate:
 
 @value
 class Offer:
-    """Offer of a slot, which the receiver is to own from this generation on."""
+    """A giver's offer to move a slot to the receiver, which would own it as of `generation`."""
 
     KIND: ClassVar[int] = 18
     partition: int
@@ -104,7 +108,7 @@ class Offer:
 
 @value
 class Seal:
-    """Request to store durably that the offered slot is complete: everything was sent."""
+    """A request that a move's receiver fsync the slot's data and durably promise to keep it."""
 
     KIND: ClassVar[int] = 19
     partition: int
@@ -115,7 +119,7 @@ class Seal:
 
 @value
 class Offered:
-    """The receiver accepts the offer. `token` identifies it until the receiver's process ends."""
+    """The receiver's acceptance of a move. `token` identifies the move until the receiver exits."""
 
     KIND: ClassVar[int] = 28
     token: bytes
@@ -123,14 +127,14 @@ class Offered:
 
 @value
 class Sealed:
-    """Everything that was sent is fsynced, and so is the promise to keep it."""
+    """The receiver's reply that it has fsynced a moved slot's data and its promise to keep it."""
 
     KIND: ClassVar[int] = 29
 
 
 @value
 class Confirmed:
-    """For each key of a Confirm, whether it is confirmed. What makes that true is fsynced."""
+    """A node's reply that says, for each key, whether the key is safe to garbage-collect."""
 
     KIND: ClassVar[int] = 24
     same: Sequence[bool]
@@ -138,7 +142,10 @@ class Confirmed:
 
 @value
 class Copied:
-    """Keys in order, with states. Fewer than `size`: the last page. `complete` as in Fetched."""
+    """A page of a partition's sorted keys and states. A page with fewer than `size` is the last.
+
+    `complete` is False if the node may lack writes that it acknowledged.
+    """
 
     KIND: ClassVar[int] = 39
     keys: Sequence[bytes]
@@ -149,7 +156,10 @@ class Copied:
 
 @value
 class Scanned:
-    """Like Copied, without the states."""
+    """A page of a partition's sorted keys. A page with fewer than `size` keys is the last.
+
+    `complete` is False if the node may lack writes that it acknowledged.
+    """
 
     KIND: ClassVar[int] = 37
     keys: Sequence[bytes]
@@ -159,7 +169,10 @@ class Scanned:
 
 @value
 class Compared:
-    """The branches' digests, concatenated; empty if the roots match. `complete` as in Fetched."""
+    """The concatenated digests of a Merkle tree's branches, or b"" if the roots were equal.
+
+    `complete` is False if the node may lack writes that it acknowledged.
+    """
 
     KIND: ClassVar[int] = 25
     branches: bytes
@@ -168,7 +181,7 @@ class Compared:
 
 @value
 class Descended:
-    """The digests of the buckets, concatenated, branch after branch."""
+    """The concatenated digests of the Merkle tree buckets below the requested branches."""
 
     KIND: ClassVar[int] = 26
     buckets: bytes

@@ -1,1 +1,1 @@
-"""The metrics of members: names, kinds and units as Prometheus expects them."""
+"""The definitions of the Prometheus metrics that members export."""

@@ -17,7 +17,7 @@ Rows = list[list[Any]]
 
 
 class Family(NamedTuple):
-    """A metric; `labels` are those in addition to `cluster` and `member`."""
+    """The definition of a metric. Every metric also has the labels `cluster` and `member`."""
 
     name: str
     kind: str
@@ -29,22 +29,22 @@ _OF_COORDINATORS = (
     Family(
         "dynamo_operations_total",
         COUNTER,
-        "Answers to clients, one for each key or page of keys. ok; degraded: read from stand-ins; "
-        "conflict: the condition of an exact key was not met; invalid: the request is not valid; "
-        "refused: too much load, no room, or the coordinator is stopping; failed: nothing was "
-        "applied; unknown: a write that may have been applied",
+        "Answers to clients, counted per key or page of keys. Outcomes: ok, degraded (fewer than R "
+        "owners replied), conflict (an exact key's condition was not met), invalid (bad request), "
+        "refused (overload, no free space, or the coordinator is stopping), failed (nothing was "
+        "applied), unknown (a write may have been applied)",
         ("op", "outcome"),
     ),
     Family(
         "dynamo_request_seconds",
         HISTOGRAM,
-        "Time from a client's request to its answer at the coordinator, for one or many keys",
+        "Latency of client requests at the coordinator, for one or many keys",
         ("op",),
     ),
     Family(
         "dynamo_read_repairs_total",
         COUNTER,
-        "Copies that were found outdated by a read and were sent the missing versions",
+        "Outdated copies that were updated by read repair",
     ),
     Family(
         "dynamo_speculative_mints_total",
@@ -56,27 +56,27 @@ _OF_NODES = (
     Family(
         "dynamo_node_request_seconds",
         HISTOGRAM,
-        "Time from a member's request to the answer of a storage node. mint, merge, fetch: puts "
-        "and gets; range: keys with a prefix; operate, vote: exact keys; delivery: copies that "
-        "must be fsynced; upkeep: all others",
+        "Latency of requests at a storage node. Kinds: mint and merge (puts), fetch (gets), range "
+        "(key listings), operate and vote (exact keys), delivery (copies that must be fsynced), "
+        "upkeep (all others)",
         ("kind",),
     ),
     Family(
         "dynamo_node_refused_total",
         COUNTER,
-        "Requests that a storage node refused as a whole, by reason; coordinators then try another",
+        "Requests that a storage node refused, by reason",
         ("reason",),
     ),
     Family(
         "dynamo_fsync_seconds",
         HISTOGRAM,
-        "Duration of an fsync, by log: the log of all data, or that of the votes on exact keys",
+        "Duration of an fsync, by log (ordinary keys, or votes on exact keys)",
         ("log",),
     ),
     Family(
         "dynamo_hinted_copies_total",
         COUNTER,
-        "Copies kept for unreachable nodes (hints), and copies delivered to them since",
+        "Hinted copies that were stored for unreachable owners, or delivered to them, by event",
         ("event",),
     ),
     Family(
@@ -89,23 +89,24 @@ _OF_ALL = (
     Family(
         "dynamo_build_info",
         GAUGE,
-        "Always 1; the labels say what the member runs. lane: native, or Python without it",
+        "Always 1. The labels show software versions, and whether the fast path is used (lane is "
+        "native) or not (lane is Python)",
         ("version", "python", "ray", "lane"),
     ),
     Family(
         "dynamo_loop_busy_seconds_total",
         COUNTER,
-        "Time for which the member's event loop had work: at most one second per second",
+        "Time that the member's event loop was busy",
     ),
     Family(
         "dynamo_loop_starved_seconds_total",
         COUNTER,
-        "The part of the busy time in which the event loop waited for a processor",
+        "Time that the member's event loop was ready to run but waited for a CPU",
     ),
-    Family("process_cpu_seconds_total", COUNTER, "Processor time of the member, all threads"),
-    Family("process_resident_memory_bytes", GAUGE, "Memory of the member's process"),
+    Family("process_cpu_seconds_total", COUNTER, "CPU time of the member's process, all threads"),
+    Family("process_resident_memory_bytes", GAUGE, "Resident memory of the member's process"),
     Family("process_open_fds", GAUGE, "Open files and connections of the member's process"),
-    Family("process_start_time_seconds", GAUGE, "Start of the process, in seconds since 1970"),
+    Family("process_start_time_seconds", GAUGE, "Start time of the process, in Unix seconds"),
 )
 
 FAMILIES = {family.name: family for family in (*_OF_COORDINATORS, *_OF_NODES, *_OF_ALL)}

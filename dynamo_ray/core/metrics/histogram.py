@@ -1,7 +1,7 @@
-"""Histograms of durations: counts between fixed bounds, and the sum.
+"""Latency histograms with fixed buckets.
 
-The bounds are the same for all durations and all members, so histograms can be added. The
-difference of two readings is the histogram of the time between them.
+All histograms use the same buckets, so they can be added across members. The difference of two
+readings is the histogram of the interval between them.
 """
 
 from __future__ import annotations
@@ -9,14 +9,14 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Iterable, Sequence
 
-# Seconds, six in each power of ten: a quantile is off by at most a fifth.
+# Upper bucket edges in seconds. With six per power of ten, a quantile is off by at most a fifth.
 BOUNDS = tuple(
     float(f"{step}e{power}") for power in range(-5, 1) for step in (1, 1.5, 2.2, 3.3, 4.7, 6.8)
 ) + (10.0,)
 
 
 class Histogram:
-    """Counts of durations per bucket; the last one counts those above all bounds."""
+    """A histogram of durations with fixed buckets, the last of which has no upper limit."""
 
     __slots__ = ("counts", "total_s")
 
@@ -33,7 +33,7 @@ class Histogram:
         return sum(self.counts)
 
     def quantile(self, share: float) -> float | None:
-        """Return the duration that this share of all did not exceed; None if there were none."""
+        """Return the duration at quantile `share` (0 to 1), or None if the histogram is empty."""
         wanted = share * self.count
         if not wanted:
             return None
@@ -52,12 +52,12 @@ class Histogram:
 
     def since(self, earlier: Histogram) -> Histogram:
         counts = [now - then for now, then in zip(self.counts, earlier.counts, strict=True)]
-        if min(counts) < 0:  # `earlier` is from a process that has ended; this one began with 0
+        if min(counts) < 0:  # the process has restarted, and its counts began at 0 again
             return self
         return Histogram(counts, self.total_s - earlier.total_s)
 
     def to_row(self) -> list[float]:
-        """Return plain numbers: the sum, then the counts without the zeros at the end."""
+        """Return a list of the sum, followed by the bucket counts without trailing zeros."""
         last = max((place for place, count in enumerate(self.counts) if count), default=-1)
         return [round(self.total_s, 6), *self.counts[: last + 1]]
 

@@ -1,16 +1,9 @@
-"""Retries of a reader outside the cluster whose requests nodes refuse because of another ring.
+"""Decides when a client retries a page request that nodes refused because their ring differs.
 
-    request under an epoch ─► refused: other owners ─► fetch the refusing nodes' view ─► try again
-                                     ▲                                                      │
-                                     └── still the same epoch: these nodes are behind; ─────┘
-                                         wait for them, and finally give up
-
-If two members have different views, they exchange them. A client cannot do that, because its token
-does not allow it to change a node's view. So after a refusal it has two options: to learn the
-node's view, which takes one request, or to wait until other members have updated the node, which
-takes about a second.
-
-Rule same-ring.
+Members resolve such a conflict by exchanging views, but a client may not change a node's view. So
+the client first fetches the refusing nodes' view and retries at once. If the epoch is still the
+same, those nodes are out of date. The client then waits for gossip to update them, which takes
+about a second, and eventually gives up (rule same-ring).
 """
 
 from __future__ import annotations
@@ -20,14 +13,14 @@ TRIES = 50
 
 
 class StaleRingRetries:
-    """Counts refusals under the same epoch. With another epoch the count starts again."""
+    """Limits how often a request is retried with the same epoch. A new epoch resets the count."""
 
     def __init__(self) -> None:
         self._epoch = b""
         self._refused = 0
 
     def pause_s(self, epoch: bytes) -> float | None:
-        """Count a refusal. Returns how long to wait before a retry, or None to give up."""
+        """Count a refusal of `epoch`. Return the seconds until a retry, or None to give up."""
         if epoch != self._epoch:
             self._epoch, self._refused = epoch, 0
         self._refused += 1

@@ -1,15 +1,9 @@
-"""Listing a partition's exact keys from pages of its owners, always from a majority of them.
+"""Lists the exact keys of a partition by merging pages from a majority of its owners.
 
-    all owners ─pages─► a majority is complete ─► Listed, up to where every page reaches ─► …
-                  ├─ some lack votes, or have another ring ─► FetchView ─► the same window again
-                  ├─ fewer than a majority ─► TooFewOwners
-                  └─ a majority of a release without exact keys ─► there are none
-
-An exact key is acknowledged once a majority of slots has accepted it, and the next owner of a slot
-gets what the slot has accepted. So in any majority at least one owner has the key, and their pages
-need not be of the same moment. This is true only for owners that have all votes of their slots, and
-under one epoch (rules one-vote-history and same-ring). The list says which keys there are; only a
-linearizable get returns their values.
+A write to an exact key is acknowledged only after a majority has accepted it. So every majority
+includes an owner that has the key, even if the pages were read at different times. This requires
+that the owners have all votes of their slots and use the same epoch (rules one-vote-history and
+same-ring). The listing returns only keys; their values need a linearizable get.
 """
 
 from __future__ import annotations
@@ -25,7 +19,7 @@ from dynamo_ray.core.values import value
 
 
 class ExactRow(NamedTuple):
-    """An exact key that was read. It lived for at least `left_ms` from then on; 0 is for ever."""
+    """An exact key with its value, version and minimum remaining lifetime (0 if unlimited)."""
 
     key: bytes
     value: bytes
@@ -35,15 +29,15 @@ class ExactRow(NamedTuple):
 
 @value
 class Unsupported:
-    """Replaces a page: the node is of an earlier release, which has no exact keys."""
+    """Returned in place of a page if the node's release does not support the request."""
 
 
 @value
 class Listed:
-    """Effect: sorted exact keys, each once, with the mark of each owner that has accepted it.
+    """Effect: deliver the next sorted exact keys of a listing.
 
-    `incomplete` are the owners that did not send a complete page. Any other owner without a mark
-    for a key does not have the key.
+    For each key, `marks` maps the owners that have it to their summary of it (ballot, version and
+    size). `incomplete` lists the owners that sent no usable page.
     """
 
     keys: Sequence[bytes]
@@ -53,10 +47,10 @@ class Listed:
 
 @value
 class TooFewOwners:
-    """Effect: too few owners sent a complete page, so the listing ends. `incomplete`: the others.
+    """Effect: the listing has failed, because fewer than a majority of owners sent a usable page.
 
-    If `is_lost`, a majority answers but lacks votes. It can never get them back
-    (core/exact/heirs.py), so the exact keys of this partition are lost.
+    `incomplete` lists the owners that did not. `is_lost` is True if a majority has lost its votes,
+    so that the partition's exact keys cannot be recovered (core/exact/heirs.py).
     """
 
     incomplete: Sequence[bytes]
@@ -68,9 +62,9 @@ Answer = Page | OtherOwners | Unsupported | None
 
 
 class Listing:
-    """The state machine of one partition. All its requests are answered together, by `on_pages`.
+    """The state machine that lists the exact keys of one partition, page by page.
 
-    If `is_patient`, it waits for owners that lack votes, if there is no majority without them.
+    If `is_patient` is set, it waits for owners that lack votes when a majority needs them.
     """
 
     def __init__(self, owners: Sequence[bytes], epoch: bytes, is_patient: bool = True) -> None:
@@ -82,12 +76,12 @@ class Listing:
         return [RequestPage(node, self._after, self._epoch) for node in self._owners]
 
     def on_ring(self, _: Sequence[bytes], owners: Sequence[bytes], epoch: bytes) -> list[Effect]:
-        """Restart the window under the ring after a FetchView. Stand-ins have no exact keys."""
+        """Request the current page again, from the owners according to a newly fetched view."""
         self._owners, self._epoch = owners, epoch
         return self.start()
 
     def on_pages(self, pages: Mapping[bytes, Answer]) -> list[Effect]:
-        """Handle the answers to all requests; None for a node that did not answer."""
+        """Handle one round of page replies by node. None means that the node did not reply."""
         most_without = len(self._owners) // 2
         if sum(isinstance(page, Unsupported) for page in pages.values()) > most_without:
             return []

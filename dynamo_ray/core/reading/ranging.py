@@ -1,22 +1,16 @@
-"""A page of all keys with a prefix: each node gets one request, for all of its partitions.
+"""Lists one page of the keys with a prefix, by sending one request to every node.
 
-    all nodes ─► their next keys, in order ─► merged, up to where every answer reaches ─► Span
-              └─ refused: another ring ─► FetchView ─► the same request, under the present ring
+A key that exists throughout the listing appears exactly once, provided that `needed` owners of its
+partition reply completely. With R owners this is as reliable as a get (R + W > N). Copies at
+stand-ins are merged in if they arrive in time. A key that is written or deleted meanwhile may or
+may not appear.
 
-Promise: a key that has a value all the time appears in the pages once, if `needed` owners of its
-partition returned all that they hold. With R of them this is as reliable as a get: at least one of
-them has any write that W owners acknowledged (N < R + W). Copies that other nodes keep for owners
-are merged, too, if these nodes answer soon. A key that is written or deleted meanwhile may appear
-or not.
+All replies for one page use the same ring, so the old and the new owner of a slot never count as
+two (rule same-ring). Different pages may use different rings.
 
-All answers for a page are given under one ring, because a node with another ring refuses (rule
-same-ring). So two nodes that had a slot one after the other never count as two, and an owner's
-answer has what it held while it was an owner. Different pages may have different rings: each counts
-its own owners.
-
-For exact keys a majority of owners with all their votes must answer (reading/listing.py). The mark
-with the greatest ballot decides if a key has a value. Marks of other nodes do not count: the owners
-may have deleted the key since, and have no mark of it any more.
+Exact keys need replies from a majority of owners that have all their votes (reading/listing.py).
+The reply with the greatest ballot decides whether a key exists. Replies of non-owners are ignored,
+because the owners may have removed the key since.
 """
 
 from __future__ import annotations
@@ -38,7 +32,11 @@ from dynamo_ray.core.versions.merge import merge
 
 @value
 class Span:
-    """Effect: all keys up to `end`; the page is finished. RangeDone explains the numbers."""
+    """Effect: deliver a finished page of a key listing, which covers all keys up to `end`.
+
+    `received` is the lowest number of complete replies for any partition. `incomplete` counts the
+    partitions with too few, and `old` the nodes whose release cannot list keys.
+    """
 
     keys: list[bytes]
     end: bytes
@@ -53,10 +51,10 @@ Answer = Ranged | OtherOwners | Unsupported | None
 
 
 class Ranging:
-    """The state machine of one page. All its requests are answered together, by `on_pages`.
+    """The state machine that collects one page of the keys with a prefix from all nodes.
 
-    Values that have expired at the wall time `now_ms` are ignored. `away` are nodes that are not
-    worth a request. At least `needed` owners of each partition should answer.
+    At least `needed` owners of each partition should reply. Nodes in `away` are skipped as
+    unreachable. Values that have expired at the wall time `now_ms` are ignored.
     """
 
     def __init__(
@@ -77,7 +75,7 @@ class Ranging:
         ]
 
     def on_ring(self, ring: Ring, away: Collection[bytes]) -> list[Effect]:
-        """Continue after a FetchView. Answers that were given under another ring do not count."""
+        """Continue with a newly fetched ring, discarding the replies so far if it has changed."""
         if ring.epoch != self._ring.epoch:
             self._pages.clear()
             self._silent.clear()
@@ -92,7 +90,7 @@ class Ranging:
         return [self._end()]
 
     def on_pages(self, pages: Mapping[bytes, Answer]) -> list[Effect]:
-        """Handle the answers to all requests; None for a node that did not answer."""
+        """Handle one round of page replies by node. None means that the node did not reply."""
         refusing = [node for node, page in pages.items() if isinstance(page, OtherOwners)]
         for node, page in pages.items():
             if isinstance(page, Ranged):
@@ -121,8 +119,8 @@ class Ranging:
                 other = held.setdefault(key, state)
                 if other != state:
                     held[key] = join(other, state)
-        lives = _is_there if request.exact else partial(has_value, now_ms=self._now_ms)
-        keys = sorted(key for key, state in held.items() if lives(state))
+        is_visible = _exists if request.exact else partial(has_value, now_ms=self._now_ms)
+        keys = sorted(key for key, state in held.items() if is_visible(state))
         is_last = end is None and len(keys) <= request.most
         keys = keys[: request.most]
         if len(keys) == request.most and not is_last:
@@ -135,7 +133,7 @@ class Ranging:
         return partition not in page.doubted and node in self._ring.owners(partition)
 
     def _coverage(self, pages: Mapping[bytes, Ranged]) -> tuple[int, int]:
-        """Return the fewest complete answers for a partition, and the partitions with too few."""
+        """Return the lowest reply count of any partition, and how many partitions have too few."""
         ring = self._ring
         doubted = {node: frozenset(page.doubted) for node, page in pages.items()}
         if len(pages) == len(ring.members) and not any(doubted.values()):
@@ -154,5 +152,5 @@ def _later(one: bytes, other: bytes) -> bytes:
     return max(one, other, key=lambda mark: mark_from(mark).ballot)
 
 
-def _is_there(mark: bytes) -> bool:
+def _exists(mark: bytes) -> bool:
     return mark_from(mark).version > 0

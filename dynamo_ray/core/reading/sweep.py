@@ -1,24 +1,17 @@
-"""Reading a whole partition from all its nodes: pages merged by key, at most one page per node.
+"""Reads a whole partition from its owners and stand-ins, page by page, and merges the states.
 
-    stand-ins ──page──┐ first
-    owners    ──page──┴─ then ─► Rows, up to where every page reaches ─► the next window ─► Swept
-                      └─ refused: other owners ─► FetchView ─► this window again, under the new ring
+A stand-in deletes a key once it has delivered it to the owner. So each key range (window) is read
+from the stand-ins first and from the owners second, and a key that is delivered meanwhile is found
+at one of them. For the same reason, only a stand-in's page may be reused for later windows.
 
-A stand-in deletes a key once the owner holds it. So each window is read from the stand-ins first,
-then from the owners: a key that is delivered meanwhile is found at one of them. The rest of a
-stand-in's page may be used for later windows, the rest of an owner's page may not.
+A node deletes a partition after it has given it away (rule sealed-handover). So requests to owners
+carry an epoch, and a node that knows different owners refuses. The window is then read again from
+the current nodes; earlier windows remain valid. If an owner's ring is out of date, the sweep waits
+for it (reading/following.py), and eventually reports it as missing.
 
-A node that gives the partition away holds all of it until the receiver is the owner, and then
-deletes it (rule sealed-handover). So requests to owners carry the epoch of the owners that the
-reader assumes, and a node with other owners refuses. This ensures that each page came from a node
-that was an owner at that time. After a refusal the window starts again with the present nodes;
-earlier windows remain valid. If an owner has an old ring, the sweep waits for it
-(reading/following.py), and finally counts it as missing.
-
-Promise: `Rows` hold every write that was acknowledged before the sweep began by more nodes than are
-`missing` at its end (a stand-in and the owner that it stands in for count as one; so do two nodes
-that had a slot one after the other). Each state is a merge of what nodes held; there is no snapshot
-across keys.
+The result contains every write that was acknowledged before the sweep began, provided that more
+nodes acknowledged it than are reported as missing. An owner and its stand-in count as one node, as
+do successive owners of a slot. The result is not a consistent snapshot across keys.
 """
 
 from __future__ import annotations
@@ -34,10 +27,10 @@ from dynamo_ray.core.versions.merge import merge
 
 @value
 class Page:
-    """A node's next keys after the requested one, sorted, with their states.
+    """One page of a node's sorted keys of a partition, with their states.
 
-    `last`: the node holds no keys after these. `complete`: the node can prove that it still has
-    everything that it acknowledged for the partition (rule proven-copies).
+    `last` is True if the node has no further keys. `complete` is False if the node may lack writes
+    that it acknowledged (rule proven-copies).
     """
 
     keys: Sequence[bytes]
@@ -48,7 +41,7 @@ class Page:
 
 @value
 class OtherOwners:
-    """Replaces a page: for this node the partition has other owners than the request assumed."""
+    """Returned in place of a page if the node disagrees on the partition's owners."""
 
 
 @value
@@ -62,7 +55,7 @@ class RequestPage:
 
 @value
 class FetchView:
-    """Effect: after `after_s` seconds get these nodes' view of the ring, then call `on_ring`."""
+    """Effect: wait `after_s` seconds, fetch the view of these nodes, then call `on_ring`."""
 
     nodes: Sequence[bytes]
     after_s: float
@@ -70,7 +63,7 @@ class FetchView:
 
 @value
 class Rows:
-    """Effect: sorted keys of the partition, each once, with the merge of the nodes' states."""
+    """Effect: deliver the partition's next sorted keys, each with its merged state."""
 
     keys: Sequence[bytes]
     states: Sequence[bytes]
@@ -78,7 +71,7 @@ class Rows:
 
 @value
 class Swept:
-    """Effect: the sweep has ended. `missing` nodes did not answer, or may be incomplete."""
+    """Effect: the partition has been read. `missing` holds nodes that failed or may lack writes."""
 
     missing: frozenset[bytes]
 
@@ -87,7 +80,7 @@ Effect = RequestPage | FetchView | Rows | Swept
 
 
 class Sweep:
-    """The state machine of one partition. All its requests are answered together, by `on_pages`."""
+    """The state machine that reads one whole partition from its stand-ins and owners."""
 
     def __init__(
         self, stand_ins: Sequence[bytes], owners: Sequence[bytes], epoch: bytes = b""
@@ -102,7 +95,7 @@ class Sweep:
         return self._request(self._stand_ins) or self._request_from_owners()
 
     def on_pages(self, pages: Mapping[bytes, Page | OtherOwners | None]) -> list[Effect]:
-        """Handle the answers to all requests; None for a node that did not answer."""
+        """Handle one round of page replies by node. None means that the node did not reply."""
         refusing = [node for node, page in pages.items() if isinstance(page, OtherOwners)]
         for node, page in pages.items():
             if page is None:
@@ -121,7 +114,7 @@ class Sweep:
     def on_ring(
         self, stand_ins: Sequence[bytes], owners: Sequence[bytes], epoch: bytes
     ) -> list[Effect]:
-        """Continue after a FetchView: restart the window, or repeat requests if no node changed."""
+        """Retry with a newly fetched view. If the nodes changed, re-read the current key range."""
         if (list(stand_ins), list(owners)) == (self._stand_ins, self._owners):
             return self._request_from_owners() if self._at_owners else self.start()
         self._place(stand_ins, owners, epoch)
@@ -156,7 +149,7 @@ class Sweep:
 
 
 def merged(pages: Iterable[Page], end: bytes | None) -> Rows:
-    """Return the merge of the pages up to the key `end` (None: all of them)."""
+    """Merge the pages key by key, up to and including the key `end`, or entirely if it is None."""
     held: dict[bytes, bytes] = {}
     for page in pages:
         count = len(page.keys) if end is None else bisect_right(page.keys, end)
