@@ -1,4 +1,4 @@
-"""backup create, list, verify and restore: copy a cluster's data to a folder and back."""
+"""The `backup` commands, which create, list, verify and restore backups of a cluster."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ if TYPE_CHECKING:
 
 Place = Annotated[
     str,
-    typer.Argument(metavar="URI", help="The folder of backups: a path, or an s3:// or gs:// URI."),
+    typer.Argument(metavar="URI", help="The backup folder: a path, or an s3:// or gs:// URI."),
 ]
 One = Annotated[
     str,
     typer.Argument(
         metavar="URI/NAME",
-        help="The folder of backups, and the backup's name as `backup list` shows it.",
+        help="The backup folder, followed by a backup's name as shown by `backup list`.",
     ),
 ]
 
@@ -36,14 +36,14 @@ One = Annotated[
 async def create(
     uri: Place,
     target: Target,
-    no_exact: bool = flag("Leave out exact keys, for instance because some are unavailable."),
+    no_exact: bool = flag("Skip exact keys, for example because some are unavailable."),
     as_json: bool = JSON,
 ) -> None:
-    """Write a backup into a new folder below URI, while the cluster serves.
+    """Back up a running cluster into a new folder under URI.
 
-    It has every write that W nodes acknowledged before it began. If W or more nodes do not answer,
-    a write may be missing: then no backup is made, and the exit code is 4. The same holds if fewer
-    than a majority of the owners of some exact keys vote.
+    The backup contains every write that W nodes acknowledged before the backup began. The command
+    fails with exit code 4 if W or more nodes do not respond, because writes could be missing. It
+    also fails if some exact keys have no majority of voting owners.
     """
     import dynamo_ray
     from dynamo_ray.admin.backup import backup_in
@@ -51,7 +51,7 @@ async def create(
 
     async with connected(target, members_only=True) as connection:
         with _Bar("backing up", 1) as bar:
-            made = await write_backup(
+            result = await write_backup(
                 connection.client.session,
                 connection.credentials,
                 uri,
@@ -60,20 +60,20 @@ async def create(
                 exact=not no_exact,
             )
     if as_json:
-        render.show_json({"schema": "dynamo_ray.backup/1", **_backup_as_json(made)})
+        render.show_json({"schema": "dynamo_ray.backup/1", **_backup_as_json(result)})
     else:
-        render.show(backup_in(uri, made.name))
-    missing = made.origin.missing
-    render.say(f"backed up {_sizes(made)} in {bar.seconds:.1f} s")
+        render.show(backup_in(uri, result.name))
+    missing = result.origin.missing
+    render.say(f"backed up {_sizes(result)} in {bar.seconds:.1f} s")
     if missing:
         render.say(f"not all data of {', '.join(missing)} was read; other nodes have copies of it")
-    if made.exact_lost:
-        lost = f"{len(made.exact_lost):,} partitions"
+    if result.exact_lost:
+        lost = f"{len(result.exact_lost):,} partitions"
         render.say(f"without the exact keys of {lost}: most of their owners lost them", "yellow")
 
 
 def show_list(uri: Annotated[Place, EMPTY], as_json: bool = JSON) -> None:
-    """List the backups below URI. Reads only their manifests."""
+    """List the backups under URI. Only their manifests are read."""
     from dynamo_ray.admin.backup import listing
 
     found = listing(uri)
@@ -95,9 +95,9 @@ def show_list(uri: Annotated[Place, EMPTY], as_json: bool = JSON) -> None:
 
 
 def verify(backup: One, as_json: bool = JSON) -> None:
-    """Read a whole backup and check it: checksums, states, and each key's partition.
+    """Check a backup's checksums, and that every key has a valid state and the right partition.
 
-    If anything is damaged, the damaged files are listed and the exit code is 9.
+    Lists the damaged files and exits with code 9 if there are any.
     """
     from dynamo_ray.admin.backup import opened
     from dynamo_ray.admin.backup import verify as check
@@ -123,11 +123,11 @@ def verify(backup: One, as_json: bool = JSON) -> None:
 async def restore(
     backup: One, target: Target, change: Change, name: str | None = NAME, as_json: bool = JSON
 ) -> None:
-    """Merge a backup into a running cluster of any size. Nothing there is overwritten.
+    """Merge a backup into a running cluster, which may have a different number of nodes.
 
-    Newer values in the cluster stay, and deleted keys stay deleted. The whole backup is checked
-    before anything is written. Needs the cluster's Ray. The exit code is 9 if some owners did not
-    take their copies: they catch up when the keys are read, or when you restore again.
+    Newer values in the cluster are kept, and deleted keys stay deleted. The whole backup is
+    verified before anything is written. Requires access to the Ray cluster. Exits with code 9 if
+    some owners did not accept their copies; reading the keys or restoring again repairs those.
     """
     from dynamo_ray.admin.backup import opened
     from dynamo_ray.admin.restore import restore as merge_in
@@ -146,7 +146,7 @@ async def restore(
 
 
 def inside_of(name: str) -> Inside:
-    """Reach the running cluster through its Ray, which alone has the secret that merging needs."""
+    """Look up a running cluster through Ray, and return a handle with its internal secret."""
     from dynamo_ray.cluster.lifecycle import inside
     from dynamo_ray.profiles import load_profile
 
@@ -162,11 +162,11 @@ def _report(name: str, backup: Backup, done: Restored, as_json: bool) -> None:
         fields = {"schema": "dynamo_ray.backup.restore/1", "backup": backup.name, "cluster": name}
         render.show_json({**fields, "dry_run": done.comparison is not None, **asdict(done)})
     if done.comparison is not None:
-        of = done.comparison
+        counts = done.comparison
         render.say(
-            f"of {done.keys:,} keys {of.new:,} are new to {name}, {of.newer_in_backup:,} are newer "
-            f"in the backup, {of.concurrent:,} are concurrent, {of.covered:,} are there already; "
-            "nothing was changed"
+            f"of {done.keys:,} keys {counts.new:,} are new to {name}, {counts.newer_in_backup:,} "
+            f"are newer in the backup, {counts.concurrent:,} are concurrent, {counts.covered:,} "
+            "are there already; nothing was changed"
         )
     else:
         render.say(f"restored {done.keys:,} keys into {name}", "green")
@@ -175,18 +175,18 @@ def _report(name: str, backup: Backup, done: Restored, as_json: bool) -> None:
     if done.behind:
         raise CommandError(
             Exit.DEGRADED,
-            f"{', '.join(done.behind)} did not take all copies: they catch up by themselves, or "
-            "when you restore again",
+            f"{', '.join(done.behind)} did not accept all restored copies; wait for automatic "
+            "repair, or run the restore again",
         )
 
 
 def _report_exact(name: str, done: ExactRestored) -> None:
     if done.comparison is not None:
-        of = done.comparison
+        counts = done.comparison
         render.say(
-            f"of {done.keys:,} exact keys {name} has {of.covered:,} in the same or a newer "
-            f"version, and {of.newer_in_backup:,} in an older one; {of.new:,} are not there, and "
-            "are restored unless they were deleted recently"
+            f"of {done.keys:,} exact keys {name} has {counts.covered:,} in the same or a newer "
+            f"version, and {counts.newer_in_backup:,} in an older one; {counts.new:,} are not "
+            "there, and are restored unless they were deleted recently"
         )
     else:
         render.say(
@@ -211,17 +211,17 @@ def _row(one: Listed) -> tuple[str, ...]:
     if one.backup is None:
         return (one.name, one.state, "", "", "", "", "")
     origin = one.backup.origin
-    made = time.strftime("%Y-%m-%d %H:%M:%SZ", time.gmtime(origin.created_ms / 1000))
+    created = time.strftime("%Y-%m-%d %H:%M:%SZ", time.gmtime(origin.created_ms / 1000))
     keys, size = f"{one.backup.counts.keys:,}", render.size(one.backup.bytes)
     exact = f"{one.backup.exact_keys:,}"
-    return (one.name, one.state, origin.cluster, made, keys, size, exact)
+    return (one.name, one.state, origin.cluster, created, keys, size, exact)
 
 
 def _sizes(backup: Backup) -> str:
-    of = backup.counts
+    counts = backup.counts
     exact = f"{backup.exact_keys:,} exact keys, " if backup.exact_keys else ""
     return (
-        f"{of.keys:,} keys, {of.values:,} values, {of.tombstones:,} tombstones, {exact}"
+        f"{counts.keys:,} keys, {counts.values:,} values, {counts.tombstones:,} tombstones, {exact}"
         f"{render.size(backup.bytes)}"
     )
 

@@ -1,7 +1,6 @@
-"""The live page for a demo, served from its own thread while the demo runs.
+"""Serves the live monitoring page from a background thread while the demo runs.
 
-The page is available before the cluster is, and shows each step of the demo as it happens. When the
-demo ends, the page says so and keeps the data that it has.
+The page is available before the cluster has started, and shows each step of the demo.
 """
 
 from __future__ import annotations
@@ -24,14 +23,14 @@ READY_S, FOUND_EVERY_S = 5.0, 0.1
 
 
 class Broadcast:
-    """A live page about a cluster. `link` is empty if the page could not be served."""
+    """The demo's monitoring web page. `link` is its URL, or empty if it is not being served."""
 
     def __init__(self, name: str) -> None:
         self.link = ""
         self._name = name
         self._service: Service | None = None
         self.is_ready = threading.Event()
-        self._over = asyncio.Event()
+        self._stopped = asyncio.Event()
         self._loop: asyncio.AbstractEventLoop | None = None
 
     def note(self, sentence: str) -> None:
@@ -39,28 +38,28 @@ class Broadcast:
             self._service.watch.notes.append((time.time(), sentence))
 
     def end(self, sentence: str) -> None:
-        """Mark the page as ended, for this reason; only the first call has an effect."""
+        """Show on the page that the demo has ended, with this message. Later calls are ignored."""
         if self._service is not None and not self._service.watch.ended:
             self._service.watch.ended = sentence
 
     def stop(self) -> None:
         if self._loop is not None and not self._loop.is_closed():
-            self._loop.call_soon_threadsafe(self._over.set)
+            self._loop.call_soon_threadsafe(self._stopped.set)
 
     async def serve(self) -> None:
-        """Serve the page until `stop` is called; `is_ready` is set even if that fails."""
+        """Serve the page until `stop` is called. Sets `is_ready` once startup succeeds or fails."""
         self._loop = asyncio.get_running_loop()
         try:
             async with AsyncExitStack() as stack:
                 self._service = await served(stack, self._open)
                 self.link = self._service.link
                 self.is_ready.set()
-                await self._over.wait()
+                await self._stopped.wait()
         finally:
             self.is_ready.set()
 
     async def _open(self) -> tuple[Session, str]:
-        """Wait for the cluster's profile first."""
+        """Wait until the cluster has started, connect, and return the session and client token."""
         from dynamo_ray.cluster.connecting import Way, open_with_token
         from dynamo_ray.profiles import load_profile
 

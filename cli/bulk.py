@@ -1,4 +1,4 @@
-"""load and dump: write many keys from files, or read them into a file."""
+"""The `load` and `dump` commands, which import keys from files and export them to a file."""
 
 from __future__ import annotations
 
@@ -38,26 +38,26 @@ KEYS_A_PART = 100
 @dataclass(frozen=True, slots=True)
 class Rows:
     key: str | None = option(
-        "The column (or field) that is the key; by default `key`.", metavar="COLUMN", empty=True
+        "The column or field that holds the key; by default `key`.", metavar="COLUMN", empty=True
     )
     value: str | None = option(
-        "The column that is the value; by default the whole row, as JSON.",
+        "The column that holds the value. By default the whole row is stored as JSON.",
         metavar="COLUMN",
         empty=True,
     )
     form: str | None = option(
-        "The format, if the file's ending does not show it: ndjson, json, csv, tsv or parquet.",
+        "The input format: ndjson, json, csv, tsv or parquet. By default it is detected.",
         "--format",
         metavar="FORMAT",
         empty=True,
     )
     encoding: str | None = option(
-        "The encoding, if it is not Unicode: cp1252 for most files of Windows and Excel.",
+        "The text encoding, if not Unicode. Most Windows and Excel files use cp1252.",
         metavar="NAME",
         empty=True,
     )
     delimiter: str | None = option(
-        "The separator of a CSV's cells, if the header does not show it: a character, or tab.",
+        "The CSV delimiter: one character, or `tab`. By default it is detected from the header.",
         metavar="CHARACTER",
         empty=True,
     )
@@ -68,7 +68,7 @@ class Rows:
         min=0,
         show_default=False,
     )
-    prefix: str | None = option("Put TEXT in front of each key.", metavar="TEXT", empty=True)
+    prefix: str | None = option("Prepend TEXT to each key.", metavar="TEXT", empty=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,23 +84,22 @@ async def load(
         Path,
         typer.Argument(
             metavar="PATH",
-            help="A folder, or a .ndjson, .json, .csv, .tsv or .parquet file, also as .gz; "
-            "- reads the standard input.",
+            help="A folder, or a .ndjson, .json, .csv, .tsv or .parquet file, optionally "
+            "gzipped. Use - for standard input.",
         ),
     ],
     target: Target,
     quorum: Quorum,
     rows: Rows,
     writing: Writing,
-    dry_run: bool = flag("Read everything, write nothing."),
+    dry_run: bool = flag("Read and check the input, but write nothing."),
     as_json: bool = JSON,
 ) -> None:
     """Load every file of a folder, or every row of a file, into the cluster.
 
-    The key of a file is its path below the folder. Rows that cannot be read or are too large are
-    listed at the end and do not stop the rest; then the exit code is 1. A file that `dump` wrote
-    needs no --key and --value. If nothing can be written for 20 s, the load stops and says how to
-    continue.
+    A file's key is its path relative to the folder. Unreadable or oversized rows are skipped and
+    listed at the end, with exit code 1. Files written by `dump` need no --key or --value. If no
+    write succeeds for 20 s, the load stops and prints how to resume.
     """
     others = {"--write": writing.w, "--strict": quorum.strict}
     exactly.check_kind(writing.exact, {"--if-absent": writing.if_absent}, others)
@@ -112,7 +111,7 @@ async def load(
         write_all,
     )
 
-    manner = WriteOptions(writing.ttl, writing.w, quorum.strict, quorum.timeout)
+    options = WriteOptions(writing.ttl, writing.w, quorum.strict, quorum.timeout)
     tally, written, is_interrupted = Tally(), Distinct(), False
     try:
         async with connected(target) as connection:
@@ -137,19 +136,19 @@ async def load(
                         if writing.exact:
                             client = exactly.ExactWriter(client, writing.if_absent)
                         client = KeyRecorder(client, written)
-                        tally = await write_all(client, items, manner, draw)
+                        tally = await write_all(client, items, options, draw)
             except asyncio.CancelledError:
                 is_interrupted = True
-    except asyncio.CancelledError:  # before the first row was read, or after the last
-        _end_early(tally, rows.skip, dry_run)
-    # With --if-absent a second row with the same key is refused, which a dry run cannot show.
+    except asyncio.CancelledError:  # Ctrl-C before the first row or after the last
+        _raise_incomplete(tally, rows.skip, dry_run)
+    # With --if-absent, a second row with the same key is rejected and replaces nothing.
     replaced = 0 if writing.if_absent else written.repeated()
     _report(tally, replaced, progress.seconds, source, dry_run, as_json)
     if is_interrupted or tally.stopped:
-        _end_early(tally, rows.skip, dry_run, name)
+        _raise_incomplete(tally, rows.skip, dry_run, name)
     if tally.left:
-        how = _how_to_go_on(tally, rows.skip)
-        render.say(f"{tally.left:,} of them may still be written: {how}")
+        advice = _resume_advice(tally, rows.skip)
+        render.say(f"{tally.left:,} of these rows may succeed if retried; {advice}")
     if tally.refused:
         raise SystemExit(Exit.FAILED)
 
@@ -161,17 +160,17 @@ def _source(path: Path, rows: Rows, exact: bool, connection: Connection) -> Sour
     limits = connection.client.session.settings.limits
     bounds = Bounds(limits.key_bytes, limits.value_bytes, key_bytes(rows.prefix or ""))
     form = Form(rows.form or None, rows.encoding or None, rows.delimiter or None)
-    columns = Columns(_typed(rows.key), _typed(rows.value), exact=exact)
+    columns = Columns(_column_name(rows.key), _column_name(rows.value), exact=exact)
     return open_source(path, form, columns, bounds)
 
 
-def _typed(name: str | None) -> str | None:
-    """Decode a column's name as UTF-8, also if Python assumes that the terminal uses ASCII."""
+def _column_name(name: str | None) -> str | None:
+    # In an ASCII locale, Python does not decode arguments as UTF-8.
     return os.fsencode(name).decode(errors="surrogateescape") if name else None
 
 
 class KeyRecorder:
-    """Wraps a client, and notes the keys that are written through it (client/bulk_write.py)."""
+    """A client wrapper that records the keys written, so that `load` can count duplicates."""
 
     def __init__(self, client: Any, written: Distinct) -> None:
         self._client, self._written = client, written
@@ -179,7 +178,7 @@ class KeyRecorder:
     async def put_many(
         self, items: Mapping[bytes, bytes], *, contexts: Mapping[bytes, bytes], **terms: Any
     ) -> None:
-        """Do not note keys of items with a context, because these replace nothing."""
+        """Write the items, and record each written key unless it has a context (a sibling)."""
         from dynamo_ray.errors import BatchError
 
         new = items.keys() - contexts.keys()
@@ -256,29 +255,28 @@ def _report(
         render.say(f"  … and {tally.refused - LISTED:,} more (--json lists up to 1,000)")
 
 
-def _end_early(tally: Tally, skipped: int, dry_run: bool, name: str = "") -> NoReturn:
-    """Raise the error that says why the load ended early, and how to continue it."""
+def _raise_incomplete(tally: Tally, skipped: int, dry_run: bool, name: str = "") -> NoReturn:
     from dynamo_ray.client.bulk_write import RETRY_FOR_S
 
     ending = ending_of(tally.stopped) if tally.stopped else None
     code = ending.code if ending else Exit.INTERRUPTED
     why = "interrupted"
     if tally.stopped:
-        why = f"stopped, as nothing could be written for {RETRY_FOR_S:.0f} s: "
+        why = f"the load stopped because nothing could be written for {RETRY_FOR_S:.0f} s: "
         why += stopped_meanwhile(name) or str(tally.stopped)
-    raise CommandError(code, why if dry_run else f"{why}; {_how_to_go_on(tally, skipped)}")
+    raise CommandError(code, why if dry_run else f"{why}; {_resume_advice(tally, skipped)}")
 
 
 def stopped_meanwhile(name: str) -> str:
-    """Say that the cluster of this name was stopped, and how to start it; empty if it was not."""
+    """Return an error message if the named cluster has been stopped, otherwise an empty string."""
     from dynamo_ray.profiles import is_kept, load_profile, missing
 
     return missing(name) if name and is_kept(name) and load_profile(name) is None else ""
 
 
-def _how_to_go_on(tally: Tally, skipped: int) -> str:
+def _resume_advice(tally: Tally, skipped: int) -> str:
     done = skipped + tally.passed
-    return f"go on with --skip {done}" if done else "run the same command again"
+    return f"resume with --skip {done}" if done else "run the same command again"
 
 
 class Sink(Protocol):
@@ -288,7 +286,7 @@ class Sink(Protocol):
 
 
 class NdJsonSink:
-    """Writes a header line, then one object per value. Bytes that are not UTF-8 are in base64."""
+    """Writes a dump as NDJSON: a header line, then one object per value. Binary data is base64."""
 
     def __init__(self, file: BinaryIO, exact: bool) -> None:
         from .items import DUMP_SCHEMA
@@ -304,7 +302,6 @@ class NdJsonSink:
             )
 
     def close(self) -> None:
-        """Flush the file; its owner closes it."""
         self._file.flush()
 
     def _line(self, row: dict[str, Any]) -> None:
@@ -317,7 +314,7 @@ async def dump(
         str,
         typer.Argument(
             metavar="FILE",
-            help="A .parquet or .ndjson file; - writes NDJSON to the standard output.",
+            help="The .parquet or .ndjson file to write. Use - for NDJSON on standard output.",
         ),
     ],
     target: Target,
@@ -328,27 +325,27 @@ async def dump(
     exact: bool = EXACT,
     as_json: bool = JSON,
 ) -> None:
-    """Write every key and value to a file, which `load` can read.
+    """Export all keys and values to a file that `load` can read.
 
-    Concurrent values are separate rows. Expiry is not included. The file has everything that was
-    written before the dump began; keys that change meanwhile have an old or a new value. With
-    --exact it has the exact keys instead, with their versions and expiry.
+    Each concurrent value gets its own row. Expiry times are omitted. The dump contains every write
+    made before it began; a key that changes during the dump has its old or its new value. With
+    --exact, only exact keys are dumped, including their versions and expiry times.
     """
     path = None if file == "-" else Path(file)
     if path is not None and path.exists() and not overwrite:
-        raise CommandError(Exit.REFUSED, f"{path} exists already; --overwrite replaces it")
+        raise CommandError(Exit.REFUSED, f"{path} already exists; use --overwrite to replace it")
     if path is not None and path.suffix not in (".parquet", ".ndjson", ".jsonl"):
-        raise UsageError("FILE ends in .parquet or .ndjson, or is -")
+        raise UsageError("FILE must end in .parquet or .ndjson, or be - for standard output")
     counts = {"keys": 0, "values": 0, "bytes": 0}
     try:
         async with connected(target, members_only=True) as connection:
-            what = Within(key_bytes(prefix or ""), exact)
-            left_out = await _dump_to(path, connection, counts, what)
+            selection = Within(key_bytes(prefix or ""), exact)
+            omitted = await _dump_to(path, connection, counts, selection)
     except asyncio.CancelledError:
-        left = f"{file} is unchanged" if path else "the output is incomplete"
+        outcome = f"{file} is unchanged" if path else "the output is incomplete"
         raise CommandError(
             Exit.INTERRUPTED,
-            f"interrupted after {counts['keys']:,} keys; {left}; run the same command again",
+            f"interrupted after {counts['keys']:,} keys; {outcome}; run the same command again",
         ) from None
     if as_json and path is not None:
         render.show_json({"schema": "dynamo_ray.dump/1", "file": file, **counts})
@@ -358,9 +355,9 @@ async def dump(
     )
     if prefix and not counts["keys"]:
         render.say(prefixes.none_of(prefix, exact), "yellow")
-    if left_out:
+    if omitted:
         render.say(
-            f"note: about {left_out:,} exact keys are not included; --exact dumps them", "yellow"
+            f"note: about {omitted:,} exact keys are not included; --exact dumps them", "yellow"
         )
 
 
@@ -370,62 +367,74 @@ class Within(NamedTuple):
 
 
 async def _dump_to(
-    path: Path | None, connection: Connection, counts: dict[str, int], what: Within
+    path: Path | None, connection: Connection, counts: dict[str, int], selection: Within
 ) -> int:
-    """Return about how many exact keys the dump leaves out."""
+    """Write a dump to `path` or stdout, and return about how many exact keys it omits."""
     if path is None:
-        return await _fill(NdJsonSink(sys.stdout.buffer, what.exact), connection, counts, what)
-    # Written to a temporary file first, so that half a dump never looks like a whole one.
-    aside = path.with_name(f".{path.name}.{os.getpid()}")
+        return await _fill(
+            NdJsonSink(sys.stdout.buffer, selection.exact), connection, counts, selection
+        )
+    # Write to a temporary file first, so that a partial dump is never mistaken for a complete one.
+    temporary = path.with_name(f".{path.name}.{os.getpid()}")
     try:
         if path.suffix == ".parquet":
             from .parquet_rows import ParquetSink
 
-            left_out = await _fill(ParquetSink(aside, what.exact), connection, counts, what)
+            omitted = await _fill(
+                ParquetSink(temporary, selection.exact), connection, counts, selection
+            )
         else:
-            with aside.open("wb") as file:
-                left_out = await _fill(NdJsonSink(file, what.exact), connection, counts, what)
-        aside.replace(path)
-        return left_out
+            with temporary.open("wb") as file:
+                omitted = await _fill(
+                    NdJsonSink(file, selection.exact), connection, counts, selection
+                )
+        temporary.replace(path)
+        return omitted
     finally:
-        aside.unlink(missing_ok=True)
+        temporary.unlink(missing_ok=True)
 
 
-async def _fill(sink: Sink, connection: Connection, counts: dict[str, int], what: Within) -> int:
+async def _fill(
+    sink: Sink, connection: Connection, counts: dict[str, int], selection: Within
+) -> int:
     from dynamo_ray.admin.scan import reading
 
-    is_found = what.exact and bool(what.prefix)  # the number of keys is unknown
-    counted: Callable[..., list[dict[str, Any]]] = _exact_counted if what.exact else _counted
-    with closing(sink), render.Progress("dumping", 0 if is_found else 1) as progress:
-        if is_found:
-            async for some in _exact_within(connection, what.prefix):
-                sink.write(counted(some, counts))
+    is_prefix_scan = selection.exact and bool(
+        selection.prefix
+    )  # the total is unknown in a prefix scan
+    to_rows: Callable[..., list[dict[str, Any]]] = (
+        _exact_dump_rows if selection.exact else _dump_rows
+    )
+    with closing(sink), render.Progress("dumping", 0 if is_prefix_scan else 1) as progress:
+        if is_prefix_scan:
+            async for batch in _scan_exact(connection, selection.prefix):
+                sink.write(to_rows(batch, counts))
                 progress.at(0, f"{counts['keys']:,} keys, {render.size(counts['bytes'])}")
             return 0
         async with reading(connection.client.session, connection.credentials) as reader:
             partitions = reader.charter.settings.partitions
-            pages = _pages(reader, connection, what)
+            pages = _pages(reader, connection, selection)
             for partition in range(partitions):
                 async for page in pages(partition):
-                    sink.write(counted(page, counts))
+                    sink.write(to_rows(page, counts))
                 text = f"{counts['keys']:,} keys, {render.size(counts['bytes'])}"
                 progress.at((partition + 1) / partitions, text)
-            return 0 if what.exact or what.prefix else await reader.exact_keys()
+            return 0 if selection.exact or selection.prefix else await reader.exact_keys()
 
 
 def _pages(
-    reader: Reader, connection: Connection, what: Within
+    reader: Reader, connection: Connection, selection: Within
 ) -> Callable[[int], AsyncIterator[Any]]:
-    if not what.exact:
-        return lambda partition: reader.states(partition, what.prefix)
+    if not selection.exact:
+        return lambda partition: reader.states(partition, selection.prefix)
     from dynamo_ray.admin.exact import Values, rows_of  # loads pyarrow
 
     values = Values(connection.client.session)
     return lambda partition: rows_of(reader, values, partition)
 
 
-async def _exact_within(connection: Connection, prefix: bytes) -> AsyncIterator[list[ExactRow]]:
-    """Yield the exact keys with this prefix, in groups, without reading all the others."""
+async def _scan_exact(connection: Connection, prefix: bytes) -> AsyncIterator[list[ExactRow]]:
+    """Yield batches of the exact keys that start with `prefix`, with their values."""
     from dynamo_ray.core.reading.listing import ExactRow
 
     rows: list[ExactRow] = []
@@ -439,8 +448,8 @@ async def _exact_within(connection: Connection, prefix: bytes) -> AsyncIterator[
         yield rows
 
 
-def _counted(page: sweep.Rows, counts: dict[str, int]) -> list[dict[str, Any]]:
-    """Return a row for each value in a page of states that a read would return now."""
+def _dump_rows(page: sweep.Rows, counts: dict[str, int]) -> list[dict[str, Any]]:
+    """Return a dump row for each live value in a page of states, and add them to `counts`."""
     from dynamo_ray.client.results import shown_at
 
     now_ms = time.time_ns() // 1_000_000
@@ -463,7 +472,7 @@ def _counted(page: sweep.Rows, counts: dict[str, int]) -> list[dict[str, Any]]:
     return rows
 
 
-def _exact_counted(rows: Sequence[ExactRow], counts: dict[str, int]) -> list[dict[str, Any]]:
+def _exact_dump_rows(rows: Sequence[ExactRow], counts: dict[str, int]) -> list[dict[str, Any]]:
     counts["keys"] += len(rows)
     counts["values"] += len(rows)
     counts["bytes"] += sum(len(row.value) for row in rows)

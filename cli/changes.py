@@ -1,4 +1,4 @@
-"""node add, drain, remove, replace, ring commit and ring transfers: changes of nodes."""
+"""Commands that add, drain, remove and replace nodes, and that track the resulting transfers."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ if TYPE_CHECKING:
     from dynamo_ray.cluster.lifecycle import Cluster
     from dynamo_ray.cluster.node_changes import Transfers
 
-LOOK_S = 1.0  # each poll costs time of all members, which clients could use
+LOOK_S = 1.0  # polling more often would take time from client requests on every member
 WAIT_S = 3600.0
 STATUS = "`doubted` in `dynamo-ray status --json`"
-AGAIN = "`dynamo-ray ring transfers` shows their progress, `dynamo-ray ring commit` waits for them"
+AGAIN = "watch them with `dynamo-ray ring transfers`, or wait with `dynamo-ray ring commit`"
 
 WAIT = option(
-    "The longest time to wait; the transfers go on after it.",
+    "Maximum time to wait. The transfers continue in the background afterwards.",
     default=WAIT_S,
     metavar="SECONDS",
     min=0.1,
@@ -40,7 +40,7 @@ Node = Annotated[str, typer.Argument(metavar="NODE", help="The node's name, for 
 def add(
     target: Target,
     change: Change,
-    node: str | None = argument("Its name; by default the next free one.", metavar="[NODE]"),
+    node: str | None = argument("Node name; by default the next free one.", metavar="[NODE]"),
     zone: str = option("The zone that the node is in.", default="", metavar="ZONE"),
     weight: float = option(
         "The node's share of the data, relative to the others.", default=1.0, metavar="W", min=0
@@ -49,7 +49,7 @@ def add(
     wait: float = WAIT,
     as_json: bool = JSON,
 ) -> None:
-    """Add a storage node, and give it its share of the data while clients go on."""
+    """Add a storage node and move its share of the data to it, while the cluster keeps serving."""
     from dynamo_ray.cluster import node_changes
     from dynamo_ray.cluster.node_plans import adding
 
@@ -57,10 +57,10 @@ def add(
     site = node_changes.site_for(cluster.name, node, zone, weight)
     name = site.member.name
     plan = asyncio.run(shown_plan(target, adding(site.member), force))
-    kept = "; each key stays on one node only, and this cannot change" * (
+    warning = "; each key stays on one node only, and this cannot change" * (
         cluster.charter.settings.n == 1
     )
-    if not confirmed(change, f"add node {name} to cluster {cluster.name}{kept}"):
+    if not confirmed(change, f"add node {name} to cluster {cluster.name}{warning}"):
         return
     with _progress_shown(AGAIN) as moved:
         node_changes.join(cluster.name, site, force, wait, moved)
@@ -72,13 +72,13 @@ def drain(
     change: Change,
     node: Node,
     weight: float = option(
-        "The node's share of the data from now on.", default=0.0, metavar="W", min=0
+        "The node's new relative share of the data.", default=0.0, metavar="W", min=0
     ),
     force: bool = FORCE,
     wait: float = WAIT,
     as_json: bool = JSON,
 ) -> None:
-    """Move all data off a node, before work on its machine. --weight 1 gives its share back."""
+    """Move all data off a node, for example before maintenance. Undo with --weight 1."""
     from dynamo_ray.cluster.node_plans import weighing
 
     cluster = attached(target)
@@ -87,8 +87,8 @@ def drain(
         return
     with _progress_shown(AGAIN) as moved:
         cluster.drain_node(node, weight=weight, force=force, timeout_s=wait, moved=moved)
-    ended = f"{node} has the share that its weight, {weight:g}, gives it"
-    _report(as_json, "node_drain", cluster, node, plan, ended)
+    message = f"{node} has the share that its weight, {weight:g}, gives it"
+    _report(as_json, "node_drain", cluster, node, plan, message)
 
 
 def remove(
@@ -99,7 +99,7 @@ def remove(
     wait: float = WAIT,
     as_json: bool = JSON,
 ) -> None:
-    """Remove a storage node, after it has handed over its data. Its directory stays on its disk."""
+    """Move a storage node's data to other nodes, then remove it. Its directory is not deleted."""
     from dynamo_ray.cluster.node_plans import weighing
 
     cluster = attached(target)
@@ -109,20 +109,20 @@ def remove(
     again = f"run `dynamo-ray node remove {node}` again to finish the removal"
     with _progress_shown(again) as moved:
         cluster.remove_node(node, force=force, timeout_s=wait, moved=moved)
-    ended = f"{node} has left {cluster.name}; its directory is kept"
-    _report(as_json, "node_remove", cluster, node, plan, ended)
+    message = f"{node} has left {cluster.name}; its directory is kept"
+    _report(as_json, "node_remove", cluster, node, plan, message)
 
 
 def replace(
     target: Target,
     change: Change,
-    old: Annotated[str, typer.Argument(metavar="OLD", help="The node that is lost.")],
+    old: Annotated[str, typer.Argument(metavar="OLD", help="The name of the lost node.")],
     by: str | None = option("The new node's name; by default the next free one.", metavar="NEW"),
     force: bool = FORCE,
     wait: float = WAIT,
     as_json: bool = JSON,
 ) -> None:
-    """Replace a node that is lost for good by a new one. This cannot be undone."""
+    """Replace a permanently lost node with a new one. This cannot be undone."""
     from dynamo_ray.cluster import node_changes
     from dynamo_ray.cluster.node_plans import replacing
 
@@ -140,7 +140,7 @@ def replace(
 def commit(
     target: Target, change: Change, force: bool = FORCE, wait: float = WAIT, as_json: bool = JSON
 ) -> None:
-    """Continue interrupted changes of nodes, until every node has its share of the data."""
+    """Resume interrupted membership changes, and wait until every node has its share of data."""
     from dynamo_ray.cluster.node_plans import balancing
 
     cluster = attached(target)
@@ -157,23 +157,22 @@ async def transfers(
     watch: bool = flag("Show the progress until all transfers are done."),
     as_json: bool = JSON,
 ) -> None:
-    """Show which copies of partitions are moving to another node. Exit 9 if any are."""
+    """Show which partition replicas are moving between nodes. Exits with code 9 if any are."""
     bar = _Bar("moving", 1.0)
     while True:
         async with connected(target, members_only=True) as connection:
-            known = await connection.status()
+            status = await connection.status()
             requested = len(connection.client.session.placement().under_way)
-        # A giver may not have received the order to move yet, and one that is away reports nothing;
-        # the view counts both.
-        left = max(requested, sum(node.handover.get("left", 0) for node in known.nodes))
+        # The view also counts moves whose giver is down or has not yet received the request.
+        left = max(requested, sum(node.handover.get("left", 0) for node in status.nodes))
         if not watch or not left:
             break
-        bar.moved(left, sum(node.handover.get("bytes", 0) for node in known.nodes))
+        bar.moved(left, sum(node.handover.get("bytes", 0) for node in status.nodes))
         await asyncio.sleep(LOOK_S)
     bar.clear()
     giving = [
         {"name": node.name, **node.handover}
-        for node in known.nodes
+        for node in status.nodes
         if node.handover.get("left") or node.handover.get("step")
     ]
     if as_json:
@@ -206,44 +205,43 @@ def _show_giving(left: int, giving: list[dict[str, Any]]) -> None:
 
 
 class _Bar(render.Progress):
-    """A progress bar that compares the copies left to move with the largest number seen."""
+    """A progress bar for replica moves. The total is the largest backlog seen so far."""
 
-    _most = 0
+    _total = 0
 
     def moved(self, left: int, size: int) -> None:
-        self._most = max(self._most, left)
-        if self._most:
+        self._total = max(self._total, left)
+        if self._total:
             sent = f", {render.size(size)} sent" if size else ""
-            text = f"{self._most - left:,} of {self._most:,} copies{sent}"
-            self.at(1 - left / self._most, text)
+            text = f"{self._total - left:,} of {self._total:,} copies{sent}"
+            self.at(1 - left / self._total, text)
 
 
 @contextmanager
-def _progress_shown(how: str) -> Iterator[Callable[[Transfers], None]]:
-    """Show the progress; after an interruption or time-out the error says `how` to continue."""
+def _progress_shown(advice: str) -> Iterator[Callable[[Transfers], None]]:
+    """Yield a callback that draws transfer progress. Add `advice` to Ctrl-C and timeout errors."""
     try:
         with _Bar("moving", 1.0) as bar:
             yield lambda transfers: bar.moved(transfers.left, transfers.bytes)
     except KeyboardInterrupt as error:
-        message = f"interrupted; the transfers go on without this command; {how}"
+        message = f"interrupted; the transfers continue in the background; {advice}"
         raise CommandError(Exit.INTERRUPTED, message) from error
     except TimeoutError as error:
-        raise CommandError(Exit.DEGRADED, f"{error}; {how}") from error
+        raise CommandError(Exit.DEGRADED, f"{error}; {advice}") from error
 
 
 def _report(
     as_json: bool,
-    what: str,
+    schema: str,
     cluster: Cluster,
     node: str | None,
     plan: dict[str, Any],
-    sentence: str,
+    message: str,
 ) -> None:
-    """Report the end of a command; the JSON has the node and how many copies the plan moved."""
     if not as_json:
-        render.say(sentence)
+        render.say(message)
         return
-    fields: dict[str, Any] = {"schema": f"dynamo_ray.{what}/1", "name": cluster.name}
+    fields: dict[str, Any] = {"schema": f"dynamo_ray.{schema}/1", "name": cluster.name}
     if node is not None:
         fields["node"] = node
     render.show_json(fields | {"moves": plan["moves"]})

@@ -1,4 +1,4 @@
-"""start, stop and node kill: commands that change a cluster. Each first shows what it will do."""
+"""The `start`, `stop` and `node kill` commands. Each prints its plan before it acts."""
 
 from __future__ import annotations
 
@@ -43,12 +43,12 @@ def start(
     name: str | None = argument(
         "The cluster's name.", metavar="NAME", autocompletion=known_clusters, empty=True
     ),
-    exist_ok: bool = flag("Succeed if the cluster runs already."),
+    exist_ok: bool = flag("Succeed if the cluster is already running."),
     as_json: bool = JSON,
 ) -> None:
-    """Start a cluster, which keeps running after this command.
+    """Start a cluster in the background.
 
-    If its data directory exists, the same nodes serve the data in it again.
+    If the data directory already exists, the cluster restarts with the same nodes and data.
     """
     from dynamo_ray.profiles import starting
 
@@ -58,16 +58,16 @@ def start(
 
 
 def _name_to_start(folder: Path | None) -> str:
-    """Choose the cluster to start if no name is given; print a message if it is a new one.
+    """Return the name of the cluster that `start` should start when the user gave none.
 
-    The choice is the one in DYNAMO_RAY_CLUSTER, or in the given data directory; else the only
-    cluster of this user, or the only stopped one of several.
+    In order of preference: $DYNAMO_RAY_CLUSTER, the cluster in the data directory `folder`, an
+    existing cluster called "default", the user's only cluster, the only stopped one, or "default".
     """
     from dynamo_ray.cluster.running import profile_of_running
     from dynamo_ray.profiles import cluster_in, known_clusters
 
-    if given := os.environ.get("DYNAMO_RAY_CLUSTER"):
-        return given
+    if name_from_env := os.environ.get("DYNAMO_RAY_CLUSTER"):
+        return name_from_env
     if folder is not None:
         return cluster_in(folder) or DEFAULT_NAME
     known = known_clusters()
@@ -102,12 +102,12 @@ def _start(
         if not exist_ok:
             raise CommandError(
                 Exit.REFUSED,
-                f"cluster {name!r} is running already, in the Ray at {old.ray_address}; "
-                f"`dynamo-ray stop {name}` ends it",
+                f"cluster {name!r} is running already, on Ray at {old.ray_address}; "
+                f"stop it first with `dynamo-ray stop {name}`",
             )
         _check_same_place(old, site)
         if old.data_dir:
-            # refuses options that contradict the cluster's
+            # Called only to reject options that conflict with the cluster's settings.
             _plan(name, shape.arguments(), Path(old.data_dir))
             there = stored_in(Path(old.data_dir))
             kept = (there.node_memory, there.encrypt) if there is not None else ("", "")
@@ -129,52 +129,51 @@ def _start(
     render.say(f"Ray: {f'the one at {ray_address}' if ray_address else 'a new one, here'}")
     if dry_run:
         return None
-    begin = partial(_begin, name, shape, site, folder, exist_ok)
+    begin = partial(_start_members, name, shape, site, folder, exist_ok)
     if ray_address:
         begin(ray_address)
     else:
         with signals_interrupt():
-            _begin_with_ray(name, folder, begin, old or load_stopped(name))
+            _start_with_ray(name, folder, begin, old or load_stopped(name))
     return _report_started(name, as_json)
 
 
 def _is_up(profile: Profile) -> bool:
-    """A cluster with its own Ray runs as long as that Ray."""
+    """Return whether the cluster is running, judging by its own Ray instance if it has one."""
     from dynamo_ray.cluster.running import has_ray, is_over
 
     return has_ray(profile) if profile.ray.get("started_here") else not is_over(profile)
 
 
 def _check_same_place(old: Profile, site: Site) -> None:
-    """Refuse options that name another place than where the cluster runs. Raises CommandError."""
-    for what, given, has in (
+    """Raise CommandError if --data-dir or --ray-address differs from the running cluster's."""
+    for option, wanted, actual in (
         ("--data-dir", site.data_dir and str(site.data_dir.absolute()), old.data_dir),
         ("--ray-address", site.ray_address, old.ray.get("address") or old.ray_address),
     ):
-        if given and has and _plain(given) != _plain(has):
+        if wanted and actual and _normalised(wanted) != _normalised(actual):
             raise CommandError(
-                Exit.REFUSED, f"cluster {old.name!r} runs already, with {what} {has}, not {given}"
+                Exit.REFUSED,
+                f"cluster {old.name!r} is already running with {option} {actual}, not {wanted}",
             )
 
 
-def _plain(place: str) -> str:
-    """Convert an IPv4-mapped IPv6 address, which a Ray of ours reports, to dotted IPv4."""
-    return place.strip().replace("[::ffff:", "").replace("]:", ":")
+def _normalised(address: str) -> str:
+    # Our own Ray instances report IPv4-mapped IPv6 addresses, such as [::ffff:1.2.3.4]:80.
+    return address.strip().replace("[::ffff:", "").replace("]:", ":")
 
 
 def _plan(name: str, arguments: StartArguments, folder: Path) -> str:
-    """Describe what will be started. Raises SettingsError or DataDirectoryError if it cannot be."""
+    """Validate the arguments of `start`, and return a summary of the cluster to be started."""
     from dynamo_ray.cluster.directory import check_start, encryption_in
 
     arguments = arguments.plain()
     charter, how, since = check_start(folder, name, arguments), "again, from", "created with "
     if charter is None:
         charter, how, since = arguments.charter(name), "new, its data in", ""
-    has = charter.settings
-    count = len(charter.members)
-    shape = (
-        f"{since}{count} node{'s' * (count != 1)}, N={has.n} R={has.r} W={has.w}, {has.durability}"
-    )
+    settings, count = charter.settings, len(charter.members)
+    quorums = f"N={settings.n} R={settings.r} W={settings.w}"
+    shape = f"{since}{count} node{'s' * (count != 1)}, {quorums}, {settings.durability}"
     if arguments.encrypted(encryption_in(folder)):
         shape += ", encrypted"
     on = Counter(member.machine for member in charter.members if member.machine)
@@ -182,7 +181,7 @@ def _plan(name: str, arguments: StartArguments, folder: Path) -> str:
     named = [f"{machine} ({on[machine]})" if several else machine for machine in sorted(on)]
     where = f" on {', '.join(named)}" if on else ""
     plan = f"cluster {name}: {shape}; {how} {folder}{where}"
-    if not since and has.n == 1:
+    if not since and settings.n == 1:
         plan += (
             "\neach key is on one node only, and this cannot change; for copies start a new "
             "cluster with 3 nodes"
@@ -190,13 +189,13 @@ def _plan(name: str, arguments: StartArguments, folder: Path) -> str:
     return plan
 
 
-def _begin(
+def _start_members(
     name: str, shape: Shape, site: Site, folder: Path, exist_ok: bool, ray_address: str
 ) -> None:
     import dynamo_ray
 
     arguments = shape.arguments()
-    with render.log_printed("dynamo_ray.start"):  # show the progress of nodes that read their data
+    with render.log_printed("dynamo_ray.start"):  # show the progress of the nodes' recovery
         dynamo_ray.start(
             name,
             nodes=arguments.nodes,
@@ -213,34 +212,34 @@ def _begin(
         )
 
 
-def _begin_with_ray(
+def _start_with_ray(
     name: str, folder: Path, begin: Callable[[str], None], old: Profile | None
 ) -> None:
-    """Start a Ray that outlives this command, and the cluster in it. If either fails, end both."""
+    """Launch a background Ray instance and start the cluster on it. Stop both if either fails."""
     from dynamo_ray.cluster import running
     from dynamo_ray.profiles import Profile, load_profile, note_start, remove_profile, save_profile
 
     if old and old.ray.get("started_here"):
         _release_ray(name, old.ray)
     with _working("starting Ray"):
-        begun = running.launch()
-    ray = {**begun, "started_here": True}
+        instance = running.launch()
+    ray = {**instance, "started_here": True}
     try:
-        # Noted first, so that `stop` finds the Ray if this command is killed.
-        note_start(Profile(name, "", [], "", str(folder.absolute()), begun["address"], ray))
-        running.use(begun)
+        # Record the Ray instance first, so that `stop` can find it if this command is killed.
+        note_start(Profile(name, "", [], "", str(folder.absolute()), instance["address"], ray))
+        running.use(instance)
         with _working("starting the cluster"):
-            begin(begun["address"])
+            begin(instance["address"])
         profile = load_profile(name)
         if profile is None:
-            raise CommandError(Exit.FAILED, f"cluster {name!r} left no profile")
+            raise CommandError(Exit.FAILED, f"cluster {name!r} started, but its profile is missing")
         save_profile(replace(profile, ray=ray))
     except BaseException:
         with signals_ignored():
-            running.end(begun)
+            running.end(instance)
             remove_profile(name)
         raise
-    running.leave(begun)
+    running.leave(instance)
 
 
 @contextmanager
@@ -255,7 +254,7 @@ def _report_started(name: str, as_json: bool) -> None:
 
     profile = load_profile(name)
     if profile is None:
-        raise CommandError(Exit.FAILED, f"cluster {name!r} left no profile")
+        raise CommandError(Exit.FAILED, f"cluster {name!r} started, but its profile is missing")
     path = home() / "clusters" / f"{name}.json"
     if as_json:
         shown = {k: v for k, v in asdict(profile).items() if k not in ("token", "ray")}
@@ -273,7 +272,7 @@ def _report_started(name: str, as_json: bool) -> None:
 
 
 def stop(target: Target, change: Change, name: str | None = NAME, as_json: bool = JSON) -> None:
-    """Stop a cluster, and the Ray that `start` began for it. Its data stays."""
+    """Stop a cluster, and its Ray instance if `start` launched one. The data is kept."""
     from dynamo_ray.cluster.running import beside, clear_abandoned, profile_of_running
     from dynamo_ray.profiles import nothing_runs, stopping
 
@@ -283,28 +282,28 @@ def stop(target: Target, change: Change, name: str | None = NAME, as_json: bool 
     profile = profile_of_running(name)
     if profile is None and _is_stopped(name):
         if not change.dry_run:
-            _clear_away(name)
-        return _report_stopped(name, f"{name} is stopped already{_its_data(name)}", as_json)
-    begun = profile.ray if profile and profile.ray.get("started_here") else {}
-    others = [one.name for one in beside(name, begun)] if begun else []
+            _remove_leftovers(name)
+        return _report_stopped(name, f"{name} is stopped already{_data_location(name)}", as_json)
+    instance = profile.ray if profile and profile.ray.get("started_here") else {}
+    others = [one.name for one in beside(name, instance)] if instance else []
     _check_known(name, profile)  # before the user is asked
     plan = f"stop cluster {name}"
     if others:
         plan += f"; its Ray goes on for {', '.join(others)}"
-    elif begun:
+    elif instance:
         plan += ", and the Ray that was started for it"
     if not confirmed(change, plan):
         return None
     with stopping(name):
-        _stop(name, profile, begun, others)
+        _stop(name, profile, instance, others)
     clear_abandoned()
     return _report_stopped(
-        name, f"{name} is stopped{_its_data(name)}", as_json, begun and not others
+        name, f"{name} is stopped{_data_location(name)}", as_json, instance and not others
     )
 
 
 def _name_to_stop(target: Target) -> str | None:
-    """Choose the cluster to stop if no name is given; None if several are known and none runs."""
+    """Return the name of the cluster to stop, or None if several exist and none is running."""
     from dynamo_ray.cluster.running import unfinished_clusters
     from dynamo_ray.errors import ClusterNotFoundError
     from dynamo_ray.profiles import known_clusters
@@ -319,15 +318,14 @@ def _name_to_stop(target: Target) -> str | None:
 
 
 def _is_stopped(name: str) -> bool:
-    """Return True for a cluster of this user of which no node runs or is starting."""
     from dynamo_ray.profiles import data_dir_of, is_held, known_clusters, under_way
 
     is_known = name in known_clusters() and name not in under_way()
     return is_known and not os.environ.get("RAY_ADDRESS") and not is_held(data_dir_of(name))
 
 
-def _clear_away(name: str) -> None:
-    """Remove what is left of a cluster that ended without being stopped."""
+def _remove_leftovers(name: str) -> None:
+    """Remove the leftover Ray processes and profile of a cluster that died without `stop`."""
     from dynamo_ray.cluster import running
     from dynamo_ray.profiles import load_profile, load_stopped, remove_profile
 
@@ -338,36 +336,35 @@ def _clear_away(name: str) -> None:
     remove_profile(name)
 
 
-def _stop(name: str, profile: Profile | None, begun: dict[str, Any], others: list[str]) -> None:
+def _stop(name: str, profile: Profile | None, instance: dict[str, Any], others: list[str]) -> None:
     from dynamo_ray.cluster.running import is_alive, is_other_version, neighbours
     from dynamo_ray.errors import DynamoError
     from dynamo_ray.profiles import remove_profile
 
-    if not begun or is_alive(begun):
+    if not instance or is_alive(instance):
         try:
             cluster = _attached(name, profile)
-            unknown = {*neighbours(name)} - {*others} if begun else set()
+            unknown = {*neighbours(name)} - {*others} if instance else set()
             if unknown:
                 raise CommandError(
                     Exit.REFUSED,
-                    f"stop {', '.join(sorted(unknown))} first, which would end with the Ray of"
-                    f" cluster {name!r}",
+                    f"stopping cluster {name!r} would also stop other clusters on its Ray "
+                    f"instance; stop {', '.join(sorted(unknown))} first",
                 )
             cluster.stop()
         except DynamoError as error:
-            if others or is_other_version(error):  # it does answer, but runs another version
+            if others or is_other_version(error):  # Ray is shared, or has another version
                 raise
-            if not begun:
+            if not instance:
                 _check_gone(profile, error)
             else:
-                render.say(f"the cluster does not answer ({error}); ending its Ray", "dim")
-    if begun:
-        _release_ray(name, begun)
+                render.say(f"the cluster does not respond ({error}); stopping Ray", "dim")
+    if instance:
+        _release_ray(name, instance)
     remove_profile(name)
 
 
 def _check_gone(profile: Profile | None, error: DynamoError) -> None:
-    """Raise the error unless it says that the cluster is gone, and no member answers either."""
     from dynamo_ray.cluster.running import is_anybody_at
     from dynamo_ray.errors import ClusterNotFoundError
 
@@ -378,35 +375,35 @@ def _check_gone(profile: Profile | None, error: DynamoError) -> None:
     render.say(f"the cluster does not run any more ({error})", "dim")
 
 
-def _release_ray(name: str, begun: dict[str, Any]) -> None:
-    """End the Ray of a cluster, or let another cluster that runs in it end it later."""
+def _release_ray(name: str, instance: dict[str, Any]) -> None:
+    """Stop a cluster's Ray instance, or hand it over to another cluster that still runs on it."""
     from dynamo_ray.cluster import running
     from dynamo_ray.cluster.running import hand_on
 
-    if hand_on(name, begun):
-        running.leave(begun)
+    if hand_on(name, instance):
+        running.leave(instance)
     else:
-        running.end(begun)
+        running.end(instance)
 
 
-def _its_data(name: str) -> str:
+def _data_location(name: str) -> str:
     from dynamo_ray.profiles import data_dir_of, is_kept
 
     return f"; its data stays{f' in {data_dir_of(name)}' if is_kept(name) else ''}"
 
 
-def _report_stopped(name: str, sentence: str, as_json: bool, ray_ended: object = False) -> None:
+def _report_stopped(name: str, message: str, as_json: bool, ray_ended: object = False) -> None:
     if as_json:
         fields = {"schema": "dynamo_ray.stop/1", "name": name, "ray_ended": bool(ray_ended)}
         return render.show_json(fields)
-    render.say(sentence)
+    render.say(message)
     if name:
         render.say(f"`dynamo-ray start {name}` serves it again")
     return None
 
 
 def attached(target: Target) -> Cluster:
-    """Connect to the named cluster as an operator, which needs its Ray. Raises CommandError."""
+    """Attach to the target cluster through Ray, and return its administrative handle."""
     from dynamo_ray.profiles import load_profile
 
     name = name_of(target)
@@ -427,18 +424,18 @@ def _check_known(name: str, profile: Profile | None) -> None:
     from dynamo_ray.profiles import missing
 
     if not _ray_address(profile):
-        unknown = f"no cluster {name!r} is known here; set RAY_ADDRESS to the Ray that it runs in"
+        unknown = f"unknown cluster {name!r}; set RAY_ADDRESS to the address of its Ray cluster"
         raise CommandError(Exit.CANNOT_CONNECT, missing(name, unknown))
 
 
 def _ray_address(profile: Profile | None) -> str | None:
-    begun = profile.ray if profile and "token_path" in profile.ray else {}
+    instance = profile.ray if profile and "token_path" in profile.ray else {}
     known = profile.ray_address if profile else None
-    return begun.get("address") or os.environ.get("RAY_ADDRESS") or known
+    return instance.get("address") or os.environ.get("RAY_ADDRESS") or known
 
 
 def reach_ray(profile: Profile | None) -> str | None:
-    """Let this process use the Ray of a cluster; return its address, if it is known."""
+    """Set up this process's credentials for a cluster's Ray, and return Ray's address if known."""
     from dynamo_ray.cluster import running
 
     if profile and "token_path" in profile.ray:
@@ -449,12 +446,12 @@ def reach_ray(profile: Profile | None) -> str | None:
 def check_identity(
     charter: Charter, name: str, profile: Profile | None, ray_address: str | None
 ) -> None:
-    """Raise CommandError if a cluster is not the one in the profile, but only has its name."""
+    """Raise CommandError if the running cluster's id differs from the id in the saved profile."""
     if profile and profile.cluster_id not in ("", charter.cluster_id.hex()):
         raise CommandError(
             Exit.REFUSED,
-            f"the cluster {name!r} in the Ray at {ray_address} is not the one in your profile; "
-            "nothing was changed",
+            f"the cluster {name!r} on Ray at {ray_address} has a different id from the one in "
+            "your profile; check RAY_ADDRESS (nothing was changed)",
         )
 
 
@@ -464,26 +461,25 @@ async def kill(
     change: Change,
     as_json: bool = JSON,
 ) -> None:
-    """Kill the process of a storage node on this machine (SIGKILL), for a drill.
-
-    Ray starts the node again.
-    """
+    """Send SIGKILL to a storage node on this machine, to test recovery. Ray restarts the node."""
     from dynamo_ray.cluster import running
 
     async with connected(target, members_only=True) as connection:
-        known = await connection.status()
-    found = next((one for one in known.nodes if one.name == node), None)
+        status = await connection.status()
+    found = next((one for one in status.nodes if one.name == node), None)
     if found is None:
-        names = ", ".join(one.name for one in known.nodes)
-        raise UsageError(f"{known.name} has no node {node!r}; it has {names}")
+        names = ", ".join(one.name for one in status.nodes)
+        raise UsageError(f"cluster {status.name} has no node {node!r}; its nodes are {names}")
     if not found.pid:
-        raise CommandError(Exit.REFUSED, f"{node} is {found.state}, so its process id is unknown")
+        raise CommandError(
+            Exit.REFUSED, f"cannot kill {node}: it is {found.state} and reports no pid"
+        )
     host = found.address.rpartition(":")[0]
     if not _is_here(host) or not running.command_of(found.pid).startswith(NODE_TITLE):
         raise CommandError(
-            Exit.REFUSED, f"{node} (process {found.pid} at {host}) does not run on this machine"
+            Exit.REFUSED, f"{node} (pid {found.pid} on {host}) does not run on this machine"
         )
-    if not confirmed(change, f"kill -9 {found.pid}: {node} of cluster {known.name}"):
+    if not confirmed(change, f"kill -9 {found.pid}: {node} of cluster {status.name}"):
         return
     os.kill(found.pid, signal.SIGKILL)
     if as_json:

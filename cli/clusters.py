@@ -1,4 +1,4 @@
-"""clusters: list the clusters of this user, running or stopped. Needs no Ray."""
+"""The `clusters` command, which lists this user's running and stopped clusters."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ STARTING, STOPPING, UNMOUNTED = "starting", "stopping", "unmounted"
 
 
 async def clusters(as_json: bool = JSON) -> None:
-    """List your clusters, running or stopped, and how to start them."""
+    """List your running and stopped clusters, with the command to inspect or start each one."""
     from dynamo_ray.profiles import known_clusters, under_way
 
     changing = {name: STOPPING if one.is_stop else STARTING for name, one in under_way().items()}
@@ -37,26 +37,23 @@ def _size(count: int | None) -> str:
 
 
 async def _row(name: str, changing: str | None) -> dict[str, Any]:
-    """Describe a cluster; `changing` is set while it is being started or stopped.
-
-    `bytes` is the size of its data on this machine; None if the data is elsewhere.
-    """
+    """Return a cluster's row in the listing. `changing` is "starting", "stopping" or None."""
     from dynamo_ray.errors import BadRequestError
     from dynamo_ray.profiles import data_dir_of, is_held, is_kept, load_profile, mount_missing
 
     profile = None
     with suppress(BadRequestError):  # commands that need the profile report what is wrong with it
         profile = load_profile(name)
-    is_up = profile is not None and await _answers(profile.addresses, profile.token)
+    is_up = profile is not None and await _is_reachable(profile.addresses, profile.token)
     folder = Path(profile.data_dir) if is_up and profile and profile.data_dir else data_dir_of(name)
     state = changing or (RUNNING if is_up else STOPPED if is_kept(name) else SILENT)
-    if state == STOPPED:  # it may run without a profile: check whether its nodes hold the directory
+    if state == STOPPED:  # its nodes may be running without a profile, so check the directory lock
         state = SILENT if is_held(folder) else STOPPED
     if state == SILENT and (mount := await asyncio.to_thread(mount_missing, name)):
         state = UNMOUNTED
         advice = f"mount the disk with its data at {mount}"
     else:
-        advice = f"dynamo-ray {_next(state, profile is None)} {name}"
+        advice = f"dynamo-ray {_next_command(state, profile is None)} {name}"
     is_here = state != UNMOUNTED and folder.is_dir()
     return {
         "name": name,
@@ -68,13 +65,13 @@ async def _row(name: str, changing: str | None) -> dict[str, Any]:
     }
 
 
-def _next(state: str, is_unfinished: bool) -> str:
+def _next_command(state: str, is_unfinished: bool) -> str:
     if state in (STOPPED, STOPPING):
         return "start"
     return "stop" if state == SILENT and is_unfinished else "status -c"
 
 
-async def _answers(addresses: list[str], token: str) -> bool:
+async def _is_reachable(addresses: list[str], token: str) -> bool:
     from dynamo_ray.cluster.connecting import Way, open_async
     from dynamo_ray.errors import DynamoError
 
@@ -88,10 +85,10 @@ async def _answers(addresses: list[str], token: str) -> bool:
 
 
 def size_of(folder: Path) -> int:
-    """Return the disk space that the files below `folder` use. Files may vanish meanwhile."""
+    """Return the disk space used by the files under `folder`, ignoring files that disappear."""
     total = 0
-    for place, _, names in os.walk(folder):
+    for parent, _, names in os.walk(folder):
         for name in names:
             with suppress(OSError):
-                total += os.stat(os.path.join(place, name)).st_blocks * 512
+                total += os.stat(os.path.join(parent, name)).st_blocks * 512
     return total

@@ -1,4 +1,4 @@
-"""Show what a command would change, and ask for confirmation."""
+"""Shows what a command would change, and asks the user for confirmation."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ UNCHANGED = "nothing was changed"
 
 
 def confirmed(change: Change, plan: str) -> bool:
-    """Return False for --dry-run. Raises CommandError unless the user confirms."""
+    """Print the plan and ask the user to confirm it. Return True to proceed, False for --dry-run.
+
+    Does not ask with --yes. Raises CommandError if the user declines or stdin is not a terminal.
+    """
     render.say(plan)
     if change.dry_run or change.yes:
         return not change.dry_run
@@ -23,7 +26,7 @@ def confirmed(change: Change, plan: str) -> bool:
         with immediate_interrupt():
             is_agreed = _answer("Do it? [y/N]: ")
     except KeyboardInterrupt as error:
-        render.say()  # the question has no end of line
+        render.say()  # end the prompt's line
         raise CommandError(Exit.INTERRUPTED, f"interrupted; {UNCHANGED}") from error
     if not is_agreed:
         raise CommandError(Exit.FAILED, UNCHANGED)
@@ -31,9 +34,8 @@ def confirmed(change: Change, plan: str) -> bool:
 
 
 def _answer(question: str) -> bool:
-    """Ask on stderr, because programs read stdout."""
     while True:
-        print(question, end="", file=sys.stderr, flush=True)
+        print(question, end="", file=sys.stderr, flush=True)  # programs may be reading stdout
         line = sys.stdin.readline()
         if not line:  # Ctrl-D
             render.say()

@@ -1,4 +1,4 @@
-"""The value that `put` writes: from the command line, a file, or the standard input."""
+"""Reads the value for `put` from the command line, a file, or standard input."""
 
 from __future__ import annotations
 
@@ -15,27 +15,27 @@ STANDARD_INPUT = "-"
 
 
 async def read_value(typed: str | None, file: Path | None, client: AsyncClient) -> bytes:
-    """Raises CommandError as soon as the value exceeds the cluster's limit."""
+    """Return the value for `put`, from the argument `typed`, `file` or stdin; check its size."""
     from dynamo_ray.client.bulk_write import in_daemon_thread
 
-    most = client.session.settings.limits.value_bytes
+    limit = client.session.settings.limits.value_bytes
     if typed is not None and typed != STANDARD_INPUT:
         # The argument may contain bytes that are not UTF-8; store them unchanged.
         value = typed.encode(errors="surrogateescape")
     else:
         # In a thread, because a pipe may block before its first byte, and Ctrl-C must still work.
-        value = await in_daemon_thread(lambda: _first_bytes(file, most + 1))
-    if len(value) > most:
+        value = await in_daemon_thread(lambda: _first_bytes(file, limit + 1))
+    if len(value) > limit:
         raise CommandError(
             Exit.FAILED,
-            f"the value has more than {most:,} bytes, the most that this cluster takes; "
-            "store a pointer to it instead",
+            f"the value exceeds the cluster's limit of {limit:,} bytes; store it elsewhere and "
+            "put a reference to it instead",
         )
     return value
 
 
 def _first_bytes(path: Path | None, count: int) -> bytes:
-    # keep a reference: Python cannot exit while a thread waits in a closed input
+    # Keep stdin alive: closing it while this thread is blocked on it would hang Python's exit.
     stdin = sys.stdin
     try:
         if path is None:

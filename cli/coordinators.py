@@ -1,4 +1,4 @@
-"""coordinator scale: change the number of coordinators."""
+"""The `coordinator scale` command, which changes the number of coordinators."""
 
 from __future__ import annotations
 
@@ -16,21 +16,21 @@ if TYPE_CHECKING:
 
 
 def scale(
-    count: Annotated[int, typer.Argument(metavar="N", help="The number of coordinators to have.")],
+    count: Annotated[int, typer.Argument(metavar="N", help="The desired number of coordinators.")],
     target: Target,
     change: Change,
     as_json: bool = JSON,
 ) -> None:
-    """Start or end coordinators until there are N. No request fails because of it.
+    """Start or stop coordinators until there are N, without failing any request.
 
-    Also replaces coordinators that are lost for good.
+    Also replaces coordinators that are permanently lost.
     """
     cluster = attached(target)
     name = cluster.name
     plan = cluster.scale_coordinators(count, dry_run=True)
     if plan.starts or plan.ends:
         if not confirmed(
-            change, f"scale cluster {name} to {count} coordinators: {_in_words(plan)}"
+            change, f"scale cluster {name} to {count} coordinators: {_describe(plan)}"
         ):
             return
         with render.log_printed("dynamo_ray.pool"):
@@ -49,7 +49,7 @@ def scale(
         )
 
 
-def _in_words(plan: Scaling) -> str:
+def _describe(plan: Scaling) -> str:
     parts = ("start", plan.starts), ("end", plan.ends)
     return "; ".join(f"{verb} {_named(names)}" for verb, names in parts if names)
 

@@ -1,4 +1,4 @@
-"""repair and verify: check whether copies are equal, and make them equal."""
+"""The `verify` and `repair` commands, which find and fix differences between replicas."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ if TYPE_CHECKING:
 EXAMPLES_SHOWN = 3
 
 PARTITION = option(
-    "Only this partition; `dynamo-ray where KEY` shows a key's partition.", metavar="N", min=0
+    "Process only this partition. Use `dynamo-ray where KEY` to find it.", metavar="N", min=0
 )
 
 
 async def repair_run(
     target: Target, partition: int | None = PARTITION, as_json: bool = JSON
 ) -> None:
-    """Make all owners compare their copies now, and wait for it. Exit 9 if some could not."""
+    """Compare and repair all replicas now, and wait. Exits with code 9 if any comparison fails."""
     from dynamo_ray.admin.repair import repair
 
     def moved(left: int, total: int, keys: int) -> None:
@@ -37,7 +37,7 @@ async def repair_run(
         bar.at(done, f"{total - left:,} of {total:,} comparisons, {keys:,} keys exchanged")
 
     async with connected(target, members_only=True) as connection:
-        _check(connection, partition)
+        _check_partition(connection, partition)
         session, credentials = connection.client.session, connection.credentials
         with render.Progress("comparing", 1.0) as bar:
             done = await repair(session, credentials, partition, moved)
@@ -77,11 +77,11 @@ def _show_repaired(done: Repaired) -> None:
 async def accept_loss(
     target: Target, change: Change, name: str | None = NAME, as_json: bool = JSON
 ) -> None:
-    """Continue with exact keys after a majority of their owners lost the accepted values.
+    """Make exact keys available again after a majority of their owners lost their data.
 
-    Such keys are refused until you decide. This command lets the owners use the latest value that
-    any of them still has, so acknowledged writes may be lost. All nodes must be up. Needs the
-    cluster's Ray.
+    Requests for such keys fail until you run this command. The owners then use the latest value
+    that any of them still has, so acknowledged writes may be lost. All nodes must be up, and the
+    Ray cluster must be reachable.
     """
     from dynamo_ray.admin.votes import accept_losses, losses
 
@@ -89,17 +89,17 @@ async def accept_loss(
     inside = await asyncio.to_thread(inside_of, name)
     found = await losses(inside)
     if found.away:
-        some = " ".join(found.away)
+        nodes = " ".join(found.away)
         raise CommandError(
             Exit.REFUSED,
-            f"cannot reach {some}, which may have values that the others lack: bring them back, or"
-            " replace them first; nothing was changed",
+            f"cannot reach {nodes}, which may hold values that no other node has; restart or "
+            "replace the unreachable nodes first (nothing was changed)",
         )
     if found.lacking:
-        some = ", ".join(f"{node} ({count})" for node, count in found.lacking.items())
+        nodes = ", ".join(f"{node} ({count})" for node, count in found.lacking.items())
         plan = (
             "accept the loss of votes on exact keys at these nodes (with the number of "
-            f"partitions): {some}"
+            f"partitions): {nodes}"
         )
         if not confirmed(change, plan):
             return
@@ -115,50 +115,50 @@ async def accept_loss(
 
 
 async def repair_status(target: Target, as_json: bool = JSON) -> None:
-    """Show the progress of each node's comparisons with other owners."""
+    """Show the progress of replica repair (anti-entropy) on each node."""
     async with connected(target, members_only=True) as connection:
-        known = await connection.status()
+        status = await connection.status()
     if as_json:
-        nodes = [{"name": one.name, "state": one.state, **one.repair} for one in known.nodes]
+        nodes = [{"name": one.name, "state": one.state, **one.repair} for one in status.nodes]
         render.show_json({"schema": "dynamo_ray.repair_status/1", "nodes": nodes})
         return
     heads = ("NODE", "STATE", "ROUND", "RUNNING", "ASKED FOR", "COMPARISONS", "RECEIVED", "SENT")
-    rows = [_status_row(one) for one in known.nodes]
+    rows = [_status_row(one) for one in status.nodes]
     render.show_table((*heads, "BYTES"), rows, right=range(2, 9), spare=(3, 4, 5))
 
 
 def _status_row(node: NodeStatus) -> tuple[str, ...]:
-    known = node.repair
-    if not known:
+    stats = node.repair
+    if not stats:
         return (node.name, node.state, *["-"] * 7)
-    round_s = known["round_s"]
+    round_s = stats["round_s"]
     return (
         node.name,
         node.state,
         "-" if round_s is None else f"{round_s:,.0f} s",
-        "-" if known["running"] is None else f"p{known['running']}",
-        f"{known['demanded']:,}",
-        f"{known['comparisons']:,}",
-        f"{known['keys_received']:,}",
-        f"{known['keys_sent']:,}",
-        render.size(known["bytes"]),
+        "-" if stats["running"] is None else f"p{stats['running']}",
+        f"{stats['demanded']:,}",
+        f"{stats['comparisons']:,}",
+        f"{stats['keys_received']:,}",
+        f"{stats['keys_sent']:,}",
+        render.size(stats["bytes"]),
     )
 
 
 async def verify(target: Target, partition: int | None = PARTITION, as_json: bool = JSON) -> None:
-    """Read all copies and show where they differ. Exit 9 if any do, or cannot be read.
+    """Compare all replicas and show differences. Exits with code 9 if any differ or are unreadable.
 
-    For exact keys it shows whether all owners vote, and whether a majority accepted the same value.
+    For exact keys, shows whether all owners vote and whether a majority accepted the same value.
     """
     from dynamo_ray.admin.verify import verify as compare
     from dynamo_ray.admin.votes import compare as compare_votes
 
-    def moved(done: int, of: int) -> None:
-        bar.at(done / of, f"{done:,} of {of:,} partitions")
+    def moved(done: int, total: int) -> None:
+        bar.at(done / total, f"{done:,} of {total:,} partitions")
 
     partitions = None if partition is None else [partition]
     async with connected(target, members_only=True) as connection:
-        _check(connection, partition)
+        _check_partition(connection, partition)
         session, credentials = connection.client.session, connection.credentials
         with render.Progress("verifying", 1.0) as bar:
             found = await compare(session, credentials, partitions, moved)
@@ -203,7 +203,6 @@ def _show_verified(found: Verified) -> None:
 
 
 def _show_votes(votes: Compared) -> None:
-    """Show the result for exact keys; nothing if there are none and all owners vote."""
     if votes.keys:
         same = votes.keys - votes.split
         render.show(f"{same:,} of {votes.keys:,} exact keys are the same at a majority of owners")
@@ -234,7 +233,7 @@ def _by_owners(where: dict[int, list[str]]) -> dict[str, int]:
     return counts
 
 
-def _check(connection: Connection, partition: int | None) -> None:
+def _check_partition(connection: Connection, partition: int | None) -> None:
     q = connection.client.session.charter.settings.partitions
     if partition is not None and partition >= q:
-        raise UsageError(f"--partition is {partition}; the last one is {q - 1}")
+        raise UsageError(f"--partition must be between 0 and {q - 1}, not {partition}")

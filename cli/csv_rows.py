@@ -1,7 +1,7 @@
-"""Reads CSV and similar formats: a header, and rows whose cells are separated by a character.
+"""Reads CSV, TSV and other delimited files with a header row, for `load`.
 
-Python's `csv` splits the rows, whose quotes are checked here: like pyarrow, it accepts a quote that
-is not doubled, and returns wrong cells for its row.
+Python's `csv` module splits the rows. Like pyarrow, it silently returns wrong cells if a quote
+inside a cell is not doubled, so this module checks the quoting itself.
 """
 
 from __future__ import annotations
@@ -22,34 +22,34 @@ from .text_files import BYTE_ORDER_MARK, DAMAGED, EndlessRowError, Text, nothing
 
 DELIMITERS = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "vertical bars"}
 NAMED_DELIMITERS = {"tab": "\t", "\\t": "\t"}
-# A first line by which a file tells Excel its separator.
+# Matches Excel's optional first line that declares the delimiter, such as `sep=;`.
 EXCEL = re.compile(r'"?sep=(.)"?\s*')
-ROWS_SEARCHED = 20  # for the header, below a title
+ROWS_SEARCHED = 20  # how far to search for a header that follows a title
 SECOND_HEADER = (
     "rows equal to the header, perhaps because files were concatenated; they are stored, too"
 )
 DOUBLED = 'write each quote within a cell twice, as in "5"" pipe"'
 ESCAPED = f"a quote is escaped by a backslash; {DOUBLED} (in Spark: option('escape', '\"'))"
-NOT_DOUBLED = f"text follows the quote that ends a cell; {DOUBLED}"
+NOT_DOUBLED = f"unexpected text after a cell's closing quote; {DOUBLED}"
 NEVER_CLOSED = "a quote opens in this row that is never closed"
 LONE_RETURN = (
-    "it contains a carriage return, while other lines end differently; if an old program ended "
-    "lines like this: tr '\\r' '\\n' < FILE | dynamo-ray load - …"
+    "the row contains a stray carriage return; if the file uses these as line endings, convert "
+    "it with: tr '\\r' '\\n' < FILE | dynamo-ray load - …"
 )
 
 
 class Dialect(NamedTuple):
-    """The separator of cells, and whether the spaces behind it are no part of a cell."""
+    """A CSV delimiter, and whether to skip the spaces that follow it (`is_spaced`)."""
 
     delimiter: str
     is_spaced: bool = False
 
 
 class RowReader:
-    """Splits lines into rows, which are lists of cells; the first row is the `header`.
+    """Parses CSV lines into rows, each a list of cells. The first row is stored in `header`.
 
-    `first` and `last` are the lines of the row that was read last, and `fault` is what is wrong
-    with it, if anything. `skipped` lines came before the first row.
+    After each row, `first` and `last` are its line numbers, and `fault` is its error message (empty
+    if the row is valid). `skipped` is the number of lines that precede the header in the file.
     """
 
     def __init__(
@@ -59,19 +59,19 @@ class RowReader:
         self.fault = ""
         self.dialect = delimiter, is_spaced = dialect
         self._text = text
-        self._row: list[str] = []  # the lines of the present row
-        self._is_over, self.has_end = False, True
-        self._lines = self._noted(lines)
+        self._row: list[str] = []  # the lines of the current row
+        self._at_eof, self.has_end = False, True
+        self._lines = self._track_lines(lines)
         self._csv = csv.reader(self._lines, delimiter=delimiter, skipinitialspace=is_spaced)
         between, space = re.escape(delimiter), " *+" * is_spaced
         ends, end = f"{between}\r\n", f"(?=[{between}\r\n]|\\Z)"
         quoted, plain = r'"(?:[^"]++|"")*+"', f'(?!")[^{ends}]*+'
         cell = f"{space}(?:{quoted}[ \t]*{end}|{plain})"
         self._well_formed = re.compile(f"{cell}(?:{between}{cell})*+[\r\n]*\\Z")
-        # Matches a cell that `csv` ends too early, behind a backslash and a quote. The quote that
-        # was meant to end it is in a later cell.
+        # Matches a cell that `csv` splits too early, because it takes the backslash-escaped quote
+        # before a delimiter for the closing quote.
         self._cut = re.compile(f'\\\\"{between}(?!{space}")[^"\r\n]*[^"{ends}]"{end}')
-        # Matches the cells in front of a quote that is not closed.
+        # Matches text in which every quoted cell is closed.
         cell = f"{space}(?:{quoted}[^{ends}]*+|{plain})"
         self._closed = re.compile(f"{cell}(?:[{ends}]{cell})*+")
         self.header: list[str] = []
@@ -84,41 +84,41 @@ class RowReader:
         self._text.begin_row()
         self._row.clear()
         self.first, self.fault = self.last + 1, ""
-        most = self._text.most
+        limit = self._text.most
         try:
             cells = next(self._csv)
             row = "".join(self._row)
-            if len(row) <= most or max(map(len, self._row)) <= most:
+            if len(row) <= limit or max(map(len, self._row)) <= limit:
                 if '"' in row:
                     self.fault = self._quote_fault(row)
                 return cells
         except csv.Error as error:
             is_lone = str(error).startswith("new-line character")
             self.fault = LONE_RETURN if is_lone else f"a cell is too long; {self._text.too_long}"
-        if max(map(len, self._row)) > most:
+        if max(map(len, self._row)) > limit:
             self.fault = f"the line is too long; {self._text.too_long}"
         line = "".join(self._row)
         try:
-            while not (self._closed.fullmatch(line) or self._is_over):
+            while not (self._closed.fullmatch(line) or self._at_eof):
                 del self._row[1:]
-                line = f'"{next(self._lines, "")}'  # which is still within quotes
+                line = f'"{next(self._lines, "")}'  # this line continues a quoted cell
         except EndlessRowError:
             self.has_end = False
         if self.last > self.first and self.header:
             self.fault += f", or {self._never_closed()}"
         return []
 
-    def _noted(self, lines: Iterator[str]) -> Iterator[str]:
+    def _track_lines(self, lines: Iterator[str]) -> Iterator[str]:
         for line in lines:
             self.last += 1
             if not self._row:
                 line = line.removeprefix(BYTE_ORDER_MARK)  # files may have been concatenated
             self._row.append(line)
             yield line
-        self._is_over = True
+        self._at_eof = True
 
     def _quote_fault(self, row: str) -> str:
-        if self._is_over:
+        if self._at_eof:
             return self._never_closed()
         if self._well_formed.match(row) and not ('\\"' in row and self._cut.search(row)):
             return ""
@@ -133,8 +133,8 @@ class CsvSource(TextSource):
         self, text: Text, columns: Columns, bounds: Bounds, delimiter: str | None, usual: str
     ) -> None:
         super().__init__(text, columns, bounds)
-        self._usual = usual
-        self._given = _parsed(delimiter) if delimiter is not None else None
+        self._default_delimiter = usual
+        self._dialect = _parse_delimiter(delimiter) if delimiter is not None else None
         self._converter = Converter(columns, bounds, self.notes, text.undecodable, text.keeps_bytes)
 
     def __iter__(self) -> Iterator[Given]:
@@ -168,7 +168,7 @@ class CsvSource(TextSource):
         if len(cells) != len(heads):
             # Ignore extra empty cells, and missing cells of unnamed columns, at the end of a line.
             if any(cells[len(heads) :]) or any(heads[len(cells) :]):
-                return Refusal(where, f"it has {len(cells)} columns, the header {len(heads)}")
+                return Refusal(where, f"expected {len(heads)} columns, found {len(cells)}")
             cells = [*cells, *[""] * len(heads)][: len(heads)]
         row = dict(zip(heads, cells, strict=True))
         if "" not in row:
@@ -181,31 +181,31 @@ class CsvSource(TextSource):
         return item
 
     def _open(self) -> tuple[RowReader, list[str]]:
-        """Find the header. Return the reader of the rows below it, and the names of the columns."""
+        """Find the header, and return a reader for the data rows and the column names."""
         lines = self._lines()
         first, skipped = next(lines, ""), 0
         if declared := EXCEL.fullmatch(first):
-            self._given = self._given or Dialect(declared[1])
+            self._dialect = self._dialect or Dialect(declared[1])
             first, skipped = next(lines, ""), 1
         while first and not first.strip():
             self._text.begin_row()
             first, skipped = next(lines, ""), skipped + 1
         if not first:
             raise nothing_in(self._text.opened.name)
-        begun = [first]  # lines that are read again for each dialect that is tried
+        buffered = [first]  # buffered, to be parsed again with each candidate dialect
 
         def again(at: int = 0) -> Iterator[str]:
-            yield from begun[at:]
+            yield from buffered[at:]
             for line in lines:
-                begun.append(line)
+                buffered.append(line)
                 yield line
 
         reader = self._reader(again)
-        if not self._fits(reader):
+        if not self._has_columns(reader):
             self._search(again, reader.last, skipped)
         columns, heads, dialect = self._columns, reader.header, reader.dialect
         found = columns.among(heads)
-        if reader.fault and columns.value is None:  # the names may be split at wrong places
+        if reader.fault and columns.value is None:  # the column names may be split wrongly
             fault = NOT_DOUBLED if reader.fault == NEVER_CLOSED else reader.fault
             raise UsageError(f"the header cannot be read: {fault}")
         is_spaced = len(heads) > 1 and all(head[:1] == " " for head in heads[1:])
@@ -217,7 +217,7 @@ class CsvSource(TextSource):
         elif is_spaced and dialect.delimiter in DELIMITERS:
             how = f"--delimiter '{dialect.delimiter} ' leaves it out"
             self.notes[f"the space behind each separator is stored, too; {how}"] = 0
-        reader = RowReader(chain(begun, lines), self._text, dialect, skipped)
+        reader = RowReader(chain(buffered, lines), self._text, dialect, skipped)
         heads = reader.header
         if is_padded:
             heads = [head.strip() for head in heads]
@@ -231,7 +231,7 @@ class CsvSource(TextSource):
             yield line if len(line) < self._text.most else line + self._text.rest_of(line)
 
     def _reader(self, lines: Callable[[], Iterator[str]]) -> RowReader:
-        """Return a reader with the usual separator, or the one that gives the columns."""
+        """Return a row reader, choosing the delimiter that yields the requested columns."""
 
         def tried(dialect: Dialect) -> RowReader:
             reader = RowReader(lines(), self._text, dialect)
@@ -239,20 +239,20 @@ class CsvSource(TextSource):
                 raise UsageError(f"the header cannot be read: {reader.fault}")
             return reader
 
-        usual = tried(self._given or Dialect(self._usual))
-        if self._given or self._fits(usual):
+        usual = tried(self._dialect or Dialect(self._default_delimiter))
+        if self._dialect or self._has_columns(usual):
             return usual
         every = [tried(Dialect(delimiter)) for delimiter in DELIMITERS]
-        fitting = list(filter(self._fits, every))
+        fitting = list(filter(self._has_columns, every))
         if len(fitting) > 1:
             names = " or ".join(DELIMITERS[reader.dialect.delimiter] for reader in fitting)
-            raise UsageError(f"cells may be separated by {names}: choose one with --delimiter")
+            raise UsageError(f"the delimiter is ambiguous ({names}); choose one with --delimiter")
         if fitting:
             self.notes[f"cells are separated by {DELIMITERS[fitting[0].dialect.delimiter]}"] = 0
             return fitting[0]
         return max([usual, *every], key=lambda reader: len(reader.header))
 
-    def _fits(self, reader: RowReader) -> bool:
+    def _has_columns(self, reader: RowReader) -> bool:
         try:
             self._columns.among(reader.header)
         except CommandError:
@@ -260,31 +260,31 @@ class CsvSource(TextSource):
         return True
 
     def _search(self, lines: Callable[[int], Iterator[str]], at: int, skipped: int) -> None:
-        """Raise CommandError if the header is below `at` lines, for instance below a title."""
+        """Look for the header after the first `at` lines; if found, raise a helpful UsageError."""
         for _ in range(ROWS_SEARCHED):
             reader = self._reader(partial(lines, at))
-            if self._fits(reader):
-                options = {"--format": "tsv" if self._usual == "\t" else "csv"}
-                if self._given:
-                    delimiter, is_spaced = self._given
+            if self._has_columns(reader):
+                options = {"--format": "tsv" if self._default_delimiter == "\t" else "csv"}
+                if self._dialect:
+                    delimiter, is_spaced = self._dialect
                     name = "tab" if delimiter == "\t" else delimiter
                     options["--delimiter"] = name + " " * is_spaced
                 number = skipped + at + 1
-                again = self.again(f"tail -n +{number}", options)
+                command = self.again(f"tail -n +{number}", options)
                 raise UsageError(
-                    f"the first line is no header, but line {number} has the columns. Leave out "
-                    f"what is above it: {again}"
+                    f"the header is on line {number}, not on the first line; skip the lines "
+                    f"above it with: {command}"
                 )
             at += reader.last
 
 
-def _parsed(given: str) -> Dialect:
-    """Parse --delimiter: a character, which a space may follow, or a name."""
-    character, is_spaced = NAMED_DELIMITERS.get(given.lower(), given[:1]), given[1:] == " "
+def _parse_delimiter(text: str) -> Dialect:
+    """Parse the value of --delimiter: `tab`, or one character optionally followed by a space."""
+    character, is_spaced = NAMED_DELIMITERS.get(text.lower(), text[:1]), text[1:] == " "
     if (
         len(character) != 1
         or character in '"\r\n'
-        or not (is_spaced or len(given) == 1 or given.lower() in NAMED_DELIMITERS)
+        or not (is_spaced or len(text) == 1 or text.lower() in NAMED_DELIMITERS)
     ):
-        raise UsageError(f"--delimiter is one character, or tab, not {given!r}")
+        raise UsageError(f"--delimiter must be one character or `tab`, not {text!r}")
     return Dialect(character, is_spaced)

@@ -1,4 +1,4 @@
-"""delete-cluster: delete a stopped cluster and its data."""
+"""The `delete-cluster` command, which deletes a stopped cluster and its data."""
 
 from __future__ import annotations
 
@@ -23,23 +23,23 @@ def delete_cluster(
         "The data directory, if `dynamo-ray clusters` does not show it.", metavar="DIR"
     ),
     ray_address: str | None = option(
-        "For a cluster on several machines: the address of its Ray (or $RAY_ADDRESS).",
+        "The Ray address (or $RAY_ADDRESS), needed if the cluster spans several machines.",
         metavar="HOST:PORT",
     ),
     as_json: bool = JSON,
 ) -> None:
-    """Delete a stopped cluster and all its data, for good. Its backups stay."""
+    """Permanently delete a stopped cluster and all its data. Backups are kept."""
     from dynamo_ray.cluster import deleting
 
-    doomed = deleting.find_stopped(name, data_dir)
-    where = f" on {', '.join(doomed.machines)}" if doomed.machines else ""
-    size = render.size(size_of(doomed.folder))
-    if not confirmed(change, f"delete cluster {name} for good: {size} in {doomed.folder}{where}"):
+    stopped = deleting.find_stopped(name, data_dir)
+    where = f" on {', '.join(stopped.machines)}" if stopped.machines else ""
+    size = render.size(size_of(stopped.folder))
+    if not confirmed(change, f"delete cluster {name} for good: {size} in {stopped.folder}{where}"):
         return
     deleting.delete_cluster(name, data_dir=data_dir, ray_address=ray_address)
     if as_json:
         fields = {"schema": "dynamo_ray.delete_cluster/1", "name": name}
-        render.show_json({**fields, "data_dir": str(doomed.folder)})
+        render.show_json({**fields, "data_dir": str(stopped.folder)})
     else:
-        left = "; other files in its folder stay" if doomed.folder.exists() else ""
+        left = "; other files in its folder stay" if stopped.folder.exists() else ""
         render.say(f"{name} is deleted{left}")

@@ -1,8 +1,7 @@
-"""demo: a demonstration of about two minutes, on a temporary cluster.
+"""The `demo` command, which runs a two-minute demonstration on a temporary cluster.
 
-This file starts and removes the cluster; the steps are in story.py. The cluster gets a temporary
-directory and its own Ray, so it never touches another one. Both are removed however the demo ends,
-except by SIGKILL.
+This module starts and removes the cluster; story.py has the steps. The cluster gets a temporary
+directory and its own Ray instance, which are always removed unless the demo gets SIGKILL.
 """
 
 from __future__ import annotations
@@ -40,15 +39,15 @@ FOREIGN = ("RAY_ADDRESS", "RAY_AUTH_MODE", "RAY_AUTH_TOKEN", "RAY_AUTH_TOKEN_PAT
 
 def demo(
     tree: Path | None = option(
-        "Load this folder; by default Python's own library.", metavar="DIR", empty=True
+        "The folder to load; by default Python's standard library.", metavar="DIR", empty=True
     ),
-    seed: int = option("Decides which node is killed.", default=1),
+    seed: int = option("Random seed that selects the node to kill.", default=1),
     keep: bool = flag("Keep the data directory, and print its path."),
     as_json: bool = JSON,
 ) -> None:
-    """Show how a cluster loses a node but no data: start, load, kill, recover, compare, merge.
+    """Demonstrate on a temporary cluster that killing a node during a load loses no data.
 
-    Exit 0 only if no request failed, no write was lost and everything came back.
+    Exits with code 0 only if no request failed, no write was lost and the node recovered.
     """
     folder = tree or Path(sysconfig.get_path("stdlib"))
     if not folder.is_dir():
@@ -60,7 +59,7 @@ def demo(
     else:
         _show(measures)
     if not measures.ok:
-        raise CommandError(Exit.FAILED, "the demo did not end as it should; see the lines above")
+        raise CommandError(Exit.FAILED, "the demo failed one of its checks; see the results above")
 
 
 def _play(folder: Path, seed: int, keep: bool, *, offers: bool) -> Measures:
@@ -69,8 +68,8 @@ def _play(folder: Path, seed: int, keep: bool, *, offers: bool) -> Measures:
     from . import story
     from .broadcast import broadcast
 
-    begun = time.monotonic()
-    narrator = story.Narrator(begun)
+    started = time.monotonic()
+    narrator = story.Narrator(started)
     with (
         signals_interrupt(),
         _environment(keep, narrator) as place,
@@ -81,17 +80,17 @@ def _play(folder: Path, seed: int, keep: bool, *, offers: bool) -> Measures:
             narrator.tell(f"you can also watch it in a browser: {page.link}")
         narrator.tell(f"starting {NODES} storage nodes and a Ray of their own, data in {place}")
         with _cluster_in(place) as profile:
-            took_s = time.monotonic() - begun
+            took_s = time.monotonic() - started
             narrator.tell(f"up: every key on {N} nodes, reads take {R} answers, writes {W}", took_s)
-            acts = story.Story(profile.addresses, profile.token, folder, seed, narrator)
+            script = story.Story(profile.addresses, profile.token, folder, seed, narrator)
             try:
-                measures = asyncio.run(acts.play())
+                measures = asyncio.run(script.play())
                 page.end(_summary(measures))
             finally:
                 page.end("The demo was ended early. This page shows the data up to then.")
             measures.start_s = round(took_s, 3)
             narrator.tell("the end; stopping everything")
-    measures.total_s = round(time.monotonic() - begun, 3)
+    measures.total_s = round(time.monotonic() - started, 3)
     return measures
 
 
@@ -106,34 +105,34 @@ def _summary(measures: Measures) -> str:
 
 @contextmanager
 def _environment(keep: bool, narrator: Narrator) -> Iterator[Path]:
-    """Create a temporary directory, and an environment in which no other cluster is known."""
-    place = Path(tempfile.mkdtemp(prefix="dynamo-ray-demo-"))
+    """Yield a temporary directory, and hide the user's clusters by changing `os.environ`."""
+    folder = Path(tempfile.mkdtemp(prefix="dynamo-ray-demo-"))
     before = dict(os.environ)
     for name in FOREIGN:
         os.environ.pop(name, None)
-    os.environ[HOME_VARIABLE] = str(place / "home")
+    os.environ[HOME_VARIABLE] = str(folder / "home")
     try:
-        yield place
+        yield folder
     finally:
         os.environ.clear()
         os.environ.update(before)
         if keep:
-            narrator.tell(f"the data is kept in {place}")
+            narrator.tell(f"the data is kept in {folder}")
         else:
-            shutil.rmtree(place, ignore_errors=True)
+            shutil.rmtree(folder, ignore_errors=True)
 
 
 @contextmanager
-def _cluster_in(place: Path) -> Iterator[Profile]:
-    """Start a cluster in its own Ray, as a user would. Both end with the block.
+def _cluster_in(folder: Path) -> Iterator[Profile]:
+    """Start a cluster with its own Ray instance, yield its profile, and stop both on exit.
 
-    `start` runs in another interpreter and session, so an interrupt never stops it half way. This
-    process needs no Ray then, and does not show Ray's output.
+    `start` runs as a subprocess in a separate session, so that Ctrl-C cannot interrupt it halfway.
+    This also keeps Ray and its output out of this process.
     """
     from dynamo_ray.profiles import load_profile
 
     starting = subprocess.Popen(
-        [sys.executable, "-c", _start_command(), str(place / "data"), *SHAPE],
+        [sys.executable, "-c", _start_command(), str(folder / "data"), *SHAPE],
         stdin=subprocess.DEVNULL,
         stdout=subprocess.DEVNULL,
         stderr=subprocess.PIPE,
@@ -141,11 +140,12 @@ def _cluster_in(place: Path) -> Iterator[Profile]:
     )
     try:
         with render.ticking("starting"):
-            _, said = starting.communicate(timeout=START_S)
+            _, stderr = starting.communicate(timeout=START_S)
         profile = load_profile(NAME)
         if starting.returncode or profile is None:
-            words = said.decode(errors="replace").strip().splitlines()
-            raise CommandError(Exit.FAILED, words[-1].removeprefix("error: ") if words else "?")
+            lines = stderr.decode(errors="replace").strip().splitlines()
+            reason = lines[-1] if lines else "the demo cluster failed to start, without a message"
+            raise CommandError(Exit.FAILED, reason.removeprefix("error: "))
         yield profile
     finally:
         with signals_ignored():
@@ -153,7 +153,6 @@ def _cluster_in(place: Path) -> Iterator[Profile]:
 
 
 def _start_command() -> str:
-    """Return code that runs the command line, by this package's name, in another interpreter."""
     return (
         f"import sys; sys.path[:] = {sys.path!r}; from {__package__}.main import run; "
         f"run(['start', {NAME!r}, '--data-dir', *sys.argv[1:]])"
@@ -161,7 +160,7 @@ def _start_command() -> str:
 
 
 def _end(starting: subprocess.Popen[bytes]) -> None:
-    """Wait until `start` has ended, then end the Ray that it began by pid, whatever its state."""
+    """Wait for the `start` subprocess to exit, then stop the Ray instance that it launched."""
     from dynamo_ray.cluster import running
     from dynamo_ray.profiles import load_profile
 

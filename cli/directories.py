@@ -1,4 +1,4 @@
-"""data inspect, data verify and data repair: the directories of nodes that do not run."""
+"""The `data` commands (inspect, verify, repair), which work on the directories of stopped nodes."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ PARTITIONS_SHOWN = 12
 NAMES_SHOWN = 4
 
 Directory = Annotated[
-    Path, typer.Argument(metavar="DIR", help="A node's directory, or a cluster's.")
+    Path, typer.Argument(metavar="DIR", help="The data directory of a node or a cluster.")
 ]
 
 
 def inspect(folder: Annotated[Directory, EMPTY], as_json: bool = JSON) -> None:
-    """Show the contents of DIR: its node, its log and snapshot, and how much data it has."""
+    """Summarise the data directory DIR: node identity, log, snapshot and amount of data."""
     from dynamo_ray.cluster import offline
 
     pictures = [offline.inspect(place) for place in offline.places(folder) if place.is_there]
@@ -107,24 +107,24 @@ def _show_picture(picture: Picture) -> None:
         ("holds", ", ".join(f"{n:,} {what}" for what, n in _counts(picture).items())),
         ("hints", ", ".join(f"{n:,} for {who}" for who, n in _hints(picture).items()) or "none"),
         ("exact keys", f"{picture.exact_keys:,} keys, doubted: {exact_doubted}"),
-        ("snapshot", _snapshot_in_words(picture)),
+        ("snapshot", _describe_snapshot(picture)),
     ]
     for one in picture.segments:
         span = f"positions {one.first:,} to {one.last:,}" if one.frames else "empty"
         rows.append(
             ("log", f"{one.number:>6}  {render.size(one.size):>8}  {one.frames:,} frames, {span}")
         )
-    rows.append(("quarantine", _aside_in_words(picture.quarantined)))
+    rows.append(("quarantine", _describe_quarantine(picture.quarantined)))
     for what, text in rows:
         render.show(f"  {what:<10} {text}")
 
 
-def _aside_in_words(aside: list[tuple[str, int]]) -> str:
-    if not aside:
+def _describe_quarantine(files: list[tuple[str, int]]) -> str:
+    if not files:
         return "empty"
-    names = ", ".join(name for name, _ in aside[:NAMES_SHOWN])
-    more = f" and {len(aside) - NAMES_SHOWN} more" if len(aside) > NAMES_SHOWN else ""
-    return f"{names}{more}; {render.size(sum(size for _, size in aside))}"
+    names = ", ".join(name for name, _ in files[:NAMES_SHOWN])
+    more = f" and {len(files) - NAMES_SHOWN} more" if len(files) > NAMES_SHOWN else ""
+    return f"{names}{more}; {render.size(sum(size for _, size in files))}"
 
 
 def _state(picture: Picture) -> str:
@@ -134,14 +134,15 @@ def _state(picture: Picture) -> str:
     return f"{damages} damages: `data verify` names them" if damages else "not in use"
 
 
-def _snapshot_in_words(picture: Picture) -> str:
-    said = _snapshot_as_json(picture)
-    if said is None:
+def _describe_snapshot(picture: Picture) -> str:
+    snapshot = _snapshot_as_json(picture)
+    if snapshot is None:
         return "none"
-    age = (said["age_ms"] or 0) / 1000
+    age = (snapshot["age_ms"] or 0) / 1000
     return (
-        f"{said['number']}, up to position {said['position']:,}: {said['records']:,} records in"
-        f" {said['files']} files, {render.size(said['bytes'])}, {age:,.0f} s old"
+        f"{snapshot['number']}, up to position {snapshot['position']:,}: "
+        f"{snapshot['records']:,} records in {snapshot['files']} files, "
+        f"{render.size(snapshot['bytes'])}, {age:,.0f} s old"
     )
 
 
@@ -158,10 +159,10 @@ def _time(ms: int | None) -> str:
         return f"{ms} ms after 1970"
 
 
-def _listed(partitions: frozenset[int], of: int) -> str:
+def _listed(partitions: frozenset[int], total: int) -> str:
     if not partitions:
         return "nothing"
-    if len(partitions) == of:
+    if len(partitions) == total:
         return "everything"
     shown = ", ".join(map(str, sorted(partitions)[:PARTITIONS_SHOWN]))
     more = len(partitions) - PARTITIONS_SHOWN
@@ -169,7 +170,7 @@ def _listed(partitions: frozenset[int], of: int) -> str:
 
 
 def verify(folder: Annotated[Directory, EMPTY], as_json: bool = JSON) -> None:
-    """Check every byte and every state in DIR. Exit 9 if anything is damaged."""
+    """Check all checksums and key states in DIR. Exits with code 9 if anything is damaged."""
     from dynamo_ray.cluster import offline
 
     verdicts = []
@@ -182,10 +183,10 @@ def verify(folder: Annotated[Directory, EMPTY], as_json: bool = JSON) -> None:
     else:
         for verdict in verdicts:
             _show_verdict(verdict)
-    _leave_degraded(verdicts)
+    _exit_if_damaged(verdicts)
 
 
-def _leave_degraded(verdicts: list[DirectoryCheck]) -> None:
+def _exit_if_damaged(verdicts: list[DirectoryCheck]) -> None:
     if not all(verdict.is_clean for verdict in verdicts):
         raise SystemExit(Exit.DEGRADED)
 
@@ -212,9 +213,9 @@ def _show_verdict(verdict: DirectoryCheck) -> None:
         where = f"{one.path} at {one.start}..{one.end}" if one.end else one.path
         render.show(f"  {where}: {one.what}")
         render.show(f"    at a start {one.consequence}")
-    said = {one.what for one in verdict.damages}
+    reported = {one.what for one in verdict.damages}
     for note in verdict.notes:
-        if note not in said:
+        if note not in reported:
             render.show(f"  {note}", "dim")
     if verdict.doubted and verdict.is_clean:
         render.show(f"  {verdict.doubted} partitions wait to be compared with the other owners")
@@ -223,39 +224,39 @@ def _show_verdict(verdict: DirectoryCheck) -> None:
 
 
 def repair(folder: Directory, change: Change, as_json: bool = JSON) -> None:
-    """Repair damaged files in DIR, as a start of their node would.
+    """Repair the damaged files in DIR, as the node would do at startup.
 
-    No readable record is lost. Damaged bytes are moved to `quarantine/`, so that no damage is left.
+    All readable records are kept. Damaged data is moved to `quarantine/`.
     """
     from dynamo_ray.cluster import offline
 
-    hurt = [v.place for v in map(offline.verify, offline.places(folder)) if v.wants_repair]
-    if not hurt:
+    damaged = [v.place for v in map(offline.verify, offline.places(folder)) if v.wants_repair]
+    if not damaged:
         render.say("nothing to repair")
         return _show_repaired([], {}, as_json)
-    plans = {place: offline.plan(place) for place in hurt}
+    plans = {place: offline.plan(place) for place in damaged}
     lines = [line for place, acts in plans.items() for line in _lines(place, acts)]
-    go_on = confirmed(change, "\n".join(lines))
-    verdicts = [offline.repair(place) for place in hurt] if go_on else []
+    proceed = confirmed(change, "\n".join(lines))
+    verdicts = [offline.repair(place) for place in damaged] if proceed else []
     _show_repaired(verdicts, plans, as_json)
-    _leave_degraded(verdicts)
+    _exit_if_damaged(verdicts)
 
 
 def _lines(place: Place, acts: list[Act]) -> list[str]:
-    """Describe the plan; files of a snapshot that are treated alike share one line."""
+    """Format a repair plan as lines of text, grouping snapshot files that get the same action."""
     groups: dict[str, list[Act]] = {}
     for act in acts:
         folder = act.path.rpartition("/")[0]
-        many = "snap-" in folder
-        words = f"{act.verb:<6} {folder}/" if many else f"{act.verb:<6} {act.path}"
+        is_snapshot = "snap-" in folder
+        label = f"{act.verb:<6} {folder}/" if is_snapshot else f"{act.verb:<6} {act.path}"
         if act.to:
-            words += f" to {act.to.rpartition('/')[0]}/" if many else f" to {act.to}"
-        groups.setdefault(words, []).append(act)
+            label += f" to {act.to.rpartition('/')[0]}/" if is_snapshot else f" to {act.to}"
+        groups.setdefault(label, []).append(act)
     lines = [f"repair {place.folder}:"]
-    for words, alike in groups.items():
-        files = f"  {len(alike)} files" if len(alike) > 1 else ""
-        size = sum(act.size for act in alike)
-        lines.append(f"  {words}{files}{f'  {render.size(size)}' if size else ''}")
+    for label, group in groups.items():
+        files = f"  {len(group)} files" if len(group) > 1 else ""
+        size = sum(act.size for act in group)
+        lines.append(f"  {label}{files}{f'  {render.size(size)}' if size else ''}")
     return lines
 
 

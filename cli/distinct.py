@@ -1,4 +1,4 @@
-"""Counts repeated keys among any number of keys, in bounded memory."""
+"""Counts duplicate keys in a stream of any length, in bounded memory."""
 
 from __future__ import annotations
 
@@ -7,16 +7,12 @@ from collections.abc import Iterable
 from tempfile import SpooledTemporaryFile
 
 PARTS = 128
-PART_BYTES = 64 * 1024  # of each part in memory, so that a million keys need no disk
+PART_BYTES = 64 * 1024  # in-memory size of each bucket; a million keys fit without using the disk
 HASH_BYTES = 8
 
 
 class Distinct:
-    """Counts repeated keys by 8-byte hashes, which it stores in parts, by hash.
-
-    If there are many keys, the parts become temporary files, which are read one after the other at
-    the end.
-    """
+    """Counts duplicate keys by their 8-byte hashes, which spill to temporary files if numerous."""
 
     def __init__(self) -> None:
         self._parts = [SpooledTemporaryFile(PART_BYTES) for _ in range(PARTS)]  # noqa: SIM115
@@ -33,7 +29,7 @@ class Distinct:
             self._is_full = True
 
     def repeated(self) -> int | None:
-        """Return None without room for temporary files. Call it once: it deletes the hashes."""
+        """Return the number of duplicate keys, or None after a disk error. Call it only once."""
         different = 0
         try:
             for part in self._parts:

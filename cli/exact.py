@@ -1,4 +1,4 @@
-"""Exact keys on the command line: `--exact` of get, put and delete, and the command `add`."""
+"""Command-line support for exact keys: the `add` command, and helpers for the `--exact` option."""
 
 from __future__ import annotations
 
@@ -20,36 +20,38 @@ if TYPE_CHECKING:
     from dynamo_ray.client.results import ExactFound
 
 
-# How long a command may check whether a key exists, only to mention it in a message.
+# Timeout for existence checks whose only purpose is a more helpful message.
 LOOK_S = 1.0
 
 
 def check_kind(exact: bool, only_exact: Mapping[str, Any], others: Mapping[str, Any]) -> bool:
-    """Return `exact`. Raises CommandError for an option that only the other kind of key has.
+    """Raise UsageError if an option does not apply to the chosen kind of key; return `exact`.
 
-    Both mappings have the options that were given, and None or False for the others.
+    `only_exact` holds the options for exact keys, and `others` those for ordinary keys. Each maps
+    an option's name to its value, which is None or False if the option was not given.
     """
-    given = (others if exact else only_exact).items()
-    wrong = [name for name, value in given if value is not None and value is not False]  # 0 counts
+    options = (others if exact else only_exact).items()
+    # Compare by identity, because 0 is a valid value of --if-version.
+    wrong = [name for name, value in options if value is not None and value is not False]
     if wrong and exact:
-        raise UsageError(f"exact keys have no {wrong[0]}: leave out either that or --exact")
+        raise UsageError(f"{wrong[0]} cannot be combined with --exact")
     if wrong:
-        raise UsageError(f"{wrong[0]} is for exact keys; add --exact")
+        raise UsageError(f"{wrong[0]} applies only to exact keys; add --exact")
     return exact
 
 
 async def holds(client: AsyncClient, key: str, exact: bool, timeout_s: float) -> bool | None:
-    """Return whether the exact or ordinary key has a value; None if that is unknown."""
+    """Return whether the exact or ordinary key has a value, or None if the read fails."""
     from dynamo_ray.errors import DynamoError
 
-    look: Any = client.exact.get if exact else client.get
+    get: Any = client.exact.get if exact else client.get
     with suppress(DynamoError):
-        return bool((await look(key_bytes(key), timeout_s=min(timeout_s, LOOK_S))).found)
+        return bool((await get(key_bytes(key), timeout_s=min(timeout_s, LOOK_S))).found)
     return None
 
 
 async def other(client: AsyncClient, key: str, exact: bool, timeout_s: float) -> str:
-    """Return a hint that the other kind of key has this name; empty if not, or if unknown."""
+    """Return a tip to add or drop --exact if the key exists in the other namespace, else ""."""
     if not await holds(client, key, not exact, timeout_s):
         return ""
     if exact:
@@ -60,7 +62,7 @@ async def other(client: AsyncClient, key: str, exact: bool, timeout_s: float) ->
 async def deleted(
     client: AsyncClient, key: str, exact: bool, timeout_s: float, was_there: bool | None
 ) -> str:
-    """Describe what a delete did; `was_there` is the result of `holds` before it."""
+    """Return the message to print after a delete. `was_there` is whether the key had a value."""
     name, elsewhere = render.quoted(key), await other(client, key, exact, timeout_s)
     return (f"{name} held nothing" if was_there is False else f"deleted {name}") + elsewhere
 
@@ -74,9 +76,9 @@ async def add(
     exact: bool = EXACT,
     as_json: bool = JSON,
 ) -> None:
-    """Add N to the number in the exact key KEY, and print the sum.
+    """Add N to the integer stored in the exact key KEY, and print the sum.
 
-    A key that holds nothing counts as 0. Each call counts once, even if it has to be sent again.
+    A missing key counts as 0. The addition is applied only once, even if the request is retried.
     """
     async with connected(target) as (client, _):
         total = await client.exact.add(key_bytes(key), amount, ttl_s=ttl, timeout_s=timeout)
@@ -91,7 +93,7 @@ async def add(
 
 
 class ExactWriter:
-    """Writes exact keys for `load`, with the methods that client/bulk_write.py needs."""
+    """An adapter that lets the bulk writer of `load` write exact keys through `put_many`."""
 
     def __init__(self, client: AsyncClient, if_absent: bool) -> None:
         self._client, self._if_absent = client, if_absent
@@ -106,41 +108,41 @@ class ExactWriter:
         expiries_ms: Mapping[bytes, int] | None = None,
         **_: Any,
     ) -> None:
-        """Refuse further concurrent values; keep remaining lifetimes, unless `ttl_s` is given."""
+        """Write the items as exact keys, rejecting siblings (the keys in `contexts`)."""
         from dynamo_ray.errors import BadRequestError, BatchError, DynamoError
 
         failures: dict[Any, Any] = {
-            key: BadRequestError("a further concurrent value; an exact key has only one")
+            key: BadRequestError("an exact key cannot hold a further concurrent value")
             for key in contexts
         }
-        expiries = {} if ttl_s or not expiries_ms else expiries_ms
+        expiries = {} if ttl_s or not expiries_ms else expiries_ms  # --ttl takes precedence
         expiring = [key for key in items if key in expiries and key not in failures]
-        terms: dict[str, Any] = {"if_absent": self._if_absent, "timeout_s": timeout_s}
+        options: dict[str, Any] = {"if_absent": self._if_absent, "timeout_s": timeout_s}
         now_s = time.time()
         left_s = {key: max(0.001, expiries[key] / 1000 - now_s) for key in expiring}
         puts = [
-            self._client.exact.put(key, items[key], ttl_s=left_s[key], **terms) for key in expiring
+            self._client.exact.put(key, items[key], ttl_s=left_s[key], **options)
+            for key in expiring
         ]
         others: dict[str | bytes, bytes]
         others = {key: items[key] for key in items if key not in expiries and key not in failures}
-        many = self._client.exact.put_many(others, ttl_s=ttl_s, **terms)
-        # Values that expire are put one by one, because each has its own lifetime; they share
-        # requests.
-        ends = await asyncio.gather(many, *puts, return_exceptions=True)
-        for key, end in zip([None, *expiring], ends, strict=True):
-            if isinstance(end, BatchError):
-                failures |= end.failures
-            elif isinstance(end, DynamoError) and key is not None:
-                failures[key] = end
-            elif isinstance(end, BaseException):
-                raise end
+        many = self._client.exact.put_many(others, ttl_s=ttl_s, **options)
+        # Each expiring value needs its own put for its TTL. The client still batches these puts.
+        results = await asyncio.gather(many, *puts, return_exceptions=True)
+        for key, result in zip([None, *expiring], results, strict=True):
+            if isinstance(result, BatchError):
+                failures |= result.failures
+            elif isinstance(result, DynamoError) and key is not None:
+                failures[key] = result
+            elif isinstance(result, BaseException):
+                raise result
         if failures:
             raise BatchError(failures)
 
 
 @contextmanager
 def refusal_as_json(key: str, as_json: bool) -> Iterator[None]:
-    """Print as JSON what the key holds if the condition failed; the error then ends the command."""
+    """With `as_json`, print a key's current value if a conditional write in the block fails."""
     from dynamo_ray.errors import ConditionFailedError
 
     try:
@@ -157,5 +159,5 @@ def found_as_json(key: bytes, found: ExactFound) -> dict[str, Any]:
 
 
 def _seen(key: bytes, version: int, value: bytes | None) -> dict[str, Any]:
-    message = {"value": None} if value is None else render.named("value", value)
-    return {**render.named("key", key), **message, "version": version}
+    fields = {"value": None} if value is None else render.named("value", value)
+    return {**render.named("key", key), **fields, "version": version}

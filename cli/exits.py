@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 
 class Exit(IntEnum):
-    """The exit codes, for scripts; documented in docs/cli.md."""
+    """The exit codes of `dynamo-ray`, as documented in docs/cli.md."""
 
     OK = 0
     FAILED = 1
@@ -26,7 +26,7 @@ class Exit(IntEnum):
 
 
 class Ending(NamedTuple):
-    """The end of a command: its exit code, and the message for stderr (nothing if empty)."""
+    """A command's exit code, and the message to print on stderr (`sentence`, may be empty)."""
 
     code: Exit
     sentence: str = ""
@@ -39,24 +39,24 @@ class CommandError(Exception):
 
 
 class UsageError(CommandError):
-    """Raised for wrong arguments, or input that cannot be what the user meant."""
+    """Raised for invalid arguments or unusable input. The command exits with code 2."""
 
     def __init__(self, sentence: str) -> None:
         super().__init__(Exit.USAGE, sentence)
 
 
 def ending_of(error: BaseException) -> Ending | None:
-    """Return the ending for an error that a user can cause or meet; None for a bug here."""
+    """Return the exit code and message for an error, or None if it is unexpected (a bug)."""
     if isinstance(error, CommandError):
         return error.ending
-    # Python wraps an error that comes while a class is created, as in an import, in a RuntimeError.
+    # Ctrl-C during class creation (in an import, say) arrives wrapped in a RuntimeError.
     if isinstance(error, KeyboardInterrupt) or isinstance(error.__cause__, KeyboardInterrupt):
         return Ending(Exit.INTERRUPTED, "interrupted")
     if type(error).__module__.partition(".")[0] == "ray":
         return Ending(Exit.CANNOT_CONNECT, f"Ray: {_first_line(error)}")
     code = _code_of(error)
     if code is not None and type(error).__module__ == "builtins" and isinstance(error, OSError):
-        return Ending(code, _in_words(error))
+        return Ending(code, _format_os_error(error))
     return None if code is None else Ending(code, str(error))
 
 
@@ -88,15 +88,14 @@ def _code_of(error: BaseException) -> Exit | None:
     return next((code for kind, code in codes if isinstance(error, kind)), None)
 
 
-def _in_words(error: OSError) -> str:
-    """Return the system's message without its number, or a hint if the current folder is gone."""
-    if error.errno == errno.ENOENT and not _is_somewhere():
-        return "the current folder was deleted; change to another one"
+def _format_os_error(error: OSError) -> str:
+    if error.errno == errno.ENOENT and not _cwd_exists():
+        return "the current folder was deleted; `cd` to one that exists"
     reason = error.strerror or str(error)
     return reason if error.filename is None else f"{reason}: {os.fsdecode(error.filename)}"
 
 
-def _is_somewhere() -> bool:
+def _cwd_exists() -> bool:
     try:
         return bool(os.getcwd())
     except FileNotFoundError:

@@ -1,8 +1,7 @@
-"""The input of `load` (a folder, JSON, CSV or Parquet) as a stream of items and refusals.
+"""Reads the input of `load` (a folder, JSON, CSV or Parquet) as a stream of key-value items.
 
-Memory stays bounded whatever the input: files and lines above the cluster's limits are refused
-unread, and nothing is collected. A source counts its progress, in bytes or in rows. A row that
-cannot be loaded becomes a Refusal that says where and why; reading goes on.
+Memory use is bounded for any input, because oversized files and lines are rejected without being
+read into memory. A row that cannot be loaded yields a Refusal with its location and the reason.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ from .text_files import (
 
 FORMS = {"ndjson": "json", "jsonl": "json", "json": "json", "csv": "csv", "tsv": "tsv"}
 FORMS |= {"parquet": "parquet"}
-# A folder of such files is probably a table, as Spark writes it, whose rows are wanted.
+# A folder of such files is probably a Spark table, and the user wants its rows, not whole files.
 TABLES = (".parquet", ".csv", ".tsv", ".ndjson", ".jsonl")
 WHOLE = "files with rows, stored whole; `load` takes the rows of one file at a time"
 
@@ -44,10 +43,10 @@ class Form:
 
 
 class Source:
-    """An input of `load`, which can be iterated once.
+    """An input of `load`, which yields its items once.
 
-    `done` of `total` is the progress; a total of 0 is unknown. `notes` counts the rows with
-    something that the user should know.
+    `done` and `total` measure progress, in bytes or rows; `total` is 0 if unknown. `notes` maps
+    each warning to the number of rows that it applies to.
     """
 
     def __init__(self, total: float) -> None:
@@ -64,7 +63,7 @@ class Source:
 
 
 class TextSource(Source):
-    """A source that reads text. Its progress is the part of the file that was read."""
+    """Base class for text inputs of `load` (CSV and JSON). Progress is measured in bytes."""
 
     def __init__(self, text: Text, columns: Columns, bounds: Bounds) -> None:
         super().__init__(text.opened.total)
@@ -72,13 +71,12 @@ class TextSource(Source):
 
     @property
     def done(self) -> float:
-        """The number of bytes of the file that were read."""
         return self._text.opened.done
 
     def again(self, command: str, options: dict[str, str]) -> str:
-        """Return the shell line that loads this file, converted by `command`.
+        """Return a shell pipeline that filters this file through `command` and then loads it.
 
-        It has the user's options, but rather those in `options`.
+        The pipeline repeats the user's `load` options, overridden by `options`.
         """
         text, columns = self._text, self._columns
         steps = ["gzip -dc"] * text.opened.is_gzip
@@ -87,18 +85,18 @@ class TextSource(Source):
             steps.append(f"iconv -f {name} -t utf-8")
         first, *more = [*steps, command]
         prefix = self._bounds.prefix.decode(errors="surrogateescape")
-        given = {"--key": columns.key, "--value": columns.value, "--prefix": prefix}
-        typed = [
+        original = {"--key": columns.key, "--value": columns.value, "--prefix": prefix}
+        arguments = [
             f" {name} {shlex.quote(value)}"
-            for name, value in {**options, **given, **options}.items()
+            for name, value in {**options, **original, **options}.items()
             if value
         ]
-        load = f"dynamo-ray load -{''.join(typed)}{' --exact' * columns.exact}"
+        load = f"dynamo-ray load -{''.join(arguments)}{' --exact' * columns.exact}"
         return " | ".join([f"{first} FILE", *more, load])
 
 
 def open_source(path: Path, form: Form | None, columns: Columns, bounds: Bounds) -> Source:
-    """Take the format from `form`, or else from the file's ending. Raises CommandError."""
+    """Open a file, folder or stdin as input for `load`. Detects the format if `form` has none."""
     form = form or Form()
     if form.encoding is not None:
         check_encoding(form.encoding)
@@ -108,18 +106,17 @@ def open_source(path: Path, form: Form | None, columns: Columns, bounds: Bounds)
         if path.is_dir():
             if columns != Columns() or form != Form():
                 raise UsageError(
-                    f"{path} is a folder, whose files are stored whole; --key, --value, --format, "
-                    "--encoding and --delimiter are for one file with rows: load its files one by "
-                    "one, or leave them out"
+                    f"{path} is a folder, but --key, --value, --format, --encoding and --delimiter "
+                    "apply only to a single file; omit them, or load its files one by one"
                 )
             return Folder(path, bounds)
     if form.name is not None and form.name.lower() not in FORMS:
-        raise UsageError(f"--format is ndjson, json, csv, tsv or parquet, not {form.name}")
-    kind = FORMS.get((form.name or _ending(path)).lower())
+        raise UsageError(f"--format must be ndjson, json, csv, tsv or parquet, not {form.name}")
+    kind = FORMS.get((form.name or _extension(path)).lower())
     opened = Opened(path)
     if not opened.head:
         raise nothing_in(opened.name)
-    kind = kind or _seen(opened.head)
+    kind = kind or _detect_format(opened.head)
     if not kind:
         check_text(opened)
         raise UsageError(
@@ -140,19 +137,18 @@ def open_source(path: Path, form: Form | None, columns: Columns, bounds: Bounds)
     return CsvSource(text, columns, bounds, form.delimiter, "\t" if kind == "tsv" else ",")
 
 
-def _ending(path: Path) -> str:
-    """Return the ending that shows the format: `csv` for rows.csv and rows.csv.gz."""
+def _extension(path: Path) -> str:
     return (path.with_suffix("") if path.suffix.lower() == ".gz" else path).suffix.lstrip(".")
 
 
-def _seen(head: bytes) -> str | None:
+def _detect_format(head: bytes) -> str | None:
     if head.startswith(PARQUET):
         return "parquet"
     return "json" if head.lstrip(b"\xef\xbb\xbf\xff\xfe\0 \t\r\n")[:1] in (b"{", b"[") else None
 
 
 class Folder(Source):
-    """Yields an item per regular file; the key is its path below the folder, with `/` between."""
+    """Yields one item per regular file in a folder. The key is the file's relative path."""
 
     def __init__(self, folder: Path, bounds: Bounds, skip: frozenset[str] = frozenset()) -> None:
         lengths = [length for _, _, length, _ in _walk(folder, skip)]
@@ -163,17 +159,17 @@ class Folder(Source):
 
     def __iter__(self) -> Iterator[Item | Refusal]:
         for path, key, length, why in _walk(self._folder, self._skip):
-            yield self._one(path, key, length, why)
+            yield self._read_file(path, key, length, why)
             self._done += length
 
-    def _one(self, path: str, key: bytes, length: int, why: str) -> Item | Refusal:
+    def _read_file(self, path: str, key: bytes, length: int, why: str) -> Item | Refusal:
         where = os.fsdecode(key)
         why = why or self._bounds.problem(key, length)
         if why:
             return Refusal(where, why)
         try:
             with open(path, "rb") as file:
-                # One byte more than allowed shows that a file has grown since it was measured.
+                # Read one extra byte, to detect a file that has since grown beyond the limit.
                 value = file.read(self._bounds.value_bytes + 1)
         except OSError as error:
             return Refusal(where, error.strerror or str(error))
@@ -187,14 +183,14 @@ class Folder(Source):
 
 
 def _walk(folder: Path, skip: frozenset[str]) -> Iterator[tuple[str, bytes, int, str]]:
-    """Yield path, key, length and read error of every file below the folder, in a stable order."""
+    """Yield (path, key, size, error message) for every file under `folder`, in a stable order."""
     problems: list[OSError] = []
     for parent, folders, files in os.walk(folder, onerror=problems.append):
         folders[:] = sorted(name for name in folders if name not in skip)
         yield from _unreadable(folder, problems)
         for name in folders:
             if os.path.islink(path := os.path.join(parent, name)):
-                yield path, _key_of(folder, path), 0, "a link to a folder; links are not followed"
+                yield path, _key_of(folder, path), 0, "links to folders are not followed"
         for name in sorted(files):
             path = os.path.join(parent, name)
             key = _key_of(folder, path)

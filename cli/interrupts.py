@@ -1,4 +1,4 @@
-"""Signal handlers: signals become KeyboardInterrupt, and cannot interrupt the cleaning up."""
+"""Context managers that control how Ctrl-C and termination signals are handled."""
 
 from __future__ import annotations
 
@@ -9,41 +9,41 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from types import FrameType
 from typing import Any
 
-INTERRUPTED = 130  # as in exits.py, which is not imported yet
+INTERRUPTED = 130  # Exit.INTERRUPTED, needed before exits.py is imported
 
 
 @contextmanager
 def silent_interrupt() -> Iterator[None]:
-    """End the process at once and silently at Ctrl-C while modules are imported.
+    """Within the block, make Ctrl-C exit the process immediately and silently.
 
-    A KeyboardInterrupt there would print a traceback, or get lost in a callback of the import.
+    Use this around imports, where a KeyboardInterrupt would print a traceback or be swallowed.
     """
-    usual = signal.default_int_handler
-    is_heard = signal.getsignal(signal.SIGINT) is usual  # a shell's background job ignores it
+    default = signal.default_int_handler
+    is_handled = signal.getsignal(signal.SIGINT) is default  # background jobs ignore SIGINT
     try:
-        if is_heard:
+        if is_handled:
             signal.signal(signal.SIGINT, lambda number, frame: os._exit(INTERRUPTED))
     except ValueError:  # only the main thread may set signal handlers
-        is_heard = False
+        is_handled = False
     try:
         yield
     finally:
-        if is_heard:
-            signal.signal(signal.SIGINT, usual)
+        if is_handled:
+            signal.signal(signal.SIGINT, default)
 
 
 @contextmanager
-def _handled(handler: Any, *signs: signal.Signals) -> Iterator[None]:
-    before = {sign: signal.signal(sign, handler) for sign in signs}
+def _handled(handler: Any, *signums: signal.Signals) -> Iterator[None]:
+    before = {signum: signal.signal(signum, handler) for signum in signums}
     try:
         yield
     finally:
-        for sign, usual in before.items():
-            signal.signal(sign, usual)
+        for signum, previous in before.items():
+            signal.signal(signum, previous)
 
 
 def signals_interrupt() -> AbstractContextManager[None]:
-    """End the block at SIGTERM and SIGHUP as at Ctrl-C, so that every `finally` runs."""
+    """Within the block, turn SIGTERM and SIGHUP into KeyboardInterrupt, so that cleanup runs."""
 
     def interrupt(number: int, frame: FrameType | None) -> None:
         raise KeyboardInterrupt
@@ -52,16 +52,15 @@ def signals_interrupt() -> AbstractContextManager[None]:
 
 
 def signals_ignored() -> AbstractContextManager[None]:
-    """Ignore signals during the block, which cleans up. Its work must be bounded in time."""
+    """Ignore SIGINT, SIGTERM and SIGHUP within the block. Use it only for brief cleanup."""
     return _handled(signal.SIG_IGN, signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 def immediate_interrupt() -> AbstractContextManager[None]:
-    """End the block immediately at Ctrl-C, also in a coroutine.
+    """Within the block, make Ctrl-C raise KeyboardInterrupt immediately, even in a coroutine.
 
-    asyncio would cancel the coroutine only at its next await, and there is none while it waits for
-    an answer at the terminal.
+    asyncio only cancels a coroutine at its next await, which a blocking prompt never reaches.
     """
-    if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:  # a shell's background job
+    if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:  # background jobs must keep ignoring it
         return nullcontext()
     return _handled(signal.default_int_handler, signal.SIGINT)

@@ -1,7 +1,7 @@
-"""Converts a row of a file to an item: chooses the columns, and turns their values into bytes.
+"""Converts rows of an input file to the key-value items that `load` writes.
 
-Text and numbers stay as the file spells them. Values without a spelling, such as a date in Parquet,
-get the usual one. A row that cannot be stored unchanged is refused, or counted in a note.
+Text and numbers are stored as written in the file. Typed values, such as Parquet dates, get their
+standard text form. A row that cannot be stored unchanged is either rejected or reported in a note.
 """
 
 from __future__ import annotations
@@ -26,8 +26,9 @@ from .exits import UsageError
 
 DUMP_SCHEMA = "dynamo_ray.dump/1"
 WHICH_ENCODING = "--encoding says what they are (cp1252 for most files of Windows and Excel)"
-HALF_CHARACTER = "half a character, as where a longer text was cut"
-PANDAS = "pandas writes a row at a time with to_json(orient='records', lines=True)"
+SET_ENCODING = "specify --encoding (cp1252 for most Windows and Excel files)"
+HALF_CHARACTER = "half a character (an unpaired surrogate), probably from truncated text"
+PANDAS = "in pandas, export one row per line with to_json(orient='records', lines=True)"
 
 KEPT_BYTES = f"kept as they are: bytes that are no UTF-8; if they are text, {WHICH_ENCODING}"
 NAMELESS = "cells in columns without a name are left out"
@@ -36,8 +37,8 @@ NESTED = "keys that are objects or lists, as JSON"
 EXPIRED = "left out because they have expired"
 NO_NUMBERS = "null in the JSON: numbers that are NaN or infinite"
 PADDED = "keys that begin or end with a space or the like; `get` needs it, too"
-BLANK = "[ \t\r\n\v\f\0\xa0\u2007\u202f\u3000\u200b\u2060\ufeff]"  # or without a width
-# Keys that are stored as they are, but which a user may look for in another spelling.
+BLANK = "[ \t\r\n\v\f\0\xa0\u2007\u202f\u3000\u200b\u2060\ufeff]"  # also zero-width
+# Keys that are stored unchanged but reported in a note, because they may not be what was meant.
 UNUSUAL_KEYS = {
     PADDED: rf"{BLANK}[\s\S]*|[\s\S]*{BLANK}",
     "keys such as 4.00638E+12, from which a spreadsheet cut off digits": r"-?\d\.\d+E\+\d+",
@@ -49,40 +50,37 @@ UNUSUAL_KEY = re.compile("|".join(f"({pattern})" for pattern in UNUSUAL_KEYS.val
 
 @dataclass(frozen=True, slots=True)
 class Bounds:
-    """Holds the cluster's size limits and the `prefix` to put in front of each key."""
+    """The cluster's size limits for keys and values, and the `prefix` to prepend to each key."""
 
     key_bytes: int = 1024
     value_bytes: int = 1024 * 1024
     prefix: bytes = b""
 
     def problem(self, key: bytes, length: int) -> str:
-        """Return why the cluster would refuse a value of this length; empty if it would not."""
+        """Check a key and the `length` of its value against the limits; return the error or ""."""
         if not key:
             return "the key is empty"
         key_length = len(self.prefix + key)
         if key_length > self.key_bytes:
-            return f"the key has {key_length:,} bytes; the most is {self.key_bytes:,}"
+            return f"the key has {key_length:,} bytes; the limit is {self.key_bytes:,}"
         if length > self.value_bytes:
-            return f"{length:,} bytes; the most is {self.value_bytes:,}"
+            return f"the value has {length:,} bytes; the limit is {self.value_bytes:,}"
         return ""
 
 
 @dataclass(frozen=True, slots=True)
 class Columns:
-    """The key and value columns; without a value column the value is the whole row as JSON.
-
-    `exact`: the rows are for exact keys.
-    """
+    """The input columns for key and value. If `value` is None, the whole row is stored as JSON."""
 
     key: str | None = None
     value: str | None = None
     is_dump: bool = False
-    exact: bool = field(default=False, compare=False)
+    exact: bool = field(default=False, compare=False)  # whether the rows become exact keys
 
     def of_dump(self, is_exact: bool) -> Columns:
-        """Return the columns of a file that `dump` wrote, unless others were asked for.
+        """Return the columns to read from a dump file: `key` and `value`, unless others were set.
 
-        Raises CommandError for a dump of exact keys that would become ordinary keys.
+        Raises UsageError if the dump contains exact keys (`is_exact`) but --exact was not given.
         """
         if is_exact and not self.exact:
             raise UsageError("this is a dump of exact keys; add --exact to load it")
@@ -90,24 +88,24 @@ class Columns:
         return replace(self, key="key", value="value", is_dump=True) if is_usual else self
 
     def among(self, names: Sequence[str]) -> Columns:
-        """Return the columns as `names` spell them; case and surrounding spaces may differ.
+        """Return a copy with the column names as spelled in `names`, the file's header.
 
-        Raises CommandError (usage) if a column is missing or ambiguous.
+        Case and padding may differ. Raises UsageError if a column is missing or ambiguous.
         """
-        key = _spelling(self.key or "key", names)
-        return replace(self, key=key, value=self.value and _spelling(self.value, names))
+        key = _match_column(self.key or "key", names)
+        return replace(self, key=key, value=self.value and _match_column(self.value, names))
 
     def check_unique(self, names: Sequence[str]) -> None:
-        """Raise CommandError if a row would be a JSON object with two fields of one name."""
+        """Raise UsageError if whole rows are stored as JSON and two columns have the same name."""
         name, times = Counter(filter(None, names)).most_common(1)[0] if any(names) else ("", 1)
         if times > 1 and self.value is None:
             raise UsageError(
-                f"{times} columns are called {name!r}, so a row is no JSON object; give them "
-                "different names, or store one column with --value"
+                f"{times} columns are called {name!r}, so rows cannot be stored as JSON; rename "
+                "the columns, or store one column with --value"
             )
 
 
-def _spelling(wanted: str, names: Sequence[str]) -> str:
+def _match_column(wanted: str, names: Sequence[str]) -> str:
     if wanted not in names and f"{wanted}_base64" in names:
         return wanted
     found = [name for name in names if name == wanted] or [
@@ -123,12 +121,12 @@ def _spelling(wanted: str, names: Sequence[str]) -> str:
     known = ", ".join(name for name in names if name.strip())
     why = f"there is no column {wanted!r}; the columns are {printable(known)}"
     if printable(known) != known:
-        why += f". Some bytes in these names are no UTF-8: {WHICH_ENCODING}"
+        why += f". These names are not valid UTF-8; {SET_ENCODING}"
     raise UsageError(why)
 
 
 def printable(text: str) -> str:
-    """Return text from a file for a message; undecodable bytes are shown as `\\xe4`."""
+    """Return `text` with undecodable bytes escaped as `\\xe4`, for use in a message."""
     return text.encode(errors="backslashreplace").decode().replace("\\udc", "\\x")
 
 
@@ -138,12 +136,12 @@ def _folded(name: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Number:
-    """A number whose spelling in the file differs from Python's, or has more digits."""
+    """A JSON number kept as text, because Python's float would print it differently."""
 
     text: str
 
     def usual(self) -> str:
-        """Return Python's spelling, so that 1.50 and 1.5 are one key; but never another number."""
+        """Return the number as Python prints it (1.5 for 1.50), unless that loses precision."""
         usual = repr(float(self.text))
         with suppress(InvalidOperation):
             return usual if Decimal(self.text) == Decimal(usual) else self.text
@@ -152,19 +150,19 @@ class Number:
 
 @dataclass(frozen=True, slots=True)
 class Repeated:
-    """The value of a field that a JSON object has several times."""
+    """A placeholder for the value of a field that occurs more than once in a JSON object."""
 
     name: str
 
     def __str__(self) -> str:
-        return f"it has several fields {self.name!r}, and only one could be kept"
+        return f"the row has several fields named {self.name!r}; field names must be unique"
 
 
 class Converter:
-    """Converts rows to items, and counts in `notes` what the user should know about them.
+    """Converts rows to key-value items, and counts warnings about them in `notes`.
 
-    `undecodable` describes text without a UTF-8 form. With `keeps_bytes` it is stored as the bytes
-    that the file has, else its row is refused.
+    If `keeps_bytes` is true, text that cannot be decoded is stored as the original bytes. Otherwise
+    its row is rejected, with `undecodable` as the description of the problem.
     """
 
     def __init__(
@@ -180,7 +178,7 @@ class Converter:
         self._row_notes: set[str] = set()
 
     def item(self, where: str, row: dict[str, Any], text: bytes | None = None) -> Given:
-        """Convert a row to an item; `text` is the row's own JSON if it came as JSON."""
+        """Convert a row to an item, or reject it. `text` is the row's original JSON, if any."""
         columns = self.columns
         self._row_notes.clear()
         try:
@@ -191,7 +189,7 @@ class Converter:
                 value = self._json(row).encode() if text is None else text
             expiry_ms = int(row.get("expiry_ms") or 0) if columns.is_dump else 0
         except UnicodeEncodeError:
-            return Refusal(where, f"it holds {self._undecodable}")
+            return Refusal(where, f"the row contains {self._undecodable}")
         except (ValueError, TypeError) as error:
             return Refusal(where, str(error))
         if problem := self._bounds.problem(key, len(value)):
@@ -209,7 +207,7 @@ class Converter:
         found = row.get(column)
         if isinstance(found, str):
             text = found
-        elif isinstance(other := self._other(row, column, is_key), bytes):
+        elif isinstance(other := self._non_text_cell(row, column, is_key), bytes):
             return other
         else:
             text = other
@@ -226,7 +224,7 @@ class Converter:
         self._row_notes.add(KEPT_BYTES)
         return text.encode(errors="surrogateescape")
 
-    def _other(self, row: dict[str, Any], column: str, is_key: bool) -> str | bytes:
+    def _non_text_cell(self, row: dict[str, Any], column: str, is_key: bool) -> str | bytes:
         found = row.get(column)
         if found is None and (coded := row.get(f"{column}_base64")) is not None:
             if isinstance(coded, Repeated):
@@ -236,29 +234,27 @@ class Converter:
             except (ValueError, TypeError):
                 raise ValueError(f"{column}_base64 is not base64") from None
         if found is None or (is_key and found != found):  # pandas writes NaN for a missing value
-            raise ValueError(f"it has no {column!r}")
+            raise ValueError(f"the row has no {column!r} value")
         if isinstance(found, bytes):
             return found
         if is_key and _is_whole_column(found):
-            raise ValueError(f"its {column!r} is a whole column; {PANDAS}")
+            raise ValueError(f"the field {column!r} holds a whole column, not one key; {PANDAS}")
         if isinstance(found, Number):
             return found.usual() if is_key else found.text
         if isinstance(found, float):
             return json.dumps(found)
         if is_key and isinstance(found, list | dict):
             self._row_notes.add(NESTED)
-        return (
-            self._json(found) if isinstance(found, bool | int | list | dict) else _in_words(found)
-        )
+        return self._json(found) if isinstance(found, bool | int | list | dict) else _to_text(found)
 
     def _json(self, value: Any) -> str:
         try:
-            return json.dumps(value, ensure_ascii=False, default=_in_words, allow_nan=False)
-        except (ValueError, TypeError):  # it has a Number, NaN or infinity
-            return self._spelled(value)
+            return json.dumps(value, ensure_ascii=False, default=_to_text, allow_nan=False)
+        except (ValueError, TypeError):  # the value contains a Number, NaN or infinity
+            return self._verbatim_json(value)
 
-    def _spelled(self, value: Any) -> str:
-        """Write JSON with each number as the file spells it, and with null for NaN."""
+    def _verbatim_json(self, value: Any) -> str:
+        """Serialise a value as JSON, keeping numbers as written, with null for NaN or infinity."""
         if isinstance(value, Number):
             return value.text
         if isinstance(value, float) and not math.isfinite(value):
@@ -266,30 +262,31 @@ class Converter:
             return "null"
         if isinstance(value, dict):
             fields = (
-                f"{json.dumps(k, ensure_ascii=False)}: {self._spelled(v)}" for k, v in value.items()
+                f"{json.dumps(k, ensure_ascii=False)}: {self._verbatim_json(v)}"
+                for k, v in value.items()
             )
             return f"{{{', '.join(fields)}}}"
         if isinstance(value, list | tuple):
-            return f"[{', '.join(map(self._spelled, value))}]"
-        return json.dumps(value, ensure_ascii=False, default=_in_words)
+            return f"[{', '.join(map(self._verbatim_json, value))}]"
+        return json.dumps(value, ensure_ascii=False, default=_to_text)
 
 
 def is_decomposed(text: str) -> bool:
-    """Return True if typing the same text on a keyboard gives other characters."""
+    """Return whether `text` is not in Unicode NFC form, like accented file names on macOS."""
     return not text.isascii() and not is_normalized("NFC", text)
 
 
 def _is_whole_column(found: Any) -> bool:
-    """Return True for `{"0": …, "1": …}`, which pandas writes for a column by default."""
+    """Return whether a value looks like a column from pandas' `to_json`: `{"0": …, "1": …}`."""
     return isinstance(found, dict) and list(found) == [str(i) for i in range(len(found))] != []
 
 
-def _in_words(value: Any) -> str:
-    """Convert a value without a JSON form to text: bytes to base64, dates and decimals as CSV."""
+def _to_text(value: Any) -> str:
+    """Convert a value that JSON cannot represent to text, such as base64 or an ISO date."""
     if isinstance(value, Repeated):
         raise ValueError(str(value))
     if isinstance(value, Number):
-        raise TypeError("json.dumps cannot write its spelling")
+        raise TypeError("json.dumps cannot serialise a Number without reformatting it")
     if isinstance(value, bytes):
         return base64.b64encode(value).decode()
     if isinstance(value, timedelta):
@@ -300,7 +297,7 @@ def _in_words(value: Any) -> str:
 
 
 def _duration(value: timedelta) -> str:
-    """Spell a duration as Python does, also if it has pandas' own type."""
+    """Format a duration like `str(timedelta)`, adding the nanoseconds of a pandas Timedelta."""
     text = str(timedelta(value.days, value.seconds, value.microseconds))
     rest = getattr(value, "nanoseconds", 0)
     return f"{text if value.microseconds else f'{text}.000000'}{rest:03}" if rest else text

@@ -1,7 +1,7 @@
-"""Reads JSON: one object per line, or a document with an array of objects.
+"""Reads JSON input for `load`: one object per line, or a document with an array of objects.
 
-Python's `json` parses each object. pyarrow's reader loses how the file spells numbers, and gives
-every object the fields of all others. A bad line ends it.
+This uses Python's `json` module, because pyarrow's reader reformats numbers, adds the fields of
+every object to all others, and stops at the first invalid line.
 """
 
 from __future__ import annotations
@@ -31,21 +31,19 @@ from .items import (
 )
 from .text_files import BYTE_ORDER_MARK, DAMAGED, Text, nothing_in
 
-TOO_DEEP = "it is nested more deeply than can be read"
+TOO_DEEP = "the JSON is nested more deeply than the parser supports"
 PIECE_CHARS = 64 * 1024
 BETWEEN = re.compile(rf"[\s,\[\]{BYTE_ORDER_MARK}]*")
-# Matches what follows an object if more objects come: another one, or the comma of an array without
-# brackets.
+# Matches the text after an object if more objects follow: a comma or an opening brace.
 MORE = re.compile(r"\s*(?:,\s*$|,?\s*\{)")
-# Matches a string, or the text between strings, where white space is removed and one space put
-# after each comma and colon.
+# Matches a string (to be kept as is), or white space and separators (to be normalised).
 LAID_OUT = re.compile(r'("(?:[^"\\]|\\.)*")|\s*([,:])\s*|\s+')
-# Matches a string, or a number that Python reads and writes but JSON does not allow.
+# Matches a string (to be kept as is), or NaN or Infinity, which JSON does not allow.
 NO_NUMBER = re.compile(r'("(?:[^"\\]|\\.)*")|-?(?:NaN|Infinity)')
 
 
 class Decoder(json.JSONDecoder):
-    """Keeps the spelling of numbers, and notes repeated fields, NaN and infinity."""
+    """A JSON decoder that keeps numbers as written, and flags duplicate fields and NaN/Infinity."""
 
     def __init__(self) -> None:
         super().__init__(
@@ -57,8 +55,7 @@ class Decoder(json.JSONDecoder):
         self.has_no_number = False
 
     def raw_decode(self, s: str, idx: int = 0) -> tuple[Any, int]:
-        """Return the value that begins at `idx`, and where it ends. `decode` calls this, too."""
-        self.repeated, self.has_no_number = None, False
+        self.repeated, self.has_no_number = None, False  # `decode` calls this method, too
         return super().raw_decode(s, idx)
 
     def _object(self, pairs: list[tuple[str, Any]]) -> dict[str, Any]:
@@ -79,20 +76,20 @@ class Decoder(json.JSONDecoder):
 
 
 class JsonSource(TextSource):
-    """Reads a row per object. An invalid line is skipped; an invalid document ends there."""
+    """Yields an item per JSON object. A syntax error skips one NDJSON line, but ends a document."""
 
     def __init__(self, text: Text, columns: Columns, bounds: Bounds) -> None:
         super().__init__(text, columns, bounds)
         self._converter = Converter(columns, bounds, self.notes)
         self._decoder = Decoder()
-        self._is_begun = False
+        self._has_rows = False
 
     def __iter__(self) -> Iterator[Given]:
         number, is_empty = 0, True
         try:
             while line := self._text.line():
                 line = line.removeprefix(BYTE_ORDER_MARK)  # files may have been concatenated
-                if not self._is_begun and self._is_document(line):
+                if not self._has_rows and self._is_document(line):
                     yield from self._document(number + 1, line)
                     return
                 if line.strip():
@@ -108,14 +105,11 @@ class JsonSource(TextSource):
             self._text.close()
 
     def _is_document(self, line: str) -> bool:
-        """Return True for an array, an object over several lines, or several objects in one line.
-
-        Programs that collect events write such objects without anything between them.
-        """
+        """Return whether `line` starts an array or multi-line object, or has several objects."""
         if line.lstrip()[:1] == "[" or line.strip() == "{":
             return True
         with suppress(ValueError, RecursionError):
-            _, end = self._decoder.raw_decode(line, _skipped(line, 0))
+            _, end = self._decoder.raw_decode(line, _skip_separators(line, 0))
             return bool(MORE.match(line, end))
         return False
 
@@ -126,53 +120,53 @@ class JsonSource(TextSource):
         try:
             yield from self._row(where, self._decoder.decode(line), line.strip())
         except ValueError as error:
-            yield Refusal(where, f"no JSON: {error}")
+            yield Refusal(where, f"invalid JSON: {error}")
         except RecursionError:
             yield Refusal(where, TOO_DEEP)
 
     def _document(self, number: int, text: str) -> Iterator[Given]:
-        """Read the objects of a document in any layout; keep little more than one in memory."""
-        most, line_end = self._text.most, self._text.line_end
-        at, depth, is_all = 0, 0, False
+        """Yield an item for each object of a JSON document, reading the file incrementally."""
+        limit, line_end = self._text.most, self._text.line_end
+        at, depth, at_eof = 0, 0, False
         while True:
-            between = text[at : (start := _skipped(text, at))]
+            between = text[at : (start := _skip_separators(text, at))]
             depth += between.count("[") - between.count("]")
             number += between.count(line_end)
-            at, end, row, wrong = start, len(text), None, None
+            at, end, row, failure = start, len(text), None, None
             try:
                 row, end = self._decoder.raw_decode(text, at)
             except RecursionError:
-                yield Refusal(f"line {number}", f"{TOO_DEEP}; nothing behind it is read")
+                yield Refusal(f"line {number}", f"{TOO_DEEP}; the rest of the file is skipped")
                 return
             except ValueError as error:
-                wrong = error
-            if end == len(text) and end - at < most and not is_all:
-                # A value at the end of the text that was read may continue after it.
+                failure = error
+            if end == len(text) and end - at < limit and not at_eof:
+                # The value reaches the end of the buffer, so it may be incomplete.
                 more = self._text.read(max(PIECE_CHARS, end - at))
-                text, at, is_all = text[at:] + more, 0, not more
+                text, at, at_eof = text[at:] + more, 0, not more
                 continue
             if at == len(text):
                 break
-            if wrong:
-                why = f"no JSON: {getattr(wrong, 'msg', wrong)}"
-                if end - at >= most:
-                    why = f"it is too long; {self._text.too_long}"
+            if failure:
+                why = f"invalid JSON: {getattr(failure, 'msg', failure)}"
+                if end - at >= limit:
+                    why = f"the row is too long; {self._text.too_long}"
                 else:
-                    number += text.count(line_end, at, getattr(wrong, "pos", at))
-                yield Refusal(f"line {number}", f"{why}; nothing behind it is read")
+                    number += text.count(line_end, at, getattr(failure, "pos", at))
+                yield Refusal(f"line {number}", f"{why}; the rest of the file is skipped")
                 return
             yield from self._row(f"line {number}", row, _on_one_line(text[at:end]))
             number += text.count(line_end, at, end)
             at = end
             self._text.begin_row()
         if depth > 0:
-            yield Refusal(f"line {number}", "the array does not end: the file may be cut off")
+            yield Refusal(f"line {number}", "the array is not closed; the file may be truncated")
 
     def _row(self, where: str, row: Any, text: str) -> Iterator[Given]:
         if not isinstance(row, dict):
-            yield Refusal(where, "no JSON object")
+            yield Refusal(where, "the row is not a JSON object")
             return
-        is_first, self._is_begun = not self._is_begun, True
+        is_first, self._has_rows = not self._has_rows, True
         if is_first and row.get("schema") == DUMP_SCHEMA:
             self._columns = self._columns.of_dump(row.get("exact") is True)
             return
@@ -187,10 +181,10 @@ class JsonSource(TextSource):
         try:
             coded = text.encode()
         except UnicodeEncodeError:
-            yield Refusal(where, f"no JSON: it holds {self._text.undecodable}")
+            yield Refusal(where, f"the row contains {self._text.undecodable}")
             return
         if is_first and name not in row and not _has(row, name):
-            yield Refusal(where, f"it has no {name!r}; {self._advice(row, name)}")
+            yield Refusal(where, f"the row has no {name!r} value; {self._advice(row, name)}")
             return
         item = self._converter.item(where, row, coded)
         if is_whole and has_no_number and isinstance(item, Item):
@@ -198,7 +192,7 @@ class JsonSource(TextSource):
         yield item
 
     def _columns_of(self, row: dict[str, Any]) -> Columns:
-        """Return the columns as given, or by the row's spelling if it has no field of that name."""
+        """Return the key and value columns, matched to this row's field names if they differ."""
         columns = self._columns
         if (columns.key or "key") not in row or (columns.value and columns.value not in row):
             with suppress(CommandError):
@@ -206,7 +200,7 @@ class JsonSource(TextSource):
         return columns
 
     def _advice(self, row: dict[str, Any], name: str) -> str:
-        """Suggest how to load a file whose first object has no key but may contain the rows."""
+        """Return advice on how to load a file whose first object lacks the key field `name`."""
         inner = list(row.values())
         is_table = {"columns", "data"} <= row.keys() or {"schema", "data"} <= row.keys()
         if is_table or (len(inner) > 1 and all(_has(one, name) for one in inner)):
@@ -215,26 +209,25 @@ class JsonSource(TextSource):
             is_list = isinstance(rows, list) and bool(rows)
             if _has(rows[0] if is_list else rows if len(row) == 1 else None, name):
                 path = f".{field}" if field.isidentifier() else f".[{json.dumps(field)}]"
-                again = self.again(f"jq -c {shlex.quote(path + '[]' * is_list)}", {})
-                return f"its rows are in {field!r}: {again}"
+                command = self.again(f"jq -c {shlex.quote(path + '[]' * is_list)}", {})
+                return f"the rows seem to be nested in {field!r}: {command}"
         if inner and all(isinstance(one, dict) for one in inner):
-            again = self.again("jq -c 'to_entries[]'", {"--key": "", "--value": "value"})
-            return f"if its fields are the keys: {again}"
+            command = self.again("jq -c 'to_entries[]'", {"--key": "", "--value": "value"})
+            return f"to use the field names as keys, run: {command}"
         fields = printable(", ".join(list(row)[:9])) or "none"
         return f"name the key's field with --key; the fields are {fields}"
 
 
 def _has(row: Any, name: str) -> bool:
-    """Return True if this is an object with such a field, or with its base64."""
     is_object = isinstance(row, dict)
     return is_object and (row.get(name) is not None or row.get(f"{name}_base64") is not None)
 
 
-def _skipped(text: str, at: int) -> int:
+def _skip_separators(text: str, at: int) -> int:
     found = BETWEEN.match(text, at)
     return found.end() if found else at
 
 
 def _on_one_line(text: str) -> str:
-    """Put an object on one line, spaced as by Python. Numbers and texts keep their spelling."""
+    """Reformat JSON text onto one line, leaving numbers and strings unchanged."""
     return LAID_OUT.sub(lambda part: part[1] or (f"{part[2]} " if part[2] else ""), text)

@@ -1,4 +1,4 @@
-"""get, put and delete for one key at a time; with --exact they use exact.py."""
+"""The `get`, `put` and `delete` commands. Their helpers for exact keys are in exact.py."""
 
 from __future__ import annotations
 
@@ -37,11 +37,11 @@ from .trace import Output, tracing
 if TYPE_CHECKING:
     pass
 
-NO_KEY = "give KEY, or --prefix TEXT for all keys that begin with TEXT"
+NO_KEY = "missing KEY; specify a key, or --prefix TEXT for all keys that begin with TEXT"
 
 ONE_KEY = argument("The key, as text.", metavar="KEY", empty=True)
 CONTEXT = option(
-    "Replace exactly the values that were read; `get --json` prints their context.",
+    "The context printed by `get --json`. Only the values seen by that read are replaced.",
     metavar="BASE64",
 )
 
@@ -52,7 +52,7 @@ class Reading:
         "Print all keys that begin with TEXT, with their values.", metavar="TEXT", empty=True
     )
     r: int | None = option(
-        "Answers to wait for; by default the cluster's R.",
+        "Number of replicas that must answer the read. Defaults to the cluster's R.",
         "-r",
         "--read",
         metavar="R",
@@ -65,7 +65,7 @@ class Reading:
 @dataclass(frozen=True, slots=True)
 class Writing:
     context: str | None = CONTEXT
-    concurrent: bool = flag("Add a concurrent value, and replace nothing.")
+    concurrent: bool = flag("Add the value as a sibling instead of replacing existing values.")
     ttl: float | None = TTL
     w: int | None = W
     exact: bool = EXACT
@@ -93,8 +93,8 @@ async def get(
 ) -> None:
     """Print the value of KEY, byte for byte.
 
-    Several concurrent values are listed on stderr instead, and the exit code is 6. With --prefix,
-    print a line for each key that begins with TEXT: the key, a tab and its value.
+    If the key has several concurrent values, lists them on stderr and exits with code 6. With
+    --prefix, prints one line per matching key: the key, a tab and the value.
     """
     others = {"--read": reading.r, "--all": reading.every, "--strict": quorum.strict}
     is_exact = exactly.check_kind(exact, {}, others)
@@ -109,10 +109,10 @@ async def get(
     with tracing(output.trace) as traces:
         async with connected(target) as (client, _):
             space: Any = client.with_options(trace=traces.tell)
-            terms = {"r": reading.r, "strict": quorum.strict}
+            options = {"r": reading.r, "strict": quorum.strict}
             if is_exact:
-                space, terms = space.exact, {}
-            found = await space.get(key_bytes(key), timeout_s=quorum.timeout, **terms)
+                space, options = space.exact, {}
+            found = await space.get(key_bytes(key), timeout_s=quorum.timeout, **options)
             elsewhere = ""
             if not found.found:
                 elsewhere = await exactly.other(client, key, is_exact, quorum.timeout)
@@ -125,7 +125,7 @@ async def get(
             for position, sibling in enumerate(found.siblings):
                 render.show_json({"sibling": position, **sibling_as_json(sibling)}, pretty=False)
         if not found.found:
-            raise CommandError(Exit.NOT_FOUND, f"{render.quoted(key)} holds nothing{elsewhere}")
+            raise CommandError(Exit.NOT_FOUND, f"key {render.quoted(key)} not found{elsewhere}")
         values = [found.value] if is_exact else found.values
         if len(values) == 1 and not (output.as_json or reading.every):
             _write_raw(values[0])
@@ -138,8 +138,8 @@ def _list_values(key: str, values: Sequence[bytes]) -> NoReturn:
         render.say(f"  {position}  {render.size(len(value)):>9}  {render.glimpse(value)}")
     raise CommandError(
         Exit.CONFLICT,
-        f"{render.quoted(key)} has {len(values)} concurrent values; --all prints them, "
-        "`put --context` with the context from --json replaces them by one",
+        f"{render.quoted(key)} has {len(values)} concurrent values; print them with --all, or "
+        "replace them with `put --context`, using the context from `get --json`",
     )
 
 
@@ -158,43 +158,43 @@ async def put(
     writing: Writing,
     output: Output,
     value: str | None = argument(
-        "The value, as text; - reads it from the standard input.", metavar="VALUE|-", empty=True
+        "The value, as text. Use - to read it from stdin.", metavar="VALUE|-", empty=True
     ),
-    file: Path | None = option("Take the value from this file.", "-f", "--file", metavar="FILE"),
+    file: Path | None = option("Read the value from this file.", "-f", "--file", metavar="FILE"),
 ) -> None:
-    """Write KEY: VALUE, the bytes of a file (-f FILE), or the standard input (-).
+    """Set KEY to VALUE, to the contents of a file (-f FILE), or to standard input (-).
 
-    Without --context the new value replaces what is there. A write to an exact key (--exact) can
-    have a condition; if it does not hold, nothing is changed, and the exit code is 10.
+    Without --context, the new value replaces all current values. A write to an exact key (--exact)
+    can be conditional. If the condition fails, nothing changes and the exit code is 10.
     """
     if (value is None) == (file is None):
-        raise UsageError("give either VALUE, or - for the standard input, or -f FILE")
+        raise UsageError("specify exactly one of VALUE, - (standard input) or -f FILE")
     conditions = {"--if-absent": writing.if_absent, "--if-version": writing.if_version}
-    terms: dict[str, Any]
+    options: dict[str, Any]
     others: dict[str, Any] = {"--context": writing.context, "--concurrent": writing.concurrent}
     others |= {"--write": writing.w, "--strict": quorum.strict}
     is_exact = exactly.check_kind(writing.exact, conditions, others)
     if writing.if_absent and writing.if_version is not None:
-        raise UsageError("--if-absent and --if-version exclude each other")
+        raise UsageError("--if-absent and --if-version are mutually exclusive")
     if writing.concurrent and writing.context is not None:
-        raise UsageError("--concurrent and --context exclude each other")
+        raise UsageError("--concurrent and --context are mutually exclusive")
     if is_exact:
-        terms = {"if_absent": writing.if_absent, **_condition(writing.if_version)}
+        options = {"if_absent": writing.if_absent, **_condition(writing.if_version)}
     else:
         seen = b"" if writing.concurrent else _context_bytes(writing.context)
-        terms = {"context": seen, "w": writing.w, "strict": quorum.strict}
-    terms |= {"ttl_s": writing.ttl, "timeout_s": quorum.timeout}
+        options = {"context": seen, "w": writing.w, "strict": quorum.strict}
+    options |= {"ttl_s": writing.ttl, "timeout_s": quorum.timeout}
     with tracing(output.trace) as traces:
         async with connected(target) as (client, _):
             data = await read_value(value, file, client)
             space: Any = client.with_options(trace=traces.tell)
             with exactly.refusal_as_json(key, output.as_json):
                 written = await (space.exact if is_exact else space).put(
-                    key_bytes(key), data, **terms
+                    key_bytes(key), data, **options
                 )
-        sentence = f"put {render.quoted(key)}: {render.size(len(data))}"
-        sentence += f", version {written.version}" if is_exact else ""
-        traces.report(sentence, key, _written_as_json(written, is_exact), output.as_json)
+        message = f"put {render.quoted(key)}: {render.size(len(data))}"
+        message += f", version {written.version}" if is_exact else ""
+        traces.report(message, key, _written_as_json(written, is_exact), output.as_json)
 
 
 async def delete(
@@ -206,44 +206,44 @@ async def delete(
     key: str | None = ONE_KEY,
     exact: bool = EXACT,
 ) -> None:
-    """Delete KEY; with --context only the values that were read.
+    """Delete KEY. With --context, delete only the values seen by an earlier read.
 
-    With --exact --if-version, delete only that version. With --prefix, delete all keys that begin
-    with TEXT, after showing how many there are and asking.
+    With --exact --if-version N, delete the key only if its version is N. With --prefix, count the
+    keys that begin with TEXT, ask for confirmation, and delete them all.
     """
-    terms: dict[str, Any]
+    options: dict[str, Any]
     context, w, if_version = deleting.context, deleting.w, deleting.if_version
     others = {"--context": context, "--write": w, "--strict": quorum.strict}
     is_exact = exactly.check_kind(exact, {"--if-version": if_version}, others)
     if deleting.prefix is not None:
-        alone = {"a KEY": key, "--context": context, "--if-version": if_version}
-        wrong = [name for name, given in alone.items() if given is not None]
+        single_key = {"a KEY": key, "--context": context, "--if-version": if_version}
+        wrong = [name for name, value in single_key.items() if value is not None]
         if wrong or output.trace:
             raise UsageError(f"--prefix cannot be combined with {(*wrong, '--trace')[0]}")
-        terms = {"timeout_s": quorum.timeout}
-        terms |= {} if is_exact else {"w": w, "strict": quorum.strict}
-        await prefixes.delete(deleting.prefix, target, change, terms, is_exact, output.as_json)
+        options = {"timeout_s": quorum.timeout}
+        options |= {} if is_exact else {"w": w, "strict": quorum.strict}
+        await prefixes.delete(deleting.prefix, target, change, options, is_exact, output.as_json)
         return
     if key is None:
         raise UsageError(NO_KEY)
     if change.yes or change.dry_run:
-        raise UsageError("--yes and --dry-run need --prefix")
+        raise UsageError("--yes and --dry-run can only be used with --prefix")
     if is_exact:
-        terms = _condition(if_version)
+        options = _condition(if_version)
     else:
-        terms = {"context": _context_bytes(context), "w": w, "strict": quorum.strict}
+        options = {"context": _context_bytes(context), "w": w, "strict": quorum.strict}
     with tracing(output.trace) as traces:
         async with connected(target) as (client, _):
-            is_shown, sentence = not output.as_json, ""
+            is_shown, message = not output.as_json, ""
             was_there = is_shown and await exactly.holds(client, key, is_exact, quorum.timeout)
             space: Any = client.with_options(trace=traces.tell)
             with exactly.refusal_as_json(key, output.as_json):
                 written = await (space.exact if is_exact else space).delete(
-                    key_bytes(key), timeout_s=quorum.timeout, **terms
+                    key_bytes(key), timeout_s=quorum.timeout, **options
                 )
             if is_shown:
-                sentence = await exactly.deleted(client, key, is_exact, quorum.timeout, was_there)
-        traces.report(sentence, key, _written_as_json(written, is_exact), output.as_json)
+                message = await exactly.deleted(client, key, is_exact, quorum.timeout, was_there)
+        traces.report(message, key, _written_as_json(written, is_exact), output.as_json)
 
 
 def _condition(if_version: int | None) -> dict[str, Any]:
@@ -264,6 +264,6 @@ def _context_bytes(text: str | None) -> bytes | None:
     except (binascii.Error, ValueError):
         context = b""
     if not context:
-        # An empty context means "replace nothing", which a typing mistake must never cause.
-        raise UsageError("--context is not base64; take it from `get --json`")
+        # An empty context means "replace nothing", which a typo must not trigger.
+        raise UsageError("--context is not valid base64; copy it from the output of `get --json`")
     return context

@@ -1,11 +1,11 @@
-"""lock: run a command under a lock, like flock(1). The lock is an exact key.
+"""The `lock` command, which runs a command under a cluster-wide lock, like flock(1).
 
-    put if it holds nothing ─► run COMMAND ─► it ended: delete the key if it is still ours
-                               └► renew after each third of the lifetime; if that fails, end COMMAND
+The lock is an exact key with a TTL. It is acquired by a put-if-absent, renewed after each third of
+the TTL, and deleted when the command exits. If renewal fails, the command is terminated.
 
-The lifetime counts from before each request, on a clock that goes on while the machine sleeps. The
-owners count from when they receive the request. So if the lock cannot be renewed, COMMAND is ended
-before anybody else can get the lock.
+This process measures the TTL from before it sends a request, on a clock that keeps running during
+suspend. The owners measure it from when they receive the request. So the command is terminated
+before the lock can expire and pass to another process.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 TRIES = 3
 AGAIN_S = 0.5
-# The longest time between SIGTERM and SIGKILL; at most a sixth of the lock's lifetime.
+# Maximum time between SIGTERM and SIGKILL. It is also capped at a sixth of the lock's TTL.
 GRACE_S = 5.0
 FORWARDED = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
@@ -48,25 +48,25 @@ async def lock(
         list[str], typer.Argument(metavar="COMMAND", help="The command to run, after --."), EMPTY
     ],
     ttl: float = option(
-        "If this machine is lost, the lock is free after this time.",
+        "The lock expires after this time if it is not renewed, for example after a crash.",
         default=30,
         metavar="SECONDS",
         min=1,
         max=24 * 3600,
     ),
     wait: float = option(
-        "How long to wait if somebody else has the lock.", default=0, metavar="SECONDS", min=0
+        "How long to wait if another process holds the lock.", default=0, metavar="SECONDS", min=0
     ),
     timeout: float = TIMEOUT,
 ) -> None:
     """Run a command under a lock, as in `dynamo-ray lock nightly -- ./report`.
 
-    The lock is the exact key KEY. It is renewed while COMMAND runs, and freed at the end. The exit
-    code is that of COMMAND. If somebody else has the lock, COMMAND is not run, and the exit code is
-    10. If the lock is lost while COMMAND runs, COMMAND is ended, and the exit code is 9.
+    The lock is the exact key KEY. It is renewed while COMMAND runs and released afterwards. The
+    exit code is that of COMMAND. If another process holds the lock, COMMAND is not run and the exit
+    code is 10. If the lock is lost, COMMAND is terminated and the exit code is 9.
     """
     if shutil.which(words[0]) is None:
-        raise UsageError(f"there is no command {render.quoted(words[0])}")
+        raise UsageError(f"command not found: {render.quoted(words[0])}")
     async with connected(target) as (client, _):
         lease = Lease(client, key, ttl, timeout)
         try:
@@ -75,8 +75,8 @@ async def lock(
         finally:
             is_kept = await lease.free()
     if not is_kept:
-        message = f"the lock {lease.name} was lost before the command had ended"
-        raise CommandError(Exit.DEGRADED, f"{message} (exit {code}); somebody else may have had it")
+        message = f"the lock {lease.name} was lost before the command exited (with code {code})"
+        raise CommandError(Exit.DEGRADED, f"{message}; another process may have held it")
     raise SystemExit(code)
 
 
@@ -86,19 +86,19 @@ class Lease:
         self.grace_s = min(GRACE_S, ttl_s / 6)
         self._keys, self._key = client.exact, key_bytes(key)
         self._ttl_s, self._timeout_s = ttl_s, min(timeout_s, ttl_s / 3)
-        # Unique: even a later process with the same number gets another name.
-        self._me = f"{socket.gethostname()}:{os.getpid()}:{secrets.token_hex(4)}".encode()
-        self._is_ours = False  # True also if the outcome of taking it is unknown
+        # The random suffix distinguishes this holder from a later process with the same pid.
+        self._holder_id = f"{socket.gethostname()}:{os.getpid()}:{secrets.token_hex(4)}".encode()
+        self._is_ours = False  # also True if an attempt to acquire the lock has an unknown outcome
         self._version = 0
         self._until = 0.0
 
     @property
     def left_s(self) -> float:
-        """The time during which nobody else can get the lock."""
+        """The number of seconds for which the lock is still guaranteed to be ours."""
         return self._until - _now()
 
     async def take(self, wait_s: float) -> None:
-        """Raises CommandError if somebody else has it all the time, or the cluster's last error."""
+        """Acquire the lock, retrying for up to `wait_s` seconds; then raise the last error."""
         from dynamo_ray.errors import ConditionFailedError, DynamoError, OperationTimeoutError
 
         deadline, unknown = _now() + wait_s, 0
@@ -120,7 +120,7 @@ class Lease:
             await asyncio.sleep(AGAIN_S)
 
     async def keep(self) -> str:
-        """Renew the lock until it is lost or about to expire; return the reason."""
+        """Keep renewing the lock. Return an error message once it is lost or about to expire."""
         from dynamo_ray.errors import ConditionFailedError, DynamoError
 
         while True:
@@ -128,8 +128,8 @@ class Lease:
             why = ""
             while not why or self.left_s > self.grace_s:
                 try:
-                    most_s = max(self.left_s - self.grace_s, self.grace_s / 3)
-                    await self._hold(self._version, most_s)
+                    max_s = max(self.left_s - self.grace_s, self.grace_s / 3)
+                    await self._hold(self._version, max_s)
                     break
                 except ConditionFailedError as error:
                     return f"it {_held_by(error)}"
@@ -140,7 +140,7 @@ class Lease:
                 return why
 
     async def free(self) -> bool:
-        """Return False if the lock was lost before."""
+        """Release the lock. Return False if it had already been lost or was never acquired."""
         from dynamo_ray.errors import ConditionFailedError, DynamoError
 
         if not self._is_ours:
@@ -155,27 +155,27 @@ class Lease:
             except ConditionFailedError:
                 with suppress(DynamoError):
                     found = await self._keys.get(self._key, timeout_s=self._timeout_s)
-                    if found.value != self._me:
+                    if found.value != self._holder_id:
                         return problem is not None  # an earlier attempt deleted the key
                     self._version = found.version
             except DynamoError as error:
                 problem = error
         render.say(
-            f"the lock {self.name} could not be freed; it expires in {self._ttl_s:g} s: {problem}"
+            f"cannot release the lock {self.name} ({problem}); it expires in {self._ttl_s:g} s"
         )
         return True
 
-    async def _hold(self, version: int, most_s: float) -> None:
-        """Get or renew the lock for its full lifetime, if the key still holds that version."""
+    async def _hold(self, version: int, max_s: float) -> None:
+        """Acquire or renew the lock for a full TTL, provided that its key still has `version`."""
         from dynamo_ray.errors import ConditionFailedError, OperationTimeoutError
 
-        timeout_s = min(self._timeout_s, most_s)
+        timeout_s = min(self._timeout_s, max_s)
         while True:
-            asked = _now()
+            sent_at = _now()
             try:
                 written = await self._keys.put(
                     self._key,
-                    self._me,
+                    self._holder_id,
                     if_version=version,
                     ttl_s=self._ttl_s,
                     timeout_s=timeout_s,
@@ -184,7 +184,7 @@ class Lease:
                 held: ConditionFailedError | ExactFound = error
                 if error.version and error.value is None:
                     held = await self._keys.get(self._key, timeout_s=timeout_s)
-                if held.value != self._me:
+                if held.value != self._holder_id:
                     self._is_ours = False
                     raise
                 version = held.version  # an earlier attempt took effect, but its answer was lost
@@ -192,78 +192,82 @@ class Lease:
                 self._is_ours |= getattr(error, "maybe_applied", True)
                 raise
             else:
-                self._version, self._until = written.version, asked + self._ttl_s
+                self._version, self._until = written.version, sent_at + self._ttl_s
                 self._is_ours = True
                 return
 
 
-async def _run(words: Sequence[str], lease: Lease) -> int:
-    """Return the exit code. Raises CommandError if the command was ended as the lock was lost."""
-    # At a terminal the command must stay in the foreground process group, where it can read and
-    # gets Ctrl-C. Elsewhere it gets its own group, so that everything it started can be ended with
-    # it.
+async def _run(argv: Sequence[str], lease: Lease) -> int:
+    """Run the command and return its exit code. If the lock is lost, kill the command and raise."""
+    # On a terminal, the command stays in the foreground process group to get input and Ctrl-C.
+    # Otherwise it gets its own group, so that its children can be terminated with it.
     has_group = not sys.stdin.isatty()
-    begun: list[asyncio.subprocess.Process] = []
+    children: list[asyncio.subprocess.Process] = []
     early: list[int] = []  # signals that came before the command was started
 
-    def end(sign: int) -> None:
-        if not begun:
-            early.append(sign)
-        for child in begun:
+    def send(signum: int) -> None:
+        if not children:
+            early.append(signum)
+        for child in children:
             with suppress(ProcessLookupError):
-                os.killpg(child.pid, sign) if has_group else child.send_signal(sign)
+                os.killpg(child.pid, signum) if has_group else child.send_signal(signum)
 
-    with _signals_forwarded(end, has_group):
-        begun.append(await _started(words, has_group))
-        for sign in early:
-            end(sign)
-        ended, keeping = asyncio.create_task(begun[0].wait()), asyncio.create_task(lease.keep())
-        await asyncio.wait({ended, keeping}, return_when=asyncio.FIRST_COMPLETED)
-        if ended.done():
-            keeping.cancel()
-            code = ended.result()
+    with _signals_forwarded(send, has_group):
+        children.append(await _spawn(argv, has_group))
+        for signum in early:
+            send(signum)
+        exited, renewing = (
+            asyncio.create_task(children[0].wait()),
+            asyncio.create_task(lease.keep()),
+        )
+        await asyncio.wait({exited, renewing}, return_when=asyncio.FIRST_COMPLETED)
+        if exited.done():
+            renewing.cancel()
+            code = exited.result()
             return 128 - code if code < 0 else code  # as a shell reports a signal
-        message = f"the lock {lease.name} is lost: {keeping.exception() or keeping.result()}"
-        render.say(f"{message}; ending the command", "red")
-        end(signal.SIGTERM)
+        message = f"the lock {lease.name} is lost: {renewing.exception() or renewing.result()}"
+        render.say(f"{message}; terminating the command", "red")
+        send(signal.SIGTERM)
         grace_s = min(lease.grace_s, max(lease.left_s, lease.grace_s / 3))
-        await asyncio.wait({ended}, timeout=grace_s)
-        end(signal.SIGKILL)
-        await ended
-    raise CommandError(Exit.DEGRADED, f"the command was ended: {message}")
+        await asyncio.wait({exited}, timeout=grace_s)
+        send(signal.SIGKILL)
+        await exited
+    raise CommandError(Exit.DEGRADED, f"the command was terminated because {message}")
 
 
-async def _started(words: Sequence[str], has_group: bool) -> asyncio.subprocess.Process:
+async def _spawn(argv: Sequence[str], has_group: bool) -> asyncio.subprocess.Process:
     try:
-        return await asyncio.create_subprocess_exec(*words, process_group=0 if has_group else None)
+        return await asyncio.create_subprocess_exec(*argv, process_group=0 if has_group else None)
     except OSError as error:
-        message = f"{words[0]} cannot be run: {error.strerror or error}"
+        message = f"{argv[0]} cannot be run: {error.strerror or error}"
         raise UsageError(message) from error
 
 
 @contextmanager
-def _signals_forwarded(end: Callable[[int], None], has_group: bool) -> Iterator[None]:
-    """Forward this process's signals to the command. After it has ended, the lock is freed."""
+def _signals_forwarded(send: Callable[[int], None], has_group: bool) -> Iterator[None]:
+    """Within the block, forward SIGINT, SIGTERM and SIGHUP to the command by calling `send`."""
     loop = asyncio.get_running_loop()
-    heard = [sign for sign in FORWARDED if signal.getsignal(sign) != signal.SIG_IGN]
-    for sign in heard:
-        if sign == signal.SIGINT and not has_group:
-            loop.add_signal_handler(sign, lambda: None)  # the terminal sends it to the command, too
+    handled = [signum for signum in FORWARDED if signal.getsignal(signum) != signal.SIG_IGN]
+    for signum in handled:
+        if signum == signal.SIGINT and not has_group:
+            loop.add_signal_handler(
+                signum, lambda: None
+            )  # the terminal sends it to the command, too
         else:
-            loop.add_signal_handler(sign, end, sign)
+            loop.add_signal_handler(signum, send, signum)
     try:
         yield
     finally:
-        for sign in heard:
-            loop.remove_signal_handler(sign)
+        for signum in handled:
+            loop.remove_signal_handler(signum)
 
 
 def _held_by(error: ConditionFailedError) -> str:
     if not error.version:
-        return "has expired, or somebody has freed it"
-    return f"is held by {render.glimpse(error.value) if error.value else 'somebody else'}"
+        return "has expired, or was released by another process"
+    return f"is held by {render.glimpse(error.value) if error.value else 'another process'}"
 
 
 def _now() -> float:
-    """Return the seconds of a clock that goes on while the machine sleeps, if there is one."""
+    """Return monotonic time in seconds, including time in suspend if the system supports that."""
     return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))

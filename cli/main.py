@@ -45,10 +45,10 @@ with silent_interrupt():
     from .render import say, show
 
 TRACEBACK_VARIABLE = "DYNAMO_RAY_TRACEBACK"
-CLUSTERS, KEYS, TRY_IT = "Clusters", "Keys", "Try it"  # panels of the help
+CLUSTERS, KEYS, TRY_IT = "Clusters", "Keys", "Try it"  # section titles in --help
 
 
-# Names of commands in other tools, and their names here.
+# Maps command names from other tools to their equivalents here, for "Did you mean" hints.
 CALLED_HERE = {"set": "put", "list": "keys", "ls": "keys", "scan": "keys", "incr": "add"}
 CALLED_HERE |= dict.fromkeys(("del", "rm", "remove", "unset"), "delete")
 CALLED_HERE |= {"import": "load", "export": "dump", "create": "start", "init": "start"}
@@ -56,17 +56,17 @@ CALLED_HERE |= {"import": "load", "export": "dump", "create": "start", "init": "
 
 class _Suggesting:
     def resolve_command(self: Any, ctx: Any, args: list[str]) -> Any:
-        """Raises UsageError with a suggestion."""
+        """Look up a subcommand; for another tool's command, such as `ls`, suggest ours and fail."""
         if here := CALLED_HERE.get(args[0]):
             ctx.fail(f"No such command {args[0]!r}. Did you mean {here!r}?")
         return super().resolve_command(ctx, args)  # type: ignore[misc]
 
 
 def _application() -> typer.Typer:
-    # Panels and colours only on a terminal: in a pipe, help is plain text.
+    # Help has panels and colours on a terminal, and is plain text in a pipe.
     application = typer.Typer(
         name="dynamo-ray",
-        help="A highly available, replicated key-value store on Ray, after Amazon's Dynamo.",
+        help="A highly available, replicated key-value store on Ray, modelled on Amazon's Dynamo.",
         no_args_is_help=True,
         rich_markup_mode="rich" if sys.stdout.isatty() else None,
         pretty_exceptions_enable=False,
@@ -80,8 +80,6 @@ def _application() -> typer.Typer:
 
 
 def _add_commands(application: typer.Typer) -> None:
-    """Add all commands, in the order and in the panels in which the help lists them."""
-
     def add_group(name: str, help: str = "", panel: str = CLUSTERS, **functions: Any) -> Any:
         inner = typer.Typer(no_args_is_help=True, help=help) if help else typer.Typer()
         for function_name, function in functions.items():
@@ -95,7 +93,7 @@ def _add_commands(application: typer.Typer) -> None:
 
     add_group(
         "node",
-        "Single storage nodes.",
+        "Manage individual storage nodes.",
         kill=cluster.kill,
         snapshot=nodes.snapshot,
         add=changes.add,
@@ -103,17 +101,17 @@ def _add_commands(application: typer.Typer) -> None:
         remove=changes.remove,
         replace=changes.replace,
     )
-    add_group("coordinator", "The pool of coordinators.", scale=coordinators.scale)
+    add_group("coordinator", "Manage the pool of coordinators.", scale=coordinators.scale)
     add_group(
         "data",
-        "Data directories of nodes that do not run.",
+        "Inspect, verify or repair the data directories of stopped nodes.",
         inspect=directories.inspect,
         verify=directories.verify,
         repair=directories.repair,
     )
     add_group(
         "backup",
-        "Backups of a whole cluster.",
+        "Create, list, verify or restore backups of a cluster.",
         create=backup.create,
         list=backup.show_list,
         verify=backup.verify,
@@ -123,12 +121,12 @@ def _add_commands(application: typer.Typer) -> None:
     group(ring, rings.ring)
     add_group(
         "repair",
-        "Compare copies, and repair what differs.",
+        "Compare replicas and repair their differences.",
         run=copies.repair_run,
         status=copies.repair_status,
         accept_loss=copies.accept_loss,
     )
-    about = "The simulator: test a virtual cluster under faults."
+    about = "Test a simulated cluster under injected faults."
     add_group("sim", about, TRY_IT, run=simulate.run, soak=simulate.soak)
     add(CLUSTERS, cluster.start, cluster.stop, clusters.clusters, deleting.delete_cluster)
     add(CLUSTERS, upgrade.upgrade)
@@ -147,36 +145,35 @@ def _show_version() -> None:
 
 
 def run(arguments: Sequence[str] | None = None) -> NoReturn:
-    """Run the command line and exit; a failure prints one message on stderr (see exits.py)."""
+    """Run the command line, then exit the process. Errors are printed on stderr."""
     try:
-        given = list(sys.argv[1:] if arguments is None else arguments)
-        _mend_streams()
-        # Without it, Ray under `uv run` copies the current folder to its workers, whatever its
-        # size.
+        args = list(sys.argv[1:] if arguments is None else arguments)
+        _prepare_streams()
+        # Otherwise Ray under `uv run` copies the whole current directory to its workers.
         os.environ.setdefault("RAY_ENABLE_UV_RUN_RUNTIME_ENV", "0")
-        _application()(given, prog_name="dynamo-ray")
-    except SystemExit as ending:
-        if ending.code == Exit.INTERRUPTED:  # Typer prints nothing then
+        _application()(args, prog_name="dynamo-ray")
+    except SystemExit as stop:
+        if stop.code == Exit.INTERRUPTED:  # Typer exits silently on Ctrl-C
             say("interrupted")
-        _leave(ending.code)
+        _exit(stop.code)
     except BaseException as error:
-        _leave(_explained(error))
-    _leave(Exit.OK)
+        _exit(_report_error(error))
+    _exit(Exit.OK)
 
 
-def _mend_streams() -> None:
-    """Make the standard streams usable, however the shell left them.
+def _prepare_streams() -> None:
+    """Reopen closed standard streams on /dev/null, and set the encoding of stdout.
 
-    A closed stream (`>&-`) is connected to /dev/null, because a connection would otherwise get its
-    number. Output for programs is UTF-8, whatever the locale.
+    A socket could otherwise get the file descriptor of a stream that the shell closed (`>&-`).
+    Piped output is always UTF-8, whatever the locale.
     """
     for number, name in enumerate(("stdin", "stdout", "stderr")):
         if getattr(sys, name) is None:
-            # Write-only also for stdin: reading from a closed input must fail, not return nothing.
-            nowhere = os.open(os.devnull, os.O_WRONLY)
-            if nowhere != number:
-                os.dup2(nowhere, number)
-                os.close(nowhere)
+            # Even stdin is opened write-only, so that reading it fails instead of returning EOF.
+            devnull = os.open(os.devnull, os.O_WRONLY)
+            if devnull != number:
+                os.dup2(devnull, number)
+                os.close(devnull)
             setattr(sys, name, os.fdopen(number, "w" if number else "r", closefd=False))
     out = sys.stdout
     if isinstance(out, io.TextIOWrapper):
@@ -186,7 +183,7 @@ def _mend_streams() -> None:
             out.reconfigure(encoding="utf-8", errors="surrogateescape")
 
 
-def _explained(error: BaseException) -> int:
+def _report_error(error: BaseException) -> int:
     ending = ending_of(error)
     if os.environ.get(TRACEBACK_VARIABLE):
         import traceback
@@ -203,14 +200,14 @@ def _explained(error: BaseException) -> int:
     return ending.code
 
 
-def _leave(code: Any) -> NoReturn:
-    """Flush the output and exit. It is no error if the reader of the output has gone."""
+def _exit(code: Any) -> NoReturn:
+    """Flush stdout and exit with `code`. A broken pipe is not treated as an error."""
     try:
         sys.stdout.flush()
     except BrokenPipeError:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
     except OSError as error:
-        say(f"error: the standard output cannot be written: {error.strerror or error}")
+        say(f"error: cannot write to the standard output: {error.strerror or error}")
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         code = code or Exit.FAILED
     raise SystemExit(int(code or 0))

@@ -1,4 +1,4 @@
-"""metrics: print or serve the metrics of a whole cluster for Prometheus."""
+"""The `metrics` command, which prints or serves a cluster's metrics for Prometheus."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ if TYPE_CHECKING:
 PORT = 20006
 TOKEN_VARIABLE = "DYNAMO_RAY_WATCH_TOKEN"
 SAY_EVERY_S = 1.0
-PATIENCE_S = 2.5  # how long to wait for members that hang, when printing once
+PATIENCE_S = 2.5  # how long a one-time print waits for unresponsive members
 
 
 async def metrics(
     target: Target,
     listen: str | None = option(
-        f"Serve the metrics there until interrupted, for example at localhost:{PORT}. "
+        f"Serve the metrics at this address (such as localhost:{PORT}) until interrupted. "
         "Clients on other machines need a token.",
         metavar="HOST:PORT",
     ),
@@ -37,11 +37,11 @@ async def metrics(
 ) -> None:
     """Print the cluster's metrics for Prometheus once, or serve them with --listen."""
     if sum((listen is not None, show_token, dashboard, alerts)) > 1:
-        raise UsageError("--listen, --show-token, --dashboard and --alerts exclude each other")
+        raise UsageError("--listen, --show-token, --dashboard and --alerts are mutually exclusive")
     if dashboard:
-        from dynamo_ray.watch.dashboard import dashboard as made
+        from dynamo_ray.watch.dashboard import dashboard as build_dashboard
 
-        render.show_json(made())
+        render.show_json(build_dashboard())
     elif alerts:
         print(resources.files("dynamo_ray.watch").joinpath("alerts.yml").read_text("utf-8"), end="")
     elif show_token:
@@ -53,17 +53,17 @@ async def metrics(
 
 
 def listening_at(given: str) -> tuple[str, int]:
-    """Parse `HOST:PORT`, or a port alone, which means this machine only. Raises CommandError."""
+    """Parse `HOST:PORT` or `PORT` into (host, port). The host defaults to 127.0.0.1."""
     host, _, port = given.strip().rpartition(":")
     if not (port.isascii() and port.isdigit() and int(port) < 65_536) or any(
         map(str.isspace, host)
     ):
-        raise UsageError(f"{given!r} is not an address to listen at: write HOST:PORT")
+        raise UsageError(f"invalid listen address {given!r}; expected HOST:PORT")
     return host.strip("[]") or "127.0.0.1", int(port)
 
 
 def opener(target: Target) -> Opens:
-    """Return a function that finds the cluster, wherever it then is, and connects to it."""
+    """Return an async function that looks up the cluster's current address and connects to it."""
     from dynamo_ray.client.session import Session
     from dynamo_ray.cluster.connecting import open_with_token
 
@@ -75,13 +75,13 @@ def opener(target: Target) -> Opens:
 
 
 def own_token() -> str:
-    """Return the token from the environment; empty if there is none. Raises CommandError."""
-    given = os.environ.get(TOKEN_VARIABLE, "").strip()
-    if given and not re.fullmatch(r"[A-Za-z0-9._~-]{16,}", given):
+    """Return the validated value of $DYNAMO_RAY_WATCH_TOKEN, or an empty string if it is unset."""
+    token = os.environ.get(TOKEN_VARIABLE, "").strip()
+    if token and not re.fullmatch(r"[A-Za-z0-9._~-]{16,}", token):
         raise UsageError(
-            f"{TOKEN_VARIABLE} must have 16 characters or more, of letters, digits and -._~"
+            f"{TOKEN_VARIABLE} must have at least 16 characters, all letters, digits or -._~"
         )
-    return given
+    return token
 
 
 async def _print(target: Target) -> None:
@@ -97,20 +97,20 @@ async def _print(target: Target) -> None:
 
 
 async def watch_token(target: Target) -> str:
-    """Return the token that clients on other machines need."""
+    """Return the token that remote clients need to access the metrics and the live page."""
     from dynamo_ray.cluster.connecting import open_with_token
     from dynamo_ray.watch.access import token_for
 
-    given, way = own_token(), way_to(target)
-    if given or way.token:
-        return given or token_for(way.token or "")
+    configured, way = own_token(), way_to(target)
+    if configured or way.token:
+        return configured or token_for(way.token or "")
     client, token = await open_with_token(way, members_only=True)
     await client.close(0.2)
     return token_for(token)
 
 
 async def _serve(target: Target, host: str, port: int) -> None:
-    """Serve until SIGTERM or SIGINT. Waits for a cluster that does not run yet."""
+    """Serve the metrics over HTTP until SIGTERM or SIGINT, even if the cluster is not up yet."""
     import asyncio
 
     from dynamo_ray.errors import ClusterNotFoundError
@@ -118,18 +118,18 @@ async def _serve(target: Target, host: str, port: int) -> None:
 
     with suppress(ClusterNotFoundError):
         way_to(target)
-    ended = asyncio.Event()
-    for sign in (signal.SIGINT, signal.SIGTERM):
-        asyncio.get_running_loop().add_signal_handler(sign, ended.set)
+    stopped = asyncio.Event()
+    for signum in (signal.SIGINT, signal.SIGTERM):
+        asyncio.get_running_loop().add_signal_handler(signum, stopped.set)
     async with serving(opener(target), host, port, own_token()) as service:
         render.say(f"serving {service.address}metrics")
         if not service.access.is_open:
             render.say("clients need the token that `dynamo-ray metrics --show-token` prints")
-        said = ""
-        while not ended.is_set():
+        last_message = ""
+        while not stopped.is_set():
             with suppress(TimeoutError):
                 async with asyncio.timeout(SAY_EVERY_S):
-                    await ended.wait()
-            if service.watch.in_words != said:
-                said = service.watch.in_words
-                render.say(said)
+                    await stopped.wait()
+            if service.watch.in_words != last_message:
+                last_message = service.watch.in_words
+                render.say(last_message)

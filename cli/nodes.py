@@ -1,4 +1,4 @@
-"""node kill and node snapshot. The other commands of the group `node` are in changes.py."""
+"""The `node snapshot` command. The other `node` commands are in changes.py and cluster.py."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ def snapshot(
     ),
     as_json: bool = JSON,
 ) -> None:
-    """Make a storage node, or all of them, take a snapshot now, and wait for it.
+    """Take a snapshot on one storage node, or on all of them, and wait until it is written.
 
-    Nodes also take snapshots by themselves; a new one makes the next start shorter.
+    Nodes also take snapshots automatically. A recent snapshot speeds up the next restart.
     """
     taken = attached(target).snapshot(wait, nodes=[node] if node else None)
     failed = sorted(name for name, one in taken.items() if "problem" in one)
@@ -31,11 +31,11 @@ def snapshot(
     else:
         for name, one in sorted(taken.items()):
             if name not in failed:
-                render.show(f"{name}: {_in_words(one)}")
+                render.show(f"{name}: {_describe(one)}")
     if failed:
         reasons = "; ".join(f"{name}: {taken[name]['problem']}" for name in failed)
         raise CommandError(Exit.FAILED if len(failed) == len(taken) else Exit.DEGRADED, reasons)
 
 
-def _in_words(one: dict[str, Any]) -> str:
+def _describe(one: dict[str, Any]) -> str:
     return f"{one['records']:,} records, {render.size(one['bytes'])}, in {one['seconds']:.1f} s"

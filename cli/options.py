@@ -1,9 +1,8 @@
-"""Options that many commands share, in groups: a command takes a group as one parameter.
+"""Options shared by many commands, and helpers that register commands with Typer.
 
-Typer reads a function's signature. `command` replaces each group in it (a frozen dataclass whose
-fields are options, shown in its PANEL of the help) by the group's options, and builds the group
-again for the call. Options of `Target` may also stand before the command's name; those after it
-take precedence. Coroutines are run to their end.
+Related options form an option group, which is a frozen dataclass with one option per field. A
+command function takes the group as one parameter, and `command` expands it into separate options
+for Typer. The group's PANEL is the title of its section in `--help`.
 """
 
 from __future__ import annotations
@@ -22,8 +21,8 @@ from .interrupts import silent_interrupt
 
 TTL_MAX_S = 100 * 366 * 24 * 3600  # copied from the library, which is slow to import
 
-# Marks parameters that may be "", because scripts fill them from variables that may be unset. An
-# empty one never changes something that was not named.
+# Marks a parameter that accepts "", as a script passes for an unset variable. Use it only where
+# an empty value cannot make the command modify something that the user did not name.
 EMPTY = "may be empty"
 QUORUM, EXACT_KEYS = "Quorum", "Exact keys"
 
@@ -31,7 +30,7 @@ QUORUM, EXACT_KEYS = "Quorum", "Exact keys"
 def option(
     help: str, *names: str, default: Any = None, empty: bool = False, **settings: Any
 ) -> Any:
-    """Describe an option, as the default value of a parameter. `empty`: "" is allowed, as EMPTY."""
+    """Declare a Typer option. If `empty` is true, the option accepts an empty string."""
     info: Any = typer.Option(default, *names, help=help, **settings)
     info.may_be_empty = empty
     return info
@@ -48,14 +47,14 @@ def argument(help: str, default: Any = None, empty: bool = False, **settings: An
 
 
 def running_clusters(incomplete: str) -> list[str]:
-    """Return the running clusters whose names begin like this, for shell completion."""
+    """Return the names of running clusters that start with `incomplete`, for shell completion."""
     from dynamo_ray.profiles import list_profiles
 
     return [name for name in list_profiles() if name.startswith(incomplete)]
 
 
 def known_clusters(incomplete: str) -> list[str]:
-    """Return the running and stopped clusters whose names begin like this, for shell completion."""
+    """Shell completion: return running and stopped clusters whose names start with `incomplete`."""
     from dynamo_ray.profiles import known_clusters as known
 
     return [name for name in known() if name.startswith(incomplete)]
@@ -66,7 +65,7 @@ class Target:
     PANEL = "Which cluster"
 
     cluster: str | None = option(
-        "The cluster's name (or $DYNAMO_RAY_CLUSTER). By default the only one that runs.",
+        "The cluster's name (or $DYNAMO_RAY_CLUSTER). Defaults to the only running cluster.",
         "--cluster",
         "-c",
         metavar="NAME",
@@ -74,12 +73,12 @@ class Target:
         empty=True,
     )
     address: str | None = option(
-        "Connect to this address instead; separate several by commas.",
+        "Connect by address instead of by name. Separate several addresses with commas.",
         metavar="HOST:PORT",
         empty=True,
     )
     token: str | None = option(
-        "The client token for --address. $DYNAMO_RAY_TOKEN is safer: others on this "
+        "The client token for --address. $DYNAMO_RAY_TOKEN is safer, because other users of this "
         "machine can read your command line.",
         metavar="TOKEN",
         empty=True,
@@ -113,7 +112,7 @@ class Change:
 
 
 W = option(
-    "Copies to wait for; by default the cluster's W.",
+    "Number of replicas that must acknowledge the write. Defaults to the cluster's W.",
     "-w",
     "--write",
     metavar="W",
@@ -124,122 +123,125 @@ TTL = option("The value expires after this time.", metavar="SECONDS", min=0.001,
 EXACT = flag(
     "Use exact (linearizable) keys, which have their own namespace.", rich_help_panel=EXACT_KEYS
 )
-IF_ABSENT = flag("Write only if the key holds nothing.", rich_help_panel=EXACT_KEYS)
+IF_ABSENT = flag("Write only if the key has no value.", rich_help_panel=EXACT_KEYS)
 IF_VERSION = option(
-    "Change the key only if it holds this version; `get --exact --json` prints it.",
+    "Change the key only if its version is N, as printed by `get --exact --json`.",
     metavar="N",
     min=0,
     max=2**63 - 1,
     rich_help_panel=EXACT_KEYS,
 )
-JSON = flag("Print JSON, for programs.", "--json")
+JSON = flag("Print the result as JSON.", "--json")
 Key = Annotated[
     str,
     typer.Argument(metavar="KEY", help="The key, as text."),
     EMPTY,  # the cluster checks the key
 ]
 NEGATIVE = re.compile(r"^-\d*\.?\d+$")
-# A negative number is no option; _Careful refuses everything else that begins with a minus.
+# Lets negative numbers through as arguments. _StrictArguments still rejects unknown options.
 SETTINGS = {"ignore_unknown_options": True}
 _KEYWORD = inspect.Parameter.KEYWORD_ONLY
 
 
 def key_bytes(key: str) -> bytes:
-    """Return a key's bytes as they were typed, UTF-8 or not."""
+    """Encode a key from the command line to its original bytes, even if they are not UTF-8."""
     return key.encode(errors="surrogateescape")
 
 
-class _Careful:
-    """A command that refuses an empty argument, unless the parameter is marked as EMPTY.
+class _StrictArguments:
+    """Command mixin that rejects empty arguments, unless they are marked EMPTY or default to "".
 
-    `stop "$NAME"` must not stop the only cluster if the variable is unset, and an empty path would
-    mean the current folder. An empty argument is allowed if the default is empty, too.
+    For example, `stop "$NAME"` with an unset variable must not stop the only running cluster.
     """
 
     may_be_empty: frozenset[str] = frozenset()
 
     def parse_args(self: Any, ctx: Any, args: list[str]) -> list[str]:
-        """Parse like any command, after checking what was really typed."""
+        """Reject unknown options and empty values, then parse the arguments as usual."""
         parser = self.make_parser(ctx)
         # Refuse unknown options here, because the parser ignores them to allow negative numbers.
         parser.ignore_unknown_options = False
-        typed, more, _ = parser.parse_args([NEGATIVE.sub("0", one) for one in args])
+        typed, extra, _ = parser.parse_args([NEGATIVE.sub("0", one) for one in args])
         takes_cluster = any("--cluster" in one.opts for one in self.get_params(ctx))
-        if takes_cluster and more and not (ctx.allow_extra_args or ctx.resilient_parsing):
-            if more[0] in known_clusters(""):  # as for `start` and `stop`
-                ctx.fail(f"name the cluster with an option: -c {more[0]}")
+        if takes_cluster and extra and not (ctx.allow_extra_args or ctx.resilient_parsing):
+            if extra[0] in known_clusters(""):  # typed as an argument, as for `start` and `stop`
+                ctx.fail(f"this command takes the cluster name as an option: use -c {extra[0]}")
         for one in self.get_params(ctx):
-            given = typed.get(one.name)
-            is_empty = "" in given if isinstance(given, (list, tuple)) else given == ""
+            value = typed.get(one.name)
+            is_empty = "" in value if isinstance(value, (list, tuple)) else value == ""
             if is_empty and one.default != "" and one.name not in self.may_be_empty:
-                raise typer.BadParameter("it is empty", ctx=ctx, param=one)
+                raise typer.BadParameter("must not be empty", ctx=ctx, param=one)
         return super().parse_args(ctx, args)  # type: ignore[misc, no-any-return]
 
 
-def _careful(kind: type, function: Callable[..., Any]) -> Any:
+def _strict_class(kind: type, function: Callable[..., Any]) -> Any:
     parameters = inspect.signature(function).parameters.values()
-    fine = [
+    allowed = [
         one.name
         for one in parameters
         if EMPTY in getattr(one.annotation, "__metadata__", ())
         or getattr(one.default, "may_be_empty", False)
     ]
-    return type(kind.__name__, (_Careful, kind), {"may_be_empty": frozenset(fine)})
+    return type(kind.__name__, (_StrictArguments, kind), {"may_be_empty": frozenset(allowed)})
 
 
 def command(
     app: typer.Typer, name: str | None = None, **settings: Any
 ) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
-    """Add a function to `app` as a command, with its groups expanded into options."""
+    """Return a decorator that registers a command on `app`. Dataclass parameters become options."""
 
     def register(function: Callable[..., Any]) -> Callable[..., Any]:
-        spread = _spread(function)
-        given = {"cls": _careful(TyperCommand, spread), "context_settings": SETTINGS, **settings}
-        app.command(name, **given)(spread)
+        spread = _expand_groups(function)
+        kwargs = {
+            "cls": _strict_class(TyperCommand, spread),
+            "context_settings": SETTINGS,
+            **settings,
+        }
+        app.command(name, **kwargs)(spread)
         return function
 
     return register
 
 
 def group(app: typer.Typer, function: Callable[..., Any]) -> None:
-    """Make `app`, a group of commands, call `function` if no subcommand is given."""
+    """Make the command group `app` call `function` when no subcommand is given."""
 
-    def alone(ctx: typer.Context, **given: Any) -> Any:
+    def alone(ctx: typer.Context, **kwargs: Any) -> Any:
         if ctx.invoked_subcommand is None:
-            return spread(ctx=ctx, **given)
-        ctx.obj = _gathered(Target, given, ctx.obj)
+            return spread(ctx=ctx, **kwargs)
+        ctx.obj = _build_group(Target, kwargs, ctx.obj)
         return None
 
-    spread = _spread(function)
+    spread = _expand_groups(function)
     _set_signature(alone, list(inspect.signature(spread).parameters.values()))
     alone.__doc__ = function.__doc__
-    app.callback(cls=_careful(TyperGroup, alone), invoke_without_command=True)(alone)
+    app.callback(cls=_strict_class(TyperGroup, alone), invoke_without_command=True)(alone)
 
 
 def remember_target(app: typer.Typer, version: Callable[[], None]) -> None:
-    """Accept the options of a Target, and `--version`, before the command's name."""
+    """Let `app` accept --cluster, --address, --token and --version before the subcommand."""
 
-    def show_version(asked: bool) -> None:
-        if asked:
+    def show_version(requested: bool) -> None:
+        if requested:
             version()
             raise typer.Exit
 
-    def front(ctx: typer.Context, version: bool, **given: Any) -> None:
-        ctx.obj = Target(**given)
+    def front(ctx: typer.Context, version: bool, **kwargs: Any) -> None:
+        ctx.obj = Target(**kwargs)
 
-    asked = typer.Option(
+    info = typer.Option(
         "--version", "-V", callback=show_version, is_eager=True, help="Show the version."
     )
     parameters = [
         inspect.Parameter("ctx", _KEYWORD, annotation=typer.Context),
-        inspect.Parameter("version", _KEYWORD, default=False, annotation=Annotated[bool, asked]),
+        inspect.Parameter("version", _KEYWORD, default=False, annotation=Annotated[bool, info]),
         *_options_of(Target),
     ]
     _set_signature(front, parameters)
-    app.callback(cls=_careful(TyperGroup, front))(front)
+    app.callback(cls=_strict_class(TyperGroup, front))(front)
 
 
-def _spread(function: Callable[..., Any]) -> Callable[..., Any]:
+def _expand_groups(function: Callable[..., Any]) -> Callable[..., Any]:
     hints = get_type_hints(function, include_extras=True)
     groups: dict[str, type] = {}
     parameters = [inspect.Parameter("ctx", _KEYWORD, annotation=typer.Context)]
@@ -253,17 +255,17 @@ def _spread(function: Callable[..., Any]) -> Callable[..., Any]:
             parameters.append(parameter.replace(annotation=hint, kind=_KEYWORD))
 
     @wraps(function)
-    def call(ctx: typer.Context, **given: Any) -> Any:
+    def call(ctx: typer.Context, **kwargs: Any) -> Any:
         for name, group in groups.items():
-            given[name] = _gathered(group, given, ctx.obj)
-        result = function(**given)
-        return _finished(result) if inspect.iscoroutine(result) else result
+            kwargs[name] = _build_group(group, kwargs, ctx.obj)
+        result = function(**kwargs)
+        return _run_coroutine(result) if inspect.iscoroutine(result) else result
 
     _set_signature(call, parameters)
     return call
 
 
-def _finished(work: Coroutine[Any, Any, Any]) -> Any:
+def _run_coroutine(work: Coroutine[Any, Any, Any]) -> Any:
     try:
         with silent_interrupt():
             import asyncio
@@ -282,8 +284,7 @@ def _set_signature(function: Any, parameters: list[inspect.Parameter]) -> None:
 
 
 def _name_flag(name: str, info: Any) -> None:
-    """Name a flag after its parameter, without the --no-… that Typer would add."""
-    if getattr(info, "default", None) is False and not info.param_decls:
+    if getattr(info, "default", None) is False and not info.param_decls:  # avoids Typer's --no-NAME
         info.param_decls = (f"--{name.replace('_', '-')}",)
 
 
@@ -299,10 +300,10 @@ def _options_of(group: type) -> list[inspect.Parameter]:
     ]
 
 
-def _gathered(group: type, given: dict[str, Any], before: Any) -> Any:
-    """Build a group from `given`. A Target is completed by options before the command's name."""
-    made = group(**{one.name: given.pop(one.name) for one in fields(group)})
-    if group is Target and isinstance(before, Target):
-        missing = {f.name for f in fields(group) if getattr(made, f.name) is None}
-        made = replace(made, **{name: getattr(before, name) for name in missing})
-    return made
+def _build_group(group: type, values: dict[str, Any], defaults: Any) -> Any:
+    """Build the option dataclass `group`, filling in cluster options from `defaults` if unset."""
+    options = group(**{one.name: values.pop(one.name) for one in fields(group)})
+    if group is Target and isinstance(defaults, Target):
+        missing = {f.name for f in fields(group) if getattr(options, f.name) is None}
+        options = replace(options, **{name: getattr(defaults, name) for name in missing})
+    return options

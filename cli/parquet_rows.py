@@ -1,4 +1,4 @@
-"""Reads and writes Parquet. A separate file, because pyarrow is slow to import."""
+"""Reads and writes Parquet for `load` and `dump`. Imported lazily, because pyarrow loads slowly."""
 
 from __future__ import annotations
 
@@ -44,11 +44,11 @@ EXACT_SCHEMA = pa.schema(
 
 
 class ParquetSource(Source):
-    """Yields a row per item, with a few hundred rows in memory at a time."""
+    """Yields one item per row of a Parquet file, reading a few hundred rows at a time."""
 
     def __init__(self, opened: Opened, columns: Columns, bounds: Bounds) -> None:
-        if not opened.head.startswith(MAGIC):  # else an endless pipe would fill the disk
-            raise CommandError(Exit.FAILED, f"{opened.name} cannot be read: it is no Parquet file")
+        if not opened.head.startswith(MAGIC):  # check before copying a pipe to a temporary file
+            raise CommandError(Exit.FAILED, f"{opened.name} cannot be read: not a Parquet file")
         try:
             self._file = pq.ParquetFile(opened.seekable(), page_checksum_verification=True)
         except (pa.ArrowException, *DAMAGED) as error:
@@ -76,7 +76,7 @@ class ParquetSource(Source):
                     if isinstance(row, dict):
                         yield self._converter.item(where, row)
                     else:
-                        yield Refusal(where, f"Python cannot represent it: {row}")
+                        yield Refusal(where, f"a value does not fit Python's types: {row}")
         except (pa.ArrowException, OSError) as error:
             yield Refusal(f"rows from {self._done + 1} on", f"cannot be read: {error}")
         finally:
@@ -91,12 +91,12 @@ class ParquetSource(Source):
 
 
 def _is_nameless(column: str) -> bool:
-    """Return True for a column without a name, including pandas' name for an index."""
+    # pandas stores an unnamed index as the column __index_level_N__.
     return not column.strip() or bool(re.fullmatch(r"__index_level_\d+__", column))
 
 
 def _check_zones(name: str, kind: pa.DataType) -> None:
-    """Raise CommandError if a column's times are in a zone that this machine does not know."""
+    """Raise CommandError if a column uses a time zone that is unknown on this machine."""
     for zone in ZONES.findall(str(kind)):
         try:
             pa.scalar(0, pa.timestamp("s", "UTC" if zone.upper() == "UTC" else zone)).as_py()
@@ -104,12 +104,12 @@ def _check_zones(name: str, kind: pa.DataType) -> None:
             raise CommandError(
                 Exit.FAILED,
                 f"the column {name!r} has times in the zone {zone!r}, which this machine does not "
-                "know; `pip install tzdata` brings the usual ones",
+                "know; try `pip install tzdata`",
             ) from error
 
 
 def _rows(batch: pa.RecordBatch) -> Iterator[dict[str, Any] | Exception]:
-    """Yield each row in Python's types, or the error if these cannot hold it (the year 12000)."""
+    """Yield each row as a dict, or an exception if a value is out of range (the year 12000)."""
     try:
         columns = [_cells(column) for column in batch.columns]
     except (ValueError, OverflowError) as error:
@@ -125,13 +125,14 @@ def _rows(batch: pa.RecordBatch) -> Iterator[dict[str, Any] | Exception]:
 
 
 def _cells(column: pa.Array) -> list[Any]:
-    """Return a column's values. Times with nanoseconds, which Python's types lack, become text.
+    """Convert an Arrow column to a list of Python values.
 
-    32-bit floats become the number with their shortest text: 0.1, not 0.10000000149011612.
+    Times with nanoseconds become strings, because Python's types cannot hold them. 32-bit floats
+    keep their shortest decimal form: 0.1, not 0.10000000149011612.
     """
-    as_text = _with_singles(column.type, pa.string())
+    as_text = _replace_float32(column.type, pa.string())
     if as_text != column.type:
-        column = column.cast(as_text).cast(_with_singles(column.type, pa.float64()))
+        column = column.cast(as_text).cast(_replace_float32(column.type, pa.float64()))
     kind = column.type
     is_timed = pa.types.is_timestamp(kind) or pa.types.is_time64(kind)
     if not is_timed or kind.unit != "ns":
@@ -146,10 +147,10 @@ def _cells(column: pa.Array) -> list[Any]:
     ]
 
 
-def _with_singles(kind: pa.DataType, instead: pa.DataType) -> pa.DataType:
-    """Replace 32-bit floats in a type, however deeply nested, by the type `instead`.
+def _replace_float32(kind: pa.DataType, instead: pa.DataType) -> pa.DataType:
+    """Return the Arrow type `kind` with every float32 in it replaced by `instead`.
 
-    Also spells UTC in capitals, so that the zone is found.
+    Also changes the time zone "utc" to "UTC", so that it can be looked up.
     """
     types = pa.types
     if types.is_timestamp(kind) and (kind.tz or "").upper() == "UTC":
@@ -169,7 +170,7 @@ def _with_singles(kind: pa.DataType, instead: pa.DataType) -> pa.DataType:
 
 
 def _field(field: pa.Field, instead: pa.DataType) -> pa.Field:
-    return field.with_type(_with_singles(field.type, instead))
+    return field.with_type(_replace_float32(field.type, instead))
 
 
 def _with_nanoseconds(one: datetime | time, rest: int) -> str:
@@ -179,7 +180,7 @@ def _with_nanoseconds(one: datetime | time, rest: int) -> str:
 
 
 class ParquetSink:
-    """Writes the rows of a dump, a row group per page."""
+    """Writes a dump to a Parquet file, with one row group per call of `write`."""
 
     def __init__(self, path: Path, exact: bool = False) -> None:
         self._schema = schema = EXACT_SCHEMA if exact else SCHEMA
@@ -189,5 +190,4 @@ class ParquetSink:
         self._writer.write_table(pa.Table.from_pylist(rows, schema=self._schema))
 
     def close(self) -> None:
-        """Write the footer; without it the file is no Parquet."""
         self._writer.close()

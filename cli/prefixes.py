@@ -1,4 +1,4 @@
-"""keys, and delete --prefix: list or delete the keys that begin with a text."""
+"""The `keys` and `delete --prefix` commands, which list or delete the keys with a given prefix."""
 
 from __future__ import annotations
 
@@ -39,14 +39,14 @@ async def keys(
     exact: bool = EXACT,
     as_json: bool = JSON,
 ) -> None:
-    """List the keys that begin with PREFIX, one per line, in the order of their bytes.
+    """List the keys that begin with PREFIX, one per line, sorted bytewise.
 
-    The cost depends on the keys found, not on all keys stored. With --json each line is an object.
+    The cost grows with the number of matches, not of stored keys. --json prints an object per line.
     """
-    terms: dict[str, Any] = {"limit": limit, "partial": partial, "timeout_s": timeout}
+    options: dict[str, Any] = {"limit": limit, "partial": partial, "timeout_s": timeout}
     async with connected(target) as connection:
         found = _space(connection, exact).keys(
-            key_bytes(prefix), after=key_bytes(after) if after else None, **terms
+            key_bytes(prefix), after=key_bytes(after) if after else None, **options
         )
         is_empty = True
         with suppress(BrokenPipeError):  # the reader has closed the pipe
@@ -67,7 +67,6 @@ def _space(connection: Connection, exact: bool) -> Any:
 
 
 def _show(key: bytes) -> None:
-    """Print a key on a line: unchanged in a pipe, with control characters escaped on a terminal."""
     if not sys.stdout.isatty():
         sys.stdout.buffer.write(key + b"\n")
         return
@@ -87,17 +86,20 @@ def none_of(prefix: str, exact: bool) -> str:
 async def delete(
     prefix: str, target: Target, change: Change, options: dict[str, Any], exact: bool, as_json: bool
 ) -> None:
-    """Keep keys that are written meanwhile. Raises CommandError if some could not be deleted."""
+    """List the keys that start with `prefix`, ask for confirmation, and delete them.
+
+    Keys created after the listing are kept. Raises CommandError if some deletes fail.
+    """
     async with connected(target) as connection:
         listing = _space(connection, exact).keys(key_bytes(prefix), timeout_s=options["timeout_s"])
-        found = await _counted(listing)
+        found = await _collect(listing)
     if found and not confirmed(
-        change, f"delete {_named(prefix, exact, len(found))}: {_some_of(found)}"
+        change, f"delete {_named(prefix, exact, len(found))}: {_sample(found)}"
     ):
         return
     failures: dict[bytes, DynamoError] = {}
     if found:
-        # connect anew: the user may have taken long to answer
+        # Reconnect, because the user may have taken a long time to confirm.
         async with connected(target) as connection:
             failures = await _delete(_space(connection, exact), found, options)
     deleted = len(found) - len(failures)
@@ -110,11 +112,11 @@ async def delete(
     if failures:
         key, error = next(iter(failures.items()))
         named = render.quoted(key.decode(errors="surrogateescape"))
-        told_of = f"{len(failures):,} keys were not deleted, {named} for example: {error}"
-        raise CommandError(Exit.FAILED, f"{told_of}; the same command tries them again")
+        message = f"{len(failures):,} keys were not deleted (for example {named}: {error})"
+        raise CommandError(Exit.FAILED, f"{message}; run the same command again to retry")
 
 
-async def _counted(listing: Any) -> list[bytes]:
+async def _collect(listing: Any) -> list[bytes]:
     found: list[bytes] = []
     with render.Progress("looking", 0) as progress:
         async for key in listing:
@@ -132,7 +134,7 @@ def _named(prefix: str, exact: bool, count: int | None = None) -> str:
     )
 
 
-def _some_of(found: Sequence[bytes]) -> str:
+def _sample(found: Sequence[bytes]) -> str:
     ends = [*found[:SHOWN], *found[SHOWN:][-1:]]
     some = [render.glimpse(key, 20) for key in ends]
     return ", ".join(some) if len(found) <= SHOWN + 1 else f"{', '.join(some[:-1])}, … {some[-1]}"
@@ -141,7 +143,7 @@ def _some_of(found: Sequence[bytes]) -> str:
 async def _delete(
     space: Any, found: Sequence[bytes], options: dict[str, Any]
 ) -> dict[bytes, DynamoError]:
-    """Return the errors of the keys that could not be deleted."""
+    """Delete the keys in batches, and return a mapping from each failed key to its error."""
     from dynamo_ray.errors import BatchError
 
     failures: dict[bytes, DynamoError] = {}

@@ -1,7 +1,6 @@
-"""Connects to the cluster that `--cluster`, `--address` and `--token` name.
+"""Connects to the cluster selected by `--cluster`, `--address` and `--token`.
 
-That needs no Ray if a profile or an address says where the cluster is. Only a name without a
-profile is looked up in Ray.
+Ray is only needed to look up a cluster name for which this user has no saved profile.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ TOKEN_VARIABLE = "DYNAMO_RAY_TOKEN"
 
 
 class Connection(NamedTuple):
-    """A client, and the credentials for requests to single members."""
+    """A connected client, and the credentials for sending requests directly to members."""
 
     client: AsyncClient
     credentials: Any
@@ -35,10 +34,7 @@ class Connection(NamedTuple):
 
 
 def way_to(target: Target) -> Way:
-    """Return how to reach the cluster that the options name. Raises CommandError, BadRequestError.
-
-    A token is only ever sent to the cluster; nothing here prints it.
-    """
+    """Resolve the command-line options to a cluster's name, addresses and client token."""
     from dynamo_ray.cluster.connecting import Way, parse_addresses
     from dynamo_ray.profiles import load_profile
 
@@ -49,12 +45,12 @@ def way_to(target: Target) -> Way:
     name = name_of(target)
     profile = load_profile(name)
     if profile is None:
-        return Way(name)  # looked up in the Ray that RAY_ADDRESS names
+        return Way(name)  # will be looked up in the Ray cluster at RAY_ADDRESS
     return Way(name, ",".join(profile.addresses), token or profile.token)
 
 
 def name_of(target: Target) -> str:
-    """Default to `only_cluster`. Raises ClusterNotFoundError, BadRequestError."""
+    """Return the cluster name from --cluster or $DYNAMO_RAY_CLUSTER, or the only running one."""
     from dynamo_ray.cluster.running import only_cluster
 
     return target.cluster or only_cluster()
@@ -62,7 +58,7 @@ def name_of(target: Target) -> str:
 
 @asynccontextmanager
 async def connected(target: Target, members_only: bool = False) -> AsyncIterator[Connection]:
-    """Connect; `members_only` needs no coordinator. Raises CommandError or a DynamoError."""
+    """Yield a connection to the target cluster. With `members_only`, no coordinator need be up."""
     from dynamo_ray.cluster.connecting import credentials_of, open_with_token
 
     client, token = await open_with_token(way_to(target), members_only)
@@ -73,7 +69,7 @@ async def connected(target: Target, members_only: bool = False) -> AsyncIterator
 
 
 def _token_for(target: Target, addresses: list[str]) -> str:
-    """Return the token for an address: that of the named cluster, or of the one at this address."""
+    """Return the saved client token for --cluster, or else for the cluster at `addresses`."""
     from dynamo_ray.profiles import list_profiles, load_profile
 
     for name in [target.cluster] if target.cluster else list_profiles():

@@ -1,7 +1,7 @@
-"""Tables, colours, sizes and progress: the only file that decides how output looks.
+"""Formats the command line's output: tables, colours, sizes and progress bars.
 
-Data goes to stdout, messages and progress to stderr. Colours and the moving bar are for terminals;
-a pipe gets plain text, and NO_COLOR is honoured (no-color.org).
+Data goes to stdout; messages and progress go to stderr. Colours and progress bars are used only on
+terminals, and NO_COLOR is honoured (no-color.org).
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ CLEAR_SCREEN = "\x1b[H\x1b[2J"
 BAR_EVERY_S = 0.1
 LINE_EVERY_S = 5.0
 TICK_S = 0.5
-WINDOW_S = 30.0  # older speeds mislead: caches were cold, or a node was away
-SURE_AFTER_S = 2.0  # shorter tasks are over before anybody has read an estimate
+WINDOW_S = 30.0  # ignore older samples, which may reflect cold caches or a node that was down
+SURE_AFTER_S = 2.0  # shorter tasks finish before the user could read an estimate
 BAR_CELLS, FEWEST_CELLS = 30, 10
 
 
@@ -40,7 +40,7 @@ def styled(text: str, style: str, stream: TextIO | None = None) -> str:
 
 
 def say(text: str = "", style: str = "") -> None:
-    """Print a message for people on stderr."""
+    """Print a human-readable message on stderr, clearing any progress bar first."""
     Progress.clear()
     shown = text.encode(errors="backslashreplace").decode()  # a file's name may not be valid text
     print(styled(shown, style, sys.stderr) if style else shown, file=sys.stderr, flush=True)
@@ -48,7 +48,7 @@ def say(text: str = "", style: str = "") -> None:
 
 @contextmanager
 def log_printed(log: str) -> Iterator[None]:
-    """Print the messages of a logger on stderr during the block, instead of logging them."""
+    """Within the block, print the messages of the logger named `log` on stderr."""
 
     class Printer(logging.Handler):
         def emit(self, record: logging.LogRecord) -> None:
@@ -84,12 +84,16 @@ def table(
     right: frozenset[int],
     spare: Sequence[int] = (),
 ) -> list[str]:
-    """Align `right` columns to the right; drop `spare` ones, in order, on a narrow terminal."""
+    """Format a table as aligned lines of text, header first.
+
+    `right` holds the indexes of right-aligned columns. `spare` lists the columns to drop, in order,
+    until the table fits the terminal.
+    """
     shown = list(range(len(heads)))
     lines = _aligned(heads, rows, right, shown)
-    room = shutil.get_terminal_size().columns if sys.stdout.isatty() else None
+    width = shutil.get_terminal_size().columns if sys.stdout.isatty() else None
     for column in spare:
-        if room is None or max(map(len, lines)) <= room:
+        if width is None or max(map(len, lines)) <= width:
             break
         shown.remove(column)
         lines = _aligned(heads, rows, right, shown)
@@ -124,21 +128,21 @@ def _aligned(
 
 
 def size(count: float) -> str:
-    """Return a number of bytes for people: `11.2 MB`."""
+    """Format a byte count, for example as `11.2 MB`."""
     from dynamo_ray.watch.formatting import size as formatted
 
     return formatted(count)
 
 
 def duration(seconds: float) -> str:
-    """Return a length of time for people, rounded: `40 s`, `12 min`, `3 h 20 min`."""
+    """Format a rounded duration, for example as `40 s`, `12 min` or `3 h 20 min`."""
     from dynamo_ray.watch.formatting import duration as formatted
 
     return formatted(seconds)
 
 
 def as_text(value: bytes) -> dict[str, str]:
-    """Return bytes as a JSON field: `utf8` with the text if they are UTF-8, else `base64`."""
+    """Return `{"utf8": text}` if `value` is valid UTF-8, otherwise `{"base64": encoded}`."""
     try:
         return {"utf8": value.decode()}
     except UnicodeDecodeError:
@@ -146,7 +150,7 @@ def as_text(value: bytes) -> dict[str, str]:
 
 
 def named(name: str, value: bytes) -> dict[str, str]:
-    """Return bytes as a JSON field: `name` with the text if they are UTF-8, else `name_base64`."""
+    """Return `{name: text}` if `value` is valid UTF-8, otherwise `{name + "_base64": encoded}`."""
     try:
         return {name: value.decode()}
     except UnicodeDecodeError:
@@ -171,9 +175,9 @@ def glimpse(value: bytes, width: int = 60) -> str:
 def seconds_left(
     seen: deque[tuple[float, float]], total: float, done: float, now_s: float
 ) -> float | None:
-    """Estimate the remaining time from the recent speed; None while that is unknown.
+    """Estimate a task's remaining seconds from its recent speed, or return None if unknown.
 
-    `seen` has the earlier times and what was done then; this call adds the present ones.
+    `seen` holds earlier (time, amount done) samples. This call appends the current sample.
     """
     if done < seen[-1][1]:  # the task began again, or has more to do than expected
         seen.clear()
@@ -187,46 +191,45 @@ def seconds_left(
 
 
 class Progress:
-    """Progress on stderr: a bar, or plain lines without a terminal. A total of 0 is unknown."""
+    """Reports progress on stderr, as a bar or as plain lines. `total` is 0 if it is unknown."""
 
     _drawn = False
 
     def __init__(self, label: str, total: float) -> None:
         self._label = label
         self._total = total
-        self._moving = sys.stderr.isatty()
-        self._begun = time.monotonic()
-        self._next = self._begun + (0 if self._moving else LINE_EVERY_S)
-        self._seen = deque([(self._begun, 0.0)])
+        self._is_tty = sys.stderr.isatty()
+        self._started = time.monotonic()
+        self._next = self._started + (0 if self._is_tty else LINE_EVERY_S)
+        self._seen = deque([(self._started, 0.0)])
         self._cells = BAR_CELLS
 
     def at(self, done: float, text: str, *, now: bool = False) -> None:
-        """Show that `done` of the total is done, with some text. Most calls draw nothing."""
+        """Report that `done` units are complete. Redraws are rate-limited unless `now` is true."""
         time_now = time.monotonic()
         if time_now < self._next and not now:
             return
-        self._next = time_now + (BAR_EVERY_S if self._moving else LINE_EVERY_S)
+        self._next = time_now + (BAR_EVERY_S if self._is_tty else LINE_EVERY_S)
         if 0 < done < self._total:
             left_s = seconds_left(self._seen, self._total, done, time_now)
             text = text if left_s is None else f"{duration(left_s)} left, {text}"
         share = min(1.0, done / self._total) if self._total else None
-        if self._moving:
+        if self._is_tty:
             self._draw(share, text)
         else:
             say(f"{self._label}: {'' if share is None else f'{share:4.0%} '}{text}")
 
     def _draw(self, share: float | None, text: str) -> None:
-        """Draw the text, and the bar in the space that the text leaves."""
-        room = shutil.get_terminal_size().columns - 1 - len(self._label) - 1
+        width = shutil.get_terminal_size().columns - 1 - len(self._label) - 1
         line = f"{self._label} "
         if share is not None:
             text = f" {share:4.0%} {text}"
             # The bar only shrinks: a bar that changes its length with each digit is hard to read.
-            self._cells = max(FEWEST_CELLS, min(self._cells, room - len(text)))
+            self._cells = max(FEWEST_CELLS, min(self._cells, width - len(text)))
             filled = round(share * self._cells)
             line += styled("━" * filled, "green", sys.stderr) + "─" * (self._cells - filled)
-            room -= self._cells
-        sys.stderr.write(f"\r\x1b[K{line}{text[: max(0, room)]}")
+            width -= self._cells
+        sys.stderr.write(f"\r\x1b[K{line}{text[: max(0, width)]}")
         sys.stderr.flush()
         Progress._drawn = True
 
@@ -238,7 +241,6 @@ class Progress:
 
     @classmethod
     def clear(cls) -> None:
-        """Remove the bar, so that the next message begins on an empty line."""
         if cls._drawn:
             sys.stderr.write("\r\x1b[K")
             sys.stderr.flush()
@@ -246,19 +248,19 @@ class Progress:
 
     @property
     def seconds(self) -> float:
-        return time.monotonic() - self._begun
+        return time.monotonic() - self._started
 
 
 @contextmanager
 def ticking(what: str) -> Iterator[None]:
-    """Show how long the block has been running, for work with unknown progress."""
+    """Show the elapsed time on stderr while the block runs, labelled with `what`."""
     is_done = threading.Event()
 
-    def tell() -> None:
+    def tick() -> None:
         while not is_done.wait(TICK_S):
             progress.at(0, f"for {progress.seconds:.0f} s")
 
-    ticker = threading.Thread(target=tell, daemon=True)
+    ticker = threading.Thread(target=tick, daemon=True)
     with Progress(what, 0) as progress:
         ticker.start()
         try:

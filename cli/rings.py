@@ -1,4 +1,4 @@
-"""ring and ring plan: who owns the partitions, and what a change of nodes would move."""
+"""The `ring` and `ring plan` commands, which show partition ownership and preview changes to it."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ async def ring(
     every: bool = flag("Also show the owners of each partition.", "--all"),
     as_json: bool = JSON,
 ) -> None:
-    """Show how many copies of partitions each node owns."""
+    """Show how many partition replicas each node owns."""
     async with connected(target) as connection:
         charter = connection.client.session.charter
         placed = connection.client.session.placement().ring
@@ -92,7 +92,7 @@ async def plan(
     ),
     as_json: bool = JSON,
 ) -> None:
-    """Show what a change of nodes would move, and whether that is safe. Changes nothing."""
+    """Preview which data a membership change would move, and whether the change is safe."""
 
     def show(shown: dict[str, Any]) -> None:
         if as_json:
@@ -109,33 +109,32 @@ async def shown_plan(
     forced: bool = False,
     show: Callable[[dict[str, Any]], None] = lambda shown: show_plan(shown, render.say),
 ) -> dict[str, Any]:
-    """Show what a change of nodes would move. Raises what prevents it.
+    """Compute a membership change with `planner`, print the plan, and return it as a dict.
 
-    Raises UnsafeChangeError if the change is not safe, unless `forced`.
+    Raises UnsafeChangeError if the change is unsafe, unless `forced` is true.
     """
     from dynamo_ray.cluster.node_plans import check_safety
 
     async with connected(target, members_only=True) as connection:
-        placed = connection.client.session.placement().ring
-        known = await connection.status()
-    made = planner(placed, _states(known))
-    shown = _described(made, known)
+        current = connection.client.session.placement().ring
+        status = await connection.status()
+    planned = planner(current, _states(status))
+    shown = _described(planned, status)
     show(shown)
-    check_safety(made, _states(known), known.w, forced)
+    check_safety(planned, _states(status), status.w, forced)
     return shown
 
 
-def _states(known: Status) -> dict[str, str]:
-    return {node.name: node.state for node in known.nodes}
+def _states(status: Status) -> dict[str, str]:
+    return {node.name: node.state for node in status.nodes}
 
 
 def _planner_of(add: Sequence[str], remove: Sequence[str], replace: Sequence[str]) -> Planner:
-    """Return one planner for all changes that the options name."""
     from dynamo_ray.core.membership.plan import PlanError, plan
 
     def planner(placed: Ring, states: Mapping[str, str]) -> Plan:
         try:
-            added = [_newcomer(text, placed) for text in add]
+            added = [_parse_new_member(text, placed) for text in add]
             replaced = dict(_replacement(text, placed) for text in replace)
             return plan(placed, added, remove, replaced)
         except PlanError as error:
@@ -144,8 +143,8 @@ def _planner_of(add: Sequence[str], remove: Sequence[str], replace: Sequence[str
     return planner
 
 
-def _newcomer(text: str, placed: Ring) -> Member:
-    """Parse NAME, NAME:ZONE or NAME:ZONE:WEIGHT. The id is made up; a real node draws its own."""
+def _parse_new_member(text: str, placed: Ring) -> Member:
+    """Parse NAME[:ZONE[:WEIGHT]] into a ring member with a placeholder node id."""
     from dynamo_ray.cluster.node_plans import zone_among
     from dynamo_ray.core.membership.ring import Member
     from dynamo_ray.profiles import check_name
@@ -155,16 +154,16 @@ def _newcomer(text: str, placed: Ring) -> Member:
     try:
         share = float(weight or 1)
     except ValueError as error:
-        message = f"--add {text}: the weight {weight!r} is no number"
+        message = f"--add {text}: the weight {weight!r} is not a number"
         raise UsageError(message) from error
     try:
-        return Member(_made_up_id(name), check_name(name), zone_among(placed, zone), share)
+        return Member(_placeholder_id(name), check_name(name), zone_among(placed, zone), share)
     except ValueError as error:
         raise UsageError(f"--add {text}: {error}") from error
 
 
 def _replacement(text: str, placed: Ring) -> tuple[str, Member]:
-    """Parse OLD:NEW. The new node gets the zone and the weight of the old one."""
+    """Parse OLD:NEW into the old node's name and a new member with the same zone and weight."""
     from dataclasses import replace as changed
 
     from dynamo_ray.profiles import check_name
@@ -173,25 +172,27 @@ def _replacement(text: str, placed: Ring) -> tuple[str, Member]:
     known = {member.name: member for member in placed.members}
     if not new or old not in known:
         named = ", ".join(sorted(known))
-        raise UsageError(f"--replace {text}: OLD:NEW, OLD one of {named}")
-    return old, changed(known[old], node=_made_up_id(new), name=check_name(new))
+        raise UsageError(f"--replace {text}: expected OLD:NEW, where OLD is one of {named}")
+    return old, changed(known[old], node=_placeholder_id(new), name=check_name(new))
 
 
-def _made_up_id(name: str) -> bytes:
+def _placeholder_id(name: str) -> bytes:
     from hashlib import blake2b
 
     return blake2b(name.encode(), digest_size=8).digest()
 
 
-def _described(made: Plan, known: Status) -> dict[str, Any]:
-    """Return the plan for people; bytes are estimated from what each node holds now."""
+def _described(planned: Plan, status: Status) -> dict[str, Any]:
+    """Convert a plan to a dict for display, with an estimate of the bytes to move."""
     from dynamo_ray.cluster.node_plans import living
     from dynamo_ray.core.membership.ring import by_name
 
-    members = {m.node: m for placed in (made.before, made.after) for m in placed.members}
-    up = living(made.before, _states(known))
-    gives, gets = (Counter(getattr(m, who) for m in made.moves) for who in ("giver", "receiver"))
-    a_copy = _bytes_a_copy(made, known)
+    members = {m.node: m for placed in (planned.before, planned.after) for m in placed.members}
+    up = living(planned.before, _states(status))
+    gives, gets = (
+        Counter(getattr(m, role) for m in planned.moves) for role in ("giver", "receiver")
+    )
+    copy_bytes = _bytes_per_copy(planned, status)
     nodes: list[dict[str, Any]] = [
         {
             "name": members[node].name,
@@ -200,29 +201,28 @@ def _described(made: Plan, known: Status) -> dict[str, Any]:
             "after": after,
             "gives": gives[node],
             "gets": gets[node],
-            "gets_bytes": round(gets[node] * a_copy),
+            "gets_bytes": round(gets[node] * copy_bytes),
         }
         for node, (before, after) in sorted(
-            made.copies().items(), key=lambda one: by_name(members[one[0]])
+            planned.copies().items(), key=lambda one: by_name(members[one[0]])
         )
     ]
     return {
         "schema": "dynamo_ray.ring_plan/1",
-        "name": known.name,
-        "copies": len(made.before.slots),
-        "moves": len(made.moves),
-        "bytes": round(len(made.moves) * a_copy),
+        "name": status.name,
+        "copies": len(planned.before.slots),
+        "moves": len(planned.moves),
+        "bytes": round(len(planned.moves) * copy_bytes),
         "nodes": nodes,
-        "w": known.w,
-        "unsafe_partitions": list(made.weak(up, known.w)),
+        "w": status.w,
+        "unsafe_partitions": list(planned.weak(up, status.w)),
     }
 
 
-def _bytes_a_copy(made: Plan, known: Status) -> float:
-    """Return the average size of a partition's copy on the nodes that answer."""
-    names = {m.name: m.node for m in made.before.members}
-    copies = made.copies()
-    answering: list[NodeStatus] = [node for node in known.nodes if node.pid]
+def _bytes_per_copy(planned: Plan, status: Status) -> float:
+    names = {m.name: m.node for m in planned.before.members}
+    copies = planned.copies()
+    answering: list[NodeStatus] = [node for node in status.nodes if node.pid]
     slots = sum(copies[names[node.name]][0] for node in answering)
     return sum(node.bytes for node in answering) / slots if slots else 0.0
 

@@ -1,4 +1,4 @@
-"""get --prefix: print the keys that begin with a text, and their values."""
+"""Implements `get --prefix`, which prints all keys with a given prefix and their values."""
 
 from __future__ import annotations
 
@@ -25,17 +25,17 @@ DEGRADED = "fewer owners than R answered; this is what they and stand-ins hold"
 
 
 async def get(reading: Reading, quorum: Quorum, target: Target, exact: bool, as_json: bool) -> None:
-    """Print all concurrent values with --all; else such keys raise CommandError at the end."""
+    """Print every key that starts with `reading.prefix`, with its value."""
     prefix, every = reading.prefix or "", reading.every
-    terms = {} if exact else {"r": reading.r}
-    is_empty, is_degraded, unclear = True, False, 0
+    options = {} if exact else {"r": reading.r}
+    is_empty, is_degraded, ambiguous = True, False, 0
     conflicts: list[bytes] = []
     async with connected(target) as connection:
         client = connection.client.with_options(strict=quorum.strict)
         space: Any = client.exact if exact else client
         with suppress(BrokenPipeError):  # the reader has closed the pipe
             async for key, found in space.scan(
-                key_bytes(prefix), timeout_s=quorum.timeout, **terms
+                key_bytes(prefix), timeout_s=quorum.timeout, **options
             ):
                 is_empty = False
                 values = [found.value] if exact else found.values
@@ -46,29 +46,29 @@ async def get(reading: Reading, quorum: Quorum, target: Target, exact: bool, as_
                     shown = exactly.found_as_json if exact else found_as_json
                     render.show_json(shown(key, found), pretty=False)
                 elif len(values) == 1 or every:
-                    unclear += _show(key, values)
+                    ambiguous += _show(key, values)
     if is_degraded:
         render.say(f"degraded: of some keys {DEGRADED}", "yellow")
-    if unclear:
-        message = f"note: values with several lines, or keys with a tab ({unclear:,})"
+    if ambiguous:
+        message = f"note: values with several lines, or keys with a tab ({ambiguous:,})"
         render.say(f"{message}; --json keeps them apart", "yellow")
     if is_empty:
         raise CommandError(Exit.NOT_FOUND, prefixes.none_of(prefix, exact))
     if conflicts:
         raise CommandError(
             Exit.CONFLICT,
-            f"keys with several concurrent values: {len(conflicts):,}, "
-            f"{render.glimpse(conflicts[0])!r} for example; --all prints them",
+            f"{len(conflicts):,} key(s) have several concurrent values, for example "
+            f"{render.glimpse(conflicts[0])!r}; use --all to print them",
         )
 
 
 def _show(key: bytes, values: Sequence[bytes]) -> int:
-    """Cut values to a terminal's width; return how many lines a program would misread."""
+    """Print one line per value; return how many lines a stray tab or newline makes ambiguous."""
     if sys.stdout.isatty():
         name = prefixes.printable(key)
-        room = max(LEAST_CELLS, shutil.get_terminal_size().columns - len(name) - 2)
+        width = max(LEAST_CELLS, shutil.get_terminal_size().columns - len(name) - 2)
         for value in values:
-            render.show(f"{name}  {render.glimpse(value, room)}")
+            render.show(f"{name}  {render.glimpse(value, width)}")
         return 0
     for value in values:
         sys.stdout.buffer.write(b"%b\t%b\n" % (key, value))

@@ -1,10 +1,7 @@
-"""Draws what `dynamo-ray top` shows, as lines that fit a terminal. A pure function of the story.
+"""Renders the screen of `dynamo-ray top` as lines of text that fit a terminal.
 
-▲ n2 is down; reads and writes go on.                     the same sentence as on the page
-requests        4,146/s  ▆▆▆▆▆▆▆▆▆▂▆▆▆▆▆▆▆▆▆
-n1      up        1,380  ━━━━━━━━━━━━━━━━━━━              graphs and members share one axis
-n2      down          –  ━━━━━━━━━╳╳╳╳╳╳╳╳╳╳              of time: the last two minutes
-14:07:03  n2's process ended
+From top to bottom, the screen shows a health summary, graphs of the request rate and latency, a
+table of members, and recent events. The graphs and members share a time axis of up to two minutes.
 """
 
 from __future__ import annotations
@@ -26,7 +23,7 @@ SHOWN_S, SHORTEST_S, LATE_S = 120.0, 30.0, 2.0
 BLOCKS = "▁▂▃▄▅▆▇█"
 SIGNS = {"good": ("●", "green"), "heals": ("◆", "cyan"), "warn": ("▲", "yellow")}
 TROUBLE = ("✖", "red")
-# How each state of a member is drawn on the time axis, and its name in the table.
+# The character and style that represent each member state on the time axis.
 UP, GONE = ("━", "dim"), (" ", "")
 TRACKS = {"up": UP, "left": GONE, "removed": GONE, "down": ("╳", "red"), "silent": ("╳", "red")}
 OTHER = ("╱", "yellow")
@@ -39,7 +36,7 @@ ASCII = str.maketrans(
         **dict(zip("●◆▲✖━╳╱–…", "*+!x-X/-~", strict=True)),
     }
 )
-# The least width of the time axis; a wider terminal shows further columns instead.
+# Optional table columns are shown only if the time axis keeps at least this width.
 AXIS = 32
 UNKNOWN = "–"
 
@@ -49,7 +46,7 @@ Part = tuple[str, str]
 
 
 class Cell(NamedTuple):
-    """A column of the members' table. `what` names the number that may mark an outlier."""
+    """A column of the member table. `tell` formats a cell; `what` names its outlier metric."""
 
     head: str
     width: int
@@ -57,10 +54,10 @@ class Cell(NamedTuple):
     what: str = ""
 
 
-def _known(tell: Callable[[float], str], name: str) -> Callable[[Row], str]:
+def _known(format_number: Callable[[float], str], name: str) -> Callable[[Row], str]:
     def cell(row: Row) -> str:
         number = getattr(row, name)
-        return UNKNOWN if number is None else tell(number)
+        return UNKNOWN if number is None else format_number(number)
 
     return cell
 
@@ -96,14 +93,14 @@ ALWAYS = 2
 
 
 class Axis(NamedTuple):
-    """The time axis: the last `shown_s` seconds before `end`, in `width` characters."""
+    """A time axis, `width` characters wide, that covers the `shown_s` seconds before `end`."""
 
     end: float
     width: int
     shown_s: float
 
     def place(self, at: float) -> int:
-        """Return the character for a moment; below 0 if it is too long ago."""
+        """Return the character position of the time `at`, negative if it is before the axis."""
         return min(
             self.width - 1, math.floor((at - self.end) / self.shown_s * self.width) + self.width
         )
@@ -111,14 +108,14 @@ class Axis(NamedTuple):
     def spread(
         self, columns: Columns, name: str, join: Callable[[list[float]], float]
     ) -> list[float | None]:
-        """Join numbers by time into one for each character."""
+        """Resample the time series `name` to one value per character, aggregating with `join`."""
         found: list[list[float]] = [[] for _ in range(self.width)]
         for at, number in zip(columns["at"], columns[name], strict=True):
             if at is not None and number is not None and (place := self.place(at)) >= 0:
                 found[place].append(number)
         joined = [join(numbers) if numbers else None for numbers in found]
         late = math.ceil(LATE_S / self.shown_s * self.width)
-        for place, numbers in enumerate(found):  # between two readings the last value holds
+        for place, numbers in enumerate(found):  # fill short gaps with the previous value
             if not numbers:
                 known = (
                     at for at in range(place - 1, place - 1 - late, -1) if at >= 0 and found[at]
@@ -140,8 +137,8 @@ def picture(
     name_width = max(8, *(len(row.name) for row in story.members))
     cells, used = [], name_width + 2 + 10
     for place, cell in enumerate(CELLS):
-        has_room = width - used - cell.width - 4 >= max(AXIS, width // 3)
-        if place < ALWAYS or (has_room and any(cell.tell(row) != UNKNOWN for row in story.members)):
+        fits = width - used - cell.width - 4 >= max(AXIS, width // 3)
+        if place < ALWAYS or (fits and any(cell.tell(row) != UNKNOWN for row in story.members)):
             cells.append(cell)
             used += cell.width + 2
     shown_s = min(SHOWN_S, max(SHORTEST_S, story.at - story.began_at))
@@ -153,14 +150,14 @@ def picture(
     heads.append((f"  {began}{'now':>{max(4, axis.width - len(began))}}", "dim"))
     events = [*_events(story)]
     heals = [*_heals(story)][:3]
-    room = height - len(top) - 1 - len(heals) - min(len(events), 3) - 2
-    rows = _first(story.members, max(2, room))
+    free_lines = height - len(top) - 1 - len(heals) - min(len(events), 3) - 2
+    rows = _visible_members(story.members, max(2, free_lines))
     members = [_member(row, runs, axis, cells, name_width) for row in rows]
     if rest := len(story.members) - len(rows):
         members.append([(f"and {rest} more", "dim")])
     below = [*heals, *events]
-    room = height - len(top) - 1 - len(members) - 2
-    found = [*top, heads, *members, [], *below[: int(max(0, min(room, len(below))))]]
+    free_lines = height - len(top) - 1 - len(members) - 2
+    found = [*top, heads, *members, [], *below[: int(max(0, min(free_lines, len(below))))]]
     found = found[: int(min(height, len(found)))]
     if ascii_only:
         found = [[(text.translate(ASCII), style) for text, style in line] for line in found]
@@ -193,16 +190,16 @@ def _graphs(story: Story, columns: Columns, axis: Axis, used: int) -> Iterator[l
     reads, writes = (axis.spread(columns, name, _mean) for name in ("reads", "writes"))
     sums = [None if r is None else r + (w or 0) for r, w in zip(reads, writes, strict=True)]
     now = story.now
-    asked = UNKNOWN if now.reads is None else f"{now.reads + (now.writes or 0):,.0f}/s"
-    late = UNKNOWN if now.p99_s is None else latency(now.p99_s)
+    rate = UNKNOWN if now.reads is None else f"{now.reads + (now.writes or 0):,.0f}/s"
+    p99 = UNKNOWN if now.p99_s is None else latency(now.p99_s)
     for what, number, drawn, style in (
-        ("requests", asked, _sparks(sums, 0.0), "blue"),
-        ("99 % within", late, _sparks(_logs(axis.spread(columns, "p99_s", max))), "magenta"),
+        ("requests", rate, _sparkline(sums, 0.0), "blue"),
+        ("99 % within", p99, _sparkline(_logs(axis.spread(columns, "p99_s", max))), "magenta"),
     ):
         yield [(what, ""), (number.rjust(used - len(what)), "bold"), (f"  {drawn}", style)]
     failed = axis.spread(columns, "failed", max)
     if any(failed):
-        drawn = _sparks([number or None for number in failed], 0.0)
+        drawn = _sparkline([number or None for number in failed], 0.0)
         yield [("failed", ""), (f"{now.failed:,}".rjust(used - 6), "bold"), (f"  {drawn}", "red")]
 
 
@@ -211,30 +208,29 @@ def _mean(numbers: list[float]) -> float:
 
 
 def _logs(numbers: Sequence[float | None]) -> list[float | None]:
-    """Return the logarithms, because latencies differ by powers of ten."""
-    return [math.log(number) if number else None for number in numbers]
+    return [math.log(number) if number else None for number in numbers]  # latencies vary widely
 
 
-def _sparks(numbers: Sequence[float | None], least: float | None = None) -> str:
-    """Draw one block for each number; an unknown number stays empty."""
+def _sparkline(numbers: Sequence[float | None], least: float | None = None) -> str:
+    """Return a sparkline with one character per number, and a space for each None."""
     known = [number for number in numbers if number is not None]
     if not known:
         return ""
     low = min(known) if least is None else least
-    # Do not magnify small differences: a calm hour would look like a storm.
-    reach = max(max(known) - low, math.log(10) if least is None else 1.0)
+    # Use a minimum range, so that small fluctuations do not look like spikes.
+    span = max(max(known) - low, math.log(10) if least is None else 1.0)
     return "".join(
-        " " if number is None else BLOCKS[min(7, int((number - low) / reach * 7.99))]
+        " " if number is None else BLOCKS[min(7, int((number - low) / span * 7.99))]
         for number in numbers
     )
 
 
-def _first(members: Sequence[Row], room: float) -> list[Row]:
-    """Return the members that fit; if not all do, those in trouble come first."""
-    if len(members) <= room:
+def _visible_members(members: Sequence[Row], height: float) -> list[Row]:
+    """Return the members to show in `height` lines, preferring unhealthy ones if not all fit."""
+    if len(members) <= height:
         return list(members)
     order = sorted(members, key=lambda row: (row.state == "up", not row.odd))
-    return order[: int(room) - 1]
+    return order[: int(height) - 1]
 
 
 def _member(row: Row, runs: Runs, axis: Axis, cells: Sequence[Cell], name_width: int) -> list[Part]:
@@ -249,7 +245,7 @@ def _member(row: Row, runs: Runs, axis: Axis, cells: Sequence[Cell], name_width:
 
 
 def _track(runs: Sequence[Run], axis: Axis) -> list[Part]:
-    """Draw a member's states over time; even a short problem gets a whole character."""
+    """Draw a member's states along the time axis. Even a brief outage gets a whole character."""
     states = [""] * axis.width
     for place, run in enumerate(runs):
         until = runs[place + 1].at if place + 1 < len(runs) else axis.end

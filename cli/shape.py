@@ -1,4 +1,4 @@
-"""The options of `start`: the shape of a new cluster, and where it runs."""
+"""The options of `start`, which set a new cluster's size and settings and where it runs."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """An existing cluster keeps its shape."""
+    """The `start` options for a new cluster's size, quorums, durability, memory and encryption."""
 
     PANEL = "Shape"
 
@@ -24,27 +24,27 @@ class Shape:
         "Number of storage nodes.", min=1, show_default="5, or one on each machine"
     )
     nodes_per_machine: str | None = option(
-        "Storage nodes on each machine, instead of --nodes; `cores`: one for each core.",
+        "Number of storage nodes per machine, or `cores` for one per core. Replaces --nodes.",
         metavar="N|cores",
         empty=True,
     )
     n: int | None = option(
-        "Number of copies of each key.", min=1, show_default="3, or fewer --nodes"
+        "Number of copies of each key.", min=1, show_default="3, or --nodes if smaller"
     )
-    r: int | None = option("Answers that a read needs.", min=1, show_default="2")
-    w: int | None = option("Copies that a write needs.", min=1, show_default="2")
+    r: int | None = option("Number of replicas in a read quorum.", min=1, show_default="2")
+    w: int | None = option("Number of replicas in a write quorum.", min=1, show_default="2")
     coordinators: int | None = option(
         "Number of coordinators.",
         min=1,
         show_default="2, or half as many as nodes with --nodes-per-machine",
     )
     durability: str | None = option(
-        "memory, written (fsync each second) or synced (fsync before each answer).",
+        "Durability level: memory, written (fsync every second) or synced (fsync before replying).",
         metavar="LEVEL",
         show_default="written",
     )
     zones: str = option(
-        "Zones to put the nodes into, in turn; copies are spread over zones.",
+        "Zones to assign to the nodes, round-robin. Replicas are spread across zones.",
         default="",
         metavar="A,B,C",
     )
@@ -58,25 +58,29 @@ class Shape:
     )
 
     encrypt: str | None = option(
-        "Use TLS, with the cluster's secret (Python 3.13), with Ray's certificates, "
-        "or with those in DIR. You can change it at each start.",
+        "Enable TLS, using the cluster's secret (needs Python 3.13), Ray's certificates, "
+        "or the certificates in DIR. You can change it at each start.",
         metavar="secret|ray|DIR|off",
         show_default="off",
         empty=True,
     )
 
     def arguments(self, machines: Sequence[Machine] = ()) -> StartArguments:
-        """Return the options that were given, and the machines, for a new cluster."""
+        """Convert these options to the arguments for starting a cluster on `machines`."""
         from dynamo_ray.cluster.directory import StartArguments
 
         names = ("n", "r", "w", "partitions", "durability")
-        given = {name: getattr(self, name) for name in names}
-        settings = {name: value for name, value in given.items() if value is not None}
+        values = {name: getattr(self, name) for name in names}
+        settings = {name: value for name, value in values.items() if value is not None}
         zones = [zone for zone in self.zones.split(",") if zone.strip()]
-        each = self.nodes_per_machine or None
-        whole = int(each) if each and each.isdecimal() else each
-        later = self.node_memory or "", whole, self.encrypt or ""
-        return StartArguments(settings, self.nodes, zones, (), machines, *later)
+        per_machine_text = self.nodes_per_machine or None
+        per_machine = (
+            int(per_machine_text)
+            if per_machine_text and per_machine_text.isdecimal()
+            else per_machine_text
+        )
+        rest = self.node_memory or "", per_machine, self.encrypt or ""
+        return StartArguments(settings, self.nodes, zones, (), machines, *rest)
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,13 +91,13 @@ class Site:
         "The data directory; by default ~/.dynamo_ray/data/NAME.", metavar="DIR", empty=True
     )
     host: str | None = option(
-        "The address at which members listen, and which clients use.",
+        "The address that members listen on and clients connect to.",
         metavar="HOST",
         show_default="127.0.0.1, or each machine's own address",
         empty=True,
     )
     ray_address: str | None = option(
-        "The Ray cluster to use (or $RAY_ADDRESS). By default a Ray is started on this machine.",
+        "The Ray cluster to use (or $RAY_ADDRESS). By default, one is started on this machine.",
         metavar="HOST:PORT",
         empty=True,
     )

@@ -1,4 +1,4 @@
-"""sim run and sim soak: the deterministic simulator. Each seed is one run with faults."""
+"""The `sim run` and `sim soak` commands, which run the deterministic fault simulator."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ if TYPE_CHECKING:
 
 
 def run(
-    seed: Annotated[int, typer.Option(help="Chooses the run; the same seed is the same run.")],
+    seed: Annotated[int, typer.Option(help="Random seed. The same seed gives the same run.")],
     as_json: bool = JSON,
 ) -> None:
-    """Run one seed: a period of faults, then calm, then the checkers. Exit 1 if a checker fails."""
+    """Simulate a cluster under faults and check its history. Exits with code 1 on failure."""
     from dynamo_ray.sim.run import run_seed
 
     result = run_seed(seed)
@@ -50,20 +50,18 @@ def _result_as_json(result: Result) -> dict[str, Any]:
 
 
 def soak(
-    seeds: int = option("Number of seeds.", default=1000, min=1),
+    seeds: int = option("Number of simulations to run, one per seed.", default=1000, min=1),
     first: int = option("The first seed.", default=0),
-    jobs: int = option(
-        "Number of interpreters to use in parallel.", "--jobs", "-j", default=2, min=1
-    ),
+    jobs: int = option("Number of parallel worker processes.", "--jobs", "-j", default=2, min=1),
     as_json: bool = JSON,
 ) -> None:
-    """Run many seeds, some of them twice. Exit 1 if one failed, or its second run differed."""
+    """Run many simulations, repeating some to check determinism. Exits with code 1 on failure."""
     from dynamo_ray.sim.soak import soak as run_many
 
     def draw(found: Soak) -> None:
         rate = found.seeds / max(progress.seconds, 1e-3)
-        words = f"{found.seeds:,} of {seeds:,}, {rate:,.1f}/s, {len(found.failed)} failed"
-        progress.at(found.seeds, words)
+        text = f"{found.seeds:,} of {seeds:,}, {rate:,.1f}/s, {len(found.failed)} failed"
+        progress.at(found.seeds, text)
 
     with render.Progress("seeds", seeds) as progress:
         found = run_many(range(first, first + seeds), jobs, draw, clock=time.monotonic)

@@ -1,4 +1,4 @@
-"""staleness: measure how likely reads are to return old values."""
+"""The `staleness` command, which measures how likely reads are to return outdated values."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from .reach import connected
 if TYPE_CHECKING:
     from dynamo_ray.client.staleness import Chance, Staleness
 
-# Fewer probes say nothing about rare cases.
+# The minimum number of probes for a reliable result.
 ENOUGH = 100
 
 
@@ -22,9 +22,9 @@ async def staleness(
     ),
     as_json: bool = JSON,
 ) -> None:
-    """Show how likely a read is to miss a write, for each R and W, predicted and observed.
+    """Show the predicted and observed probability of a stale read, for each R and W.
 
-    Writes, reads and deletes 32 keys of its own, whose names begin with dynamo-ray:staleness.
+    Probes by writing, reading and deleting 32 keys with the prefix dynamo-ray:staleness.
     """
     async with connected(target) as (client, _):
         found = await client.staleness(for_s)

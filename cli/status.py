@@ -1,4 +1,4 @@
-"""status, where and version: show the state of the cluster, and where keys are stored."""
+"""The `status`, `where` and `version` commands: cluster health, key placement and releases."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 WHERE = 34
 HEAD_S = 0.5
-NO_MAJORITY = "the key can be neither read nor written until more of them are back"
+NO_MAJORITY = "the key cannot be read or written until more owners recover"
 HEADLESS = (
     "Ray's head at {0} does not answer: the cluster goes on, but members that end are not"
     " started again; when a break is possible, run `dynamo-ray stop {1}`, then"
@@ -31,17 +31,17 @@ HEADLESS = (
 async def status(
     target: Target,
     watch: float | None = option(
-        "Repeat after this time, until interrupted.", metavar="SECONDS", min=0.1
+        "Refresh at this interval until interrupted.", metavar="SECONDS", min=0.1
     ),
     as_json: bool = JSON,
 ) -> None:
-    """Show the state of the cluster, with a line per node. Exit 9 if it is degraded."""
+    """Show the cluster's health, with one line per node. Exits with code 9 if it is degraded."""
     import asyncio
 
     while True:
-        # Connect anew each time: an old view would show a restarted node as down.
+        # Reconnect each time, because an old view would show a restarted node as down.
         async with connected(target, members_only=True) as connection:
-            known, copies = await _look(connection)
+            known, copies = await _fetch_status(connection)
         headless = await _lost_head(known)
         if watch and sys.stdout.isatty() and not as_json:
             print(render.CLEAR_SCREEN, end="")
@@ -62,8 +62,8 @@ async def status(
         raise SystemExit(Exit.DEGRADED)
 
 
-async def _look(connection: Connection) -> tuple[Status, dict[int, int]]:
-    """Return the status, and the number of partitions by how many of their owners can be read."""
+async def _fetch_status(connection: Connection) -> tuple[Status, dict[int, int]]:
+    """Return the cluster status and a histogram, {number of readable owners: partition count}."""
     known = await connection.status()
     placed = connection.client.session.placement().ring
     names = {member.node: member.name for member in placed.members}
@@ -76,7 +76,7 @@ async def _look(connection: Connection) -> tuple[Status, dict[int, int]]:
 
 
 async def _lost_head(known: Status) -> str:
-    """Return the address of Ray's head if it does not accept connections; else an empty text."""
+    """Return the address of Ray's head node if connecting to it fails, else an empty string."""
     import asyncio
 
     from dynamo_ray.errors import BadRequestError
@@ -93,7 +93,7 @@ async def _lost_head(known: Status) -> str:
     try:
         async with asyncio.timeout(HEAD_S):
             _, writer = await asyncio.open_connection(host, int(port))
-    except TimeoutError:  # far away, or behind a firewall: unknown
+    except TimeoutError:  # inconclusive: the head may be slow or behind a firewall
         return ""
     except OSError:
         return profile.ray_address
@@ -115,8 +115,8 @@ def _show_status(known: Status, copies: dict[int, int]) -> None:
         render.show(line, "" if node.state == "up" else "yellow" if node.pid else "red")
     for one in known.coordinators:
         render.show(f"{one['name']}  {one['state']}  {one['address']}", "dim")
-    for sentence in _remarks(known, copies):
-        render.warn(sentence)
+    for remark in _remarks(known, copies):
+        render.warn(remark)
 
 
 def _encrypted(known: Status) -> str:
@@ -129,7 +129,6 @@ def _encrypted(known: Status) -> str:
 
 
 def _table(nodes: Sequence[NodeStatus]) -> list[str]:
-    """Return a line per node, under a head. A narrow terminal gets fewer columns than --json."""
     unused = set() if any(node.machine for node in nodes) else {"MACHINE"}
     unused |= set() if _have_exact(nodes) else {"EXACT"}
     heads = [one for one in COLUMNS if one not in unused]
@@ -178,7 +177,7 @@ def _remarks(known: Status, copies: dict[int, int]) -> list[str]:
             why = _trouble(known, node)
             remarks.append(f"{node.name} is {node.state}{why and f': {why}'}")
     for node in known.nodes:
-        remarks += _lacks(node)
+        remarks += _resource_warnings(node)
         if lacking := node.exact.get("without_votes", 0):
             remarks.append(
                 f"{node.name} does not vote on exact keys of {lacking:,} partitions yet: it copies "
@@ -193,7 +192,7 @@ def _remarks(known: Status, copies: dict[int, int]) -> list[str]:
             is_refused = up < known.n // 2 + 1 and _have_exact(known.nodes)
             remarks.append(
                 f"{partitions} partitions have {up} of {known.n} owners up: "
-                + _meaning(up, known.r, known.w)
+                + _availability(up, known.r, known.w)
                 + ", exact keys there are refused" * is_refused
             )
     waiting = sum(sum(node.hints.values()) for node in known.nodes)
@@ -214,19 +213,18 @@ def _remarks(known: Status, copies: dict[int, int]) -> list[str]:
 
 
 def _advice(nodes: Sequence[NodeStatus]) -> Iterator[str]:
-    """Yield each warning of the nodes once, with the names of the nodes that report it."""
-    whose: dict[str, list[str]] = {}
+    """Yield each distinct node warning once, prefixed with the nodes that report it."""
+    reporters: dict[str, list[str]] = {}
     for node in nodes:
-        for sentence in node.advice:
-            named = sentence.startswith(f"{node.name}: ")
-            text = sentence.removeprefix(f"{node.name}: ")
-            whose.setdefault(text, []).extend([node.name] * named)
-    for text, names in whose.items():
+        for warning in node.advice:
+            named = warning.startswith(f"{node.name}: ")
+            text = warning.removeprefix(f"{node.name}: ")
+            reporters.setdefault(text, []).extend([node.name] * named)
+    for text, names in reporters.items():
         yield f"{', '.join(names)}: {text}" if names else text
 
 
 def _versions(known: Status) -> list[str]:
-    """Report members that run different releases; releases before 0.4 do not report theirs."""
     runs: dict[str, list[str]] = {}
     for node in known.nodes:
         if node.pid:
@@ -250,14 +248,16 @@ def _encryption(known: Status) -> list[str]:
 
 
 def _names_by_encryption(known: Status) -> dict[bool, list[str]]:
-    """Return the names of the members that answer, by whether they use TLS."""
     members = [(node.name, node.tls) for node in known.nodes if node.pid]
     members += [(one["name"], one.get("tls", {})) for one in known.coordinators if one.get("epoch")]
-    return {is_so: [name for name, tls in members if bool(tls) is is_so] for is_so in (True, False)}
+    return {
+        encrypted: [name for name, tls in members if bool(tls) is encrypted]
+        for encrypted in (True, False)
+    }
 
 
 def _trouble(known: Status, node: NodeStatus) -> str:
-    """Return why a node is down, if it runs on this machine and the reason is known."""
+    """Return the reason why a node is down, or an empty string if it is unknown or not down."""
     from dynamo_ray.restarts import trouble
 
     if node.state != "down":
@@ -265,7 +265,7 @@ def _trouble(known: Status, node: NodeStatus) -> str:
     return str(node.tls.get("problem", "")) or trouble(known.name, node.name)
 
 
-def _of_disk(disk: dict[str, Any]) -> str:
+def _describe_disk(disk: dict[str, Any]) -> str:
     if not disk:
         return "its disk is full, or fails; free some space"
     free, reserve = disk["free"], disk["reserve"]
@@ -277,13 +277,13 @@ def _of_disk(disk: dict[str, Any]) -> str:
     return f"{what}; its log cannot be written, though there is room: check the disk"
 
 
-def _lacks(node: NodeStatus) -> Iterator[str]:
+def _resource_warnings(node: NodeStatus) -> Iterator[str]:
     if node.state == "read-only":
-        yield f"{node.name} takes no writes: {_of_disk(node.disk)}"
+        yield f"{node.name} takes no writes: {_describe_disk(node.disk)}"
     memory = node.memory
     if memory.get("is_nearly_full"):
-        used, bound = render.size(memory["used"]), render.size(memory["bound"])
-        text = f"{node.name} has {used} of {bound} of memory in use"
+        used, limit = render.size(memory["used"]), render.size(memory["bound"])
+        text = f"{node.name} has {used} of {limit} of memory in use"
         if node.state == "full":
             yield f"{text} and takes no new data: delete keys, or add nodes"
         elif memory.get("lasts_s") is None:
@@ -292,7 +292,7 @@ def _lacks(node: NodeStatus) -> Iterator[str]:
             yield f"{text}; at this growth it lasts {render.duration(memory['lasts_s'])}: add nodes"
 
 
-def _meaning(up: int, r: int, w: int) -> str:
+def _availability(up: int, r: int, w: int) -> str:
     reads = "reads go on" if up >= r else "reads may miss writes (degraded) or be unavailable"
     writes = "writes go on" if up >= w else "writes need stand-ins"
     return f"{reads}, {writes}"
@@ -301,16 +301,17 @@ def _meaning(up: int, r: int, w: int) -> str:
 async def where(key: Key, target: Target, exact: bool = EXACT, as_json: bool = JSON) -> None:
     """Show where KEY is stored: its partition, its owners and their stand-ins.
 
-    With --exact, show which version each owner has accepted. Exit 9 if one of them does not vote.
+    With --exact, shows the version that each owner has accepted, and exits with code 9 if any owner
+    is not voting.
     """
     from dynamo_ray.errors import KeyTooLargeError
 
     async with connected(target) as connection:
-        most = connection.client.session.charter.settings.limits.key_bytes
-        if not 1 <= len(key_bytes(key)) <= most:
-            raise KeyTooLargeError(most, len(key_bytes(key)))
+        limit = connection.client.session.charter.settings.limits.key_bytes
+        if not 1 <= len(key_bytes(key)) <= limit:
+            raise KeyTooLargeError(limit, len(key_bytes(key)))
         if exact:
-            from dynamo_ray.admin.votes import votes_on  # slow
+            from dynamo_ray.admin.votes import votes_on  # slow to import
 
             session, credentials = connection.client.session, connection.credentials
             _show_votes(key, *await votes_on(session, credentials, key_bytes(key)), as_json)
@@ -336,16 +337,16 @@ def _show_votes(key: str, partition: int, votes: list[Vote], as_json: bool) -> N
     else:
         render.show(f"partition  {partition}")
         for one in votes:
-            render.show(f"{one.name:<9}  {_of_vote(one)}")
+            render.show(f"{one.name:<9}  {_describe_vote(one)}")
     if voting < needed:
-        message = f"{voting} of {len(votes)} owners vote, and {needed} are needed: {NO_MAJORITY}"
+        message = f"{voting} of {len(votes)} owners vote, and {needed} are needed; {NO_MAJORITY}"
         raise CommandError(Exit.DEGRADED, message)
     if voting < len(votes):
         render.say(f"{voting} of {len(votes)} owners vote, which is enough", "yellow")
         raise SystemExit(Exit.DEGRADED)
 
 
-def _of_vote(one: Vote) -> str:
+def _describe_vote(one: Vote) -> str:
     if one.version is None:
         return "does not answer"
     message = f"version {one.version}" if one.version else "nothing"

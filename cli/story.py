@@ -1,10 +1,10 @@
-"""The steps of the demo, each measured: load while a node dies, recover, compare, merge a cart.
+"""The steps of the demo, and their measurements.
 
-    load ──► at a third: kill -9 ──► go on writing (stand-ins, hints) ──► the node is back
-         ──► its hints are delivered ──► read everything, compare SHA-256 ──► two writers, one cart
+The demo loads a folder and kills a node a third of the way through. After the node has recovered,
+it verifies every value by SHA-256, then merges two concurrent updates to a shopping cart.
 
-One writer waits for each answer before its next request, so its longest wait is a pause that a user
-would have felt. No request is ever repeated: one that fails counts as failed.
+A single writer sends one request at a time and never retries, so the measured pauses and failures
+are those that a user would see.
 """
 
 from __future__ import annotations
@@ -74,10 +74,10 @@ class Measures:
 
 
 class Narrator:
-    """Prints the steps on stderr with the time; actions also go to `note`, for the live page."""
+    """Prints timestamped demo steps on stderr. `do` also sends the step to the live page."""
 
     def __init__(self, begun: float) -> None:
-        self._begun = begun
+        self._started = begun
         self.note: Callable[[str], None] = lambda sentence: None
 
     def do(self, sentence: str) -> None:
@@ -86,7 +86,7 @@ class Narrator:
 
     def tell(self, sentence: str, took_s: float | None = None) -> None:
         took = f"  ({took_s:.1f} s)" if took_s is not None else ""
-        render.say(f"[{time.monotonic() - self._begun:5.1f} s] {sentence}{took}")
+        render.say(f"[{time.monotonic() - self._started:5.1f} s] {sentence}{took}")
 
 
 class Story:
@@ -95,15 +95,15 @@ class Story:
     ) -> None:
         self._addresses, self._token = addresses, token
         self._folder, self._narrator = folder, narrator
-        self._chance = random.Random(seed)
+        self._random = random.Random(seed)
         self._sums: dict[bytes, bytes] = {}
         self._refused = ""
         self._killed_at = 0.0
-        self._back = asyncio.Event()
+        self._recovered = asyncio.Event()
         self.measures = Measures()
 
     async def play(self) -> Measures:
-        """Poll the cluster from the kill to the delivery of the hints."""
+        """Run all steps of the demo and return the measurements."""
         client = await self._connect()
         watcher: asyncio.Task[None] | None = None
         try:
@@ -118,12 +118,12 @@ class Story:
         return self.measures
 
     async def _load(self, client: AsyncClient) -> asyncio.Task[None]:
-        """Write every file; at a third of the bytes, kill a node and go on."""
+        """Load all files, killing a node partway through. Return the task that monitors it."""
         source = Folder(self._folder, Bounds(), SKIPPED)
         self._narrator.do(f"loading {self._folder}, {render.size(source.total)}")
         progress = render.Progress("loading", source.total)
         watcher: asyncio.Task[None] | None = None
-        begun = time.monotonic()
+        started = time.monotonic()
         for batch in self._batches(source):
             await self._put(client, batch)
             found = self.measures
@@ -132,7 +132,7 @@ class Story:
                 progress.clear()
                 watcher = await self._kill_one()
         progress.clear()
-        self.measures.load_s = round(time.monotonic() - begun, 3)
+        self.measures.load_s = round(time.monotonic() - started, 3)
         self._narrator.tell(
             f"loaded {self.measures.objects:,} objects, {render.size(self.measures.bytes)}; "
             f"{self.measures.refused} refused, {self.measures.failed_requests} requests failed",
@@ -160,27 +160,27 @@ class Story:
     async def _put(self, client: AsyncClient, batch: dict[Any, bytes]) -> None:
         from dynamo_ray.errors import BatchError
 
-        begun = time.monotonic()
+        started = time.monotonic()
         written: Any = batch
         try:
             await client.put_many(batch)
         except BatchError as error:
             written = error.results
-            self._note_failures(error)
-        pause = time.monotonic() - begun
+            self._record_failures(error)
+        pause = time.monotonic() - started
         self.measures.longest_pause_s = max(self.measures.longest_pause_s, round(pause, 4))
         self.measures.requests += len(batch)
         self.measures.objects += len(written)
         self.measures.bytes += sum(len(batch[key]) for key in written)
         self._sums.update((key, sha256(batch[key]).digest()) for key in written)
 
-    def _note_failures(self, error: Any) -> None:
+    def _record_failures(self, error: Any) -> None:
         self.measures.failed_requests += len(error.failures)
         kept = [f"{key!r}: {why}" for key, why in error.failures.items()]
         self.measures.failures += kept[: max(0, 10 - len(self.measures.failures))]
 
     async def _kill_one(self) -> asyncio.Task[None]:
-        victim = self._chance.choice([node for node in (await self._look()).nodes if node.pid])
+        victim = self._random.choice([node for node in (await self._status()).nodes if node.pid])
         os.kill(victim.pid, signal.SIGKILL)
         self._killed_at = time.monotonic()
         self.measures.killed = victim.name
@@ -188,27 +188,27 @@ class Story:
         return asyncio.create_task(self._watch(victim))
 
     async def _watch(self, victim: NodeStatus) -> None:
-        """Note when others suspect the node, when it is back, and when its hints are delivered."""
+        """Poll the cluster to time the killed node's detection, restart and hinted handoff."""
         measures = self.measures
-        while not self._back.is_set():
-            known = await self._look()
+        while not self._recovered.is_set():
+            status = await self._status()
             since = round(time.monotonic() - self._killed_at, 3)
-            node = next(one for one in known.nodes if one.name == victim.name)
-            hints = sum(one.hints.get(victim.name, 0) for one in known.nodes)
+            node = next(one for one in status.nodes if one.name == victim.name)
+            hints = sum(one.hints.get(victim.name, 0) for one in status.nodes)
             if measures.suspected_s < 0 and node.pid != victim.pid and node.state != "up":
                 measures.suspected_s = since
                 self._narrator.tell(f"{victim.name} is {node.state}: others stand in for it", since)
             if hints and not measures.most_hints:
-                keepers = [one.name for one in known.nodes if victim.name in one.hints]
+                keepers = [one.name for one in status.nodes if victim.name in one.hints]
                 self._narrator.tell(
                     f"hints for {victim.name} are kept by {', '.join(keepers)}", since
                 )
             measures.most_hints = max(measures.most_hints, hints)
             if node.state == "up" and node.pid != victim.pid:
-                self._note_back(node, hints, since)
+                self._record_recovery(node, hints, since)
             await asyncio.sleep(LOOK_EVERY_S)
 
-    def _note_back(self, node: NodeStatus, hints: int, since: float) -> None:
+    def _record_recovery(self, node: NodeStatus, hints: int, since: float) -> None:
         if self.measures.recovery_s < 0:
             self.measures.recovery_s = since
             self.measures.recovery = dict(node.recovery)
@@ -221,10 +221,10 @@ class Story:
             most = self.measures.most_hints
             self._narrator.tell(f"all hints are delivered (at most {most:,} were kept)", since)
             self.measures.hints_home_s = since
-            self._back.set()
+            self._recovered.set()
 
-    async def _look(self) -> Status:
-        """Connect anew each time, because a restarted node has another address."""
+    async def _status(self) -> Status:
+        """Return the cluster's status. Reconnects, because a restarted node has a new address."""
         from dynamo_ray.admin.status import status
         from dynamo_ray.cluster.connecting import credentials_of
 
@@ -235,13 +235,12 @@ class Story:
             await client.close(0)
 
     async def _recover(self, watcher: asyncio.Task[None]) -> None:
-        """Wait, for a limited time, until the node serves and has received its hints."""
-        waiting = asyncio.create_task(self._back.wait())
+        waiting = asyncio.create_task(self._recovered.wait())
         await asyncio.wait(
             {waiting, watcher}, timeout=RECOVERY_MOST_S, return_when=asyncio.FIRST_COMPLETED
         )
         waiting.cancel()
-        if self._back.is_set():
+        if self._recovered.is_set():
             return
         if watcher.done():
             watcher.result()
@@ -251,12 +250,12 @@ class Story:
         keys = list(self._sums)
         self._narrator.do(f"reading all {len(keys):,} objects back")
         progress = render.Progress("reading", len(keys))
-        begun = time.monotonic()
+        started = time.monotonic()
         for at in range(0, len(keys), READ_KEYS):
             await self._compare_some(client, keys[at : at + READ_KEYS])
             progress.at(at, f"{at:,} of {len(keys):,}")
         progress.clear()
-        self.measures.compare_s = round(time.monotonic() - begun, 3)
+        self.measures.compare_s = round(time.monotonic() - started, 3)
         same = len(keys) - self.measures.lost
         self._narrator.tell(
             f"{same:,} of {len(keys):,} have the same SHA-256", self.measures.compare_s
@@ -269,7 +268,7 @@ class Story:
         try:
             found: Any = await client.get_many(keys)
         except BatchError as error:
-            self._note_failures(error)
+            self._record_failures(error)
             found = error.results
         for key in keys:
             values = found[key].values if key in found else ()
@@ -277,7 +276,7 @@ class Story:
                 self.measures.lost += 1
 
     async def _shop(self, client: AsyncClient) -> None:
-        """Let two writers change a cart that both have read, and merge the resulting carts."""
+        """Update one shopping cart from two clients concurrently, then merge the siblings."""
         from dynamo_ray.resolvers import union_of_sets
 
         other = await self._connect()

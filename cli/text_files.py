@@ -1,6 +1,6 @@
-"""Opens a file or the standard input: unpacks gzip, and decodes text.
+"""Opens a file or standard input for `load`, decompressing gzip and decoding text.
 
-Byte-order marks are detected. Other text is UTF-8, unless the user names an encoding.
+Text is read as UTF-8, unless it has a byte-order mark or the user specifies an encoding.
 """
 
 from __future__ import annotations
@@ -17,48 +17,48 @@ from pathlib import Path
 from typing import Any, BinaryIO, cast
 
 from .exits import CommandError, Exit, UsageError
-from .items import WHICH_ENCODING, Bounds
+from .items import SET_ENCODING, Bounds
 
 STANDARD_INPUT = Path("-")
-ENOUGH = 5  # bytes that show the format; a pipe may give fewer at first
+ENOUGH = 5  # bytes needed to detect the format; the first read of a pipe may return fewer
 BUFFER_BYTES = 64 * 1024
 GZIP = b"\x1f\x8b"
 MARKS = (
     (codecs.BOM_UTF8, "utf-8-sig"),
-    (codecs.BOM_UTF32_LE, "utf-32"),  # before UTF-16, whose mark is the beginning of this one
+    (codecs.BOM_UTF32_LE, "utf-32"),  # check first, because the UTF-16 BOM is a prefix of this one
     (codecs.BOM_UTF32_BE, "utf-32"),
     (codecs.BOM_UTF16_LE, "utf-16"),
     (codecs.BOM_UTF16_BE, "utf-16"),
 )
-PARQUET = b"PAR1\x15"  # the last byte distinguishes it from text that begins with PAR1
-ARROW = "Arrow: save it as Parquet, in Python with pyarrow.parquet.write_table"
+PARQUET = b"PAR1\x15"  # the fifth byte rules out text that happens to begin with PAR1
+ARROW = "an Arrow file; save it as Parquet, for example with pyarrow.parquet.write_table"
 NO_TEXT = {
-    PARQUET: "Parquet: --format parquet reads it",
+    PARQUET: "a Parquet file; use --format parquet",
     b"ARROW1\0\0": ARROW,
     b"\xff\xff\xff\xff": ARROW,
-    b"PK\x03\x04": "an Excel workbook or a zip: save it as CSV UTF-8, or unpack it",
-    b"\xd0\xcf\x11\xe0": "an old Excel workbook: save it as CSV",
-    b"BZh91AY&SY": "packed with bzip2: unpack it, `bunzip2 -c FILE | dynamo-ray load - …`",
-    b"\xfd7zXZ\x00": "packed with xz: unpack it, `xz -dc FILE | dynamo-ray load - …`",
-    b"\x28\xb5\x2f\xfd": "packed with zstd: unpack it, `zstd -dc FILE | dynamo-ray load - …`",
+    b"PK\x03\x04": "an Excel workbook or a zip archive; save it as CSV UTF-8, or unzip it",
+    b"\xd0\xcf\x11\xe0": "an old Excel workbook; save it as CSV",
+    b"BZh91AY&SY": "bzip2 data; use `bunzip2 -c FILE | dynamo-ray load - …`",
+    b"\xfd7zXZ\x00": "xz data; use `xz -dc FILE | dynamo-ray load - …`",
+    b"\x28\xb5\x2f\xfd": "zstd data; use `zstd -dc FILE | dynamo-ray load - …`",
 }
-# Matches a whole quoted cell; a quote within a cell does not begin one.
+# Matches a whole quoted cell, but not a quote in the middle of an unquoted cell.
 QUOTED = re.compile(r'(?<![^,;|\t\r\n])"(?:[^"]|"")*"(?![^,;|\t\r\n])')
 WORD = re.compile(r"\w+")
 BYTE_ORDER_MARK = "\ufeff"
-DOS_END = "\x1a"  # programs of DOS end a file with it
+DOS_END = "\x1a"  # the end-of-file character of DOS programs
 
 
 class EndlessRowError(Exception):
-    """Raised when a row does not end within the limit."""
+    """Raised when an input row is so long that the reader gives up looking for its end."""
 
 
-# The errors of reading a packed, damaged or endless file.
+# Errors raised by reading an unreadable, corrupt or truncated file.
 DAMAGED = (OSError, EOFError, zlib.error, EndlessRowError)
 
 
 def _marked(error: UnicodeError) -> tuple[str, int]:
-    """Decode invalid bytes to characters that no text has, so that only their rows are refused."""
+    """Codec error handler that maps invalid bytes to surrogates, so that only their row fails."""
     if not isinstance(error, UnicodeDecodeError):
         raise error
     return "".join(chr(0xDC00 + byte) for byte in error.object[error.start : error.end]), error.end
@@ -68,7 +68,7 @@ codecs.register_error("dynamo_ray.marked", _marked)
 
 
 class _Counted(io.RawIOBase):
-    """Passes bytes on and counts them. The first read waits until the format can be seen."""
+    """A stream wrapper that counts the bytes read, and whose first read covers a magic number."""
 
     def __init__(self, file: Any) -> None:
         self._file = file
@@ -92,12 +92,12 @@ class _Counted(io.RawIOBase):
 
 
 class Opened:
-    """The bytes of a file or of the standard input, unpacked if they are gzip."""
+    """An open binary input (a file or stdin), which is decompressed if it is gzipped."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
         self.name = "the standard input" if path == STANDARD_INPUT else str(path)
-        # Keep a reference: Python cannot exit while a thread waits in an input that it closes.
+        # Keep stdin alive: closing it while a thread is blocked on it would hang Python's exit.
         self._input = sys.stdin
         try:
             self.total = 0 if path == STANDARD_INPUT else path.stat().st_size
@@ -113,11 +113,11 @@ class Opened:
 
     @property
     def done(self) -> int:
-        """The number of bytes read from the file, before unpacking."""
+        """The number of bytes read from the file so far, before decompression."""
         return self._counted.count
 
     def seekable(self) -> Path | BinaryIO:
-        """Return the file, or a temporary copy of a stream: some formats are read from the end."""
+        """Return the file's path, or a seekable temporary copy if the input is piped or gzipped."""
         if self.file is self._packed and self._path != STANDARD_INPUT and self._path.is_file():
             self.close()
             return self._path
@@ -136,11 +136,11 @@ def _buffered(file: Any) -> io.BufferedReader:
 
 
 class Text:
-    """The decoded text of a file.
+    """Reads decoded text from an input file, with a limit on the length of lines.
 
-    A line of `most` characters holds nothing that the cluster accepts, as JSON takes at most six
-    characters for a byte. `undecodable` describes bytes that do not fit the encoding. They are kept
-    if UTF-8 was only assumed, because a cell may hold any bytes.
+    `most` is the line limit in characters; a longer line cannot fit the cluster's size limits.
+    Invalid bytes are preserved (`keeps_bytes`) if the text is UTF-8 and the user named no encoding.
+    `undecodable` describes such bytes in error messages.
     """
 
     def __init__(self, opened: Opened, encoding: str | None, bounds: Bounds) -> None:
@@ -148,38 +148,40 @@ class Text:
         found = _encoding_of(opened.head)
         if encoding and found and not _same_family(encoding, found):
             raise UsageError(
-                f"{opened.name} is in {found.removesuffix('-sig')}, as its first bytes say, "
-                f"and not in {encoding}; leave --encoding out"
+                f"the first bytes of {opened.name} show that it is {found.removesuffix('-sig')}, "
+                f"not {encoding}; omit --encoding"
             )
         self.encoding = found or encoding or "utf-8"
         if not found and codecs.lookup(self.encoding).name in ("utf-16", "utf-32"):
             raise UsageError(
-                f"{opened.name} does not begin as {encoding} does; is it {encoding}-le or -be?"
+                f"{opened.name} has no byte-order mark; use --encoding {encoding}-le or -be"
             )
         self.keeps_bytes = not encoding and self.encoding.startswith("utf-8")
-        self.undecodable = f"bytes that are no {self.encoding}"
+        self.undecodable = f"bytes that are not valid {self.encoding}"
         if self.keeps_bytes:
-            self.undecodable = f"bytes that are no UTF-8; {WHICH_ENCODING}"
+            self.undecodable = f"bytes that are not valid UTF-8; {SET_ENCODING}"
         self.opened = opened
         self.line_end = _line_end(opened.head, self.encoding)
+        # JSON needs at most six characters to escape a byte.
         self.most = 6 * (bounds.key_bytes + bounds.value_bytes) + 64 * 1024
-        self.too_long = f"a value has at most {bounds.value_bytes:,} bytes"
+        self.too_long = f"values are limited to {bounds.value_bytes:,} bytes"
         self._row_chars = 0
         errors = "surrogateescape" if self.keeps_bytes else "dynamo_ray.marked"
         self._file = io.TextIOWrapper(opened.file, self.encoding, errors, newline=self.line_end)
 
     def begin_row(self) -> None:
-        """Note that a row begins here. Reading raises EndlessRowError if the row does not end."""
+        """Start a new row, resetting the length count that triggers EndlessRowError."""
         self._row_chars = 0
 
     def line(self) -> str:
-        """Return the next line with its end, or `most` characters of it; empty at the end."""
+        """Return the next line with its line ending, truncated to the line limit; "" at EOF."""
         return self._checked(self._file.readline(self.most), self.most)
 
     def rest_of(self, line: str) -> str:
-        """Return the rest of a line that was not read to its end; empty for other lines.
+        """Read and return the remainder of an overlong `line`, or "" if the line was complete.
 
-        Words are shortened, because such a line is refused. Only its quotes matter.
+        Each word is shortened to "x", because the caller rejects the line and needs only its
+        quotes.
         """
         rest = [line]
         while len(line) >= self.most and rest[-1] and not rest[-1].endswith(self.line_end):
@@ -188,15 +190,14 @@ class Text:
         return "".join(rest[1:])
 
     def read(self, count: int) -> str:
-        """Return `count` characters; fewer only at the end."""
         return self._checked(self._file.read(count), count)
 
-    def _checked(self, text: str, most: int) -> str:
-        """Return the text without the mark that DOS puts at the end of a file."""
-        self._row_chars += max(len(text), 64)  # a short line takes time, too
+    def _checked(self, text: str, requested: int) -> str:
+        """Count `text` towards the row length limit, and return it without a DOS EOF character."""
+        self._row_chars += max(len(text), 64)  # also limit the number of short lines
         if self._row_chars > 16 * self.most:
-            raise EndlessRowError(f"a row has no end; {self.too_long}")
-        return text.rstrip(DOS_END) if text.endswith(DOS_END) and len(text) < most else text
+            raise EndlessRowError(f"cannot find the end of a row; {self.too_long}")
+        return text.rstrip(DOS_END) if text.endswith(DOS_END) and len(text) < requested else text
 
     def close(self) -> None:
         self._file.close()
@@ -208,25 +209,23 @@ def nothing_in(name: str) -> CommandError:
 
 
 def check_text(opened: Opened) -> None:
-    """Raise CommandError (usage), with advice, if the first bytes show that this is not text."""
+    """Raise UsageError if the file starts like a known binary format, such as Parquet or zip."""
     for magic, what in NO_TEXT.items():
         if opened.head.startswith(magic):
-            raise UsageError(f"{opened.name} is no text but {what}")
+            raise UsageError(f"{opened.name} is not a text file but {what}")
 
 
 def check_encoding(name: str) -> None:
-    """Raise CommandError (usage) if there is no text encoding of this name."""
+    """Raise UsageError unless `name` is a known text encoding."""
     try:
         io.TextIOWrapper(io.BytesIO(), name)
         b"a".decode(name, errors="ignore")  # fails for codecs that are not for text
     except (LookupError, UnicodeError) as error:
-        raise UsageError(
-            f"{error}; --encoding is utf-8, cp1252, utf-16, mac_roman or the like"
-        ) from error
+        raise UsageError(f"invalid --encoding ({error}); try utf-8, cp1252 or utf-16") from error
 
 
 def _encoding_of(head: bytes) -> str | None:
-    """Return the encoding by a byte-order mark, or by the zeros of UTF-16 around Latin letters."""
+    """Detect the encoding from a byte-order mark or UTF-16's zero bytes; return None if unknown."""
     for mark, name in MARKS:
         if head.startswith(mark):
             return name
@@ -239,6 +238,6 @@ def _same_family(one: str, other: str) -> bool:
 
 
 def _line_end(head: bytes, encoding: str) -> str:
-    """Return the line end: a lone carriage return if the first line ends so, as on old Macs."""
-    begun = re.search("[\r\n]+", QUOTED.sub("", head.decode(encoding, errors="ignore")))
-    return "\r" if begun and "\n" not in begun[0] else "\n"
+    """Detect the line terminator from the first line: CR (as on old Macs) or LF."""
+    newline = re.search("[\r\n]+", QUOTED.sub("", head.decode(encoding, errors="ignore")))
+    return "\r" if newline and "\n" not in newline[0] else "\n"

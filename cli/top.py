@@ -1,7 +1,7 @@
-"""top: show the state of a cluster in the terminal, every second. screen.py draws it.
+"""The `top` command, which shows a cluster's state in the terminal and refreshes it every second.
 
-However the command ends, the terminal is restored, and also while Ctrl-Z has stopped it. If the
-output is not a terminal, the state is printed once.
+The terminal is restored on exit and on Ctrl-Z. If stdout is not a terminal, the state is printed
+once. screen.py does the drawing.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ if TYPE_CHECKING:
 
 EVERY_S = 1.0
 SIZE = ("COLUMNS", "LINES")
-# Rates are known from the second reading on.
+# Computing a rate takes two samples.
 LOOKS = 2
 PLAIN_WIDTH = 100
 
 
 async def top(target: Target) -> None:
-    """Watch a cluster in the terminal: requests, members and events. Press q to end."""
+    """Monitor a cluster's requests, members and events in the terminal. Press q to quit."""
     from dynamo_ray.watch.collecting import Collector
     from dynamo_ray.watch.history import History
 
@@ -52,8 +52,8 @@ async def top(target: Target) -> None:
 
 
 async def _print_once(collector: Collector, history: History) -> None:
-    for look in range(LOOKS):
-        await asyncio.sleep(EVERY_S if look else 0)
+    for sample in range(LOOKS):
+        await asyncio.sleep(EVERY_S if sample else 0)
         history.add(await collector.look())
     for text in _picture(history, PLAIN_WIDTH):
         print(text.plain)
@@ -62,20 +62,20 @@ async def _print_once(collector: Collector, history: History) -> None:
 async def _watch(collector: Collector, history: History) -> None:
     from rich.console import Console
 
-    # Without COLUMNS and LINES, which would keep an outdated size of the terminal.
-    size_free = {name: value for name, value in os.environ.items() if name not in SIZE}
-    console, ended = Console(highlight=False, _environ=size_free), asyncio.Event()
-    with _whole_screen(console, history, ended) as draw:
-        looking = asyncio.ensure_future(_look(collector, history, draw))
+    # Ignore $COLUMNS and $LINES, which become outdated when the terminal is resized.
+    environ = {name: value for name, value in os.environ.items() if name not in SIZE}
+    console, ended = Console(highlight=False, _environ=environ), asyncio.Event()
+    with _full_screen(console, history, ended) as draw:
+        polling = asyncio.ensure_future(_poll(collector, history, draw))
         waiting = asyncio.ensure_future(ended.wait())
-        await asyncio.wait({looking, waiting}, return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait({polling, waiting}, return_when=asyncio.FIRST_COMPLETED)
         waiting.cancel()
-        if looking.done():
-            looking.result()
-        looking.cancel()
+        if polling.done():
+            polling.result()
+        polling.cancel()
 
 
-async def _look(collector: Collector, history: History, draw: Callable[[], None]) -> None:
+async def _poll(collector: Collector, history: History, draw: Callable[[], None]) -> None:
     loop = asyncio.get_running_loop()
     while True:
         begun = loop.time()
@@ -85,10 +85,10 @@ async def _look(collector: Collector, history: History, draw: Callable[[], None]
 
 
 @contextmanager
-def _whole_screen(
+def _full_screen(
     console: Console, history: History, ended: asyncio.Event
 ) -> Iterator[Callable[[], None]]:
-    """Take over the terminal during the block, and provide a function that draws the history."""
+    """Switch the terminal to full-screen mode, and yield a function that redraws the screen."""
     from rich.live import Live
     from rich.text import Text
 
@@ -117,7 +117,7 @@ def _whole_screen(
 
 
 class _Keyboard:
-    """Reads single keys without echo during the block; q sets `ended`."""
+    """A context manager that reads key presses without echo, and sets `ended` on q or Escape."""
 
     def __init__(self, ended: asyncio.Event) -> None:
         self._ended = ended

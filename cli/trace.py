@@ -1,4 +1,4 @@
-"""`--trace`: draw on stderr which members were asked for a request, their replies and the times."""
+"""The `--trace` option, which shows the members contacted for a request and their replies."""
 
 from __future__ import annotations
 
@@ -21,20 +21,20 @@ WIDTH, WIDEST = 80, 120
 @dataclass(frozen=True, slots=True)
 class Output:
     trace: bool = flag(
-        "Show which members were asked, their replies and the times; with --json as `traces`."
+        "Show the members contacted, with replies and timings (in the field `traces` with --json)."
     )
     as_json: bool = JSON
 
 
 class Traces:
-    """Collects a command's traces, by `client.with_options(trace=traces.tell)`."""
+    """Collects the request traces of a command. Pass `tell` as the client's `trace` callback."""
 
     def __init__(self, is_wanted: bool) -> None:
         self._requests: list[Trace] = []
         self.tell = self._requests.append if is_wanted else None
 
     def as_json(self) -> dict[str, Any]:
-        """Return the traces as a field for the command's JSON; they are not drawn then."""
+        """Remove the collected traces and return `{"traces": […]}`, or `{}` if tracing is off."""
         if self.tell is None:
             return {}
         traces = [one.to_dict() for one in self._requests]
@@ -42,21 +42,21 @@ class Traces:
         return {"traces": traces}
 
     def report(self, sentence: str, key: str, fields: dict[str, Any], as_json: bool) -> None:
-        """Say what was done to a key, or print it as JSON with these fields."""
+        """Print the result of a write: `fields` and the traces as JSON, or else `sentence`."""
         if as_json:
             render.show_json({**render.named("key", key_bytes(key)), **fields, **self.as_json()})
         else:
             render.say(sentence)
 
     def draw(self) -> None:
-        room = shutil.get_terminal_size().columns if sys.stderr.isatty() else WIDTH
+        width = shutil.get_terminal_size().columns if sys.stderr.isatty() else WIDTH
         for one in self._requests:
-            render.say(f"\n{one.draw(min(max(room, WIDTH), WIDEST))}\n")
+            render.say(f"\n{one.draw(min(max(width, WIDTH), WIDEST))}\n")
 
 
 @contextmanager
 def tracing(is_wanted: bool) -> Iterator[Traces]:
-    """Collect traces during the block, and draw them at its end, also after a failure."""
+    """Yield a trace collector, and print its traces when the block exits, even after an error."""
     traces = Traces(is_wanted)
     try:
         yield traces

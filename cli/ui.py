@@ -1,4 +1,4 @@
-"""ui: serve the live page of a cluster until interrupted, and print its address."""
+"""The `ui` command, which serves a cluster's live monitoring page until interrupted."""
 
 from __future__ import annotations
 
@@ -21,20 +21,20 @@ if TYPE_CHECKING:
     from dynamo_ray.watch.site import Service
 
 HERE = "127.0.0.1"
-# Fixed ports, next to that of the metrics, so that the pages of several clusters keep theirs.
+# Try a fixed range of ports first, so that a page's URL usually stays the same between runs.
 PORT, PORTS = METRICS_PORT + 1, 10
 
 
 async def ui(
     target: Target,
     listen: str | None = option(
-        f"Serve it there. By default only this machine reaches it, at port {PORT} or "
-        "the next free one. Where other machines reach it, its address has a token.",
+        f"The address to listen on; by default localhost, at port {PORT} or the next free one. "
+        "If other machines can reach the address, the URL includes an access token.",
         metavar="HOST:PORT",
     ),
     opens: bool = flag("Open the page in your browser.", "--open"),
 ) -> None:
-    """Serve a live page about the cluster, and print its address. The page changes nothing."""
+    """Serve a live, read-only monitoring page for the cluster, and print its URL."""
     import asyncio
 
     place = listening_at(listen) if listen is not None else None
@@ -49,14 +49,14 @@ async def ui(
         render.say(f"the page of {name}, until you press Ctrl-C:")
         print(service.link, flush=True)
         if opens and not _open_in_browser(service.link):
-            render.say("no browser was opened: there is no desktop here")
+            render.say("cannot open a browser here; open the URL above yourself")
         await ended.wait()
 
 
 def _open_in_browser(link: str) -> bool:
-    """Open the link, but only on a desktop: elsewhere the browser might take over the terminal."""
+    """Open `link` in a desktop browser, and return whether that succeeded."""
     has_desktop = any(map(os.environ.get, ("DISPLAY", "WAYLAND_DISPLAY")))
-    if sys.platform == "linux" and not has_desktop:
+    if sys.platform == "linux" and not has_desktop:  # a text browser would take over the terminal
         return False
     return typer.launch(link) == 0
 
@@ -64,7 +64,7 @@ def _open_in_browser(link: str) -> bool:
 async def served(
     stack: AsyncExitStack, opens: Opens, place: tuple[str, int] | None = None, token: str = ""
 ) -> Service:
-    """Without a `place`, listen on loopback at the first free port, which mostly stays the same."""
+    """Start the live page's server at `place` (host, port), by default on a free loopback port."""
     from dynamo_ray.errors import BadRequestError
     from dynamo_ray.watch.site import serving
 

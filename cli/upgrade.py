@@ -1,4 +1,4 @@
-"""upgrade: change the version or the encryption of a running cluster, member by member."""
+"""The `upgrade` command: a rolling restart that changes a cluster's release or encryption."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from dynamo_ray.cluster.upgrading import Upgrade
 
 WAIT_S = 600.0
-BACK = "docs/upgrading.md says how to go back"
+BACK = "to roll back, see docs/upgrading.md"
 OFF = "off"
 
 
@@ -23,22 +23,22 @@ def upgrade(
     target: Target,
     change: Change,
     wait: float = option(
-        "How long to wait for each member to return, and for the cluster to be healthy again.",
+        "How long to wait for each member to restart, and for the cluster to be healthy again.",
         default=WAIT_S,
         metavar="SECONDS",
         min=0.1,
         max=604_800,
     ),
-    everybody: bool = flag("Also restart members that run this version already.", "--all"),
+    everybody: bool = flag("Also restart members that already run this version.", "--all"),
     encrypt: str | None = option(
-        "Change the encryption of all connections; the values are those of `start --encrypt`.",
+        "Change the encryption of all connections. Takes the same values as `start --encrypt`.",
         metavar="secret|ray|DIR|off",
     ),
     as_json: bool = JSON,
 ) -> None:
-    """Upgrade the members to the installed version, one after the other.
+    """Restart the members one at a time to upgrade them to the installed version.
 
-    Install the new version on all machines first. Clients can go on meanwhile.
+    Install the new version on all machines first. The cluster keeps serving during the upgrade.
     """
     from dynamo_ray.cluster import upgrading
 
@@ -49,8 +49,8 @@ def upgrade(
         _show(plan)
     if not (plan.turns or plan.ends):
         render.say(f"all members of {name} {as_wanted} already")
-    elif confirmed(change, _in_words(name, plan)):
-        _carry_out(name, wait, everybody, plan.encrypt)
+    elif confirmed(change, _describe(name, plan)):
+        _run_upgrade(name, wait, everybody, plan.encrypt)
         render.say(f"all members of {name} {as_wanted}")
     if as_json:
         render.show_json({"schema": "dynamo_ray.upgrade/1", "name": name, **asdict(plan)})
@@ -64,7 +64,7 @@ def _option(encrypt: str | None) -> str:
     return "" if encrypt is None else f" --encrypt {encrypt or OFF}"
 
 
-def _carry_out(name: str, wait: float, everybody: bool, encrypt: str | None) -> None:
+def _run_upgrade(name: str, wait: float, everybody: bool, encrypt: str | None) -> None:
     from dynamo_ray.cluster import upgrading
 
     again = f"run `dynamo-ray upgrade{_option(encrypt)}` again to continue"
@@ -72,11 +72,11 @@ def _carry_out(name: str, wait: float, everybody: bool, encrypt: str | None) -> 
         with render.log_printed("dynamo_ray.upgrade"):
             upgrading.carry_out(name, wait, everybody, encrypt)
     except KeyboardInterrupt as error:
-        both = "of both versions" if encrypt is None else "with TLS and without it"
-        message = f"interrupted; members {both} serve together; {again}"
+        both = "old and new releases" if encrypt is None else "TLS and non-TLS members"
+        message = f"interrupted; the cluster keeps serving with a mix of {both}; {again}"
         raise CommandError(Exit.INTERRUPTED, message) from error
     except TimeoutError as error:
-        message = f"{error}; the others go on serving; {again}; {BACK}"
+        message = f"{error}; the other members keep serving; {again}; {BACK}"
         raise CommandError(Exit.DEGRADED, message) from error
 
 
@@ -93,7 +93,7 @@ def _show(plan: Upgrade) -> None:
     render.show_table(heads, rows, show=render.say)
 
 
-def _in_words(name: str, plan: Upgrade) -> str:
+def _describe(name: str, plan: Upgrade) -> str:
     lines = [f"! {risk}" for risk in plan.risks]
     lines += [f"! not now: {hindrance}" for hindrance in plan.hindrances]
     acts = [f"restart {', '.join(plan.turns)}"] if plan.turns else []
