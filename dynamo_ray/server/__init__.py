@@ -1,5 +1,5 @@
-"""Drivers for storage nodes and coordinators, in asyncio and without Ray.
+"""The asyncio servers of storage nodes and coordinators. They do not depend on Ray.
 
-They turn network, disk and timer events into calls of the state machines in `core`, and perform the
-effects that these return. All decisions are in `core`.
+The servers pass network, disk and timer events to the state machines in `core`, which make all
+decisions, and perform the effects that the state machines return.
 """

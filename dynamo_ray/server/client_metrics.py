@@ -1,10 +1,7 @@
-"""Metrics of the client requests at one coordinator: outcomes and latencies.
+"""A coordinator's metrics of client requests: outcomes per key, and latencies per request.
 
-    request ─ awaiting ─► state machine ─► reply ─► counted per key, timed per request ─► client
-       └─ fast path: counts the requests that it answers itself ─┐
-                                                    metrics() ◄────┘
-
-Every reply counts, including one after which the client retries here or at another coordinator.
+The fast path keeps its own counts, which `metrics()` adds to those of the slow path. Every reply is
+counted, so a request that the client retries is counted once per attempt.
 """
 
 from __future__ import annotations
@@ -46,16 +43,16 @@ _READS = frozenset({"get", KEYS, _EXACT[Kind.GET]})
 
 class ClientMetrics:
     def __init__(self) -> None:
-        self._ends: Counter[tuple[str, str]] = Counter()
-        self._took: defaultdict[str, Histogram] = defaultdict(Histogram)
+        self._outcomes: Counter[tuple[str, str]] = Counter()
+        self._latencies: defaultdict[str, Histogram] = defaultdict(Histogram)
 
     def awaiting(
         self, message: Any, began: float, answer: Callable[[Any], Any]
     ) -> Callable[[Any], None]:
-        """Wrap `answer` so that the request is counted when its reply is sent.
+        """Wrap the reply callback `answer` so that it also records the request's metrics.
 
-        Returns `answer` itself for requests that are not about keys. `answer` returns the Refused
-        that it sent instead, if the reply was too long.
+        Only gets, puts and key listings are measured; for other requests, `answer` is returned
+        unchanged. If `answer` returns a Refused (the reply was too long), that refusal is counted.
         """
         if not isinstance(message, ClientPut | ClientGet | ClientExact | ClientRange):
             return answer
@@ -64,8 +61,8 @@ class ClientMetrics:
     def _on_reply(
         self, message: Any, began: float, answer: Callable[[Any], Any], reply: Any
     ) -> None:
-        self._took[request_of(message)].observe(runtime.monotonic() - began)
-        instead, ends = answer(reply), self._ends
+        self._latencies[request_of(message)].observe(runtime.monotonic() - began)
+        instead, ends = answer(reply), self._outcomes
         reply = instead if isinstance(instead, Refused) else reply  # the reply was too long to send
         if isinstance(reply, GetDone) and not (reply.failures or reply.degraded):
             ends["get", OK] += len(reply.states)
@@ -78,12 +75,12 @@ class ClientMetrics:
                 ends[end] += 1
 
     def on_too_long(self, op: str, keys: int) -> None:
-        """Correct the counts: an answer that the fast path counted as OK was too long to send."""
-        self._ends[op, OK] -= keys
-        self._ends[op, _outcome(op, Code.TOO_LONG)] += keys
+        """Recount `keys` operations from "ok" to "invalid": their reply was too long to send."""
+        self._outcomes[op, OK] -= keys
+        self._outcomes[op, _outcome(op, Code.TOO_LONG)] += keys
 
     def metrics(self, front: CoordinatorFastPath | None) -> dict[str, Rows]:
-        ends, took = self._ends.copy(), dict(self._took)
+        ends, took = self._outcomes.copy(), dict(self._latencies)
         for op, (keys, row) in zip(("get", "put"), front.ends() if front else (), strict=False):
             ends[op, OK] += keys
             took[op] = took.get(op, Histogram()) + Histogram(*row)
@@ -95,7 +92,7 @@ class ClientMetrics:
 
 
 def request_of(message: Any) -> str:
-    """Return the name for timing. Deletes, and requests for exact keys with a write, are puts."""
+    """Return the `op` label for a request's latency. A request that writes or deletes is a put."""
     if isinstance(message, ClientExact):
         return _EXACT[Kind.PUT if any(message.kinds) else Kind.GET]
     if isinstance(message, ClientRange):

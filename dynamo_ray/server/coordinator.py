@@ -1,8 +1,7 @@
-"""The server of a coordinator.
+"""The coordinator's server, which connects core/coordination/ to clients and storage nodes.
 
-It connects the state machine of core/coordination/ with clients and storage nodes, and holds
-nothing but the requests in flight. The same class runs inside a client that coordinates for itself
-(Dynamo §6.4). It then does not listen on a port, and requests arrive through `submit`.
+Its only state is the requests in flight. With client-driven coordination (Dynamo §6.4), the same
+class runs inside the client, listens on no port, and receives requests through `submit`.
 """
 
 from __future__ import annotations
@@ -53,7 +52,7 @@ from dynamo_ray.server.tracing import ask_traced
 from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.handshake import Identity
 
-# Time for clients to receive the notice that this coordinator leaves, and to stop sending to it.
+# Grace period at shutdown, in which clients learn of it and switch to another coordinator.
 NOTICE_S = 0.3
 LEAVE_POLL_S = 0.01
 LEAVES = Refused(Code.NOT_READY, "the coordinator is shutting down; use another one")
@@ -66,8 +65,8 @@ class CoordinatorServer(Member):
         routing = RoutingContext(self.ring, settings, contexts)
         self.coordinator = Coordinator(routing)
         self.exact_requests = ExactRequests(routing)
-        # Only one of the N copies is minted. Mints may fill 1/N of a send queue; the rest is left
-        # for the other messages of requests that have begun.
+        # Each mint is followed by N-1 merges. So mints may fill only 1/N of a send queue, which
+        # leaves space for the remaining messages of the requests in flight.
         self.ordinary = EffectRunner(
             self, self.coordinator, settings.limits.queued_bytes // settings.n
         )
@@ -80,8 +79,8 @@ class CoordinatorServer(Member):
         self._fast_path = fast_path_for(self)
 
     def on_message(self, connection: Any, call: int, kind: int, fields: list[Any]) -> None:
-        """Handle a request; its first field is the expiry, in ms of this process's clock."""
-        # not a Connection if it came through Ray
+        """Handle a client's request. `fields[0]` is its deadline in local monotonic ms."""
+        # A request that arrives through a Ray call has no real Connection.
         client = connection if isinstance(connection, Connection) else None
         self.submit(kind, fields, self.to(connection, call), client)
 
@@ -92,7 +91,10 @@ class CoordinatorServer(Member):
         return None if self._fast_path is None else self._fast_path.of_client(connection)
 
     def to(self, connection: Any, call: int) -> Callable[[Any], Any]:
-        """Return a function that sends a reply; if too long, it sends and returns a Refused."""
+        """Return a callback that sends the reply to request number `call` on `connection`.
+
+        If the reply is too long, the callback sends a Refused message instead and returns it.
+        """
         return partial(_answer, connection, call)
 
     def submit(
@@ -102,10 +104,13 @@ class CoordinatorServer(Member):
         answer: Callable[[Any], None],
         client: Hashable = None,
     ) -> None:
-        """Start a request; `answer` gets one reply. Each `client` has a share of the capacity."""
+        """Decode and start a client's request, and call `answer` once with the reply.
+
+        `client` identifies the sender, so that capacity can be shared fairly between clients.
+        """
         try:
-            expires_ms, *given = fields
-            message = from_fields(kind, given)
+            expires_ms, *body = fields
+            message = from_fields(kind, body)
             expires = expires_ms / 1000
         except (BadMessageError, TypeError, ValueError) as error:
             answer(Refused(Code.BAD_REQUEST, str(error)))
@@ -119,7 +124,7 @@ class CoordinatorServer(Member):
         answer: Callable[[Any], None],
         client: Hashable = None,
     ) -> None:
-        """Like `submit`, for a decoded message; `expires` is a monotonic time in seconds."""
+        """Start a client's request; `answer` gets the reply by the monotonic time `expires`."""
         self.requests += 1
         now, fast_path = runtime.monotonic(), self._fast_path
         if self.leaving:
@@ -146,7 +151,7 @@ class CoordinatorServer(Member):
         client: Hashable = None,
         steps: Steps | None = None,
     ) -> None:
-        """Pass a request to its state machine if all nodes support it; `steps` records a trace."""
+        """Start a request on the slow path, or refuse it if it needs a feature that nodes lack."""
         is_exact, levels = isinstance(message, ClientExact), self._levelling
         if is_exact and levels.is_missing(Level.EXACT):
             answer(TOO_OLD)
@@ -166,28 +171,28 @@ class CoordinatorServer(Member):
         self.exact.on_suspicion(new)
 
     def on_view(self, is_other_ring: bool) -> None:
-        """Adopt the new ring, and react to a record that says that this coordinator has left.
+        """Adopt the new ring, and check whether the view lists this coordinator as shut down.
 
-        If the record is about this run, take no more requests. If it is about an earlier run,
-        publish a newer record that contradicts it.
+        If the entry refers to this process, stop accepting requests. If it refers to an earlier
+        process of the same name, publish a newer membership record that overrides that entry.
         """
         if is_other_ring:
             self._forget_fast_path()
             self.exact.on_ring(self.ring)
             self.ordinary.on_ring(self.ring)
-        word = last_word_on(self.record.name, self.view) if self.record is not None else None
-        if self.record is None or word is None:
+        farewell = last_word_on(self.record.name, self.view) if self.record is not None else None
+        if self.record is None or farewell is None:
             return
-        if word.member == self.me:
+        if farewell.member == self.me:
             self.leaving = True
         else:
             self.record = contradiction(
-                self.record, word, wall_ms(), runtime.random_bytes(CHANCE_BYTES)
+                self.record, farewell, wall_ms(), runtime.random_bytes(CHANCE_BYTES)
             )
             self.placement = self.placement.learn(View().with_records([self.record]))
 
     def on_told(self, node: bytes, view: View | None) -> None:
-        """Retry the requests that a node refused because its ring was different."""
+        """After a view exchange with `node`, retry the requests that it refused for their epoch."""
         self.ordinary.on_exchanged(node)
         self.exact.on_exchanged(node)
 
@@ -200,7 +205,7 @@ class CoordinatorServer(Member):
         self._levelling.on_tick()
 
     async def leave(self, timeout_s: float) -> None:
-        """Announce that this coordinator leaves, take no new requests, and finish those in flight.
+        """Shut down gracefully: announce it, refuse new requests, and finish those in flight.
 
         Waits at most `timeout_s`. Clients retry refused and interrupted requests at another
         coordinator, with the same put ids.
@@ -215,12 +220,12 @@ class CoordinatorServer(Member):
         await asyncio.sleep(min(timeout_s, begun + NOTICE_S - loop.time()))
 
     async def close(self) -> None:
-        """Close all connections. The outcome of requests in flight is unknown to their clients."""
+        """Close all connections at once. Clients cannot tell whether pending requests succeeded."""
         self._forget_fast_path()
         self.ordinary.close()
         self.exact.close()
         await super().close()
-        # there are no more ticks: the first call answers callers, the second ends what follows
+        # Expire all requests: the first tick answers the callers, the second ends follow-up work.
         for _ in range(2):
             self.ordinary.on_tick(math.inf)
         self.exact.on_tick(math.inf)
@@ -251,7 +256,7 @@ class CoordinatorServer(Member):
 
     @property
     def in_flight(self) -> int:
-        """The number of requests without an answer or with copies still to be placed."""
+        """The number of requests that are unanswered or are still being replicated."""
         fast = self._fast_path.under_way if self._fast_path else 0
         return self.coordinator.in_flight + self.exact_requests.in_flight + fast
 
@@ -266,15 +271,15 @@ def _answer(connection: Any, call: int, message: Any) -> Refused | None:
 async def open_coordinator(
     charter: Charter, secrets: list[bytes], name: str, host: str, view: View, port: int = 0
 ) -> CoordinatorServer:
-    """Start a coordinator's server and announce it to the nodes. Raises PortInUseError."""
+    """Start a coordinator on `host` and `port`, and announce it to the storage nodes."""
     me, incarnation = (
         runtime.random_bytes(8),
         wall_ms().to_bytes(6, "big") + runtime.random_bytes(8),
     )
     server = CoordinatorServer(charter, secrets, me, view)
     identity = Identity(charter.cluster_id, me, incarnation)
-    # A node that is not connected yet looks like a failed one. A retry of a put that this node has
-    # already minted would then be minted a second time elsewhere.
+    # Connect before listening: an unconnected node looks failed, so a retried put that this node
+    # has already minted would be minted a second time elsewhere.
     await server.reach_nodes(charter.settings.times.suspect_s)
     host, port = await server.open(host, port, identity)
     server.join(MemberRecord(incarnation, FIRST_REVISION, me, COORDINATOR_ROLE, name, host, port))

@@ -1,10 +1,8 @@
-"""The driver of a coordinator's fast path, which answers simple requests in C.
+"""The Python side of a coordinator's fast path, which serves simple gets and puts in C.
 
-    client's frame ─► admit ─► Mint, Fetch ─► nodes ─► take, take, … ─► frame of the answer
-                                               └─ anything unusual ─► the state machine takes over
-
-It has the routes of keys whose owners are all healthy. When these change, or a reply is late, it
-hands its requests over to the state machine, which handles slow and failed nodes.
+This module supplies the C code with routes and connections. The C code handles only the normal
+case. When a route changes, or a node's reply is late or unusual, the affected requests are handed
+over to the coordinator's state machine, which deals with slow and failed nodes.
 """
 
 from __future__ import annotations
@@ -39,12 +37,12 @@ if TYPE_CHECKING:
     from dynamo_ray.server.coordinator import CoordinatorServer
     from dynamo_ray.wire.connections import Connection
 
-# For each message of a request: the index of its node, kind, first key, call number, time of the
-# reply (0 if there is none yet), and the reply's payload.
+# A message that the fast path sent to a node: (node index, kind, first key, call number, time of
+# the reply or 0 if still pending, reply payload).
 Message = tuple[int, int, bytes, int, float, bytes | None]
 _log = logging.getLogger("dynamo_ray.server")
 MERGED = Merged()
-# which requests the fast path takes on a route; the same numbers as in native/front.c, Route
+# What the fast path may serve on a route. The values must match `Route` in native/front.c.
 GETS, SLOPPY, ALL = 0, 1, 2
 
 
@@ -64,7 +62,7 @@ class CoordinatorFastPath:
         return int(self._compiled.under_way)
 
     def ends(self) -> tuple[Any, Any]:
-        """Return (gets, puts), each with the number of keys answered and latency histogram data."""
+        """Return the fast path's statistics as (gets, puts), each (keys served, latency data)."""
         ends: tuple[Any, Any] = self._compiled.ends()
         return ends
 
@@ -78,7 +76,7 @@ class CoordinatorFastPath:
         client: Hashable,
         now: float,
     ) -> bool:
-        """Start a request from this process. Returns False if the fast path did not take it."""
+        """Try to start an in-process request on the fast path; return whether it was accepted."""
         compiled, machine, wall = self._compiled, self._server.coordinator, wall_ms()
         if not message.options.is_basic or not machine.allows_fast_path(client, now):
             return False
@@ -101,7 +99,7 @@ class CoordinatorFastPath:
         return bool(weight)
 
     def begin(self, now: float, wall: int) -> bool:
-        """Prepare the fast path for requests until `end`. Returns False if it takes none now."""
+        """Open a batch of requests, which `end` closes. Return False if the fast path is paused."""
         if self._is_emptying:
             return False
         if not self._is_known:
@@ -110,7 +108,7 @@ class CoordinatorFastPath:
         return True
 
     def end(self) -> None:
-        """Send its messages, answer callers, and pass on the requests that it gave up."""
+        """Close the batch: send messages and replies, and pass unusual cases to the slow path."""
         results = self._compiled.end()
         if results is not None:
             self._finish(results)
@@ -122,8 +120,8 @@ class CoordinatorFastPath:
             for one in some:
                 try:
                     act(now, *one)
-                except Exception:  # one failure must not keep other callers from their answers
-                    _log.exception("failed to finish a request that the fast path had started")
+                except Exception:  # the remaining callers must still get their replies
+                    _log.exception("unexpected error while finishing a fast-path request")
 
     def _hand_over(
         self,
@@ -155,7 +153,7 @@ class CoordinatorFastPath:
         keys: int,
         done: bytes | tuple[Any, ...],
     ) -> None:
-        """Deliver `done`: a frame for a client's connection, or columns for a caller here."""
+        """Deliver the result `done`: a frame for a remote client, or a tuple for a local caller."""
         if out := self._server.coordinator.on_answered(begun, found, keys, now):
             self._server.ordinary.perform(out)
         if type(done) is not bytes:
@@ -180,11 +178,11 @@ class CoordinatorFastPath:
     # ---- routes and connections
 
     def forget(self) -> None:
-        """Drop the routes after a change of the ring, of connections or of suspected nodes.
+        """Invalidate the fast path's routes. Call it when ring, connections or suspicions change.
 
-        The state machine takes over the requests in flight before it gets the change. Meanwhile the
-        fast path takes no new ones: a caller in this process that gets its answer now may send the
-        next request at once, which would use outdated routes.
+        Requests in flight are first handed over to the state machine. No new requests are accepted
+        during the handover, because an in-process caller may send its next request as soon as it
+        gets a reply, and that request would use the outdated routes.
         """
         if self._compiled.under_way:
             self._is_emptying = True
@@ -196,7 +194,7 @@ class CoordinatorFastPath:
         self._is_known = False
 
     def on_tick(self, now: float) -> None:
-        """Hand over late requests, report measured latencies, and update the time-outs of nodes."""
+        """Move overdue requests to the slow path, and update each node's latency and timeouts."""
         if self._compiled.under_way:
             self._compiled.leave_late(now, self._server.settings.times.tick_s)
             self.end()
@@ -230,10 +228,10 @@ class CoordinatorFastPath:
         self._compiled.connect(line, self._connections[line], *patience_s)
 
     def _encoded(self, route: Route, epoch: bytes) -> tuple[bytes, tuple[int, ...], int]:
-        """Encode a route for the C code: epoch, healthy owners, and which requests it may take.
+        """Encode a route for the C code as (epoch, healthy owners' indexes, allowed requests).
 
-        If an owner is away, it may take gets, which need only as many answers as the other owners
-        can give. Of puts it may take those that are not strict, if no stand-in is available.
+        If an owner is down, gets are still allowed, provided that the other owners form a quorum.
+        Non-strict puts are then allowed only if there is no stand-in to write to.
         """
         owners = tuple(self._lines[one] for one in route.healthy_owners if one in self._lines)
         if len(owners) == len(route.owners):
@@ -242,7 +240,7 @@ class CoordinatorFastPath:
 
 
 class ClientFrames:
-    """Handles frames from one client; a FrameInterceptor (wire/connections.py)."""
+    """Passes the request frames on one client's connection to the coordinator's fast path."""
 
     in_order = True
 
@@ -271,7 +269,7 @@ class ClientFrames:
     def _admit(
         self, call: int, is_put: bool, weight: int, expires_ms: int
     ) -> FastPathRequest | None:
-        """Return the record of a simple request; None leaves the request to the state machine."""
+        """Admit a request to the fast path and return its record, or None to use the slow path."""
         connection, now, expires = self._connection, self._now, expires_ms / 1000
         machine = self._server.coordinator
         if now >= expires or not machine.allows_fast_path(connection, now):
@@ -287,7 +285,7 @@ class ClientFrames:
 
 
 class NodeFrames:
-    """Handles frames from one storage node; a FrameInterceptor (wire/connections.py)."""
+    """Passes the reply frames on one storage node's connection to the coordinator's fast path."""
 
     in_order = False  # replies may be processed in any order
 

@@ -1,8 +1,6 @@
-"""Connects a state machine of a coordinator with clients and storage nodes.
+"""Runs a coordinator's state machine: performs its effects and feeds the results back to it.
 
-client ─ ask ─► state machine ─ ToNode(call) ─► EffectRunner ─► node
-client ◄─ ToClient ──┘  ▲ └─ wakes_at ─► timer         │
-                        └─◄──── call, its reply ───────┴─◄─── ┘
+The effects are requests to storage nodes, replies to clients, view exchanges and timers.
 """
 
 from __future__ import annotations
@@ -25,7 +23,7 @@ from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.errors import Failure
 
 STRAGGLER_S = 1.0
-FULL = Refused(Code.OVERLOADED, "the coordinator's send queues to the storage nodes are full")
+FULL = Refused(Code.OVERLOADED, "the coordinator's queues to storage nodes are full; try again")
 
 
 class EffectRunner:
@@ -35,7 +33,7 @@ class EffectRunner:
         self._server = server
         self._machine = machine
         self._most_unsent = most_unsent
-        self._alarm: asyncio.TimerHandle | None = None
+        self._timer: asyncio.TimerHandle | None = None
         self._wakes_at = math.inf
 
     def ask(
@@ -46,7 +44,7 @@ class EffectRunner:
         client: Hashable = None,
         steps: Steps | None = None,
     ) -> None:
-        """Start a client's request; `answer` gets its reply once, and `steps` records a trace."""
+        """Start a client's request and call `answer` with the reply. `steps` collects a trace."""
         begin, now = self._machine.on_request, runtime.monotonic()
         self.perform(begin(answer, message, expires, now, wall_ms(), client, steps))
 
@@ -76,16 +74,16 @@ class EffectRunner:
             self._wake_at(wakes_at)
 
     def await_call(self, connection: Connection, call: int, own: int, timeout_s: float) -> None:
-        """Pass the reply to `call`, which the fast path sent, on as the reply to `own`.
+        """Route the reply to a request that the fast path sent to a node into the state machine.
 
-        Both are numbers of calls: on the connection, and in the state machine.
+        `call` is the request's number on `connection`, and `own` its number in the state machine.
         """
         on_end = partial(self._on_end, own)
         connection.await_call(call, reading(on_end), on_end, timeout_s + STRAGGLER_S)
 
     def close(self) -> None:
-        if self._alarm is not None:
-            self._alarm.cancel()
+        if self._timer is not None:
+            self._timer.cancel()
         self._wakes_at = -math.inf
 
     def _send(self, effect: ToNode) -> None:
@@ -99,7 +97,7 @@ class EffectRunner:
 
     def _on_end(self, call: int, answer: Any) -> None:
         now = runtime.monotonic()
-        # treat it as a refusal by the node, because the node is alive
+        # A full send queue does not mean that the node is down, so treat it as a refusal.
         if answer is Failure.OVERLOADED:
             answer = FULL
         if isinstance(answer, Failure):
@@ -108,14 +106,14 @@ class EffectRunner:
             self.perform(self._machine.on_reply(call, answer, now, wall_ms()))
 
     def _wake_at(self, wakes_at: float) -> None:
-        if self._alarm is not None:
-            self._alarm.cancel()
+        if self._timer is not None:
+            self._timer.cancel()
         self._wakes_at = wakes_at
         delay_s = max(0.0, wakes_at - runtime.monotonic())
-        self._alarm = asyncio.get_running_loop().call_later(delay_s, self._wake)
+        self._timer = asyncio.get_running_loop().call_later(delay_s, self._wake)
 
     def _wake(self) -> None:
-        self._wakes_at, self._alarm = math.inf, None
+        self._wakes_at, self._timer = math.inf, None
         now, silence_of = runtime.monotonic(), self._server.detector.silence_of
         effects = self._machine.on_wake(
             now, wall_ms(), lambda node: silence_of(node, now).silence_s

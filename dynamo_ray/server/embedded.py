@@ -26,10 +26,10 @@ READY_S = 5.0
 
 
 class Inside:
-    """Stands in for a connection whose two ends are both in this process.
+    """An in-memory connection between a client and a coordinator in the same process.
 
     Requests and replies are passed as encoded frames, as on a socket, so that the fast paths of
-    client and coordinator can process them. Frames that a fast path does not take are decoded here.
+    client and coordinator can process them. All other frames are decoded by this class.
     """
 
     role = CLIENT
@@ -43,7 +43,7 @@ class Inside:
         self._waiting: dict[int, OnReply] = {}
         self._fast_path = server.interceptor_for(self)
 
-    # ---- the client's end
+    # ---- called by the client
 
     def open_now(self) -> tuple[int, int] | None:
         is_busy = self._turn.receiving or not self.connected
@@ -65,10 +65,10 @@ class Inside:
         on_failure: OnFailure,
         timeout_s: float,
     ) -> None:
-        """Store the callback for a reply. There always is a reply, so no time-out is needed."""
+        """Register the callback for the reply to `call`. No timeout is needed in-process."""
         self._waiting[call] = on_reply
 
-    # ---- the coordinator's end
+    # ---- called by the coordinator
 
     def reply(self, call: int, kind: int, fields: Sequence[Any]) -> None:
         self.reply_frame(pack((call, kind, *fields)))
@@ -111,11 +111,11 @@ class EmbeddedChannel(Channel):
         return self._last
 
     def ask(self, message: Any, timeout_s: float, answer: Callable[[Any], None]) -> None:
-        """Pass a client's request without encoding it. `answer` always gets a reply in time."""
+        """Send a request to the in-process coordinator; `answer` gets the reply in time."""
         self._server.ask(message, runtime.monotonic() + timeout_s, answer, self.connection)
 
     def remote_expiry(self, timeout_ms: int) -> int:
-        """Return the clock reading `timeout_ms` from now. Both sides share this process's clock."""
+        """Return the deadline `timeout_ms` from now, in this process's monotonic milliseconds."""
         return monotonic_ms() + timeout_ms
 
     def close(self) -> None:
@@ -133,10 +133,10 @@ class _Caller:
 
 
 async def embedded_channel(charter: Charter, secrets: list[bytes], view: View) -> EmbeddedChannel:
-    """Start a coordinator in this process, and wait until it reaches the nodes.
+    """Start a coordinator inside this process, and return a channel to it.
 
-    A node that is not connected yet looks like a failed one. So wait for all nodes as long as the
-    failure detector takes to suspect one, and then up to READY_S until N of them are connected.
+    An unconnected node looks failed, so this first waits for connections to all nodes, for at most
+    the failure detector's timeout. It then waits up to READY_S more until N nodes are connected.
     """
     server = CoordinatorServer(charter, secrets, runtime.random_bytes(8), view)
     server.start_without_door()

@@ -1,17 +1,13 @@
-"""Exact keys at a storage node's server: connects their state machine with network and log.
+"""Connects a node's state machine for exact keys to the network and the register store.
 
-    Record ─► register store ─► fsynced ─► Node.on_votes_synced ─► answers are sent
+A vote is sent only after its record has been fsynced. Before a node logs its very first vote, it
+writes a marker file to its directory, so that a later loss of the register store can be detected.
+Per-partition records, which hold no votes, are fsynced before the marker. If the marker cannot be
+written, the pending records are rolled back, and the next tick retries.
 
-A node that has never voted first notes in its directory that votes exist:
-
-    records about partitions ─► fsynced ─► the note ─► records of keys ─► fsynced ─► …
-                                              └ failed ─► all undone; the next tick begins again
-
-A node that only receives registers from another one has no records about partitions at first.
-
-The votes on disk are valid only together with the file VIEW, which says who owns the slots. Without
-it, a node that has given a slot away would still vote, in addition to the new owner. So if that
-file is lost, the votes are lost, too (rule one-vote-history).
+The votes on disk are valid only together with the file VIEW, which records who owns each slot.
+Without it, a node that has given a slot away would vote in addition to the new owner. So if that
+file is lost, the votes are treated as lost, too (rule one-vote-history).
 """
 
 from __future__ import annotations
@@ -44,22 +40,22 @@ class ExactKeyDriver:
         self._is_noted = not registers.is_new
         self._is_noting = self._has_begun = False
         self._waiting: list[Record] = []
-        """Records that must not be logged before the note, because they contain votes."""
+        """Records with votes, held back until the directory has the marker that votes exist."""
         self._synced = 0
         self._has_lost_view = not registers.is_new and not server.storage.knew_view
         self.owner: Owner | None = None
-        """The state machine; None until the node takes part in votes."""
+        """The state machine for exact keys, or None until this node starts voting."""
         self.keeps_view_back = False
-        """True while the view must not be saved: the loss of votes is not noted on disk yet."""
+        """True if saving the view must wait until a loss of votes has been recorded on disk."""
 
     def begin(self) -> None:
-        """Start to vote, for the slots that this node owns now."""
+        """Start voting on the exact keys of the slots that this node currently owns."""
         server, registers = self._server, self._registers
-        placement, unsure = server.placement, registers.doubted
+        placement, doubted_partitions = server.placement, registers.doubted
         if self._has_lost_view:
-            unsure = frozenset(range(placement.ring.partitions))
+            doubted_partitions = frozenset(range(placement.ring.partitions))
         self.owner = Owner(server.me, server.settings, placement, registers.maps)
-        begun = self.owner.begin(placement, unsure, registers.is_new)
+        begun = self.owner.begin(placement, doubted_partitions, registers.is_new)
         self.keeps_view_back = self._has_lost_view and bool(begun)
         server.node.begin_exact(self.owner)
         if server.incarnation:
@@ -67,7 +63,7 @@ class ExactKeyDriver:
         server.perform(begun)
 
     def persist(self, record: Record) -> None:
-        # Records about partitions alone have no votes, and may stay in the log if the note fails.
+        # Per-partition records hold no votes, so they can be logged before the marker exists.
         has_votes = any(key != MEMORY for key in record.keys)
         if self._is_noted or not (has_votes or self._waiting):
             self._has_begun = True
@@ -78,11 +74,8 @@ class ExactKeyDriver:
             self._begin_note()
 
     def page(self, to: Any, request: Copy) -> list[Reply]:
-        """Return a page of the node's exact keys. Before the node votes, the page is empty.
-
-        An empty page counts as complete only if the node has never voted.
-        """
-        if self.owner is None:
+        """Return one page of this node's exact keys, which is empty if voting has not started."""
+        if self.owner is None:  # the empty page is complete only if the node has never voted
             return [Reply(to, Copied([], [], PAGE_KEYS, self._registers.is_new))]
         return page(self.owner, to, request)
 
@@ -110,13 +103,13 @@ class ExactKeyDriver:
             self._server.spawn(self._note())
 
     async def _note(self) -> None:
-        """Save the view, and note in the directory that votes exist."""
+        """Save the view, write the marker that votes exist, and then log the held-back votes."""
         storage, registers = self._server.storage, self._registers
         try:
             is_kept = await asyncio.to_thread(storage.keep_view, self._server.view)
             self._is_noted = is_kept and await registers.begin_in_turn()
         except StorageError as error:
-            _log.error("cannot vote on exact keys yet: %s", error)
+            _log.error("cannot start voting on exact keys, will retry: %s", error)
         finally:
             self._is_noting = False
         if not self._is_noted:

@@ -1,8 +1,8 @@
-"""Decides when a server may use new features: the driver of core/membership/levels.py.
+"""Tracks the feature levels of other members, to decide when a server may use new features.
 
-Nodes of old releases do not announce their feature level, so their status is requested, once in
-each run. Until they have answered, a coordinator accepts requests for exact keys, and nodes that
-hold the feature back refuse them.
+Nodes of old releases do not announce their level, so the server requests their status once per run.
+Until they reply, a coordinator accepts requests for exact keys, and any node that has not enabled
+the feature refuses them. The logic is in core/membership/levels.py.
 """
 
 from __future__ import annotations
@@ -60,10 +60,10 @@ class FeatureNegotiation:
 
 
 class NodeFeatureNegotiation(FeatureNegotiation):
-    """Keeps a node's directory readable for its previous release while a downgrade is possible.
+    """Delays new features on a storage node while a downgrade to the old release is possible.
 
-    During that time the node does not vote on exact keys either: after a downgrade it would hand
-    its slots over without the votes.
+    Meanwhile the node keeps its directory readable for the old release. It also does not vote on
+    exact keys, because after a downgrade it would hand its slots over without the votes.
     """
 
     def __init__(self, server: NodeServer) -> None:
@@ -74,7 +74,7 @@ class NodeFeatureNegotiation(FeatureNegotiation):
             server.node.replica.whole_bytes = sys.maxsize  # so that no delta is logged
 
     def on_tick(self) -> None:
-        """Enable the new features once all nodes support them: then no node is downgraded."""
+        """Enable the new features once all nodes support them, which rules out a downgrade."""
         if not self._holds_back:
             return
         super().on_tick()
@@ -85,8 +85,8 @@ class NodeFeatureNegotiation(FeatureNegotiation):
             server.spawn(self._begin())
 
     async def _begin(self) -> None:
-        is_noted = await self._node.with_the_log(self._node.storage.begin_level, Level.EXACT)
-        if is_noted:
+        is_saved = await self._node.with_the_log(self._node.storage.begin_level, Level.EXACT)
+        if is_saved:
             self._node.node.replica.whole_bytes = WHOLE_BYTES
             self._node.vote()
-        self._holds_back = not is_noted
+        self._holds_back = not is_saved

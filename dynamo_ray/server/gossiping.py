@@ -1,4 +1,4 @@
-"""Spreads membership views between members: core/membership/gossip.py on the network."""
+"""Runs the gossip protocol of core/membership/gossip.py over the network."""
 
 from __future__ import annotations
 
@@ -19,22 +19,25 @@ from dynamo_ray.wire.peers import Peer
 
 EVERY_S = 1.0
 TELL_S = 5.0
-UNREADABLE = Refused(Code.BAD_REQUEST, "the message does not contain a valid view")
-STRANGER = Refused(Code.FORBIDDEN, "only members of the cluster may exchange views")
+UNREADABLE = Refused(
+    Code.BAD_REQUEST, "the gossip message does not contain a valid membership view"
+)
+STRANGER = Refused(
+    Code.FORBIDDEN, "only cluster members may exchange membership views, not clients"
+)
 
 _log = logging.getLogger("dynamo_ray.server")
 OnReply = Callable[[int, list[Any]], None]
 
 
 class Gossiping:
-    """The gossip of one member, over its connections to the storage nodes (`peers`).
+    """Exchanges one member's view with other members by gossip.
 
-    `incoming` returns the connections that other members have opened to this one. They are needed
-    because coordinators have no other connection to this member, and because a member that does not
-    know a new owner yet is still connected to the old one.
+    `peers` are the outgoing connections to storage nodes. `incoming()` returns the connections that
+    other members have opened. Updates are sent over both, so that they reach coordinators too.
 
-    `learn` merges a view received from another member. `on_told` is called when an exchange with a
-    node has ended, with the view that the node has at least, or None if it did not reply.
+    `learn(view)` is called for each view received. `on_told(node, view)` is called after each
+    exchange, with a view that the node is now known to have, or None if the node did not reply.
     """
 
     def __init__(
@@ -62,20 +65,20 @@ class Gossiping:
     def on_tick(self, now_s: float) -> None:
         if now_s >= self._next_s:
             self._next_s = now_s + EVERY_S
-            for node in self._some(1):
+            for node in self._random_peers(1):
                 self.exchange(node)
 
     def spread(self) -> None:
         news = self._machine.take_news()
         if news is not None:
             rows, incoming = news.view.to_rows(), self._incoming()
-            for node in self._some(FAN_OUT):
+            for node in self._random_peers(FAN_OUT):
                 self._call(node, NEWS, (rows,), lambda kind, fields: None)
             for one in self._chance.sample(incoming, min(FAN_OUT, len(incoming))):
                 one.send(NEWS, (rows,))
 
     def exchange(self, node: bytes) -> None:
-        """Exchange views with a node, so that both have all records of both."""
+        """Exchange views with `node`, so that both sides end up with the merged view."""
         shown = self._view
 
         def on_failure() -> None:
@@ -86,11 +89,11 @@ class Gossiping:
             if known is None:
                 return on_failure()
             self._learn(known.view)
-            lack = self._machine.on_entries(known)
-            if lack is None:
+            missing = self._machine.on_entries(known)
+            if missing is None:
                 self._on_told(node, shown)
             else:
-                self._call(node, NEWS, (lack.view.to_rows(),), on_heard, on_failure)
+                self._call(node, NEWS, (missing.view.to_rows(),), on_heard, on_failure)
 
         def on_heard(kind: int, fields: list[Any]) -> None:
             self._on_told(node, shown if kind == HEARD else None)
@@ -113,7 +116,7 @@ class Gossiping:
             known = self._machine.on_digests(Digests(shown))
             connection.reply(call, KNOWN, (known.buckets, known.view.to_rows()))
 
-    def _some(self, count: int) -> list[bytes]:
+    def _random_peers(self, count: int) -> list[bytes]:
         up = [node for node, peer in self._peers.items() if peer.connected]
         return self._chance.sample(up, min(count, len(up)))
 
@@ -146,5 +149,5 @@ def _view(rows: Any) -> View | None:
     try:
         return view_from(rows)
     except (ValueError, TypeError) as error:
-        _log.warning("received a membership view that cannot be read: %s", error)
+        _log.warning("ignoring a malformed membership view from another member: %s", error)
         return None

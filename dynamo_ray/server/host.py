@@ -1,4 +1,4 @@
-"""The memory and CPU cores that this process may use, from the system and its control groups."""
+"""Determines how much memory and how many cores this process may use, respecting cgroups."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from contextlib import suppress
 from pathlib import Path
 
 ENVIRONMENT = "DYNAMO_RAY_NODE_MEMORY"
-# Share of the machine's memory for all storage nodes on it together. The rest is for Ray, its
-# object store, programs, and a node that is starting.
+# Default share of the machine's memory for all its storage nodes together. The rest is left for
+# Ray, its object store, applications, and a node that is starting.
 SHARE = "50%"
 UNITS = {"": 1, "k": 10**3, "m": 10**6, "g": 10**9, "t": 10**12}
 UNITS |= {"ki": 2**10, "mi": 2**20, "gi": 2**30, "ti": 2**40}
@@ -17,31 +17,31 @@ GIVEN = re.compile(r"\s*([0-9]+(?:\.[0-9]+)?)\s*(%|[kmgt]?i?)b?\s*", re.IGNORECA
 GROUPS = Path("/sys/fs/cgroup")
 OWN_GROUPS = Path("/proc/self/cgroup")
 PAGE = os.sysconf("SC_PAGE_SIZE")
-# The least that a node may hold in addition to the memory of an empty process.
+# The minimum memory for a node's data, on top of the memory of an empty process.
 LEAST = 64 * 2**20
-# Memory for each core that is used: enough for one storage node and half a coordinator. Without
-# data they take a third of it.
+# Memory needed per core: enough for one storage node and half a coordinator, which use a third of
+# it when they are empty.
 A_CORE = 512 * 2**20
 
 
 class Budget:
-    """The memory limit of a node: bytes, or a share of the machine's memory for all its nodes.
+    """A storage node's memory limit, parsed from a text such as "2GB" or "50%".
 
-    Raises ValueError for any other text.
+    A percentage refers to the machine's memory, and is shared by all nodes on the machine.
     """
 
     def __init__(self, given: str = "") -> None:
         text = given or os.environ.get(ENVIRONMENT, "") or SHARE
         found = GIVEN.fullmatch(text)
         if found is None or not float(found[1]) or (found[2] == "%" and float(found[1]) > 100):
-            raise ValueError(f"a node's memory must be like 2GB or 50%, not {text!r}")
+            raise ValueError(f"a node's memory limit must be a value like 2GB or 50%, not {text!r}")
         number, unit = float(found[1]), found[2].lower()
         self._bytes = 0 if unit == "%" else int(number * UNITS[unit])
         self._share = int(memory() * number / 100) if unit == "%" else 0
         self._own = resident()
 
     def bound(self, nodes: int) -> int:
-        """Return the limit in bytes if `nodes` share the machine; 0 if its memory is unknown."""
+        """Return the per-node limit in bytes if this machine runs `nodes` nodes; 0 if unknown."""
         if self._bytes or not self._share:
             return self._bytes
         return max(self._share // max(1, nodes), self._own + LEAST)
@@ -64,9 +64,9 @@ def memory() -> int:
 
 
 def cores() -> int:
-    """Return how many cores this machine or container may use, at least one.
+    """Return the number of cores that this machine or container may use, at least one.
 
-    A container may have many cores and little memory, so each core needs A_CORE bytes to count.
+    A container may have many cores but little memory, so at most one core per 512 MiB is counted.
     """
     try:
         found = len(os.sched_getaffinity(0))
@@ -84,7 +84,7 @@ def cores() -> int:
 def resident() -> int:
     """Return the private memory of this process in bytes; 0 if the system does not report it."""
     try:
-        # runs every second, so it avoids the cost of Path
+        # Called every second, so avoid the overhead of pathlib.
         with open("/proc/self/statm", "rb", buffering=0) as file:
             pages = file.read().split()
     except OSError:
@@ -92,15 +92,15 @@ def resident() -> int:
     return (int(pages[1]) - int(pages[2])) * PAGE
 
 
-def _limits(controller: str, name: str, name_before: str) -> list[Path]:
-    """Return the possible files of a limit for this process's control groups, v1 and v2."""
+def _limits(controller: str, name: str, v1_name: str) -> list[Path]:
+    """Return the cgroup files (v1 and v2) that may hold a resource limit for this process."""
     found = []
     with suppress(OSError):
         for line in OWN_GROUPS.read_text().splitlines():
             _, kinds, path = line.split(":", 2)
             if kinds and controller not in kinds.split(","):
                 continue
-            root, file = (GROUPS / controller, name_before) if kinds else (GROUPS, name)
+            root, file = (GROUPS / controller, v1_name) if kinds else (GROUPS, name)
             inside = root / path.lstrip("/")
             groups = [inside, *inside.parents]
             found += [group / file for group in groups if group.is_relative_to(root)]

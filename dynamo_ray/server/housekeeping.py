@@ -1,7 +1,6 @@
-"""Watches the memory and disk of a storage node, and takes snapshots.
+"""Monitors a storage node's memory and disk usage, takes snapshots, and truncates the log.
 
-tick, or much was logged ─► measure what is used ─► core/node/room.py: what the node may still take
-   └──► snapshot if the log has grown or the disk gets tight ─► delete the log that it covers
+The measurements decide whether the node accepts new data (core/node/room.py).
 """
 
 from __future__ import annotations
@@ -21,9 +20,9 @@ from dynamo_ray.storage.errors import StorageError
 if TYPE_CHECKING:
     from dynamo_ray.server.node import NodeServer
 
-# Time between two measurements while the node writes nothing: other processes may fill the disk.
+# Interval between usage checks. Even an idle node checks, since other processes may fill the disk.
 LOOK_S = 1.0
-# Time until the next attempt after a snapshot that failed.
+# Delay before a failed snapshot is retried.
 AGAIN_S = 5.0
 _log = logging.getLogger("dynamo_ray.server")
 
@@ -34,40 +33,40 @@ class Housekeeping:
         self._server = server
         self._budget = budget
         self._trend = Trend()
-        self._now_s = self._again_s = self._look_at_s = 0.0
+        self._now_s = self._retry_at_s = self._next_check_s = 0.0
         self._trusted_bytes = 0
         self._taken: asyncio.Future[dict[str, Any]] | None = None
         self._last: dict[str, Any] = {}
         self._cutting = False
-        self._said = ""
+        self._logged_shortage = ""
 
     @property
     def is_tight(self) -> bool:
         return self.space is not None and self.space.is_tight
 
     def on_logged(self, size: int) -> None:
-        """Measure again before the next tick if the log has grown too much since the last time."""
+        """Account for `size` logged bytes, and recheck memory and disk after large writes."""
         self._trusted_bytes -= size
         if self._trusted_bytes < 0:
-            self._look_at_s = 0.0
+            self._next_check_s = 0.0
             self.on_tick(asyncio.get_running_loop().time())
 
     def on_tick(self, now_s: float) -> None:
         storage = self._server.storage
-        if now_s >= self._look_at_s or not self._server.node.room.is_ample:
+        if now_s >= self._next_check_s or not self._server.node.room.is_ample:
             self.look(now_s)
         if self._taken is not None or self._cutting:
             return
-        if now_s >= self._again_s and storage.wants_snapshot(self.space):
+        if now_s >= self._retry_at_s and storage.wants_snapshot(self.space):
             self.snapshot()
         elif storage.wants_cut or (self.is_tight and storage.has_covered):
             self._cutting = True
             self._server.spawn(self._cut())
 
     def look(self, now_s: float) -> None:
-        self._look_at_s = now_s + LOOK_S
+        self._next_check_s = now_s + LOOK_S
         server, room = self._server, self._server.node.room
-        replica, nodes = server.node.replica, self._neighbours()
+        replica, nodes = server.node.replica, self._nodes_on_host()
         exact = server.node.exact
         registers = exact.registers.maps if exact is not None else ()
         count = counted(replica, registers) + self._budget.own
@@ -79,19 +78,25 @@ class Housekeeping:
         self._trusted_bytes = room.trusted_bytes
         self._now_s = now_s
         self._trend.on_look(now_s, room.memory.used)
-        if room.shortage != self._said:
-            self._said = room.shortage
-            _log.warning("%s", self._what_is_said(room.shortage))
+        if room.shortage != self._logged_shortage:
+            self._logged_shortage = room.shortage
+            _log.warning("%s", self._shortage_message(room.shortage))
 
     def snapshot(self) -> asyncio.Future[dict[str, Any]]:
-        """Start a snapshot, or join the running one. After a failure, the result has `problem`."""
+        """Start a snapshot unless one is running, and return a future for its statistics.
+
+        If the snapshot fails, the result is `{"problem": error message}`.
+        """
         if self._taken is None:
             self._taken = asyncio.get_running_loop().create_future()
             self._server.spawn(self._take(self._taken))
         return asyncio.shield(self._taken)
 
     async def shorten_log(self) -> None:
-        """Delete the log that a snapshot covers; keep what retries need, unless disk is short."""
+        """Delete the log segments that the last snapshot covers.
+
+        Recent segments are needed to recognise retried puts, and are kept unless disk space is low.
+        """
         server = self._server
         try:
             if self.is_tight:
@@ -103,7 +108,6 @@ class Housekeeping:
             _log.warning("old log segments could not be deleted: %s", error)
 
     async def close(self) -> None:
-        """Wait until a running snapshot no longer uses the directory."""
         if self._taken is not None:
             await asyncio.wait([self._taken])
 
@@ -111,7 +115,7 @@ class Housekeeping:
         room, space = self._server.node.room, self.space
         memory = room.memory
         lasts_s = self._trend.lasts_s(self._now_s, memory.used, memory.bound)
-        told: dict[str, Any] = {
+        report: dict[str, Any] = {
             "lacks": room.shortage,
             "memory": {
                 "used": memory.used,
@@ -123,29 +127,29 @@ class Housekeeping:
             "snapshot": self._last,
         }
         if space is not None:
-            told["disk"] = {"free": space.free, "total": space.total, "reserve": space.reserve}
-            told["disk"]["missing"] = space.missing
-        return told
+            report["disk"] = {"free": space.free, "total": space.total, "reserve": space.reserve}
+            report["disk"]["missing"] = space.missing
+        return report
 
-    def _what_is_said(self, lack: str) -> str:
-        if not lack:
-            return "there is room for new data again"
-        missing = self.space.missing if lack == "disk" and self.space is not None else 0
+    def _shortage_message(self, resource: str) -> str:
+        if not resource:
+            return "the node accepts new data again"
+        missing = self.space.missing if resource == "disk" and self.space is not None else 0
         if not missing:
-            return f"no room for new data: {lack}"
-        text = f"free {missing / 1e6:,.1f} MB of disk space; the node then resumes by itself"
-        return f"no room for new data: {text}"
+            cause = "its disk is full or failing" if resource == "disk" else "its memory is full"
+            return f"the node refuses new data because {cause}"
+        advice = f"free {missing / 1e6:,.1f} MB, and it resumes automatically"
+        return f"the node refuses new data because its disk is full; {advice}"
 
     async def _take(self, taken: asyncio.Future[dict[str, Any]]) -> None:
-        written = {"problem": "the node is closing"}
+        written = {"problem": "cancelled because the node is closing"}
         try:
             written = await Snapshotting(self._server).take()
             if "problem" not in written:
                 self._last = written
             else:
-                # Random, because other nodes on this disk may have failed at the same time for lack
-                # of room.
-                self._again_s = self._now_s + AGAIN_S * (0.5 + runtime.chance().random())
+                # Add jitter, because all nodes on a full disk fail at the same time.
+                self._retry_at_s = self._now_s + AGAIN_S * (0.5 + runtime.chance().random())
         finally:
             self._taken = None
             taken.set_result(written)
@@ -156,7 +160,7 @@ class Housekeeping:
         finally:
             self._cutting = False
 
-    def _neighbours(self) -> int:
+    def _nodes_on_host(self) -> int:
         server = self._server
         if server.record is None:
             return 1

@@ -1,7 +1,7 @@
-"""Matches incoming connections with nodes, so that only one of two nodes has to ping the other.
+"""Identifies the node behind each incoming connection, to avoid pings in both directions.
 
-A connection does not say which member opened it, so this node requests the member's status. Members
-that are not nodes, that do not answer, or that are not in the view yet are pinged as usual.
+The handshake does not identify the connecting member, so this node requests the member's status. If
+the member is a known storage node, only one of the two nodes needs to ping the other.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from dynamo_ray.wire.peers import Peer
 
 
 class IncomingConnections:
-    """The connections that others opened to this node. `peers` are its own connections to nodes."""
+    """Pairs each incoming connection with the outgoing one (in `peers`) to the same node."""
 
     def __init__(self, me: bytes, peers: Mapping[bytes, Peer]) -> None:
         self._me = me
@@ -47,7 +47,6 @@ class IncomingConnections:
 
 
 def _node_at(fields: list[Any]) -> str:
-    """Return a node's address from its status; "" if it is not the status of a node."""
     with suppress(ValueError, TypeError, LookupError):
         status = json.loads(fields[0])
         if status["role"] == NODE_ROLE:

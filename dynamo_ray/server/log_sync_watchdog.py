@@ -1,13 +1,11 @@
-"""A small process beside each storage node that syncs the node's log if the node is killed.
+"""A watchdog process that fsyncs a storage node's log if the node is killed.
 
-    node ends ─► its pipe closes ─► fsync ─► take the node's lock ─► note that the log is complete
-         └─ the node closed its log itself ─► nothing to do
+`ray stop` and Kubernetes kill Ray's actors without giving them time to close files. The watchdog
+notices the node's exit through a pipe, fsyncs the log, and records that the log is complete.
+Without that record, a node that restarts on another machine would have to doubt its data.
 
-When Ray is stopped, by `ray stop` or by Kubernetes, it kills its actors at once, without time to
-close files. This process does not belong to Ray: it ignores termination signals and ends after the
-node has ended. It is not a child of the node, because a worker that loses its raylet kills its
-children. Without this process, a node that restarts on another machine would have to doubt its
-data.
+The watchdog runs outside Ray and ignores termination signals. It is not a child of the node,
+because a Ray worker that loses its raylet kills its children.
 """
 
 from __future__ import annotations
@@ -29,23 +27,22 @@ POLL_S = 0.002
 END_S = 5.0
 CLOSED = b"."
 IGNORED = signal.SIGTERM, signal.SIGINT, signal.SIGHUP
-# Shell script: start a command in the background with the shell's stdin, print its pid, and exit,
-# so that the command has no parent.
+# Shell script that daemonises a command: run it in the background with the shell's stdin, print its
+# pid, and exit.
 APART = 'exec 3<&0; "$@" <&3 3<&- & echo $!'
 
 
 class LogSyncWatchdog:
-    """Starts and dismisses this process for a node.
+    """Starts and stops the watchdog process, which fsyncs a node's log if the node is killed.
 
-    `data_dir` and `lock` are the node's directory and the name of its lock file. `earlier` is the
-    incarnation on disk if this run has not written its own yet (storage/ended.py).
+    `lock` is the name of the lock file in `data_dir`. `earlier` is the previous run's incarnation,
+    if it is still the one on disk; the watchdog never marks that incarnation's log as complete.
     """
 
     def __init__(self, data_dir: str, lock: str, earlier: str = "") -> None:
-        # Import only the standard library and this package, so that the process is small and starts
-        # fast.
+        # With -S, the watchdog skips site-packages, so that it is small and starts fast.
         package = str(Path(__file__).parents[2])
-        # The child inherits the blocked signals, so no signal can end it before it ignores them.
+        # The child inherits the signal mask, so it cannot be killed before it installs SIG_IGN.
         before = signal.pthread_sigmask(signal.SIG_BLOCK, IGNORED)
         try:
             self._process = subprocess.Popen(
@@ -65,21 +62,21 @@ class LogSyncWatchdog:
         self._process.wait()
 
     def dismiss(self) -> None:
-        """End the process, because the node has closed its log itself. Waits at most END_S."""
+        """Stop the watchdog after the node has closed its log cleanly, and wait for it to exit."""
         with suppress(OSError, subprocess.TimeoutExpired):
             self._process.communicate(CLOSED, timeout=END_S)
 
 
 def close_for(data_dir: str, lock: str, earlier: str = "") -> bool:
-    """Sync the log of a node that has ended, and note that it is complete.
+    """Fsync the log of a node that has exited, and record on disk that the log is complete.
 
-    Returns False if the node was started again: another process then holds its lock.
+    Returns False if another process holds the directory's lock, as after a restart of the node.
     """
     disk = RealDisk(data_dir, create=False)
     try:
         synced = sync_log(disk)
         deadline = time.monotonic() + LOCK_S
-        while True:  # the system may release the ended node's lock a little later
+        while True:  # the kernel may release the dead node's lock with a short delay
             try:
                 disk.lock(lock)
                 break
@@ -94,11 +91,11 @@ def close_for(data_dir: str, lock: str, earlier: str = "") -> bool:
 
 
 def main(data_dir: str, lock: str, earlier: str = "") -> None:
-    """Wait until the node has ended; then close its log, unless the node did so itself."""
-    for sign in IGNORED:
-        signal.signal(sign, signal.SIG_IGN)
+    """Wait for the node to exit, and then fsync its log unless the node closed it cleanly."""
+    for signum in IGNORED:
+        signal.signal(signum, signal.SIG_IGN)
     if not os.read(0, 1):
-        with suppress(StorageError):  # without the note, the next start doubts the data
+        with suppress(StorageError):  # on failure, the node doubts its data when it restarts
             close_for(data_dir, lock, earlier)
 
 

@@ -1,9 +1,8 @@
-"""The common part of storage node servers and coordinator servers.
+"""The base class of the storage node server and the coordinator server.
 
-A member listens on one port, keeps a connection to every storage node, and receives their
-heartbeats. It holds the view, which says who is where, and keeps it up to date by gossip
-(server/gossiping.py). There is no central member. One asyncio loop owns all state, so there are no
-locks.
+A member listens on one port, keeps a connection to every storage node, and monitors their
+heartbeats. It keeps its view of the cluster up to date by gossip (server/gossiping.py). All state
+belongs to one asyncio loop, so there are no locks.
 """
 
 from __future__ import annotations
@@ -52,16 +51,15 @@ from dynamo_ray.wire.peers import Hooks, Peer
 from dynamo_ray.wire.tick_alignment import until_next_beat
 
 REACH_POLL_S = 0.005
-# The longest pause between two connection attempts. An attempt without an answer sends two
-# requests, a second apart, and lasts two seconds. So a node that becomes reachable again gets a
-# request within 1.5 s, and is connected within 2 s.
+# Maximum backoff between connection attempts. An unanswered attempt lasts two seconds and sends two
+# requests, a second apart. So a node that becomes reachable again is connected within 2 s.
 RETRY_S = 0.5
 
 _log = logging.getLogger("dynamo_ray.server")
 
 
 def monotonic_ms() -> int:
-    """Return this process's monotonic clock in ms. Expiry times are readings of it."""
+    """Return this process's monotonic time in milliseconds, the time base of request deadlines."""
     return int(runtime.monotonic() * 1000)
 
 
@@ -83,7 +81,7 @@ class Member:
         self.listener: Listener | None = None
         self.longest_hold_s = 0.0
         self.started_at = runtime.wall_s()
-        self._vitals = ProcessMetrics()
+        self._process_metrics = ProcessMetrics()
         self._secrets = secrets
         encrypt = os.environ.get(ENVIRONMENT, "")
         if encrypt:  # then all members use TLS: skip the first attempt in plaintext
@@ -98,15 +96,15 @@ class Member:
             encrypt=encrypt,
         )
         self._chance = runtime.chance()
-        hears = self.learn, self.on_told
-        self._gossip = Gossiping(view, self.peers, self._accepted, self._chance, *hears)
+        callbacks = self.learn, self.on_told
+        self._gossip = Gossiping(view, self.peers, self._accepted, self._chance, *callbacks)
         self._tasks = OrderedSet[asyncio.Task[None]]()
         self._closing = False
         self._turn: FlushScheduler | None = None
 
     @property
     def fact(self) -> MemberRecord | None:
-        """The membership record, by its name until release 0.5."""
+        """An alias of `record`, this member's membership record, as named up to release 0.5."""
         return self.record
 
     @property
@@ -120,26 +118,26 @@ class Member:
     # ---- hooks for subclasses
 
     def on_message(self, connection: Any, call: int, kind: int, fields: list[Any]) -> None:
-        """Handle a request that is not about views, status or key locations."""
+        """Handle a request that is specific to storage nodes or to coordinators."""
         raise NotImplementedError
 
     def on_open(self, connection: Connection) -> None:
         """Called when a connection from another process has been authenticated."""
 
     def on_suspicion(self, new: frozenset[bytes]) -> None:
-        """Called when the suspected nodes have changed; `new` are the newly suspected ones."""
+        """Called when the set of suspected nodes changes. `new` holds the nodes that were added."""
 
     def on_tick(self) -> None:
-        """Called at every tick."""
+        """Called every `tick_s` seconds, for periodic work."""
 
     def on_view(self, is_other_ring: bool) -> None:
-        """Called when the view has changed, and with it the ring if `is_other_ring` is True."""
+        """Called when the view has changed. `is_other_ring` is True if the ring changed too."""
 
     def on_told(self, node: bytes, view: View | None) -> None:
-        """Called when an exchange of views with a node has ended.
+        """Called after a gossip exchange with `node`, once that node's view has been merged.
 
-        `view` is what the node has by now, possibly without records of removed nodes; None if it
-        did not reply. The node's own view has been merged here before this call.
+        `view` is a view that the node is now known to have (except perhaps for records of removed
+        nodes), or None if the node did not reply.
         """
 
     def status(self) -> dict[str, Any]:
@@ -162,7 +160,7 @@ class Member:
         }
 
     def metrics(self) -> dict[str, Rows]:
-        return self._vitals.metrics()
+        return self._process_metrics.metrics()
 
     def _advice_on_certificates(self) -> list[str]:
         if self.listener is None or self.record is None:
@@ -183,13 +181,13 @@ class Member:
     # ---- opening and closing
 
     async def open(self, host: str, port: int, identity: Identity) -> tuple[str, int]:
-        """Start listening; return host and port. Raises PortInUseError or CertificateError."""
+        """Start listening for connections, and return the (host, port) that was bound."""
         door = Door(identity, self._secrets, self.on_open)
         self.listener = await serve(host, port, self._on_call, door=door, options=self._options)
         return host, self.listener.port
 
     def join(self, record: MemberRecord) -> None:
-        """Publish this member's record, connect to all nodes, and start the ticks."""
+        """Join the cluster: publish `record`, connect to all nodes, and start the periodic tick."""
         self.record = record
         self.placement = self.placement.learn(View().with_records([record]))
         self._follow_view(is_other_ring=True)
@@ -197,7 +195,7 @@ class Member:
         self.spawn(self._ticking())
 
     async def reach_nodes(self, timeout_s: float, at_least: int | None = None) -> None:
-        """Connect, and wait at most `timeout_s` for `at_least` nodes, or for all of them."""
+        """Wait up to `timeout_s` until `at_least` storage nodes (default: all) are connected."""
         self._follow_view()
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s
@@ -208,7 +206,7 @@ class Member:
             await asyncio.sleep(REACH_POLL_S)
 
     def start_without_door(self) -> None:
-        """Like `join`, but without a listener and a record, for client-driven coordination."""
+        """Connect to the nodes and start ticking, without listening or joining the membership."""
         self._follow_view()
         self.spawn(self._ticking())
 
@@ -220,7 +218,7 @@ class Member:
             self.at_the_end_of_this_turn(self._spread)
 
     async def close(self) -> None:
-        """Stop listening, close all connections and end the ticks. Takes a limited time."""
+        """Stop listening, cancel all background tasks, and close all connections."""
         self._closing = True
         for task in tuple(self._tasks):
             task.cancel()
@@ -230,7 +228,7 @@ class Member:
             await self.listener.close()
 
     def spawn(self, work: Any) -> asyncio.Task[None]:
-        """Run a coroutine until it ends or this member closes. Exceptions are logged."""
+        """Run a coroutine as a background task that `close` cancels. Its exceptions are logged."""
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._on_done)
@@ -239,10 +237,10 @@ class Member:
     def _on_done(self, task: asyncio.Task[Any]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
-            _log.error("%s failed", task.get_coro(), exc_info=error)
+            _log.error("background task %s failed", task.get_coro(), exc_info=error)
 
     def at_the_end_of_this_turn(self, act: Callable[[], None]) -> None:
-        """Call `act` once all received messages are handled, and before anything is written."""
+        """Schedule `act` for the end of this loop iteration, just before sockets are flushed."""
         if self._turn is None:
             self._loop = asyncio.get_running_loop()
             self._turn = turn_of(self._loop)
@@ -256,14 +254,14 @@ class Member:
         self.held_since(begun)
 
     def held_since(self, begun: float) -> float:
-        """Record and return for how many seconds the event loop was blocked since `begun`."""
+        """Return the seconds since `begun`, and record them if they are the longest loop stall."""
         held = runtime.monotonic() - begun
         if held > self.longest_hold_s:
             self.longest_hold_s = held
         return held
 
     def handle(self, connection: Any, call: int, kind: int, fields: list[Any]) -> None:
-        """Handle a message. Through Ray, `connection` has only a `role` and a method `reply`."""
+        """Dispatch a request by its kind. `connection` needs only a `role` and a `reply` method."""
         if kind == VIEW:
             connection.reply(call, VIEWED, (self.view.to_rows(), self._charter_json))
         elif kind in (NEWS, DIGESTS):
@@ -279,7 +277,8 @@ class Member:
         if len(fields) == 1 and type(fields[0]) is bytes:
             connection.reply(call, LOCATED, (json.dumps(self.where(fields[0])),))
         else:
-            connection.reply(call, Refused.KIND, (int(Code.BAD_REQUEST), "send exactly one key"))
+            text = "a WHERE request must contain exactly one key, as bytes"
+            connection.reply(call, Refused.KIND, (int(Code.BAD_REQUEST), text))
 
     # ---- peers
 
@@ -315,7 +314,9 @@ class Member:
     def _peer(self, node: bytes, record: MemberRecord) -> Peer:
         hooks = Hooks(
             on_up=lambda connection: self._on_up(node),
-            on_down=lambda reason: self._judge(self.detector.on_down(node, runtime.monotonic())),
+            on_down=lambda reason: self._report_suspicion(
+                self.detector.on_down(node, runtime.monotonic())
+            ),
             on_heard=partial(self._on_heard, node),
             handler=self._on_call,
         )
@@ -334,9 +335,9 @@ class Member:
 
     def _on_heard(self, node: bytes, at: float) -> None:
         if self.detector.on_heard(node, at):
-            self._judge(frozenset())
+            self._report_suspicion(frozenset())
 
-    def _judge(self, new: frozenset[bytes]) -> None:
+    def _report_suspicion(self, new: frozenset[bytes]) -> None:
         if not self._closing:
             self.on_suspicion(new)
 
@@ -357,18 +358,18 @@ class Member:
                 before = self.detector.suspected
                 new = self.detector.on_tick(now)
                 if self.detector.suspected != before:
-                    self._judge(new)
+                    self._report_suspicion(new)
                 begun = runtime.monotonic()
                 self.on_tick()
                 self.held_since(begun)
                 self._gossip.on_tick(now)
             except Exception:
-                _log.exception("a tick failed; the next one tries again")
+                _log.exception("unexpected error in the periodic tick; retrying at the next tick")
             await asyncio.sleep(until_next_beat(tick_s))
 
 
 def reply_to(connection: Any, call: int, kind: int, fields: Any) -> Refused | None:
-    """Send a reply. If it is too long for the receiver, send a Refused instead and return that."""
+    """Send a reply and return None. If it is too long, send a Refused instead and return that."""
     try:
         connection.reply(call, kind, fields)
     except FrameError as error:

@@ -1,4 +1,4 @@
-"""Requests to other members. Each ends exactly once, with a reply or with a Failure."""
+"""Sends requests to other members. Each request completes once, with a reply or a Failure."""
 
 from __future__ import annotations
 
@@ -11,7 +11,9 @@ from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.wire.errors import Failure
 from dynamo_ray.wire.peers import Peer
 
-UNREADABLE = Refused(Code.UNKNOWN, "the reply could not be decoded")
+UNREADABLE = Refused(
+    Code.UNKNOWN, "the node's reply could not be decoded, so the outcome is unknown"
+)
 
 
 def ask(
@@ -22,10 +24,10 @@ def ask(
     on_end: Callable[[Any], None],
     straggler_s: float = 0.0,
 ) -> None:
-    """Send a request, and call `on_end` once with the reply or a Failure.
+    """Send a request to `peer`, and call `on_end` once with the reply or a Failure.
 
-    The receiver drops the request after `timeout_s`. The connection waits `straggler_s` longer, for
-    a reply that was sent in time and arrives late.
+    The receiver drops the request after `timeout_s`. The sender waits `straggler_s` longer, in case
+    a reply is still in transit.
     """
     if peer is None or peer.connection is None:
         if peer is not None:

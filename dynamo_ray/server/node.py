@@ -1,9 +1,8 @@
-"""The server of a storage node.
+"""The storage node's server, which connects core/node/node.py to the network and the log.
 
-It connects the state machine of core/node/node.py with network and log. The records of one loop
-iteration are appended to the log in one write (group commit), and their answers are sent together.
-The log has one writer (server/writer.py), so positions are in the order of the log. The event loop
-makes short appends itself, because handing them to a thread costs more than the write.
+All records of one loop iteration are appended to the log in one write (group commit), and their
+replies are sent together. A single writer (server/writer.py) keeps the records in order. Small
+appends run on the event loop, because handing them to a thread costs more than the write.
 """
 
 from __future__ import annotations
@@ -83,11 +82,11 @@ from dynamo_ray.wire.keys import PEER
 INLINE_BYTES = 1024 * 1024
 RENEW_EVERY_S = KEEP_EVERY_S = 1.0
 STOPS = Refused(Code.NOT_READY, "the node is stopping; try another node")
-# clients may send these, because they can read all data anyway
-_LOOKING = (Compare.KIND, Descend.KIND, Enumerate.KIND)
+# Read-only repair requests. Clients may send them, because they can read all data anyway.
+_READ_ONLY = (Compare.KIND, Descend.KIND, Enumerate.KIND)
 _UPKEEP = (Confirm.KIND, Reap.KIND, Offer.KIND, Seal.KIND)
 _EXACT = (Operate.KIND, Vote.KIND, Inherit.KIND, Entrust.KIND, Forget.KIND)
-_NODE_KINDS = (Mint.KIND, Merge.KIND, Fetch.KIND, Range.KIND, *_UPKEEP, *_EXACT, *_LOOKING)
+_NODE_KINDS = (Mint.KIND, Merge.KIND, Fetch.KIND, Range.KIND, *_UPKEEP, *_EXACT, *_READ_ONLY)
 _log = logging.getLogger("dynamo_ray.server")
 
 
@@ -154,9 +153,9 @@ class NodeServer(Member):
             except BadMessageError as error:
                 message = Refused(Code.BAD_REQUEST, str(error))
         if isinstance(message, Inherit) and not self.storage.is_kept(self.view):
-            # The node must durably know whom it replaced. Otherwise its predecessor might count as
-            # an heir, too, after a power loss.
-            message = Refused(Code.NOT_READY, "the node is still saving the owners; try again")
+            # The view must be on disk first. Otherwise, after a power loss, both this node and the
+            # node that it replaced might count as heirs.
+            message = Refused(Code.NOT_READY, "the node has not saved its view yet; try again")
         if isinstance(message, Refused):
             reply_to(connection, call, Refused.KIND, to_fields(message))
             return
@@ -169,7 +168,10 @@ class NodeServer(Member):
             self._incoming.on_open(connection)
 
     def on_fast_path(self, connection: Connection, done: FastResults) -> bytes:
-        """Log a chunk of fast-path requests in one record; return the answers sent at once."""
+        """Log the writes of a batch of fast-path requests as one record, and send the replies.
+
+        Returns the reply frames if they were sent immediately, or b"" if they have to wait.
+        """
         if reads := self.node.reads_now(done):
             connection.reply_now(reads)
             return reads
@@ -191,28 +193,26 @@ class NodeServer(Member):
         return b""
 
     def _judge_envelope(self, connection: Any, kind: int, fields: list[Any]) -> Refused | None:
-        if connection.role != PEER and kind not in _LOOKING:
-            return Refused(Code.FORBIDDEN, "clients must send this to a coordinator, not to a node")
+        if connection.role != PEER and kind not in _READ_ONLY:
+            return Refused(Code.FORBIDDEN, "clients must send this request to a coordinator")
         is_shaped = len(fields) >= 2 and isinstance(fields[0], int) and type(fields[1]) is bytes
         if kind not in _NODE_KINDS or not is_shaped:
-            return Refused(Code.BAD_REQUEST, "not a request to a storage node")
+            return Refused(Code.BAD_REQUEST, "the request is malformed or unknown to this node")
         return None
 
     def _list(self, connection: Any, call: int, kind: int, fields: list[Any]) -> None:
-        """Send a page of keys, with or without states; only requests to owners have an epoch."""
+        """Reply to a SCAN, COPY or LIST request with one page of a partition's keys or states."""
         prefix = b""
         if kind == COPY and len(fields) == 4:
             *fields, prefix = fields
             if fields[2] is None:  # a request to a stand-in has no epoch
                 del fields[2]
-        given: list[Any] = fields if len(fields) in (2, 3) else [None]
-        partition, *rest = given
+        arguments: list[Any] = fields if len(fields) in (2, 3) else [None]
+        partition, *rest = arguments
         known = range(self.ring.partitions)
         is_shaped = all(type(one) is bytes for one in (*rest, prefix))
         if type(partition) is not int or partition not in known or not is_shaped:
-            refused = Refused(
-                Code.BAD_REQUEST, "this request needs a partition and the key after which to begin"
-            )
+            refused = Refused(Code.BAD_REQUEST, "expected a partition number and a start key")
             reply_to(connection, call, Refused.KIND, to_fields(refused))
             return
         to, epoch = (connection, call), rest[1] if len(rest) > 1 else None
@@ -226,39 +226,39 @@ class NodeServer(Member):
         # the answer may have to wait for an fsync
         later = self.request_metrics.asked(connection, call, asked)
         refusal = judge(self.ring, frozenset(), frozenset(), asked, epoch)
-        shown = self._exact_keys.page(later, asked) if refusal is None else [Reply(to, refusal)]
-        for reply in shown:
+        replies = self._exact_keys.page(later, asked) if refusal is None else [Reply(to, refusal)]
+        for reply in replies:
             reply_to(connection, call, reply.message.KIND, to_fields(reply.message))
 
     def _repair(self, connection: Any, call: int, fields: list[Any]) -> None:
-        """Compare one partition, or all, with the other owners at once.
+        """Start anti-entropy repair now, for one partition or (if the number is -1) for all.
 
-        The work is limited and harmless, so clients may request it. Only a caller with the
-        cluster's secret may also accept the loss of votes on exact keys.
+        Clients may request this, since the work is limited and harmless. Only a caller with the
+        cluster's secret may also tell the node to accept a loss of votes on exact keys.
         """
         accepts_loss = len(fields) == 2 and fields[1] is True and connection.role == PEER
         partition = fields[0] if len(fields) == 1 or accepts_loss else None
         q = self.ring.partitions
         if type(partition) is not int or not -1 <= partition < q:
-            refused = Refused(Code.BAD_REQUEST, f"the partition must be from 0 to {q - 1}")
+            refused = Refused(Code.BAD_REQUEST, f"the partition number must be from 0 to {q - 1}")
             reply_to(connection, call, Refused.KIND, to_fields(refused))
             return
         wanted = range(q) if partition < 0 else (partition,)
-        away = self.node.rounds.on_demand(wanted, self._unreachable())
-        status = {**self.node.repair_status(), "left_out": sorted(map(self._name, away))}
+        skipped = self.node.rounds.on_demand(wanted, self._unreachable())
+        status = {**self.node.repair_status(), "left_out": sorted(map(self._name, skipped))}
         if accepts_loss and self.node.exact is not None:
             status["without_votes"] = sorted(self.node.exact.accept_loss(wanted))
         reply_to(connection, call, REPAIRED, (json.dumps(status),))
 
     def take_in(self, to: Any, message: Any, epoch: bytes | None = None) -> None:
-        """Process a request without expiry; `to` is a connection and a call number."""
+        """Pass a request without a deadline to the state machine; `to` is (connection, call id)."""
         asked = self.request_metrics.asked(to[0], to[1], message)
         self.perform(self.node.on_request(asked, message, 0, monotonic_ms(), wall_ms(), epoch))
 
     # ---- effects
 
     def perform(self, out: Sequence[Out]) -> None:
-        """Perform effects; their records are appended at the end of this loop iteration."""
+        """Perform the state machine's effects. Log appends are batched per loop iteration."""
         self._do(out)
         if self._appends:
             self._log.write_soon()
@@ -342,7 +342,7 @@ class NodeServer(Member):
             self._syncing = None
 
     def renew(self) -> None:
-        """Begin a new incarnation after a failed append. Retries while the disk is full."""
+        """Start a new incarnation after a failed log append, retrying while the disk is full."""
         if not self._renewing:
             self._renewing = True
             self.spawn(self._renewed())
@@ -355,23 +355,23 @@ class NodeServer(Member):
         self._renewing = False
 
     async def prove(self, partitions: frozenset[int]) -> None:
-        """Durably mark compared partitions as complete, so that they count for reads again."""
+        """Record on disk that these doubted partitions are complete and count for reads again."""
 
-        def sure_by_now() -> frozenset[int]:
-            # without partitions that were inherited meanwhile
+        def still_to_prove() -> frozenset[int]:
+            # Exclude partitions that this node has inherited in the meantime.
             return partitions & self.node.to_prove
 
-        sure, is_durable = await self._log.in_turn(sure_by_now, self.storage.proved)
+        sure, is_durable = await self._log.in_turn(still_to_prove, self.storage.proved)
         if is_durable:
             self.node.replica.doubted -= sure & self.node.to_prove
 
     async def _keep_view(self) -> None:
-        """Save the view. If this fails, a restarted node gets the records from other members."""
+        # A failure is harmless: after a restart, the node gets the view from other members.
         await asyncio.to_thread(self.storage.keep_view, self.view)
         self._keeping = False
 
     async def _publish(self, effect: Publish) -> None:
-        """Hand slots over: save the change on disk first, then publish it (rule single-writer)."""
+        """Give slots to their new owners: save the change, then gossip it (rule single-writer)."""
         view = View(slots=effect.slots)
         known, doubted = merge_views(self.view, view), effect.doubted
         is_durable = not doubted or await self.with_the_log(self.storage.doubt, doubted)
@@ -382,34 +382,34 @@ class NodeServer(Member):
         self.perform(self.node.on_published(is_durable))
 
     async def _grant(self) -> None:
-        """Promise durably to keep the received slots, after all their data is in the log."""
+        """Once the data of received slots is logged, record on disk that this node keeps them."""
         grants: list[Grant] = []
 
-        def standing_by_now() -> list[Grant]:
+        def still_valid() -> list[Grant]:
             nonlocal grants
             grants, self._grants = self._grants, []
             return [one for one in grants if self.node.receiver.stands(one)]
 
-        def note(standing: list[Grant]) -> bool:
+        def save(standing: list[Grant]) -> bool:
             return bool(standing) and self.storage.grant(standing)
 
-        standing, is_durable = await self._log.in_turn(standing_by_now, note)
+        standing, is_durable = await self._log.in_turn(still_valid, save)
         for one in grants:
             self.perform(self.node.on_granted(one, is_durable and one in standing))
 
     def begin(self, incarnation: bytes) -> None:
-        """Mint under a new incarnation, which is on disk, and announce it."""
+        """Switch to a new incarnation, which must already be on disk, and announce it by gossip."""
         self.incarnation = incarnation
         self.node.on_incarnation(incarnation)
         if self.record is not None:
             self.say(replace(self.record, incarnation=incarnation, revision=FIRST_REVISION))
 
     def vote(self) -> None:
-        """Start to vote on exact keys. Until then the node holds none, like an old release."""
+        """Start voting on exact keys. Before this call, the node serves no exact keys."""
         self._exact_keys.begin()
 
     def weigh(self, weight: float) -> None:
-        """Change the weight of this node, also for later runs."""
+        """Set and publish this node's weight, which determines its share of the slots."""
         assert self.record is not None
         self.say(replace(self.record, weight=weight, revision=self.record.revision + 1))
 
@@ -439,7 +439,7 @@ class NodeServer(Member):
         return self.housekeeping.snapshot()
 
     async def with_the_log(self, act: Callable[..., Any], *args: Any) -> Any:
-        """Call `act` in the log's thread, after all appends requested before."""
+        """Call `act` in the log's thread after all pending appends, and return its result."""
         return await self._log.run(act, *args)
 
     async def all_is_logged(self) -> None:
@@ -504,7 +504,7 @@ class NodeServer(Member):
         return "up" if self.node.replica.lives.begun else "read-only"
 
     async def close(self) -> None:
-        """Finish the requests in progress, and close the log. Later calls wait for the first."""
+        """Finish the requests in progress, and close the log. Safe to call more than once."""
         if self._end is None:
             self._end = asyncio.ensure_future(self._close())
         await asyncio.shield(self._end)
@@ -527,7 +527,7 @@ class NodeServer(Member):
             await asyncio.wait([self._syncing])
 
     def abandon(self) -> None:
-        """Release the directory as if the process were killed: nothing more is written."""
+        """Simulate a kill: release the data directory without writing anything more."""
         self._log.abandon()
         self.storage.abandon()
 
@@ -542,9 +542,9 @@ async def open_node(
     first_start: bool = True,
     recovering: RecoveryProgress | None = None,
 ) -> NodeServer:
-    """Recover a node from its directory and start serving, on its old port if that is free.
+    """Recover a storage node from `data_dir` and start its server, on its old port if possible.
 
-    `recovering` shows the progress. The environment sets the memory limit (server/host.py).
+    `recovering` receives progress updates. DYNAMO_RAY_NODE_MEMORY sets the memory limit.
     """
     budget = Budget()
     recovering = recovering or RecoveryProgress(member.name)
@@ -561,11 +561,10 @@ async def open_node(
     if incarnation:
         server.begin(incarnation)
     else:
-        # The disk is full: serve the existing data, and mint nothing until a new incarnation is on
-        # disk.
+        # The disk is full. Serve the existing data, but do not mint until an incarnation is saved.
         incarnation = await asyncio.to_thread(storage.passing_incarnation, wall_ms())
         if not incarnation:
-            raise OSError(f"cannot write to {data_dir}; free some space and start again")
+            raise OSError(f"cannot write to {data_dir}; free disk space and restart the node")
     identity = Identity(charter.cluster_id, member.node, incarnation)
     try:
         host, port = await server.open(host, before.port if before else 0, identity)

@@ -1,7 +1,4 @@
-"""Connects the fast path in C with the connections and the state machine of a storage node.
-
-chunk ─► begin ─► take, take, … (dynamo_ray/native) ─► end ─► the log, the answers
-"""
+"""Connects a storage node's fast path (in C) to its connections and its state machine."""
 
 from __future__ import annotations
 
@@ -15,11 +12,11 @@ if TYPE_CHECKING:
     from dynamo_ray.wire.connections import Connection
 
 
-NO_PING = 32  # smallest chunk for the fast path: a ping is shorter, a request for a key is longer
+NO_PING = 32  # chunks below this size can hold only a ping, so they skip the fast path
 
 
 class NodeFastPath:
-    """Serves all connections of one node, one chunk at a time; a FrameInterceptor."""
+    """Passes each chunk of bytes that a storage node receives to its fast path in C."""
 
     in_order = True
 

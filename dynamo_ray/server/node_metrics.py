@@ -1,8 +1,4 @@
-"""Metrics of the requests of other members at one storage node: latencies and refusals.
-
-request ─ asked ─► state machine, log ─► on_answer ─► timed by kind
-   └─ fast path: on_left(the frames that are sent) ─► timed there, by the same kinds
-"""
+"""A storage node's metrics of the requests from other members: latencies and refusals."""
 
 from __future__ import annotations
 
@@ -23,12 +19,12 @@ MINT, MERGE, FETCH = FAST = "mint", "merge", "fetch"
 _KINDS = {Mint: MINT, Merge: MERGE, Fetch: FETCH}
 _KINDS |= {Range: "range", Operate: "operate", Vote: "vote"}
 DELIVERY, UPKEEP = "delivery", "upkeep"
-# Export these counters as 0 from the start: those about load, and those about room.
+# Export these refusal counters as 0 from the start, so that Prometheus sees the first increment.
 _ALWAYS = (Code.OVERLOADED, Code.EXPIRED, Code.NO_MEMORY, Code.READ_ONLY, Code.HINTS_FULL)
 
 
-# Connection, call number, name for the timing ("" for a chunk on the fast path), and start time.
-# Not a NamedTuple, because creating one would take as long as all the counting.
+# A request being timed: (connection, call number, `kind` label or "" on the fast path, start time).
+# A plain tuple, because creating a NamedTuple would double the cost of the metrics.
 Asked = tuple[Any, int, str, float]
 
 
@@ -39,7 +35,7 @@ class NodeMetrics:
         self._refused: Counter[int] = Counter()
 
     def asked(self, connection: Any, call: int, message: Any) -> Asked:
-        """Note the arrival of a request; `message` is None for a chunk on the fast path."""
+        """Start timing a request, and return the handle that `on_answer` takes."""
         return connection, call, _kind_of(message), runtime.monotonic()
 
     def on_answer(self, asked: Asked, answer: Any) -> None:

@@ -1,7 +1,7 @@
-"""A node's directory as its server uses it: open, recover, append, sync, snapshot.
+"""The server's interface to a node's data directory: recovery, log, snapshots and saved view.
 
-It converts storage errors into results for the state machine, tracks positions in the log, and
-keeps the view across restarts. It blocks only in threads that the server provides.
+It converts storage errors into results for the state machine, and tracks positions in the log. The
+methods block; the server decides in which thread they run.
 """
 
 from __future__ import annotations
@@ -45,14 +45,14 @@ from dynamo_ray.storage.store import Store
 from dynamo_ray.storage.views import load_view, save_view
 
 SNAPSHOT_BYTES = 64 * 1024 * 1024
-# The log is cut after this multiple of the time for which retries need it. It exceeds 1 because a
-# mark can be late by a tenth of that time.
+# The log is truncated after this multiple of the time for which retries need it. The factor exceeds
+# 1 because log positions are sampled only every tenth of that time.
 CUT_AFTER = 1.2
 _log = logging.getLogger("dynamo_ray.server")
 
 
 class SnapshotSchedule:
-    """Decides when the next snapshot of a log is due. `found` is the result of its recovery."""
+    """Decides when the next snapshot is due. `found` is the result of recovering the log."""
 
     def __init__(self, snapshot_s: float, found: Recovery) -> None:
         self._snapshot_s = snapshot_s
@@ -63,12 +63,11 @@ class SnapshotSchedule:
         self._taken_at = runtime.monotonic()
 
     def is_due(self, space: Space | None, log_bytes: int, has_more: bool) -> bool:
-        """True if a snapshot is due and the disk has room for it.
+        """True if a snapshot is due and the disk has enough free space for it.
 
-        It is due if the log is longer than the data and than SNAPSHOT_BYTES, so that snapshots do
-        not write more than the log does. It is due earlier if disk space is short or the log was
-        damaged. It is also due after `snapshot_s` if the log `has_more` than the last snapshot:
-        this limits the replay at a start.
+        A snapshot is due when the log has outgrown both the data and SNAPSHOT_BYTES, when disk
+        space is low, or when recovery found damage. To limit the replay at startup, it is also due
+        every `snapshot_s` seconds if anything was logged since the last one (`has_more`).
         """
         held = space.held if space is not None else 0
         if space is not None and space.free <= held:
@@ -104,7 +103,7 @@ class NodeStorage:
             "notes": found.notes[:20],
         }
         self.knew_view = False
-        """True if the directory contained a view, which says who owns which slots."""
+        """True if a saved membership view was found in the data directory at startup."""
         self.fsyncs = Histogram()
         self.appended = 0
         self.synced = 0
@@ -129,16 +128,15 @@ class NodeStorage:
     # ---- the log
 
     def append(self, batch: Sequence[Persist]) -> AppendFailedError | None:
-        """Append the records of these effects together. Returns None on success."""
+        """Append a batch of records to the log in one write. Return the error, if any."""
         try:
             self._store.append_columns(batch[0] if len(batch) == 1 else together(batch))
         except AppendFailedError as error:
             _log.error("%s", error)
             return error
         except Exception as error:
-            # A failed fsync, or an unexpected error: the content of the log is unknown, and the map
-            # is ahead of it. Continuing could acknowledge data that is not persisted (rule
-            # durable-release).
+            # After a failed fsync or an unexpected error, the log may lack data that is in memory.
+            # Continuing could acknowledge writes that are not persisted (rule durable-release).
             end_process(error)
         self.appended = batch[-1].position
         return None
@@ -148,7 +146,7 @@ class NodeStorage:
         return self.appended > self.synced
 
     def sync(self) -> None:
-        """Fsync everything appended before the call. If that fails, the process ends."""
+        """Fsync everything appended to the log so far. If the fsync fails, the process exits."""
         with self._sync_lock:
             if self._is_closed:  # closing has synced everything
                 return
@@ -161,7 +159,7 @@ class NodeStorage:
             self.synced = max(self.synced, position)
 
     def new_incarnation(self, now_ms: int) -> bytes:
-        """Return a new, durable incarnation (rule fresh-ids); b"" if the disk cannot store it."""
+        """Create, save and return a new incarnation id, or b"" if saving fails (rule fresh-ids)."""
         try:
             return self._store.new_incarnation(now_ms, runtime.random_bytes(8))
         except SyncFailedError as error:
@@ -175,43 +173,47 @@ class NodeStorage:
         return self._store.earlier_incarnation
 
     def passing_incarnation(self, now_ms: int) -> bytes:
-        """Return an incarnation that identifies this run while the disk cannot store one.
+        """Return an unsaved incarnation id, with which a node on a full disk can serve reads.
 
-        Nothing may be minted under it. Returns b"" if the recovered data itself may not be on disk,
-        so that nobody should read it.
+        The node must not mint under this id. Returns b"" if the recovered data may not be durable,
+        in which case the node must not serve it.
         """
         try:
             return self._store.passing_incarnation(now_ms, runtime.random_bytes(8))
         except SyncFailedError as error:
             end_process(error)
         except StorageError as error:
-            _log.error("the node cannot serve any data: %s", error)
+            _log.error("cannot serve the recovered data, as it may not be durable: %s", error)
             return b""
 
     @property
     def log_bytes(self) -> int:
         return self._store.bytes_since_snapshot
 
-    # ---- snapshots
+    # ---- snapshots (the log must not be truncated while an append runs)
 
     def space(self, held: int, nodes: int, is_taking: bool) -> Space | None:
-        """Measure the disk, shared by `nodes`; a snapshot has `held` bytes. None if unknown."""
+        """Return the disk's free and used space, or None if the system does not report it.
+
+        `held` is the expected snapshot size, `nodes` the number of nodes that share the disk, and
+        `is_taking` whether a snapshot is running.
+        """
         room = self._disk.room()
         if room is None:
             return None
         return Space(*room, held, self._store.log_bytes, self.log_bytes, nodes, is_taking)
 
     def wants_snapshot(self, space: Space | None) -> bool:
-        self._mark()
+        self._sample_position()
         return self._snapshots.is_due(space, self.log_bytes, self._store.position > self._held)
 
     @property
     def starts_segment(self) -> bool:
-        """True if the next append begins a new file. Its fsyncs would block the event loop."""
+        """True if the next append creates a new log file, which is too slow for the event loop."""
         return self._store.starts_segment
 
     def begin_snapshot(self) -> NewSnapshot:
-        """Begin a log segment and a snapshot, while no append runs. Raises StorageError."""
+        """Start a new log segment and a snapshot. Must not run concurrently with an append."""
         self._snapshots.begin()
         return self._store.begin_snapshot()
 
@@ -220,11 +222,11 @@ class NodeStorage:
 
     @property
     def wants_cut(self) -> bool:
-        """True if retries no longer need the log that the last snapshot covered."""
+        """True if it is time to delete old log segments, which retried puts no longer need."""
         return runtime.monotonic() - self._cut_from > self._keep_s * CUT_AFTER
 
     def cut_log(self) -> int:
-        """Delete the log that a snapshot covers and no retry needs, while no append runs."""
+        """Delete the log segments that a snapshot covers, unless retried puts may need them."""
         self._cut_from = runtime.monotonic()
         horizon = self._cut_from - self._keep_s
         through = 0
@@ -239,20 +241,20 @@ class NodeStorage:
         return self._store.has_covered
 
     def release_log(self, puts: Mapping[bytes, bytes]) -> int:
-        """Delete the log that the snapshot covers, but save its put ids, while no append runs."""
+        """Delete all log segments that a snapshot covers, saving the recent put ids to a file."""
         self._puts_from = runtime.monotonic()
         try:
             with suppress(WriteFailedError):
                 save_puts(self._disk, puts)
                 return self._store.release_log()
-            # The disk has no room even for the put ids. Delete the log first to get some.
+            # The disk is too full even for the put ids, so delete the log first to free space.
             removed = self._store.release_log()
             save_puts(self._disk, puts)
             return removed
         except SyncFailedError as error:
             end_process(error)
 
-    def _mark(self) -> None:
+    def _sample_position(self) -> None:
         now = runtime.monotonic()
         if not self._marks or now - self._marks[-1][0] > self._keep_s / 10:
             self._marks.append((now, self._store.position))
@@ -260,25 +262,25 @@ class NodeStorage:
     # ---- the rest of the directory
 
     def proved(self, partitions: frozenset[int]) -> bool:
-        """Mark partitions as complete (rule proven-copies); return False if the write failed."""
-        return self._noted(self._store.proved, partitions)
+        """Record on disk that these partitions are no longer doubted. Return False on failure."""
+        return self._try_write(self._store.proved, partitions)  # rule proven-copies
 
     def doubt(self, partitions: frozenset[int]) -> bool:
-        """Mark partitions as possibly incomplete; return False if the write failed."""
-        return self._noted(self._store.doubt, partitions)
+        """Record on disk that these partitions may be incomplete. Return False on failure."""
+        return self._try_write(self._store.doubt, partitions)
 
     def is_kept(self, view: View) -> bool:
-        """True if all of this view is on disk."""
+        """True if the view saved on disk already includes everything in `view`."""
         if view is not self._seen and merge_views(self._kept_view, view) is self._kept_view:
             self._seen = view  # checked at every tick, nearly always for the same view
         return view is self._seen
 
     def keep_view(self, view: View) -> bool:
-        """Save a view durably. Returns False if it could not be written.
+        """Merge `view` into the view saved on disk. Return False if it could not be written.
 
-        Others cannot restore the records of this node's own slots, which exist only here (rule
-        single-writer). An older view never replaces a newer one, in whatever order threads call
-        this.
+        Merging ensures that an older view never replaces a newer one, whichever thread runs first.
+        Only this node writes the records of its own slots, so others cannot restore them (rule
+        single-writer).
         """
         with self._view_lock:
             if self._is_closed:  # another process may use the directory by now
@@ -299,21 +301,21 @@ class NodeStorage:
         return self._store.granted
 
     def grant(self, promises: Sequence[Grant]) -> bool:
-        """Promise to keep partitions (rule sealed-handover); return False if the write failed."""
+        """Record on disk that this node keeps these received slots. Return False on failure."""
         what = {one.partition: (one.slot, one.generation) for one in promises}
-        return self._noted(self._store.grant, what)
+        return self._try_write(self._store.grant, what)  # rule sealed-handover
 
     @property
     def is_held_back(self) -> bool:
         return self._store.is_held_back
 
     def begin_level(self, level: int) -> bool:
-        """Refuse the directory to releases below this level; return False if the write failed."""
-        return self._noted(self._store.begin_level, level)
+        """Mark the directory as requiring feature level `level`. Return False on failure."""
+        return self._try_write(self._store.begin_level, level)
 
-    def _noted(self, note: Callable[..., None], *what: Any) -> bool:
+    def _try_write(self, write: Callable[..., None], *what: Any) -> bool:
         try:
-            note(*what)
+            write(*what)
         except SyncFailedError as error:
             end_process(error)
         except StorageError as error:
@@ -328,16 +330,16 @@ class NodeStorage:
         return merge_views(view, self._kept_view)
 
     def close(self, has_unlogged: bool = False) -> None:
-        """Close the log, after other threads have finished their writes to the directory.
+        """Wait for other threads to finish their writes to the directory, and close the log.
 
-        The log is marked as complete, unless it lacks something that this node acknowledged.
+        The log is marked as complete unless acknowledged writes are missing (`has_unlogged`).
         """
         with self._view_lock, self._sync_lock:
             self._is_closed = True
             self._store.close(is_complete=not has_unlogged)
 
     def abandon(self) -> None:
-        """Release the directory as a killed process would: nothing is written."""
+        """Simulate a kill: release the data directory without writing anything more."""
         self._disk.close()
 
     def _remember(self, key: bytes, before: bytes, after: bytes | None) -> None:
@@ -363,7 +365,7 @@ def size_of(record: Persist | Record) -> int:
 def open_storage(
     charter: Charter, member: Member, data_dir: str, first_start: bool, recovering: RecoveryProgress
 ) -> NodeStorage:
-    """Open and recover a node's directory. Raises a StorageError that says what to do."""
+    """Open a node's data directory and recover its data. Raises StorageError on failure."""
     warm_up()
     disk = disks.disk_at(Path(data_dir))
     note_earlier(disk, first_start)
@@ -386,10 +388,10 @@ def opening_of(charter: Charter, member: Member, first_start: bool) -> Opening:
 
 
 def end_process(error: Exception) -> NoReturn:
-    """End the process after a failed fsync.
+    """Log `error` and exit the process. Used after a failed fsync.
 
-    The system may have dropped the data, and another fsync would not reveal that. The next start
-    reads what is there, and doubts it (rule proven-copies).
+    The kernel may have dropped the unwritten data, and a second fsync would not reveal that. After
+    the restart, the node treats its partitions as doubted (rule proven-copies).
     """
     text = f"{error}; the node stops now, because it cannot guarantee that data is on disk"
     _log.critical("%s", text)

@@ -1,7 +1,6 @@
-"""Metrics of a member's process, under the names that all exporters use.
+"""Metrics of a member's process: CPU, memory, file descriptors and event loop utilisation.
 
-How busy the event loop was follows from two numbers of the system: how long its thread ran, and how
-long it was ready to run but waited for a processor. The rest of the time it was idle.
+The event loop counts as busy while its thread runs or waits for a CPU, as reported by the kernel.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ class ProcessMetrics:
         self._started_at = _started_at()
 
     def metrics(self) -> dict[str, Rows]:
-        """Return the metrics of every member. Call it in the thread of the event loop."""
+        """Return this process's metrics by name. Must be called from the event loop's thread."""
         ran_s, waited_s = _thread_s()
         ray = getattr(sys.modules.get("ray"), "__version__", "")
         lane = "Python" if module() is None else "native"
@@ -42,7 +41,7 @@ class ProcessMetrics:
 
 
 def _thread_s() -> tuple[float, float]:
-    """Return for how long this thread ran, and for how long it waited for a processor."""
+    """Return (seconds that this thread has run, seconds that it has waited for a CPU)."""
     try:
         ran_ns, waited_ns, _ = map(int, _read("/proc/thread-self/schedstat").split())
     except (OSError, ValueError):  # not every kernel provides this
@@ -51,7 +50,6 @@ def _thread_s() -> tuple[float, float]:
 
 
 def _started_at() -> float:
-    """Return the start time of the process in seconds since 1970; now if it is unknown."""
     with suppress(OSError, AttributeError):
         ticks = int(_read("/proc/self/stat").rpartition(b")")[2].split()[19])
         since_boot_s = time.clock_gettime(time.CLOCK_BOOTTIME)

@@ -1,7 +1,7 @@
-"""Queries for keys with a common prefix at a coordinator: the driver of core/reading/ranging.py.
+"""Serves prefix queries (key listings) at a coordinator, using core/reading/ranging.py.
 
-It is separate from the code for single keys and shares only the connections with it. A query
-changes nothing, so a caller without an answer can simply retry.
+These queries share only the connections with single-key requests. They are read-only, so a client
+that gets no reply can simply retry.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from dynamo_ray.core.reading.sweep import FetchView, OtherOwners, RequestPage
 from dynamo_ray.server.member import Member, wall_ms
 from dynamo_ray.server.member_requests import ask
 
-LOOK_S = 0.01  # how long to wait for all nodes before fewer answers are considered
+LOOK_S = 0.01  # interval for checking whether the replies received so far suffice
 LEAST_PAUSE_S = 0.005  # time for a node to exchange views
-SHARE = 0.7  # of the remaining time; the rest is for sending the answer to the client
+SHARE = 0.7  # a query may use this share of the timeout; the rest is for sending the reply
 MOST_KEYS = 1000
 AT_ONCE = 4
 FULL = Refused(Code.OVERLOADED, "the coordinator is busy with other queries for keys; try again")
-# The meaning of refusals. Other refusals count as no answer.
+# Refusal codes that carry information. Any other refusal is treated like a missing reply.
 MEANINGS: dict[int, Answer] = {Code.OTHER_EPOCH: OtherOwners(), Code.BAD_REQUEST: Unsupported()}
 Pages = dict[bytes, Answer]  # by node
 
@@ -38,7 +38,7 @@ class RangeRequests:
     def ask(self, message: ClientRange, expires: float, answer: Callable[[Any], None]) -> None:
         copies = self._server.settings.n
         if message.r > copies:
-            text = f"r={message.r} is too large: a key has only {copies} copies"
+            text = f"r={message.r} is too large: a key has only {copies} copies; use r <= {copies}"
             answer(Refused(Code.BAD_REQUEST, text))
             return
         self._server.spawn(self._read_in_turn(message, expires, answer))
@@ -46,7 +46,7 @@ class RangeRequests:
     async def _read_in_turn(
         self, message: ClientRange, expires: float, answer: Callable[[Any], None]
     ) -> None:
-        """Run a query in one of AT_ONCE places: if all ran at once, none would end in time."""
+        # Limit the concurrency: if all queries ran at once, none would finish in time.
         try:
             async with asyncio.timeout(SHARE * max(0.0, expires - runtime.monotonic())):
                 await self._turns.acquire()
@@ -90,7 +90,7 @@ class RangeRequests:
         until: float,
         suffices: Callable[[Pages], bool],
     ) -> Pages:
-        """Return each node's answer, or None if the node is lost, suspected or slow."""
+        """Request a page from each node, and return {node: reply, or None if none came in time}."""
         ends = {ask.node: self._send(request, ask, until) for ask in pages}
         waiting = set(ends.values())
         while waiting and runtime.monotonic() < until:

@@ -1,7 +1,7 @@
-"""Checks the Ray settings of a member, and says which should be changed.
+"""Warns about Ray settings that put storage nodes and coordinators at risk.
 
-Ray's defaults are made for tasks, which can be run again. The settings are environment variables of
-`ray start` on each machine; every process that Ray starts there inherits them.
+Ray's defaults suit tasks, which can simply be run again. The settings are environment variables of
+`ray start`, which every Ray process on that machine inherits.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 A_DAY_S = 86_400
-# Enough time to restart Ray's head by hand.
+# Members should outlive Ray's head node long enough for an operator to restart it.
 AN_HOUR_S = 3_600
 
 
@@ -20,39 +20,38 @@ def missing(
     *,
     is_open: bool = False,
 ) -> list[str]:
-    """Return a warning with advice for each setting that endangers a member.
+    """Return a warning, including the fix, for each risky value in Ray's environment `settings`.
 
     `score` and `raylet_score` are the kernel's `oom_score_adj` of the member and of its raylet.
-    `is_open` says that Ray accepts clients without a token.
+    `is_open` is True if Ray accepts clients without a token.
     """
-    sentences = []
+    warnings = []
     if _number(settings, "RAY_memory_monitor_refresh_ms", 250) > 0:
         full = _number(settings, "RAY_memory_usage_threshold", 0.95)
-        sentences.append(
-            f"Ray kills members, the newest first, while the machine's memory is {full:.0%} full,"
-            " whichever process uses it; start Ray with RAY_memory_monitor_refresh_ms=0"
+        warnings.append(
+            f"Ray kills nodes and coordinators when the machine's memory is {full:.0%} full, even"
+            " if other processes use it; start Ray with RAY_memory_monitor_refresh_ms=0"
         )
     if score > raylet_score:
-        sentences.append(
+        warnings.append(
             "the kernel kills members first when the machine runs out of memory (oom_score_adj"
             f" {score}); start Ray with RAY_worker_oom_score_adjustment=0"
         )
-    patience = _number(settings, "RAY_gcs_rpc_server_reconnect_timeout_s", 60)
-    if patience < AN_HOUR_S:
-        sentences.append(
-            f"members stop {patience:g} s after Ray's head node is lost; start Ray with"
+    timeout_s = _number(settings, "RAY_gcs_rpc_server_reconnect_timeout_s", 60)
+    if timeout_s < AN_HOUR_S:
+        warnings.append(
+            f"members stop {timeout_s:g} s after Ray's head node is lost; start Ray with"
             f" RAY_gcs_rpc_server_reconnect_timeout_s={A_DAY_S}"
         )
     if is_open:
-        sentences.append(
+        warnings.append(
             "Ray requires no token, so anyone who reaches its ports can run code and read all data;"
             " run `ray get-auth-token --generate`, and start Ray with RAY_AUTH_MODE=token"
         )
-    return sentences
+    return warnings
 
 
 def _number(settings: Mapping[str, str], name: str, default: float) -> float:
-    """Return the setting as a number, or Ray's default if it is missing or invalid, as Ray does."""
     try:
         return float(settings.get(name, default))
     except ValueError:

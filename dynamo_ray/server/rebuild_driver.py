@@ -1,7 +1,7 @@
-"""Verifies a node's doubted partitions: the driver of core/repair/rebuild.py.
+"""Rebuilds a node's doubted partitions from their other owners, using core/repair/rebuild.py.
 
-It fetches pages from other owners, and passes them to this node like merges from a peer. The node
-replies once the data is in the log. Verified partitions are recorded on disk.
+It fetches the other owners' data page by page, and merges each page into this node like a write
+from a peer. Once all pages are in the log, the partition is recorded on disk as complete.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class RebuildDriver:
     def __init__(self, server: NodeServer) -> None:
         self._server = server
         self._machine = Rebuild(server.me, server.ring, server.settings.w)
-        self._patience_s = server.settings.times.peer_s
+        self._timeout_s = server.settings.times.peer_s
 
     def on_tick(self, unreachable: frozenset[bytes], now: float) -> None:
         node, replica = self._server.node, self._server.node.replica
@@ -41,11 +41,11 @@ class RebuildDriver:
         self._machine.on_ring(ring)
 
     def reply(self, call: int, kind: int, fields: Sequence[Any]) -> None:
-        """Handle this node's own reply to a merge. The call number is the partition."""
+        """Receive the result of merging a fetched page into this node. `call` is the partition."""
         self._perform(self._machine.on_merged(call, kind == Merged.KIND))
 
     def _perform(self, out: list[Out]) -> None:
-        # the list grows meanwhile: requests to a node without a connection fail at once
+        # `out` can grow during the loop, because a request to an unconnected node fails at once.
         for effect in out:
             if isinstance(effect, RequestCopy):
                 peer = self._server.peers.get(effect.node)
@@ -74,7 +74,7 @@ class RebuildDriver:
             self._perform(self._machine.on_failure(node, request))
 
         fields = (*to_fields(request), effect.epoch)
-        connection.call(request.KIND, fields, on_reply, on_failure, self._patience_s)
+        connection.call(request.KIND, fields, on_reply, on_failure, self._timeout_s)
 
     async def _mark_complete(self, effect: MarkComplete) -> None:
         try:

@@ -1,7 +1,7 @@
-"""The progress of a node that recovers its data from disk.
+"""Tracks and logs a node's progress while it recovers its data from disk.
 
-The recovering thread updates the numbers while others read them without a lock, so they may be
-slightly inconsistent.
+The recovery thread updates the counters while other threads read them without a lock, so a reader
+may see slightly inconsistent values.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class RecoveryProgress:
         now = runtime.monotonic()
         if now - self._logged_at >= SAY_EVERY_S:
             self._logged_at = now
-            # A warning, because Ray keeps no lower level. A quick start logs nothing.
+            # Logged as a warning, because Ray discards lower log levels.
             _log.warning("%s", in_words(self._name, self.to_dict()))
 
     def end(self, records: int, size: int) -> None:

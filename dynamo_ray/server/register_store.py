@@ -1,16 +1,12 @@
-"""The store of a node's registers of exact keys, in the folder `exact/` of its directory.
+"""Stores a node's registers of exact keys, in the subdirectory `exact/` of its data directory.
 
-    records of this loop iteration, and those that arrive during a write
-      ─► one append, one fsync, in the writer's thread ─► on_synced(position)
-                        └─ the append failed ─────────────► on_failed(cut_back)
+A node that loses a vote could vote again, differently. So a vote counts only after its fsync, at
+every durability level; concurrent records share one append and one fsync. After damage, `doubted`
+lists the partitions whose votes may be lost. A marker in the parent directory (storage/voted.py)
+reveals the loss even if the whole subdirectory is gone.
 
-A node that has lost a vote could vote again and differently. So a vote counts only after its fsync,
-at every durability level. `doubted` names the partitions whose votes may be lost. That works even
-if the whole folder is gone, because the node's directory notes that votes exist (storage/voted.py).
-
-The log has one writer (server/writer.py), for appends, the start of a snapshot, and cuts. The
-snapshot itself is written in parallel (server/snapshots.py). Retries need no old records here, so
-the log that a snapshot covers is deleted at once.
+One writer (server/writer.py) appends to the log and truncates it, while snapshots are written in
+parallel (server/snapshots.py). Log segments are deleted as soon as a snapshot covers them.
 """
 
 from __future__ import annotations
@@ -58,17 +54,17 @@ from dynamo_ray.storage.voted import FOLDER, has_voted, note_voted
 
 # Minimum time between two checks of the free disk space and of the log's growth.
 LOOK_S = 0.05
-# Time until the next attempt after a snapshot that failed.
+# Delay before a failed snapshot is retried.
 AGAIN_S = 5.0
 Folder = tuple[RealDisk, Store]
 _log = logging.getLogger("dynamo_ray.server")
 
 
 class RegisterStore:
-    """The register store of one node, open and recovered.
+    """The durable store of one node's exact-key registers, recovered from disk on construction.
 
-    Its user sets `on_synced` and `on_failed`. If a full disk has no room for the folder, the store
-    takes no records until there is room. The node can still serve its other keys meanwhile.
+    The caller sets the callbacks `on_synced` and `on_failed`. If the disk is too full to create the
+    store's directory, appends fail until space is freed, but ordinary keys are still served.
     """
 
     def __init__(
@@ -84,22 +80,22 @@ class RegisterStore:
             found, has_begun = Recovery([new_map() for _ in every]), has_voted(home)
             found.doubted = frozenset(every)
         self.maps = found.maps
-        """{key: register} for each partition, with the memory record under `MEMORY`."""
+        """One {key: register} map per partition. The key `MEMORY` holds partition metadata."""
         self.hints = Hints(0)
         self.is_new = not has_begun
         self.doubted = frozenset() if self.is_new else found.doubted
-        """Partitions whose votes may be lost. Their memory records no longer contain any votes."""
+        """The partitions for which this node may have lost votes, for example to disk damage."""
         void(self.maps, self.doubted)
         self.on_synced: Callable[[int], None] = lambda position: None
-        """Called when everything up to this position is fsynced."""
+        """Called with a log position once all records up to that position are fsynced."""
         self.on_failed: Callable[[bool], None] = lambda cut_back: None
-        """Called after a failed append.
+        """Called after a failed append, which drops all records that are not fsynced yet.
 
-        All records that `on_synced` has not confirmed are dropped; `cut_back` is as in `Store`.
+        The argument is True if the failed append left no partial data in the log.
         """
         self._is_renewed = False
         self._snapshots = SnapshotSchedule(settings.times.snapshot_s, found)
-        self._again_at = 0.0
+        self._next_check_at = 0.0
         self._held_until = found.position if not found.frames else -1
         sizes = [sum(map(len, of.values())) for of in self.maps]
         self._logged, self._logged_bytes = sum(map(len, self.maps)), sum(sizes)
@@ -112,12 +108,12 @@ class RegisterStore:
         self._renew()
 
     def begin(self) -> None:
-        """Note durably that votes exist here, before the first vote is given.
+        """Write the "this node has voted" marker to disk. Call it before the first vote.
 
-        Call it once the records about partitions are fsynced, if there are any. Raises
-        WriteFailedError if the disk is full; the node must not vote then.
+        Any per-partition records must be fsynced first. Raises WriteFailedError if the disk is
+        full; the node must not vote in that case.
         """
-        if self._folder is None and not self._has_room_now():
+        if self._folder is None and not self._reopen():
             raise WriteFailedError(FOLDER, 0, "No space left on device")
         try:
             note_voted(self._disk)
@@ -126,27 +122,27 @@ class RegisterStore:
             end_process(error)
 
     async def begin_in_turn(self) -> bool:
-        """Run `begin` in the writer's thread, which `close` waits for; False if it is closed."""
+        """Write the "has voted" marker in the log thread. Return False if the store is closed."""
         if self._is_closed:
             return False
         await self._writer.run(self.begin)
         return True
 
     def persist(self, records: Sequence[Record]) -> None:
-        """Log and fsync these records in order, in one batch with others of this loop iteration.
+        """Queue these records to be appended and fsynced, in order and in one batch.
 
-        A memory record replaces all earlier information about its partition's votes, so it also
-        ends doubt from earlier runs. Registers and deltas begin with different bytes.
+        A partition's metadata record supersedes all earlier information about its votes, so logging
+        one also clears the partition's doubted flag.
         """
         if any(is_delta(state) for record in records for state in record.states):
-            raise ValueError("a register must not begin like a delta: recovery would merge it")
+            raise ValueError("a register has the prefix of a delta, so recovery would misread it")
         if self._is_closed or not records:
             return
         self._writer.waiting += records
         self._writer.write_soon()
 
     def status(self) -> dict[str, Any]:
-        """Return sizes and the last fsync's duration as plain values; `bytes` is an estimate."""
+        """Return the key count, estimated data size, log size and duration of the last fsync."""
         return {
             "keys": sum(len(of) - (MEMORY in of) for of in self.maps),
             "bytes": self._held_bytes(),
@@ -155,30 +151,30 @@ class RegisterStore:
         }
 
     async def close(self) -> None:
-        """Write all records that wait, report them, and close the log as complete. Idempotent."""
+        """Write the pending records, run their callbacks, and close the log cleanly. Idempotent."""
         self._is_closed = True
         if self._taking is not None:
             self._taking.cancel()
             await asyncio.wait([self._taking])
-        await self._writer.close(self._leave)
+        await self._writer.close(self._close_store)
 
     def abandon(self) -> None:
-        """Release the directory as if the process were killed. No callbacks follow."""
+        """Simulate a kill: release the directory without further writes or callbacks."""
         self._is_closed = True
         if self._snapshot is not None:
             self._snapshot.is_killed = True
         if self._taking is not None:
             self._taking.cancel()
         self._writer.abandon()
-        self._let_go()
+        self._close_disks()
 
-    def _leave(self) -> None:
+    def _close_store(self) -> None:
         if self._folder is not None:
             with suppress(StorageError):
                 self._store.close()
-        self._let_go()
+        self._close_disks()
 
-    def _let_go(self) -> None:
+    def _close_disks(self) -> None:
         for disk in (self._home, *(self._folder or ())[:1]):
             disk.close()
 
@@ -201,13 +197,13 @@ class RegisterStore:
             self._logged += sum(len(record.states) for record in batch)
             self._logged_bytes += size
             self.on_synced(batch[-1].position)
-            self._look_after()
+            self._maybe_snapshot()
         else:
             self.on_failed(problem.cut_back)
 
     def _append(self, batch: list[Record]) -> AppendFailedError | None:
-        if self._folder is None and not self._has_room_now():
-            return AppendFailedError(True, "free some disk space; the node then resumes by itself")
+        if self._folder is None and not self._reopen():
+            return AppendFailedError(True, "the disk is full; writes resume once space is freed")
         try:
             self._renew()
             self._store.append_columns(batch[0] if len(batch) == 1 else together(batch))
@@ -216,17 +212,17 @@ class RegisterStore:
             self._fsync_s = runtime.monotonic() - began
             self.fsyncs.observe(self._fsync_s)
         except AppendFailedError as error:
-            _log.error("exact keys: %s", error)
+            _log.error("could not log votes on exact keys: %s", error)
             return error
         except Exception as error:
             end_process(error)
         self._end_doubt(batch)
         return None
 
-    def _has_room_now(self) -> bool:
-        """Create the missing folder. Returns False if that fails, or if it contains data.
+    def _reopen(self) -> bool:
+        """Retry opening the store's directory after a full disk, and return whether it is usable.
 
-        Only a restart can recover such data.
+        A directory that already contains data is not usable, because only a restart can recover it.
         """
         folder = self._opens()
         if folder is None or any(folder[1].recover().maps):
@@ -235,10 +231,10 @@ class RegisterStore:
         return True
 
     def _renew(self) -> None:
-        """Write a new incarnation to the log, once in each run.
+        """Write a new incarnation to the log, unless this run has done so already.
 
-        It makes the recovered records durable and permits appends. If the disk is full, the next
-        append tries again.
+        This makes the recovered records durable, and must precede the first append. If the disk is
+        full, the next append retries it.
         """
         if self._is_renewed or self._folder is None:
             return
@@ -248,7 +244,7 @@ class RegisterStore:
         except SyncFailedError as error:
             end_process(error)
         except StorageError as error:
-            _log.error("exact keys are read-only for now: %s", error)
+            _log.error("exact keys are read-only until the log can be written again: %s", error)
 
     def _end_doubt(self, batch: list[Record]) -> None:
         doubted = self._store.doubted
@@ -262,22 +258,18 @@ class RegisterStore:
         except SyncFailedError as error:
             end_process(error)
         except StorageError as error:
-            _log.error(
-                "could not note that votes are complete; the next start will doubt them again: %s",
-                error,
-            )
+            _log.error("could not save that partitions have all their votes again: %s", error)
 
     # ---- snapshots
 
     def _held_bytes(self) -> int:
-        """Estimate the size of all registers from their number and the mean logged size."""
         return sum(map(len, self.maps)) * self._logged_bytes // max(1, self._logged)
 
-    def _look_after(self) -> None:
+    def _maybe_snapshot(self) -> None:
         now = runtime.monotonic()
-        if self._taking is not None or self._is_closed or now < self._again_at:
+        if self._taking is not None or self._is_closed or now < self._next_check_at:
             return
-        self._again_at = now + LOOK_S
+        self._next_check_at = now + LOOK_S
         log_bytes, room = self._store.bytes_since_snapshot, self._disk.room()
         space = None
         if room is not None:
@@ -289,7 +281,7 @@ class RegisterStore:
         self._snapshot = _Snapshot(self)
         try:
             if "problem" in await self._snapshot.take():
-                self._again_at = runtime.monotonic() + AGAIN_S
+                self._next_check_at = runtime.monotonic() + AGAIN_S
         finally:
             self._taking = self._snapshot = None
 
@@ -328,10 +320,9 @@ class _Snapshot(Taking):
 
 
 def open_registers(data_dir: str, charter: Charter, member: Member) -> RegisterStore:
-    """Open and recover a node's registers, in a thread, after the node's own storage.
+    """Open and recover a node's store of exact-key registers. Raises StorageError on failure.
 
-    That storage holds the directory's lock, and has recorded whether the disk was lost. Raises a
-    StorageError whose text says what to do.
+    Open the node's main storage first: it locks the directory and detects a lost disk.
     """
     home = disks.disk_at(Path(data_dir))
 
@@ -343,11 +334,11 @@ def open_registers(data_dir: str, charter: Charter, member: Member) -> RegisterS
             with saying_what_to_do(disk):
                 store = Store.open(disk, opening_from(home, opening_of(charter, member, False)))
         except WriteFailedError as error:
-            _log.error("exact keys are not served until the disk has room: %s", error)
+            _log.error("exact keys are unavailable until disk space is freed: %s", error)
             return None
         if has_voted(disk) and not has_voted(home):
             with suppress(WriteFailedError):
-                note_voted(home)  # the note was deleted, and the folder may be deleted next
+                note_voted(home)  # restore the deleted marker, in case exact/ is deleted next
         return disk, store
 
     return RegisterStore(home, opens, charter.settings)

@@ -1,19 +1,13 @@
-"""Takes a snapshot while the node serves requests.
+"""Takes a snapshot while the node keeps serving requests.
 
-The event loop copies small slices of the data between other work, and a thread writes them.
+The event loop copies small slices of the data between requests. A thread encodes and writes the
+slices, and pauses after each one (core/repair/pace.py).
 
-    thread  ─ list the keys ─────►  loop      all keys of one partition, listed at once
-            ◄─ keys ──────────────
-            ─ copy some of them ─►  loop      their present states and hints
-            ◄─ a slice ───────────            packs, hashes, writes, rests (core/repair/pace.py)
-
-The data may change between two slices, and the snapshot is still correct: each change after its
-start has a log record after the snapshot's position, and recovery replays those records last. So a
-slice may contain newer states, and may lack keys that were removed or added since the start. But it
-must contain every key that did *not* change. So all keys are listed first: a dict's iterator could
-miss keys, because an insertion after a deletion may move entries that it has not reached yet. The
-snapshot is valid only after everything that it copied is in the log; if an append fails meanwhile,
-it is void.
+The data may change between two slices. That is safe, because every such change is also in the log
+after the snapshot's position, and recovery replays it. But the snapshot must contain every key that
+did *not* change, and iterating over a changing dict could skip some. So the keys of each partition
+are listed up front. The snapshot is committed only after everything that it copied is in the log,
+and is discarded if an append fails meanwhile.
 """
 
 from __future__ import annotations
@@ -37,8 +31,8 @@ from dynamo_ray.storage.snapshot import NewSnapshot
 if TYPE_CHECKING:
     from dynamo_ray.server.node import NodeServer
 
-# Copying a slice takes a fraction of a millisecond, and packing it not much more. Packing also
-# delays the event loop, because the interpreter runs one thread at a time.
+# A slice of this size takes well under a millisecond to copy, and about as long to encode. Encoding
+# also delays the event loop, because it holds the GIL.
 SLICE_KEYS = 512
 SLICE_BYTES = 256 * 1024
 LOOP_S = 30.0
@@ -54,19 +48,19 @@ class Held(Protocol):
 
 
 class Taking(ABC):
-    """Takes one snapshot. `hold_s` is the longest time for which it blocked the event loop."""
+    """Base class for taking one snapshot. `hold_s` is the longest event loop stall it caused."""
 
     def __init__(self, held: Held) -> None:
         self.hold_s = 0.0
         self.is_killed = False
-        """True if the process counts as killed, so that nothing may be cleaned up."""
+        """Set to simulate a kill: the files of an interrupted snapshot are then left on disk."""
         self._held = held
         self._loop = asyncio.get_running_loop()
         self._stopped = runtime.Event()
-        self._rested_at = self._ran_s = 0.0
+        self._resumed_at = self._ran_s = 0.0
 
     async def take(self) -> dict[str, Any]:
-        """Take the snapshot, and delete the log that it covers. On failure, return a `problem`."""
+        """Write the snapshot, truncate the log, and return statistics or `{"problem": message}`."""
         began = runtime.monotonic()
         try:
             taking = await self.begin()
@@ -89,28 +83,28 @@ class Taking(ABC):
 
     @abstractmethod
     async def begin(self) -> NewSnapshot:
-        """Begin a new log segment and the snapshot. No append may run at the same time."""
+        """Start a new log segment and a snapshot. Must not run concurrently with an append."""
 
     @abstractmethod
     async def all_is_logged(self) -> None:
-        """Wait until everything that the maps contain now is logged, or has failed."""
+        """Wait until all pending log appends have completed or failed."""
 
     @abstractmethod
     async def on_taken(self, taking: NewSnapshot) -> None:
-        """Delete the log that the finished snapshot covers."""
+        """Delete the log segments that the finished snapshot covers."""
 
     @property
     @abstractmethod
     def is_tight(self) -> bool:
-        """True if the snapshot must not pause, because the disk might get full meanwhile."""
+        """True if disk space is so low that the snapshot must be written without pauses."""
 
     def held_since(self, began: float) -> float:
         return runtime.monotonic() - began
 
     async def _in_thread(self, taking: NewSnapshot, act: Callable[[NewSnapshot], None]) -> None:
-        """Run `act` in a thread. If this task is cancelled, wait until the thread has ended."""
+        """Run one snapshot step in a thread. On cancellation, wait for the thread to finish."""
 
-        def done_or_undone() -> None:
+        def run_or_abandon() -> None:
             try:
                 act(taking)
             except BaseException:
@@ -118,9 +112,8 @@ class Taking(ABC):
                     taking.abandon()
                 raise
 
-        working = asyncio.ensure_future(asyncio.to_thread(done_or_undone))
-        # Retrieve the exception so that asyncio does not log it; after a cancellation it is
-        # expected.
+        working = asyncio.ensure_future(asyncio.to_thread(run_or_abandon))
+        # Retrieve the exception, which is expected after a cancellation, or asyncio would log it.
         working.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
         try:
             await asyncio.shield(working)
@@ -132,7 +125,7 @@ class Taking(ABC):
     # ---- in the thread
 
     def _write(self, taking: NewSnapshot) -> None:
-        self._rested_at, self._ran_s = runtime.monotonic(), runtime.thread_s()
+        self._resumed_at, self._ran_s = runtime.monotonic(), runtime.thread_s()
         for partition in range(len(self._held.maps)):
             taking.write_columns(partition, self._slices(partition))
 
@@ -140,30 +133,29 @@ class Taking(ABC):
         held = self._held
 
         def begin() -> tuple[Sequence[bytes], tuple[Columns, int]]:
-            """Return all keys and the first slice, which nearly always contains all of them."""
             keys = keys_of(held.maps[partition])
             return keys, slice_of(held, partition, list(keys[:SLICE_KEYS]))
 
-        keys, (columns, at) = self._ask(begin)
+        keys, (columns, at) = self._on_loop(begin)
         while columns.keys or at < len(keys):
             if columns.keys:
                 yield columns
-            self._rest(sum(map(len, filter(None, columns.states))))
+            self._pause(sum(map(len, filter(None, columns.states))))
             some = list(keys[at : at + SLICE_KEYS])
             if not some:
                 break
-            columns, looked_at = self._ask(partial(slice_of, held, partition, some))
-            at += looked_at
+            columns, consumed = self._on_loop(partial(slice_of, held, partition, some))
+            at += consumed
 
-    def _rest(self, size: int) -> None:
+    def _pause(self, size: int) -> None:
         if self.is_tight:
             return
-        took_s, on_core_s = runtime.monotonic() - self._rested_at, runtime.thread_s() - self._ran_s
+        took_s, on_core_s = runtime.monotonic() - self._resumed_at, runtime.thread_s() - self._ran_s
         self._stopped.wait(rest_s(took_s, on_core_s, size))
-        self._rested_at, self._ran_s = runtime.monotonic(), runtime.thread_s()
+        self._resumed_at, self._ran_s = runtime.monotonic(), runtime.thread_s()
 
-    def _ask(self, look: Callable[[], T]) -> T:
-        """Call `look` on the event loop, which owns the maps. Raises SnapshotFailedError."""
+    def _on_loop(self, look: Callable[[], T]) -> T:
+        """Call `look` on the event loop, which owns the data, and wait for its result."""
         seen: Future[T] = runtime.Answer()
         self._loop.call_soon_threadsafe(self._look, look, seen)
         try:
@@ -175,7 +167,7 @@ class Taking(ABC):
 
     def _look(self, look: Callable[[], T], seen: Future[T]) -> None:
         if self._stopped.is_set():
-            seen.set_exception(SnapshotFailedError("the node is closing"))
+            seen.set_exception(SnapshotFailedError("cancelled because the node is closing"))
             return
         began = runtime.monotonic()
         try:
@@ -210,15 +202,18 @@ class Snapshotting(Taking):
 
 
 def slice_of(source: Held, partition: int, keys: list[bytes]) -> tuple[Columns, int]:
-    """Copy the states and hints of the first keys, up to SLICE_BYTES; return also their number."""
-    of, looked_at = source.maps[partition], len(keys)
+    """Copy the states and hints of as many of `keys` as fit into SLICE_BYTES.
+
+    Returns (the copied data, the number of keys consumed from the start of `keys`).
+    """
+    of, consumed = source.maps[partition], len(keys)
     states = list(map(of.get, keys))
-    while looked_at > 1 and sum(map(len, filter(None, states))) > SLICE_BYTES:
-        looked_at //= 2
-        states = states[:looked_at]
-    held = keys[:looked_at]
+    while consumed > 1 and sum(map(len, filter(None, states))) > SLICE_BYTES:
+        consumed //= 2
+        states = states[:consumed]
+    held = keys[:consumed]
     if None in states:
         held = [key for key, state in zip(held, states, strict=True) if state is not None]
         states = [state for state in states if state is not None]
     hints = list(map(source.hints.of, held)) if len(source.hints) else []
-    return Columns([partition] * len(held), held, states, hints), looked_at
+    return Columns([partition] * len(held), held, states, hints), consumed

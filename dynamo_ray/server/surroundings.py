@@ -1,6 +1,6 @@
-"""Protects a member from the kernel's OOM killer, and reports risky settings of its Ray.
+"""Protects a member from the kernel's OOM killer, and reports risky Ray settings.
 
-Outside Ray both functions do nothing.
+Outside a Ray worker, both functions do nothing.
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ RAYLET = "RAY_RAYLET_PID"
 
 
 def settle_in() -> None:
-    """Give this process the raylet's OOM score; Ray makes its workers the first to be killed.
+    """Lower this process's OOM score to the raylet's, so that the kernel does not kill it first.
 
-    A member, unlike a task, cannot simply run again elsewhere. Without permission, the score stays,
-    and `advice` reports that.
+    Ray gives its workers a high score, but a member, unlike a task, cannot simply be rerun
+    elsewhere. If the process lacks the permission, the score is unchanged and `advice` warns.
     """
     raylet = os.environ.get(RAYLET)
     if raylet is None:
@@ -36,7 +36,7 @@ def advice() -> list[str]:
         return []
     try:
         scores = _score_of("self"), _score_of(raylet)
-    except OSError:  # not Linux, or the raylet has just ended
+    except OSError:  # not Linux, or the raylet has just exited
         scores = 0, 0
     return missing(os.environ, *scores, is_open=_is_open())
 

@@ -1,7 +1,7 @@
-"""Traced requests at a coordinator: their answers contain their steps (core/coordination/steps.py).
+"""Serves traced requests, whose replies include a list of the steps that the coordinator took.
 
-They take the slow path through the state machines, never the fast path. The answer is held back
-until no more steps can follow, but at most for HOLD_S and not past the client's time-out.
+Traced requests always take the slow path. The reply is delayed until the trace is complete, but for
+at most HOLD_S and never past the client's deadline.
 """
 
 from __future__ import annotations
@@ -38,10 +38,12 @@ def ask_traced(
     answer: Callable[[Any], None],
     client: Hashable,
 ) -> None:
-    """Start a traced request. `answer` gets a Traced, or a Refused if the request is invalid."""
+    """Start a traced request. `answer` gets the reply with its trace, or Refused if invalid."""
     try:
         if traced.kind not in KINDS:
-            raise BadMessageError(f"a request of kind {traced.kind} cannot be traced")
+            raise BadMessageError(
+                f"only gets and puts can be traced, not message kind {traced.kind}"
+            )
         message = from_fields(traced.kind, traced.fields)
     except (BadMessageError, TypeError) as error:
         answer(Refused(Code.BAD_REQUEST, str(error)))
@@ -49,12 +51,12 @@ def ask_traced(
     now = runtime.monotonic()
     steps = Steps(now)
     count = server.answers.awaiting(message, now, ignore)
-    to = _Held(server, steps, expires, count, answer)
+    to = _DelayedReply(server, steps, expires, count, answer)
     server.start(message, expires, to, client, steps)
 
 
-class _Held:
-    """Receives the state machine's reply, and holds it back until no more steps can follow."""
+class _DelayedReply:
+    """A reply callback that delays the reply to a traced request until its trace is complete."""
 
     def __init__(
         self,
@@ -73,7 +75,7 @@ class _Held:
         self._timer: asyncio.TimerHandle | None = None
 
     def __call__(self, message: Any) -> None:
-        """Take the reply, or the Steps, which mean that no more steps will follow."""
+        """Receive either the reply, or a Steps object, which signals that the trace is complete."""
         if not isinstance(message, Steps):
             self._reply = message
             self._count(message)

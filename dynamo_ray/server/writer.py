@@ -1,12 +1,8 @@
-"""The writer of a log: one thread with a queue. Short appends are made by the event loop instead.
+"""Serialises all appends and other operations on a log, using a queue and one thread.
 
-    waiting ─► short, and the thread is idle ─► written at once by the event loop ─┬─► on_written
-       └─────► else by the thread, together with all that waits by then ───────────┘
-    in_turn(act) ─► done by the thread once all that was given before it is written
-    close(last)  ─► the same, and nothing is written after it
-
-One thing is done at a time, in order. What is in the queue is done even if the task that waits for
-it is cancelled, because a thread cannot be stopped halfway.
+Records that queue up during a write are appended together. A small append runs directly on the
+event loop if the thread is idle. A queued operation runs even if the task that awaits it is
+cancelled, because a thread cannot be interrupted.
 """
 
 from __future__ import annotations
@@ -27,7 +23,7 @@ Written = Callable[[list[Record], int, AppendFailedError | None], None]
 
 
 class _Turn(NamedTuple):
-    """A call in the queue, due once the first `after` records are written."""
+    """A queued call that may run once `after` records in total have been written."""
 
     after: int
     decide: Callable[[], Any]
@@ -36,15 +32,14 @@ class _Turn(NamedTuple):
 
 
 class Writer(Generic[Record]):
-    """Writes one log; used from one event loop.
+    """Appends records to one log in order and in batches. Must be used from one event loop.
 
-    `write` appends records, all or none, and returns the error if that failed. Then `on_written` is
-    called in the event loop, with the records, their size and that error. After an error the
-    waiting records are dropped, because they depend on the failed ones. `is_short` decides if so
-    many bytes may be written in the event loop. `soon` schedules a call for the end of this loop
-    iteration.
+    `write(records)` appends all or none of a batch, and returns an error or None. Then
+    `on_written(records, size, error)` runs on the event loop. An error also drops the queued
+    records, which depend on the failed ones. If `is_short(size)` is True, the batch is written on
+    the event loop instead of the thread. `soon` schedules a call for the end of the loop iteration.
 
-    The queue has no limit of its own: requests wait for the log, and those are limited.
+    The queue is unbounded, because the number of requests in flight is already limited.
     """
 
     def __init__(
@@ -57,9 +52,9 @@ class Writer(Generic[Record]):
         soon: Callable[[Callable[[], None]], object] | None = None,
     ) -> None:
         self.waiting: list[Record] = []
-        """Records to write, oldest first. After adding some, call `write_soon` or `go_on`."""
+        """The queue of unwritten records. After appending to it, call `write_soon` or `go_on`."""
         self.is_busy = False
-        """True while the thread uses the log, and after the writer has ended."""
+        """True while the writer's thread is using the log, and after the writer is closed."""
         self._write, self._on_written, self._size_of = write, on_written, size_of
         self._is_short, self._soon = is_short, soon
         self._is_due = False
@@ -75,7 +70,7 @@ class Writer(Generic[Record]):
             (self._soon or asyncio.get_running_loop().call_soon)(self.go_on)
 
     def go_on(self) -> None:
-        """Work through the queue until the thread is busy or nothing is left."""
+        """Process queued records and calls until the queue is empty or the thread is busy."""
         self._is_due = False
         while not self.is_busy:
             if self._turns and self._turns[0].after <= self._taken:
@@ -97,14 +92,17 @@ class Writer(Generic[Record]):
         self._take()
 
     async def run(self, act: Callable[..., Got], *args: Any) -> Got:
-        """Call `act` in the thread after everything queued before, and return its result."""
+        """Call `act` in the log's thread after all work queued so far, and return its result."""
         _, got = await self.in_turn(lambda: None, lambda _: act(*args))
         return got
 
     async def in_turn(
         self, decide: Callable[[], Seen], act: Callable[[Seen], Got]
     ) -> tuple[Seen, Got]:
-        """Queue two calls: `decide` in the event loop, then `act` with its result in the thread."""
+        """Run `act(decide())` after all work queued so far, and return the results of both calls.
+
+        `decide` runs on the event loop, and `act` in the log's thread.
+        """
         if self._is_over:
             raise asyncio.CancelledError("the log is closed")
         done = asyncio.get_running_loop().create_future()
@@ -118,18 +116,18 @@ class Writer(Generic[Record]):
         await self.run(lambda: None)
 
     async def close(self, last: Callable[[], None]) -> None:
-        """Finish everything queued so far, call `last`, and end the thread. Idempotent."""
+        """Finish all queued work, run `last` as the final call, and stop the thread. Idempotent."""
         if self._end is None:
             self._end = asyncio.ensure_future(self.run(self._finish, last))
         await asyncio.shield(self._end)
 
     def abandon(self) -> None:
-        """Stop as if the process were killed: finish only the current write, and report nothing."""
+        """Simulate a kill: let the current write finish, drop the queue, and run no callbacks."""
         self.is_busy = self._is_over = True
-        self._let_go()
+        self._clear_queue()
         self._thread.shutdown(cancel_futures=True)
 
-    # ---- inside
+    # ---- internals
 
     def _finish(self, last: Callable[[], None]) -> None:
         try:
@@ -173,12 +171,12 @@ class Writer(Generic[Record]):
         else:
             done.set_result((seen, working.result()))
         if self._is_over:
-            self._let_go()
+            self._clear_queue()
             self._thread.shutdown(wait=False)
-        # The task that waited continues first: the next `decide` may depend on what it changes.
+        # Let the awaiting task resume first, because the next `decide` may depend on its changes.
         asyncio.get_running_loop().call_soon(self.go_on)
 
-    def _let_go(self) -> None:
+    def _clear_queue(self) -> None:
         self.waiting.clear()
         while self._turns:
             self._turns.popleft().done.cancel()
