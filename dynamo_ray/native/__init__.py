@@ -1,7 +1,7 @@
-"""The parts of dynamo_ray that are written in C: fast paths with the same results as Python's.
+"""Loads and wraps the optional C extension, which implements the fast paths.
 
-With and without them, every byte on disk, on the wire and in answers must be the same. If the
-library was not built, or `DYNAMO_RAY_NATIVE=0` turns it off, all requests take the slow path.
+The C code must produce exactly the same bytes as the Python code, on disk and on the wire. If the
+extension was not built, or `DYNAMO_RAY_NATIVE=0` disables it, all requests take the slow path.
 """
 
 from __future__ import annotations
@@ -30,39 +30,39 @@ FOLDER = Path(__file__).parent
 
 
 def module() -> Any:
-    """Return the compiled module, or None if it is missing or turned off."""
+    """Return the C extension module, or None if it is unavailable or disabled."""
     return None if os.environ.get(ENVIRONMENT) == "0" else found()[0]
 
 
 def lack() -> str:
-    """Return the reason why there is no compiled module, in a few words; "" if there is one."""
+    """Return a short explanation of why the C extension is not in use, or "" if it is in use."""
     return f"{ENVIRONMENT}=0 is set" if os.environ.get(ENVIRONMENT) == "0" else found()[1]
 
 
 @cache
 def found() -> tuple[Any, str]:
-    """Return the compiled module, or None and why: it may be missing, or from other sources."""
+    """Import the C extension. Return (module, ""), or (None, reason) if it is unusable."""
     try:
         library: Any = import_module("dynamo_ray.native._compiled")
     except ImportError as error:
-        return None, _not_there(error)
+        return None, _import_problem(error)
     if checksum_of(FOLDER) in (0, getattr(library, "SOURCES", None)):
         return library, ""
-    why = "it was built from other sources than the installed ones: run `make setup`"
-    _log.warning("The C library is not used: %s, or `pip install --editable .`.", why)
+    why = "the C sources have changed since the library was built; run `make setup`"
+    _log.warning("The C library is not used: %s or `pip install --editable .`.", why)
     return None, why
 
 
-def _not_there(error: ImportError) -> str:
+def _import_problem(error: ImportError) -> str:
     if not isinstance(error, ModuleNotFoundError):
         return f"it cannot be loaded: {error}"
     if any(FOLDER.glob("_compiled.*.so")):
         return "it was built for another Python"
     note = FOLDER / "_compiled.txt"  # from build.py
-    return note.read_text().strip() if note.exists() else "it was not built at the installation"
+    return note.read_text().strip() if note.exists() else "it was not built during installation"
 
 
-# The checksum of frames: from the compiled module where that is faster, else zlib's.
+# The CRC-32 function for frames: the extension's if it has a faster one, otherwise zlib's.
 crc32: Callable[[bytes | memoryview], int] = getattr(module(), "crc32", zlib.crc32)
 
 # Encodes a message as a frame in C, where that is faster. Returns None if Python must encode it.
@@ -70,22 +70,22 @@ packed: Callable[[Sequence[Any]], bytes | None] = getattr(module(), "pack", lamb
 
 
 def new_map() -> dict[bytes, bytes]:
-    """Return an empty map for a partition: if possible a table in C, which takes less memory."""
+    """Return an empty map for a partition's data: a compact C table if available, else a dict."""
     compiled = module()
-    made: dict[bytes, bytes] = {} if compiled is None else compiled.Table()
-    return made
+    table: dict[bytes, bytes] = {} if compiled is None else compiled.Table()
+    return table
 
 
 def keys_of(of: dict[bytes, bytes]) -> Sequence[bytes]:
-    """Return all keys. A table in C creates their objects only when they are read."""
+    """Return a snapshot of a map's keys. For a C table, the key objects are created lazily."""
     listed: Callable[[], Sequence[bytes]] | None = getattr(of, "listed", None)
     return list(of) if listed is None else listed()
 
 
 class CompiledNode:
-    """The fast path of one storage node (node.c). It works on the maps of the state machine.
+    """Wraps a storage node's fast path (node.c), which works directly on the node's data.
 
-    begin(…) ─► take(payload), take(payload), … ─► end() ─► Node.on_fast_path
+    For each batch of requests, call `begin`, then `take` per request, then `end`.
     """
 
     def __init__(self, node: Node, settings: Settings, compiled: Any) -> None:
@@ -97,20 +97,18 @@ class CompiledNode:
         self.hashing = CompiledHashing(compiled)
         self._known: tuple[tuple[bytes, ...], frozenset[int]] = (), frozenset()
         self._open: tuple[bytes | None, ...] = ()
-        # Process the request in a frame's payload. False: it needs the slow path, and nothing has
-        # changed.
+        # Process one request. Returns False, and changes nothing, if it needs the slow path.
         self.take = self._compiled.take
         self.take_frames = self._compiled.take_frames
-        # End the chunk, and return its answers and changes for the state machine.
+        # Finish the batch, and return its replies and changes for the state machine.
         self.end: Callable[[], FastResults] = self._compiled.end
-        # Count the latency of answers: the frames that were sent, and the seconds since their
-        # requests.
+        # Record latencies, given the reply frames sent and the seconds since their requests.
         self.note_left: Callable[[bytes, float], None] = self._compiled.note_left
         # Return the latencies of mints, merges and fetches, each as the data of a Histogram.
         self.took: Callable[[], tuple[Any, Any, Any]] = self._compiled.took
 
     def begin(self, ring: Ring, now_ms: int, wall_ms: int) -> bool:
-        """Prepare for requests until `end`. Returns False if the node takes none now."""
+        """Open a batch of requests, which `end` closes. Return False if the fast path is paused."""
         if not self._node.allows_fast_path:
             return False
         replica = self._node.replica
@@ -133,7 +131,7 @@ class CompiledNode:
         return True
 
     def _epochs(self, ring: Ring) -> tuple[bytes | None, ...]:
-        """Return each partition's epoch; None while it changes hands, which needs the slow path."""
+        """Return each partition's epoch, or None if it is moving and needs the slow path."""
         closed = self._node.handover.closed
         if self._known != (ring.epochs, closed):
             epochs = [None if p in closed else one for p, one in enumerate(ring.epochs)]
@@ -142,10 +140,10 @@ class CompiledNode:
 
 
 class CompiledHashing(Hashing):
-    """Does the work of core/replica/forest.py for Merkle trees, about twenty times as fast."""
+    """Hashes keys and states for the Merkle trees in C, about twenty times faster than Python."""
 
     look_at = 10 * Hashing.look_at
-    AT_ONCE = 64 * 1024  # bytes of states: a fraction of a millisecond
+    AT_ONCE = 64 * 1024  # bytes of states per call, which take a fraction of a millisecond
     BYTES_AN_EFFORT = 1024
 
     def __init__(self, compiled: Any) -> None:
@@ -160,18 +158,18 @@ class CompiledHashing(Hashing):
     def find_stale(
         self, keys: Sequence[bytes], at: int, taken: bytearray
     ) -> tuple[Sequence[tuple[int, bytes]], int]:
-        """Return (bucket, key) for the next keys in the given buckets, and the effort.
+        """Scan one slice of `keys`, starting at index `at`, for keys in stale Merkle buckets.
 
-        `at` is where the search begins, and `taken` has a byte for each bucket.
+        `taken[bucket]` is nonzero for those buckets. Returns ([(bucket, key), ...], work done).
         """
         found = self._compiled.find_stale(keys, at, at + self.look_at, taken)
         return found, EFFORT_A_SLICE + len(found) // 10
 
     def entries(self, of: dict[bytes, bytes], keys: list[bytes], at: int) -> tuple[bytes, int, int]:
-        """Return a digest's input for some keys from `at` on, the next index, and the effort."""
+        """Encode entries from `keys[at]` on; return (bytes to hash, next index, work done)."""
         entries, stop, size = self._compiled.entries(of, keys, at, self.AT_ONCE)
         if stop == at:
-            return super().entries(of, keys, at)  # a state that is not simple, or is long
+            return super().entries(of, keys, at)  # this state is too complex or large for C
         return entries, stop, 1 + size // self.BYTES_AN_EFFORT + (stop - at) // 2
 
 

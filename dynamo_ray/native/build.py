@@ -1,12 +1,10 @@
-"""A build hook for hatchling that compiles the C sources, if there is a C compiler.
+"""A hatchling build hook that compiles the optional C extension.
 
-Without a compiler, or if it fails, the wheel is pure Python, which does the same, slower. The
-reason is stored in the wheel, for `dynamo-ray version`, because pip shows it only with --verbose.
-With DYNAMO_RAY_NATIVE=0 nothing is compiled; with DYNAMO_RAY_NATIVE=1 a failure to compile fails
-the build.
+If compiling fails, the wheel is pure Python, which behaves the same but is slower. The reason is
+stored in the wheel for `dynamo-ray version`, because pip shows it only with --verbose.
+DYNAMO_RAY_NATIVE=0 skips compiling, and DYNAMO_RAY_NATIVE=1 makes a compile error fatal.
 
-A wheel with the library is tagged for the Python and the system that built it, so that installers
-do not reuse it for others. A pure Python wheel fits all.
+A wheel with the extension is tagged with the Python version and platform that built it.
 """
 
 from __future__ import annotations
@@ -23,15 +21,15 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 ENVIRONMENT = "DYNAMO_RAY_NATIVE"
 MODULE = "dynamo_ray.native._compiled"
 FILE = f"dynamo_ray/native/_compiled{sysconfig.get_config_var('EXT_SUFFIX') or '.so'}"
-# Stored instead of the library: the reason why it is missing.
+# If the library is not built, this file holds the reason.
 NOTE = "dynamo_ray/native/_compiled.txt"
 
 
 class CompiledModule(BuildHookInterface):  # type: ignore[misc]
-    """Compiles in a temporary folder, which is deleted once the wheel is built."""
+    """A build hook that compiles the C extension and adds it to the wheel."""
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
-        """Compile the library; for an editable installation, put it beside its sources."""
+        """Compile the C extension into the wheel, or into the source tree if editable."""
         is_editable, wanted = version == "editable", os.environ.get(ENVIRONMENT, "")
         for old in (FILE, NOTE) if is_editable else ():
             Path(self.root, old).unlink(missing_ok=True)  # it may be older than the sources
@@ -40,20 +38,20 @@ class CompiledModule(BuildHookInterface):  # type: ignore[misc]
             if wanted == "0":
                 raise RuntimeError(f"{ENVIRONMENT}=0 was set")
             sources = Path(self.root, "dynamo_ray", "native")
-            name, made = FILE, compiled(sources, self._folder.name)
+            name, output = FILE, compiled(sources, self._folder.name)
         except Exception as error:
             if wanted == "1":
                 raise
             reason = (str(error).strip().splitlines() or [type(error).__name__])[0]
-            name, made = NOTE, Path(self._folder.name, "note")
-            made.write_text(f"it was not built at the installation: {reason}\n")
+            name, output = NOTE, Path(self._folder.name, "note")
+            output.write_text(f"it was not built during installation: {reason}\n")
             self.app.display_warning(
-                f"dynamo-ray was installed without its C library: {made.read_text().strip()}"
+                f"dynamo-ray was installed without its C library: {output.read_text().strip()}"
             )
         if is_editable:
-            Path(self.root, name).write_bytes(made.read_bytes())
+            Path(self.root, name).write_bytes(output.read_bytes())
         else:
-            build_data["force_include"][str(made)] = name
+            build_data["force_include"][str(output)] = name
             is_plain = name == NOTE
             build_data.update(pure_python=is_plain, infer_tag=not is_plain)
 
@@ -63,7 +61,7 @@ class CompiledModule(BuildHookInterface):  # type: ignore[misc]
 
 
 def compiled(sources: Path, folder: str) -> Path:
-    """Compile the library and return its path. Raises the errors of setuptools."""
+    """Compile the C files in `sources` into `folder`, and return the path of the library."""
     from setuptools import Distribution, Extension
 
     # Load it by path, because the package is not installed where a wheel is built.
@@ -79,6 +77,6 @@ def compiled(sources: Path, folder: str) -> Path:
     command.build_temp = str(Path(folder, "objects"))
     command.ensure_finalized()
     if not any(Path(one, "Python.h").exists() for one in command.include_dirs):
-        raise FileNotFoundError("there is no Python.h (Debian and Ubuntu: apt install python3-dev)")
+        raise FileNotFoundError("Python.h is missing (Debian, Ubuntu: apt install python3-dev)")
     command.run()
     return Path(command.get_ext_fullpath(MODULE))

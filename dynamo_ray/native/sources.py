@@ -1,6 +1,6 @@
-"""The checksum that says from which C sources the compiled library was built.
+"""Computes a checksum of the C sources, to detect a compiled library that is out of date.
 
-In a checkout the library is beside its sources, and a `git pull` updates only the sources.
+In a checkout, `git pull` updates the sources but not the library next to them.
 """
 
 from __future__ import annotations
@@ -10,8 +10,8 @@ from pathlib import Path
 
 
 def checksum_of(folder: Path) -> int:
-    """Return the checksum of the C sources in a folder; 0 without any, as in an installed wheel."""
-    made = 0
+    """Return the checksum of the C sources in `folder`, or 0 if there are none (as in a wheel)."""
+    checksum = 0
     for file in sorted(folder.glob("*.[ch]")):
-        made = zlib.crc32(file.read_bytes(), made)
-    return made & 0x7FFF_FFFF  # 31 bits, which fit into the integers of any C compiler
+        checksum = zlib.crc32(file.read_bytes(), checksum)
+    return checksum & 0x7FFF_FFFF  # 31 bits, which fit into the integers of any C compiler

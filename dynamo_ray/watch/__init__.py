@@ -1,1 +1,1 @@
-"""Monitoring of a whole cluster by one process: its numbers now, and over the last hour."""
+"""Cluster monitoring: one process polls all members and keeps the last hour of metrics."""

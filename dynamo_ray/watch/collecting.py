@@ -1,10 +1,8 @@
-"""Repeated status requests to all members, over connections that stay open.
+"""Collects the status of all members repeatedly, over persistent connections.
 
-    look ─► each member has one request in flight at most ─► the replies that arrived in time count
-
-A look ends in time, whichever member hangs: requests still in flight then continue, and the member
-counts as silent, or as down if nothing accepts a connection there. Each look also requests the view
-of one member, so that joining and leaving members are noticed at once.
+Each poll has a deadline, and each member has at most one request in flight. A member that misses
+the deadline is reported as `silent`, or as `down` if its port accepts no connections. Each poll
+also fetches one member's view, so that joining and leaving members are noticed quickly.
 """
 
 from __future__ import annotations
@@ -32,7 +30,7 @@ Answer = dict[str, Any] | None
 
 
 class Collector:
-    """The members of one cluster, and a connection to each. Belongs to the session's loop."""
+    """Polls the status of all members of a cluster. Must be used on the session's event loop."""
 
     def __init__(self, session: Session, credentials: Credentials) -> None:
         self._session = session
@@ -45,7 +43,10 @@ class Collector:
         self._at = 0.0
 
     async def look(self, within_s: float = LOOK_S) -> Reading:
-        """Raises CharterError if the cluster's charter is of a later release."""
+        """Request every member's status, and return the replies that arrive within `within_s`.
+
+        Raises CharterError if the cluster's charter was written by a newer release.
+        """
         began = time.perf_counter()
         self._at = max(time.time(), self._at + 0.001)
         placement = self._current_placement()
@@ -65,7 +66,6 @@ class Collector:
         self._connections.clear()
 
     def _current_placement(self) -> Placement:
-        """Rebuild the placement only if something has changed."""
         before = self._placement
         placement = before.learn(self._session.view) if before else self._session.placement()
         if before is None or placement.ring is not before.ring:
@@ -78,7 +78,7 @@ class Collector:
         return placement
 
     def _connect_to(self, records: list[MemberRecord]) -> dict[str, _MemberConnection]:
-        """Open new connections to members whose address has changed."""
+        """Return a connection for each member, replacing those whose address has changed."""
         before, self._connections = self._connections, {}
         for record in records:
             member = before.get(record.name)
@@ -91,7 +91,7 @@ class Collector:
         return self._connections
 
     def _query_view(self, members: list[_MemberConnection]) -> None:
-        """Request the view of one member, in turn: any one may be cut off from the others."""
+        # Rotate through the members, because any one of them may be cut off from the others.
         self._turn += 1
         connection = members[self._turn % len(members)].connection
         if connection is not None:
@@ -110,7 +110,7 @@ class _MemberConnection:
         self._credentials = credentials
         self._options = options
         self._querying: asyncio.Task[Answer] | None = None
-        self._is_there = True  # something accepts connections there, as far as is known
+        self._is_listening = True  # whether the member's port is believed to accept connections
         self._hangs = False
 
     def query(self) -> asyncio.Task[Answer]:
@@ -119,10 +119,10 @@ class _MemberConnection:
         return self._querying
 
     def answer(self) -> Answer:
-        """Return the last reply; None if the member is down."""
+        """Return the member's status, a placeholder if it is hung, or None if it is down."""
         if self._querying is not None and self._querying.done():
             return self._querying.result()
-        return silent(self._record) if self._is_there else None
+        return silent(self._record) if self._is_listening else None
 
     def close(self) -> None:
         if self._querying is not None:
@@ -131,12 +131,11 @@ class _MemberConnection:
 
     async def _query(self) -> Answer:
         answer = await self._request()
-        if answer is None and await self._reach():  # another process may be there by now
+        if answer is None and await self._reach():  # the member may have restarted
             answer = await self._request()
-        return answer or (silent(self._record) if self._is_there else None)
+        return answer or (silent(self._record) if self._is_listening else None)
 
     async def _request(self) -> Answer:
-        """Send the request over the present connection; None if there is none, or if it fails."""
         connection = self.connection
         if connection is None:
             return None
@@ -146,25 +145,24 @@ class _MemberConnection:
                 return dict(json.loads(fields[0]))
         except (CallError, ValueError, TypeError, IndexError):
             pass
-        # A hanging process closes no connection. If this one is closed, the process has ended,
-        # until it is reached again.
-        self._is_there = connection.connected
-        self._disconnect()  # the process hangs, or the network does: next time use a new connection
+        # A hung process keeps its connections open, so a closed one means that the process exited.
+        self._is_listening = connection.connected
+        self._disconnect()  # the process or the network hangs, so reconnect next time
         return None
 
     async def _reach(self) -> bool:
-        """Connect; if that fails, find out if there is a process that only does not reply."""
+        """Connect and return whether that worked. On failure, record whether the member is hung."""
         loop = asyncio.get_running_loop()
         began = loop.time()
         try:
             self.connection = await connect(*self.address, self._credentials, options=self._options)
         except WireError:
             is_late = loop.time() - began > 0.9 * ASK_S
-            # A hanging process accepts no more connections after some hundred, and refuses none.
+            # Once its backlog is full, a hung process neither accepts nor refuses connections.
             self._hangs = is_late and (self._hangs or await listens(self._record))
-            self._is_there = self._hangs
+            self._is_listening = self._hangs
             return False
-        self._is_there, self._hangs = True, False
+        self._is_listening, self._hangs = True, False
         return True
 
     def _disconnect(self) -> None:

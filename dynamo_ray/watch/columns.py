@@ -1,7 +1,7 @@
-"""Numbers over time, for some hundred readings in a row; constant ones take no memory. Pure.
+"""Compact in-memory storage for time series of metrics.
 
-A series is identified by family and member, and its columns by labels and `place`: a histogram has
-one column for each of its buckets, from 0 on, and one for its sum; anything else has one.
+A series is identified by metric name and member. It has one column per combination of labels, or
+for a histogram one column per bucket (`place` 0, 1, ...) and one for the sum (`place` SUM).
 """
 
 from __future__ import annotations
@@ -12,28 +12,28 @@ from typing import Any, TypeAlias
 
 SUM = -1  # the place of a histogram's sum, and of a plain number
 Series = tuple[str, str]  # family, member
-Place = tuple[tuple[str, ...], int]  # the values of the labels, and which of a histogram's numbers
+Place = tuple[tuple[str, ...], int]  # (label values, histogram bucket or SUM)
 Column: TypeAlias = "array[Any] | float"
-_WHOLE = {"B": 1 << 8, "H": 1 << 16, "I": 1 << 32}  # types for whole numbers below these bounds
+_INTEGER_TYPES = {"B": 1 << 8, "H": 1 << 16, "I": 1 << 32}  # unsigned array types and their limits
 
 
 class Part:
-    """Consecutive readings. A number that was not put is 0 if its series is known, else missing."""
+    """A block of consecutive samples of all metrics, stored by column. Omitted values are 0."""
 
     __slots__ = ("_columns", "_known", "before", "times")
 
     def __init__(self, before: float) -> None:
-        self.before = before  # time of the last reading of the part before
+        self.before = before  # time of the previous block's last sample
         self.times = array("d")
         self._columns: dict[Series, dict[Place, Column]] = {}
         self._known: dict[Series, bytes | bytearray] = {}
 
     def begin(self, at: float) -> None:
-        """Begin a reading, to which `put` adds from now on."""
+        """Start a new sample at time `at`. Later `put` calls add their values to this sample."""
         self.times.append(at)
 
     def put(self, series: Series, numbers: Mapping[Place, float]) -> None:
-        """Mark the series as known in this reading, and add these numbers to its own."""
+        """Add `numbers` to the values of `series` in the current sample."""
         count = len(self.times)
         known = self._known.setdefault(series, bytearray())
         assert isinstance(known, bytearray)
@@ -48,28 +48,30 @@ class Part:
                 column[-1] += number
 
     def pack(self) -> None:
-        """Compress the numbers; nothing can be added afterwards."""
+        """Compress this block of samples, which makes it read-only."""
         alike: dict[bytes, bytes] = {}
         for series in self._known:
             known = self.known(series)
             self._known[series] = alike.setdefault(known, known)
         for columns in self._columns.values():
             for place, column in columns.items():
-                columns[place] = _packed(self._whole(column))
+                columns[place] = _packed(self._padded(column))
 
     def known(self, series: Series) -> bytes:
-        """Return a byte for each reading: 1 if the series was known, else 0."""
+        """Return one byte per sample: 1 if the sample has data for `series`, else 0."""
         known = self._known.get(series, b"")
         return bytes(known) + bytes(len(self.times) - len(known))
 
     def columns(self, series: Series, fits: Mapping[int, str]) -> Iterator[tuple[int, array[Any]]]:
-        """Yield place and numbers of the columns that have these label values, by position."""
+        """Yield (histogram bucket or SUM, values) for the columns of `series` that match `fits`.
+
+        `fits` maps the index of a label to the value that the label must have.
+        """
         for (labels, place), column in self._columns.get(series, {}).items():
             if all(labels[at] == value for at, value in fits.items()):
-                yield place, self._whole(column)
+                yield place, self._padded(column)
 
-    def _whole(self, column: Column) -> array[Any]:
-        """Pad the column to the number of readings."""
+    def _padded(self, column: Column) -> array[Any]:
         if isinstance(column, float):
             return array("d", [column]) * len(self.times)
         missing = len(self.times) - len(column)
@@ -81,7 +83,7 @@ def _packed(column: array[Any]) -> Column:
     if least == most:
         return float(least)
     if least >= 0 and all(map(float.is_integer, column)):
-        for code, bound in _WHOLE.items():
+        for code, bound in _INTEGER_TYPES.items():
             if most < bound:
                 return array(code, map(int, column))
     return array("f", column)

@@ -1,10 +1,8 @@
-"""Events of the members, each with its second and a plain sentence. Pure.
+"""Derives events, such as "n2 is back after 5 s", from the history of the members' states.
 
-    up ──► down ──► recovering ──► up ──► whole      ended, started again, back, all hints home
-
-The history has states. The meaning of a state is often known only from the next one: a node that
-comes back as another process had ended, one that comes back as the same could not be reached. So
-events are computed anew from the whole history, and the sentence for a past second may improve.
+The cause of an outage is often known only afterwards: a member that returns with a new pid had
+exited, and one with the same pid was unreachable. So the events are always recomputed from the
+whole history, and the text of a past event may become more precise.
 """
 
 from __future__ import annotations
@@ -19,18 +17,18 @@ from dynamo_ray.watch.history import History, Run
 
 AWAY = ("down", "recovering", "silent")
 GONE = ("left", "removed")
-# On a busy machine any member is late now and then: it hangs, or is missed, only after this time.
+# Members on a busy machine are often briefly late, so these states count only after LATE_S.
 LATE, LATE_S = ("silent", "suspected"), 2.5
 # Events of several members within this time are merged into one.
 TOGETHER_S = 2.5
 
 
 class Kind(NamedTuple):
-    """The sentences for one member and for several; `{}` are the members, `{much}` a number."""
+    """A type of event: its severity, short label, and singular and plural message templates."""
 
     level: str  # bad, good, or "" for neither
     label: str
-    one: str
+    one: str  # `{}` stands for the member names, and `{much}` for a duration or a count
     many: str
 
 
@@ -85,12 +83,12 @@ KINDS = {
 
 
 class Event(NamedTuple):
-    """Something that happened to these members at that second, or a note that was `said` then."""
+    """An event on the cluster's timeline, such as a member going down, or a free-text note."""
 
     at: float
     kind: str
     members: tuple[str, ...]
-    much: float = 0.0  # seconds, or copies
+    much: float = 0.0  # duration of an outage in seconds, or number of hints delivered
     said: str = ""
 
     @property
@@ -120,29 +118,29 @@ def events_in(history: History) -> list[Event]:
     found: list[Event] = []
     for member, runs in runs_in(history).items():
         found += _of_member(member, runs, history.began_at)
-    found += [event for event in _homecomings(history) if event.at < inf]
+    found += [event for event in _catch_ups(history) if event.at < inf]
     found += _moves(history)
-    return _together(sorted(found, key=lambda event: event.at), [*history.runs])
+    return _merged(sorted(found, key=lambda event: event.at), [*history.runs])
 
 
 def states_in(history: History) -> dict[str, str]:
-    """Return every member's present state; a member that is only late is up."""
+    """Return each member's current state. A member that is only briefly late counts as up."""
     names = history.latest.states if history.latest is not None else ()
-    return {name: _calm(history, history.runs[name])[-1].state for name in names}
+    return {name: _debounced(history, history.runs[name])[-1].state for name in names}
 
 
 def runs_in(history: History) -> dict[str, list[Run]]:
-    """Return every member's runs, without those in which it was only late."""
-    return {member: _calm(history, runs) for member, runs in history.runs.items()}
+    """Return each member's state changes over time, ignoring brief delays in its responses."""
+    return {member: _debounced(history, runs) for member, runs in history.runs.items()}
 
 
-def _calm(history: History, runs: Iterable[Run]) -> list[Run]:
+def _debounced(history: History, runs: Iterable[Run]) -> list[Run]:
     now = history.latest.at if history.latest is not None else 0.0
     found: list[Run] = []
     for run, after in pairwise([*runs, Run(now, "")]):
         is_short = run.state in LATE and after.at - run.at < LATE_S
         if is_short and run.state == "silent" and after.state == "down":
-            # A killed process closes its sockets last, after its memory was freed.
+            # A killed process seems hung until the kernel frees its memory and closes its sockets.
             run = run._replace(state="down")
         elif is_short and after.state not in AWAY and found and found[-1].state not in AWAY:
             continue
@@ -156,7 +154,7 @@ def _of_member(member: str, runs: Sequence[Run], began_at: float) -> Iterator[Ev
     if runs[0].at > began_at + TOGETHER_S:
         yield Event(runs[0].at, "joined", who)
     away_since = runs[0].at if runs[0].state in AWAY else None
-    is_down = runs[0].state == "down"  # a hanging member that ends gets only one event for that
+    is_down = runs[0].state == "down"  # avoids a second event for the same exit
     for place, (before, run) in enumerate(pairwise(runs), 1):
         if run.state in GONE:
             if before.state not in GONE:
@@ -166,7 +164,7 @@ def _of_member(member: str, runs: Sequence[Run], began_at: float) -> Iterator[Ev
             if run.state == "recovering":
                 yield Event(run.at, "started", who)
             elif before.state not in AWAY or (run.state == "down" and not is_down):
-                yield Event(run.at, _what_it_was(runs, place), who)
+                yield Event(run.at, _outage_cause(runs, place), who)
             is_down = is_down or run.state == "down"
             away_since = run.at if away_since is None else away_since
         elif away_since is not None:
@@ -181,8 +179,7 @@ def _of_member(member: str, runs: Sequence[Run], began_at: float) -> Iterator[Ev
                 yield Event(run.at, "room", who)
 
 
-def _what_it_was(runs: Sequence[Run], place: int) -> str:
-    """Return why a member does not answer any more; `down` while that is unknown."""
+def _outage_cause(runs: Sequence[Run], place: int) -> str:
     if runs[place].state == "silent":
         return "hangs"
     before = next((run.pid for run in reversed(runs[:place]) if run.pid), 0)
@@ -192,8 +189,8 @@ def _what_it_was(runs: Sequence[Run], place: int) -> str:
     return "cut off" if before == after else "ended"
 
 
-def _homecomings(history: History) -> Iterator[Event]:
-    """Yield an event when a member that was away has got the last copy that others kept for it."""
+def _catch_ups(history: History) -> Iterator[Event]:
+    """Yield a "caught up" event whenever a member has received all its hints after an outage."""
     times = history.times()
     for member, runs in history.runs.items():
         away = [
@@ -202,7 +199,7 @@ def _homecomings(history: History) -> Iterator[Event]:
             if run.state in AWAY
         ]
         if away:
-            for began, ended, most in _stretches(
+            for began, ended, most in _nonzero_periods(
                 times, history.gauge("dynamo_hints", owner=member)
             ):
                 if any(since <= ended and began <= until for since, until in away):
@@ -211,16 +208,16 @@ def _homecomings(history: History) -> Iterator[Event]:
 
 def _moves(history: History) -> Iterator[Event]:
     left = history.gauge("dynamo_moves_left")
-    for began, ended, _ in _stretches(history.times(), left):
+    for began, ended, _ in _nonzero_periods(history.times(), left):
         yield Event(began, "moving", ())
         if ended < inf:
             yield Event(ended, "moved", ())
 
 
-def _stretches(
+def _nonzero_periods(
     times: Sequence[float], numbers: Sequence[float | None]
 ) -> Iterator[tuple[float, float, float]]:
-    """Yield beginning, end and maximum of each period in which the number was not 0."""
+    """Yield (start time, end time, maximum) for each period in which `numbers` is nonzero."""
     began, most = 0.0, 0.0
     for at, number in zip(times, numbers, strict=True):
         if number:
@@ -232,7 +229,7 @@ def _stretches(
         yield began, inf, most
 
 
-def _together(events: Sequence[Event], order: Sequence[str]) -> list[Event]:
+def _merged(events: Sequence[Event], order: Sequence[str]) -> list[Event]:
     """Merge events of the same kind that happened to several members at once."""
     found: list[Event] = []
     latest: dict[str, int] = {}

@@ -1,7 +1,7 @@
-"""A reading in the text format of Prometheus, version 0.0.4.
+"""Renders a cluster's metrics in the Prometheus text format, version 0.0.4.
 
-One response covers the whole cluster. Each line has the label `cluster`, and those about a member
-also `member` and `role`. For a member that is away there is `dynamo_member_up 0`, and nothing else.
+Every sample has the label `cluster`, and per-member samples also have `member` and `role`. A member
+that is down exports only `dynamo_member_up 0`.
 """
 
 from __future__ import annotations

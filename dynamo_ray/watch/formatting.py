@@ -1,4 +1,4 @@
-"""Formatting of numbers, durations and lists for people. Pure."""
+"""Human-readable formatting of sizes, durations, counts and lists."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 
 
 def size(count: float) -> str:
-    """Format bytes: `11.2 MB`."""
+    """Format a number of bytes, such as `11.2 MB`."""
     for unit in ("B", "kB", "MB", "GB"):
         if count < 1000:
             return f"{count:.0f} {unit}" if unit == "B" else f"{count:.1f} {unit}"
@@ -15,7 +15,7 @@ def size(count: float) -> str:
 
 
 def duration(seconds: float) -> str:
-    """Format a duration, as exact as people need it: `40 s`, `12 min`, `3 h 20 min`."""
+    """Format a duration with suitable rounding, such as `40 s`, `12 min` or `3 h 20 min`."""
     if round(seconds) < 100:
         return f"{seconds:.0f} s"
     minutes = round(seconds / 60)
@@ -28,7 +28,7 @@ def duration(seconds: float) -> str:
 
 
 def listed(names: Sequence[str], most: int = 3) -> str:
-    """Join names: `n1, n2 and n3`; of many, only the first ones: `n1, n2 and 5 more`."""
+    """Join names as `n1, n2 and n3`, or as `n1, n2 and 5 more` if there are more than `most`."""
     if len(names) > most:
         names = [*names[: most - 1], f"{len(names) - most + 1} more"]
     return " and ".join(filter(None, [", ".join(names[:-1]), *names[-1:]]))
@@ -40,5 +40,5 @@ def counted(count: int, one: str, many: str = "") -> str:
 
 
 def in_order(names: Iterable[str]) -> list[str]:
-    """Sort names as people count: n10 comes after n9."""
+    """Sort names in natural order, so that n10 comes after n9."""
     return sorted(names, key=lambda name: (name.rstrip("0123456789"), len(name), name))

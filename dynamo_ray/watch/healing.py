@@ -1,9 +1,7 @@
-"""Repairs in progress: what is incomplete, how much is left, and how long it will take. Pure.
+"""Describes the outages and repairs in progress, with the work left and an estimated duration.
 
-    writes that stand-ins keep ─► data to copy after a lost disk ─► votes ─► partitions that move
-
-The time left is estimated from the speed in the last seconds. If something grows, stands still or
-has only begun, the time is unknown, and the text says so.
+Repairs include hint delivery, rebuilding after a lost disk, and partition moves. The estimate
+extrapolates the progress of the last PACE_S seconds.
 """
 
 from __future__ import annotations
@@ -18,9 +16,9 @@ from dynamo_ray.watch.history import History
 from dynamo_ray.watch.reading import CLUSTER
 
 PACE_S = 20.0
-# A shorter observation is not enough for an estimate.
+# Minimum observation time for an estimate.
 SHORTEST_S = 3.0
-# Others keep writes for a member that only answers late, too, and deliver them within this time.
+# Hints for a member that was merely slow are delivered within this time, and are not reported.
 LATE_S = 4.5
 DOUBTED = "dynamo_doubted_partitions"
 WITHOUT_VOTES = "dynamo_exact_partitions_without_votes"
@@ -28,7 +26,7 @@ Numbers = Sequence[float | None]
 
 
 class Heal(NamedTuple):
-    """A repair in progress; `share` is the part that is done, if that is known."""
+    """The display texts for one repair in progress, and the fraction done (`share`) if known."""
 
     what: str
     much: str
@@ -38,7 +36,7 @@ class Heal(NamedTuple):
 
 
 class Pace(NamedTuple):
-    """The part that is done, counted from the maximum, and the seconds left (None: unknown)."""
+    """The progress of a repair: the fraction done, and the estimated seconds left, if known."""
 
     share: float
     left_s: float | None
@@ -54,8 +52,8 @@ def healing(history: History) -> list[Heal]:
     if history.latest is None:
         return []
     return [
-        *_returns(history),
-        *_room(history.latest.status.nodes),
+        *_outages(history),
+        *_shortages(history.latest.status.nodes),
         *_hints(history),
         *_copying(history, "what it may lack", DOUBTED, lambda node: node.doubted),
         *_copying(history, "votes on exact keys", WITHOUT_VOTES, _without_votes),
@@ -64,7 +62,7 @@ def healing(history: History) -> list[Heal]:
 
 
 def compared(history: History) -> str:
-    """Return in words when all copies were last compared."""
+    """Return a phrase that says how recently anti-entropy has compared all replicas."""
     if history.latest is None:
         return ""
     ages = [node.repair.get("round_s") for node in history.latest.status.nodes if node.owned]
@@ -77,7 +75,7 @@ def compared(history: History) -> str:
 
 
 def pace_of(times: Sequence[float], numbers: Numbers) -> Pace:
-    """Estimate the progress from numbers over time, the last of which is what is left."""
+    """Estimate a repair's progress from `numbers`, the amount of work left at each of `times`."""
     known = [(at, left) for at, left in zip(times, numbers, strict=True) if left is not None]
     for place in range(len(known) - 1, -1, -1):
         if not known[place][1]:  # an earlier repair ended here
@@ -96,7 +94,7 @@ def pace_of(times: Sequence[float], numbers: Numbers) -> Pace:
 
 
 def missed(history: History) -> dict[str, int]:
-    """Return how many writes others keep for each owner that was away, not only late."""
+    """Return the number of pending hints per owner, ignoring owners that were briefly slow."""
     kept: dict[str, int] = {}
     for node in history.now.status.nodes:
         for owner, count in node.hints.items():
@@ -109,7 +107,7 @@ def missed(history: History) -> dict[str, int]:
     }
 
 
-def _returns(history: History) -> Iterator[Heal]:
+def _outages(history: History) -> Iterator[Heal]:
     for name, state in states_in(history).items():
         if state not in AWAY:
             continue
@@ -127,14 +125,14 @@ def _returns(history: History) -> Iterator[Heal]:
             yield Heal(f"{name} is away", away, "until it is started again", more)
 
 
-def _room(nodes: Sequence[NodeStatus]) -> Iterator[Heal]:
+def _shortages(nodes: Sequence[NodeStatus]) -> Iterator[Heal]:
     if full := [node.name for node in nodes if node.state == "full"]:
         until = "until keys are deleted, or more memory is allowed"
         yield Heal(f"Memory of {listed(full, 4)}", "full", until, "")
-    if these := [node for node in nodes if node.state == "read-only"]:
-        what = f"Disk of {listed([node.name for node in these], 4)}"
-        # 0 if the disk fails, or if unknown.
-        missing = max(node.disk.get("missing", 0) for node in these)
+    if read_only := [node for node in nodes if node.state == "read-only"]:
+        what = f"Disk of {listed([node.name for node in read_only], 4)}"
+        # `missing` is 0 if the disk is failing rather than full, or if the amount is unknown.
+        missing = max(node.disk.get("missing", 0) for node in read_only)
         much = f"{size(missing)} to free" if missing else "to be checked"
         yield Heal(what, much, "then new data is taken again", "")
 
@@ -157,7 +155,6 @@ def _hints(history: History) -> Iterator[Heal]:
 def _copying(
     history: History, what: str, family: str, count: Callable[[NodeStatus], int]
 ) -> Iterator[Heal]:
-    """Yield nodes that copy what they own from its other owners, for instance after a lost disk."""
     for node in history.now.status.nodes:
         if partitions := count(node):
             pace = _pace(history, family, member=node.name)

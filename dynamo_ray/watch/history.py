@@ -1,14 +1,10 @@
-"""The last hour of a cluster: one reading a second, in little memory. Pure.
+"""Keeps the last hour of a cluster's metrics in little memory, with one reading per second.
 
-    reading ─► what was added to each counter since the one before ─► columns of small numbers
-            ─► gauges as they are                                   ─► columns, or one number
-            ─► members' states, and how many copies are up          ─► only when they change
+Gauges are stored as they are, counters as increments, and member states only when they change. A
+counter resets when its member restarts, so an increment is known only if the same process answered
+two consecutive polls. Unknown values are None, not 0, and are left out of sums.
 
-A counter restarts at 0 with its member. So its growth is known only between two consecutive
-readings that the same process has answered. Everywhere else is a gap, which is None and not 0, and
-growth during a gap is in no sum.
-
-Lists over time have one element for each of the `times` since the same moment.
+Queries with a `since` parameter return one value for each timestamp in `times(since)`.
 """
 
 from __future__ import annotations
@@ -27,16 +23,16 @@ from dynamo_ray.watch.reading import CLUSTER, KNOWN, Reading
 
 RECOVERING, LEFT = "recovering", "left"
 HOUR_S = 3600.0
-PART = 300  # readings that are kept, and forgotten, together
+PART = 300  # readings per block; a block is compressed and discarded as a whole
 LONG_RECOVERY_S = 1.0
-Life = tuple[int, str, float]  # pid, incarnation, and how long it has run, if known
+Life = tuple[int, str, float]  # identifies a process: (pid, incarnation, uptime if known)
 
 
 class Run(NamedTuple):
-    """A member's state from that moment on, and its process (pid 0: it does not answer).
+    """A period, starting at time `at`, in which a member's state and process did not change.
 
-    The state is that of `status` without numbers (`suspected` for `suspected by 2`), `recovering`
-    during a recovery, which is known only afterwards, or `left` after it has left the cluster.
+    `state` is the first word of the state in `dynamo-ray status`, or "recovering" or "left". `pid`
+    is 0 if the member did not respond.
     """
 
     at: float
@@ -46,33 +42,33 @@ class Run(NamedTuple):
 
 
 class History:
-    """The last hour of a cluster.
+    """The last hour of a cluster's metrics and member states.
 
-    latest     the last reading
-    runs       by member, in the order in which they appeared; the first may have begun earlier
-    copies_up  (time, {owners up: number of partitions}) at each change
+    latest     the most recent reading
+    runs       each member's state changes, with members in order of first appearance
+    copies_up  a (time, {number of owners up: number of partitions}) pair for each change
     """
 
     def __init__(self, keep_s: float = HOUR_S) -> None:
         self._keep_s = keep_s
-        self._begin_anew()
+        self._reset()
 
-    def _begin_anew(self) -> None:
+    def _reset(self) -> None:
         self.latest: Reading | None = None
         self.runs: dict[str, deque[Run]] = {}
         self.copies_up: deque[tuple[float, dict[int, int]]] = deque()
         self._parts: deque[Part] = deque()
-        self._lives: dict[str, Life] = {}  # of members that answered the last time
+        self._processes: dict[str, Life] = {}  # the processes that answered the last poll
         # All counters at the last reading, by family and member.
         self._counters: dict[tuple[str, str], dict[Place, float]] = {}
 
     def add(self, reading: Reading) -> None:
-        """Forget all others if the reading is of another cluster, or if the clock was set back."""
+        """Append a reading. Start over if the cluster id has changed or time went backwards."""
         before = self.latest
         if before is not None and (
             reading.at <= before.at or reading.status.cluster_id != before.status.cluster_id
         ):
-            self._begin_anew()
+            self._reset()
         part = self._part_at(reading.at)
         same = self._follow_members(reading)
         counters, self._counters = self._counters, {}
@@ -94,7 +90,7 @@ class History:
 
     @property
     def now(self) -> Reading:
-        """The last reading, for callers that know that there is one."""
+        """The most recent reading. At least one must have been added."""
         assert self.latest is not None
         return self.latest
 
@@ -108,13 +104,13 @@ class History:
     def gauge(
         self, family: str, since: float = 0.0, member: str = CLUSTER, **labels: str
     ) -> list[float | None]:
-        """Return a member's gauge over time, or the sum of all members'."""
+        """Return a gauge's value at each reading, for `member` or summed over all members."""
         return list(self._numbers(family, since, member, labels))
 
     def rate(
         self, family: str, since: float = 0.0, member: str = CLUSTER, **labels: str
     ) -> list[float | None]:
-        """Return a counter's growth per second, over time; for a histogram, that of its count."""
+        """Return the per-second rate of a counter, or of a histogram's count, at each reading."""
         numbers = self._numbers(family, since, member, labels)
         found: list[float | None] = []
         for part, first in self._from(since):
@@ -146,7 +142,7 @@ class History:
     def quantiles(
         self, family: str, share: float, since: float = 0.0, member: str = CLUSTER, **labels: str
     ) -> list[float | None]:
-        """Return this quantile in seconds, over time; None where nothing ended."""
+        """Return a histogram's quantile (`share` from 0 to 1) at each reading; None if empty."""
         found: list[float | None] = []
         fits = _positions(family, labels)
         for part, first in self._from(since):
@@ -159,7 +155,6 @@ class History:
         return found
 
     def _from(self, since: float) -> Iterator[tuple[Part, int]]:
-        """Yield the parts with readings since then, and the position of the first one in each."""
         for part in self._parts:
             if part.times[-1] >= since:
                 yield part, bisect_left(part.times, since)
@@ -178,7 +173,6 @@ class History:
             yield from (sums[at] if known[at] else None for at in range(first, len(sums)))
 
     def _part_at(self, at: float) -> Part:
-        """Begin a reading at that moment; return the part to which it belongs."""
         if not self._parts or len(self._parts[-1].times) >= PART:
             if self._parts:
                 self._parts[-1].pack()
@@ -187,14 +181,14 @@ class History:
         return self._parts[-1]
 
     def _follow_members(self, reading: Reading) -> set[str]:
-        """Record changes of state; return the members with the same process as a reading ago."""
+        """Record state changes; return the members that have not restarted since the last poll."""
         now = {node.name: (node.state, node.pid, node.incarnation) for node in reading.status.nodes}
-        lives = {name: (pid, incarnation, 0.0) for name, (_, pid, incarnation) in now.items()}
+        processes = {name: (pid, incarnation, 0.0) for name, (_, pid, incarnation) in now.items()}
         for one in reading.status.coordinators:
             now[one["name"]] = one["state"], one.get("pid", 0), ""
-            lives[one["name"]] = one.get("pid", 0), "", one.get("uptime_s", 0.0)
+            processes[one["name"]] = one.get("pid", 0), "", one.get("uptime_s", 0.0)
         for node in reading.status.nodes:
-            self._note_recovery(node, reading.at)
+            self._backfill_recovery(node, reading.at)
         for name, (state, pid, incarnation) in now.items():
             runs = self.runs.setdefault(name, deque())
             run = Run(reading.at, state.partition(" ")[0], pid, incarnation)
@@ -203,22 +197,25 @@ class History:
         for name in self.runs.keys() - now.keys():
             if self.runs[name][-1].state != LEFT:
                 self.runs[name].append(Run(reading.at, LEFT))
-        before, self._lives = self._lives, {name: life for name, life in lives.items() if life[0]}
+        before, self._processes = (
+            self._processes,
+            {name: process for name, process in processes.items() if process[0]},
+        )
         return {
             name
-            for name, life in self._lives.items()
-            if (old := before.get(name)) and old[:2] == life[:2] and old[2] <= life[2]
+            for name, process in self._processes.items()
+            if (old := before.get(name)) and old[:2] == process[:2] and old[2] <= process[2]
         }
 
-    def _note_recovery(self, node: NodeStatus, at: float) -> None:
-        """Insert the time in which a node read its data back, which it reports only afterwards."""
+    def _backfill_recovery(self, node: NodeStatus, at: float) -> None:
+        """Backfill a node's "recovering" period, which it reports only once it is up again."""
         runs, seconds = self.runs.get(node.name), node.recovery.get("seconds", 0.0)
         if node.pid and runs and runs[-1].state == "down" and seconds >= LONG_RECOVERY_S:
             if all(run.incarnation != node.incarnation for run in runs):
                 runs.append(Run(max(runs[-1].at, at - seconds), RECOVERING))
 
     def _forget(self, horizon: float) -> None:
-        """Keep the last state before the horizon, because it continued."""
+        """Discard history older than `horizon`, except for states that were still current then."""
         while self._parts[0].times[-1] < horizon:
             self._parts.popleft()
         for name, runs in tuple(self.runs.items()):
@@ -242,7 +239,6 @@ def _flat(family: str, rows: Rows) -> dict[Place, float]:
 
 
 def _added(now: dict[Place, float], before: dict[Place, float] | None) -> dict[Place, float] | None:
-    """Return the growth; None if the earlier numbers are unknown, or if the counter restarted."""
     if before is None or any(now.get(place, 0) < number for place, number in before.items()):
         return None
     return {place: number - before.get(place, 0) for place, number in now.items()}

@@ -1,9 +1,7 @@
-"""A loop that queries a cluster every second, and finds it again if it has moved.
+"""Polls a cluster every second, and reconnects if the cluster has moved to other addresses.
 
-    open ─► look, look, look ... ─► no member answers any more ─► keep looking, and search meanwhile
-
-So a cluster that does not run yet is waited for, and one that was stopped and started again is
-found at its new ports. Readings continue meanwhile; they show all members as down.
+It waits for a cluster that is not running yet, and finds a restarted cluster at its new ports.
+While it searches, polling continues and reports all members as down.
 """
 
 from __future__ import annotations
@@ -18,9 +16,9 @@ from dynamo_ray.watch.history import History
 from dynamo_ray.wire.keys import client_credentials
 
 EVERY_S = 1.0
-SHARE = 0.8  # the part of that time that a look may take
-AGAIN_S, AGAIN_MOST_S = 1.0, 15.0  # the search may start a process that queries Ray
-UNANSWERED_POLLS = 5  # looks without a reply, until the cluster is searched elsewhere
+SHARE = 0.8  # a poll may take this share of the interval
+AGAIN_S, AGAIN_MOST_S = 1.0, 15.0  # search backoff; a search may spawn a process to query Ray
+UNANSWERED_POLLS = 5  # search for the cluster again after this many unanswered polls
 # Finds the cluster; returns an open session, and the token that opened it.
 Opens = Callable[[], Awaitable[tuple[Session, str]]]
 
@@ -28,14 +26,14 @@ _log = logging.getLogger("dynamo_ray.watch")
 
 
 class Watch:
-    """The last hour of a cluster, and the problem if it cannot be queried.
+    """Polls a cluster, and keeps its last hour in `history` and any polling error in `problem`.
 
-    notes   (seconds since 1970, a sentence) of programs that change the cluster meanwhile
-    ended   why nothing more is to be expected, once that is so
+    notes   (Unix time, message) pairs that programs can add to the event timeline
+    ended   a final message for viewers; once it is set, no more readings are recorded
     """
 
     def __init__(self, opens: Opens, on_open: Callable[[str], None] = lambda token: None) -> None:
-        """`on_open` gets the token each time that the cluster is found."""
+        # `on_open` gets the cluster's token each time that the cluster is found.
         self.history = History()
         self.problem = ""
         self.notes: list[tuple[float, str]] = []
@@ -46,13 +44,13 @@ class Watch:
         self._collector: Collector | None = None
         self._opening: asyncio.Task[None] | None = None
         self._unanswered = 0
-        self._again_s = AGAIN_S
+        self._backoff_s = AGAIN_S
 
     @property
     def in_words(self) -> str:
         latest = self.history.latest
         if self.problem or latest is None:
-            return f"waiting for the cluster: {self.problem or 'it is being looked for'}"
+            return f"waiting for the cluster: {self.problem or 'still searching'}"
         return f"cluster {latest.status.name!r} answers"
 
     async def run(self) -> None:
@@ -75,17 +73,17 @@ class Watch:
     async def _poll(self, collector: Collector) -> None:
         try:
             reading = await collector.look(SHARE * EVERY_S)
-            if self.ended:  # readings after the end are not part of the story
+            if self.ended:
                 return
             self.history.add(reading)
-        except Exception as error:  # the charter or the replies may be of a later release
+        except Exception as error:  # for example, the cluster runs a newer release
             if str(error) != self.problem:
-                _log.warning("the cluster cannot be looked at: %r", error)
+                _log.warning("cannot poll the cluster's status: %r", error)
             self.problem = str(error)
             return
-        is_deserted = not any(state != "down" for state in reading.states.values())
-        self._unanswered = self._unanswered + 1 if is_deserted else 0
-        self.problem = "no member answers" if is_deserted else ""
+        is_all_down = not any(state != "down" for state in reading.states.values())
+        self._unanswered = self._unanswered + 1 if is_all_down else 0
+        self.problem = "no member answers" if is_all_down else ""
 
     async def _open(self) -> None:
         try:
@@ -93,11 +91,11 @@ class Watch:
         except Exception as error:
             if self._collector is None:
                 self.problem = str(error)
-            _log.debug("the cluster is not found: %s", error)
-            await asyncio.sleep(self._again_s)
-            self._again_s = min(AGAIN_MOST_S, 2 * self._again_s)
+            _log.debug("cannot find the cluster, will retry: %s", error)
+            await asyncio.sleep(self._backoff_s)
+            self._backoff_s = min(AGAIN_MOST_S, 2 * self._backoff_s)
             return
-        self._again_s = AGAIN_S
+        self._backoff_s = AGAIN_S
         self._close()
         self._session, self._unanswered = session, 0
         self._collector = Collector(session, client_credentials(token.strip()))

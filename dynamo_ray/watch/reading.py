@@ -1,9 +1,9 @@
-"""One reading of a whole cluster: what every member reports of itself, and what it counts.
+"""A reading: the status and metrics of all members of a cluster, collected in one poll.
 
-All numbers of a reading have one form, whether members count them (core/metrics/families.py) or
-they are computed from the status:
+Metrics that members report (core/metrics/families.py) and metrics derived from their status share
+one format. Cluster-wide metrics use "" as the member name:
 
-    {member: {family: [[label, ..., number], ...]}}       the cluster's own have the member ""
+    {member: {metric name: [[label value, ..., number], ...]}}
 """
 
 from __future__ import annotations
@@ -18,18 +18,18 @@ from dynamo_ray.admin.status import Metrics, NodeStatus, Status
 from dynamo_ray.core.metrics.families import COUNTER, FAMILIES, GAUGE, HISTOGRAM, Family, Rows
 from dynamo_ray.core.metrics.histogram import BOUNDS
 
-CLUSTER = ""  # the member whose numbers are the cluster's own
+CLUSTER = ""  # the member name for cluster-wide metrics
 Owners = tuple[tuple[str, ...], ...]
 
 
 @dataclass(frozen=True)
 class Reading:
-    """A cluster at one moment.
+    """The status and metrics of all members of a cluster, collected in one poll.
 
-    at       time of the requests, in seconds since 1970; later than that of the reading before
-    took_s   how long the requests took
-    owners   the names of each partition's owners; the same object as long as it is equal
-    metrics  what each member counts, by the names in `status`; {} for one that counts nothing
+    at       Unix time of the poll; strictly increasing from one reading to the next
+    took_s   duration of the poll
+    owners   the owners' names for each partition; the object is reused while they are unchanged
+    metrics  the metrics that each member reported, by member name
     """
 
     at: float
@@ -52,7 +52,7 @@ class Reading:
 
     @cached_property
     def copies_up(self) -> dict[int, int]:
-        """The number of partitions by how many of their owners answer reads."""
+        """A map from a number of readable copies to the number of partitions with that many."""
         up = {node.name for node in self.status.nodes if node.answers_reads}
         counts: Counter[int] = Counter()
         for owners, partitions in Counter(self.owners).items():  # many have the same owners
@@ -60,13 +60,15 @@ class Reading:
         return dict(sorted(counts.items()))
 
     def numbers(self) -> Metrics:
-        """Return all numbers; for a member that is away, only the fact that it is."""
+        """Return all metrics by member. A member that is down has only `dynamo_member_up`."""
         found: Metrics = {CLUSTER: dict(_computed(_OF_CLUSTER, self))}
         for name, state in self.states.items():
             found[name] = {_MEMBER_UP.name: [[int(state in UP)]]}
         for node in self.status.nodes:
             if node.pid:
-                found[node.name] |= dict(_computed({**_OF_MEMBERS, **_OF_NODES}, _plainly(node)))
+                found[node.name] |= dict(
+                    _computed({**_OF_MEMBERS, **_OF_NODES}, _shallow_dict(node))
+                )
         for one in self.status.coordinators:
             found[one["name"]] |= dict(_computed({**_OF_MEMBERS, **_OF_COORDINATORS}, one))
         for name, families in self.metrics.items():
@@ -75,15 +77,15 @@ class Reading:
         return found
 
 
-# States of a member that answers, that no other member misses, and that serves what it has.
+# States in which a member responds, is not suspected, and serves its data.
 UP = frozenset({"up", "full", "read-only"})
 
-# Numbers computed from the status: family -> a function that returns the number, rows, or None.
+# Metrics derived from the status: family -> function that returns a number, rows, or None.
 _Of = dict[Family, Callable[[Any], Any]]
 
 
 def _plain(name: str, about: str, *path: str) -> _Of:
-    """Return a family for a number in a member's status; it is a counter if its name says so."""
+    """Define a metric that is read from `path` in a member's status. `*_total` is a counter."""
     kind = COUNTER if name.endswith("_total") else GAUGE
 
     def of(status: Any) -> Any:
@@ -95,16 +97,16 @@ def _plain(name: str, about: str, *path: str) -> _Of:
 
 
 _OF_NODES: _Of = {
-    **_plain("dynamo_keys", "Keys stored, with tombstones and copies for other nodes", "keys"),
+    **_plain("dynamo_keys", "Keys stored, including tombstones and hinted copies", "keys"),
     **_plain("dynamo_data_bytes", "Bytes of keys and values stored", "bytes"),
-    **_plain("dynamo_log_bytes", "Log that a start would replay", "log_bytes"),
+    **_plain("dynamo_log_bytes", "Bytes of log that a restart would replay", "log_bytes"),
     Family(
-        "dynamo_hints", GAUGE, "Copies kept for another node that was away", ("owner",)
+        "dynamo_hints", GAUGE, "Copies awaiting delivery to their owner", ("owner",)
     ): lambda node: [[owner, count] for owner, count in sorted(node["hints"].items())],
     **_plain("dynamo_owned_partitions", "Partitions owned", "owned"),
     **_plain(
         "dynamo_doubted_partitions",
-        "Owned partitions that are doubted: the node does not count towards R for them",
+        "Owned partitions that may be incomplete; the node does not count towards R for them",
         "doubted",
     ),
     **_plain(
@@ -116,10 +118,10 @@ _OF_NODES: _Of = {
     **_plain(
         "dynamo_moves_total", "Copies of partitions moved to other nodes", "handover", "given"
     ),
-    **_plain("dynamo_moved_bytes_total", "Bytes sent for these", "handover", "bytes"),
+    **_plain("dynamo_moved_bytes_total", "Bytes sent to move partitions", "handover", "bytes"),
     **_plain(
         "dynamo_repair_age_seconds",
-        "Age of the oldest comparison of a partition with another owner",
+        "Longest time since one of the node's partitions was compared with another owner",
         "repair",
         "round_s",
     ),
@@ -127,7 +129,7 @@ _OF_NODES: _Of = {
     Family(
         "dynamo_repair_keys_total",
         COUNTER,
-        "Keys that differed in a comparison, sent or received",
+        "Keys sent or received because anti-entropy found a difference",
         ("direction",),
     ): lambda node: [
         [direction, node["repair"].get(f"keys_{direction}", 0)]
@@ -136,35 +138,35 @@ _OF_NODES: _Of = {
     Family(
         "dynamo_longest_hold_seconds",
         GAUGE,
-        "Longest time since the start for which one task blocked the event loop",
+        "Longest event loop stall since the node started",
     ): lambda node: node["longest_hold_ms"] / 1000,
     **_plain(
-        "dynamo_memory_used_bytes", "Memory in use, as compared with the bound", "memory", "used"
+        "dynamo_memory_used_bytes", "Memory that counts towards the node's limit", "memory", "used"
     ),
     Family(
-        "dynamo_memory_bound_bytes", GAUGE, "Memory in use above which the node takes no new data"
+        "dynamo_memory_bound_bytes", GAUGE, "Memory limit, above which the node refuses new data"
     ): lambda node: node["memory"].get("bound") or None,
-    **_plain("dynamo_disk_free_bytes", "Free on the disk with its data", "disk", "free"),
-    **_plain("dynamo_disk_total_bytes", "Size of the disk with its data", "disk", "total"),
+    **_plain("dynamo_disk_free_bytes", "Free space on the data disk", "disk", "free"),
+    **_plain("dynamo_disk_total_bytes", "Size of the data disk", "disk", "total"),
     **_plain(
         "dynamo_disk_reserve_bytes",
-        "Free disk space below which the node takes no new data",
+        "Free disk space below which the node refuses new data",
         "disk",
         "reserve",
     ),
     **_plain("dynamo_exact_keys", "Exact keys stored", "exact", "keys"),
     **_plain(
         "dynamo_exact_partitions_without_votes",
-        "Partitions on whose exact keys the node does not vote yet",
+        "Partitions for which the node cannot vote on exact keys yet",
         "exact",
         "without_votes",
     ),
 }
 _OF_COORDINATORS: _Of = {
-    **_plain("dynamo_in_flight", "Requests of clients in progress", "in_flight"),
+    **_plain("dynamo_in_flight", "Client requests in progress", "in_flight"),
     **_plain(
         "dynamo_late_replies_total",
-        "Replies of nodes that came after their request had ended",
+        "Replies from nodes that arrived after the request had finished",
         "late_replies",
     ),
 }
@@ -196,7 +198,7 @@ _OF_CLUSTER: _Of = {
 _MEMBER_UP = Family(
     "dynamo_member_up", GAUGE, "1 if the member answers and no other member suspects it, else 0"
 )
-# Every family that a reading can have, by name: of the cluster, of members, and what they count.
+# All metric families that a reading can contain, by name.
 KNOWN = {
     family.name: family
     for family in (*_OF_CLUSTER, _MEMBER_UP, *_OF_MEMBERS, *_OF_NODES, *_OF_COORDINATORS)
@@ -209,13 +211,12 @@ def _computed(families: _Of, one: Any) -> Iterator[tuple[str, Rows]]:
             yield family.name, number if isinstance(number, list) else [[number]]
 
 
-def _plainly(node: NodeStatus) -> dict[str, Any]:
-    """Do the same as `asdict`, without copying the values."""
+def _shallow_dict(node: NodeStatus) -> dict[str, Any]:
     return {name: getattr(node, name) for name in NodeStatus.__dataclass_fields__}
 
 
 def _is_known(name: str, rows: Rows) -> bool:
-    """False for a family that only a later release has, or has in another form."""
+    """True if this release knows the metric `name`, and `rows` has the expected format."""
     family = KNOWN.get(name)
     if family is None or any(len(row) != len(family.labels) + 1 for row in rows):
         return False

@@ -1,6 +1,4 @@
-"""A small read-only HTTP/1.1 server: GET and HEAD, with a limit on everything.
-
-    connection ─► head (HEAD_S, HEAD_BYTES) ─► answer of the site (WRITE_S) ─► the next one (IDLE_S)
+"""A small read-only HTTP/1.1 server for GET and HEAD, with limits on sizes and waiting times.
 
 If there are too many connections, the one that has been idle for longest is closed.
 """
@@ -25,7 +23,7 @@ HEAD_BYTES = 16_384
 CONNECTIONS = 64
 SMALL_BYTES = 1_000  # not worth compressing
 TEXT = "text/plain; charset=utf-8"
-# Nothing is loaded from elsewhere, only scripts of this server run, and no page may frame it.
+# Security headers: forbid external resources, inline scripts, and framing by other pages.
 HEADERS = {
     "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; "
     "connect-src 'self'; img-src 'self'; base-uri 'none'; form-action 'none'; "
@@ -41,7 +39,7 @@ HEADERS = {
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """Names of headers are in lower case."""
+    """A parsed HTTP request. Header names are in lower case."""
 
     method: str
     path: str
@@ -63,7 +61,7 @@ def sentence(status: int, text: str, **headers: str) -> Answer:
 
 
 class _Bad(Exception):
-    """A request that is not HTTP, or not supported; the connection is closed after the response."""
+    """A malformed or unsupported HTTP request. The server replies and then disconnects."""
 
     def __init__(self, status: int, text: str) -> None:
         super().__init__(text)
@@ -71,16 +69,16 @@ class _Bad(Exception):
 
 
 class Server:
-    """Answers requests by `site`, which must not block. Belongs to the loop that opens it."""
+    """An asyncio HTTP server that passes each request to the non-blocking handler `site`."""
 
     def __init__(self, site: Callable[[Request], Answer]) -> None:
         self._site = site
         self._listening: asyncio.Server | None = None
         self._connections: set[asyncio.Task[None]] = set()
-        self._idle: dict[asyncio.StreamWriter, None] = {}  # the longest idle one first
+        self._idle: dict[asyncio.StreamWriter, None] = {}  # ordered by idle time, longest first
 
     async def open(self, host: str, port: int) -> int:
-        """Return the port, which the system chooses if `port` is 0. Raises BadRequestError."""
+        """Start listening and return the bound port. Raises BadRequestError if binding fails."""
         try:
             self._listening = await asyncio.start_server(self._serve, host, port, limit=HEAD_BYTES)
         except OSError as error:
@@ -103,18 +101,18 @@ class Server:
             next(iter(self._idle)).close()
         try:
             if len(self._connections) > CONNECTIONS + 1:
-                busy = sentence(HTTPStatus.SERVICE_UNAVAILABLE, "too many are connected; try again")
-                await _write(writer, busy, Request("GET", "/"), goes_on=False)
+                busy = sentence(HTTPStatus.SERVICE_UNAVAILABLE, "too many connections; try again")
+                await _write(writer, busy, Request("GET", "/"), keep_alive=False)
             else:
                 while await self._handle(reader, writer):
                     pass
         except (OSError, TimeoutError, asyncio.IncompleteReadError, asyncio.CancelledError):
-            pass  # the client has gone, or is silent
+            pass  # the client disconnected or timed out
         finally:
             self._connections.discard(task)
             self._idle.pop(writer, None)
             if writer.transport.get_write_buffer_size():
-                writer.transport.abort()  # a client that does not read keeps it open, uncounted
+                writer.transport.abort()  # close() would wait forever if the client never reads
             writer.close()
 
     async def _handle(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> bool:
@@ -123,20 +121,20 @@ class Server:
         async with asyncio.timeout(IDLE_S):
             first = await reader.readexactly(1)
         del self._idle[writer]
-        request, goes_on = Request("GET", "/"), False
+        request, keep_alive = Request("GET", "/"), False
         try:
             try:
                 async with asyncio.timeout(HEAD_S):
                     head = first + await reader.readuntil(b"\r\n\r\n")
             except asyncio.LimitOverrunError as error:
-                text = f"the request's head has more than {HEAD_BYTES:,} bytes"
+                text = f"the request headers exceed the limit of {HEAD_BYTES:,} bytes"
                 raise _Bad(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE, text) from error
-            request, goes_on = _read(head)
+            request, keep_alive = _read(head)
             answer = self._answer(request)
         except _Bad as error:
             answer = error.answer
-        await _write(writer, answer, request, goes_on)
-        return goes_on
+        await _write(writer, answer, request, keep_alive)
+        return keep_alive
 
     def _answer(self, request: Request) -> Answer:
         if request.method not in ("GET", "HEAD"):
@@ -146,44 +144,44 @@ class Server:
 
 
 def _read(head: bytes) -> tuple[Request, bool]:
-    """Return also whether another request may follow on the connection. Raises _Bad."""
+    """Parse the request line and headers into (request, keep-alive). Raises _Bad if malformed."""
     first, *lines = head.decode("latin-1").removesuffix("\r\n\r\n").split("\r\n")
     method, _, rest = first.partition(" ")
     target, _, version = rest.partition(" ")
     if not (method.isalpha() and target) or version not in ("HTTP/1.1", "HTTP/1.0"):
-        raise _Bad(HTTPStatus.BAD_REQUEST, "this is not a valid HTTP/1.1 request")
+        raise _Bad(HTTPStatus.BAD_REQUEST, "malformed request line; expected METHOD PATH HTTP/1.1")
     headers: dict[str, str] = {}
     for line in lines:
         name, colon, value = line.partition(":")
         if not colon or not name or name != name.strip():
-            raise _Bad(HTTPStatus.BAD_REQUEST, "a header is invalid")
+            raise _Bad(HTTPStatus.BAD_REQUEST, "malformed header line; expected 'Name: value'")
         if name.lower() in headers and name.lower() in ("host", "authorization"):
-            raise _Bad(HTTPStatus.BAD_REQUEST, f"the header {name} occurs several times")
+            raise _Bad(HTTPStatus.BAD_REQUEST, f"the {name} header must occur only once")
         headers[name.lower()] = value.strip()
     if version == "HTTP/1.1" and "host" not in headers:
-        raise _Bad(HTTPStatus.BAD_REQUEST, "the header Host is missing")
+        raise _Bad(HTTPStatus.BAD_REQUEST, "the Host header is required in HTTP/1.1")
     try:
         parts = urlsplit(target)
     except ValueError as error:
-        raise _Bad(HTTPStatus.BAD_REQUEST, "the address cannot be read") from error
+        raise _Bad(HTTPStatus.BAD_REQUEST, "the request target is not a valid URL") from error
     query = dict(parse_qsl(parts.query))
     has_body = headers.get("content-length", "0") != "0" or "transfer-encoding" in headers
     wants_more = headers.get("connection", "").lower() != "close" and version == "HTTP/1.1"
     request = Request(method, unquote(parts.path) or "/", query, headers)
-    return request, wants_more and not has_body  # a body is not read
+    return request, wants_more and not has_body  # an unread body would corrupt the next request
 
 
 async def _write(
-    writer: asyncio.StreamWriter, answer: Answer, request: Request, goes_on: bool
+    writer: asyncio.StreamWriter, answer: Answer, request: Request, keep_alive: bool
 ) -> None:
     headers = {"Date": formatdate(usegmt=True), "Content-Type": answer.kind, **HEADERS}
     body = answer.body
-    if len(body) > SMALL_BYTES and _takes_gzip(request.headers.get("accept-encoding", "")):
+    if len(body) > SMALL_BYTES and _accepts_gzip(request.headers.get("accept-encoding", "")):
         packer = zlib.compressobj(1, wbits=16 + zlib.MAX_WBITS)
         body = packer.compress(body) + packer.flush()
         headers["Content-Encoding"] = "gzip"
     headers |= {"Content-Length": str(len(body)), **answer.headers}
-    headers["Connection"] = "keep-alive" if goes_on else "close"
+    headers["Connection"] = "keep-alive" if keep_alive else "close"
     status = HTTPStatus(answer.status)
     lines = [f"HTTP/1.1 {status.value} {status.phrase}", *(f"{k}: {v}" for k, v in headers.items())]
     writer.write("\r\n".join([*lines, "\r\n"]).encode("latin-1"))
@@ -193,7 +191,7 @@ async def _write(
         await writer.drain()
 
 
-def _takes_gzip(accepted: str) -> bool:
+def _accepts_gzip(accepted: str) -> bool:
     for one in accepted.lower().split(","):
         coding, _, weight = one.replace(" ", "").partition(";q=")
         if coding in ("gzip", "*"):
@@ -206,7 +204,7 @@ def why_not(host: str, port: int, error: OSError) -> str:
     if error.errno == errno.EADDRINUSE:
         return f"port {port} of {host} is in use by another program; choose another one"
     if error.errno == errno.EACCES:
-        return f"port {port} may be used by root only; choose one above 1023"
+        return f"only root may listen on port {port}; choose a port above 1023"
     if error.errno == errno.EADDRNOTAVAIL:
-        return f"{host} is not an address of this machine; 0.0.0.0 stands for all it has"
+        return f"{host} is not an address of this machine; use 0.0.0.0 for all interfaces"
     return f"cannot listen at {host}:{port}: {error.strerror or error}"

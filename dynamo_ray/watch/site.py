@@ -1,6 +1,6 @@
-"""A process that polls a whole cluster, and serves pages and data about it, by path.
+"""The monitoring web site: the live page, Prometheus metrics and JSON status of one cluster.
 
-No keys or values are among them.
+It never exposes keys or values.
 """
 
 from __future__ import annotations
@@ -30,16 +30,16 @@ KINDS = {
     ".svg": "image/svg+xml",
 }
 ABOUT = {
-    "/": "the cluster, live, for a browser",
-    "/metrics": "all numbers of the cluster, for Prometheus",
-    "/status.json": "what `dynamo-ray status --json` says",
-    "/story.json": "what the page at / is made of",
-    "/healthz": "whether this process runs; needs no token",
+    "/": "live view of the cluster, for a browser",
+    "/metrics": "all metrics of the cluster, for Prometheus",
+    "/status.json": "the output of `dynamo-ray status --json`",
+    "/story.json": "the data behind the live view",
+    "/healthz": "liveness check of this server; needs no token",
 }
 
 
 class Site:
-    """Answers requests from the memory of a watch: many viewers cost the cluster as much as one."""
+    """Serves the monitoring pages from polled data, so viewers add no load to the cluster."""
 
     def __init__(self, watch: Watch, access: Access) -> None:
         self._watch = watch
@@ -83,18 +83,17 @@ class Site:
         return Answer(json.dumps(status).encode(), "application/json")
 
     def _story(self, request: Request) -> Answer:
-        """Leave out what the client has already."""
         try:
             since = float(request.query.get("since") or 0)
         except ValueError:
-            return sentence(HTTPStatus.BAD_REQUEST, "since=SECONDS, as `at` in an earlier answer")
+            return sentence(HTTPStatus.BAD_REQUEST, "`since` must be a Unix time in seconds")
         watch = self._watch
         found = story_json(watch.history, since, request.query.get("ring", ""), watch.notes)
         found |= {"problem": watch.problem, "ended": watch.ended}
         return Answer(json.dumps(found).encode(), "application/json")
 
     def _reading(self) -> Reading | None:
-        """Return the last reading, unless it is so old that it must not pass for the present."""
+        """Return the latest reading, or None if there is none from the last STALE_S seconds."""
         latest = self._watch.history.latest
         return latest if latest and time.time() - latest.at < STALE_S else None
 
@@ -103,7 +102,7 @@ class Site:
 
 
 def _files() -> dict[str, Answer]:
-    """Load the only files that can be requested."""
+    """Load the live page's static files, by URL path. No other files are ever served."""
     return {
         f"/page/{file.name}": Answer(file.read_bytes(), KINDS[file.suffix])
         for file in (PAGE.iterdir() if PAGE.is_dir() else ())
@@ -113,7 +112,7 @@ def _files() -> dict[str, Answer]:
 
 def _contents() -> str:
     lines = [f"{path:<14}{about}" for path, about in ABOUT.items()]
-    return "\n".join(["what is here:", *lines])
+    return "\n".join(["available paths:", *lines])
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,7 +124,7 @@ class Service:
 
     @property
     def address(self) -> str:
-        """The address for a browser, without the token."""
+        """The URL of the live page, without the access token."""
         host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(self.host, self.host)
         return f"http://{f'[{host}]' if ':' in host else host}:{self.port}/"
 
@@ -136,7 +135,11 @@ class Service:
 
 @asynccontextmanager
 async def serving(opens: Opens, host: str, port: int, token: str = "") -> AsyncIterator[Service]:
-    """Serve until the block ends; `token` replaces the derived one. Raises BadRequestError."""
+    """Poll a cluster and serve its monitoring pages over HTTP while the context is open.
+
+    If `token` is empty, the access token is derived from the cluster's token. Raises
+    BadRequestError if the address cannot be bound.
+    """
     access = Access(is_loopback(host), token)
 
     def on_open(cluster_token: str) -> None:

@@ -1,12 +1,8 @@
-"""The story of a cluster: the data of the page and of `dynamo-ray top`, from the history. Pure.
+"""Builds the "story": the summary of a cluster that the live page and `dynamo-ray top` show.
 
-    history ─► verdict.py   one sentence          ─┐
-            ─► events.py    what happened when     ├─► Story ─► story_json(), for the page
-            ─► healing.py   what is being repaired │         ─► cli/top.py
-            ─► outliers()   who is unlike others  ─┘
-
-Numbers over time are separate (`seconds`), because a client that has looked before needs only the
-latest.
+It combines a health verdict (verdict.py), events (events.py), repairs in progress (healing.py) and
+a table of members. The time series are returned separately by `seconds`, so that a client can fetch
+only the new samples.
 """
 
 from __future__ import annotations
@@ -41,28 +37,26 @@ READS = ("get", "exact_get")
 REQUESTS = "dynamo_request_seconds"
 FSYNCS = "dynamo_fsync_seconds"
 MOST_EVENTS = 200
-# With fewer requests, the slowest one in a hundred says nothing, nor does a comparison of members.
+# Minimum number of requests for a meaningful p99 or a comparison of members.
 ENOUGH = 100
 Notes = Sequence[tuple[float, str]]
-# Numbers in which a member may be odd -> the least difference that matters: seconds, or a share of
-# one core.
+# Metric -> the smallest deviation that makes a member an outlier (seconds, or share of a core).
 MATTERS = {"p99_s": 0.005, "fsync_s": 0.02, "busy": 0.3}
-# Members are compared by the 90 % quantile of a minute: the few requests that took even longer are
-# mostly chance.
+# Members are compared by their p90 over a minute, because higher quantiles are mostly noise.
 COMPARED = 0.9
-# With fewer members, none is an outlier. TIMES the usual value, and SPREADS times the usual
-# difference, are still normal.
+# Outlier detection needs FEWEST members. An outlier exceeds TIMES the median, and is more than
+# SPREADS median absolute deviations above it.
 FEWEST, TIMES, SPREADS = 3, 3.0, 5.0
 
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """A member beside the others, over the last ten seconds; None is unknown.
+    """One row of the members table, measured over the last ten seconds. None means unknown.
 
-    rate      keys per second requested at a coordinator, requests of coordinators at a node
-    p99_s     99 of 100 of them were answered within this time
-    busy      the share of the time in which its event loop had work
-    odd       the numbers in which it is worse than the others, and how many times
+    rate      keys per second at a coordinator, or requests per second at a node
+    p99_s     99th percentile of the request latency
+    busy      the fraction of the time in which the event loop was working
+    odd       {metric: multiple of the median} for each metric in which the member is an outlier
     """
 
     name: str
@@ -83,7 +77,7 @@ class Row:
 
 
 class Now(NamedTuple):
-    """The whole cluster over the last ten seconds; failures are those of the last minute."""
+    """Cluster-wide rates and latencies of the last 10 s, and outcomes of the last minute."""
 
     reads: float | None
     writes: float | None
@@ -109,7 +103,7 @@ class Story:
 
 
 def story_of(history: History, notes: Notes = ()) -> Story | None:
-    """Return None before the first reading; `notes` are from programs that change the cluster."""
+    """Summarise the cluster's history for display, or return None if it has no readings yet."""
     reading = history.latest
     if reading is None:
         return None
@@ -125,7 +119,7 @@ def story_of(history: History, notes: Notes = ()) -> Story | None:
         settings={name: getattr(status, name) for name in names},
         verdict=verdict(history),
         now=_now(history, reading.at),
-        members=_marked(history, [*_rows(history)]),
+        members=_with_outliers(history, [*_rows(history)]),
         events=events[-MOST_EVENTS:],
         healing=healing(history),
         compared=compared(history),
@@ -135,7 +129,11 @@ def story_of(history: History, notes: Notes = ()) -> Story | None:
 def story_json(
     history: History, since: float = 0.0, ring: str = "", notes: Notes = ()
 ) -> dict[str, Any]:
-    """Leave out the seconds up to `since`, and the owners if the client has that `ring`."""
+    """Return the live page's data as a JSON-ready dict, omitting what the browser already has.
+
+    Only samples after `since` are included. Partition owners are omitted if `ring`, a hash from an
+    earlier response, is still current.
+    """
     story, reading = story_of(history, notes), history.latest
     if story is None or reading is None:
         return {"schema": SCHEMA, "at": None}
@@ -162,7 +160,7 @@ def story_json(
 
 
 def seconds(history: History, since: float = 0.0) -> dict[str, list[float | None]]:
-    """Return operations per second and latencies after `since`, each as a list over time."""
+    """Return the time series of operation rates and latencies after time `since`, by name."""
     after = nextafter(since, inf)
     reads, writes = _reads_and_writes(history, after)
     failed = _sum(history.rate(OPERATIONS, after, outcome=one) for one in FAILED)
@@ -198,10 +196,10 @@ def _now(history: History, at: float) -> Now:
 
 def _rows(history: History) -> Iterator[Row]:
     since = history.now.at - RECENT_S
-    status, calm = history.now.status, states_in(history)
-    # The latest state may have a number, too, as in `suspected by 2`.
+    status, debounced = history.now.status, states_in(history)
+    # Prefer the full state text, such as `suspected by 2`, unless the state is only transient.
     states = {
-        name: state if state.partition(" ")[0] == calm[name] else calm[name]
+        name: state if state.partition(" ")[0] == debounced[name] else debounced[name]
         for name, state in history.now.states.items()
     }
     for node in status.nodes:
@@ -228,7 +226,6 @@ def _measured(history: History, member: str, role: str, since: float) -> dict[st
 
 
 def _held(node: NodeStatus) -> dict[str, Any]:
-    """Return how much a node holds; for a node that is away, only its zone and machine."""
     place = {"zone": node.zone, "machine": node.machine}
     if not node.pid:
         return place
@@ -242,8 +239,8 @@ def _held(node: NodeStatus) -> dict[str, Any]:
     }
 
 
-def _marked(history: History, rows: Sequence[Row]) -> list[Row]:
-    """Compare each row only with members that do the same work."""
+def _with_outliers(history: History, rows: Sequence[Row]) -> list[Row]:
+    """Return the rows with outliers flagged. Nodes and coordinators are compared separately."""
     odd: dict[str, dict[str, float]] = {row.name: {} for row in rows}
     for role in ("node", "coordinator"):
         compared = {row.name: _compared(history, row) for row in rows if row.role == role}
@@ -255,7 +252,7 @@ def _marked(history: History, rows: Sequence[Row]) -> list[Row]:
 
 
 def _compared(history: History, row: Row) -> dict[str, float]:
-    """Leave out quantiles of too few measurements."""
+    """Return a member's metrics for outlier detection, omitting those with too few samples."""
     since = history.now.at - MINUTE_S
     took = {"p99_s": _served(history, row.name, row.role, since)}
     took["fsync_s"] = history.durations(FSYNCS, since, member=row.name)
@@ -265,7 +262,7 @@ def _compared(history: History, row: Row) -> dict[str, float]:
 
 
 def _busy(history: History, member: str, since: float) -> float | None:
-    """Return the share of the time in which a member worked, without waiting for a processor."""
+    """Return the fraction of the time that a member's event loop ran, excluding CPU waits."""
     busy = _mean(history.rate(BUSY, since, member=member))
     if busy is None:
         return None
@@ -273,10 +270,9 @@ def _busy(history: History, member: str, since: float) -> float | None:
 
 
 def _served(history: History, member: str, role: str, since: float) -> Histogram:
-    """Return how long requests took: those of clients, or at a node those of coordinators."""
     if role == "coordinator":
         return history.durations(REQUESTS, since, member=member)
-    # Upkeep for other nodes is left out, because it may take long.
+    # Exclude background requests such as repair, which may legitimately take long.
     each = (history.durations(ASKED, since, member=member, kind=kind) for kind in SERVING)
     return sum(each, Histogram())
 
@@ -294,22 +290,23 @@ def _sum(columns: Iterable[Sequence[float | None]]) -> list[float | None]:
 
 
 def _rounded(numbers: Sequence[float | None]) -> list[float | None]:
-    """Keep as many digits as are visible in a chart."""
+    # Three significant digits are enough for a chart.
     return [None if number is None else float(f"{number:.3g}") for number in numbers]
 
 
 def outliers(numbers: Mapping[str, float], least: float) -> dict[str, float]:
-    """Return how many times worse some members are, for instance slower.
+    """Return {member: value / median} for each member whose value is far above the median.
 
-    The usual value is a median, because a mean would be distorted by the very member that is far
-    off. A member is an outlier only if it is worse than three times the usual value, by much more
-    than members differ anyway, and by `least`, the smallest difference that matters.
+    An outlier must exceed three times the median, lie well outside the members' usual spread, and
+    be at least `least` above the median. A mean would be distorted by the outlier itself.
     """
     if len(numbers) < FEWEST:
         return {}
-    usual = median(numbers.values())
-    spread = median(abs(number - usual) for number in numbers.values())
-    bound = usual + max(least, (TIMES - 1) * usual, SPREADS * spread)
+    typical = median(numbers.values())
+    spread = median(abs(number - typical) for number in numbers.values())
+    bound = typical + max(least, (TIMES - 1) * typical, SPREADS * spread)
     return {
-        name: number / usual if usual else 0.0 for name, number in numbers.items() if number > bound
+        name: number / typical if typical else 0.0
+        for name, number in numbers.items()
+        if number > bound
     }

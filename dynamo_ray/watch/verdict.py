@@ -1,11 +1,8 @@
-"""The state of a cluster in one sentence: what is wrong, and if reads and writes go on. Pure.
+"""Summarises a cluster's health in one sentence: what is wrong, and whether requests succeed.
 
-    who is away, or lacks room ─► what is wrong ─┐   ┌─ reads need R owners of each partition
-                                                 ├─;─┼─ writes W nodes with room, owners or not
-    who gets what it missed ───► what heals ─────┘   └─ exact keys a majority of the owners
-
-Requests that failed count more than what follows from the members' states: if requests fail, the
-sentence never says that they go on.
+Availability is inferred from the members' states: reads need R owners of each partition, writes
+need any W nodes with free capacity, and exact keys need a majority of the owners. Observed request
+failures override this inference.
 """
 
 from __future__ import annotations
@@ -26,15 +23,15 @@ from dynamo_ray.watch.reading import Reading
 RECENT_S = 10.0
 MINUTE_S = 60.0
 OPERATIONS, ASKED = "dynamo_operations_total", "dynamo_node_request_seconds"
-SERVING = ("mint", "merge", "fetch", "operate")  # kinds of requests to nodes; the rest is upkeep
-# Clients retry what was refused because of load; invalid requests are their own fault.
+SERVING = ("mint", "merge", "fetch", "operate")  # node requests made on behalf of clients
+# Outcomes that count as failures. Refusals are retried, and invalid requests are client errors.
 FAILED = ("failed", "unknown")
 BUSY, STARVED = "dynamo_loop_busy_seconds_total", "dynamo_loop_starved_seconds_total"
-# If members wait for a processor for a larger part of the time, this explains why they are slow.
+# Report CPU starvation if members wait for a CPU for more than this fraction of the time.
 MUCH = 1 / 3
-# With a smaller share of failures, requests go on.
+# Failure rates up to this fraction do not affect the verdict.
 FEW = 0.01
-# State -> the words for one member, and for several.
+# State -> (singular, plural) description.
 WRONG = {
     "down": ("is down", "are down"),
     "recovering": ("reads its data back", "read their data back"),
@@ -47,15 +44,15 @@ WRONG = {
 
 
 class ClusterHealth(NamedTuple):
-    """`level`: good, heals, warn (requests continue), bad (some fail), away (no member answers)."""
+    """A cluster's health: a severity `level`, a one-sentence summary, and further details."""
 
-    level: str
+    level: str  # good, heals (repairing), warn (degraded), bad (requests fail), away (unreachable)
     sentence: str
     more: str = ""
 
 
 def copies_up(history: History) -> dict[int, int]:
-    """Return how many partitions have how many copies up; a member that is late counts as up."""
+    """Return {number of copies up: number of partitions}. Briefly late members count as up."""
     reading = history.latest
     if reading is None:
         return {}
@@ -87,7 +84,7 @@ def verdict(history: History) -> ClusterHealth:
             "away", "No member answers: the cluster was stopped, or cannot be reached from here."
         )
     recent = outcomes(history, reading.at - RECENT_S)
-    wrong, refused = ", ".join(_wrong(history, states)), _refused(history, states)
+    wrong, refused = ", ".join(_problems(history, states)), _refused(history, states)
     if not refused and recent.failed > FEW * recent.ended:
         refused = f"{100 * recent.failed / recent.ended:.0f} % of all requests fail"
     heals = "" if wrong else _heals(history, reading.status)
@@ -98,20 +95,20 @@ def verdict(history: History) -> ClusterHealth:
         if _is_idle(history, reading.at - RECENT_S):
             goes_on = "nobody reads or writes just now"
     sentence = "; ".join(filter(None, [what, goes_on]))
-    if sentence.split()[0].rstrip(",") not in states:  # names are written as they are
+    if sentence.split()[0].rstrip(",") not in states:  # do not capitalise a member's name
         sentence = sentence[0].upper() + sentence[1:]
     return ClusterHealth(level, f"{sentence}.", " ".join(_more(history, reading)))
 
 
 def _is_idle(history: History, since: float) -> bool:
-    """Include the nodes' counts, as coordinators inside of client programs report none."""
+    # Check the nodes' counters too, because coordinators embedded in clients report no metrics.
     is_counted = {0.0} == {*history.rate(OPERATIONS, since)} - {None}
     return is_counted and not any(history.total(ASKED, since, kind=kind) for kind in SERVING)
 
 
-def _wrong(history: History, states: Mapping[str, str]) -> Iterator[str]:
+def _problems(history: History, states: Mapping[str, str]) -> Iterator[str]:
     states = dict(states)
-    for name, runs in history.runs.items():  # the other members notice its return a moment later
+    for name, runs in history.runs.items():  # after an outage, a member stays suspected for a while
         back = max((run.at for before, run in pairwise(runs) if before.state in AWAY), default=0.0)
         if states.get(name) == "suspected" and back > history.now.at - RECENT_S:
             states[name] = "back"
@@ -121,19 +118,19 @@ def _wrong(history: History, states: Mapping[str, str]) -> Iterator[str]:
 
 
 def _refused(history: History, states: Mapping[str, str]) -> str:
-    """Return which requests fail or are refused, as far as the members' states show it."""
+    """Describe which requests must fail given the members' states, or return "" if none."""
     status = history.now.status
-    if _nobody_coordinates(history, states):
+    if _no_coordinator_up(history, states):
         return "nothing can be read or written without a coordinator"
-    there = [node for node in status.nodes if states[node.name] not in AWAY]
-    with_room = [node for node in there if node.state not in ("read-only", "full")]
-    if len(there) < status.w:
+    reachable = [node for node in status.nodes if states[node.name] not in AWAY]
+    with_room = [node for node in reachable if node.state not in ("read-only", "full")]
+    if len(reachable) < status.w:
         return "writes fail, and reads may fail or miss writes"
     lacking, without_majority = (
         sum(partitions for up, partitions in copies_up(history).items() if up < least)
         for least in (status.r, status.n // 2 + 1)
     )
-    if not any(node.exact.get("keys") for node in there):
+    if not any(node.exact.get("keys") for node in reachable):
         without_majority = 0  # there are no exact keys
     worse = []
     if lacking:
@@ -149,12 +146,11 @@ def _refused(history: History, states: Mapping[str, str]) -> str:
     return f"{going} go on, but {', '.join(worse)}" if worse else ""
 
 
-def _nobody_coordinates(history: History, states: Mapping[str, str]) -> bool:
+def _no_coordinator_up(history: History, states: Mapping[str, str]) -> bool:
     return all(states[one["name"]] in AWAY for one in history.now.status.coordinators)
 
 
 def _heals(history: History, status: Status) -> str:
-    """Return which repair is in progress, though all members are up."""
     if owners := in_order(missed(history)):
         verb = "gets what it" if len(owners) == 1 else "get what they"
         return f"{listed(owners)} {verb} missed"
@@ -167,7 +163,7 @@ def _heals(history: History, status: Status) -> str:
 
 
 def waited(history: History, member: str, since: float) -> float | None:
-    """Return for which part of the time a member waited for a processor; None if unknown."""
+    """Return the fraction of the time that a member waited for a CPU, or None if unknown."""
     known = [one for one in history.rate(STARVED, since, member=member) if one is not None]
     return sum(known) / len(known) if known else None
 
@@ -183,8 +179,8 @@ def _more(history: History, reading: Reading) -> Iterator[str]:
     elif not missed(history):
         yield f"Every key has its {counted(status.n, 'copy', 'copies')}."
     minute = outcomes(history, reading.at - MINUTE_S)
-    # Coordinators count the requests: without one, the number would be wrong.
-    if minute.ended and not _nobody_coordinates(history, states_in(history)):
+    # The count comes from the coordinators, so it is misleading if all of them are down.
+    if minute.ended and not _no_coordinator_up(history, states_in(history)):
         failed = f"{minute.failed:,}" if minute.failed else "none"
         yield f"{counted(minute.ended, 'request')} in the last minute, {failed} failed."
     each = (waited(history, name, reading.at - MINUTE_S) for name in reading.states)

@@ -1,12 +1,12 @@
-// Requests, latencies, members' states and events on one time axis.
+// Draws request rates, latencies, member states and events on one time axis.
 
 import {AWAY, brief, kind, latency, say, stateAt, svg, word} from "./parts.js";
 
 const SHORTEST_S = 30, LATE_S = 3, LANE = 16, MOST_LANES = 12;
 const STEPS = [5, 10, 15, 30, 60, 120, 300, 600, 1200];  // seconds between two labels of the axis
 
-// The numbers of the last `range` seconds in this many places; `join` merges several numbers into one.
-// If a reading came late, the one before stays for a moment: only a longer silence is a gap.
+// Resample the last `range` seconds into `many` bins; `join` merges the values within a bin.
+// An empty bin repeats the previous value for up to LATE_S, so that a late sample leaves no gap.
 function places(data, range, end, many, join) {
   const found = Array.from({length: many}, () => []), late = Math.ceil(LATE_S / range * many);
   data.at.forEach((at, i) => {
@@ -24,12 +24,12 @@ function places(data, range, end, many, join) {
 const mean = numbers => numbers.reduce((a, b) => a + b, 0) / numbers.length;
 const most = numbers => Math.max(...numbers);
 
-function ceiling(number) {  // the next round number for an axis
+function ceiling(number) {  // round up to a convenient axis limit
   const power = 10 ** Math.floor(Math.log10(Math.max(number, 1)));
   return [1, 2, 3, 4, 5, 6, 8, 10].map(step => step * power).find(step => step >= number);
 }
 
-// A path through all known places; with `under`, the area down to that curve.
+// Build an SVG path through the non-null values. With `under`, fill the area down to that curve.
 function path(numbers, x, y, under) {
   let out = "", from = null;
   const close = to => {
@@ -47,7 +47,7 @@ function path(numbers, x, y, under) {
   return out;
 }
 
-// Members with a lane in the chart: all if there are few, else those that were not up all the time.
+// Return [members to draw, number omitted]. In a large cluster, members that stayed up are omitted.
 function lanes(story, range) {
   const began = story.at - range, names = Object.keys(story.runs);
   const known = new Map(story.members.map((member, place) => [member.name, place]));
@@ -59,7 +59,7 @@ function lanes(story, range) {
 }
 
 export function draw(host, story, seconds, wanted, moment) {
-  // The time before the first reading takes no room.
+  // Shrink the range so that the chart starts at the first sample.
   const range = Math.min(wanted, Math.max(SHORTEST_S, Math.ceil(story.at - story.began_at)));
   const width = host.clientWidth, narrow = width < 560;
   const left = 50, right = 8, inner = Math.max(60, width - left - right), end = story.at;
@@ -100,7 +100,7 @@ export function draw(host, story, seconds, wanted, moment) {
     if (place - left > 130) out.push(text((left + place) / 2, rateTop + rateHeight * .3, "not watched yet", "", "middle"));
   }
 
-  // requests a second
+  // request rates
   const reads = get("reads", mean), writes = get("writes", mean), failed = get("failed", most);
   const sums = reads.map((number, i) => number === null ? null : number + (writes[i] || 0));
   const top = ceiling(1.05 * Math.max(9, ...sums)), y = number => (rateTop + rateHeight * (1 - number / top)).toFixed(1);
@@ -115,7 +115,7 @@ export function draw(host, story, seconds, wanted, moment) {
     out.push(svg("path", {class: "bars", d: bars}));
   }
 
-  // latencies, in powers of ten
+  // latencies, on a logarithmic scale
   const p99 = get("p99_s", most), p50 = get("p50_s", mean), known = [...p99, ...p50].filter(number => number);
   const low = Math.floor(Math.log10(Math.min(.001, ...known))), high = Math.max(low + 2, Math.ceil(Math.log10(Math.max(.01, ...known))));
   const log = number => (lateTop + lateHeight * (high - Math.log10(Math.max(number, 10 ** low))) / (high - low)).toFixed(1);
@@ -141,7 +141,7 @@ export function draw(host, story, seconds, wanted, moment) {
   });
   if (others) out.push(text(left, laneEnd - 4, names.length ? `${others} others were up all the time` : `all ${others} members were up all the time`));
 
-  // events: a line for each, and text where there is room
+  // events: a vertical line for each, with a label if it fits
   const rows = [0, 0].map(() => -Infinity), lines = story.events.filter(event => event.at >= end - range);
   for (const event of lines) {
     const at = time(event.at), long = event.label.length * 6.8 + 10, start = Math.min(at - 3, width - long);
@@ -157,13 +157,13 @@ export function draw(host, story, seconds, wanted, moment) {
   host.field = {left, inner, range, end};
 }
 
-// The second at a position on the screen.
+// Return the time at a horizontal screen position, or null outside the chart.
 export function momentAt(host, clientX) {
   const {left, inner, range, end} = host.field, share = (clientX - host.getBoundingClientRect().left - left) / inner;
   return share < -.02 || share > 1.02 ? null : Math.round(end - range * (1 - Math.min(1, Math.max(0, share))));
 }
 
-// One second in words.
+// Describe the cluster at time `moment` (null for now) in one line of text.
 export function reading(story, seconds, moment) {
   let place = seconds.at.length - 1;
   if (moment !== null) while (place > 0 && seconds.at[place] > moment + .5) place--;

@@ -1,4 +1,4 @@
-// The live page: fetches the story once a second and shows it. It only reads.
+// The read-only live page: fetches story.json once a second and renders it.
 
 import * as chart from "./chart.js";
 import * as ring from "./ring.js";
@@ -37,7 +37,7 @@ async function ask() {
 function take(story) {
   const before = view.seconds;
   if (before && (view.story.cluster_id !== story.cluster_id || story.at < view.story.at)) {
-    view.story = view.seconds = null;  // another cluster, or another time: fetch all of the next story
+    view.story = view.seconds = null;  // the cluster changed or time went backwards, so refetch everything
     return;
   }
   if (!before) view.seconds = story.seconds;
@@ -46,11 +46,11 @@ function take(story) {
     for (const name in before) before[name] = [...before[name].slice(Math.max(0, old)), ...story.seconds[name]];
   }
   view.story = story;
-  if (story.ended) choose(ranges.find(range => range.dataset.seconds >= story.at - story.began_at) ?? ranges.at(-1));  // all of it
+  if (story.ended) choose(ranges.find(range => range.dataset.seconds >= story.at - story.began_at) ?? ranges.at(-1));  // show the whole recording
 }
 document.addEventListener("visibilitychange", ask);
 
-// ---- showing
+// ---- rendering
 
 function show() {
   const {story, lostSince} = view;
@@ -122,7 +122,7 @@ function timeline() {
 
 const ODD = {p99_s: "answers late", fsync_s: "has a slow disk", busy: "has much more to do"};
 const dash = (value, how) => value === null ? "–" : how(value);
-const COLUMNS = [  // heading, text, the number in which a member may be odd, and whether narrow pages omit the column
+const COLUMNS = [  // [heading, cell text, outlier metric, hidden on narrow screens]
   ["Requests/s", row => dash(row.rate, rate)],
   ["99 % within", row => dash(row.p99_s, one => latency(one).join(" ")), "p99_s"],
   ["Busy", row => dash(row.busy, share), "busy"],
@@ -174,7 +174,7 @@ function heals({healing, compared, verdict}) {
   });
 }
 
-// ---- pointing
+// ---- mouse and keyboard
 
 const field = $("chart");
 field.onpointermove = event => { if (view.story && event.pointerType === "mouse") { view.pointed = chart.momentAt(field, event.clientX); timeline(); } };

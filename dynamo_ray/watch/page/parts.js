@@ -1,5 +1,5 @@
-// Helpers for all parts of the page: elements, readable numbers, and the signs of states.
-// Text is only added as text (textContent), so a name is never taken for markup.
+// Shared helpers of the page: DOM elements, number formatting, and icons for member states.
+// Strings are inserted only as text nodes, so a name is never interpreted as HTML.
 
 const SVG = "http://www.w3.org/2000/svg";
 
@@ -50,7 +50,7 @@ export function latency(seconds) {  // [number, unit]
 export const clock = (at, withSeconds = true) => new Date(at * 1000).toLocaleTimeString("en-GB",
   {hour: "2-digit", minute: "2-digit", ...(withSeconds && {second: "2-digit"})});
 
-// ---- states of members: a shape and a colour for each, so that colour is never the only sign
+// ---- member states: each has a shape as well as a colour, for colour-blind users
 
 export const AWAY = new Set(["down", "recovering", "silent"]);
 export const WORDS = {recovering: "reads its data back", silent: "hangs", suspected: "not heard by all",

@@ -1,4 +1,4 @@
-// The ring: a ray for each partition, with a cell for each of its copies. It is drawn on a canvas,
+// Draws the ring, with a sector for each partition and a cell for each copy. It uses a canvas,
 // because there may be twelve thousand cells.
 
 import {$, AWAY, count, element, fill, kind, plain, say, sign, stateAt, word} from "./parts.js";
@@ -6,7 +6,7 @@ import {$, AWAY, count, element, fill, kind, plain, say, sign, stateAt, word} fr
 const ring = {owners: [], nodes: [], states: [], partition: null, node: null, held: null};
 const canvas = $("ring").querySelector("canvas");
 
-// The drawing shows the present owners, but the states at the selected time.
+// Draw the current owners, coloured by their states at time `moment` (null for now).
 export function draw(story, moment) {
   if (story.owners && ring.drawn !== story.ring) Object.assign(ring, {drawn: story.ring, owners: story.owners, nodes: story.nodes, partition: null});
   ring.settings = story.settings;
@@ -45,7 +45,7 @@ function show() {
 
 const isUp = node => !AWAY.has(plain(ring.states[node])) && plain(ring.states[node]) !== "suspected";
 
-function copiesUp() {  // number of partitions by copies that are up
+function copiesUp() {  // element i is the number of partitions with i copies up
   const found = Array.from({length: (ring.settings?.n || 0) + 1}, () => 0);
   for (const owners of ring.owners) found[owners.filter(isUp).length]++;
   return found;
@@ -101,7 +101,7 @@ function paint() {
     pen.fillStyle = colours[how];
     pen.beginPath();
     for (const [partition, copy] of cells[how]) {
-      // Important cells are drawn wider, to be visible among thousands.
+      // Draw highlighted cells wider, so that they are visible among thousands.
       const wide = Math.max(turn, ring.partition === partition ? .03 : how === "rest" ? 0 : 3 / size), from = (partition + .5) * turn - wide / 2 - Math.PI / 2;
       const outer = middle - 1 - copy * (thick + 2);
       pen.moveTo(middle + outer * Math.cos(from), middle + outer * Math.sin(from));
