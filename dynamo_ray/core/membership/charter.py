@@ -1,7 +1,7 @@
-"""The charter, on which a cluster is founded: its id, name, settings and first storage nodes.
+"""The charter: a cluster's id, name, settings and first storage nodes, fixed at its creation.
 
-Every node keeps the charter beside its data, and every coordinator gets it at its start, so no
-other service has to provide it. The ring is a function of the charter (Dynamo §4.2).
+Every node stores the charter with its data and every coordinator receives it at startup, so no
+central service has to provide it. The initial ring is computed from the charter (Dynamo §4.2).
 """
 
 from __future__ import annotations
@@ -12,16 +12,16 @@ from typing import Any
 from dynamo_ray.core.membership.ring import Member, Ring, claim
 from dynamo_ray.core.settings import Settings, settings_from
 
-FORMAT = 2  # since 2 a member has a machine
+FORMAT = 2  # format 2 added each member's machine
 
 
 class CharterError(ValueError):
-    """An invalid charter, or one that this release cannot read."""
+    """Raised when a charter is invalid or too new, or does not list a requested node."""
 
 
 @dataclass(frozen=True, slots=True)
 class Charter:
-    """The founding data of one cluster; `cluster_id` is 16 random bytes.
+    """The data that is fixed when a cluster is created. `cluster_id` is 16 random bytes.
 
     `nodes_per_machine` is the option as the operator gave it, such as "4" or "cores", or empty.
     """
@@ -36,14 +36,12 @@ class Charter:
         return claim(self.members, self.settings.partitions, self.settings.n)
 
     def member(self, name: str) -> Member:
-        """Return the storage node of that name. Raises CharterError if there is none."""
         for member in self.members:
             if member.name == name:
                 return member
-        raise CharterError(f"cluster {self.name!r} has no node {name!r}")
+        raise CharterError(f"the charter of cluster {self.name!r} lists no node named {name!r}")
 
     def to_dict(self) -> dict[str, Any]:
-        """Return plain values for JSON. Older releases ignore `nodes_per_machine`."""
         each = {"nodes_per_machine": self.nodes_per_machine} if self.nodes_per_machine else {}
         return {
             "format": FORMAT,
@@ -65,11 +63,12 @@ class Charter:
 
 
 def charter_from(given: dict[str, Any]) -> Charter:
-    """Decode what `to_dict` returned. Raises CharterError for anything else."""
+    """Build a Charter from its dict form. Raises CharterError if that is invalid or too new."""
     try:
         if given["format"] > FORMAT:
             raise CharterError(
-                f"the charter has format {given['format']}; this version reads up to {FORMAT}"
+                f"the cluster's charter has format {given['format']}, but this release reads only"
+                f" formats up to {FORMAT}; upgrade dynamo-ray"
             )
         members = tuple(
             Member(
@@ -81,4 +80,4 @@ def charter_from(given: dict[str, Any]) -> Charter:
         each = str(given.get("nodes_per_machine", ""))
         return Charter(bytes.fromhex(given["cluster_id"]), given["name"], settings, members, each)
     except (KeyError, TypeError, AttributeError) as error:
-        raise CharterError(f"the charter cannot be read: {error}") from error
+        raise CharterError(f"the charter has a missing or invalid field: {error}") from error

@@ -1,20 +1,19 @@
-"""First assignment of slots to members: the arithmetic behind the ring, on plain numbers only.
+"""The initial assignment of slots to members in a new cluster, by systematic sampling.
 
-`lay_out` is systematic sampling. The members stand on a circle of N * Q cells, zone by zone and
-machine by machine, each as wide as its share; partition u is owned by the holders of the cells
-u, u + Q, u + 2Q, …
+For Q partitions with N copies, the members are laid out on a circle of N * Q cells, grouped by zone
+and machine. Each member covers as many cells as it should own slots. Partition u is owned by the
+members that cover the cells u, u + Q, u + 2Q and so on. With the zones a, b and c:
 
     cells       0 ──────────────── Q ──────────────── 2Q ──────────────── 3Q = 0
     members     [  a1  ][  a2  ][a3 ][ b1  ][  b2  ][ b3 ][  c1  ][  c2  ][ c3 ]
     partition       u                  u                   u                 → a1, b1, c1
 
-The widths guarantee all that is wanted. A member or zone that is at most Q wide owns at most one
-copy of a partition. That is true of every member, and of every zone if there are enough, so copies
-are on distinct nodes and zones. A zone that is at least Q wide owns at least one copy, so no zone
-is left out where there are few. Every member gets its share, rounded. And owners change only at a
-member's border, so there are few routes.
+A member or zone that covers at most Q cells gets at most one copy of each partition. This holds for
+every member, and for every zone if there are enough zones. A zone that covers at least Q cells gets
+at least one copy of each partition. Owners change only at the boundary between two members, so many
+partitions have the same owners.
 
-Used for new clusters only; `membership/settle.py` adapts a layout in use to other members.
+membership/settle.py rebalances the assignment when the members change later.
 """
 
 from __future__ import annotations
@@ -26,15 +25,15 @@ from itertools import groupby, pairwise
 from math import floor
 
 Path = tuple[str, str, int]  # zone, machine, node
-Row = tuple[int, ...]  # the owners of one partition, first the one that mints
+Row = tuple[int, ...]  # the owners of one partition; the first one mints
 
 
 def shares(paths: Sequence[Path], weights: Sequence[Fraction], q: int, n: int) -> list[Fraction]:
-    """Return how many slots each member should own: by its weight, as far as distinctness allows.
+    """Return how many of the `q * n` slots each member should own, in proportion to its weight.
 
-    `paths` are sorted. A group (zone, machine, node) takes at most one copy of each
-    partition. If that leaves copies over, a group takes as many as it has machines, and
-    then as many as it has nodes.
+    `paths` has each member's (zone, machine, node) and must be sorted. A zone's share is capped at
+    one copy of each partition. If there are too few zones for that, the cap is one copy per
+    machine, and failing that, one per node.
     """
     found = [Fraction(0)] * len(paths)
 
@@ -68,16 +67,16 @@ def _levelled(
     above = sum(parts(rates[at]), Fraction(0))
     if above == total:
         return parts(rates[at])
-    # Between two neighbouring rates no part reaches a bound, so the sum is linear.
+    # Between two neighbouring rates no part reaches its limit, so linear interpolation is exact.
     slope = (above - sum(parts(rates[at - 1]), Fraction(0))) / (rates[at] - rates[at - 1])
     return parts(rates[at] - (above - total) / slope)
 
 
 def lay_out(paths: Sequence[Path], weights: Sequence[Fraction], q: int, n: int) -> list[Row]:
-    """Return the owners of each partition of a new cluster. `paths` are sorted.
+    """Return the `n` owners of each of the `q` partitions of a new cluster, as member indexes.
 
-    The picture above shows the method. Owners are in the circle's order, from the one that mints.
-    Any of them may be the first: `deal` chooses so that each member mints according to its weight.
+    `paths` must be sorted. The first owner of a partition mints its versions, so first owners are
+    distributed in proportion to the members' weights too.
     """
     arcs = list(_arcs(shares(paths, weights, q, n), q, n))
     due = [weight * q / sum(weights) for weight in weights]
@@ -90,7 +89,7 @@ def lay_out(paths: Sequence[Path], weights: Sequence[Fraction], q: int, n: int) 
 
 
 def _arcs(widths: list[Fraction], q: int, n: int) -> Iterator[tuple[int, Row]]:
-    """Yield runs of partitions with the same owners, as (length, owners in the circle's order)."""
+    """Yield (number of partitions, owners) for each run of partitions with the same owners."""
     ends, end = [], Fraction(0)
     for width in widths:
         end += width
@@ -101,16 +100,14 @@ def _arcs(widths: list[Fraction], q: int, n: int) -> Iterator[tuple[int, Row]]:
 
 
 def deal(arcs: Sequence[tuple[int, Row]], due: Sequence[Fraction]) -> list[dict[int, int]]:
-    """Distribute the units of each arc among its candidates, so that each gets about its due.
+    """Distribute units among members so that each member `m` gets about `due[m]` of them.
 
-    A chain of moves takes one unit from a member to another candidate of the same arc, a unit of
-    another arc from that one to a third member, and so on. Units are moved as long as a chain leads
-    to a member whose excess is smaller by more than 1. After that no member is off by 1 or more, if
-    any distribution achieves that.
+    Each arc is a pair (number of units, members that may receive them). The result has one dict per
+    arc, which maps members to the units they received.
 
-    Proof: suppose that a member has 1 too many. Every member that a chain from it reaches has at
-    least its due, and only these members are candidates for their units. So in any other
-    distribution, too, they would together have more than their due.
+    After a greedy assignment, units are moved along augmenting paths (A to B in one arc, B to C in
+    another) as long as that reduces an imbalance of more than 1. In the end every member is within
+    1 of its target, if any distribution achieves that.
     """
     dealt: list[dict[int, int]] = []
     excess = [-share for share in due]
@@ -133,7 +130,7 @@ def deal(arcs: Sequence[tuple[int, Row]], due: Sequence[Fraction]) -> list[dict[
 def _chain(
     arcs: Sequence[tuple[int, Row]], dealt: list[dict[int, int]], excess: list[Fraction]
 ) -> list[tuple[int, int, int]]:
-    """Return steps (giver, arc, taker) to a member with an excess smaller by more than 1, or []."""
+    """Return a chain of (giver, arc, taker) moves that improves the balance, or [] if none does."""
     least = min(excess)
     for start in sorted(range(len(excess)), key=lambda member: (-excess[member], member)):
         if excess[start] - least <= 1:

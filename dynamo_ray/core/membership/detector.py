@@ -1,31 +1,21 @@
-"""Failure detector of a single observer, which judges silence by past intervals (Dynamo §4.8.3).
+"""The phi accrual failure detector that each member runs (Hayashibara et al. 2004, Dynamo §4.8.3).
 
-    phi(silence) = −log10 P(a sign of life comes later than this)   Hayashibara et al. 2004
+A node is suspected when phi exceeds 8, or at once when its connection is closed or refused. After a
+closed connection, one sign of life clears the suspicion. After a timeout it takes two, because the
+first could be a delayed message. Suspicion changes routes, never membership.
 
-                  phi > 8, or the connection was closed or refused
-    trusted ──────────────────────────────────────────────────────────► suspected
-       ▲   after a close: one sign of life; after silence: two of them      │
-       └────────────────────────────────────────────────────────────────────┘
+Phi is computed from a normal distribution fitted to the recent intervals between signs of life. A
+single long interval barely changes the standard deviation, so the deviation is raised until the
+longest recent interval is within four deviations of the mean. The resulting timeout is clamped to
+between one and four times `suspect_s`.
 
-P is a normal distribution, fitted to the recent intervals between signs of life. One long interval
-among many short ones hardly changes the deviation. So the longest interval counts as four
-deviations: a node may be silent again for as long as it was lately. No connection counts as more
-regular than one on which phi is 8 at `suspect_s`. After four times `suspect_s` every silent node is
-suspected.
+At most one interval is sampled per half heartbeat, so that a burst of traffic cannot push the
+heartbeat intervals out of the window. Intervals above the maximum timeout and gaps between
+connections are not sampled. If the observer itself was stalled, it ignores that period.
 
-Every sign of life ends a silence, but at most one interval in half a heartbeat is a sample.
-Otherwise the traffic of a busy moment would push the intervals of heartbeats out of the window. An
-interval beyond the upper bound is a fault and no sample, nor is the time before a new connection. A
-closed connection is evidence at once, because a killed process closes its sockets. An observer that
-was stalled itself draws no conclusions from that time, as the silence was its own. Suspicion
-changes routes, never membership.
-
-Of two nodes that watch each other only one pings (`leads`); for the other, the ping is a sign of
-life. A member that watches many nodes pings each less often (`beat_s`), so that it has no more work
-in a large cluster than in one of ten nodes. Its suspicion then comes so much later.
-
-Laws: no node is suspected for a silence of at most `suspect_s`, nor for one that is not longer than
-another one in the window. Every node is suspected for a silence above `MOST` times `suspect_s`.
+Of two nodes that watch each other, only one sends pings, which serve as signs of life for both. A
+member that watches more than ten nodes pings each of them less often, to keep its load constant,
+and so detects failures later.
 """
 
 from __future__ import annotations
@@ -40,30 +30,29 @@ from dynamo_ray.core.settings import Times
 PHI = 8.0
 # Number of standard deviations at which phi is 8, by the logistic approximation of `_phi`.
 DEVIATIONS = 5.22599
-MOST = 4.0  # times suspect_s
-WINDOW = 200  # intervals: 20 s of heartbeats
-FEW = 10  # up to so many nodes are pinged in each heartbeat
+MOST = 4.0  # the maximum timeout, as a multiple of suspect_s
+WINDOW = 200  # number of intervals kept, which is 20 s of heartbeats
+FEW = 10  # with up to this many nodes, every node is pinged on every heartbeat
 LN_10 = 2.302585092994046
 
 
 def beat_s(times: Times, nodes: int) -> float:
-    """Return after how many seconds each of so many nodes is pinged again.
+    """Return the interval in seconds between pings to each node when `nodes` nodes are watched.
 
-    The interval is a whole number of heartbeats, so that the members of a machine wake together
-    (wire/tick_alignment.py). It leaves time for the first ping, which may come half an interval
-    late, before `suspect_s` is over.
+    It is a whole number of heartbeats, so that all members on a machine wake up together. It is
+    capped so that even a late first ping arrives within `suspect_s`.
     """
     most = max(1, int((times.suspect_s - times.heartbeat_s) / times.heartbeat_s + 1e-9))
     return times.heartbeat_s * min(max(1, ceil(nodes / FEW)), most)
 
 
 def leads(me: bytes, other: bytes) -> bool:
-    """True if `me` pings `other`, False if `other` pings `me`. Each node pings about half."""
+    """Return whether node `me` pings node `other`. Exactly one node of each pair does."""
     return (me < other) == ((me[-1] ^ other[-1]) & 1 == 0)
 
 
 class HeartbeatHistory:
-    """One node's signs of life. `sample_from` is when the next sample begins."""
+    """The time of a node's last sign of life, and the recent intervals between such signs."""
 
     __slots__ = ("intervals", "last", "sample_from")
 
@@ -74,7 +63,7 @@ class HeartbeatHistory:
 
 
 class Silence(NamedTuple):
-    """How long a node has been silent, its phi, and after how long it is suspected (in seconds)."""
+    """The seconds since a node's last sign of life, its phi, and its current timeout."""
 
     silence_s: float
     phi: float
@@ -82,7 +71,7 @@ class Silence(NamedTuple):
 
 
 class Detector:
-    """State machine that judges all watched nodes. All times are monotonic seconds."""
+    """Decides which of the watched nodes are suspected. All times are monotonic seconds."""
 
     def __init__(self, times: Times) -> None:
         self._times = times
@@ -98,7 +87,7 @@ class Detector:
         self._last_tick: float | None = None
 
     def watch(self, nodes: Iterable[bytes], now: float) -> None:
-        """Set the nodes to watch. A new node has `suspect_s` to give a sign of life."""
+        """Set the nodes to watch. The timeout of a newly watched node starts at `now`."""
         wanted = set(nodes)
         self.beat_s = beat_s(self._times, len(wanted))
         for node in wanted - self._histories.keys():
@@ -110,12 +99,12 @@ class Detector:
         self.suspected &= wanted
 
     def on_heard(self, node: bytes, at: float) -> bool:
-        """Handle a sign of life that came at `at`. Returns True if that ended a suspicion."""
+        """Record a sign of life from `node`. Return True if that clears its suspicion."""
         history = self._histories.get(node)
         if history is None or at < history.last:
             return False
         silence_s, history.last = at - history.last, at
-        self._learn(history, at)
+        self._sample(history, at)
         if node not in self.suspected or not self._has_returned(node, at, silence_s):
             return False
         self._down.discard(node)
@@ -124,14 +113,11 @@ class Detector:
         return True
 
     def on_down(self, node: bytes, now: float) -> frozenset[bytes]:
-        """Handle a closed or refused connection. Returns the newly suspected nodes.
-
-        The silence of other nodes is judged at ticks only: after a stall, this event may come
-        before the tick that notices the stall.
-        """
+        """Suspect `node` because its connection was closed or refused. Return the new suspects."""
         history = self._histories.get(node)
         if history is None:
             return frozenset()
+        # Timeouts are checked only on ticks, which first detect whether this process was stalled.
         history.sample_from = None
         self._down.add(node)
         new = frozenset({node}) - self.suspected
@@ -140,8 +126,7 @@ class Detector:
 
     def on_tick(self, now: float) -> frozenset[bytes]:
         if self._is_stalled(now):
-            # Draw no conclusion from the stall. A node that was suspected before it stays suspected
-            # until it gives signs of life.
+            # This process was stalled, so restart the timeouts. Existing suspicions remain.
             for node, history in self._histories.items():
                 history.sample_from = None
                 if node not in self.suspected:
@@ -150,9 +135,9 @@ class Detector:
         new = frozenset(
             node
             for node, history in self._histories.items()
-            if now - history.last > self._least_s  # rarely true, and cheaper than the window
+            if now - history.last > self._least_s  # cheap check that is rarely true
             and node not in self.suspected
-            and now - history.last > self._enough_s(history)
+            and now - history.last > self._timeout_s(history)
         )
         self.suspected |= new
         return new
@@ -161,19 +146,18 @@ class Detector:
         history = self._histories.get(node) or HeartbeatHistory(now)
         silence_s = now - history.last
         mean, deviation = self._distribution(history)
-        return Silence(silence_s, _phi((silence_s - mean) / deviation), self._enough_s(history))
+        return Silence(silence_s, _phi((silence_s - mean) / deviation), self._timeout_s(history))
 
     def _has_returned(self, node: bytes, at: float, silence_s: float) -> bool:
-        """True if this ends the suspicion. After a silence, one sign may be a delayed message."""
         if node in self._down:
             return True
-        first = self._returning.get(node)
+        first = self._returning.get(node)  # one sign of life alone may be a delayed message
         if first is None or silence_s > self._least_s:
             self._returning[node] = at
             return False
         return at - first >= self.beat_s / 2
 
-    def _learn(self, history: HeartbeatHistory, at: float) -> None:
+    def _sample(self, history: HeartbeatHistory, at: float) -> None:
         since = history.sample_from
         if since is not None:
             interval_s = at - since
@@ -184,10 +168,10 @@ class Detector:
         history.sample_from = at
 
     def _is_stalled(self, now: float) -> bool:
-        """True if this observer missed its ticks for so long that the silence may be its own."""
+        """Return whether this process has itself been stalled, judging by its missed ticks."""
         return self._last_tick is not None and now - self._last_tick > self._stalled_s
 
-    def _enough_s(self, history: HeartbeatHistory) -> float:
+    def _timeout_s(self, history: HeartbeatHistory) -> float:
         mean, deviation = self._distribution(history)
         return min(self._most_s, mean + DEVIATIONS * deviation)
 

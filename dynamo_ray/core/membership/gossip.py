@@ -1,16 +1,15 @@
-"""Gossip: spreads the view of one member to all others, by rumour and by digest (Dynamo §4.8.1).
+"""Gossip, which spreads changes of the view to all members (Dynamo §4.8.1).
 
-    something is new ─► News ─► a few random members, which pass on what is new to them
-    once in a while, and where two members disagree ─► Digests ─► Known ─► News
+There are two mechanisms. For speed, a member pushes new entries (`News`) to a few random members,
+which forward whatever is new to them. For reliability, members also compare digests periodically,
+so any single message may be lost (rule level-triggered).
 
-A view is divided into buckets, each with a digest. A member that receives the digests of another
-one replies with its entries in the buckets that differ, and then gets the entries that it lacks
-there. So two members with equal views exchange half a kilobyte, and two that differ in one slot a
-few rows more. Rumours are fast and digests reliable: no single message is needed (rule
-level-triggered). The caller chooses the receivers, because state machines draw no random numbers.
+For the comparison, a view is divided into buckets with one digest each. Member A sends its
+`Digests`, B replies with its `BucketEntries` for the buckets that differ, and A sends back the
+entries that B lacks. If the views are equal, this costs half a kilobyte. The caller chooses the
+peers, because state machines do not use random numbers.
 
-Laws: a view merged with what it lacks of another one is the merge of both; digests of equal views
-are equal, in whatever order their entries came.
+Invariant: equal views have equal digests, regardless of the order in which their entries arrived.
 """
 
 from __future__ import annotations
@@ -26,27 +25,27 @@ from dynamo_ray.core.values import value
 BUCKETS = 64
 WIDTH = 8
 FAN_OUT = 4
-"""The number of members to which a member passes on what is new to it."""
+"""The number of members to which each member forwards new view entries."""
 _PARTS = tuple(part.name for part in fields(View))
 
 
 @value
 class News:
-    """New entries of a view. The receiver acknowledges them."""
+    """Gossip message that pushes new view entries to a member, which acknowledges them."""
 
     view: View
 
 
 @value
 class Digests:
-    """The sender's digests, to request the receiver's entries in all buckets that differ."""
+    """Gossip request with a digest per bucket of the view, to get the buckets that differ."""
 
     digests: bytes
 
 
 @value
 class BucketEntries:
-    """All entries in these buckets, whose numbers are given as bytes."""
+    """Gossip reply with the view entries of differing buckets, listed one per byte in `buckets`."""
 
     buckets: bytes
     view: View
@@ -65,7 +64,7 @@ class Gossip:
         self._digests = [0] * BUCKETS
         self._news = View()
         self.on_view(view)
-        self._news = View()  # others know the first view, or get it by digests
+        self._news = View()  # the initial view is not news; comparing digests spreads it
 
     @property
     def digests(self) -> Digests:
@@ -79,7 +78,7 @@ class Gossip:
         self._news = merge_views(self._news, added)
 
     def take_news(self) -> News | None:
-        """Return what is new since the last call, for `FAN_OUT` members; None if nothing is."""
+        """Return the view entries added since the last call, or None if there are none."""
         news, self._news = self._news, View()
         return News(news) if news != View() else None
 
@@ -90,7 +89,10 @@ class Gossip:
         return BucketEntries(bytes(differ), self._within(differ))
 
     def on_entries(self, entries: BucketEntries) -> News | None:
-        """Return what the sender lacks in these buckets, once `on_view` had its entries."""
+        """Return the entries that the peer lacks in the buckets it sent, or None if it has all.
+
+        Merge the peer's entries and pass the result to `on_view` first.
+        """
         missing = missing_entries(entries.view, self._within(entries.buckets))
         return News(missing) if missing != View() else None
 
@@ -120,7 +122,6 @@ def _rows(view: View) -> Iterator[tuple[int, int]]:
 
 
 def _bucket(key: Any) -> int:
-    """Return the bucket of an entry. A slot and the request to transfer it share one."""
     if isinstance(key, int):
-        return key % BUCKETS
+        return key % BUCKETS  # a slot and its transfer request share a bucket
     return blake2b(repr(key).encode(), digest_size=1).digest()[0] % BUCKETS

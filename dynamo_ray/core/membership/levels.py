@@ -1,14 +1,12 @@
 """Feature levels: which messages and formats each member and all nodes support.
 
-    a member starts ─ record with its level ─► gossip ─► the lowest level of all ─► features to use
+Each member publishes its level in its membership record, and a new feature is enabled only when all
+nodes have its level. Otherwise, during an upgrade, a member could receive requests that it does not
+understand, or write files that its old release cannot read after a rollback. A release gets a new
+level only if it adds such a feature.
 
-While releases are mixed, new features wait. Otherwise a member might receive requests that it does
-not know, or might not be able to open its directory after a return to its old release. A level is
-never raised for a release alone, only for a feature that others must know before it begins.
-
-Older members store a record as they receive it, but refuse a row with more fields. So the level is
-in the upper half of a record's revision, which is zero in the first releases. The level of a member
-that publishes none is derived from the fields of its status.
+Older members reject records with extra fields, so the level is stored in the upper 32 bits of the
+record's revision. For a member that publishes no level, it is inferred from the status reply.
 """
 
 from __future__ import annotations
@@ -24,28 +22,28 @@ REVISIONS = 1 << 32
 
 
 class Level(IntEnum):
-    """Features that are known since some release. Each level includes those before it."""
+    """The feature levels, in order of introduction. Each level includes all earlier ones."""
 
     FIRST = 1
-    """Release 0.1."""
+    """The messages and formats of release 0.1."""
     DELTAS = 2
-    """Log records that are merged into a key's state (versions/deltas.py): 0.2."""
+    """Log records may hold a delta instead of a whole state (since release 0.2)."""
     EXACT = 3
-    """Exact keys: 0.3."""
+    """Exact keys are supported (since release 0.3)."""
     PUBLISHED = 4
     """Members publish their level."""
-    SAID = 4  # its name until release 0.6
+    SAID = 4  # the name of PUBLISHED until release 0.6
     ENDS = 5
-    """Puts contain the time at which their values expire: 0.6."""
+    """Puts may carry an absolute expiry time (since release 0.6)."""
 
 
 LATEST = max(Level)
 FIRST_REVISION = LATEST * REVISIONS
-"""The first revision of each record that a member of this release publishes."""
+"""The initial revision of a membership record. Its upper 32 bits hold this release's level."""
 
 
 def published_level(record: MemberRecord) -> int:
-    """Return the level in a member's record; 0 if it has none."""
+    """Return the feature level in a membership record, or 0 if the member publishes none."""
     return record.revision // REVISIONS
 
 
@@ -56,7 +54,7 @@ def level_from_status(status: Mapping[str, Any]) -> int:
 
 
 class Levels:
-    """The levels of nodes, as far as records or status replies show them."""
+    """Tracks the feature level of each node, from its membership record or its status reply."""
 
     def __init__(self) -> None:
         self._from_status: dict[tuple[NodeId, bytes], int] = {}
@@ -66,7 +64,7 @@ class Levels:
         return [record for record in view.nodes().values() if not self._of(record)]
 
     def on_status(self, record: MemberRecord, status: Mapping[str, Any]) -> None:
-        """Handle a node's status. It is valid for this run; the next may have another release."""
+        """Infer a node's level from its status reply, and remember it for that incarnation."""
         self._from_status[record.member, record.incarnation] = level_from_status(status)
 
     def all_support(self, level: int, view: View, nodes: Iterable[NodeId]) -> bool:

@@ -1,12 +1,12 @@
-"""Machines that hold data, as named by labels of their Ray nodes, and which nodes go where.
+"""Discovery of storage machines from Ray node labels, and placement of storage nodes on them.
 
-    dynamo-ray/machine=m1      name of the machine; it stays with the disk that has the data
-    dynamo-ray/zone=a          machines that may fail together; default: ray.io/availability-zone
-    dynamo-ray/address=10.1.2.3  where members listen; default: the Ray node's own address
+    dynamo-ray/machine=m1        the machine's name, which stays with the disk that has the data
+    dynamo-ray/zone=a            its failure zone (default: the label ray.io/availability-zone)
+    dynamo-ray/address=10.1.2.3  the address that members listen on (default: that of the Ray node)
 
-The labels begin with `dynamo-ray` because Kubernetes allows no `_` there. A Ray node without the
-first label holds no data. A storage node belongs to one machine for life, by that name: a Ray
-node's id changes at each start, and an address may change.
+A Ray node without the machine label holds no data. Each storage node is tied to a machine name
+permanently, because Ray node ids change on every restart and addresses may change too. The labels
+use `dynamo-ray` because Kubernetes does not allow `_` in a label prefix.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from dynamo_ray.core.settings import SettingsError
 MACHINE, ZONE, ADDRESS = "dynamo-ray/machine", "dynamo-ray/zone", "dynamo-ray/address"
 RAY_ZONE = "ray.io/availability-zone"
 CORES = "cores"
-PARTITIONS_A_NODE = 8  # so that with three copies a node owns 24, give or take one
+PARTITIONS_A_NODE = 8  # with three copies, each node then owns 24 slots, give or take one
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -34,18 +34,18 @@ class Machine:
 
 
 def zone_from(given: str) -> str:
-    """Strip spaces. Raises ValueError if characters cannot be printed, such as line breaks."""
+    """Return the zone name without outer whitespace. Raises ValueError if it is unprintable."""
     zone = given.strip()
     if not zone.isprintable():
-        raise ValueError(f"{given!r} cannot be a zone's name; give one that can be printed")
+        raise ValueError(f"{given!r} cannot be a zone's name; use only printable characters")
     return zone
 
 
 def machines_from(ray_nodes: Iterable[tuple[Mapping[str, str], str]]) -> list[Machine]:
-    """Return the machines of these Ray nodes (labels and address), in the order of `in_turns`.
+    """Return the storage machines among `ray_nodes`, ordered so that zones alternate.
 
-    Raises SettingsError if two different Ray nodes have the same machine name: only one
-    of them can have its disk.
+    Each Ray node is given as (labels, address). Raises SettingsError if two different Ray nodes
+    have the same machine name.
     """
     found: dict[str, Machine] = {}
     for labels, ray_address in ray_nodes:
@@ -55,15 +55,15 @@ def machines_from(ray_nodes: Iterable[tuple[Mapping[str, str], str]]) -> list[Ma
             known = found.setdefault(name, machine)
             if known != machine:
                 raise SettingsError(
-                    f"two Ray nodes, at {known.address} and {machine.address}, have the label"
-                    f" {MACHINE}={name} (zones {known.zone!r} and {machine.zone!r}); give each"
+                    f"the Ray nodes at {known.address} (zone {known.zone!r}) and {machine.address}"
+                    f" (zone {machine.zone!r}) both have the label {MACHINE}={name}; give each"
                     " machine a name of its own"
                 )
     return in_turns(found.values())
 
 
 def in_turns(machines: Iterable[Machine]) -> list[Machine]:
-    """Sort machines so that zones take turns: the first k are in as many zones as possible."""
+    """Sort machines round-robin by zone, so that any prefix spans as many zones as possible."""
     met: dict[str, int] = {}
     ranked = []
     for machine in sorted(machines):
@@ -75,10 +75,10 @@ def in_turns(machines: Iterable[Machine]) -> list[Machine]:
 def nodes_on(
     machines: Sequence[Machine], nodes: int | None, copies: int, each: int | str = 1
 ) -> list[Machine]:
-    """Return the machine of each storage node. Machines take turns.
+    """Assign storage nodes to machines round-robin, and return the machine of each node.
 
-    If `nodes` is None, each machine gets `each` nodes, or as many as it has cores. Raises
-    SettingsError if the copies of a key could not be on different machines.
+    If `nodes` is None, every machine gets `each` nodes, or one per core if `each` is "cores".
+    Raises SettingsError if fewer than `copies` machines would be used.
     """
     if nodes is None:
         wanted = [machine.cores if each == CORES else int(each) for machine in machines]
@@ -89,26 +89,26 @@ def nodes_on(
     used = min(len(on), len(machines))
     if used < copies:
         raise SettingsError(
-            f"n is {copies} and {_counted(used, nodes)}; each copy of a key needs a machine of its"
-            f" own: start Ray on more with --labels={MACHINE}=NAME, or take a smaller n"
+            f"n is {copies} and {_counted(used, nodes)}, but each of a key's n copies needs its own"
+            f" machine; add machines (ray start --labels={MACHINE}=NAME) or lower n"
         )
     return on
 
 
 def nodes_here(cores: int, copies: int, each: int | str) -> int:
-    """Return how many nodes a cluster on one machine has; by its cores, at least `copies`."""
+    """Return the node count for a one-machine cluster: `each`, or one per core for "cores"."""
     return max(cores, copies) if each == CORES else int(each)
 
 
 def partitions_for(nodes: int, least: int) -> int:
-    """Return a power of two, at least `least`, that gives so many nodes about equal shares."""
+    """Return a partition count that balances `nodes` nodes: a power of two, at least `least`."""
     return max(least, 1 << (nodes * PARTITIONS_A_NODE - 1).bit_length())
 
 
 def freest(machines: Sequence[Machine], used: Iterable[str], by_cores: bool = False) -> Machine:
-    """Return the machine for one more node: the first one with the fewest nodes.
+    """Return the machine with the fewest nodes, or with the fewest per core if `by_cores`.
 
-    `used` has the machine's name of each present node. `by_cores`: with the fewest nodes per core.
+    `used` lists the machine name of every existing node.
     """
     counts = Counter(used)
     return min(machines, key=lambda one: counts[one.name] / (one.cores if by_cores else 1))

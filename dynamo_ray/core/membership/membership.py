@@ -1,16 +1,15 @@
-"""A member's view of the cluster: its members, the owners of slots, and the moves that are wanted.
+"""The view: what one member knows about the cluster's members, slot owners and planned moves.
 
-    records  a member's address, zone, machine and so on        written by the member itself
-    slots    owners of slots that changed since the founding    written by the present owner
-    transfer_requests  slots that should move, and where to     written by the operator's command
-    ends     nodes that were removed, or replaced by another    written by the operator's command
+    part               content                                     written by
+    records            each member's address, zone and so on       the member itself
+    slots              the owners of slots that have moved         the slot's current owner
+    transfer_requests  which slots should move, and to which node  an operator's command
+    ends               the nodes that were removed or replaced     an operator's command
 
-Two views are merged entry by entry, and the greater entry wins: the record with the later
-incarnation, the slot of the later generation (rule single-writer). An end is final; of two ends for
-one node the lower wins. So views may meet in any order, and no central service is needed.
-Heartbeats change routes, never a view. membership/slots.py computes from a view who owns what.
-
-Laws: `merge_views` is commutative, associative and idempotent.
+Views are merged entry by entry. The record with the later incarnation wins, and so does the slot
+entry with the later generation (rule single-writer). The removal of a node is final. The merge is
+commutative, associative and idempotent, so no central service is needed. membership/slots.py
+computes the ring from a view.
 """
 
 from __future__ import annotations
@@ -28,10 +27,10 @@ Key = tuple[str, bytes | str]
 
 @dataclass(frozen=True, slots=True, order=True)
 class MemberRecord:
-    """A member's description of itself since `incarnation`; `revision` rises when it changes.
+    """What a member publishes about itself. The greatest (incarnation, revision) is current.
 
-    Nodes are identified by their id (8 random bytes), coordinators by their names, because a
-    coordinator that starts again draws another id.
+    Storage nodes are identified by their id, `member`. Coordinators are identified by name, because
+    they get a new random id on every restart.
     """
 
     incarnation: bytes
@@ -50,17 +49,17 @@ class MemberRecord:
         return self.role, self.member if self.role == NODE_ROLE else self.name
 
     def to_row(self) -> list[Any]:
-        # The charter may have the weight as an int. As a float it is the same for all members.
+        # The charter may store the weight as an int. Convert it so that all members' rows match.
         where = [self.name, self.host, self.port, self.zone, float(self.weight), self.machine]
         return [self.incarnation, self.revision, self.member, self.role, *where]
 
 
 class Slot(NamedTuple):
-    """The owner of a slot. Only the owner publishes the next generation, with the next owner.
+    """A view entry that names a slot's owner. The entry with the highest generation wins.
 
-    An owner that got the slot without a transfer begins a new line of generations. It
-    cannot know how far the previous line came, so it starts above everything that earlier
-    owners may still publish.
+    On a transfer, the old owner publishes the next generation. A node that gets the slot without a
+    transfer does not know the latest generation, so it jumps to the next multiple of 2**32, above
+    anything that earlier owners could still publish.
     """
 
     generation: int
@@ -72,9 +71,10 @@ class Slot(NamedTuple):
 
 
 class TransferRequest(NamedTuple):
-    """A request to move a slot of this generation. The later stamp wins. Owners may ignore it.
+    """An operator's request to move a slot to `receiver`, valid while the slot has `generation`.
 
-    A request whose receiver already owns a copy of the partition cancels an earlier one.
+    Of two requests for the same generation, the later `stamp` wins. A request whose receiver
+    already owns the partition moves nothing, and so cancels an earlier request.
     """
 
     generation: int
@@ -84,7 +84,7 @@ class TransferRequest(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class View:
-    """The cluster as one member sees it. Slots are numbered by partition, then by copy."""
+    """One member's knowledge of the cluster: its members, slot owners and requested moves."""
 
     records: Mapping[Key, MemberRecord] = field(default_factory=dict)
     slots: Mapping[int, Slot] = field(default_factory=dict)
@@ -95,9 +95,7 @@ class View:
     def with_records(self, records: Iterable[MemberRecord]) -> View:
         return merge_views(self, View({record.key: record for record in _latest(records)}))
 
-    with_facts = (
-        with_records  # the name until release 0.5, for programs that run servers themselves
-    )
+    with_facts = with_records  # its name until release 0.5, kept for programs that embed servers
 
     def nodes(self) -> dict[bytes, MemberRecord]:
         """Return the storage nodes by id, without those that were removed or replaced."""
@@ -112,7 +110,7 @@ class View:
         return held.generation if held is not None else 0
 
     def to_rows(self) -> list[Any]:
-        """Return plain values in the order records, slots, transfer requests, ends."""
+        """Serialise the view as four lists of rows: records, slots, transfer requests, ends."""
         return [
             [record.to_row() for _, record in sorted(self.records.items())],
             [[slot, *held] for slot, held in sorted(self.slots.items())],
@@ -164,9 +162,9 @@ def _latest(records: Iterable[MemberRecord]) -> Iterable[MemberRecord]:
 
 
 def view_from(rows: Iterable[Any]) -> View:
-    """Decode what `to_rows` returned; [] is an empty view. Raises ValueError or TypeError."""
+    """Build a View from its serialised rows. Raises ValueError or TypeError if they are bad."""
     records, slots, transfer_requests, ends = list(rows) or ([], [], [], [])
-    given = View(
+    view = View(
         {},
         {_number(slot): Slot(_number(number), _id(owner)) for slot, number, owner in slots},
         {
@@ -175,33 +173,33 @@ def view_from(rows: Iterable[Any]) -> View:
         },
         {_id(node): _bytes(by) for node, by in ends},
     )
-    return merge_views(given, View().with_records(map(_record, records)))
+    return merge_views(view, View().with_records(map(_record, records)))
 
 
 def _record(row: Iterable[Any]) -> MemberRecord:
     incarnation, revision, member, role, name, host, port, zone, weight, machine = row
     if role not in (NODE_ROLE, COORDINATOR_ROLE) or not 0 < port < 65_536:
-        raise ValueError(f"a view contains an invalid member record: {name!r} at {host!r}:{port!r}")
+        raise ValueError(f"invalid view: {name!r} at {host!r}:{port!r} has a bad role or port")
     if not isinstance(weight, float | int) or not (isfinite(weight) and weight >= 0):
-        raise ValueError(f"a weight must be finite and not negative, {name!r} has {weight!r}")
+        raise ValueError(f"a weight must be finite and not negative, got {weight!r} for {name!r}")
     since = _bytes(incarnation), _number(revision), _bytes(member)
     place = str(zone), float(weight), str(machine)
     return MemberRecord(*since, role, str(name), str(host), port, *place)
 
 
-def _number(given: Any) -> int:
-    if type(given) is not int or given < 0:
-        raise ValueError(f"a view contains an invalid number: {given!r}")
-    return given
+def _number(raw: Any) -> int:
+    if type(raw) is not int or raw < 0:
+        raise ValueError(f"invalid view: expected a non-negative integer, got {raw!r}")
+    return raw
 
 
-def _bytes(given: Any) -> bytes:
-    if not isinstance(given, bytes):
-        raise ValueError(f"a view contains an invalid id: {given!r}")
-    return given
+def _bytes(raw: Any) -> bytes:
+    if not isinstance(raw, bytes):
+        raise ValueError(f"invalid view: expected an id of type bytes, got {raw!r}")
+    return raw
 
 
-def _id(given: Any) -> bytes:
-    if len(_bytes(given)) != ID_BYTES:
-        raise ValueError(f"a node id has {ID_BYTES} bytes, not {len(given)}")
-    return bytes(given)
+def _id(raw: Any) -> bytes:
+    if len(_bytes(raw)) != ID_BYTES:
+        raise ValueError(f"invalid view: a node id must be {ID_BYTES} bytes long, got {len(raw)}")
+    return bytes(raw)

@@ -1,10 +1,7 @@
-"""Plans that show what a change of members would move, before anything is done (Dynamo §4.8).
+"""Planning of membership changes: which slots would move, without moving any (Dynamo §4.8).
 
-    ring + nodes to add, remove or replace ─► the ring afterwards ─► moves
-                                                       └► partitions with too few copies meanwhile
-
-A plan is a pure function of the ring and the requested change. `reclaim` chooses the moves: as few
-as balance and zones allow, and for a replacement exactly what the dead node had.
+A plan is a pure function of the ring and the requested change. It moves as few slots as balance and
+zones allow. A replacement node gets exactly the slots of the node that it replaces.
 """
 
 from __future__ import annotations
@@ -20,7 +17,7 @@ from dynamo_ray.core.membership.slots import Placement
 
 
 class PlanError(ValueError):
-    """A change of members that is not possible; the message says why."""
+    """Raised when the requested membership change is impossible."""
 
 
 class Move(NamedTuple):
@@ -32,7 +29,7 @@ class Move(NamedTuple):
 
 @dataclass(frozen=True)
 class Plan:
-    """The rings before and after a change; `dead` are the nodes that others replace."""
+    """The rings before and after a membership change. `dead` holds the nodes being replaced."""
 
     before: Ring
     after: Ring
@@ -52,7 +49,7 @@ class Plan:
         return {m.partition * self.before.copies + m.copy: m.receiver for m in self.moves}
 
     def copies(self) -> Mapping[NodeId, tuple[int, int]]:
-        """Return how many copies of partitions each node has, before and after."""
+        """Map each node to the number of slots that it owns (before, after) the change."""
         before, after = Counter(self.before.slots), Counter(self.after.slots)
         nodes = dict.fromkeys(m.node for ring in (self.before, self.after) for m in ring.members)
         return {node: (before[node], after[node]) for node in nodes}
@@ -76,9 +73,9 @@ def plan(
 ) -> Plan:
     """Plan to add, remove and replace nodes, or to change their weights.
 
-    `remove` and the keys of `replaced` are names. `changed` are all members with their new weights.
-    Raises PlanError for a name that does not exist, exists already or is given twice, and if fewer
-    nodes than copies would be left.
+    `remove` lists node names, and `replaced` maps node names to their replacements. To change
+    weights, pass all members in `changed`. Raises PlanError if a name is unknown, already in use or
+    given twice, or if fewer nodes than copies would remain.
     """
     replaced = replaced or {}
     leaving, coming = [*remove, *replaced], [*add, *replaced.values()]
@@ -103,14 +100,14 @@ def rebalanced(ring: Ring) -> Plan:
     try:
         after = reclaim(ring, ring.members)
     except ValueError:
-        after = ring  # fewer nodes with a weight than copies: nothing can move
+        after = ring  # too few nodes have a positive weight, so nothing can move
     return Plan(ring, after, frozenset())
 
 
 def moves_due(placement: Placement) -> dict[int, NodeId]:
     """Return the slots that must move to balance the ring, with their new owners.
 
-    There are none while other moves are in progress, because a plan must start from their result.
+    The result is empty while other moves are in progress, because those will change the ring.
     """
     return {} if placement.under_way else rebalanced(placement.ring).receivers
 
@@ -128,10 +125,10 @@ def _check_names(ring: Ring, leaving: Sequence[str], coming: Sequence[str]) -> N
     names = {member.name for member in ring.members}
     for name in leaving:
         if name not in names:
-            raise PlanError(f"there is no node {name!r}; there are {', '.join(sorted(names))}")
+            raise PlanError(f"there is no node {name!r}; choose from {', '.join(sorted(names))}")
     for name in coming:
         if name in names:
-            raise PlanError(f"a node {name!r} is there already; give the new one another name")
+            raise PlanError(f"node {name!r} already exists; choose another name for the new node")
     for name, count in Counter([*leaving, *coming]).items():
         if count > 1:
-            raise PlanError(f"node {name!r} is named {count} times")
+            raise PlanError(f"node {name!r} is listed {count} times; list each node only once")

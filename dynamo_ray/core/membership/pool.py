@@ -1,16 +1,13 @@
-"""The coordinator pool: its members, how they leave it, and which one a client tries first.
+"""The coordinator pool: its size, how coordinators leave it, and which one a client tries first.
 
-The coordinators of a pool of N are named c1 to cN, so that a command has the same effect if it is
-repeated, or given twice at once. A coordinator leaves with a *last word*: a later version of its
-record without a host. Like any record it is merged by maximum, spread by gossip and kept on disk
-(rule single-writer). So clients stop trying a coordinator that has left, and an older view does not
-bring it back.
+The coordinators in a pool of N are named c1 to cN, which makes scaling commands idempotent. A
+coordinator leaves by publishing a *departure record* (`last_word` in the code): a newer membership
+record with an empty host. Like any record, it is gossiped and stored on disk, so clients stop using
+the coordinator and an older view cannot bring it back (rule single-writer).
 
-If a coordinator finds the last word of an earlier run of its name, it publishes a later record. So
-the later run wins, whatever the clocks of two machines show. If it receives a last word for its own
-run, which a command published because the coordinator did not answer, it takes no more requests.
-
-    c3 starts ─ record(host) ─► serves ─ last word ─► left ─ starts again: a later record ─► serves
+A coordinator that starts and finds a departure record under its name publishes a still newer
+record, so the new process wins even if system clocks disagree. A command may also publish the
+departure record for an unresponsive coordinator, which stops serving when it sees that record.
 """
 
 from __future__ import annotations
@@ -28,7 +25,7 @@ TIME_BYTES, CHANCE_BYTES = 6, 8
 
 
 class PoolError(ValueError):
-    """An impossible size of a pool."""
+    """Raised for an invalid number of coordinators."""
 
 
 @value
@@ -39,29 +36,29 @@ class Scaling:
 
 
 def pool_of(count: int) -> tuple[str, ...]:
-    """Return the names of a pool of this size. Raises PoolError."""
+    """Return the coordinator names for a pool of `count`. Raises PoolError for a bad count."""
     if type(count) is not int or not 1 <= count <= MOST:
         raise PoolError(
-            f"a cluster has 1 to {MOST} coordinators, not {count}: clients outside Ray and the"
-            " command line need one, even if all other clients coordinate their own requests"
+            f"a cluster must have 1 to {MOST} coordinators, not {count} (the command line and"
+            " clients outside Ray always need at least one)"
         )
     return tuple(f"c{i + 1}" for i in range(count))
 
 
 def pool_size(nodes: int) -> int:
-    """Return how many coordinators suit so many nodes if all cores are to be used: half as many.
+    """Return the number of coordinators to run for `nodes` storage nodes: about half as many.
 
-    For one operation, a coordinator takes between half as much and as much processor time as all
-    nodes together (benchmarks/scaling.py). So half of the cores are enough for coordinators.
+    An operation costs a coordinator 50 to 100 % of the CPU time that it costs all storage nodes
+    together (benchmarks/scaling.py).
     """
     return min(max(LEAST, nodes // 2), MOST)
 
 
 def scaling(count: int, present: Mapping[str, str]) -> Scaling:
-    """Return which coordinators to start and to end for a pool of `count`. Raises PoolError.
+    """Return which coordinators to start and to stop so that the pool has `count` of them.
 
-    `present` maps the names of the coordinators that Ray has to their states. One that is still
-    leaving, because a command was interrupted, is ended, and then started anew if it is wanted.
+    `present` maps the names of existing coordinator actors to their states. A coordinator that an
+    interrupted command left in the state "leaving" is stopped, and started again if it is needed.
     """
     wanted = pool_of(count)
     staying = {name for name, state in present.items() if name in wanted and state != LEAVING}
@@ -74,7 +71,7 @@ def _by_number(name: str) -> tuple[int, str]:
 
 
 def last_word(record: MemberRecord, wall_ms: int) -> MemberRecord:
-    """Return the record of a coordinator that has left. Any later run publishes a later one."""
+    """Return the record announcing that a coordinator has left: newer, and with an empty host."""
     incarnation = _later(record.incarnation, wall_ms, bytes(CHANCE_BYTES))
     return replace(record, incarnation=incarnation, host=NOWHERE)
 
@@ -88,7 +85,7 @@ def last_word_on(name: str, view: View) -> MemberRecord | None:
 def contradiction(
     record: MemberRecord, word: MemberRecord, wall_ms: int, chance: bytes
 ) -> MemberRecord:
-    """Return a coordinator's record, later than the last word of an earlier run of its name."""
+    """Return `record` with an incarnation that supersedes the departure record `word`."""
     return replace(record, incarnation=_later(word.incarnation, wall_ms, chance))
 
 
@@ -102,11 +99,11 @@ def serving(view: View) -> list[MemberRecord]:
 
 
 def asking_order(outstanding: Sequence[int], turn: int) -> list[int]:
-    """Return the order in which to try coordinators. First comes the less loaded one of two.
+    """Return the indexes of the coordinators in the order in which a client should try them.
 
-    `outstanding` is the work that each has from this client. `turn` rises by one with each request,
-    so that all pairs come up equally often and idle coordinators take turns. Only two are compared:
-    if all clients looked for the least loaded one, they would all choose the same.
+    The first is the less loaded of two candidates ("power of two choices"). `outstanding` is this
+    client's pending work at each coordinator. `turn` is a request counter that rotates through all
+    pairs of candidates.
     """
     count = len(outstanding)
     if count < 2:
@@ -124,7 +121,7 @@ def _left(record: MemberRecord) -> bool:
 
 
 def _later(incarnation: bytes, wall_ms: int, chance: bytes) -> bytes:
-    """Return an incarnation by the clock, but later than `incarnation` whatever the clock shows."""
+    """Return an incarnation that is based on `wall_ms` but always later than `incarnation`."""
     known_ms = int.from_bytes(incarnation[:TIME_BYTES], "big")
     fresh = wall_ms.to_bytes(TIME_BYTES, "big") + chance
     return fresh if fresh > incarnation else (known_ms + 1).to_bytes(TIME_BYTES, "big") + chance

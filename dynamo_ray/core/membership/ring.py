@@ -1,18 +1,16 @@
-"""The ring: which nodes own a key. A new one is made when the members change (Dynamo §4.2, §6.2).
+"""The ring, which maps each key to the nodes that own it (Dynamo §4.2, §6.2).
 
-The circle of 128-bit MD5 values is cut into Q equal partitions (the paper's strategy 3: a partition
-is the unit of ownership, of transfer and of a file). Each partition has N slots, one per copy, in
-the order in which owners are tried for mints. Its preference list has its owners first and then all
-other nodes in ring order, so that there is always a stand-in.
+The circle of 128-bit MD5 values is cut into Q equal partitions (the paper's strategy 3). Each
+partition has N slots, one per copy, in the order in which owners are tried for mints. Its
+preference list has the owners first, followed by all other nodes as possible stand-ins.
 
-Partitions with the same owners share one preference list and so one *route key*. Requests group
-keys by route key, and fewer route keys make larger groups. So `claim` looks for a layout with few.
+Partitions with the same owners share a preference list, whose index is their *route key*. Requests
+batch their keys by route key, so `claim` looks for a layout with few distinct owner lists.
 
-Laws: in a claimed ring the owners of a partition are distinct, in as many zones and on as many
-machines as possible. Every node has its share of slots by weight to within one, and of first
-slots too, as far as zones and nodes permit. The order in which members are given plays no
-part. `reclaim` keeps all that except for the first slots, moves little, and moves nothing if
-the members are the same.
+In a new ring, the owners of each partition span as many zones and machines as possible. Where zones
+allow, each node is within one of its weighted share of slots, and of first slots. The order of the
+members does not matter. `reclaim` rebalances a ring with few moves and keeps these properties,
+except for the balance of first slots.
 """
 
 from __future__ import annotations
@@ -38,8 +36,8 @@ try:
     blake2b(digest_size=8)
 except (TypeError, ValueError) as error:
     raise ImportError(
-        "dynamo_ray needs BLAKE2b with a digest size, which this Python refuses, as some builds do"
-        " in FIPS mode; use another build of Python, such as that of python.org or conda-forge"
+        "dynamo_ray needs BLAKE2b with a custom digest size, which this Python does not allow"
+        " (FIPS mode?); use another build of Python, such as that of python.org or conda-forge"
     ) from error
 
 NodeId = bytes
@@ -48,13 +46,9 @@ CIRCLE = 1 << 8 * NODE_ID_BYTES
 
 
 def partition_of(key: bytes, partitions: int) -> int:
-    """Return the partition of a key: the top part of Q times MD5(key), which is a 128-bit number.
-
-    If Q divides 256, the first byte decides alone. For a Q that is no power of two all bytes are
-    needed, because the lower ones may carry.
-    """
+    """Return the partition of `key`: its 128-bit MD5 hash, scaled to `range(partitions)`."""
     digest: bytes = md5(key, usedforsecurity=False).digest()
-    if 256 % partitions:
+    if 256 % partitions:  # otherwise the first byte alone determines the result
         return int.from_bytes(digest, "big") * partitions >> 128
     return digest[0] * partitions >> 8
 
@@ -67,10 +61,10 @@ def partitions_of(keys: Sequence[bytes], partitions: int) -> list[int]:
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """A node as the ring sees it. The name is only a label and in no digest.
+    """A storage node with the attributes that determine which slots it gets.
 
-    Nodes of unknown zone count as one zone, and within a zone those of unknown machine as one
-    machine. A node of weight 0 owns nothing, but may be a stand-in.
+    All nodes without a zone count as one zone, and likewise for machines within a zone. A node with
+    weight 0 owns nothing, but may be a stand-in. `name` is only for display.
     """
 
     node: NodeId
@@ -81,15 +75,15 @@ class Member:
 
     def __post_init__(self) -> None:
         if len(self.node) != NODE_ID_BYTES:
-            raise ValueError(f"a node id has {NODE_ID_BYTES} bytes, this has {len(self.node)}")
+            raise ValueError(f"a node id must be {NODE_ID_BYTES} bytes long, got {len(self.node)}")
         if not (isfinite(self.weight) and self.weight >= 0):
             raise ValueError(
-                f"a weight must be finite, not negative; {self.name}'s is {self.weight}"
+                f"a weight must be finite and not negative, got {self.weight} for node {self.name}"
             )
 
     @property
     def place(self) -> tuple[str, str]:
-        """Zone and machine: what fails together."""
+        """The node's failure domain, as (zone, machine)."""
         return self.zone, self.machine
 
 
@@ -101,9 +95,10 @@ def by_name(member: Member) -> tuple[str, int, str]:
 
 @dataclass(frozen=True)
 class Ring:
-    """All members and the owner of each slot: `slots[partition * copies + copy]` is a node.
+    """The members of the cluster and the owner of each slot.
 
-    Raises ValueError if a slot's owner is no member or a partition has the same owner twice.
+    `slots[partition * copies + i]` is the partition's i-th owner. Raises ValueError if an owner is
+    not a member or a partition has the same owner twice.
     """
 
     partitions: int
@@ -114,20 +109,21 @@ class Ring:
     def __post_init__(self) -> None:
         if self.partitions < 1 or self.copies < 1:
             raise ValueError(
-                f"no ring can have {self.partitions} partitions and {self.copies} copies"
+                f"a ring needs at least 1 partition and 1 copy, got {self.partitions} partitions"
+                f" and {self.copies} copies"
             )
         in_order = tuple(sorted(self.members, key=lambda member: member.node))
         object.__setattr__(self, "members", in_order)
         if len({member.node for member in in_order}) != len(in_order):
-            raise ValueError("two members have the same node id")
+            raise ValueError("invalid ring: two members have the same node id")
         if len(self.slots) != self.partitions * self.copies:
             due = self.partitions * self.copies
-            raise ValueError(f"the ring has {due} slots, {len(self.slots)} owners are given")
+            raise ValueError(f"invalid ring: expected {due} slot owners, got {len(self.slots)}")
         if strangers := set(self.slots).difference(member.node for member in in_order):
-            raise ValueError(f"{len(strangers)} owners are not among the {len(in_order)} members")
+            raise ValueError(f"invalid ring: {len(strangers)} slot owners are not ring members")
         for partition, owners in enumerate(self._owners):
             if len(set(owners)) != self.copies:
-                raise ValueError(f"partition {partition} has {len(set(owners))} distinct owners")
+                raise ValueError(f"invalid ring: partition {partition} has the same owner twice")
 
     def __hash__(self) -> int:
         return hash(self.epoch)
@@ -156,17 +152,17 @@ class Ring:
 
     @cached_property
     def places(self) -> Mapping[NodeId, tuple[str, str]]:
-        """Zone and machine of each node; empty if they are the same for all nodes."""
+        """The (zone, machine) of each node, or an empty mapping if all nodes share one."""
         places = {member.node: member.place for member in self.members}
         return places if len(set(places.values())) > 1 else {}
 
     @cached_property
     def preferences(self) -> tuple[tuple[NodeId, ...], ...]:
-        """The preference lists, by route key.
+        """The distinct preference lists of this ring. `route_key(partition)` indexes them.
 
-        Each node has its place on the circle by its id. After the owners, the other nodes follow
-        clockwise from the first owner. So a list depends on the owners alone and does not change
-        when other slots move, and the partitions of one dead node get different stand-ins.
+        Each list has the owners first. The other nodes follow clockwise by id from the first owner,
+        interleaved by zone and machine. So a list does not change when slots of other partitions
+        move, and the partitions of a failed node get different stand-ins.
         """
         nodes = [member.node for member in self.members]
         found = []
@@ -178,7 +174,7 @@ class Ring:
 
     @cached_property
     def epoch(self) -> bytes:
-        """8 bytes that differ if anything differs that decides who owns what."""
+        """An 8-byte digest of the whole ring: its members, their attributes and all owners."""
         digest = blake2b(digest_size=8, person=b"dynamo_ray.ring")
         digest.update(struct.pack(">III", self.partitions, self.copies, len(self.members)))
         for member in self.members:
@@ -208,10 +204,7 @@ class Ring:
         return tuple(keys.setdefault(owners, len(keys)) for owners in self._owners)
 
     def _in_rounds(self, owners: tuple[NodeId, ...], spares: list[NodeId]) -> tuple[NodeId, ...]:
-        """Return the owners, then the spares: first one of each new zone, then a second of each, …
-
-        Within a zone machines take turns in the same way. Apart from that the order is kept.
-        """
+        """Return `owners` followed by `spares`, which are interleaved by zone and by machine."""
         for depth in (2, 1) if self.places else ():
             met = Counter(self.places[node][:depth] for node in owners)
             rounds = {}
@@ -242,15 +235,16 @@ def reclaim(ring: Ring, members: Iterable[Member]) -> Ring:
 def _claimants(
     members: tuple[Member, ...], copies: int
 ) -> tuple[list[NodeId], list[Path], list[Fraction]]:
-    """Return the nodes that may own slots, with their paths and weights, sorted by path.
+    """Return the ids, (zone, machine, position) paths and weights of members with weight > 0.
 
-    Each zone begins at another angle of the circle of ids. Otherwise the owners of a partition
-    would be neighbours on the circle, and the same node would stand in for all that a dead one has.
+    All three lists are sorted by path. Positions on the circle of ids are rotated differently for
+    each zone. Otherwise a partition's owners would be neighbours on the circle, and a single node
+    would stand in for all partitions of a failed node.
     """
     able = [member for member in members if member.weight > 0]
     if len(able) < copies:
         raise ValueError(
-            f"{copies} copies need {copies} nodes with a weight, there are {len(able)}"
+            f"{copies} copies need {copies} nodes with a weight above 0, got only {len(able)}"
         )
     zones = sorted({member.zone for member in able})
     rows = []

@@ -1,11 +1,9 @@
-"""Rolling restarts: which member restarts next, and what forbids it now.
+"""Planning of rolling restarts: the order of the members, and when it is safe to restart one.
 
-    status of all ─► members without the release ─► nodes, then coordinators ─► all is well ─► next
-
-Nodes restart before coordinators: a new node knows all requests of an old coordinator, but not the
-other way round. A member that an interrupted command left half-way comes first of all, because the
-cluster cannot be well without it. And if only one member is the reason why the cluster is not well,
-it may restart at once: nothing is lost by that.
+Storage nodes restart before coordinators, because a new node understands an old coordinator but not
+vice versa. A member whose restart was interrupted goes first, because the cluster cannot become
+healthy without it. Normally a restart requires a healthy cluster. The exception is a member that is
+itself the only cause of the problems, since restarting it loses nothing.
 """
 
 from __future__ import annotations
@@ -21,18 +19,17 @@ GONE = "gone"
 LEFT_HALF_WAY = ("ending", "leaving", GONE)
 OPERATIONS = "dynamo_operations_total"
 SUBSTITUTE = "c0"
-"""The coordinator that serves while the only one restarts. No pool has that name, so a command that
-finds it after an interruption knows that it should be ended.
-"""
+"""The name of the temporary coordinator that serves while a cluster's only coordinator restarts."""
 FIRST_WITH_TLS = 0, 4
 
 
 @value
 class Found:
-    """A member as it was found: the release that it runs, and the one that a restart would run.
+    """A member as observed before a rolling restart.
 
-    `problem` is why the installed code cannot be loaded where the member is. A release is empty if
-    it is unknown. `encrypt` is the member's TLS mode, as in wire/encryption.py.
+    `runs` is the release that it is running and `installed` the one that it would run after a
+    restart. Either is empty if unknown. `problem` is the error, if any, from loading the installed
+    code on its machine. `encrypt` is its TLS mode.
     """
 
     name: str
@@ -48,7 +45,7 @@ class Found:
 def turns(
     found: Iterable[Found], wanted: str, also: Collection[str] = frozenset()
 ) -> tuple[str, ...]:
-    """Order the members to restart: those without the wanted release, and those in `also`."""
+    """Return, in restart order, the members that do not run release `wanted` or are in `also`."""
     waiting = [
         one for one in found if one.runs != wanted or one.state in LEFT_HALF_WAY or one.name in also
     ]
@@ -61,7 +58,7 @@ def encrypted_otherwise(found: Iterable[Found], how: str) -> set[str]:
 
 
 def without_tls(found: Iterable[Found]) -> tuple[str, ...]:
-    """Return the members whose release has no TLS: members with TLS cannot connect to them."""
+    """Return the names of the members that run a release without TLS support."""
     known = [(one.name, one.runs.split(".")) for one in found if one.runs]
     return tuple(
         name
@@ -71,7 +68,7 @@ def without_tls(found: Iterable[Found]) -> tuple[str, ...]:
 
 
 def in_order(found: Iterable[Found]) -> tuple[Found, ...]:
-    """Sort members: nodes before coordinators, n2 before n10."""
+    """Sort members by name (n2 before n10), with storage nodes before coordinators."""
     return tuple(sorted(found, key=lambda one: _place(one.role, one.name)))
 
 
@@ -80,19 +77,19 @@ def _place(role: str, name: str) -> tuple[bool, int, str]:
 
 
 def hindrances(statuses: Mapping[str, Mapping[str, Any]], moving: int) -> Iterator[str]:
-    """Yield why no member may be stopped now. `moving`: how many copies are being transferred."""
-    away = {name for name, status in statuses.items() if status["state"] != "up"}
+    """Yield the reasons why it is unsafe to stop a member now. `moving` counts pending moves."""
+    down = {name for name, status in statuses.items() if status["state"] != "up"}
     for name, status in statuses.items():
-        yield from _reasons(name, status, away)
+        yield from _reasons(name, status, down)
     if moving:
-        yield f"{moving} copies of partitions are on their way"
+        yield f"{moving} partition copies are still being moved to other nodes"
 
 
 def to_blame(statuses: Mapping[str, Mapping[str, Any]], moving: int, waiting: Iterable[str]) -> str:
-    """Return the waiting member that alone keeps the cluster from being well, or "".
+    """Return the member in `waiting` that is the only reason the cluster is unhealthy, or "".
 
-    The member has failed or cannot be reached. One that keeps hints is never returned: without
-    them, data for other nodes may have too few copies.
+    Such a member has failed or is suspected by others. A suspected member that holds hints is never
+    returned, because stopping it could leave the hinted data with too few copies.
     """
     for name in waiting:
         own = statuses.get(name, {"state": GONE})
@@ -106,39 +103,39 @@ def to_blame(statuses: Mapping[str, Mapping[str, Any]], moving: int, waiting: It
 
 
 def _without(name: str, status: Mapping[str, Any]) -> dict[str, Any]:
-    """Return another member's status as if it had no trouble with the member `name`."""
+    """Return a copy of `status` without its suspicion of, and its hints for, the member `name`."""
     parts = {part: dict(status.get(part, {})) for part in ("suspected", "hints")}
     for part in parts.values():
         part.pop(name, None)
     return {**status, **parts}
 
 
-def _reasons(name: str, status: Mapping[str, Any], away: Collection[str]) -> Iterator[str]:
+def _reasons(name: str, status: Mapping[str, Any], down: Collection[str]) -> Iterator[str]:
     if status["state"] != "up":
         reason = f" ({status['problem']})" if status.get("problem") else ""
         yield f"{name} is {status['state']}{reason}"
         return
     if not status.get("runs", True):
-        yield f"{name} is too busy to say which version it runs"
-    if unreachable := sorted(status.get("suspected", {}).keys() - away):
+        yield f"{name} is too busy to report which release it runs"
+    if unreachable := sorted(status.get("suspected", {}).keys() - down):
         yield f"{name} cannot reach {', '.join(unreachable)}"
     if status.get("lacks"):
-        yield f"{name} has no {status['lacks']} for new data"
+        yield f"{name} does not have enough free {status['lacks']} for new data"
     if status.get("doubted"):
-        yield f"{name} cannot prove {status['doubted']} partitions complete yet"
+        yield f"{name} has {status['doubted']} doubted partitions that are not rebuilt yet"
     if partitions := status.get("exact", {}).get("without_votes"):
         yield f"{name} does not vote on exact keys of {partitions} partitions yet"
     if hints := sum(status.get("hints", {}).values()):
-        yield f"{name} keeps {hints} hints for other nodes"
+        yield f"{name} has not yet delivered {hints} hints to other nodes"
 
 
 def failures(
     before: Mapping[str, Mapping[str, Any]], after: Mapping[str, Mapping[str, Any]]
 ) -> int | None:
-    """Return how many requests for keys failed between two observations.
+    """Return how many client operations failed between two snapshots of the members' statuses.
 
-    Only coordinators that ran all the time count. The result is None if none of them reports
-    failures, as those before 0.4.
+    Coordinators that restarted in between are ignored. Return None if no remaining coordinator
+    reports this metric, which was added in release 0.4.
     """
     counted = []
     for name, status in after.items():
@@ -156,6 +153,6 @@ def _failed(status: Mapping[str, Any]) -> int:
 
 def risks(nodes: int, n: int, r: int, w: int) -> Iterator[str]:
     if nodes - 1 < w:
-        yield f"writes need {w} nodes and fail while one of {nodes} starts again"
+        yield f"writes will fail while a node restarts: they need {w} of the {nodes} nodes"
     if n - 1 < r or nodes - 1 < r:
-        yield f"reads need {r} of {n} owners and are degraded, or fail, while one starts again"
+        yield f"reads will be degraded or fail while a node restarts: they need {r} of {n} owners"

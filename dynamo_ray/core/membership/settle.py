@@ -1,15 +1,14 @@
-"""Adaptation of a layout in use when members come and go: which slots move between members.
+"""Rebalancing of an existing slot assignment after members join or leave.
 
-Each move sends a partition's data over the network, so few slots move. In this order:
+Every move sends a partition over the network, so the algorithm moves few slots. It has four steps:
 
-    fill      slots without an owner go to members with too few
-    spread    copies leave a zone or machine that has another copy, if there is one without
-    relieve   members above their share give slots to members below
-    shift     if no single move helps, along chains: one gives to a second, which gives to a third
+    fill      give slots without an owner to members that are below their share
+    spread    move copies out of a zone or machine that holds two copies, if another has none
+    relieve   move slots from members above their share to members below it
+    shift     if no single move helps, move slots along a chain (A gives to B, B gives to C)
 
-Copies keep their numbers, so the first owner stays first. Members are indexes as in
-`membership/claim.py`, which computes their shares. This is meant for plans, not for requests: with
-many nodes it takes some tenths of a second.
+Slots keep their position within a partition. Members are identified by index, as in
+membership/claim.py. With many nodes this takes tenths of a second, so use it only for planning.
 """
 
 from __future__ import annotations
@@ -24,18 +23,18 @@ Move = tuple[list[int], int, int]  # row, copy, taker
 
 
 def settle(rows: Sequence[Row], paths: Sequence[Path], weights: Sequence[Fraction]) -> list[Row]:
-    """Return the layout with its holes filled, and with each member near its share.
+    """Return a rebalanced copy of `rows`, which lists the owners of each partition.
 
-    A slot with an owner moves only if that adds a zone or a machine to the partition, or if its
-    owner is above its share and the new one below. A balanced layout stays as it is.
+    Slots without an owner (`HOLE`) are filled. Any other slot moves only to spread its partition
+    over more zones or machines, or to bring members closer to their shares.
     """
     layout = _Layout(rows, paths, weights)
     for copy in range(len(rows[0])):
         layout.fill(copy)
     layout.spread()
     excess, at = layout.excess, layout.excess_at
-    # Members that lack a whole slot come first. While possible they get an equal part of each copy
-    # number: a new node must not become the first owner of all that it gets.
+    # Serve members that are at least one slot short first. Spread their new slots evenly over the
+    # positions in a row, so that a new node does not become the first owner of all its partitions.
     for wanted in (
         lambda giver, taker, copy: excess[taker] <= -1 and at[copy][giver] > 0 > at[copy][taker],
         lambda giver, taker, copy: excess[taker] <= -1,
@@ -49,7 +48,7 @@ def settle(rows: Sequence[Row], paths: Sequence[Path], weights: Sequence[Fractio
 
 
 class _Layout:
-    """Rows that change, and each member's excess over its share, in all and per copy number."""
+    """A mutable slot assignment that tracks how far each member is above or below its share."""
 
     def __init__(
         self, rows: Sequence[Row], paths: Sequence[Path], weights: Sequence[Fraction]
@@ -65,7 +64,7 @@ class _Layout:
                 self._count(member, copy, +1)
 
     def fill(self, copy: int) -> None:
-        """Give slots without an owner to members; equal rows go to the same members if possible."""
+        """Assign an owner to every unowned slot at position `copy` of its partition."""
         holes: dict[Row, list[list[int]]] = {}
         for row in self.rows:
             if row[copy] == HOLE:
@@ -90,7 +89,7 @@ class _Layout:
                 self._move(row, copy, min(free, key=lambda m: (self.excess[m], m)))
 
     def relieve(self, wanted: Callable[[int, int, int], bool]) -> bool:
-        """Make the moves that `wanted` allows, from above the share to below; True if any."""
+        """Move slots from overloaded to underloaded members. Return whether any slot moved."""
         moved = False
         for copy in self.copies:
             for row in self.rows:
@@ -105,7 +104,7 @@ class _Layout:
         return moved
 
     def shift(self) -> bool:
-        """Move slots along a chain whose ends get better balanced; False if there is none."""
+        """Improve the balance by one chain of slot moves. Return False if there is none."""
         held: list[list[tuple[list[int], int]]] = [[] for _ in self.paths]
         for row in self.rows:
             for copy, member in enumerate(row):
@@ -157,7 +156,7 @@ class _Layout:
         return tuple(m for m, crowd in zip(free, crowds, strict=True) if crowd == min(crowds))
 
     def _crowd(self, row: Sequence[int], copy: int, member: int) -> int:
-        """Return 2 if another copy is on the member's machine, 1 if one is in its zone, else 0."""
+        """Return 2 if `row` has another copy on `member`'s machine, 1 if in its zone, else 0."""
         others = [self.paths[m] for c, m in enumerate(row) if c != copy and m != HOLE]
         zone, machine, _ = self.paths[member]
         if any(other[:2] == (zone, machine) for other in others):

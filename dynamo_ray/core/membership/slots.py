@@ -1,13 +1,11 @@
-"""The ring that follows from the charter and a view (rule single-writer).
+"""Computation of the current ring from the charter and a view (rule single-writer).
 
-    the charter's claim ─► slots that changed hands ─► replacements of lost nodes ─► Ring
+The computation starts with the charter's initial ring, applies the slots that have moved, and then
+gives the slots of each replaced node to its replacement. It is deterministic, so members with the
+same view compute the same ring.
 
-Each member computes the ring by itself, and members with the same view compute the same ring. Its
-nodes are those of the charter and those that joined later, without those that were removed or
-replaced. A slot of a replaced node belongs to the node that replaced it.
-
-Views that were merged too late can leave conflicts. Every member resolves them in the same way: no
-partition has the same owner twice, and a slot has an owner even if its last one was removed.
+Merging views that have diverged can leave a partition with the same owner twice, or a slot whose
+owner was removed. Every member resolves such conflicts in the same way.
 """
 
 from __future__ import annotations
@@ -23,7 +21,7 @@ from dynamo_ray.core.membership.ring import Member, NodeId, Ring
 
 @dataclass(frozen=True)
 class Placement:
-    """A view and the ring that follows from it; `founded` is the ring of the charter alone."""
+    """A view and the ring computed from it. `founded` is the cluster's initial ring."""
 
     charter: Charter
     view: View
@@ -31,7 +29,7 @@ class Placement:
     ring: Ring = field(repr=False)
 
     def learn(self, view: View) -> Placement:
-        """Return the placement with this view merged in, or itself if that adds nothing."""
+        """Return a placement with `view` merged in, or `self` if `view` has nothing new."""
         merged = merge_views(self.view, view)
         if merged is self.view:
             return self
@@ -57,11 +55,11 @@ class Placement:
         return {slot: request for slot, request in self.under_way.items() if slots[slot] == node}
 
     def taken_back(self, node: NodeId) -> dict[int, Slot]:
-        """Return the node's slots that stay because the request is void, in a new generation.
+        """Return new slot entries for `node` to publish in order to cancel void transfers.
 
-        A transfer request is void if its receiver already owns a copy of the partition, or has left
-        the cluster. The new generation cancels the promise that a receiver may have made for an
-        earlier request. Until then that receiver takes no other slot of the partition.
+        A transfer request is void if its receiver already owns the partition or has left the
+        cluster. Each entry keeps `node` as the owner and increments the generation. That releases a
+        receiver that has promised to take the slot, so it can accept other slots of the partition.
         """
         return {
             slot: Slot(request.generation + 1, node)
@@ -71,7 +69,7 @@ class Placement:
         }
 
     def inherited(self, node: NodeId) -> dict[int, Slot]:
-        """Return slots that the node got without a transfer, each in a new line of generations."""
+        """Return the slots that `node` got without a transfer, with the entries to publish."""
         if not self.view.ends:
             return {}
         found: dict[int, Slot] = {}
@@ -86,9 +84,10 @@ class Placement:
         return found
 
     def unclaimed(self, node: NodeId) -> frozenset[int]:
-        """Return partitions with a slot that the node owns until the real owner's record arrives.
+        """Return the partitions that `node` owns only provisionally.
 
-        That owner has published the slot as its own, and has not left the cluster.
+        This happens when the view assigns a slot to a node whose membership record has not arrived
+        yet, and the ring falls back to `node` for that slot.
         """
         return frozenset(
             slot // self.ring.copies
@@ -125,7 +124,6 @@ class Placement:
         return frozenset(member.node for member in self.ring.members)
 
     def _is_unknown(self, node: NodeId) -> bool:
-        """True if the node's record has not arrived here yet."""
         return node not in self._members and node not in self.view.ends
 
     def _last_owner(self, slot: int) -> NodeId:
@@ -150,14 +148,14 @@ def _ring_of(charter: Charter, founded: Ring, view: View) -> Ring:
     if len(present) < founded.copies:
         present = members
     owners = _with_heirs(slots, present, view.ends)
-    _mend(owners, slots, founded.copies, sorted(present))
+    _reassign(owners, slots, founded.copies, sorted(present))
     return Ring(founded.partitions, founded.copies, tuple(present.values()), tuple(owners))
 
 
 def _with_heirs(
     slots: list[NodeId], present: Mapping[NodeId, Member], ends: Mapping[NodeId, NodeId]
 ) -> list[NodeId]:
-    """Return each slot's owner, or the latest replacement of that owner; b"" if there is none."""
+    """Return each slot's owner after following replacements, or b"" if the owner is gone."""
     heirs: dict[NodeId, NodeId] = {}
     for node in set(slots):
         heir, met = node, {node}
@@ -168,10 +166,10 @@ def _with_heirs(
     return [heirs[node] for node in slots]
 
 
-def _mend(slots: list[NodeId], named: list[NodeId], copies: int, nodes: list[NodeId]) -> None:
-    """Give a slot another owner where a partition has the same owner twice, or none.
+def _reassign(slots: list[NodeId], named: list[NodeId], copies: int, ids: list[NodeId]) -> None:
+    """Reassign, in place, each slot that has no owner or repeats an owner of its partition.
 
-    The new owner is the first free node after the slot's `named` owner, in the order of the ids.
+    The slot goes to the next node after its `named` owner, by id, that is not yet in the partition.
     """
     for first in range(0, len(slots), copies):
         row = slots[first : first + copies]
@@ -180,7 +178,7 @@ def _mend(slots: list[NodeId], named: list[NodeId], copies: int, nodes: list[Nod
         taken: set[NodeId] = set()
         for at, owner in enumerate(row):
             if owner == b"" or owner in taken:
-                around = [node for node in nodes if node > named[first + at]] + nodes
+                around = [node for node in ids if node > named[first + at]] + ids
                 owner = next(node for node in around if node not in taken and node not in row)
                 slots[first + at] = owner
             taken.add(owner)
