@@ -1,1 +1,1 @@
-"""The server of a storage node around its replica: which requests it serves, and its free room."""
+"""A storage node's request handling and admission control, as state machines without I/O."""

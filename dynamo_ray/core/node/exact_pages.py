@@ -1,8 +1,9 @@
-"""Pages of an owner's exact keys, in order, for listings and comparisons.
+"""Paginated listing of the exact keys that an owner holds, in key order.
 
-A page has the keys after a given one, each with a mark (messages/marks.py). It is complete if the
-node has all votes of its slot: of a majority of such owners, at least one has each key that was
-acknowledged. Like every answer about exact keys, a page waits for the fsync (rule fsynced-votes).
+For each key, a page has the accepted ballot, the version and the size of the value
+(messages/marks.py). A page is flagged as complete if the node has all votes of its slot. Complete
+pages from a majority of the owners together include every acknowledged key. Like every reply about
+exact keys, a page is sent only after the fsync (rule fsynced-votes).
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ def page(owner: Owner, to: Any, request: Copy) -> list[Reply]:
 
 
 def has_all_votes(owner: Owner, partition: int) -> bool:
-    """True if the node has all votes of its slot, even while the slot moves to another node."""
+    """Return whether this node has the full voting history of its slot in `partition`."""
     slot, memory = owner.acceptor.slot_of(partition), owner.acceptor.memory(partition)
     return slot is not None and memory.holds(*slot, slot[0] % (len(memory.lines) // LINE_BYTES))
 

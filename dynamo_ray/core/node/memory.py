@@ -1,13 +1,12 @@
 """How much memory a node uses, and how much it may use (rule bounded-resources).
 
-    used < bound              everything is accepted
-    bound ≤ used              no new data from clients, but still from other nodes
-    1.25 × bound ≤ used       nothing that needs more memory, from anybody: it stays where it is
+Below its limit, a node accepts everything. From the limit on, it refuses new data from clients but
+still accepts copies from other nodes. From 1.25 times the limit on, it refuses those too.
+Writes that need no additional memory are always accepted.
 
-The count includes all that lasts: keys, states, put ids, hints, trees. It is compared with the
-memory that the process really has, which also includes what the count misses. But freed memory
-stays with the process and is used again. So memory that was freed, or that only the start
-needed, does not count as used.
+Usage is estimated from the long-lived data: keys, states, put ids, hints and Merkle trees. If the
+process's resident size is larger than the estimate, the resident size is used instead. Memory that
+has been freed is subtracted from it first, because the process keeps and reuses such memory.
 """
 
 from __future__ import annotations
@@ -16,23 +15,23 @@ from collections.abc import Mapping, Sequence
 
 from dynamo_ray.core.replica.replica import Replica
 
-# Overhead of each in bytes (in CPython, as measured by benchmarks/storage.py).
+# Memory overhead per item in bytes, as measured on CPython by benchmarks/storage.py.
 A_KEY = 140  # in a dict
 A_PUT_ID = 200
 A_HINT = 200
 A_TREE = 18_000
 OVER = 1.25
-LEAVES_AT = 0.98  # a full node stays full until there is a little room, so that it does not flicker
+LEAVES_AT = 0.98  # hysteresis: a full node stays full until usage drops below this fraction
 WARNS_AT = 0.8
 
 
 def counted(replica: Replica, registers: Sequence[Mapping[bytes, bytes]] = ()) -> int:
-    """Estimate the memory of a node's data in bytes. `registers` are those of exact keys."""
+    """Estimate the bytes of memory used by a node's data, including exact keys (`registers`)."""
     maps, trees = replica.maps, sum(map(bool, replica.maps))
     if isinstance(maps[0], dict):
         held = replica.queue.held + A_KEY * sum(map(len, maps))
         held += sum(sum(map(len, of.values())) + A_KEY * len(of) for of in registers)
-    else:  # the tables in C count their bytes, and take far fewer
+    else:  # the C tables are much more compact and report their own size
         held = sum(of.__sizeof__() for of in (*maps, *registers))
     put_ids = sum(
         A_PUT_ID * len(of) if isinstance(of, dict) else of.__sizeof__()
@@ -42,7 +41,7 @@ def counted(replica: Replica, registers: Sequence[Mapping[bytes, bytes]] = ()) -
 
 
 class Memory:
-    """Memory of one node, in bytes. A `bound` of 0 means that there is no limit."""
+    """A node's memory usage and limit, in bytes. A `bound` of 0 means no limit."""
 
     def __init__(self) -> None:
         self.bound = 0
@@ -52,7 +51,7 @@ class Memory:
 
     @property
     def is_over(self) -> bool:
-        """True if other nodes' data is refused, too, where it needs more memory."""
+        """Whether usage is so far above the limit that even copies from peers are refused."""
         return 0 < self.bound * OVER <= self.used
 
     @property
@@ -61,15 +60,15 @@ class Memory:
 
     @property
     def most_put_ids(self) -> int:
-        """Return how many put ids fit into a tenth of the memory."""
+        """The number of put ids that fit into a tenth of the memory limit."""
         return int(self.bound / 10 / A_PUT_ID) if self.bound else 1 << 40
 
     def on_look(self, count: int, resident: int, bound: int) -> None:
-        """Update usage: `count` includes the process itself; `resident` is 0 if it is unknown."""
+        """Update usage from the estimate `count` and the resident size (0 if unknown), in bytes."""
         if not self._most_counted:
-            self._most_counted = resident  # memory that only the start needed is used again
+            self._most_counted = resident  # memory needed only during startup will be reused
         self._most_counted = max(self._most_counted, count)
         freed = self._most_counted - count
         self.bound, self.used = bound, max(count, resident - freed)
-        line = bound * LEAVES_AT if self.is_full else bound
-        self.is_full = 0 < line <= self.used
+        threshold = bound * LEAVES_AT if self.is_full else bound
+        self.is_full = 0 < threshold <= self.used

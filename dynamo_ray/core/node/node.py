@@ -1,15 +1,13 @@
-"""State machine of a storage node's server: checks requests, and holds answers back for the log.
+"""The top-level state machine of a storage node, which validates and dispatches requests.
 
-    request ─► (expired? another ring? refuse) ─► Replica ─► Append ─► appended / synced ─► Answer
-    fast path, and no other answer waits ─► Append ─► logged ─► Answer
-    tick ─► hints, reaping, comparisons, slots to give ─► ToPeer ─► its reply
-    placement ─► the present owners, for all of these
+It refuses requests that have expired or assume other owners, passes the rest to the replica, and
+holds each reply until the log has caught up. On every tick it drives the background work: hint
+delivery, tombstone removal, anti-entropy and slot transfers.
 
-The durability level decides what an answer waits for (`Durability.answers_after`): nothing, unless
-the log is far behind; the append; or the fsync. An answer that must be durable, because another
-node gives up a copy for it (rule durable-release), always waits for the fsync. Times are those of
-the node's own clocks: `now_ms` is monotonic, for expiry; `wall_ms` is for the timestamps of new
-versions. Requests to all members go to the node itself, too.
+Depending on the durability level, a reply waits for the fsync, for the append, or not at all unless
+the log is far behind. If another node will delete its copy because of a reply, that reply always
+waits for the fsync (rule durable-release). Throughout this module, `now_ms` is monotonic time, used
+for deadlines, and `wall_ms` is wall time, used for the timestamps of new versions.
 """
 
 from __future__ import annotations
@@ -78,10 +76,10 @@ from dynamo_ray.core.values import value
 
 NO_VOTES = Refused(Code.NOT_READY, "the node does not serve exact keys yet; try another node")
 NO_REQUEST = Refused(Code.BAD_REQUEST, "not a request to a storage node")
-EXPIRED = Refused(Code.EXPIRED, "the request arrived too late and was not done; try again")
-STALE_MINT = Refused(Code.EXPIRED, "a mint must expire, and soon, by this node's clock")
+EXPIRED = Refused(Code.EXPIRED, "the request arrived after its deadline and was not run; try again")
+STALE_MINT = Refused(Code.EXPIRED, "the write's deadline is missing or too far in the future")
 OUTCOME_UNKNOWN = Refused(
-    Code.UNKNOWN, "the node's log failed, so the outcome is unknown; read the key to see"
+    Code.UNKNOWN, "the node's log failed and the write may have been applied; read the key to check"
 )
 
 
@@ -93,7 +91,7 @@ class Answer:
 
 @value
 class ToPeer:
-    """Effect: send a request to another node. The result comes back as `on_peer`."""
+    """Effect: send a request to another node, and pass the result to `Node.on_peer`."""
 
     node: bytes
     message: Any
@@ -102,7 +100,7 @@ class ToPeer:
 
 @value
 class Fsync:
-    """Effect: fsync what the log has been given, because an answer waits for that."""
+    """Effect: fsync the log, because a reply is waiting for it."""
 
 
 Out = Answer | ToPeer | Persist | Record | Fsync | Renew | Publish | Grant | Exchange | Wake
@@ -124,7 +122,7 @@ class Node:
         allowance = Allowance(limits.repair_bytes, REPAIR_SHARE)
         self.sync = Sync(replica, self.rounds, allowance, limits.batch_bytes)
         self.exact: Owner | None = None
-        self._exact_out: list[Any] = []  # effects of events that return none
+        self._exact_out: list[Any] = []  # effects from handlers that cannot return any
         self.handover = Handover(replica, settings)
         self.receiver = Receiver(replica, granted or {})
         self.room = Room(replica)
@@ -132,7 +130,7 @@ class Node:
         answers_after = Durability[settings.durability].answers_after
         self._answers_at_once = answers_after == "change"
         self._answers_after_fsync = answers_after == "fsync"
-        self._now_ms = self._wall_ms = 0  # at the last tick, where an older time will do
+        self._now_ms = self._wall_ms = 0  # as of the last tick, for uses that tolerate a stale time
         self._page_bytes = limits.batch_bytes
         self._grace_ms = int(settings.times.grace_s * 1000)
         self._mint_max_ms = int(settings.times.message_s / 2 * 1000)
@@ -144,7 +142,7 @@ class Node:
         self._is_removed = False
         self._is_quiet = True  # no request for data since the last tick
         self.was_quiet = True
-        """True if no request for data came in the time before the last tick."""
+        """Whether the node received no reads or writes between the last two ticks."""
         if exact is not None:
             self.begin_exact(exact)
         self.on_placement(placement)
@@ -154,7 +152,7 @@ class Node:
         replica.doubted |= unsure
 
     def begin_exact(self, exact: Owner) -> None:
-        """Serve exact keys from now on. Before, the node behaves like one of an older release."""
+        """Start serving exact keys. Until this is called, requests for them are refused."""
         self.exact = exact
         self.handover.begin_votes(exact.acceptor)
         self._ranges.begin_exact(exact)
@@ -175,7 +173,7 @@ class Node:
 
     @property
     def to_prove(self) -> frozenset[int]:
-        """Doubted partitions that may be rebuilt now. Inherited ones must be known to all first."""
+        """The doubted partitions that may be rebuilt now: all but those still being inherited."""
         return self.replica.doubted - self.handover.inheriting
 
     def on_request(
@@ -187,15 +185,16 @@ class Node:
         wall_ms: int,
         epoch: bytes | None = None,
     ) -> list[Out]:
-        """Handle a request. `expires_ms` is a time of this node's monotonic clock, 0 for never.
+        """Handle a request from `to`, and return the resulting effects.
 
-        `epoch` as in messages/agreeing.py: None for requests that do not depend on owners.
+        `expires_ms` is the deadline in this node's monotonic time, or 0 for none. `epoch` is None
+        for requests that do not depend on who owns a partition.
         """
         if epoch is not None and isinstance(message, Mint | Merge | Fetch):
             self._is_quiet = False
-        refused = _late(message, expires_ms, now_ms, self._mint_max_ms)
+        refused = _check_deadline(message, expires_ms, now_ms, self._mint_max_ms)
         if refused is None and self._is_removed and isinstance(message, Mint | Merge):
-            refused = OTHER_EPOCH  # a removed node could not deliver copies that it takes now
+            refused = OTHER_EPOCH  # a removed node could never pass these writes on
         ring, owned, closed = self._ring, self.replica.owned, self.handover.closed
         refused = refused or judge(ring, owned, closed, message, epoch)
         refused = refused or self.room.refuses(message)
@@ -210,11 +209,11 @@ class Node:
         return self._perform(self._serve(to, message, now_ms))
 
     def _on_exact(self, to: Any, message: Any, expires_ms: int, now_ms: int) -> list[Any]:
-        if self.exact is None:  # this also refuses slots of nodes that already vote
+        if self.exact is None:  # this also refuses slot transfers that include votes
             return [Reply(to, NO_VOTES)]
         if not isinstance(message, Entrust):
-            no_room = self.room.refusal_for(message)
-            return [*self.exact.on_request(to, message, expires_ms, now_ms, no_room)]
+            refusal_if_full = self.room.refusal_for(message)
+            return [*self.exact.on_request(to, message, expires_ms, now_ms, refusal_if_full)]
         offered = self.receiver.offered(message.partition, message.token)
         self.receiver.on_activity(message.partition, now_ms)
         if offered is None:
@@ -222,7 +221,6 @@ class Node:
         return [*self.exact.on_entrust(to, message, *offered)]
 
     def _serve(self, to: Any, message: Any, now_ms: int) -> Sequence[Any]:
-        """Handle a request that was checked, and return its effects."""
         replica = self.replica
         if isinstance(message, Fetch):
             return replica.on_fetch(to, message)
@@ -253,16 +251,16 @@ class Node:
         return self._perform(self.replica.on_fast_path(to, done))
 
     def reads_now(self, done: FastResults) -> bytes:
-        """Return the answers of a chunk that only read; b"" if they must wait for the log."""
+        """Return the replies to a read-only fast-path batch, or b"" if they cannot be sent yet."""
         self._is_quiet = False
         return done.reads if done.changes is None and self.replica.queue.is_empty else b""
 
     def record_ahead(self, done: FastResults) -> Persist | None:
-        """Return the record of the changes if it may be logged before they are handled here.
+        """Return a log record for a fast-path batch that can bypass the log queue, or else None.
 
-        That is possible if no other answer waits and a written record is enough. After the append,
-        call `on_logged`. If the log does not take the record, call `on_fast_path` and then
-        `on_append_failed`.
+        A batch qualifies if nothing else is queued, the node has no hints, and replies need no
+        fsync. The caller appends the record and then calls `on_logged`. If the append fails, it
+        calls `on_fast_path` and then `on_append_failed`.
         """
         changes, queue = done.changes, self.replica.queue
         if changes is None or self._waiting or self._answers_after_fsync:
@@ -272,7 +270,7 @@ class Node:
         return Persist(queue.next, changes.partitions, changes.keys, changes.after, ())
 
     def on_logged(self, done: FastResults, record: Persist) -> bytes:
-        """Handle requests whose changes are already logged. Returns their answers."""
+        """Account for a fast-path batch that is already in the log, and return its replies."""
         self._is_quiet = False
         assert done.changes is not None
         self.replica.on_logged(done.changes, record.position)
@@ -293,13 +291,13 @@ class Node:
         return self._release()
 
     def on_append_failed(self, cut_back: bool = True) -> list[Out]:
-        """Undo what was queued, refuse the requests that wait for it, and begin a new incarnation.
+        """Roll back unlogged changes, fail their requests, and request a new incarnation.
 
-        If the log could not be `cut_back`, a restart may still find a part of it. Then the outcome
-        is unknown, and no refusal (rule known-outcomes).
+        `cut_back` tells whether the failed append was truncated from the log. If not, recovery may
+        still find it, so the requests are answered with "outcome unknown" (rule known-outcomes).
         """
         self._unlogged.on_append_failed()
-        # At level `memory` nothing is undone, so these answers may leave.
+        # At durability `memory` nothing is rolled back, so the waiting replies can be sent.
         answers = self._release() if self._answers_at_once else []
         failed = [reply for reply in self._waiting if reply.after > self._appended]
         self._waiting = [reply for reply in self._waiting if reply.after <= self._appended]
@@ -316,10 +314,10 @@ class Node:
             self.exact.on_incarnation(incarnation)
 
     def on_tick(self, now_ms: int, wall_ms: int, unreachable: frozenset[bytes]) -> list[Out]:
-        """Do what the current state requires (rule level-triggered)."""
+        """Run the background work that is due, such as hints, repair and slot transfers."""
         self._now_ms, self._wall_ms = now_ms, wall_ms
-        away = unreachable | self.room.resting(now_ms)
-        effects: list[Any] = [*self.replica.on_tick(now_ms, away), *self._ranges.on_tick(now_ms)]
+        skip = unreachable | self.room.resting(now_ms)
+        effects: list[Any] = [*self.replica.on_tick(now_ms, skip), *self._ranges.on_tick(now_ms)]
         if self.replica.lives.begun:
             effects += self._unlogged.again(self.replica)
             effects += self.replica.corrections(self._ring, unreachable)
@@ -335,7 +333,7 @@ class Node:
         return self._perform(effects)
 
     def on_stop(self) -> list[Out]:
-        """Record for the last time, before the node stops, what a full disk kept out of the log."""
+        """Retry failed log appends one last time before the node stops."""
         return self._perform(self._unlogged.again(self.replica))
 
     @property
@@ -366,7 +364,7 @@ class Node:
 
     def on_peer(self, node: bytes, request: Any, reply: Any, now_ms: int = 0) -> list[Out]:
         self._now_ms = max(self._now_ms, now_ms)
-        out = self._end_of(node, request, reply)
+        out = self._dispatch_reply(node, request, reply)
         if isinstance(reply, Refused) and reply.code == Code.OTHER_EPOCH:
             out.append(Exchange(node))
         return out
@@ -374,7 +372,7 @@ class Node:
     def repair_status(self) -> dict[str, Any]:
         return {**self.rounds.status(), **self.sync.status()}
 
-    def _end_of(self, node: bytes, request: Any, reply: Any) -> list[Out]:
+    def _dispatch_reply(self, node: bytes, request: Any, reply: Any) -> list[Out]:
         if self.exact is not None and self.exact.has_sent(request):
             return self._perform(self.exact.on_peer(node, request, reply, self._now_ms))
         if self.sync.has_sent(request):
@@ -420,7 +418,7 @@ class Node:
         return out
 
     def _request_itself(self, message: Any) -> list[Out]:
-        """Refuse only repairs of a partition that is moving or has moved. No epoch is checked."""
+        """Handle a request that this node sends to itself, without checking the epoch."""
         to, owned, closed = LocalCaller(message), self.replica.owned, self.handover.closed
         if isinstance(message, Merge) and judge(self._ring, owned, closed, message, OWNERS):
             return self.on_peer(self.replica.node, message, CLOSED)
@@ -457,11 +455,11 @@ class Node:
         return is_due_now or reply.after <= self._appended
 
 
-def _late(message: Any, expires_ms: int, now_ms: int, most_ms: int) -> Refused | None:
-    """Return why a message is refused for its expiry, or None. `expires_ms` 0: it never expires.
+def _check_deadline(message: Any, expires_ms: int, now_ms: int, most_ms: int) -> Refused | None:
+    """Return a refusal if the message's deadline has passed or is invalid, and otherwise None.
 
-    A mint must expire, and within `most_ms`: one that was delayed for longer could bring back a
-    key whose tombstone is gone.
+    `expires_ms` is 0 if there is no deadline. A mint must have one that is at most `most_ms` away,
+    because a mint that is delayed for longer could resurrect a key whose tombstone was removed.
     """
     if expires_ms and expires_ms < now_ms:
         return EXPIRED

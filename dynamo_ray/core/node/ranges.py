@@ -1,12 +1,8 @@
-"""Pages of a storage node's keys that begin with a prefix (reading/ranging.py).
+"""A storage node's handling of prefix queries, which it answers one page of keys at a time.
 
-    Range ─► all keys are sorted ─► Ranged
-          └─ not yet ─► Wake: sort some; Wake: some more; … ─► Ranged
-
-The first request after a long time finds no sorted list of the keys. The list is made in slices,
-with other requests between them. Each slice is done once: requests that come meanwhile wait for
-the same list. Like every answer, a page waits until the log has what it shows (rules
-persist-first and fsynced-votes).
+A query needs a sorted index of the keys. If there is none, it is built in short slices between
+other requests, and all queries that arrive meanwhile wait for it. Like every reply, a page is sent
+only when its contents are in the log (rules persist-first and fsynced-votes).
 """
 
 from __future__ import annotations
@@ -27,7 +23,7 @@ from dynamo_ray.core.replica.replica import Replica
 
 MOST_KEYS = 1000
 BYTES_A_PAGE = 1024 * 1024
-REST_MS, EARLY_MS = 5, 2  # the pause, and how early a timer may fire
+REST_MS, EARLY_MS = 5, 2  # pause in sorting after each tick; how early a timer may fire
 
 
 class Ranges:
@@ -35,7 +31,7 @@ class Ranges:
         self._replica = replica
         self._exact: Owner | None = None
         self._orders = {False: replica.orders, True: Orders([{}])}
-        # Requests that wait for a sorted list. Those without a message are to be refused.
+        # Requests that wait for the sorted index. An entry whose message is None will be refused.
         self._waiting: deque[tuple[Any, Range | None]] = deque()
         self._due_ms: int | None = None
 
@@ -62,14 +58,14 @@ class Ranges:
         return [*answers, *self._wake(now_ms)] if self._waiting else answers
 
     def on_ring(self) -> None:
-        """Refuse waiting requests: this node may no longer own their partition."""
+        """Refuse all waiting range requests, because the ring has changed since they arrived."""
         self._waiting = deque((to, None) for to, _ in self._waiting)
 
     def on_tick(self, now_ms: int) -> Sequence[Any]:
-        """Pause, and then go on with a single series of slices.
+        """Pause the sorting of keys briefly, and schedule a single timer to resume it.
 
-        A Wake does not say which state machine requested it, so each Wake for another one begins a
-        series, too. All of them end in this pause.
+        Timers do not identify the state machine that set them, so duplicates can build up between
+        ticks. They all fire during the pause and are ignored.
         """
         self._orders[True].on_tick(now_ms)
         self._due_ms = None
@@ -93,7 +89,7 @@ class Ranges:
         is_last, doubted = len(keys) < most, sorted(self._doubted(message.exact))
         if not message.exact:
             left = list(map(bare, states))
-            if (fits := _fitting(left)) < len(keys):  # some have many siblings
+            if (fits := _fitting(left)) < len(keys):  # states with many siblings can be large
                 keys, left, is_last = keys[:fits], left[:fits], False
             return [Reply(to, Ranged(keys, left, is_last, doubted), replica.queue.shown_at(keys))]
         if exact is None:

@@ -1,17 +1,14 @@
-"""Admission of new data at a node, by the state of its log, its memory and its disk.
+"""Admission control: which writes a node accepts when its log has failed or it is low on space.
 
-                      the log has failed      memory is full         the disk is short
-    Mint              refused                 nothing that grows     deletes only
-    hinted copies     passed to the log       nothing that grows     deletes only
-    other copies      passed to the log       up to 1.25 × bound     until half the reserve is used
-    exact keys        (own log)               nothing that grows     nothing that grows
+    accepted if       the log has failed    memory is full           the disk is short of space
+    client writes     none                  those that add no data   only deletes
+    hinted copies     all                   those that add no data   only deletes
+    other copies      all                   up to 1.25 × the limit   until half the reserve is used
+    exact keys        all (separate log)    those that add no data   those that add no data
 
-If the disk is short only until a snapshot is written, the node refuses as overloaded, so that
-clients wait and try again. Reads, comparisons and requests that free room are not checked here. A
-refused request has changed nothing. The keys of a Mint are judged one by one, so that those which
-free memory do not depend on the others.
-
-Rule bounded-resources.
+If a snapshot will soon free enough disk space, the node reports that it is overloaded, so that
+clients retry. Reads and comparisons are never refused here. Each key of a batch is checked
+separately, so a delete succeeds even if other keys are refused (rule bounded-resources).
 """
 
 from __future__ import annotations
@@ -38,13 +35,13 @@ from dynamo_ray.core.replica.unpersisted import size_of
 from dynamo_ray.core.versions.mint import CONCURRENT
 from dynamo_ray.core.versions.version import KIND_AT, PAYLOAD_AT, Kind, decode, is_simple
 
-READ_ONLY = Refused(Code.READ_ONLY, "the node cannot write its log now; try another node")
+READ_ONLY = Refused(Code.READ_ONLY, "the node cannot write to its log now; try another node")
 NOT_YET = Refused(
     Code.OVERLOADED, "the node's disk is full until a snapshot is written; try again later"
 )
 NO_ROOM = frozenset({Code.NO_MEMORY, Code.READ_ONLY, Code.OVERLOADED})
 REST_MS = 1000
-# How much may be logged before the next check: a fraction of what is left, and a minimum.
+# Check the free space again once 1/LOOKS of it has been logged, but not before LEAST_LOGGED bytes.
 LOOKS = 4
 LEAST_LOGGED = 64 * 1024
 
@@ -55,16 +52,16 @@ class Room:
         self.disk = Disk()
         self._replica = replica
         replica.queue.held = size_of(replica.maps)
-        self._resting: dict[bytes, int] = {}
+        self._paused: dict[bytes, int] = {}
 
     @property
     def log_failed(self) -> bool:
-        """True from a failed append until the disk takes a new incarnation."""
+        """True from a failed log append until a new incarnation has been written to disk."""
         return not self._replica.lives.begun
 
     @property
     def shortage(self) -> str:
-        """The resource that is missing for new data: "disk", "memory", or "" if none is."""
+        """The resource that the node has run out of: "disk", "memory", or "" for neither."""
         if self.log_failed or (self.disk.is_short and not self.disk.is_passing):
             return "disk"
         return "memory" if self.memory.is_full else ""
@@ -75,7 +72,7 @@ class Room:
 
     @property
     def trusted_bytes(self) -> int:
-        """Return how many bytes may be logged before memory and disk must be checked again."""
+        """The number of bytes that may be logged before memory and disk are checked again."""
         left = [self.memory.bound - self.memory.used] if self.memory.bound else []
         if (space := self.disk.space) is not None:
             left.append(space.free - space.reserve)
@@ -94,7 +91,7 @@ class Room:
         return [_widened(effect, rows, count, code) for effect in effects]
 
     def refuses(self, message: Any) -> Refused | None:
-        """Return why a Merge is refused; None if it is accepted, or if the message is no Merge."""
+        """Return a refusal if `message` is a Merge that the node has no space for, else None."""
         if not isinstance(message, Merge):
             return None
         is_for_other, memory, disk = bool(message.hint_for), self.memory, self.disk
@@ -116,21 +113,21 @@ class Room:
         return self._refusal() if is_short else None
 
     def on_not_delivered(self, node: bytes, reply: Any, now_ms: int) -> None:
-        """Keep the copies that a node did not take; pause deliveries if it had no room."""
+        """Handle a failed hint delivery, and pause deliveries to `node` if it is out of space."""
         self._replica.on_not_delivered(node)
         if isinstance(reply, Refused) and reply.code in NO_ROOM:
-            self._resting[node] = now_ms + REST_MS
+            self._paused[node] = now_ms + REST_MS
 
     def resting(self, now_ms: int) -> frozenset[bytes]:
-        if self._resting:
-            self._resting = {n: until for n, until in self._resting.items() if until > now_ms}
-        return frozenset(self._resting)
+        if self._paused:
+            self._paused = {n: until for n, until in self._paused.items() if until > now_ms}
+        return frozenset(self._paused)
 
     def _refusal(self) -> Refused:
         if self.log_failed or self.disk.is_short:
             return NOT_YET if self.disk.is_passing and not self.log_failed else READ_ONLY
         used, bound = self.memory.used / 1e6, self.memory.bound / 1e6
-        text = f"a node has {used:,.0f} MB in memory and takes new data up to {bound:,.0f} MB"
+        text = f"a node is at its memory limit ({used:,.0f} MB used, limit {bound:,.0f} MB)"
         return Refused(Code.NO_MEMORY, text)
 
     def _rows(self, message: Mint) -> list[int]:
@@ -146,7 +143,6 @@ class Room:
 
 
 def _has_value(state: bytes) -> bool:
-    """True if the state holds more than a delete leaves."""
     if is_simple(state):
         return state[KIND_AT] == Kind.VALUE and len(state) > PAYLOAD_AT
     return any(version.kind == Kind.VALUE for version in decode(state).versions)

@@ -1,14 +1,12 @@
-"""How much room a node needs on its disk, and when it frees some (rule bounded-resources).
+"""A node's disk space accounting: when to take a snapshot and when to refuse writes.
 
-    log as long as the room left for it    a snapshot now; then the log that it replaces is deleted
-    free < reserve                         no new data from clients: the rest is for snapshots
-    free < half of the reserve             no values from other nodes either
+A snapshot lets the node delete its old log, but needs space while it is written. So each node that
+shares the disk reserves space for one snapshot, and takes one early when its log grows as large as
+its share of the remaining space. With less free space than the reserve, the node refuses new data
+from clients. With less than half, it refuses values from other nodes too (rule bounded-resources).
 
-A snapshot shortens the log, but needs room itself. So room for one is kept for each node that
-shares the disk, and the next one is taken while there is still as much again. If clients write
-faster than snapshots are taken, the node reaches its reserve all the same; then clients wait and do
-not fail. If something else has filled the disk, or an earlier release that kept no reserve, an
-operator must free some room: `missing` says how much, and the node does the rest by itself.
+If a snapshot will free enough space, clients are told to retry. If not, for example because another
+program filled the disk, an operator must free `Space.missing` bytes. The node then recovers.
 """
 
 from __future__ import annotations
@@ -19,9 +17,9 @@ from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import MIB
 from dynamo_ray.core.values import value
 
-SLACK = 8 * MIB  # beside a snapshot: what is logged while it is taken, and small files
-SLACK_OF_A_DISK = 64  # on a small disk at most this part of it: a 64th
-WORTH = 8  # a snapshot pays once the log has grown by this part of the data: an 8th
+SLACK = 8 * MIB  # reserved for small files and for the log's growth during a snapshot
+SLACK_OF_A_DISK = 64  # on a small disk, the slack is capped at 1/64 of the disk
+WORTH = 8  # a snapshot is worthwhile once the log has grown by 1/8 of the data size
 LEAST = MIB
 A_RECORD, A_FILE = 16, 8192
 LEAVES_AT = 1.1
@@ -29,10 +27,11 @@ LEAVES_AT = 1.1
 
 @value
 class Space:
-    """A node's view of its disk, in bytes; `nodes` is how many nodes share it.
+    """A measurement of a node's disk usage, in bytes.
 
-    `held`: the size of a snapshot now. `log`: the size of the whole log. `grown`: the part of the
-    log that is not in the last snapshot. `is_taking`: a snapshot is being written.
+    `held` is the size that a snapshot would have now. `log` is the size of the log, and `grown` the
+    part of it written since the last snapshot. `nodes` is the number of nodes that share the disk.
+    `is_taking` is true while a snapshot is being written.
     """
 
     free: int
@@ -45,34 +44,34 @@ class Space:
 
     @property
     def reserve(self) -> int:
-        """Return the bytes that must stay free for each node's next snapshot."""
+        """The bytes that must stay free so that every node on the disk can write a snapshot."""
         return self.nodes * (self.held + min(SLACK, self.total // SLACK_OF_A_DISK))
 
     @property
     def is_tight(self) -> bool:
-        """True if this node's log is as long as its share of what the next snapshots leave."""
+        """Whether this node's log plus one snapshot would fill its share of the free space."""
         return self.nodes * (self.log + self.held) >= self.free
 
     @property
     def wants_snapshot(self) -> bool:
-        """True if an early snapshot is needed, fits, and frees more room than it takes."""
+        """Whether to take a snapshot early: space is tight, and one fits and is worthwhile."""
         return (
             self.is_tight and self.held < self.free and self.grown > max(LEAST, self.held // WORTH)
         )
 
     @property
     def missing(self) -> int:
-        """Return the bytes to free before the node takes new data; 0 if it recovers by itself."""
+        """The bytes that an operator must free before the node accepts new data again, or 0."""
         if self.free >= self.reserve or self.will_have_room:
             return 0
-        gives_back = self.grown > max(LEAST, self.held // WORTH) and self.log > self.reserve
-        line = self.reserve if gives_back else LEAVES_AT * self.reserve
-        missing = line - self.free
-        return ceil(missing + missing / 16)  # a margin: operators free about as much as requested
+        frees_enough = self.grown > max(LEAST, self.held // WORTH) and self.log > self.reserve
+        threshold = self.reserve if frees_enough else LEAVES_AT * self.reserve
+        missing = threshold - self.free
+        return ceil(missing + missing / 16)  # add a margin, in case slightly less is freed
 
     @property
     def will_have_room(self) -> bool:
-        """True if this node's next snapshot, or the last one, makes enough room for writes."""
+        """Whether enough space will be free for writes once a snapshot has replaced the log."""
         if self.is_taking or self.wants_snapshot:
             return self.free - self.held + self.log >= LEAVES_AT * self.reserve
         return self.free + self.log - self.grown >= LEAVES_AT * self.reserve
@@ -84,7 +83,7 @@ def snapshot_bytes(replica: Replica) -> int:
 
 
 class Disk:
-    """State of a node's disk. It stays short until a little more than the reserve is free."""
+    """Tracks whether a node's disk is short of space, with hysteresis to avoid flapping."""
 
     def __init__(self) -> None:
         self.space: Space | None = None
@@ -92,15 +91,15 @@ class Disk:
 
     @property
     def is_over(self) -> bool:
-        """True if values from other nodes are refused, too."""
+        """Whether the disk is so full that even values from other nodes are refused."""
         return self.space is not None and 2 * self.space.free < self.space.reserve
 
     @property
     def is_passing(self) -> bool:
-        """True if the disk is short only until a snapshot is written."""
+        """Whether the disk is short of space only temporarily, until a snapshot is written."""
         return self.is_short and self.space is not None and self.space.will_have_room
 
     def on_look(self, space: Space | None) -> None:
         self.space = space
-        line = 0.0 if space is None else space.reserve * (LEAVES_AT if self.is_short else 1.0)
-        self.is_short = space is not None and space.free < line
+        threshold = 0.0 if space is None else space.reserve * (LEAVES_AT if self.is_short else 1.0)
+        self.is_short = space is not None and space.free < threshold

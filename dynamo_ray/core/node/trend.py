@@ -1,4 +1,4 @@
-"""Forecast of when a resource is used up, at the pace of the last day."""
+"""Forecasting of when a resource will run out, based on its growth over the last day."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ DAY_S = 86_400.0
 
 
 class Trend:
-    """Usage of a resource in the last day, minute by minute."""
+    """Samples of a resource's usage over the last day, one per minute."""
 
     def __init__(self) -> None:
         self._seen: deque[tuple[float, int]] = deque()
@@ -22,7 +22,7 @@ class Trend:
             self._seen.popleft()
 
     def lasts_s(self, now_s: float, used: int, most: int) -> float | None:
-        """Return in how many seconds `most` is reached; None if usage does not grow, or is new."""
+        """Estimate the seconds until usage reaches `most`, or None if no growth is known yet."""
         if not self._seen:
             return None
         since, before = self._seen[0]

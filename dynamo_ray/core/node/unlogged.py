@@ -1,10 +1,9 @@
-"""Changes that a failed append kept out of the log (durability level `memory` only).
+"""Retrying of failed log appends at the durability level `memory`.
 
-At that level an answer does not wait for the log, so a failed append is not undone: others may
-have seen the changes. But a stand-in deletes its copy once an owner replies that it has fsynced
-it, at every level (rule durable-release). So the missing changes are recorded again at each
-tick until the log takes them, and nothing counts as durable before an fsync covers them. At the
-other levels this stays empty.
+At this level replies do not wait for the log, so changes cannot be rolled back when an append
+fails. They must still reach the log, because a stand-in deletes its copy once an owner confirms an
+fsync (rule durable-release). So the affected keys are logged again on every tick until an append
+succeeds, and nothing is confirmed as durable until that append is fsynced.
 """
 
 from __future__ import annotations
@@ -16,18 +15,18 @@ from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.replica.unpersisted import Changes
 
 NEVER = 1 << 62
-# A disk writes this much in a second or so, which an orderly stop has to wait for.
+# Limit on the log's backlog. A graceful stop must write it out, which takes about a second.
 MOST_BYTES = 16 << 20
 
 
 class Unlogged:
-    """Records on their way to the log, and the keys whose records did not arrive."""
+    """Tracks records that are waiting to be appended, and the keys of appends that failed."""
 
     def __init__(self) -> None:
-        self._on_the_way: deque[Persist] = deque()
+        self._pending: deque[Persist] = deque()
         self._bytes = 0
         self._missed: dict[bytes, int] = {}
-        self._again_at = 0
+        self._retry_position = 0
 
     @property
     def has_missed(self) -> bool:
@@ -40,34 +39,34 @@ class Unlogged:
 
     @property
     def due(self) -> int:
-        """The position that must be fsynced before anything counts as durable."""
-        return NEVER if self._missed else self._again_at
+        """The log position that must be fsynced before any write is confirmed as durable."""
+        return NEVER if self._missed else self._retry_position
 
     def on_persist(self, record: Persist) -> None:
-        self._on_the_way.append(record)
+        self._pending.append(record)
         self._bytes += _size_of(record)
 
     def on_appended(self, position: int) -> None:
-        while self._on_the_way and self._on_the_way[0].position <= position:
-            self._bytes -= _size_of(self._on_the_way.popleft())
+        while self._pending and self._pending[0].position <= position:
+            self._bytes -= _size_of(self._pending.popleft())
 
     def on_append_failed(self) -> None:
-        """Handle a failed append: none of the records on their way has arrived."""
-        for record in self._on_the_way:
+        """Treat all pending records as lost, and remember their keys to log them again."""
+        for record in self._pending:
             self._missed.update(zip(record.keys, record.partitions, strict=True))
-        self._on_the_way.clear()
+        self._pending.clear()
         self._bytes = 0
 
     def again(self, replica: Replica) -> list[Persist]:
-        """Return one record with the present states of all keys that the log missed."""
+        """Return a log record with the current states of all keys whose append failed, or []."""
         if not self._missed:
             return []
         keys, partitions = list(self._missed), list(self._missed.values())
         self._missed = {}
-        self._again_at = replica.queue.add(Changes())
+        self._retry_position = replica.queue.add(Changes())
         states = [replica.maps[p].get(key) for key, p in zip(keys, partitions, strict=True)]
         hints = [replica.hints.of(key) for key in keys]
-        return [Persist(self._again_at, partitions, keys, states, hints)]
+        return [Persist(self._retry_position, partitions, keys, states, hints)]
 
 
 def _size_of(record: Persist) -> int:
