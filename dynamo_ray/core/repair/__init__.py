@@ -1,1 +1,1 @@
-"""Repair of copies: comparison, moves to new owners, replacement, and removal of what is dead."""
+"""Background work on a node's data: anti-entropy, slot transfers, rebuilds, tombstone removal."""

@@ -1,10 +1,9 @@
-"""Answers to nodes and operators that compare their copies with this node's.
+"""The responding side of anti-entropy: read-only requests for Merkle digests and key digests.
 
-    Compare ─► the same root, or the branches      Descend ─► buckets      Enumerate ─► keys
-
-This is the other side of repair/sync.py, and changes nothing. Like every answer, these wait until
-the log has all that they show (rule persist-first). Clients may send these requests, too, so their
-fields are checked first.
+`Compare` returns the branch digests if the roots differ, `Descend` returns bucket digests, and
+`Enumerate` returns the keys in given buckets. repair/sync.py is the initiating side. Replies wait
+until the data that they reflect is in the log (rule persist-first). Clients may send these requests
+too, so all fields are validated.
 """
 
 from __future__ import annotations
@@ -26,11 +25,11 @@ from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.versions.version import digest
 
 PAGE_KEYS = 1000
-PAGE_HASHED = 1024 * 1024  # bytes of states that are hashed for a page: a millisecond or two
+PAGE_HASHED = 1024 * 1024  # bytes of states hashed per page, which takes a millisecond or two
 BAD = Refused(
-    Code.BAD_REQUEST, "the request names a partition, or a part of its tree, that does not exist"
+    Code.BAD_REQUEST, "the request names a partition, Merkle branch or bucket that does not exist"
 )
-NOT_HASHED = Refused(Code.NOT_READY, "the partition's tree is being hashed; try again in a moment")
+NOT_HASHED = Refused(Code.NOT_READY, "the partition's Merkle tree is being updated; try again soon")
 
 ComparisonRequest = Compare | Descend | Enumerate
 
@@ -53,7 +52,7 @@ def answer_comparison(replica: Replica, to: Any, message: ComparisonRequest) -> 
 
 
 def _page(replica: Replica, to: Any, message: Enumerate) -> Reply:
-    """Return a page with at least one key, and with a bound on keys and on bytes to hash."""
+    """Return the next page of keys in the requested buckets, with their digests and sizes."""
     held, after = replica.maps[message.partition], message.after
     there = replica.forest.keys_in(message.partition, message.buckets)
     keys = nsmallest(PAGE_KEYS + 1, (key for key in there if key > after))

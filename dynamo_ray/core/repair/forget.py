@@ -1,9 +1,8 @@
 """Removal of expired values, tombstones and clock entries at one node.
 
-`purge` needs no other node: an expired version stays, only its value is replaced by a hash, and no
-digest changes (rule dated-versions). `confirm` and `reap` are a node's side of the exchange in
-repair/reap.py (rules joint-removal and bounded-clocks): they report what the node holds, and
-remove it if it has not changed since.
+`purge` replaces expired values by their hashes. That changes no digest, so it needs no agreement
+with other nodes (rule dated-versions). `confirm` and `reap` handle the requests of the removal
+protocol in repair/reap.py (rules joint-removal and bounded-clocks).
 """
 
 from __future__ import annotations
@@ -33,12 +32,11 @@ def purge(replica: Replica, partition: int, purged: Mapping[bytes, bytes]) -> li
 
 
 def confirm(replica: Replica, to: Any, message: Confirm, limit_ms: int) -> list[Effect]:
-    """Reply, for each key, whether this owner holds exactly that state (a non-owner: nothing).
+    """Reply, for each key in `message`, whether this node agrees to its garbage collection.
 
-    An owner also checks by its own clock that the tombstone, or what else the state holds, is from
-    `limit_ms` or before. So one wrong clock removes nothing. The reply waits for the fsync of all
-    earlier changes: other nodes give up their copies because no power loss can bring back an older
-    state here (rule durable-release).
+    An owner agrees if its state has the given digest and dates from the wall time `limit_ms` or
+    earlier. Any other node agrees if it does not hold the key. The reply waits for an fsync, so
+    that a power loss cannot bring back an older state afterwards (rule durable-release).
     """
     rows = zip(message.keys, message.partitions, message.digests, strict=True)
     same = [_holds(replica, *row) and _is_old(replica, *row[:2], limit_ms) for row in rows]
@@ -80,7 +78,7 @@ def _remove(
     of = replica.maps[partition]
     held = of[key]
     of[key] = without_writers(held, writers_in(writers))
-    # The newest life of this node in the clock may now be one that a merge brought back. That life
-    # is over (rule new-lives).
+    # The removal may expose an older writer id of this node, which must not be used again
+    # (rule new-lives).
     replica.lives.watch(key, held, of[key])
     changes.add(partition, key, held, of[key], b"")

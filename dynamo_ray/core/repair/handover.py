@@ -1,22 +1,19 @@
-"""Transfer of slots to the nodes that should own them, while both nodes serve.
+"""The giver's side of a slot transfer, which runs while both nodes keep serving requests.
 
-    requested ─► offered, copied, ready ─► some are ready: close them ─► sealed
-                    ▲                                                      │
-                    └── refused, silent, too long: open again, later       └► all are: Publish
+The giver offers the slot and copies its data until little is left. It then *closes* the partition,
+which means that it refuses writes to it for a few tenths of a second, and sends the rest. Reads
+continue, and other owners and stand-ins accept the writes. The receiver *seals* the transfer: it
+fsyncs the data and promises to keep it. Only then does the giver publish the new owner (rules
+single-writer, same-ring and sealed-handover).
 
-Until the receiver has fsynced everything, this node alone is the owner and serves; no other node
-sees a new ring before that. While a partition is closed, for some tenths of a second, it takes no
-writes here. Other owners and stand-ins take them, and reads go on. The receiver may hold more than
-this node, for other nodes: it must hold all that this node holds, not the same. If either side
-ends, its next start begins the transfer again with what is there: the request for it is in the
-view, and the comparison skips what was already sent.
+If anything fails or either node restarts, the giver is still the owner and starts over. The
+transfer request is still in the view, and the Merkle comparison skips data that was already sent.
 
-One slot is copied at a time, with an allowance of bytes and time. Slots that are ready stay open
-and wait for others, so that several are closed, sealed and change hands together. The reason is
-that each new owner costs every member some work, which takes longer than to copy a small partition.
+Slots are copied one at a time, but are closed, sealed and published in batches, because a ring
+change costs every member more work than copying a small partition.
 
-Slots that this node inherited (repair/inheriting.py) are published here, too, and are closed until
-all other owners know them. Rules single-writer, same-ring and sealed-handover.
+This module also publishes the slots that the node inherited from a replaced node, and keeps them
+closed until all other owners know about them (repair/inheriting.py).
 """
 
 from __future__ import annotations
@@ -41,9 +38,9 @@ from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.values import value
 
-NEAR_KEYS = 100  # few enough to hash at both ends, and to send, while it is closed
+NEAR_KEYS = 100  # few enough keys to hash and send while writes are blocked
 CLOSED_MS_MAX = 3000
-SILENCE_MS = 1000  # no process restarts in less time
+SILENCE_MS = 1000  # a receiver that replied within this time cannot have restarted since
 
 
 class Step(Enum):
@@ -63,17 +60,12 @@ SETTLED = Step.SEALED, Step.PUBLISHING
 
 
 class SlotTransfer:
-    """The transfer of one slot to another owner, until that one has promised to keep all of it.
+    """The transfer of one slot, from the offer until the receiver promises to keep the data.
 
-        offer ─► the votes on its exact keys ─► compare, send what lacks ─► little is left: ready
-                                                    ▲    └ much is left: again        │ close
-                                                    └──────┘                          ▼
-           sealed ◄─ Seal ◄─ the other votes ◄─ compare, send the rest ◄─ all logged and hashed?
-
-    A transfer that is ready waits for others. If that takes long, the receiver gets another request
-    when the partition is closed: it may have restarted or forgotten the offer, and nothing else
-    would show that here. Any failure ends the transfer; `Handover` then begins a new one with what
-    the receiver has.
+    The giver offers the slot, sends its votes on exact keys, and repeats Merkle comparisons until
+    few keys differ. Then `close` blocks writes, and the giver sends the remaining keys and votes
+    and asks for the promise (`Seal`). Any failure ends the transfer, and `Handover` starts a new
+    one.
     """
 
     def __init__(
@@ -92,7 +84,7 @@ class SlotTransfer:
         self.votes = votes
         self.step = Step.OFFERING
         self.is_hurried = False
-        """True if the partition is written faster than it can be sent with rests."""
+        """Whether to skip throttling, because the partition changes faster than it is copied."""
         self.sync = Sync(replica, self, allowance, page_bytes, push_only=True)
         self.settled_ms = 0
         self._replica = replica
@@ -101,11 +93,11 @@ class SlotTransfer:
         self._sent_before = 0
         self._last_sent: int | None = None
         self._closed_ms = self._replied_ms = 0
-        self._closed_at: int | None = None  # position in the log's queue at that time
+        self._closed_at: int | None = None  # the last log position when writes were blocked
 
     @property
     def is_copying(self) -> bool:
-        """True while the transfer may rest between pages."""
+        """Whether the transfer is in its bulk phase, in which it may pause between pages."""
         return self.step in (Step.OFFERING, Step.ENTRUSTING, Step.COPYING)
 
     @property
@@ -113,7 +105,7 @@ class SlotTransfer:
         return self._closed_at is not None
 
     def must_fail(self, now_ms: int, unreachable: frozenset[bytes]) -> bool:
-        """True if the transfer must be given up. Never true once the receiver has promised all."""
+        """Return whether to abort because the receiver is down or writes were blocked too long."""
         if self.step in SETTLED:
             return False
         is_late = self.is_closed and now_ms - self._closed_ms > CLOSED_MS_MAX
@@ -123,11 +115,12 @@ class SlotTransfer:
         return self._send(Offer(self.partition, self.slot, self.request.generation + 1))
 
     def close(self, now_ms: int) -> list[Effect]:
-        """Stop writes. Earlier ones must be logged and hashed before the last comparison."""
+        """Block writes to the partition, and begin the final phase of the transfer."""
         self.step = Step.CLOSING
         self._closed_ms, self._closed_at = now_ms, self._replica.queue.last
         if now_ms - self._replied_ms <= SILENCE_MS:
             return self.advance(now_ms)
+        # The receiver may have restarted or forgotten the offer, and only a request reveals that.
         return self.offer() if self.votes is None else self._entrust(self.votes)
 
     def advance(self, now_ms: int) -> list[Effect]:
@@ -140,7 +133,7 @@ class SlotTransfer:
         return is_own or self.sync.has_sent(request)
 
     def on_peer(self, request: Any, reply: Any, now_ms: int) -> list[Effect]:
-        """Return the next request. None is due while the receiver's tree is still being hashed."""
+        """Handle the receiver's reply to `request`, and return the next request, if any."""
         self._replied_ms = now_ms
         if self.sync.has_sent(request):
             return [*self.sync.on_end(reply, now_ms), *self._seal_if_due()]
@@ -162,7 +155,6 @@ class SlotTransfer:
         return []
 
     def _entrust(self, votes: VoteTransfer) -> list[Effect]:
-        """Send the next votes; once the partition is closed, all that are left."""
         return self._send(votes.next(self._token, is_closed=self.step is Step.SEALING))
 
     def _on_entrusted(
@@ -198,7 +190,7 @@ class SlotTransfer:
             return False
         return self._replica.forest.is_exact(self.partition)
 
-    # ---- turns of its comparisons
+    # ---- the Schedule protocol, for `self.sync`
 
     def next(self) -> ComparisonTask | None:
         if self.step not in (Step.COPYING, Step.FINISHING):
@@ -207,7 +199,7 @@ class SlotTransfer:
 
     @property
     def is_waited_for(self) -> bool:
-        """True while the transfer must not rest: the partition is closed, or written too fast."""
+        """Whether to copy without pauses, because writes are blocked or outpace the copying."""
         return self.is_closed or self.is_hurried
 
     def on_end(self, task: ComparisonTask, began_ms: int, is_done: bool) -> None:
@@ -226,15 +218,15 @@ class SlotTransfer:
             self._sent_before = self.sync.keys_sent
 
     def _is_near(self, sent: int) -> bool:
-        """True if the last comparison will be short, because little has changed since this one."""
+        """Return whether so few keys were sent or have changed that a final pass will be short."""
         changed = self._replica.forest.changed(self.partition)
         return sent <= NEAR_KEYS and changed <= NEAR_KEYS
 
 
 AT_ONCE = 16
-"""The greatest number of slots that change hands together."""
+"""The maximum number of slots whose transfers are completed in one batch."""
 CHANGED_KEYS = 300
-"""Slots that are ready stop waiting for others once more keys than this have changed in them."""
+"""A batch of copied slots is completed early once more than this many of its keys have changed."""
 AGAIN_MS = 1000
 SEALED_MS_MAX = 300  # how long a sealed slot waits for others
 
@@ -243,8 +235,8 @@ SEALED_MS_MAX = 300  # how long a sealed slot waits for others
 class Publish:
     """Effect: store the owners of these slots durably, then publish them (rule single-writer).
 
-    Before that, store durably that the `doubted` partitions may be incomplete. Otherwise a restart
-    would take them for complete, since the node has published them as its own (rule proven-copies).
+    The `doubted` partitions must be durably recorded as doubted first. Otherwise the node would
+    consider them complete after a restart (rule proven-copies).
     """
 
     slots: Mapping[int, Slot]
@@ -262,7 +254,7 @@ class Handover:
         self._copies = settings.n
         self._page_bytes = limits.batch_bytes
         self._allowance = Allowance(limits.transfer_bytes, TRANSFER_SHARE, saved_ms=0)
-        self._is_resting = False
+        self._is_paused = False
         self._transfer_requests: dict[int, TransferRequest] = {}
         self._givers = 1
         self._taken_back: dict[int, Slot] = {}
@@ -275,7 +267,7 @@ class Handover:
         self._unreachable: frozenset[bytes] = frozenset()
         self._completed = self._keys = self._bytes = 0
         self.closed: frozenset[int] = frozenset()
-        """Partitions that take no writes here now."""
+        """The partitions for which this node currently refuses writes."""
 
     @property
     def is_idle(self) -> bool:
@@ -288,7 +280,7 @@ class Handover:
         return self._inheriting.partitions
 
     def begin_votes(self, acceptor: Acceptor) -> None:
-        """Transfer votes on exact keys with each slot from now on. Present transfers begin anew."""
+        """Include votes on exact keys in slot transfers from now on, and restart running ones."""
         self._acceptor = acceptor
         for transfer in list(self._transfers.values()):
             if transfer.step is not Step.PUBLISHING:
@@ -301,7 +293,7 @@ class Handover:
         self._givers = len({placement.ring.slots[slot] for slot in placement.under_way}) or 1
         self._taken_back = placement.taken_back(me)
         self._inheriting.on_placement(placement, self._replica.doubted)
-        # Nothing proves that the inherited partitions are complete here.
+        # Inherited partitions came without a transfer, so their data may be incomplete.
         self._replica.doubted |= self._inheriting.partitions
         for transfer in list(self._transfers.values()):
             if (
@@ -318,7 +310,7 @@ class Handover:
     def on_tick(
         self, now_ms: int, unreachable: frozenset[bytes], is_quiet: bool = False
     ) -> list[Out]:
-        """Do what is due. `is_quiet`: there were no requests for data since the last tick."""
+        """Advance all slot transfers. `is_quiet` means no reads or writes since the last tick."""
         self._now_ms, self._unreachable = now_ms, unreachable
         self._allowance.on_tick(now_ms, 1.0 if is_quiet else TRANSFER_SHARE / self._givers)
         if self.is_idle:
@@ -332,7 +324,7 @@ class Handover:
         return out + self._advance()
 
     def on_wake(self, now_ms: int) -> list[Out]:
-        self._is_resting, self._now_ms = False, max(self._now_ms, now_ms)
+        self._is_paused, self._now_ms = False, max(self._now_ms, now_ms)
         self._allowance.on_tick(self._now_ms)
         out: list[Out] = []
         for transfer in self._transfers.values():
@@ -353,7 +345,7 @@ class Handover:
         return out + self._advance()
 
     def on_published(self, is_durable: bool) -> list[Out]:
-        """Handle the end of a Publish: it is durable, or it failed and nothing has changed."""
+        """Handle the result of storing new slot owners. If it failed, the transfers start over."""
         published, self._publishing = self._publishing, {}
         receivers: dict[bytes, None] = {}
         for transfer in [self._transfers[slot] for slot in published if slot in self._transfers]:
@@ -383,24 +375,24 @@ class Handover:
             "bytes": self._bytes + sum(transfer.sync.bytes_moved for transfer in transfers),
         }
 
-    # ---- which slots, and when
+    # ---- scheduling of transfers
 
     def _advance(self) -> list[Out]:
         self._open_failed()
         out: list[Out] = []
         if not any(transfer.is_copying for transfer in self._transfers.values()):
             out += self._offer_next()
-        return [*out, *self._close_ready(), *self._due_to_publish(), *self._rest()]
+        return [*out, *self._close_ready(), *self._due_to_publish(), *self._schedule_wake()]
 
-    def _rest(self) -> list[Out]:
-        """Ask for a Wake within the tick, so that pages are spread out and not sent in a row."""
-        rests = [
+    def _schedule_wake(self) -> list[Out]:
+        """Set a timer for the end of the throttling pause, so that pages are evenly spaced."""
+        pauses_ms = [
             transfer.sync.rest_ms for transfer in self._transfers.values() if transfer.is_copying
         ]
-        if self._is_resting or not any(rests):
+        if self._is_paused or not any(pauses_ms):
             return []
-        self._is_resting = True
-        return [Wake(max(rests))]
+        self._is_paused = True
+        return [Wake(max(pauses_ms))]
 
     def _open_failed(self) -> None:
         for transfer in list(self._transfers.values()):
@@ -424,7 +416,7 @@ class Handover:
         return []
 
     def _may_offer(self, slot: int, request: TransferRequest) -> bool:
-        """Keep incomplete copies here: the receiver's would count at once (rule proven-copies)."""
+        # Never give away a doubted partition: the receiver would treat it as complete.
         is_doubted = slot // self._copies in self._replica.doubted
         is_whole = slot not in self._inheriting.slots and not is_doubted
         is_due = self._retry_at_ms.get(slot, 0) <= self._now_ms
@@ -432,14 +424,14 @@ class Handover:
 
     def _close_ready(self) -> list[Out]:
         ready = [transfer for transfer in self._transfers.values() if transfer.step is Step.READY]
-        if not ready or not self._is_enough(ready):
+        if not ready or not self._is_batch_due(ready):
             return []
         out = [effect for transfer in ready for effect in transfer.close(self._now_ms)]
         self._update_closed()
         return [*out]
 
-    def _is_enough(self, ready: list[SlotTransfer]) -> bool:
-        """True if no other slot will be ready soon, or if too much is written while these wait."""
+    def _is_batch_due(self, ready: list[SlotTransfer]) -> bool:
+        """Return whether to complete the `ready` transfers now instead of waiting for more."""
         is_last = not any(transfer.is_copying for transfer in self._transfers.values())
         if is_last or len(ready) >= AT_ONCE or any(transfer.is_hurried for transfer in ready):
             return True
@@ -453,7 +445,7 @@ class Handover:
             self._acceptor.closed = self.closed
 
     def _end_transfer(self, transfer: SlotTransfer) -> None:
-        """Drop a transfer that is done or begins anew. Replies to its requests are ignored."""
+        """Discard a finished or aborted transfer. Late replies to its requests are ignored."""
         del self._transfers[transfer.slot]
         if transfer.votes is not None:
             transfer.votes.end()
@@ -479,7 +471,7 @@ class Handover:
         return [Publish(slots, frozenset(slot // self._copies for slot in due))]
 
     def _sealed(self) -> list[SlotTransfer]:
-        """Return the sealed transfers once all closed ones are sealed, or one has waited long."""
+        """Return the transfers to publish now, or [] to wait for the rest of their batch."""
         closed = [transfer for transfer in self._transfers.values() if transfer.is_closed]
         sealed = [transfer for transfer in closed if transfer.step is Step.SEALED]
         waits = any(transfer.step not in SETTLED for transfer in closed)

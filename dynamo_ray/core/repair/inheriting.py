@@ -1,20 +1,17 @@
-"""Slots that a node owns because it replaced another one, until all other owners know that.
+"""Takeover of the slots of a replaced node, which happens without a transfer.
 
-    inherited ─► the other owners learn that the old node has ended ─► all know: publish
-              ─► they learn that the slot is published ─► all know: it is open, and may be rebuilt
+Another node may also believe that it owns such a slot: one that got the slot just before the old
+node died, or a second replacement. Each claimant publishes its own slot entry, and the greater
+entry wins. So the new node proceeds in two steps (rule sealed-handover):
 
-A node that replaces another one has its slots without a transfer. A third node may be their owner
-in its own view, too: one to which the dead node gave a slot before any other member learnt of it,
-or a second replacement, if two were named. Each of them publishes a Slot of its own, and the
-greater one wins (membership/membership.py). So until every other owner of the partition knows this
-node's Slot, this node takes no writes and does not count for reads. What the others acknowledged
-under a lower Slot they still hold, and this node copies it when it rebuilds. After that they refuse
-requests under a lower Slot.
+    1. It waits until the partition's other owners know about the replacement, and then publishes
+       its entry. If one of them knows that the slot was given away, there is nothing to inherit.
+    2. It waits until the other owners have its entry, and so refuse requests based on older ones.
 
-The first step only avoids useless work: if another owner knows that the slot was given away, there
-is nothing to inherit. repair/handover.py publishes the slots. Nothing records that a slot is open:
-a partition that is not doubted any more was open when it was rebuilt (repair/rebuild.py). Rule
-sealed-handover.
+Until then the node refuses writes to the partition and does not count for reads. Afterwards it
+rebuilds the partition from the other owners (repair/rebuild.py), which still hold every write that
+they acknowledged. The progress is not stored: a partition that is no longer doubted has evidently
+passed both steps.
 """
 
 from __future__ import annotations
@@ -36,11 +33,11 @@ class Inheriting:
         self._aware: dict[tuple[int, Slot, bool], set[bytes]] = {}
         self._unclaimed: frozenset[int] = frozenset()
         self.slots: dict[int, Slot] = {}
-        """Inherited slots that not all other owners know, whether they are published or not."""
+        """The inherited slots whose new entry some other owner has not seen yet."""
 
     @property
     def partitions(self) -> frozenset[int]:
-        """The partitions whose copies here do not count yet."""
+        """The partitions whose ownership by this node is not yet confirmed by the other owners."""
         return frozenset(slot // self._copies for slot in self.slots) | self._unclaimed
 
     def on_placement(self, placement: Placement, doubted: frozenset[int]) -> None:
@@ -71,7 +68,7 @@ class Inheriting:
         self._open()
 
     def exchanges_due(self, unreachable: frozenset[bytes]) -> list[Exchange]:
-        """Exchange views again until all other owners know these slots (rule level-triggered)."""
+        """Return a view exchange with each reachable owner that has yet to confirm a takeover."""
         unaware: set[bytes] = set().union(*map(self._unaware, self.slots))
         return [Exchange(node) for node in sorted(unaware - unreachable)]
 

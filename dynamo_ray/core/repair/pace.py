@@ -1,15 +1,13 @@
 """Limits on background work, so that it yields to requests (rule background-budget, Dynamo §6.5).
 
-Work that can wait is done in slices, with a rest after each. The rest is long enough for three
-limits at once: a number of bytes per second on average; a quarter of the time on a core (and in the
-interpreter, which runs one thread at a time); half of the time for the disk or for waiting for a
-core. So on a busy machine, where a slice takes long, the rest is long, too.
+Local background work runs in slices with a pause after each. The pause is long enough to keep the
+work below a byte rate, a quarter of one core, and half of the elapsed time. So on a busy machine,
+where slices take longer, the pauses are longer too.
 
-Requests to other nodes have an allowance instead: a number of bytes per second, and a share of the
-time for which replies may take. If either node is busy, replies take long, and fewer requests are
-sent. All transfers of a cluster share the time of one node, and each reply is followed by its rest:
-pages without a pause between them would delay every other request. While there are no other
-requests, each transfer may use all of the time.
+Requests to other nodes are throttled by an `Allowance`, which limits both bytes per second and the
+fraction of time spent waiting for replies. If either node is busy, replies are slow, so fewer
+requests are sent. All slot transfers in a cluster share one time budget, except that a node without
+client traffic may transfer at full speed.
 """
 
 from __future__ import annotations
@@ -22,21 +20,21 @@ BYTES_A_SECOND = 32 * MIB
 RESTS_OF_A_CORE = 3.0
 LONGEST_S = 1.0
 REPAIR_SHARE = 0.25
-TRANSFER_SHARE = 1.0  # for all that give slots away at the same time
+TRANSFER_SHARE = 1.0  # divided among all nodes that are giving slots away
 NEVER = -(1 << 62)
 
 
 def rest_s(took_s: float, on_core_s: float, size: int) -> float:
-    """Return the rest after a slice that took `took_s`, of which `on_core_s` on a core."""
+    """Return the seconds to pause after a slice of work, given its duration, CPU time and size."""
     rest = max(took_s, RESTS_OF_A_CORE * on_core_s, size / BYTES_A_SECOND - took_s)
     return min(LONGEST_S, rest)
 
 
 class Allowance:
-    """The bytes and the time that a state machine's requests may use now. It grows with time.
+    """A rate limiter for background requests, which limits both bytes per second and time.
 
-    Up to `saved_ms` of unused time may be used later at once, for state machines that send only at
-    ticks. With 0, each reply is followed by its rest.
+    `share` is the fraction of time that may be spent waiting for replies. Up to `saved_ms` of
+    unused time can be saved for a later burst. If `saved_ms` is 0, nothing is saved up.
     """
 
     def __init__(self, bytes_a_second: int, share: float, saved_ms: int = 1000) -> None:
@@ -48,7 +46,7 @@ class Allowance:
         self._now_ms = NEVER
 
     def on_tick(self, now_ms: int, share: float | None = None) -> None:
-        """Add the allowance since the last call. `now_ms` only rises; `share` is the new share."""
+        """Refill the budget up to the monotonic time `now_ms`, and set a new `share` if given."""
         passed_s = min(1.0, (now_ms - self._now_ms) / 1000)
         self._bytes = min(self._bytes_a_second, self._bytes + self._bytes_a_second * passed_s)
         self._now_ms = now_ms
@@ -58,7 +56,7 @@ class Allowance:
             self._share = share
 
     def spend(self, size: int, took_ms: int = 0) -> None:
-        """Subtract bytes that were moved, and the time that the latest reply took."""
+        """Charge `size` bytes and `took_ms` of waiting for a reply against the budget."""
         self._bytes -= size
         if took_ms:
             took = min(took_ms, LONGEST_S * 1000)
@@ -66,11 +64,11 @@ class Allowance:
             self._free_ms = began_ms + took / self._share
 
     def is_enough(self, is_waited_for: bool) -> bool:
-        """True if another request may be sent. If `is_waited_for`, the limit on time is off."""
+        """Return whether a request may be sent now. `is_waited_for` lifts the time limit."""
         return self._bytes > 0 and (is_waited_for or self._free_ms <= self._now_ms)
 
     @property
     def rest_ms(self) -> int:
-        """Time until the next request may be sent, if nothing else is spent."""
+        """The milliseconds until the budget allows the next request."""
         bytes_ms = -self._bytes * 1000 / self._bytes_a_second
         return max(1, ceil(max(self._free_ms - self._now_ms, bytes_ms)))

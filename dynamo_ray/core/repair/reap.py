@@ -1,22 +1,20 @@
-"""Removal of dead keys and of unused clock entries, once all members agree.
+"""Garbage collection of tombstones, expired keys and unused clock entries.
 
-    tick ─► look at a few keys ─► expired for an hour? purge
-                └ dead, or a clock with writers of no version, for longer than the grace time
-                      └► Confirm to every member ─ all owners hold exactly it, no other node does ─►
-                           wait until no older message can be in flight
-                             └► Confirm to every member ─ no change ─► Reap to the owners
+Each node scans a few keys per tick and purges values that expired long ago. The first owner of a
+partition also collects keys that have been dead for the grace period, and removes them as follows:
 
-The first owner of a partition does this. A tombstone may go only when no older copy can come back
-(rule joint-removal): all owners hold exactly this state, fsynced, and no other member holds the
-key for them. Every member must reply, so nothing is removed while one is away. The two Confirms
-are at least the lifetime of a message apart, so a message from before the first reply cannot
-arrive after the last one. So safety does not depend on wall clocks. Each owner removes only what
-has not changed since. If a Reap reaches only some owners, the others give the tombstone back to
-them, and it is removed later.
+    1. It asks all storage nodes to confirm that every owner has fsynced exactly this state and that
+       no other node holds the key (`Confirm`).
+    2. It waits for the maximum lifetime of a message, so that no older copy is still in flight.
+    3. It repeats the confirmation, and then tells the owners to remove the key (`Reap`).
 
-Clock entries of writers without a version are removed by the same exchange (rule bounded-clocks).
-The writer may be alive: a node that finds no entry of its own in a key's clock begins a new life
-(rule new-lives), so no dot is used twice.
+So safety does not depend on wall time, and nothing is removed while any node is unreachable (rule
+joint-removal). An owner skips keys that have changed since the confirmation. If only some owners
+remove a tombstone, anti-entropy restores it and it is removed again later.
+
+The same protocol removes clock entries of writers that have no version left (rule bounded-clocks).
+This is safe even if the writer is still running, because a node that finds no entry of its own in a
+key's clock switches to a new writer id (rule new-lives).
 """
 
 from __future__ import annotations
@@ -37,20 +35,20 @@ from dynamo_ray.core.versions.version import decode, digest, hide_expired
 KEYS_A_SLICE = 50
 KEYS_A_BATCH = 200
 KEYS_A_TICK = range(10, 501)  # minimum and maximum
-ROUNDS = 10  # passes over all keys in the time after which something may be removed
-EFFORT_A_TICK = 1024 * 1024  # bytes to decode and to hash: some milliseconds
-EFFORT_A_KEY = 2000  # for decoding any state
+ROUNDS = 10  # full scans per purge time or grace period, whichever is shorter
+EFFORT_A_TICK = 1024 * 1024  # bytes decoded and hashed per tick, which takes a few milliseconds
+EFFORT_A_KEY = 2000  # fixed cost of decoding a state, in the same unit
 BATCHES = 64
 
 
 @dataclass(slots=True)
 class Batch:
-    """Keys that may be removed. `due_ms` None: one message lifetime after the next tick."""
+    """Keys of one partition that are candidates for removal, with the digests of their states."""
 
     partition: int
     keys: list[bytes]
     digests: list[bytes]
-    due_ms: int | None = 0
+    due_ms: int | None = 0  # when to send the next Confirm; if None, the next tick sets it
     is_confirmed: bool = False
 
 
@@ -77,7 +75,7 @@ class Reaper:
         self._reaping: set[bytes] = set()
 
     def on_ring(self, ring: Ring) -> None:
-        """Take over a new ring. Its members must agree, so earlier replies do not count."""
+        """Switch to a new ring and discard all confirmations, since they came from the old one."""
         self._ring = ring
         self._members = [member.node for member in ring.members]
         self._candidates.clear()
@@ -90,7 +88,7 @@ class Reaper:
         return bool(self._reaping)
 
     def on_tick(self, now_ms: int, wall_ms: int, unreachable: frozenset[bytes]) -> list[Effect]:
-        """Look at a few keys and continue with one batch. `now_ms` is a monotonic clock."""
+        """Scan a few keys for garbage, and ask for confirmation of the next batch that is due."""
         effects = self._scan(wall_ms)
         if not self._candidates and self._request is None and not self._candidate_keys:
             return effects
@@ -126,13 +124,13 @@ class Reaper:
         return []
 
     def on_refused(self, request: Confirm) -> None:
-        """Handle a Confirm without a reply: drop the batch, whose keys may then be found again."""
+        """Drop the batch whose Confirm request failed. A later scan will find its keys again."""
         if request is self._request:
             self._request = None
             self._forget(self._confirming)
 
     def on_reaped(self, node: bytes) -> None:
-        """Note the end of a Reap at one owner. What it kept, it gives back to others later."""
+        """Record that the Reap request to `node` has finished, successfully or not."""
         self._reaping.discard(node)
 
     # ---- finding keys
@@ -152,7 +150,7 @@ class Reaper:
     def _scan(self, wall_ms: int) -> list[Effect]:
         effects: list[Effect] = []
         effort = 0
-        # A slice may exceed the number for one tick; the next ticks then look at fewer keys.
+        # A slice may overshoot this tick's quota of keys. The excess is deducted from later ticks.
         self._due = min(self._due, 0) + self._keys_a_tick
         while self._due > 0 and effort < EFFORT_A_TICK:
             partition, keys = self._rest_of_slice or next(self._slices)
@@ -168,7 +166,7 @@ class Reaper:
     def _scan_keys(
         self, partition: int, keys: list[bytes], wall_ms: int, effort: int, effects: list[Effect]
     ) -> tuple[int, int]:
-        """Look at keys of a slice, at least one. Returns their number and the total effort."""
+        """Scan `keys` until the tick's budget is spent. Return (keys scanned, total effort)."""
         of = self._replica.maps[partition]
         leads = self._ring.owners(partition)[0] == self._replica.node
         purged: dict[bytes, bytes] = {}
@@ -195,7 +193,7 @@ class Reaper:
         return done, effort
 
     def _close_batch(self, following: int) -> None:
-        """Let the batch be confirmed, and begin one for the partition `following`."""
+        """Queue the current batch for confirmation, and start one for partition `following`."""
         if self._batch.keys and len(self._candidates) < BATCHES:
             self._candidates.append(self._batch)
             self._candidate_keys.update(self._batch.keys)
@@ -224,12 +222,12 @@ class Reaper:
         return Batch(self._confirming.partition, keys, digests, None, True)
 
     def _reap(self, batch: Batch) -> list[Effect]:
-        """Ask all owners to remove what two checks confirmed and what has not changed since."""
+        """Send all owners a Reap for the keys in `batch` that are unchanged since confirmation."""
         of = self._replica.maps[batch.partition]
         unchanged = Batch(batch.partition, [], [])
         writers: list[bytes | None] = []
         for key, confirmed in zip(batch.keys, batch.digests, strict=True):
-            # Take what to remove from the state that was confirmed, not from a newer one.
+            # Only the confirmed state may determine what is removed, never a newer one.
             if key in of and digest(of[key]) == confirmed:
                 held = decode(of[key])
                 unchanged.keys.append(key)

@@ -1,25 +1,18 @@
-"""Recovery of complete partitions on a node that cannot prove that its log is complete.
+"""Rebuilding of doubted partitions from the other owners (rule proven-copies).
 
-    doubted ─► RequestCopy, page by page ─► MergeHere ─► the next owner ─► enough owners?
-                  │ refused, silent, undone: the next owner;       └─► all fsynced ─► MarkComplete
-                  └─ no owner is left: again after a pause
+A node may lose acknowledged writes through a power loss (below durability `synced`), a failed
+fsync, or a damaged or lost disk. Its copies then do not count towards R. For each doubted partition
+it fetches the other owners' data page by page, merges and fsyncs it, and records the partition as
+complete. It needs the data of either:
 
-After a power loss below `synced`, a failed fsync, damage or a lost disk, a node may have lost
-writes that it acknowledged. So its copies do not count towards R. For each doubted partition the
-node merges what the other owners hold. Either of these is enough:
+    N - W + 1 other owners whose copies are complete. At least one of them has every write that
+        W owners acknowledged.
+    All other owners, even if their copies are doubted. A write that none of them has is lost
+        anyway. This lets a cluster recover when all nodes lose power, once all of them are back.
 
-    N - W + 1 other owners that hold the partition complete. A write that W owners acknowledged,
-        this one among them, is at one of those at least.
-    All other owners, in whatever state. A write that none of them holds cannot be recovered. So a
-        cluster whose owners are all in doubt, as after a power loss of all, recovers by itself, but
-        not before all of them are there.
-
-An owner that is in doubt itself proves nothing by what it lacks: it may have lost the same write.
-It is compared again later, when it may be complete. Stand-ins deliver what they hold by themselves.
-Silence proves nothing, and no partition is given up: each tick does what the current state requires
-(rule level-triggered). A few partitions are compared at a time, each with one page in flight. While
-others request data from this node it is only one, because pages that arrive together delay them
-(rule background-budget). Rule proven-copies.
+Owners that are unreachable or doubted are retried after a pause, for as long as it takes (rule
+level-triggered). A few partitions are rebuilt at a time, or only one while the node is serving
+client requests (rule background-budget).
 """
 
 from __future__ import annotations
@@ -35,13 +28,13 @@ from dynamo_ray.core.values import value
 AT_ONCE = 8
 BESIDE_CLIENTS = 1
 PAUSE_S = 1.0
-# Stands for a partition in an empty merge, whose end proves that all earlier ones are fsynced.
+# Dummy partition of an empty durable merge, which completes once all earlier merges are fsynced.
 FSYNC_PROBE = -1
 
 
 @value
 class RequestCopy:
-    """Effect: request a page. A former owner must refuse, as it proves nothing (rule same-ring)."""
+    """Effect: request a page of a partition from `node`, which refuses if its epoch differs."""
 
     node: bytes
     message: Copy
@@ -50,7 +43,7 @@ class RequestCopy:
 
 @value
 class MergeHere:
-    """Effect: merge this here like a message that was received. The result goes to `on_merged`."""
+    """Effect: apply `message` to this node's own data, then call `Rebuild.on_merged`."""
 
     partition: int
     message: Merge
@@ -67,12 +60,12 @@ Out = RequestCopy | MergeHere | MarkComplete
 
 
 class _Comparison:
-    """Progress with one partition: the owners that were merged whole, and the present request."""
+    """The progress of rebuilding one partition: the owners copied so far and the current page."""
 
     __slots__ = ("after", "complete", "is_last", "merged", "node", "tried", "until")
 
     def __init__(self) -> None:
-        self.merged: dict[bytes, bool] = {}  # owner -> whether it held the partition complete
+        self.merged: dict[bytes, bool] = {}  # owner -> whether its copy was complete
         self.tried: set[bytes] = set()
         self.until = 0.0
         self.node = b""
@@ -110,7 +103,7 @@ class Rebuild:
         now: float,
         is_quiet: bool = True,
     ) -> list[Out]:
-        """Do what is due. `now` is a monotonic clock; `is_quiet`: no requests for data come in."""
+        """Advance the rebuild of doubted partitions. `is_quiet` means no recent client traffic."""
         self._now, self._unreachable = now, unreachable
         self._at_once = AT_ONCE if is_quiet else BESIDE_CLIENTS
         due = [p for p in sorted(doubted & owned) if self._is_due(p)]
@@ -124,7 +117,7 @@ class Rebuild:
         return out
 
     def on_ring(self, ring: Ring) -> None:
-        """Take over a new ring. Partitions with other owners are compared from the start."""
+        """Switch to a new ring, and restart the rebuild of partitions whose owners changed."""
         before, self._ring = self._ring, ring
         for partition, current in list(self._comparisons.items()):
             if before.owners(partition) != ring.owners(partition):
@@ -152,7 +145,7 @@ class Rebuild:
         return self._continue(request.partition, current) if current is not None else []
 
     def on_merged(self, partition: int, is_merged: bool) -> list[Out]:
-        """Handle the end of a merge: it is as durable as the level requires, or was undone."""
+        """Continue after a page was merged locally, or was rolled back if `is_merged` is false."""
         if partition == FSYNC_PROBE:
             return self._on_fsynced(is_merged)
         current = self._comparisons.get(partition)
@@ -165,7 +158,7 @@ class Rebuild:
         return self._continue(partition, current)
 
     def on_marked(self) -> None:
-        """Handle the end of a MarkComplete. What is doubted then is tried again later."""
+        """Finish a MarkComplete effect. Partitions that are still doubted are rebuilt again."""
         for partition in self._marking:
             self._comparisons.pop(partition, None)
         self._marking = frozenset()

@@ -1,19 +1,15 @@
-"""Takeover of slots from other nodes, and removal of copies that a node does not own.
+"""The receiver's side of a slot transfer, and the cleanup of partitions that a node does not own.
 
-    Offer ─► a session, while it runs        Seal ─► Grant: stored durably ─► fsynced ─► Sealed
+The giver's `Offer` opens a session. Its `Seal` declares that all data has been sent. The receiver
+then fsyncs the data and durably promises to keep it (a *grant*), even across restarts, until the
+slot reaches the promised generation. Until then it accepts no other slot of that partition. A
+`Seal` carries the session's token, so a receiver that has restarted since the offer refuses it
+(rule sealed-handover).
 
-A Seal says that everything the giver holds is here. The receiver must then keep it until the slot
-has changed hands or the move has failed, even if the process restarts in between. So a `granted`
-partition is neither removed nor promised to another giver before its slot has the promised
-generation. A Seal names the session of its Offer, so that no run promises what an earlier one held.
-
-Copies of partitions that a node does not own are removed, a few at every tick. If the node gave the
-partition away, the receiver has sealed copies, so these are deleted. Otherwise no node is known to
-have them: a transfer failed, or another node got the slot without a transfer. Such copies get hints
-for the owners, and are deleted once the owners have them (rule durable-release). A node that was
-removed or replaced deletes nothing; its data stays aside (rule single-writer).
-
-Rules new-lives and sealed-handover.
+Copies in partitions that the node does not own are cleaned up a few per tick. If the node gave the
+partition away, they are simply deleted. Otherwise, for example after a failed transfer, they may be
+the only copies, so they get hints and are deleted once the owners have them (rule durable-release).
+A node that was removed or replaced deletes nothing (rule single-writer).
 """
 
 from __future__ import annotations
@@ -33,20 +29,20 @@ from dynamo_ray.core.values import value
 KEYS_A_TICK = 200
 PARTITIONS_A_TICK = 64
 SESSION_MS = 60_000
-OWNED = Refused(Code.BAD_REQUEST, "this node already owns a slot of the partition")
+OWNED = Refused(Code.BAD_REQUEST, "this node already owns the partition; choose another receiver")
 PROMISED = Refused(
-    Code.NOT_READY, "this node is taking another slot of the partition; try again later"
+    Code.NOT_READY, "this node is already receiving another slot of the partition; try again later"
 )
-FORGOTTEN = Refused(Code.NOT_READY, "this node does not know the offer; offer the slot again")
-NOT_BEGUN = Refused(Code.NOT_READY, "this node has no incarnation yet; offer the slot again later")
-UNABLE = Refused(Code.READ_ONLY, "this node cannot write its promise to disk; try again later")
+FORGOTTEN = Refused(Code.NOT_READY, "this node has no record of the slot transfer; start it again")
+NOT_BEGUN = Refused(Code.NOT_READY, "this node cannot write to its log yet; offer the slot later")
+UNABLE = Refused(Code.READ_ONLY, "this node could not save the slot transfer to disk; retry later")
 
 
 @value
 class Grant:
-    """Effect: store durably that this slot's copies are complete, then call `on_granted`.
+    """Effect: durably record the promise to keep a received slot, then call `on_granted`.
 
-    Skip that if the grant is no longer valid (`Receiver.stands`) once all copies are in the log.
+    Wait until the slot's data is in the log, and skip the write if `Receiver.stands` is then false.
     """
 
     to: Any
@@ -57,7 +53,7 @@ class Grant:
 
 @dataclass(slots=True)
 class Session:
-    """An accepted Offer. It ends when its giver has not been active for a while."""
+    """An incoming slot transfer. It expires if the giver is inactive for `SESSION_MS`."""
 
     slot: int
     generation: int
@@ -66,11 +62,11 @@ class Session:
 
 
 class Receiver:
-    """Takes over slots. `granted`: what earlier runs promised, partition -> (slot, generation)."""
+    """The state machine that accepts slots from other nodes and cleans up unowned copies."""
 
     def __init__(self, replica: Replica, granted: Mapping[int, tuple[int, int]]) -> None:
         self._replica = replica
-        self._granted = dict(granted)
+        self._granted = dict(granted)  # partition -> (slot, generation) promised to a giver
         self._sessions: dict[int, Session] = {}
         self._placement: Placement | None = None
         self._tokens = 0
@@ -78,10 +74,10 @@ class Receiver:
         self._keys = self._walk()
 
     def on_placement(self, placement: Placement) -> None:
-        """Handle a new placement. Promises for slots that have changed hands are fulfilled.
+        """Drop the sessions and promises for slots whose transfer is over in the new placement.
 
-        A promise for a slot that this node inherited is void: the giver may have taken more writes
-        after the Seal. So the node copies that partition from the other owners.
+        A promise is also dropped if this node inherited the partition instead, because the giver
+        may have accepted more writes since. The partition is then rebuilt from the other owners.
         """
         self._placement, view = placement, placement.view
         if self._granted:
@@ -99,21 +95,21 @@ class Receiver:
         return frozenset(self._granted)
 
     def stands(self, grant: Grant) -> bool:
-        """False if the slot came in another way while the promise was being written to disk."""
+        """Return whether the promise in `grant` is still valid. A new placement can void it."""
         return self._granted.get(grant.partition) == (grant.slot, grant.generation)
 
     def expects(self, partition: int) -> bool:
-        """True unless copies of the partition may be deleted here once they have no hint."""
+        """Return whether this node must keep its copies of `partition` even without hints."""
         return not self._may_remove(partition)
 
     def on_activity(self, partition: int, now_ms: int) -> None:
-        """Note that the partition is being worked on, which keeps its session open."""
+        """Keep the incoming transfer of `partition`, if there is one, from expiring."""
         session = self._sessions.get(partition)
         if session is not None:
             session.active_ms = now_ms
 
     def offered(self, partition: int, token: bytes) -> tuple[int, int] | None:
-        """Return slot and generation of the offer with this token; None if it is not valid now."""
+        """Return (slot, generation) of the incoming transfer with `token`, or None if invalid."""
         session = self._sessions.get(partition)
         if session is None or session.token != token or partition in self._replica.owned:
             return None
@@ -140,7 +136,7 @@ class Receiver:
         return [Grant(to, message.partition, message.slot, message.generation)]
 
     def on_granted(self, grant: Grant, is_durable: bool) -> list[Effect | Grant]:
-        """Reply to the giver once the promise and all copies are fsynced (rule durable-release)."""
+        """Confirm the transfer to the giver after an fsync, or refuse it if the grant failed."""
         if not self.stands(grant):
             return [Reply(grant.to, FORGOTTEN)]
         if not is_durable:
@@ -149,7 +145,7 @@ class Receiver:
         return [Reply(grant.to, Sealed(), self._replica.queue.last, durable=True)]
 
     def on_tick(self, now_ms: int) -> list[Effect]:
-        """Delete unneeded copies, or keep them with hints for the owners (rule level-triggered)."""
+        """Clean up a few copies in unowned partitions, by deleting them or adding hints."""
         self._now_ms = now_ms
         changes = Changes()
         for _ in range(KEYS_A_TICK):
@@ -161,7 +157,7 @@ class Receiver:
 
     @property
     def strays(self) -> int:
-        """Number of partitions neither owned nor given away: the only known copies may be here."""
+        """The number of partitions with data here that this node neither owns nor gave away."""
         maps, owned = self._replica.maps, self._replica.owned
         held = (partition for partition, keys in enumerate(maps) if keys)
         return sum(one not in owned and not self._was_given_away(one) for one in held)
@@ -218,7 +214,7 @@ class Receiver:
             self._keep_for_owners(partition, key, state, changes)
 
     def _was_given_away(self, partition: int) -> bool:
-        """True if this node gave the partition away, unless the receiver was replaced since."""
+        # If the receiver has been replaced since, its copies may be lost.
         to, placement = self._replica.handed_over.get(partition), self._placement
         return to is not None and placement is not None and not placement.view.ends.get(to)
 

@@ -1,15 +1,11 @@
-"""Schedule of comparisons: which partition is compared with which other owner next (Dynamo §4.7).
+"""The anti-entropy schedule: which partition to compare with which owner next (Dynamo §4.7).
 
-    every tick, per other owner:   requested by a command?                   at once
-                                   failed a while ago?                       again
-                                   last compared before it was last away?    soon after it is back
-                                   last compared longer than repair_s ago?   now
+Of any two owners of a partition, the earlier one in the preference list *leads*: it starts a
+comparison every `repair_s`. When a peer has been unreachable, every node that noticed starts a
+comparison soon after the peer returns. Failed comparisons are retried after a pause, and those that
+an operator requests run first.
 
-Of two owners the one that comes first in the ring leads: it compares every `repair_s`. If one of
-them was away, each that noticed compares, so it does not matter which one was cut off. Only the
-start of each last successful comparison is kept. That is gone after a restart, and then all that
-this node leads is due. The partitions of each other owner are sorted by turn, so few of them are
-looked at to find the next one.
+The schedule is kept only in memory, so after a restart all comparisons that a node leads are due.
 """
 
 from __future__ import annotations
@@ -21,12 +17,12 @@ from typing import Any, NamedTuple
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.repair.pace import NEVER
 
-QUIET_S = 2.0  # from a node's return to its comparison; meanwhile it gets its hints
+QUIET_S = 2.0  # delay before comparing with a node that is back, so that it gets its hints first
 AGAIN_S = 10.0
 
 
 class ComparisonTask(NamedTuple):
-    """One partition to compare with one other owner. `demanded`: a command requested it."""
+    """A partition to compare with `node`. `demanded` is true if an operator requested it."""
 
     partition: int
     node: bytes
@@ -34,15 +30,15 @@ class ComparisonTask(NamedTuple):
     demanded: bool
 
 
-class _Other:
-    """The comparisons with one other owner: (partition, when it was last compared), in order."""
+class _Peer:
+    """The queues of comparisons with one peer, each ordered with the most overdue first."""
 
     __slots__ = ("again", "away_ms", "demanded", "follows", "leads", "reachable")
 
     def __init__(self, now_ms: int) -> None:
         self.leads: deque[tuple[int, int]] = deque()
         self.follows: deque[tuple[int, int]] = deque()
-        self.again: deque[tuple[int, int, bool]] = deque()  # partition, when, leads
+        self.again: deque[tuple[int, int, bool]] = deque()  # retries: partition, due time, leads
         self.demanded: dict[int, None] = {}
         self.away_ms = now_ms
         self.reachable = False
@@ -56,14 +52,14 @@ class _Other:
             self.demanded.pop(partition, None)
         return out
 
-    def in_order(self) -> _Other:
+    def in_order(self) -> _Peer:
         self.leads = deque(sorted(self.leads, key=_when))
         self.follows = deque(sorted(self.follows, key=_when))
         return self
 
 
 class Rounds:
-    """The schedule of one node. Times are its monotonic clock in ms."""
+    """One node's schedule of anti-entropy comparisons. Times are monotonic milliseconds."""
 
     def __init__(self, me: bytes, ring: Ring, repair_s: float) -> None:
         self._repair_ms = int(repair_s * 1000)
@@ -71,23 +67,22 @@ class Rounds:
         self._again_ms = int(min(AGAIN_S, repair_s / 10) * 1000)
         self._me = me
         self._ring: Ring | None = None
-        self._others: dict[bytes, _Other] = {}
+        self._others: dict[bytes, _Peer] = {}
         self._running: set[ComparisonTask] = set()
         self._now_ms = NEVER
         self.failed = 0
-        """The number of failed comparisons that a command had requested."""
+        """The number of operator-requested comparisons that have failed."""
         self.on_ring(ring)
 
     def on_ring(self, ring: Ring) -> None:
-        """Take over a new ring. A partition that two nodes still share keeps its turn.
+        """Update the schedule for a new ring, keeping the last comparison times that still apply.
 
-        A comparison in progress ends here; if a command demanded it, it is due again. Only
-        partitions that have changed are looked at: while a node joins, that is one at a time.
+        Comparisons in progress are abandoned and scheduled again.
         """
         before, self._ring = self._ring, ring
-        anew = {task.partition for task in self._running}
-        anew.update(at for other in self._others.values() for at, _, _ in other.again)
-        anew.update(
+        affected = {task.partition for task in self._running}
+        affected.update(at for other in self._others.values() for at, _, _ in other.again)
+        affected.update(
             at
             for at in range(ring.partitions)
             if before is None or before.owners(at) != ring.owners(at)
@@ -97,9 +92,9 @@ class Rounds:
         begun: dict[tuple[int, bytes], int] = {}
         for node, other in self._others.items():
             other.again.clear()
-            demanded.update((at, node) for at in anew & other.demanded.keys())
-            begun |= {(at, node): when for at, when in other.take_out(anew)}
-        for partition in sorted(anew):
+            demanded.update((at, node) for at in affected & other.demanded.keys())
+            begun |= {(at, node): when for at, when in other.take_out(affected)}
+        for partition in sorted(affected):
             self._place(partition, ring.owners(partition), begun, demanded)
         self._others = {
             node: other.in_order()
@@ -119,7 +114,7 @@ class Rounds:
             if mine in (place, len(owners)):
                 continue
             if node not in self._others:
-                self._others[node] = _Other(self._now_ms)
+                self._others[node] = _Peer(self._now_ms)
             other, leads = self._others[node], mine < place
             at = begun.get((partition, node), NEVER if leads else self._now_ms)
             (other.leads if leads else other.follows).append((partition, at))
@@ -128,17 +123,17 @@ class Rounds:
 
     @property
     def demanded(self) -> int:
-        """The number of comparisons that a command has requested and that have not begun yet."""
+        """The number of operator-requested comparisons that have not started yet."""
         return sum(len(other.demanded) for other in self._others.values())
 
     @property
     def is_waited_for(self) -> bool:
-        """True while a comparison that a command requested has not ended."""
+        """Whether an operator-requested comparison is queued or running."""
         queued = any(other.demanded for other in self._others.values())
         return queued or any(task.demanded for task in self._running)
 
     def status(self) -> dict[str, Any]:
-        """`round_s`: everything was compared within that time."""
+        """Return anti-entropy statistics. `round_s` is the age of the oldest comparison result."""
         oldest_ms = self.oldest_ms
         running = sum(task.demanded for task in self._running)
         return {
@@ -149,7 +144,10 @@ class Rounds:
 
     @property
     def oldest_ms(self) -> int:
-        """Since this time every comparison that this node leads has begun and succeeded once."""
+        """The start time of the least recent comparison that this node is responsible for.
+
+        It is `NEVER` if some comparison has not succeeded yet or is waiting for a retry.
+        """
         oldest = self._now_ms
         for other in self._others.values():
             if any(leads for _, _, leads in other.again):
@@ -171,20 +169,20 @@ class Rounds:
         self._now_ms = now_ms
 
     def on_demand(self, partitions: Iterable[int], unreachable: frozenset[bytes]) -> list[bytes]:
-        """Schedule these partitions at once, if this node leads. Returns owners that are away."""
+        """Schedule immediate comparisons of `partitions`. Return peers skipped as unreachable."""
         wanted = set(partitions)
-        away = []
+        skipped_nodes = []
         for node, other in self._others.items():
             led = [p for p, _ in other.leads] + [p for p, _, leads in other.again if leads]
             mine = sorted(wanted.intersection(led))
             if node not in unreachable:
                 other.demanded.update(dict.fromkeys(mine))
             elif mine:
-                away.append(node)
-        return away
+                skipped_nodes.append(node)
+        return skipped_nodes
 
     def next(self) -> ComparisonTask | None:
-        """Remove and return the turn that is due. `on_end` schedules it again."""
+        """Remove and return the next comparison that is due, or None if none is."""
         for node, other in self._others.items():
             if other.reachable and other.demanded:
                 partition = next(iter(other.demanded))
@@ -204,7 +202,7 @@ class Rounds:
         return task
 
     def on_end(self, task: ComparisonTask, began_ms: int, is_done: bool) -> None:
-        """Handle the end of a comparison. One that failed is tried again after a while."""
+        """Reschedule a finished comparison. If it failed, it is retried after a pause."""
         if task not in self._running:
             return  # the ring has changed, and `on_ring` has scheduled it again
         self._running.remove(task)
@@ -216,7 +214,7 @@ class Rounds:
         else:
             other.again.append((task.partition, self._now_ms + self._again_ms, task.leads))
 
-    def _due(self, other: _Other) -> tuple[int, bool] | None:
+    def _due(self, other: _Peer) -> tuple[int, bool] | None:
         if other.again and other.again[0][1] <= self._now_ms:
             partition, _, leads = other.again.popleft()
             return partition, leads

@@ -1,23 +1,20 @@
 """Anti-entropy: two owners compare their copies of a partition and exchange what differs.
 
-    Compare ─► same root? done          Enumerate ─► keys with digests, a page at a time
-       └► Descend ─► buckets ──────────────┘  └► per page: Fetch what they have ─► merge it here
-                                                           Merge what they lack ─► next page
+The initiating node compares Merkle roots (`Compare`), then the buckets of the branches that differ
+(`Descend`), then the key digests in the buckets that differ (`Enumerate`), page by page. For each
+page it fetches the peer's differing states and sends its own. Both sides merge, so it does not
+matter which copy is newer (rule one-merge). This is the only way to repair a copy that missed a
+write, got no hint and is never read.
 
-Only this finds a copy that missed a write, got no hint for it and is never read. Whole states are
-exchanged and merged on both sides (rule one-merge), so it does not matter which one is newer. No
-state is kept between messages: each one has what is held when it is sent. So only a message that is
-in flight already can bring back a removed key, and repair/reap.py waits until there is none.
+States are read at the moment they are sent and are never cached. So only a message that is already
+in flight can resurrect a removed key, and repair/reap.py waits for such messages to expire.
 
-There is one comparison at a time, with one message in flight. Pages are bounded (rule
-bounded-resources), and an allowance limits bytes and time (rule background-budget, repair/pace.py).
-What fails is tried again when it is due (rule level-triggered, repair/rounds.py). An owner that
-cannot prove that its copies are complete (rule proven-copies) takes part, and is compared again
-until it can; repair/rebuild.py makes them complete.
+A node runs one comparison at a time, with one request in flight and within a budget of bytes and
+time (rule background-budget). repair/rounds.py schedules comparisons and retries those that fail or
+that find the peer's partition doubted (rules level-triggered and proven-copies).
 
-A partition is copied to its new owner in the same way (repair/handover.py), but only in that
-direction. Keys that only the receiver holds are not fetched: for the last comparison the partition
-is closed here, so this node could not merge them.
+Slot transfers (repair/handover.py) use the same protocol, but only push. The giver blocks writes to
+the partition during the final comparison, so it could not merge fetched keys.
 """
 
 from __future__ import annotations
@@ -60,32 +57,32 @@ class Comparison:
     branches: list[int] = field(default_factory=list)
     buckets: list[int] = field(default_factory=list)
     after: bytes = b""
-    # Keys, with the size or the digest of the other node's state.
+    # Keys to fetch, with the size of the peer's state, and keys to send, with the peer's digest.
     pull: list[tuple[bytes, int]] = field(default_factory=list)
     push: list[tuple[bytes, bytes]] = field(default_factory=list)
 
 
 class Schedule(Protocol):
-    """Schedule of comparisons, which also learns how they ended."""
+    """Chooses the next comparison to run, and is notified when each one finishes."""
 
     @property
     def is_waited_for(self) -> bool:
-        """True if comparisons must not rest now: a command waits for one, or writes are blocked."""
+        """Whether to compare without pauses, because an operator or blocked writes are waiting."""
 
     def next(self) -> ComparisonTask | None: ...
 
     def on_end(self, task: ComparisonTask, began_ms: int, is_done: bool) -> None: ...
 
 
-PAGE_KEYS = 500  # some milliseconds of merging
+PAGE_KEYS = 500  # merging this many takes a few milliseconds
 PAGE_BYTES = 512 * 1024
 
 
 class Sync:
-    """State machine of one node's comparisons with other nodes, in the order of `schedule`.
+    """The state machine that runs a node's anti-entropy comparisons, as chosen by `schedule`.
 
-    While a command waits for a comparison, it may take all the time that it needs. If `push_only`,
-    this node sends what it holds and fetches nothing, and the other copy need not be complete.
+    `allowance` throttles its requests. If `push_only` is true, the node sends its states to the
+    peer but fetches none.
     """
 
     def __init__(
@@ -108,7 +105,7 @@ class Sync:
 
     @property
     def rest_ms(self) -> int:
-        """Time until the next request may be sent; 0 if a reply or a turn is awaited instead."""
+        """The milliseconds until throttling allows the next request, or 0 if not throttled."""
         is_free = self._request is None and self._current is not None
         may_send = self._allowance.is_enough(self._schedule.is_waited_for)
         return self._allowance.rest_ms if is_free and not may_send else 0
@@ -160,7 +157,7 @@ class Sync:
                 break
             partition = current.task.partition
             if partition in self._replica.doubted:
-                self._finish(current, False)  # repair/rebuild.py copies it
+                self._finish(current, False)  # repair/rebuild.py must restore it first
             elif current.pull:
                 return self._send(current.task.node, self._fetch(current))
             elif current.push:
@@ -208,7 +205,7 @@ class Sync:
         return Fetch(keys, [current.task.partition] * len(keys))
 
     def _merge(self, current: Comparison) -> Merge:
-        """Return a merge of the first keys to push. Unlogged ones go last (rule persist-first)."""
+        """Return a Merge with the next page of states to push, postponing any not yet logged."""
         held, queue = self._replica.maps[current.task.partition], self._replica.queue
         page = current.push[:PAGE_KEYS]
         is_logged = not queue.shown_at([key for key, _ in page])
@@ -250,7 +247,7 @@ class Sync:
         self._spend(len(reply.branches))
         current.is_compared, current.is_complete = True, reply.complete or self._push_only
         partition = current.task.partition
-        if reply.branches and not any(reply.branches):  # the other node holds nothing
+        if reply.branches and not any(reply.branches):  # the peer's partition is empty
             current.push = [(key, b"") for key in self._replica.maps[partition]]
         elif reply.branches:
             ours = self._replica.forest.branches(partition)
@@ -312,18 +309,16 @@ class Sync:
 
 
 def _is_still_hashing(request: Any, reply: Any) -> bool:
-    """True if the other node's tree is still being hashed, so that the next tick must try again."""
     is_refused = isinstance(reply, Refused) and reply.code == Code.NOT_READY
     return is_refused and isinstance(request, Compare)
 
 
 def _is_in(key: bytes, after: bytes, page: Enumerated) -> bool:
-    """True if the key is in the range that the page covers. The last page covers the rest."""
     return key > after and (page.last or key <= page.keys[-1])
 
 
 def _is_page(after: bytes, page: Enumerated) -> bool:
-    """True if the page follows on the last one; else a faulty peer could cause an endless loop."""
+    """Return whether `page` is well formed and advances past the key `after`."""
     columns = page.keys, page.digests, page.sizes
     follows = all(before < key for before, key in pairwise([after, *page.keys]))
     leads_on = page.last or len(page.keys) > 0
