@@ -1,1 +1,1 @@
-"""The data of a storage node: states by partition, hints, Merkle trees."""
+"""The in-memory data of a storage node: key states by partition, hints and Merkle trees."""

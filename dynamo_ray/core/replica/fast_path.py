@@ -1,8 +1,7 @@
-"""Results of the fast path in C (native/node.c) for a chunk of requests.
+"""Types for the results that the fast path in C (native/node.c) returns for a batch of requests.
 
-It takes mints, merges and fetches whose states are simple. Their results are the same as those of
-the state machine, byte for byte, side effects included. All other requests take the slow path
-through the state machine.
+The fast path handles mints, merges and fetches of states with one writer and one version. Its
+replies and side effects are identical to those of the state machine, which handles all the rest.
 """
 
 from __future__ import annotations
@@ -12,7 +11,7 @@ from typing import NamedTuple, Protocol
 
 
 class Changed(Protocol):
-    """The changes to the node's maps, column by column, as in Changes (replica/unpersisted.py)."""
+    """The changes that the fast path made to keys, as parallel sequences with one row each."""
 
     @property
     def partitions(self) -> Sequence[int]: ...
@@ -33,11 +32,11 @@ class Changed(Protocol):
 
 
 class FastResults(NamedTuple):
-    """The answers and changes of a chunk. Answers are frames, ready to be sent.
+    """The encoded replies and the changes that the fast path produced for a batch of requests.
 
-    `reads` are the answers to requests that changed nothing. `read_keys` has for each of them its
-    call, its end in `reads`, and the keys that it shows. `writes` are the other answers, which must
-    wait until the log has `changes`, and `write_calls` the calls that they answer.
+    `reads` holds the reply frames of requests that changed nothing. For each of those frames,
+    `read_keys` has (call id, end offset in `reads`, keys read). `writes` holds the other reply
+    frames, which must wait until `changes` is logged, and `write_calls` has their call ids.
     """
 
     reads: bytes

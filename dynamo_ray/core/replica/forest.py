@@ -1,17 +1,13 @@
-"""The Merkle trees of one node, and how they are kept up to date.
+"""The Merkle trees of one node, one per partition, which are updated lazily.
 
-    mint, merge, delete ─► mark (the message's keys) ─► sorted into stale buckets
-    a comparison needs a tree ─► a pass: find the keys of its stale buckets, hash those ─► ready
-    tick ─► renews the budget for hashing; passes in progress continue
+A write only records its keys. The recorded keys are processed a few thousand at a time, to flag
+their buckets as stale. Stale buckets are rehashed only when a comparison needs the tree, so a
+bucket that is written a hundred times between two comparisons is hashed once.
 
-Marking is cheap: a message's columns are kept, and sorted a few thousand keys at a time. Hashing
-waits until a comparison needs the tree, so a bucket that is written a hundred times between two
-comparisons is hashed once. There is no index from buckets to keys. Instead a pass goes through all
-keys of the partition, which is faster than hashing a thirtieth of them. A pass runs in slices, and
-a key that changes meanwhile makes its bucket stale again. A partition that was never compared, or
-is empty, has no tree and costs nothing.
-
-Rule background-budget.
+There is no index from buckets to keys. Rehashing scans all keys of the partition instead, which is
+faster than hashing a thirtieth of them. It runs in short slices within a budget per tick (rule
+background-budget), and a key that changes meanwhile makes its bucket stale again. A partition that
+is empty or was never compared has no tree.
 """
 
 from __future__ import annotations
@@ -23,7 +19,7 @@ from zlib import crc32
 from dynamo_ray.core.replica.merkle import BUCKETS, WIDTH, Tree, bucket_of, entry
 from dynamo_ray.core.versions.version import HASH_BYTES
 
-# Some microseconds each: a tenth of the event loop's time while trees are hashed.
+# A unit of effort takes a few microseconds. Hashing may use a tenth of the event loop's time.
 EFFORT_A_TICK = 10_000
 EFFORT_AT_ONCE = 3000  # so that hashing never blocks the event loop for over 5 ms
 EFFORT_A_KEY = 5  # for hashing a small state
@@ -38,7 +34,7 @@ Mark = tuple[Sequence[int], Sequence[bytes]]  # the partitions and keys that one
 
 
 class Hashing:
-    """Hashing in Python. The compiled module replaces it by a faster one with equal results."""
+    """The pure-Python hashing routines for Merkle trees. The C extension has faster ones."""
 
     look_at = LOOKS_A_SLICE
 
@@ -55,12 +51,15 @@ class Hashing:
     def find_stale(
         self, keys: Sequence[bytes], at: int, taken: bytearray
     ) -> tuple[Sequence[tuple[int, bytes]], int]:
-        """Return (bucket, key) of the next keys that are in `taken` buckets, and the effort."""
+        """Scan one slice of `keys`, from index `at`, for keys in the buckets flagged in `taken`.
+
+        Return the matching (bucket, key) pairs and the effort spent.
+        """
         buckets = [(bucket_of(key), key) for key in keys[at : at + self.look_at]]
         return [one for one in buckets if taken[one[0]]], EFFORT_A_SLICE
 
     def entries(self, of: dict[bytes, bytes], keys: list[bytes], at: int) -> tuple[bytes, int, int]:
-        """Return the digest's input for the next keys, where to continue, and the effort."""
+        """Return (bytes to hash for `keys[at]`, index of the next key, effort spent)."""
         key, state = keys[at], of.get(keys[at])
         if state is None:
             return b"", at + 1, 0
@@ -81,7 +80,7 @@ class Forest:
         self._ticks = 0
 
     def mark(self, partitions: Sequence[int], keys: Sequence[bytes]) -> None:
-        """Note changed keys. The columns are kept for a while and must not be modified."""
+        """Record that `keys` have changed. The caller must not modify the sequences later."""
         if self._trees:
             self._marks.append((partitions, keys))
             self._marked += len(keys)
@@ -97,7 +96,10 @@ class Forest:
             self._ready[partition] = self._ticks
 
     def is_ready(self, partition: int) -> bool:
-        """True if the tree covers all held at the first call; until then, call again later."""
+        """Continue rehashing the partition's tree, and return whether the rehash has finished.
+
+        A finished tree includes every write made before the rehash started.
+        """
         if self._ready.pop(partition, -READY_TICKS) + READY_TICKS > self._ticks:
             return True
         if partition not in self._passes:
@@ -114,7 +116,7 @@ class Forest:
         return self._advance(partition)
 
     def is_exact(self, partition: int) -> bool:
-        """Like `is_ready`, but the tree must cover everything that is held now."""
+        """Continue rehashing the partition's tree, and return whether it is fully up to date."""
         self._sort()
         self._ready.pop(partition, None)
         if not self.is_ready(partition):
@@ -123,18 +125,18 @@ class Forest:
         return partition not in self._passes and (tree is None or 1 not in tree.stale)
 
     def changed(self, partition: int) -> int:
-        """Estimate how many keys have changed since they were last hashed; rarely much too low."""
+        """Estimate how many keys of the partition have changed since it was last hashed."""
         self._sort()
         tree = self._trees.get(partition)
         return len(self._maps[partition]) if tree is None else tree.stale.count(1)
 
     def branches(self, partition: int) -> bytes:
-        """Return the digests of the branches as of the time when the tree was last ready."""
+        """Return the concatenated branch digests of the partition's tree, as last computed."""
         tree = self._trees.get(partition)
         return tree.branches if tree is not None else bytes(WIDTH)
 
     def buckets(self, partition: int, branch: int) -> bytes:
-        """Like `branches`, for the buckets of one branch."""
+        """Return the concatenated bucket digests of one branch, as last computed."""
         tree = self._trees.get(partition)
         return tree.buckets(branch) if tree is not None else bytes(WIDTH)
 

@@ -1,11 +1,10 @@
 """The hints of a stand-in, and their delivery to the owners (Dynamo §4.6, hinted handoff).
 
-A hint says that this node keeps its copy of a key for an owner. Copy and hint are one log record
-(rule copy-with-hint), so the hints of a key are in the record of its state. Delivery is
-level-triggered (rule level-triggered): every tick sends each owner that can be reached the oldest
-copies that are kept for it. A hint is deleted only when the owner has *fsynced* the state (rule
-durable-release) and the state that was sent is still the state held. If the state has changed, the
-next tick sends it again.
+A hint records that this node keeps its copy of a key for an owner. The copy and its hints are
+written in one log record (rule copy-with-hint). On every tick, each reachable owner is sent the
+oldest copies that are kept for it (rule level-triggered). A hint is deleted only after the owner
+has fsynced the copy (rule durable-release). If the key changed during the delivery, the hint stays
+and the next tick sends the key again.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ def owners_in(hints: bytes) -> list[bytes]:
 
 
 class Hints:
-    """The hints of one node: the owners for each key, and the keys for each owner, oldest first."""
+    """The hints of one node, indexed both by key and by owner."""
 
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
@@ -39,7 +38,7 @@ class Hints:
         return len(self.of_key)
 
     def of(self, key: bytes) -> bytes:
-        """Return the `hints` column of the key's record: its owners' node ids, concatenated."""
+        """Return the concatenated node ids of the owners for which `key` has a hint."""
         return self.of_key.get(key, b"")
 
     def count_for(self, owner: bytes) -> int:
@@ -52,7 +51,7 @@ class Hints:
         return sorted(owner for owner, keys in self._for_owner.items() if keys)
 
     def has_room(self, size: int) -> bool:
-        """False if the stand-in must refuse `size` more bytes (rule copy-with-hint)."""
+        """Return whether `size` more bytes of hinted copies fit within the limit."""
         return self._bytes + size <= self._bytes_max
 
     def add(self, owner: bytes, key: bytes, partition: int, size: int) -> None:
@@ -70,7 +69,7 @@ class Hints:
                     self.add(owner, key, partition, len(of[key]))
 
     def on_ring(self, ring: Ring, me: bytes, maps: list[dict[bytes, bytes]]) -> None:
-        """Replace hints for former owners by hints for the present ones (rule copy-with-hint)."""
+        """Redirect hints for nodes that no longer own a key to the key's current owners."""
         for owner in self.owners():
             for key, partition in list(self._for_owner[owner].items()):
                 owners = ring.owners(partition)
@@ -90,7 +89,7 @@ class Hints:
             self._bytes -= self._sizes.pop(key, 0)
 
     def restore(self, key: bytes, partition: int, owners: bytes, size: int) -> None:
-        """Reset the hints of `key` to `owners`, after a change of the key was undone."""
+        """Reset the hints of `key` to `owners`, to roll back a change of the key."""
         before = owners_in(owners)
         for owner in owners_in(self.of(key)):
             if owner not in before:
@@ -99,7 +98,7 @@ class Hints:
             self.add(owner, key, partition, size)
 
     def next_for(self, owner: bytes, most: int) -> list[tuple[bytes, int]]:
-        """Return the oldest (key, partition) pairs for an owner; none during a delivery to it."""
+        """Return the oldest hinted (key, partition) pairs for `owner`, or [] during a delivery."""
         if owner in self._in_flight:
             return []
         return list(islice(self._for_owner.get(owner, {}).items(), most))
@@ -107,10 +106,10 @@ class Hints:
     def delivery(
         self, owner: bytes, maps: list[dict[bytes, bytes]], bytes_most: int
     ) -> Merge | None:
-        """Return a message of limited size with the oldest copies kept for an owner.
+        """Return a Merge message with the oldest copies kept for `owner`, up to `bytes_most`.
 
-        None if there are none, or while a delivery is in progress. A hint whose copy is gone
-        (because an append was undone) is deleted.
+        Return None if there are no such copies or a delivery to `owner` is in progress. Hints whose
+        copy was rolled back are deleted along the way.
         """
         keys: list[bytes] = []
         partitions: list[int] = []

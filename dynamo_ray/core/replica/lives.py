@@ -1,11 +1,10 @@
-"""The next dot that a node mints for a key (rules fresh-ids and new-lives).
+"""Allocation of the next dot that a node mints for a key (rules fresh-ids and new-lives).
 
-A writer id is `node#incarnation.life`. Within a life the counters have no gap, so a node continues
-a life only if it has held the key since that life began. A new life begins if the key is not held,
-or if its state was deleted here (reaped, delivered to its owner, moved away) and came back from
-another node. Lives are numbered by a counter that only rises. Otherwise the number of a forgotten
-event would be used again, and a clock elsewhere that covers this number would make the new version
-disappear (the family of Riak's kv#679).
+A writer id is `node#incarnation.life`. A life is a period in which the node holds the key without
+interruption, and within a life the dot counters are consecutive. A new life starts if the node does
+not hold the key, or if it deleted the key and later got it back from another node. Life numbers are
+never reused. Otherwise the node could mint the same dot twice, and any clock that covers the first
+would make the second version disappear (compare Riak's bug kv#679).
 """
 
 from __future__ import annotations
@@ -18,26 +17,26 @@ from dynamo_ray.core.versions.version import clock_of
 
 
 class Lives:
-    """The lives of one incarnation of a node. Without an incarnation it cannot mint."""
+    """Allocates dots for the current incarnation of a node, and tracks the life of each key."""
 
     def __init__(self, node: bytes) -> None:
         self._node = node
         self.prefix = b""
         """The first bytes of every writer id of this incarnation: node and incarnation."""
         self.begun = False
-        # One number, in an array because the fast path increases it, too.
+        # The last life number. It is in an array so that the fast path can increment it too.
         self.last = array("Q", [0])
         self.ended: set[bytes] = set()
-        """The keys whose newest own life must not be resumed."""
+        """The keys for which the next mint must start a new life, although they are held."""
 
     def begin(self, incarnation: bytes) -> None:
-        """Start a new incarnation, never used before and fsynced (rule fresh-ids)."""
+        """Start minting under `incarnation`, which must be new and fsynced (rule fresh-ids)."""
         self.prefix, self.begun = self._node + incarnation, True
         self.last[0] = 0
         self.ended.clear()
 
     def end(self) -> None:
-        """End the incarnation after a failed append. Nothing may be minted until the next one."""
+        """Stop minting after a failed append, until a new incarnation begins."""
         self.prefix, self.begun = b"", False
 
     def next_dot(self, key: bytes, held: bytes | None) -> Dot:
@@ -51,7 +50,10 @@ class Lives:
         return self.last[0].to_bytes(LIFE_BYTES, "big")
 
     def watch(self, key: bytes, before: bytes | None, after: bytes) -> None:
-        """End a life of this node that a merge brought back; it made `after` from `before`."""
+        """Check whether changing a key from `before` to `after` brought back an old writer id.
+
+        If it brought back one of this node's own, the next mint for the key starts a new life.
+        """
         if not self.prefix or self.prefix not in clock_of(after):
             return
         mine = own_dot(before, self.prefix)
@@ -60,7 +62,8 @@ class Lives:
             self.ended.add(key)
 
     def on_minted(self, key: bytes, dot: Dot, after: bytes, with_context: bool) -> None:
-        """Record a minted dot. A context may have brought a newer own life, which has ended."""
+        """Record that `dot` was minted for `key`, which now has the state `after`."""
+        # The put's context may contain a later life of this node, which must not be resumed.
         newest = own_dot(after, self.prefix) if with_context else dot
         if newest is not None and newest.writer != dot.writer:
             self.ended.add(key)
@@ -68,5 +71,4 @@ class Lives:
             self.ended.discard(key)
 
     def forget(self, key: bytes) -> None:
-        """Forget a key that is no longer held. Its next mint begins a new life in any case."""
         self.ended.discard(key)

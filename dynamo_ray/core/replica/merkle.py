@@ -1,15 +1,13 @@
-"""The Merkle tree of a partition: equal roots mean equal keys with equal states (Dynamo §4.7).
+"""The Merkle tree of a partition, which anti-entropy uses to find differences (Dynamo §4.7).
 
-    root ─── 32 branches ─── 32 buckets each ─── the keys whose hash falls there
+The root has 32 branches, each branch has 32 buckets, and keys are assigned to buckets by hash. A
+bucket's digest covers its keys and the digests of their states. A branch's digest covers its
+buckets' digests, and the root covers the branches' digests. Empty buckets and branches have an
+all-zero digest. A tree takes 17 KB, regardless of the number of keys.
 
-A bucket's digest covers its keys in order, each with the digest of its state, in which a value
-counts by its hash, purged or not (rule dated-versions). A branch's digest covers the digests of its
-buckets, and the root those of the branches. Empty buckets and branches have a digest of zeros. The
-digests are stored in two arrays, 17 KB per partition, whatever it holds.
+Changing a key only flags its bucket as stale. replica/forest.py rehashes stale buckets later.
 
-A change of a key only marks its bucket as stale; replica/forest.py hashes stale buckets later.
-
-Laws: equal contents have the same root, in whatever order they came; different ones do not.
+Invariant: two trees have the same root if and only if they cover the same keys and states.
 """
 
 from __future__ import annotations
@@ -29,7 +27,7 @@ _EMPTY = bytes(WIDTH)
 
 
 class Tree:
-    """The digests of one partition, and which buckets are stale. In a new tree all of them are."""
+    """The Merkle tree of one partition. `stale` flags the buckets that need rehashing."""
 
     __slots__ = ("_branches", "_buckets", "stale")
 
@@ -44,7 +42,7 @@ class Tree:
         return taken
 
     def on_hashed(self, taken: bytearray, digests: Mapping[int, bytes]) -> None:
-        """Store the digests of the buckets that were taken; those without a digest are empty."""
+        """Store new digests for the buckets flagged in `taken`. A missing digest means empty."""
         changed: Collection[int] = digests
         if 0 in taken:
             changed = _marked(taken)
@@ -66,7 +64,7 @@ class Tree:
 
 
 def bucket_of(key: bytes) -> int:
-    """Return the bucket of a key. It does not depend on the hash that chooses the partition."""
+    """Return the Merkle bucket of a key, using a hash that is independent of its partition."""
     return crc32(key) % BUCKETS
 
 

@@ -1,17 +1,15 @@
-"""The keys of a node in sorted order, for requests that read a range of keys or all of them.
+"""A sorted index of a node's keys, for range requests and partition scans.
 
-    first request ─► settle, settle, … (some partitions each) ─► ranged
+Each partition has its own sorted list, and a range is merged from all of them. Nothing is sorted
+before the first range request, which most nodes never get. Sorting is done a few partitions at a
+time, so that it does not block the event loop.
 
-Keys are hashed to partitions, so each partition has a sorted list of its own, and a range is merged
-from all of them. Nothing is sorted before the first range request, which most nodes never get.
-Sorting everything at once would block the event loop for long, so it is done in slices, each once.
+Keys that are written later are inserted into the lists. This matters when a stand-in delivers a key
+between two pages: the stand-in no longer holds the key, so the owner's next page must include it.
 
-The sorted lists also get the keys that are written later. Such a key may have been delivered by a
-stand-in between two pages. The stand-in no longer holds it, so the owner's next page must have it.
-
-The tables in C sort their keys themselves (native/order.h). They insert new keys at the
-next range request, so that puts do not become slower. In both cases the cost of a request depends
-on what has changed since the last one and on what it finds, not on how much is held.
+The C tables keep their own index (native/order.h), and insert new keys only at the next range
+request, so that puts stay fast. In both implementations, the cost of a request depends on the
+number of changes since the last request and on the size of the result, not on the number of keys.
 """
 
 from __future__ import annotations
@@ -27,7 +25,7 @@ KEYS_A_SLICE = 10_000  # about a millisecond
 
 
 class Orders:
-    """Law: a range is the same as if all keys in `maps` were sorted for it."""
+    """A sorted index of the keys in `maps`, built on demand and dropped when it goes unused."""
 
     def __init__(self, maps: Sequence[Mapping[bytes, bytes]]) -> None:
         self._maps = maps
@@ -52,7 +50,7 @@ class Orders:
                     del in_order[at]
 
     def settle(self) -> bool:
-        """Sort more keys, whole partitions at a time. True if all are sorted: `ranged` is fast."""
+        """Sort the keys of a few more partitions. Return True once all partitions are sorted."""
         self._was_used = True
         left = KEYS_A_SLICE
         if not self._tables:
@@ -89,7 +87,7 @@ class Orders:
         return [key for key, _ in islice(self._keys_in_order(partition, prefix, after), most)]
 
     def on_tick(self, now_ms: int) -> None:
-        """Drop all sorted lists if there was no range request for KEPT_MS."""
+        """Drop the sorted index if it has not been used for `KEPT_MS`."""
         if self._was_used:
             self._was_used, self._has_lists, self._used_ms = False, True, now_ms
         elif self._has_lists and now_ms - self._used_ms >= KEPT_MS:

@@ -1,10 +1,9 @@
-"""Pages of a partition in key order, for readers of the whole partition.
+"""Paginated reads of a whole partition, in key order.
 
-A reader starts after b"" and continues after the last key of each page, until a page is shorter
-than its size. A page contains all keys that are held when it is made, each with its state at that
-time (replica/orders.py keeps the keys in order). Like every answer a page waits until its contents
-are in the log (rule persist-first). A key that is written all the time delays the page but does not
-block it.
+A reader starts after b"" and continues after the last key of each page, until it gets a page that
+is not full. Each page reflects the keys and states at the time of its request. Like every reply, it
+is sent only when those states are in the log (rule persist-first). Later writes to the same keys do
+not delay it further.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ SCAN_KEYS = 2000
 
 
 def page_of(replica: Replica, to: Any, message: Copy | Scan, most_bytes: int) -> Reply:
-    """Return the requested page: limited keys and bytes, but at least one key, if any."""
+    """Return the reply with the requested page. A single state may exceed `most_bytes`."""
     partition, after = message.partition, message.after
     is_complete = partition not in replica.in_doubt
     if isinstance(message, Scan):
@@ -32,7 +31,7 @@ def page_of(replica: Replica, to: Any, message: Copy | Scan, most_bytes: int) ->
     prefix = message.prefix if isinstance(message, CopyWithin) else b""
     keys = replica.orders.keys_after(partition, after, COPY_KEYS, prefix)
     fits = _fitting(held, keys, most_bytes)
-    # A page cut short by its bytes gets its own length as `size`, so that the reader continues.
+    # If the byte limit shortened the page, report it as full so that the reader continues.
     size = COPY_KEYS if fits == len(keys) else fits
     keys = keys[:fits]
     copied = Copied(keys, [held[key] for key in keys], size, is_complete)
@@ -40,7 +39,7 @@ def page_of(replica: Replica, to: Any, message: Copy | Scan, most_bytes: int) ->
 
 
 def leads_on(after: bytes, keys: Sequence[bytes]) -> bool:
-    """True if a page's keys are sorted and follow `after`. This prevents endless loops."""
+    """Return whether `keys` are ascending and greater than `after`, so paging makes progress."""
     return all(before < key for before, key in pairwise([after, *keys]))
 
 

@@ -1,9 +1,9 @@
 """Put ids of removed versions, kept for a while to recognise retries (rule known-outcomes).
 
-A version that is still held carries its put id itself. When it is replaced, or its key is deleted,
-the id is kept here. Two generations limit both time and memory: when the young one is full or old
-enough, it becomes the old one, and the previous old one is dropped. So an id is remembered for at
-least `keep_ms`, unless more than `most` ids come within that time; then the oldest go first.
+A version carries its own put id. When the version is replaced or its key is deleted, the id moves
+here. Ids are kept in two sets, a young and an old one. When the young set is full or `keep_ms` has
+passed, the old set is dropped and the young one takes its place. So an id is remembered for at
+least `keep_ms`, unless the size limit is reached first.
 """
 
 from __future__ import annotations
@@ -29,17 +29,17 @@ class RememberedPuts:
         self, keep_ms: int, most: int, new_map: Callable[[], dict[bytes, bytes]] = dict
     ) -> None:
         self._keep_ms = keep_ms
-        self._most = self._at_first = max(2, most)
+        self._most = self._configured_most = max(2, most)
         self._new_map = new_map
         self._young, self._old = new_map(), new_map()
-        self._turned_ms = 0
+        self._rotated_ms = 0
 
     def __len__(self) -> int:
         return len(self._young) + len(self._old)
 
     @property
     def generations(self) -> tuple[dict[bytes, bytes], dict[bytes, bytes]]:
-        """The young generation and the old one. Call `settle` after adding ids to the young one."""
+        """The newer and the older map of put ids. Call `settle` after adding to the newer one."""
         return self._young, self._old
 
     def hold_in(self, new_map: Callable[[], dict[bytes, bytes]]) -> None:
@@ -52,32 +52,32 @@ class RememberedPuts:
 
     def settle(self) -> None:
         if len(self._young) * 2 >= self._most:
-            self._turn()
+            self._rotate()
 
     def remember(self, gone: Iterable[tuple[bytes, bytes]]) -> None:
         self._young.update(gone)
         self.settle()
 
     def on_replayed(self, before: bytes, after: bytes | None) -> None:
-        """Remember what a log record replaced, when a start replays the record over `before`.
+        """Remember the put ids of the versions that a log record replaces during recovery.
 
-        `after` is the state that the record leads to, or None. `before` may come from a snapshot,
-        which is written while changes go on. If it has already seen everything in the record, it is
-        newer, and the record replaced nothing of it.
+        `before` and `after` are the key's states before and after the record, and `after` is None
+        if the record deletes the key. If `before` comes from a snapshot that is newer than the
+        record, the record replaced nothing and nothing is remembered.
         """
         gone = replaced(before, after)
         if gone and (after is None or not _has_seen(before, after)):
             self.remember(gone)
 
     def all(self) -> dict[bytes, bytes]:
-        """Return every id and its dot, the young ones last."""
+        """Return a map from every remembered put id to its dot, older ids first."""
         ids = self._new_map()
         for generation in (self._old, self._young):
             ids.update(generation)
         return ids
 
     def limit(self, most: int) -> None:
-        self._most = max(2, min(self._at_first, most))
+        self._most = max(2, min(self._configured_most, most))
 
     def forget(self, gone: Iterable[tuple[bytes, bytes]]) -> None:
         for put_id, _ in gone:
@@ -88,19 +88,19 @@ class RememberedPuts:
         return self._young.get(put_id) or self._old.get(put_id)
 
     def on_tick(self, now_ms: int) -> None:
-        """Drop ids that are older than `keep_ms`; `now_ms` may be any clock that only rises."""
-        if now_ms - self._turned_ms >= self._keep_ms:
-            self._turned_ms = now_ms
-            self._turn()
+        """Drop the older set of put ids once every `keep_ms`. `now_ms` is a monotonic time."""
+        if now_ms - self._rotated_ms >= self._keep_ms:
+            self._rotated_ms = now_ms
+            self._rotate()
 
-    def _turn(self) -> None:
+    def _rotate(self) -> None:
         self._old = self._young
         self._young = self._new_map()
 
 
 def _has_seen(state: bytes, other: bytes) -> bool:
     if state.startswith(SIMPLE_HEAD) and state[:COUNTER_AT] == other[:COUNTER_AT]:
-        # Both have only the same writer
+        # Both clocks have the same single writer, so comparing the counters is enough.
         return state[COUNTER_AT:INDEX_AT] >= other[COUNTER_AT:INDEX_AT]
     vector, least = _vector(state), _vector(other)
     if vector is None or least is None:

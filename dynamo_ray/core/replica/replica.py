@@ -1,12 +1,9 @@
-"""The state machine of a storage node's data: what it holds, and what to persist before answering.
+"""The state machine that holds a storage node's keys and handles mints, merges and fetches.
 
-    Mint, Merge ─► the map changes ─► Persist(position) ─► Reply(after=position)
-    Fetch ───────────────────────────────────────────────► Reply(after=what it contains, if queued)
-
-The map changes at once, before the change is persisted. Every answer or copy that contains the
-change waits until it is persisted (rule persist-first). There is one ordered log queue. A failed
-append undoes its map changes and those queued behind it, and requests a new incarnation. A refused
-request has changed nothing.
+A write changes the in-memory map at once and is then queued for the log. Any reply or copy that
+contains the change waits until the change is persisted (rule persist-first). If an append fails,
+its changes and all later ones are rolled back, and the node requests a new incarnation. A refused
+request changes nothing.
 """
 
 from __future__ import annotations
@@ -57,14 +54,14 @@ from dynamo_ray.core.versions.version import (
     siblings,
 )
 
-# For a longer state the log gets only the delta. A shorter state is faster to read back whole.
+# States up to this size are logged whole, which is faster to replay. Larger ones may log a delta.
 WHOLE_BYTES = 1024
-MOST_CORRECTED = 1_000  # keys; more are found when copies are compared
+MOST_CORRECTED = 1_000  # limit on keys queued for `corrections`; anti-entropy repairs the rest
 NOT_READY = Refused(Code.NOT_READY, "the node cannot accept writes yet; try another node")
 TOO_LONG = Refused(Code.TOO_LONG, "the states are too large for one answer; request fewer keys")
-HINTS_FULL = Refused(Code.HINTS_FULL, "the node has no room for more hints; try another node")
+HINTS_FULL = Refused(Code.HINTS_FULL, "the node has reached its limit on hints; try another node")
 
-# The result of a put of one key: its code, what it added to the state, and the next context.
+# The result of minting one key: the result code, the delta, and the context for the client.
 MintedRow = tuple[int, bytes | None, bytes | None]
 UNKNOWN: MintedRow = int(Code.UNKNOWN), None, None
 TOO_MANY_SIBLINGS: MintedRow = Code.TOO_MANY_SIBLINGS, None, None
@@ -72,7 +69,7 @@ INVALID_CONTEXT: MintedRow = Code.INVALID_CONTEXT, None, None
 
 
 class Replica:
-    """`maps` holds one {key: state} per partition."""
+    """The data of one storage node. `maps` has one dict from key to state per partition."""
 
     def __init__(
         self,
@@ -85,7 +82,7 @@ class Replica:
         self.maps = maps
         self.owned = owned
         self.doubted: frozenset[int] = frozenset()
-        # Partition -> the node that it was moved to, which has all of it (rule sealed-handover).
+        # Maps each partition that was given away to its receiver (rule sealed-handover).
         self.handed_over: dict[int, bytes] = {}
         self.hints = Hints(settings.limits.hint_bytes)
         keep_ms = int(settings.times.remember_s * 1000)
@@ -96,14 +93,14 @@ class Replica:
         self.orders = Orders(maps)
         self.whole_bytes = WHOLE_BYTES
         self._corrected: dict[bytes, int] = {}
-        # Counters since the start: copies kept with hints, copies delivered to their owners, and
+        # Counters since startup: copies kept with hints, copies delivered to their owners, and
         # puts recognised as retries.
         self.kept = self.delivered = self.recognised = 0
         self._limits = settings.limits
 
     @property
     def in_doubt(self) -> frozenset[int]:
-        """The partitions that it owns but cannot prove to hold completely (rule proven-copies)."""
+        """The partitions that this node owns and that are doubted (rule proven-copies)."""
         return self.doubted & self.owned
 
     def load_hints(self, hints: dict[bytes, bytes]) -> None:
@@ -113,7 +110,7 @@ class Replica:
         self.lives.begin(incarnation)
 
     def on_mint(self, to: Any, message: Mint, now_ms: int) -> list[Effect]:
-        """Mint every key at wall time `now_ms`. A key that must be refused fails alone."""
+        """Mint a version for each key at wall time `now_ms`. Keys can fail individually."""
         if not self.lives.begun:
             return [Reply(to, NOT_READY)]
         if message.hint_for and not self.hints.has_room(_size(message.values)):
@@ -126,7 +123,7 @@ class Replica:
         return self._persist(to, minted, changes, message.keys)
 
     def on_merge(self, to: Any, message: Merge) -> list[Effect]:
-        """Merge other nodes' states. Limits on puts do not apply (rule bounded-resources)."""
+        """Merge states sent by other nodes. The size and sibling limits of puts do not apply."""
         if message.hint_for and not self.hints.has_room(_size(message.states)):
             return [Reply(to, HINTS_FULL)]
         changes = Changes()
@@ -137,7 +134,7 @@ class Replica:
         return self._persist(to, Merged(), changes, message.keys, message.durable)
 
     def on_fetch(self, to: Any, message: Fetch) -> list[Effect]:
-        """Return the states once they are persisted (rule persist-first)."""
+        """Reply with the requested states once they are persisted (rule persist-first)."""
         maps = self.maps
         states = [
             maps[partition].get(key)
@@ -165,24 +162,24 @@ class Replica:
         self.queue.on_logged_ahead(position, changed.growth)
 
     def on_placement(self, placement: Placement) -> None:
-        """Update owned partitions and hints; repair/receive.py deletes copies no longer needed."""
+        """Update the owned partitions and the hints for a new ring. No data is deleted here."""
         before, self.owned = self.owned, placement.owned(self.node)
         self.handed_over = {p: to for p, to in self.handed_over.items() if p not in self.owned}
-        self.doubted |= before - self.owned  # it gets no more writes for them
+        self.doubted |= before - self.owned  # former partitions will miss new writes
         self.hints.on_ring(placement.ring, self.node, self.maps)
 
     def on_persisted(self, position: int) -> None:
         self.queue.on_persisted(position)
 
     def on_append_failed(self, appended: int = 0) -> list[Effect]:
-        """Undo all changes after position `appended` and request a new incarnation."""
+        """Roll back all changes after log position `appended` and request a new incarnation."""
         for changes in self.queue.undo(self.maps, self.puts, self.hints, appended):
             self._mark(changes.partitions, changes.keys)
         self.lives.end()
         return [Renew()]
 
     def on_tick(self, now_ms: int, unreachable: frozenset[bytes]) -> list[Effect]:
-        """Deliver hints to every owner that can be reached (rule level-triggered)."""
+        """Send hinted copies to every owner that is reachable (rule level-triggered)."""
         self.puts.on_tick(now_ms)
         self.orders.on_tick(now_ms)
         effects: list[Effect] = []
@@ -192,7 +189,10 @@ class Replica:
         return effects
 
     def on_delivered(self, owner: bytes, expects: Callable[[int], bool]) -> list[Effect]:
-        """Delete hints of fsynced copies, and these copies if no hint or `expects` needs them."""
+        """Delete the hints for the copies that `owner` has just fsynced.
+
+        Each copy is deleted too, unless it has another hint or `expects(partition)` is true.
+        """
         changes = Changes()
         for key, sent in self.hints.settled(owner).items():
             partition = self.hints.partition_of(owner, key)
@@ -208,7 +208,7 @@ class Replica:
         return [self.record(changes)] if changes else []
 
     def delete(self, partition: int, key: bytes, owners: bytes, changes: Changes) -> None:
-        """Delete this node's copy of a key, which it kept for `owners`."""
+        """Delete this node's copy of a key. `owners` records its hints in case of a rollback."""
         state = self.maps[partition][key]
         changes.add(partition, key, state, None, owners)
         self.puts.remember(replaced(state, None))
@@ -216,11 +216,11 @@ class Replica:
         del self.maps[partition][key]
 
     def on_not_delivered(self, owner: bytes) -> None:
-        """End a delivery that the owner refused or did not answer. The next tick tries again."""
+        """Handle a failed delivery of hinted copies to `owner`. The next tick retries it."""
         self.hints.settled(owner)
 
     def _send_reads(self, to: Any, done: FastResults) -> list[Effect]:
-        """Send reads at once if the log has all they show; else each waits for its own keys."""
+        """Return the replies to fast-path reads, each delayed until its keys are persisted."""
         waits = [self.queue.shown_at(keys) for _, _, keys in done.read_keys]
         if not any(waits):
             return [Reply(to, Frames(done.reads))]
@@ -242,7 +242,6 @@ class Replica:
         return Minted(states, () if are_clocks else contexts)
 
     def _mint_one(self, message: Mint, row: int, now_ms: int, changes: Changes) -> MintedRow:
-        """Mint one key, unless the same operation was minted before or must be refused."""
         key, partition = message.keys[row], message.partitions[row]
         value, context = message.values[row], message.contexts[row]
         put_id, ttl_ms = message.put_ids[row], message.ttls_ms[row]
@@ -252,7 +251,7 @@ class Replica:
         if earlier is not None:
             return self._result_of_retry(held, earlier, context)
         if held is not None and context == CONCURRENT and siblings(held) >= self._limits.siblings:
-            return TOO_MANY_SIBLINGS  # before minting, because clients may add siblings for ever
+            return TOO_MANY_SIBLINGS  # checked early, since clients may keep sending such puts
         kind = Kind.TOMBSTONE if value is None else Kind.VALUE
         body = Body(kind, now_ms, expiry_of(ttl_ms, now_ms), operation, value or b"")
         dot = self.lives.next_dot(key, held)
@@ -274,10 +273,10 @@ class Replica:
     def _result_of_retry(
         self, held: bytes | None, earlier: Dot, context: bytes | None
     ) -> MintedRow:
-        """Return the result for an operation that already has the dot `earlier`.
+        """Return the result for a retried put that was already minted with the dot `earlier`.
 
-        The state with this put may have been deleted here, and the key written again since. Only a
-        state that covers the dot shows that the put was applied.
+        The outcome is unknown unless the clock of `held` covers that dot, because this node may
+        have deleted the key since and then received it again without the put.
         """
         self.recognised += 1
         if held is None or not decode(clock_of(held)).clock.covers(earlier):
@@ -285,7 +284,7 @@ class Replica:
         return Code.OK, held, context_again(held, earlier, context)
 
     def _has_too_many_siblings(self, held: bytes | None, state: bytes) -> bool:
-        """True if a put would exceed a limit on siblings without making them fewer or smaller."""
+        """Return whether `state` exceeds a sibling limit (count or bytes) by more than `held`."""
         count, limits = siblings(state), self._limits
         if count == 1:
             return False
@@ -293,7 +292,6 @@ class Replica:
         return is_large or count > max(limits.siblings, siblings(held) if held else 0)
 
     def _minted_before(self, held: bytes | None, operation: bytes) -> Dot | None:
-        """Return the dot that the operation already has, if known (rule known-outcomes)."""
         dot = self.puts.get(operation)
         if dot is not None:
             return dot_from(dot)
@@ -320,9 +318,9 @@ class Replica:
         return bool(self._corrected)
 
     def corrections(self, ring: Ring, unreachable: frozenset[bytes]) -> list[Effect]:
-        """Send the other owners the keys of which only this node recorded that a put was replaced.
+        """Send the other owners the states in which this node marked a duplicated put as replaced.
 
-        An owner that misses this learns it when copies are compared.
+        Failed sends are not retried, because anti-entropy also spreads these states.
         """
         effects: list[Effect] = []
         for key, partition in list(self._corrected.items()):
@@ -337,12 +335,12 @@ class Replica:
         return effects
 
     def _replaced_of(self, held: bytes, state: bytes) -> set[bytes]:
-        """Return puts in `state` that `held` replaced under another dot (versions/repeats.py)."""
+        """Return the ids of puts in `state` whose duplicate version was replaced in `held`."""
         dots = {one: dot for one in put_ids_of(state) if (dot := self.puts.get(one)) is not None}
         if not dots:
             return set()
         here = decode(held)
-        # Ids are remembered also of copies that were delivered or handed over, and may be back.
+        # A remembered put may not be replaced: its copy may have been handed off and come back.
         alive = {version.put_id for version in here.versions} | replaced_puts(here.clock)
         there = {version.dot for version in decode(state).versions}
         gone = {one: dot_from(dot) for one, dot in dots.items() if one not in alive}
@@ -386,14 +384,14 @@ class Replica:
         durable: bool = False,
     ) -> list[Effect]:
         if not changes:
-            # `durable` applies to all the states, new or not: they must be fsynced in any case.
+            # A durable reply promises an fsync even of states that this request did not change.
             after = self.queue.last if durable else self.queue.shown_at(keys)
             return [Reply(to, message, after, durable)]
         record = self.record(changes)
         return [record, Reply(to, message, record.position, durable)]
 
     def record(self, changes: Changes) -> Persist:
-        """Queue changes for the log. For a key that changed twice the later row comes last."""
+        """Queue `changes` for the log and return the Persist effect that writes them."""
         self._mark(changes.partitions, changes.keys)
         position = self.queue.add(changes)
         hints = [self.hints.of(key) for key in changes.keys] if len(self.hints) else ()
@@ -404,11 +402,11 @@ class Replica:
         self.orders.mark(partitions, keys)
 
     def _deliver(self, owner: bytes) -> list[Effect]:
-        merge_home = self.hints.delivery(owner, self.maps, self._limits.batch_bytes)
-        if merge_home is None or self.queue.shown_at(merge_home.keys):
+        hinted_merge = self.hints.delivery(owner, self.maps, self._limits.batch_bytes)
+        if hinted_merge is None or self.queue.shown_at(hinted_merge.keys):
             return []
-        self.hints.sent(owner, dict(zip(merge_home.keys, merge_home.states, strict=True)))
-        return [Send(owner, merge_home)]
+        self.hints.sent(owner, dict(zip(hinted_merge.keys, hinted_merge.states, strict=True)))
+        return [Send(owner, hinted_merge)]
 
 
 def _size(payloads: Sequence[bytes | None]) -> int:

@@ -1,7 +1,7 @@
-"""The queue of changes that are in the maps and not yet in the log (rule persist-first).
+"""The queue of changes that are applied in memory but not yet in the log (rule persist-first).
 
-An answer that contains a key waits for the position that persists it. A failed append undoes every
-change that is not in the log, the latest first.
+Each entry has a log position. A reply that contains a key waits until the position of the key's
+latest change is persisted. A failed append rolls back all unlogged changes, newest first.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from dynamo_ray.core.versions.merge import merge_all, replaced
 
 
 class Changes:
-    """The changes made by one message, column by column, in the order in which they were made.
+    """The changes that one message made to keys, in order, stored as parallel lists.
 
-    `before` and `after` are the key's states, None for none. `owners` are the owners that the copy
-    was kept for. Siblings that are added to one key one after another share a row. `deltas` has
-    what was added, for the rows whose log record is a delta and not `after`.
+    `before` and `after` hold each key's old and new state, or None if the key is absent. `owners`
+    holds the key's hints before the change. `deltas` maps a row index to the deltas that are logged
+    for that row instead of the whole new state.
     """
 
     __slots__ = ("_last_row", "after", "before", "deltas", "keys", "owners", "partitions")
@@ -37,13 +37,13 @@ class Changes:
 
     @classmethod
     def of(cls, changed: Changed) -> Changes:
-        made = cls()
-        made.partitions += changed.partitions
-        made.keys += changed.keys
-        made.before += changed.before
-        made.after += changed.after
-        made.owners += changed.owners
-        return made
+        changes = cls()
+        changes.partitions += changed.partitions
+        changes.keys += changed.keys
+        changes.before += changed.before
+        changes.after += changed.after
+        changes.owners += changed.owners
+        return changes
 
     def __len__(self) -> int:
         return len(self.keys)
@@ -67,9 +67,9 @@ class Changes:
         delta: bytes | None,
         keeps_all: bool,
     ) -> None:
-        """Append a change made by merging `delta`, or None if the log should get all of `after`.
+        """Record a change of `key`. The log will get `delta`, or `after` if `delta` is None.
 
-        If it `keeps_all` versions of `before`, it becomes part of the key's previous change.
+        If no version was removed (`keeps_all`), the change is combined with the key's previous one.
         """
         row = self._last_row.get(key, -1)
         if row >= 0 and keeps_all and self.after[row] == before:
@@ -102,20 +102,20 @@ class Changes:
         return sum(map(len, filter(None, self.after)))
 
     def latest_first(self) -> Iterator[tuple[int, bytes, bytes | None, bytes]]:
-        """Yield partition, key, state before and owners of each change, the last one first."""
+        """Yield (partition, key, old state, old hints) for each change, newest first."""
         for i in range(len(self.keys) - 1, -1, -1):
             yield self.partitions[i], self.keys[i], self.before[i], self.owners[i]
 
 
 class Unpersisted:
-    """Queue between the maps and the log, by position. `held`: total bytes of keys and states."""
+    """The queue of changes that are waiting to be logged, ordered by log position."""
 
     def __init__(self) -> None:
-        self.held = 0
+        self.held = 0  # total bytes of all keys and states in memory
         self._queue: deque[tuple[int, Changes]] = deque()
         self._assigned = 0
         self.last = 0
-        """The last position that was assigned and not undone."""
+        """The latest log position that was assigned and not rolled back."""
 
     def add(self, changes: Changes) -> int:
         self._assigned = self.last = self._assigned + 1
@@ -132,12 +132,12 @@ class Unpersisted:
         return self._assigned + 1
 
     def on_logged_ahead(self, position: int, growth: int) -> None:
-        """Count changes that the log has already, at `position`; they add `growth` bytes."""
+        """Account for changes that bypassed the queue and are already logged at `position`."""
         self._assigned = self.last = position
         self.held += growth
 
     def shown_at(self, keys: Sequence[bytes]) -> int:
-        """Return the position that must be persisted before these keys may be sent; 0 for none."""
+        """Return the log position that must be persisted before `keys` may be sent, or 0."""
         if not self._queue:
             return 0
         wanted = set(keys)
@@ -156,13 +156,12 @@ class Unpersisted:
     def undo(
         self, maps: list[dict[bytes, bytes]], puts: RememberedPuts, hints: Hints, appended: int
     ) -> list[Changes]:
-        """Undo every queued change after `appended`, the latest first, and return them.
+        """Roll back all queued changes after log position `appended`, and return them.
 
-        What was appended to the log stays, even if no fsync covers it yet, because it will be read
-        again. Put ids are removed, too: an operation that was minted, replaced and then undone was
-        never applied, and a retry of it must not be answered as if it was. Hints are restored (rule
-        copy-with-hint). Otherwise a copy that is held again would never be delivered, and never be
-        deleted.
+        Appended changes stay even if they are not fsynced yet, because recovery will read them. Put
+        ids that the changes added to `puts` are removed, so that a retry of a rolled-back put is
+        not reported as applied. Hints are restored, so that restored copies are still delivered
+        (rule copy-with-hint).
         """
         self.last = min(self.last, appended)
         undone: list[Changes] = []
@@ -192,7 +191,7 @@ def growth_of(
 
 
 def size_of(maps: Sequence[Mapping[bytes, bytes]]) -> int:
-    """Return the total size of all keys and states, in bytes. Tables in C count theirs."""
+    """Return the total size of all keys and states, in bytes."""
     counted = [getattr(of, "content", None) for of in maps]
     return sum(
         sum(map(len, of)) + sum(map(len, of.values())) if size is None else size
