@@ -1,1 +1,1 @@
-"""The state of one key: its versions, the clock of events it has seen, and the merge of copies."""
+"""The state of one key (its versions and its clock), and how states are written and merged."""

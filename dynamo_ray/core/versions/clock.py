@@ -1,17 +1,16 @@
 """Clocks: the write events that a key's state or a reader has seen.
 
-A clock is a version vector plus a set of dots beyond it.
-
-A *dot* names one write event: the writer id that minted it and that writer's counter. A clock
-covers a dot if the dot is within the vector or in the set beyond it. The set exists because a put
-returns the context it used plus its own dot (rule minimal-contexts), and there may be a gap between
-the two. A clock is kept compact: a dot that follows the vector without a gap is part of the vector.
+A *dot* names one write event. It consists of a writer id and that writer's counter. A clock is a
+version vector plus a set of extra dots, and it *covers* every dot that is in either. The extra dots
+are needed because a put returns its context plus its own dot (rule minimal-contexts), and that dot
+need not follow the vector directly. Clocks are kept compact: an extra dot that does follow the
+vector directly is moved into the vector.
 
 Source: Dynamo §4.4 (version vectors); the dots are from Preguiça et al., "Dotted Version Vectors"
 (2010).
 
-Laws: `join` is commutative, associative and idempotent; `join(a, b)` covers exactly the dots that
-`a` or `b` covers; equal sets of covered dots have equal (compact) clocks.
+Invariants: `join` is commutative, associative and idempotent. `join(a, b)` covers exactly the dots
+that `a` or `b` covers. Two compact clocks that cover the same dots are equal.
 """
 
 from __future__ import annotations
@@ -52,7 +51,7 @@ def writer_text(writer: bytes) -> str:
 
 @value
 class Clock:
-    """A compact clock. Create it with `clock`, which compacts; the constructor checks nothing."""
+    """A version vector plus extra dots. Create instances with `clock()`, which compacts them."""
 
     vector: dict[bytes, int] = field(default_factory=dict)
     beyond: frozenset[Dot] = frozenset()

@@ -1,10 +1,12 @@
 """Context tokens: what a reader has seen, as opaque bytes that a client cannot forge.
 
-A token is a clock with a MAC over the clock, the key and the cluster's id. Without the MAC a client
-could claim dots that it never saw, and so delete every present and future sibling. A token that was
-altered, or belongs to another key or cluster, is rejected. It never counts as an empty context.
+A token contains a clock and a MAC over the clock, the key and the cluster id:
 
-    u8 form = 1 · u8 key id · MAC (16 bytes) · clock (versions/version.py)
+    u8 format = 1 · u8 id of the MAC key · MAC (16 bytes) · clock (versions/version.py)
+
+Without the MAC, a client could claim dots that it never saw and so delete every present and future
+sibling. A token that was altered, or that belongs to another key or cluster, is rejected rather
+than treated as an empty context.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ LENGTH = struct.Struct(">I")
 
 
 class ContextKeys:
-    """Secret keys for tokens: the first seals, all of them open, so that keys can be rotated."""
+    """Signs context tokens with the first secret, and accepts tokens signed with any secret."""
 
     def __init__(self, cluster_id: bytes, secrets: Sequence[bytes]) -> None:
         self._keys = [
@@ -35,14 +37,14 @@ class ContextKeys:
 
     @property
     def sealing(self) -> tuple[bytes, bytes]:
-        """The sealing key and the first bytes of every seal, for the coordinator's fast path."""
+        """The MAC key for new tokens and their two-byte header, for use by the fast path."""
         return self._keys[0], self._head
 
     def seal(self, key: bytes, clock: bytes) -> bytes:
         return self.tokens((key,), (clock,))[0]
 
     def seals(self, keys: Iterable[bytes], clocks: Iterable[bytes]) -> list[bytes]:
-        """Return each token's seal: the bytes before its clock."""
+        """Return the header and MAC of the context token for each pair of key and clock."""
         copy, head, pack = self._sealing.copy, self._head, LENGTH.pack
         seals: list[bytes] = []
         for key, clock in zip(keys, clocks, strict=True):
@@ -55,13 +57,13 @@ class ContextKeys:
         return list(map(add, self.seals(keys, clocks), clocks))
 
     def open(self, key: bytes, token: bytes) -> bytes | None:
-        """Return the clock's bytes, or None if this cluster did not seal the token for `key`."""
+        """Verify a context token for `key`. Return its encoded clock, or None if invalid."""
         if len(token) <= CLOCK_AT or token[0] != FORM:
             return None
         clock = token[CLOCK_AT:]
-        bound = LENGTH.pack(len(key)) + key + clock
+        signed = LENGTH.pack(len(key)) + key + clock
         for key_id, secret in zip(self._ids, self._keys, strict=True):
-            mac = blake2b(bound, key=secret, digest_size=MAC_BYTES).digest()
+            mac = blake2b(signed, key=secret, digest_size=MAC_BYTES).digest()
             if key_id == token[1] and hmac.compare_digest(mac, token[2:CLOCK_AT]):
                 return clock
         return None

@@ -1,9 +1,8 @@
-"""Log records that hold only what was added to a key with many siblings, not its whole state.
+"""Delta log records, which avoid logging the whole state of a key that has many siblings.
 
-A state begins with its form (versions/version.py). A log record of form 1 replaces the key's state.
-A record of form 2, a *delta*, has the same layout and is merged into it.
-
-Law: replaying records of both kinds in order restores the state.
+The first byte of a log record gives its type. A record of type 1 is a whole state
+(versions/version.py) and replaces the key's state. A record of type 2 is a delta. It has the same
+layout, but is merged into the key's state. Replaying all records in order restores the state.
 """
 
 from __future__ import annotations
@@ -27,12 +26,12 @@ def state_in(record: bytes) -> bytes:
 
 
 def taken(held: bytes | None, record: bytes) -> bytes:
-    """Return the state of a key after replaying `record`; `held` is its state before, if any."""
+    """Apply a log record to a key's state `held` (None if absent) and return the new state."""
     return taken_into(held, record)[0]
 
 
 def taken_into(held: bytes | None, record: bytes) -> tuple[bytes, bool]:
-    """Return `taken`, and True if it removed a version that was held."""
+    """Apply a log record to the state `held`. Return (new state, whether a version was removed)."""
     if held is None:
         return state_in(record), False
     if not is_delta(record):

@@ -1,16 +1,16 @@
 """The merge of two copies of a key (Dynamo §4.4, syntactic reconciliation).
 
-A version survives if both copies hold it, or if one holds it and the other's clock has not seen it.
-If both copies hold a version with the same dot and one of them is purged, the purged one wins (rule
-dated-versions). Wall times and local clocks play no part (rule one-merge).
+A version survives if both copies hold it, or if one holds it and the other's clock does not cover
+it. If only one copy has purged a version's expired value, the purged version wins (rule
+dated-versions). The result never depends on wall times (rule one-merge).
 
-A put that was minted more than once is one event (versions/repeats.py). If one of its versions was
-replaced, the merged clock records that, and readers no longer see the others. These stay in the
-state: a merge only drops versions that were replaced by an event that had seen them.
+A retried put may be minted at two nodes, which gives it two versions (versions/repeats.py). If one
+of them was replaced, the merge records that in the clock, and the other is hidden from readers. The
+hidden version stays in the state until a write that has seen it replaces it.
 
-Laws: merge is commutative and idempotent on canonical bytes, and associative except for marks of
-puts. The result's clock is the join of both clocks, with marks added or old ones dropped. The
-shortcuts for simple states and for siblings give the same result as a merge of pieces.
+Invariants: merge is commutative and idempotent, and associative except for marks. The merged clock
+is the join of both clocks, except that marks may be added or dropped. The shortcuts for common
+cases give the same result as the general merge.
 """
 
 from __future__ import annotations
@@ -60,9 +60,9 @@ def merge(a: bytes, b: bytes) -> bytes:
 def merge_into(
     held: bytes, other: bytes, replaced_here: Collection[bytes] = ()
 ) -> tuple[bytes, list[RemovedVersion]]:
-    """Return the merge of both states, and the versions of `held` that it removed.
+    """Merge `other` into `held`. Return the merged state and the versions removed from `held`.
 
-    `replaced_here` are stored ids of puts of which `held` is known to have replaced a version.
+    `replaced_here` lists the ids of puts that are known to have been replaced in `held`.
     """
     if held == other:
         return held, []
@@ -83,7 +83,7 @@ def merge_into(
 
 
 def merge_all(states: Sequence[bytes]) -> bytes:
-    """Return the merge of all states, at least one. Merging in pairs keeps most merges small."""
+    """Merge one or more states. They are merged pairwise, which keeps most merges small."""
     while len(states) > 1:
         pairs = [merge(*pair) for pair in zip(states[::2], states[1::2], strict=False)]
         states = [*pairs, states[-1]] if len(states) % 2 else pairs
@@ -101,7 +101,7 @@ def _merge_pieces(
     gone.difference_update(not_covered(gone, table, b.clock))
     kept = {dot: one for dot, one in left.items() if dot not in gone} if gone else dict(left)
     for dot in [dot for dot, one in kept.items() if right.get(dot, one) != one]:
-        kept[dot] = max(kept[dot], right[dot], key=_fields)
+        kept[dot] = max(kept[dot], right[dot], key=_fields)  # a purged copy sorts last and wins
     for dot in not_covered(right.keys() - left.keys(), table, a.clock):
         kept[dot] = right[dot]
     gone = left.keys() - kept.keys()
@@ -127,21 +127,19 @@ class Side(NamedTuple):
 def _replaced_puts(
     one: Side, other: Side, kept: Mapping[bytes, bytes], replaced_here: Collection[bytes]
 ) -> set[bytes]:
-    """Return the puts that were replaced under one dot and are still in `kept` under another."""
+    """Return the ids of puts that have one version replaced and another still in `kept`."""
     replaced = one.replaced(kept) | other.replaced(kept) | set(replaced_here)
     return replaced and replaced & {version[PUT_ID] for version in kept.values()}
 
 
 def _fields(piece: bytes) -> tuple[bytes, bytes]:
-    """Sort purged and greater copies last, so that the result does not depend on their order."""
     return piece[:LENGTH_IN_VERSION], piece[VERSION.size :]
 
 
 def replaced(old: bytes, new: bytes | None) -> list[RemovedVersion]:
     """Return every version that is in `old` and no longer in `new`.
 
-    `new` is a later state of the same key (the result of a mint, or of a merge with `old`), or None
-    if the key was deleted here.
+    `new` must be a later state of the same key, or None if this node has deleted the key.
     """
     if old.startswith(SIMPLE_HEAD) and (new is None or new.startswith(SIMPLE_HEAD)):
         dot = old[SIMPLE_WRITER] + old[SIMPLE_DOT_COUNTER]

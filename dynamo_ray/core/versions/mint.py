@@ -1,18 +1,18 @@
-"""Minting: a put or delete makes one new dot, and replaces older versions (Dynamo §4.5).
+"""Minting: how a put or delete creates a new version and replaces older ones (Dynamo §4.5).
 
-A put replaces versions in one of three ways (rule put-modes). With a context, it replaces exactly
-what its reader saw. Without one, it replaces what the minting node holds, like any key-value store.
-With the empty context (`CONCURRENT`), it replaces nothing and adds a sibling.
+A put with a context replaces exactly the versions that the client read. A put without a context
+replaces whatever the minting node holds. A put with the empty context (`CONCURRENT`) replaces
+nothing and adds a sibling (rule put-modes).
 
-A put adds a small state of its own, its *delta*: the new version, and a clock of the context used
-plus the new dot. The delta is merged into the key's state, here and at every other owner. Its clock
-is returned as the answer's context. It contains no dots of versions that were neither read nor
-replaced (rule minimal-contexts), so the next put with this context cannot delete anything unseen.
+Each put produces a delta: a small state with the new version and a clock that consists of the put's
+context plus the new dot. Every owner merges the delta into the key's state. The client gets the
+delta's clock as its next context. That clock covers only versions that the client has read, written
+or replaced, so the next put cannot delete an unseen version (rule minimal-contexts).
 
 Source: Almeida, Shoker, Baquero, "Delta state replicated data types" (2018).
 
-Laws: the new clock covers the old one, the context and the new dot; the context covers none of the
-older versions that are left; the shortcut for one writer gives the same result as a merge.
+Invariants: the new clock covers the old clock, the context and the new dot. The context covers none
+of the surviving versions. The shortcut for a single writer gives the same result as a merge.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ CONCURRENT = EMPTY_CLOCK
 
 
 class Body(NamedTuple):
-    """The fields of a new version except its dot; they are those of `Version`."""
+    """All fields of a new version except its dot."""
 
     kind: int
     wall_ms: int
@@ -58,11 +58,7 @@ class Body(NamedTuple):
 
 
 class Minted(NamedTuple):
-    """The result of a mint: the key's whole state, what the put added, and what it replaced.
-
-    `delta` is a state, too: the new version and the clock that its writer had seen. Merging it into
-    another copy has the same effect there as the put had here.
-    """
+    """The result of a mint: the key's new state, the put's delta, and the replaced versions."""
 
     state: bytes
     delta: bytes
@@ -76,27 +72,26 @@ class Minted(NamedTuple):
 def operation_id(
     put_id: bytes, kind: int, payload: bytes, context: bytes | None, ttl_ms: int
 ) -> bytes:
-    """Return the put id as it is stored: a hash of the client's id and of the operation itself.
+    """Return the put id to store in a version: a hash of the client's put id and the operation.
 
-    The operation is its kind, value, context and lifetime. So a node treats a put as a retry only
-    if all of it is the same (rule known-outcomes): the same id with another value is another
-    operation.
+    Hashing the kind, value, context and TTL ensures that a node treats a put as a retry only if all
+    of them match (rule known-outcomes).
     """
-    bound = b"%b%d.%d.%d." % (put_id, kind, ttl_ms, -1 if context is None else len(context))
-    return blake2b(bound + (context or b"") + payload, digest_size=PUT_ID_BYTES).digest()
+    header = b"%b%d.%d.%d." % (put_id, kind, ttl_ms, -1 if context is None else len(context))
+    return blake2b(header + (context or b"") + payload, digest_size=PUT_ID_BYTES).digest()
 
 
 def stored_put_id(put_id: bytes, value: bytes | None, context: bytes | None, ttl_ms: int) -> bytes:
-    """Return `operation_id` of a put, or of a delete (`value` None)."""
+    """Return the put id to store in the version of a put, or of a delete if `value` is None."""
     kind = Kind.TOMBSTONE if value is None else Kind.VALUE
     return operation_id(put_id, kind, value or b"", context, ttl_ms)
 
 
 def mint(state: bytes | None, dot: Dot, context: bytes | None, body: Body) -> Minted:
-    """Return the key's state after the event `dot` with `body`.
+    """Add a version with `dot` and `body` to a key's `state` (None for a new key).
 
-    `state` is what the node held before, or None. `context` is a clock's canonical bytes, or None
-    to replace what the node holds. Raises MalformedStateError if `state` or `context` is malformed.
+    The version replaces the versions that the encoded clock `context` covers, or all versions if
+    `context` is None. Raises MalformedStateError if `state` or `context` is malformed.
     """
     if state is None and context is None:
         return _next(dot, body, [])
@@ -111,7 +106,7 @@ def mint(state: bytes | None, dot: Dot, context: bytes | None, body: Body) -> Mi
 
 
 def _next(dot: Dot, body: Body, gone: list[RemovedVersion]) -> Minted:
-    """Build the state of an event that replaces all others, which came from the same writer."""
+    """Return the result of a mint that leaves the key with one writer and one version."""
     counter = dot.counter.to_bytes(8, "big")
     event = dot.writer + counter
     kind, wall_ms, expiry_ms, put_id, payload = body
@@ -131,10 +126,11 @@ def _merged(state: bytes | None, dot: Dot, context: bytes | None, body: Body) ->
 
 
 def context_again(state: bytes | None, dot: Dot, context: bytes | None) -> bytes:
-    """Return the context for the answer to a retry whose first copy was minted as `dot`, or a mark.
+    """Return the context to send back for a retried put that was already minted as `dot`.
 
-    Without a context, the first copy replaced what its node held, which is no longer known. The dot
-    alone is always safe: the writer can only replace fewer versions with it (rule known-outcomes).
+    This is normally `context` plus `dot`. If the put had no context, the versions that it replaced
+    may no longer be known. Returning only the dot is safe then, because a smaller context can only
+    make the next put replace fewer versions (rule known-outcomes).
     """
     used = EMPTY if context is None else decode_clock(context)
     if state is not None and context is None:
@@ -146,7 +142,7 @@ def context_again(state: bytes | None, dot: Dot, context: bytes | None) -> bytes
 
 
 def own_dot(state: bytes | None, node_and_incarnation: bytes) -> Dot | None:
-    """Return the last dot of this incarnation of the node in `state`, in its newest life."""
+    """Return the latest dot in `state` that the given node incarnation minted, or None."""
     if state is None or node_and_incarnation not in clock_of(state):
         return None
     if is_simple(state):

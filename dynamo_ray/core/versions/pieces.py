@@ -1,15 +1,12 @@
-"""A key's state cut into its clock and each sibling's bytes, to change it without decoding all.
+"""Editing of an encoded state without decoding its versions, for keys with many siblings.
 
-A merge or mint of a key with many siblings changes one or two of them. The others are not decoded:
-their bytes are cut out, compared and joined again. A piece begins with its dot (the writer's index
-in the state's table, and the counter), so pieces with the same table are in canonical order exactly
-if their bytes are sorted.
+A merge or mint usually changes only one or two siblings. So the state is split into its clock and
+one byte string (a *piece*) per version, and the pieces are compared and joined as bytes. A piece
+starts with its dot, encoded as an index into the state's table of writers plus a counter. Sorting
+the pieces therefore puts them in canonical order.
 
-Most often one sibling is added and nothing else changes. `with_sibling` then inserts its bytes at
-the right place without cutting the others apart.
-
-Laws: cutting a state and assembling it again gives the same bytes; `with_sibling` gives the same
-result as a merge.
+Invariants: splitting a state and reassembling it gives the same bytes. `with_sibling`, the shortcut
+for adding a single sibling, gives the same result as a merge.
 """
 
 from __future__ import annotations
@@ -36,8 +33,7 @@ from dynamo_ray.core.versions.version import (
 )
 
 WRITER_BYTES = 4  # a piece begins with the index of its writer
-# The head of a state with one version, whose dot is beyond the vector. The first dot of a writer
-# would be in the vector.
+# The header of a state that has one writer, one dot beyond the vector and one version.
 ALONE = HEAD.pack(FORM, 1, 1, 1)
 _number = LENGTH.unpack_from
 
@@ -51,17 +47,17 @@ class Pieces(NamedTuple):
 
 
 def table_of(clock: Clock) -> list[bytes]:
-    """Return the sorted writers of a clock. Pieces refer to a writer by its index in this table."""
+    """Return the sorted writer ids of a clock. Encoded versions refer to writers by index."""
     return sorted({*clock.vector, *(dot.writer for dot in clock.beyond)})
 
 
 def cut(state: bytes) -> Pieces:
-    """Cut canonical bytes into pieces. Raises MalformedStateError if they are malformed."""
+    """Split a state into its decoded clock and its encoded versions."""
     return Pieces(decode(clock_of(state)).clock, versions_of(state))
 
 
 def by_dot(pieces: Pieces, table: list[bytes]) -> dict[bytes, bytes]:
-    """Return the pieces by their dots, renumbered for `table`, which has all their writers."""
+    """Map each encoded dot to its encoded version, with writer indexes adjusted to `table`."""
     own, versions = table_of(pieces.clock), pieces.versions
     if own != table:
         numbers = _numbers(table)
@@ -71,7 +67,7 @@ def by_dot(pieces: Pieces, table: list[bytes]) -> dict[bytes, bytes]:
 
 
 def not_covered(dots: Iterable[bytes], table: list[bytes], seen: Clock) -> list[bytes]:
-    """Return the dots (in the form of `by_dot`) that the clock does not cover."""
+    """Return the encoded `dots` that the clock `seen` does not cover. `table` lists writer ids."""
     last = [seen.vector.get(writer, 0).to_bytes(8, "big") for writer in table]
     numbers = _numbers(table) if seen.beyond else {}
     beyond = {
@@ -90,14 +86,14 @@ def assemble(clock: Clock, versions: dict[bytes, bytes]) -> bytes:
 
 
 def with_sibling(state: bytes, event: bytes) -> bytes | None:
-    """Return the state with the sibling in `event` inserted, if that is all a merge would do.
+    """Insert the only version of the delta `event` into `state`, as a shortcut for a merge.
 
-    That is the case if the event is new, has seen nothing else, and its writer is in the state's
-    clock. Otherwise return None.
+    Return None if a full merge is needed. The shortcut applies only if the version is new, replaces
+    nothing, and comes from a writer that is already in the state's clock.
     """
     if not event.startswith(ALONE):
         return None
-    if has_marks(state):  # a mark may say that the event's put was seen
+    if has_marks(state):  # a mark may refer to this put, and only a full merge handles that
         return None
     writer, last = WRITER.unpack_from(event, HEAD.size)
     _, counter = BEYOND.unpack_from(event, HEAD.size + WRITER.size)

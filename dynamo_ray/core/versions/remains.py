@@ -1,13 +1,10 @@
-"""The parts of a state that may be deleted some day: dead keys, clock entries without a version.
+"""Functions that find garbage in a key's state: dead keys and unused clock entries.
 
-A delete and an expired value leave a version behind, and every incarnation of a node that wrote a
-key leaves an entry in its clock. Both must stay for as long as an older copy could still come back
-from anywhere (rules joint-removal and bounded-clocks); repair/reap.py finds out when that is
-over. This module only reads states: since when a key is dead, which writers in its clock have no
-version left, and what the state is without them.
+Deletes and expired values leave a version behind, and every node incarnation that writes a key
+leaves an entry in its clock. Both must be kept as long as an older copy of the key could reappear
+(rules joint-removal and bounded-clocks). repair/reap.py decides when they can be removed.
 
-Law: a state without some writers covers the same events of all other writers, and holds the same
-versions.
+Invariant: removing writers from a clock affects neither the versions nor the other writers.
 """
 
 from __future__ import annotations
@@ -34,37 +31,41 @@ _KIND, _EXPIRY = slice(KIND_AT, WALL_AT), slice(EXPIRY_AT, EXPIRY_AT + len(NEVER
 
 
 def is_alive(state: bytes) -> bool:
-    """Detect the usual state quickly: one writer, one value, no expiry. False proves nothing."""
+    """Return True for the common state that has one writer and one value that never expires."""
     return state[_KIND] == _VALUE and state[_EXPIRY] == NEVER and state.startswith(SIMPLE_HEAD)
 
 
 def last_change_ms(state: State) -> int:
-    """Return the wall time of the newest version, by the clock of the node that minted it."""
+    """Return the wall time at which the newest version was minted, or 0 if there is none."""
     return max((version.wall_ms for version in state.versions), default=0)
 
 
 def dead_since_ms(state: State) -> int:
-    """Return the wall time since which no version shows a value; 0 if one may be shown for ever."""
+    """Return the wall time at which the key's last value is deleted or expires, or 0 for never."""
     hidden = hidden_puts(state)
     ends = [one.wall_ms if one.put_id in hidden else _end_ms(one) for one in state.versions]
     return max(ends) if ends and all(ends) else 0
 
 
 def may_leave(state: State, limit_ms: int) -> bool:
-    """True if the state was dead by `limit_ms`, or has idle writers and no change since then."""
+    """Return whether the key, or unused entries in its clock, are old enough to be removed.
+
+    That requires that the key was deleted or expired by the wall time `limit_ms`, or that it has
+    unused clock entries and has not changed since then.
+    """
     if since_ms := dead_since_ms(state):
         return since_ms <= limit_ms
     return bool(idle_writers(state)) and last_change_ms(state) <= limit_ms
 
 
 def idle_writers(state: State) -> tuple[bytes, ...]:
-    """Return the writers in the clock that have no version here: all they wrote was replaced."""
+    """Return the writers that appear in the state's clock but have no version left."""
     writers = {*state.clock.vector, *(dot.writer for dot in state.clock.beyond)}
     return tuple(sorted(writers - _used_writers(state)))
 
 
 def without_writers(state: bytes, writers: Iterable[bytes]) -> bytes:
-    """Return the state without these writers in its clock. Writers that have a version stay."""
+    """Return `state` with `writers` removed from its clock, except those that have a version."""
     held = decode(state)
     gone = set(writers) - _used_writers(held)
     vector = {writer: n for writer, n in held.clock.vector.items() if writer not in gone}

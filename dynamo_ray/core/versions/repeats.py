@@ -1,30 +1,27 @@
-"""Puts that were minted at more than one node, and still count as one event.
+"""Handling of a put that was minted at more than one node, so that it still acts as one write.
 
-If a coordinator gets no answer from the owner that it sent a put to, it sends the put to another
-one, and both may mint it. Then two versions stand for one put, and a client that replaces the put
-may have seen only one of them. Three things show that the versions belong together:
+If an owner does not answer a put, the coordinator sends the put to another owner, and both may mint
+it. The put then has two versions with the same put id (rule known-outcomes), and a client that
+overwrites it may have seen only one. Marks in the key's clock record what happened to such a put:
 
-    the put id        both versions carry it (rule known-outcomes)
-    a mark            a node that mints a put which may have been minted before adds a mark to the
-                      key's clock. It records that the put was seen, even if no version of it is
-                      left, and is copied with the clock
-    a second mark     one version of the put was replaced: readers no longer see the others
+    seen        A node minted the put and knew that it may have been minted before. The mark
+                remains even when no version of the put is left.
+    replaced    One version of the put was replaced, so its other versions are hidden from readers.
+    shown       The put was replaced but stays visible, because otherwise no version would be.
 
-These other versions are not dropped. They stay, hidden, until a write that has seen them replaces
-them. Two concurrent puts may each replace a version of the other. If both were dropped, both values
-would be lost; so if all versions would be hidden, none is, and a third mark keeps them in sight
-when other versions are added.
+Hidden versions stay in the state until a write that has seen them replaces them. They cannot simply
+be dropped: two concurrent puts may each replace one version of the other, and both values would be
+lost. The "shown" mark keeps both visible in that case.
 
-A mark looks like the dot of a writer, so that releases that do not know marks keep them:
+A mark is encoded as an entry of the version vector, so that older releases preserve it:
 
-    writer id     8 zero bytes · stored put id (16) · 6 bytes: 0 for seen, 255 for replaced,
-                  254 for replaced and shown all the same
-    counter       time of the put id, or of the version, in ms, or 1
+    writer id     8 zero bytes · stored put id (16) · 6 bytes of 0 (seen), 255 (replaced) or
+                  254 (shown)
+    counter       the timestamp of the put id or of the version in ms, or 1 if it is unknown
 
-No version ever gets such a dot: if a put was replaced and then minted again, its new version would
-be covered at once, together with all that it has replaced. A clock keeps only the newest marks of
-puts that are gone, because the clock of a key that is written without a pause is never cleaned up
-(repair/reap.py).
+A mark is never used as the dot of a version, because a put that is minted again after it was
+replaced would then be covered at once. A clock keeps only the newest marks of puts that have no
+version left, because repair/reap.py never cleans up the clock of a key that is written constantly.
 """
 
 from __future__ import annotations
@@ -44,17 +41,17 @@ from dynamo_ray.core.versions.version import (
 
 MARK = bytes(NODE_BYTES)  # no node has this id
 TIME_BYTES = 6
-MOST = 64  # the most marks of puts without a version in one clock
+MOST = 64  # limit per clock on marks whose put has no version left
 _PUT_ID = slice(NODE_BYTES, NODE_BYTES + 16)
 _SEEN = bytes(WRITER_BYTES - _PUT_ID.stop)
 _REPLACED = b"\xff" * len(_SEEN)
 _SHOWN = b"\xfe" * len(_SEEN)
-# Clients of earlier releases draw all of a put id at random: an unlikely time counts as old.
+# Older clients send put ids without a timestamp. A time outside this range is treated as very old.
 _TIMES = range(1_600_000_000_000, 4_000_000_000_000)
 
 
 def mark_of(put_id: bytes, stored_id: bytes) -> Dot:
-    """Return the mark of a put. `put_id` is the client's, `stored_id` the one in the version."""
+    """Return the "seen" mark for a put, given the client's put id and the stored put id."""
     time_ms = int.from_bytes(put_id[:TIME_BYTES], "big")
     return Dot(MARK + stored_id + _SEEN, time_ms if time_ms in _TIMES else 1)
 
@@ -72,7 +69,7 @@ def marks_of(puts: Collection[bytes], clock: Clock) -> set[bytes]:
 
 
 def has_marks(state: bytes) -> bool:
-    """True if a state's clock has a mark. Marks sort first, so one comparison is enough."""
+    """Return whether the state's clock contains a mark. Marks sort before all real writers."""
     return state.startswith(MARK, WRITER_AT)
 
 
@@ -89,7 +86,7 @@ def replaced_puts(clock: Clock) -> set[bytes]:
 
 
 def kept_in_sight(clock: Clock) -> set[bytes]:
-    """Return replaced puts that are not hidden, because they and others replaced each other."""
+    """Return the ids of puts that stay visible to readers although they are marked replaced."""
     return _puts_with(_SHOWN, clock)
 
 
@@ -117,24 +114,24 @@ def hidden_puts(state: State) -> set[bytes]:
 
 
 def shown(state: bytes, now_ms: int) -> bytes:
-    """Return the state as a reader may see it at `now_ms`: hidden and expired values are purged."""
+    """Return `state` as a reader sees it at `now_ms`, with hidden and expired values purged."""
     if has_marks(state) and (hidden := hidden_puts(decode(state))):
         state = hide_puts(state, hidden)
     return hide_expired(state, now_ms)
 
 
 def with_mark(state: bytes, mark: Dot) -> bytes:
-    """Return a state, or a clock, with a mark added."""
+    """Return the encoded state or clock with `mark` added to its version vector."""
     before = decode(state)
     vector = {**before.clock.vector, mark.writer: mark.counter}
     return encode(State(Clock(vector, before.clock.beyond), before.versions))
 
 
 def settled(state: bytes) -> bytes:
-    """Return a merged state with the marks that it needs.
+    """Update the marks in a state after a merge, and return the resulting state.
 
-    If all its puts were replaced, each gets a mark that keeps it in sight. Of the marks of puts
-    that have no version any more only the newest `MOST` stay.
+    If all puts in the state are marked as replaced, they are also marked to stay visible, so that
+    no value is lost. Marks whose put has no version left are dropped, except for the newest `MOST`.
     """
     before = decode(state)
     held = {version.put_id for version in before.versions}

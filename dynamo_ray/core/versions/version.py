@@ -1,19 +1,17 @@
-"""A key's state: its clock and its current siblings, with one canonical byte form.
+"""The canonical byte encoding of a key's state, which consists of its clock and its siblings.
 
-States are kept in memory, logged, sent between nodes and compared as canonical bytes: two states
-are equal exactly if their bytes are equal (rule one-merge). All numbers are big-endian.
+States stay encoded in memory, in the log and on the wire. Two states are equal if and only if their
+bytes are equal (rule one-merge). The layout is as follows, with big-endian integers:
 
-    head      u8 form = 1 · u32 writers · u32 dots beyond · u32 versions
-    writers   writer id (30 bytes) · u64 counter of the vector (0: only dots beyond)   sorted
-    beyond    u32 writer's index · u64 counter                                         sorted
-    versions  u32 writer's index · u64 counter · u8 kind · u64 wall ms · u64 expiry ms (0: never)
-              · put id (16 bytes) · u32 length · payload                       sorted by their dot
+    head      u8 format = 1 · u32 number of writers · u32 of extra dots · u32 of versions
+    writers   writer id (30 bytes) · u64 counter in the version vector, or 0           sorted
+    beyond    the dots beyond the vector: u32 writer index · u64 counter               sorted
+    versions  u32 writer index · u64 counter · u8 kind · u64 wall ms · u64 expiry ms (0: never)
+              · put id (16 bytes) · u32 length · payload                               sorted by dot
 
-A clock by itself (a context) is the same form with no versions. Nearly every state is *simple*: one
-writer, one version, and that version is the writer's last event. `is_simple` checks this with two
-comparisons, and the fast paths of merge and mint slice such states at the fixed offsets below.
-
-Source: Dynamo §4.4.
+A context is encoded as a state without versions. Nearly every state is *simple*: it has one writer
+and one version, and that version is the writer's latest event. Merge and mint read simple states at
+fixed offsets instead of decoding them. See Dynamo §4.4.
 """
 
 from __future__ import annotations
@@ -36,8 +34,8 @@ WRITER = struct.Struct(">30sQ")
 BEYOND = struct.Struct(">IQ")
 VERSION = struct.Struct(">IQBQQ16sI")
 
-# Fields of a state with one writer and one version: the vector's counter, the writer's index, the
-# dot's counter, the kind, the payload's length.
+# Unpacks a state with one writer and one version into the vector's counter, the writer's index,
+# the dot's counter, the kind and the payload's length.
 CANONICAL = struct.Struct(">QIQB32xI")
 
 SIMPLE_HEAD = HEAD.pack(FORM, 1, 0, 1)
@@ -45,7 +43,7 @@ CLOCK_HEAD = HEAD.pack(FORM, 1, 0, 0)
 EMPTY_CLOCK = HEAD.pack(FORM, 0, 0, 0)
 WRITER_AT, COUNTER_AT, INDEX_AT, DOT_COUNTER_AT = 13, 43, 51, 55
 KIND_AT, WALL_AT, EXPIRY_AT, PUT_ID_AT, LENGTH_AT, PAYLOAD_AT = 63, 64, 72, 80, 96, 100
-# Slices of a simple state for the fast paths. SIMPLE_EVENT is the writer and counter of its vector.
+# Slices of a simple state. SIMPLE_EVENT is its only vector entry: the writer id and the counter.
 SIMPLE_WRITER, SIMPLE_COUNTER, SIMPLE_EVENT = slice(13, 43), slice(43, 51), slice(13, 51)
 SIMPLE_DOT_COUNTER, SIMPLE_EXPIRY = slice(55, 63), slice(72, 80)
 NEVER = bytes(8)
@@ -67,16 +65,16 @@ class Kind(IntEnum):
 
 PURGED_KIND = bytes((Kind.PURGED,))
 
-# The payload's length for each kind; None: any length.
+# The required payload length for each kind. None allows any length.
 PAYLOADS: dict[int, int | None] = {Kind.VALUE: None, Kind.TOMBSTONE: 0, Kind.PURGED: HASH_BYTES}
 
 
 class Version(NamedTuple):
-    """A sibling. `payload` is the value, b"" or the hash of an expired value, depending on `kind`.
+    """One version of a key: a value, a tombstone, or the hash that remains of an expired value.
 
-    `wall_ms` is the wall time at the node that minted it; it only serves resolvers and display.
-    `expiry_ms` is an absolute wall time set by that node, 0 for never. `put_id` identifies the
-    operation (rule known-outcomes).
+    `wall_ms` is the wall time at the minting node and is used only by resolvers and for display.
+    `expiry_ms` is the absolute expiry time, or 0 for never. `put_id` identifies the put, so that
+    retries can be recognised (rule known-outcomes).
     """
 
     dot: Dot
@@ -125,24 +123,24 @@ def encode_clock(clock: Clock) -> bytes:
 
 
 def decode(data: bytes) -> State:
-    """Decode any readable bytes, canonical or not. Raises MalformedStateError for others."""
+    """Decode a state without checking that it is canonical. Raises MalformedStateError."""
     try:
         return _decode(data)
     except (struct.error, IndexError) as error:
-        raise MalformedStateError(f"a state of {len(data)} bytes is cut short") from error
+        raise MalformedStateError(f"encoded state of {len(data)} bytes is truncated") from error
 
 
 def decode_strict(data: bytes) -> State:
-    """Like `decode`, but also reject bytes that `encode` would not have written."""
+    """Decode a state. Raises MalformedStateError unless the encoding is canonical."""
     state = decode(data)
     is_compact = compact(state.clock.vector, state.clock.beyond) == state.clock
     if not is_compact or not all(map(_fits, state.versions)) or encode(state) != data:
-        raise MalformedStateError(f"a state of {len(data)} bytes is not in canonical form")
+        raise MalformedStateError(f"encoded state of {len(data)} bytes is not in canonical form")
     return state
 
 
 def is_canonical(state: bytes) -> bool:
-    """True if `decode_strict` accepts the bytes; quick for one writer with one version."""
+    """Return whether `state` is a valid state in the canonical encoding."""
     if state.startswith(SIMPLE_HEAD) and len(state) >= PAYLOAD_AT:
         counter, index, dot_counter, kind, length = CANONICAL.unpack_from(state, COUNTER_AT)
         is_whole = length == len(state) - PAYLOAD_AT and kind in PAYLOADS
@@ -156,7 +154,7 @@ def is_canonical(state: bytes) -> bool:
 
 
 def decode_clock(data: bytes) -> Clock:
-    """Return the clock that the bytes encode. Raises MalformedStateError if they hold versions."""
+    """Decode a clock. Raises MalformedStateError if `data` is invalid or contains versions."""
     state = decode_strict(data)
     if state.versions:
         raise MalformedStateError("expected a clock, found a state with versions")
@@ -171,10 +169,10 @@ def _fits(version: Version) -> bool:
 def _decode(data: bytes) -> State:
     form, n_writers, n_beyond, n_versions = HEAD.unpack_from(data)
     if form != FORM:
-        raise MalformedStateError(f"a state has the unknown form {form}; this release reads {FORM}")
+        raise MalformedStateError(f"encoded state has format {form}, expected format {FORM}")
     end_of_clock = HEAD.size + n_writers * WRITER.size + n_beyond * BEYOND.size
     if end_of_clock + n_versions * VERSION.size > len(data):
-        raise MalformedStateError(f"a state declares more than its {len(data)} bytes")
+        raise MalformedStateError(f"encoded state of {len(data)} bytes is truncated")
     at = HEAD.size + n_writers * WRITER.size
     table = list(WRITER.iter_unpack(data[HEAD.size : at]))
     beyond = [Dot(table[i][0], n) for i, n in BEYOND.iter_unpack(data[at:end_of_clock])]
@@ -193,7 +191,10 @@ def _versions(
         dot = Dot(table[i][0], counter)
         in_order = not versions or versions[-1].dot < dot
         if len(payload) != length or kind > Kind.PURGED or not clock.covers(dot) or not in_order:
-            raise MalformedStateError(f"version {dot} of a state is invalid")
+            raise MalformedStateError(
+                f"encoded state is corrupt: version {dot} is truncated, out of order, of an"
+                " unknown kind or not covered by the state's clock"
+            )
         versions.append(Version(dot, kind, wall_ms, expiry_ms, put_id, payload))
     return versions
 
@@ -208,7 +209,7 @@ def clock_of(state: bytes) -> bytes:
 
 
 def places_of(state: bytes) -> list[int]:
-    """Return the offset of each version, then the end of the last. Raises MalformedStateError."""
+    """Return the start offset of each version in `state`, followed by the length of `state`."""
     _, n_writers, n_beyond, count = HEAD.unpack_from(state)
     at = HEAD.size + n_writers * WRITER.size + n_beyond * BEYOND.size
     places = [at]
@@ -220,18 +221,18 @@ def places_of(state: bytes) -> list[int]:
         at = -1
     if at != len(state):
         raise MalformedStateError(
-            f"a state of {len(state)} bytes has another length than it declares"
+            f"encoded state is corrupt: its length fields do not add up to its {len(state)} bytes"
         )
     return places
 
 
 def versions_of(state: bytes) -> list[bytes]:
-    """Return the bytes of each version, without decoding them. Raises MalformedStateError."""
+    """Split an encoded state into its encoded versions. Raises MalformedStateError."""
     return [state[start:end] for start, end in pairwise(places_of(state))]
 
 
 def purged(version: Version) -> Version:
-    """Replace a value by its hash (rule dated-versions). Other kinds of versions are unchanged."""
+    """Return `version` with its value, if any, replaced by a hash (rule dated-versions)."""
     if version.kind != Kind.VALUE:
         return version
     hashed = blake2b(version.payload, digest_size=HASH_BYTES).digest()
@@ -243,12 +244,12 @@ def is_expired(version: Version, now_ms: int) -> bool:
 
 
 def never_expires(state: bytes) -> bool:
-    """True for a state that is quickly seen to have no expiry. False proves nothing."""
+    """Return True if `state` has one writer, one version and no expiry, and otherwise False."""
     return state.startswith(SIMPLE_HEAD) and state[SIMPLE_EXPIRY] == NEVER
 
 
 def hide_expired(state: bytes, now_ms: int) -> bytes:
-    """Purge expired values, as a reader may see the state at `now_ms` (rule dated-versions)."""
+    """Return `state` with every value that has expired by `now_ms` replaced by its hash."""
     if never_expires(state):
         return state
     versions, now = versions_of(state), max(0, now_ms).to_bytes(8, "big")
@@ -262,7 +263,7 @@ def hide_puts(state: bytes, puts: Collection[bytes]) -> bytes:
 
 
 def digest(state: bytes) -> bytes:
-    """Hash a state in 16 bytes, alike whether values are purged or not (rule dated-versions)."""
+    """Return a 16-byte hash of `state`. Purging an expired value does not change the hash."""
     if is_simple(state):
         return blake2b(_purged_simple(state), digest_size=HASH_BYTES).digest()
     shown = _with_versions(state, map(_purged, versions_of(state)))
@@ -282,11 +283,10 @@ def _purged(version: bytes) -> bytes:
     return version[:KIND_IN_VERSION] + PURGED_KIND + stamp + HASH_LENGTH + hashed
 
 
-_hidden = lru_cache(maxsize=8)(_purged)  # cached: an expired value may be read again and again
+_hidden = lru_cache(maxsize=8)(_purged)  # the same expired value may be read many times
 
 
 def _purged_simple(state: bytes) -> bytes:
-    """Purge a simple state by its fixed offsets. Merkle trees hash every state this way."""
     if state[KIND_AT] != Kind.VALUE:
         return state
     hashed = blake2b(memoryview(state)[PAYLOAD_AT:], digest_size=HASH_BYTES).digest()
@@ -295,7 +295,7 @@ def _purged_simple(state: bytes) -> bytes:
 
 
 def values(state: State) -> tuple[bytes, ...]:
-    """Return the distinct values in canonical order (rule known-outcomes)."""
+    """Return the distinct values of a state's versions, in the order of their dots."""
     return tuple(dict.fromkeys(v.payload for v in state.versions if v.kind == Kind.VALUE))
 
 
@@ -317,5 +317,5 @@ def put_ids_of(state: bytes) -> list[bytes]:
 
 
 def dot_from(data: bytes) -> Dot:
-    """Decode a dot of 38 bytes: the writer id, then the counter."""
+    """Decode a dot from its 38 bytes: the writer id followed by the counter."""
     return Dot(data[:WRITER_BYTES], int.from_bytes(data[WRITER_BYTES:], "big"))
