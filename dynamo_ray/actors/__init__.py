@@ -1,1 +1,1 @@
-"""The servers as Ray actors: the only package that imports ray."""
+"""Storage nodes and coordinators as Ray actors. This is the only package that imports ray."""

@@ -1,8 +1,7 @@
-"""This process's connection to a Ray cluster: connect, disconnect, and explain failures.
+"""Connecting this process to a Ray cluster, with clear errors if that fails.
 
-If nothing listens at an address, Ray itself retries for minutes, and reports the reason at the end
-of a traceback. So this module first probes the address once, with a time limit, and turns each
-failure into one sentence that says what to do.
+If nothing listens at an address, Ray retries for minutes and buries the reason in a traceback. So
+this module probes the address first, and turns each failure into a message that says what to do.
 """
 
 from __future__ import annotations
@@ -32,13 +31,13 @@ from dynamo_ray.errors import AuthenticationError, ClusterNotFoundError
 from dynamo_ray.server.ray_settings import A_DAY_S
 
 PROBE_S = 5.0
-# The first bytes of an HTTP/2 client, with empty settings. A gRPC server answers with its own.
+# The HTTP/2 client preface and an empty SETTINGS frame. A gRPC server replies with SETTINGS.
 _HELLO = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes([0, 0, 0, 4, 0, 0, 0, 0, 0])
 _SETTINGS, _HEAD_BYTES = 4, 9
 
 
 class RayMismatchError(ClusterNotFoundError):
-    """The Ray cluster is there, and runs another version of Ray or Python than this process."""
+    """The Ray cluster runs a different version of Ray or Python than this process."""
 
 
 def is_attached() -> bool:
@@ -50,15 +49,14 @@ def ray_address() -> str:
 
 
 def detach_ray() -> None:
-    """Disconnect; this ends a Ray that was started for this process."""
+    """Disconnect from Ray. If this process started the Ray cluster, that shuts it down."""
     ray.shutdown()
 
 
 def attach_ray(address: str | None = None) -> bool:
-    """Connect this process to a Ray cluster; return False if it was connected already.
+    """Connect to Ray at `address` or RAY_ADDRESS. Return False if already connected.
 
-    The cluster is never guessed: its address must be given or in RAY_ADDRESS. Raises
-    AuthenticationError, ClusterNotFoundError or its subclass RayMismatchError, each with advice.
+    Raises AuthenticationError, ClusterNotFoundError or its subclass RayMismatchError.
     """
     check_fork()
     if ray.is_initialized():
@@ -77,7 +75,7 @@ def attach_ray(address: str | None = None) -> bool:
         )
     wanted = reachable(_latest_here() if wanted == "auto" else wanted)
     keep_token_private()
-    # Otherwise Ray ends this process a minute after its head is lost, though the store goes on.
+    # By default Ray kills this process a minute after losing its head node, though the store works.
     os.environ.setdefault("RAY_gcs_rpc_server_reconnect_timeout_s", str(A_DAY_S))
     host, _, port = wanted.rpartition(":")
     try:
@@ -94,13 +92,13 @@ def attach_ray(address: str | None = None) -> bool:
     except ClusterNotFoundError:
         raise
     except Exception as error:
-        ray.shutdown()  # the connection may be half made
+        ray.shutdown()  # clean up a partial connection
         raise _explained(error, wanted) from error
     return True
 
 
 def _latest_here() -> str:
-    """Return the address for "auto": the Ray that was started last here, running or not."""
+    """Resolve "auto" to the address of the Ray cluster most recently started on this machine."""
     try:
         found = canonicalize_bootstrap_address("auto")
     except ConnectionError:
@@ -114,7 +112,7 @@ def _latest_here() -> str:
 
 
 def _probe(host: str, port: str) -> None:
-    """Raise ClusterNotFoundError unless something that speaks gRPC listens at the address."""
+    """Raise ClusterNotFoundError unless a gRPC server listens at the address."""
     address = f"{host}:{port}"
     host = host.strip("[]").removeprefix("::ffff:")  # connect by IPv4, as there may be no IPv6
     try:
@@ -143,8 +141,8 @@ def _probe(host: str, port: str) -> None:
 
 
 def _check_version(address: str) -> None:
-    """Compare versions with the GCS. Raises RayMismatchError, and any error of Ray."""
-    # If a token is required and missing, Ray would end this process.
+    """Raise RayMismatchError if the Ray cluster's Ray or Python version differs from ours."""
+    # If a token is required and missing, Ray would kill this process.
     ensure_token_if_auth_enabled(create_token_if_missing=False)
     try:
         known: dict[str, Any] | None = get_cluster_metadata(GcsClient(address=address))
@@ -161,13 +159,13 @@ def _check_version(address: str) -> None:
         theirs = known["ray_version"], known["python_version"]
         ours = ray.__version__, ".".join(map(str, sys.version_info[:3]))
         raise RayMismatchError(
-            f"the Ray cluster at {address} has Ray {theirs[0]} and Python {theirs[1]}, this program"
-            f" Ray {ours[0]} and Python {ours[1]}; use the same here"
+            f"the Ray cluster at {address} has Ray {theirs[0]} and Python {theirs[1]}, but this"
+            f" program has Ray {ours[0]} and Python {ours[1]}; use the same versions here"
         ) from error
 
 
 def _explained(error: Exception, address: str) -> Exception:
-    """Convert an error of Ray into one of ours, whose message says what to do."""
+    """Convert an error from connecting to Ray into a library error that says what to do."""
     causes = list(_causes(error))
     messages = "\n".join(map(str, causes))
     is_refused = any(isinstance(one, ray.exceptions.AuthenticationError) for one in causes)
@@ -175,28 +173,27 @@ def _explained(error: Exception, address: str) -> Exception:
         return AuthenticationError(_token_advice(messages, address))
     if "exceeds the maximum size" in messages:
         return ClusterNotFoundError(
-            "Ray copies the current folder to its cluster, as this program runs by `uv run`, and it"
-            " is too large; set RAY_ENABLE_UV_RUN_RUNTIME_ENV=0, or name what to leave out in"
-            " .rayignore"
+            "under `uv run`, Ray uploads the current folder, which is too large; set"
+            " RAY_ENABLE_UV_RUN_RUNTIME_ENV=0, or list the files to exclude in .rayignore"
         )
     reason = (str(causes[-1]).strip().splitlines() or [type(error).__name__])[-1]
     return ClusterNotFoundError(f"the Ray cluster at {address} cannot be joined: {reason}")
 
 
 def _token_advice(messages: str, address: str) -> str:
-    cluster, now = f"the Ray cluster at {address}", "before Python starts, set"
-    right = "RAY_AUTH_TOKEN_PATH to the cluster's token file"
+    cluster, fix = f"the Ray cluster at {address}", "before Python starts, set"
+    path = "RAY_AUTH_TOKEN_PATH to the cluster's token file"
     if os.environ.get(TOKEN):
-        right += f", and unset {TOKEN}, which Ray takes first"
+        path += f", and unset {TOKEN}, which takes precedence"
     if "InvalidAuthToken" in messages:
         if get_authentication_mode() == AuthenticationMode.TOKEN:
-            return f"{cluster} refused this process's token; {now} {right}"
-        return f"{cluster} asks for a token; {now} RAY_AUTH_MODE=token and {right}"
+            return f"{cluster} refused this process's token; {fix} {path}"
+        return f"{cluster} asks for a token; {fix} RAY_AUTH_MODE=token and {path}"
     if "RPC error" in messages:
-        return f"{cluster} takes no tokens; {now} RAY_AUTH_MODE=disabled"
+        return f"{cluster} does not use tokens; {fix} RAY_AUTH_MODE=disabled"
     return (
-        f"this process has no token for {cluster}; {now} {right}, or RAY_AUTH_MODE=disabled if that"
-        " Ray asks for none"
+        f"this process has no token for {cluster}; {fix} {path}, or RAY_AUTH_MODE=disabled if that"
+        " cluster uses none"
     )
 
 

@@ -34,7 +34,6 @@ class ClusterSource(ray_data.Datasource):
         return "DynamoRay"
 
     def estimate_inmemory_data_size(self) -> int | None:
-        """The size is unknown before the data is read."""
         return None
 
     def get_read_tasks(
@@ -54,7 +53,7 @@ class ClusterSource(ray_data.Datasource):
 
 
 class ClusterSink(ray_data.Datasink[Any]):
-    """Keeps the results of its tasks in `results`."""
+    """A Ray Data sink that calls `write` in each task and collects the results."""
 
     def __init__(self, write: Write) -> None:
         super().__init__()
@@ -65,18 +64,16 @@ class ClusterSink(ray_data.Datasink[Any]):
         return "DynamoRay"
 
     def write(self, blocks: Iterable[Any], ctx: Any) -> Any:
-        """Runs in the task that has these blocks."""
         return self._write(BlockAccessor.for_block(block).to_arrow() for block in blocks)
 
     def on_write_complete(self, write_result: Any) -> None:
-        """Runs in the process that started the write."""
         self.results = list(write_result.write_returns)
 
 
 def dataset_of(
     read: Read, partitions: int, schema: pa.Schema | None, tasks: int | None, is_small: bool
 ) -> Any:
-    """Return the dataset; if `is_small`, with no more tasks than can run at once by default."""
+    """Return a Dataset whose tasks call `read`. If `is_small`, `tasks` defaults to one per CPU."""
     attach_ray()
     if tasks is None and is_small:
         resources: dict[str, float] = ray.cluster_resources()

@@ -1,9 +1,8 @@
-"""A cluster's actors in Ray: create, find and stop them.
+"""Creating, finding and stopping the Ray actors of a cluster.
 
-All actors are detached and share one namespace. They are named `CLUSTER/ROLE/MEMBER`, and Ray
-restarts them for ever, where `placement` says. Ray never retries their calls; a call that failed
-may still run later. They request no CPU, so that a laptop can run a cluster. Every wait for Ray has
-a time limit.
+All actors are detached, share one namespace, and are named `CLUSTER/ROLE/MEMBER`. Ray restarts them
+without limit and never retries their calls, but a call that failed may still run later. They
+request no CPU, so that a laptop can run a cluster. Every wait for Ray has a timeout.
 """
 
 from __future__ import annotations
@@ -43,7 +42,7 @@ READ_ONLY = "read-only"  # a node on a full disk, which still serves its data
 SERVING = ("up", READ_ONLY)
 ASK_S = 15.0
 ASK_NEXT_S = 1.0
-# The limit without any progress. A node that recovers its data makes progress.
+# How long startup may go without progress. Reading data during recovery counts as progress.
 START_S = 60.0
 ASK_AGAIN_S = 2.0
 GONE_S, GONE_POLL_S = 30.0, 0.05
@@ -54,7 +53,7 @@ _CLASSES = {NODE: lasting(NodeActor), COORDINATOR: lasting(CoordinatorActor)}
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """The data with which a process inside the Ray cluster can reach or extend a cluster."""
+    """A cluster's charter, view and secrets: all that is needed to reach it or to start members."""
 
     charter: Charter
     view: View
@@ -63,7 +62,7 @@ class Place:
     encrypt: str = ""
 
     def founding(self) -> dict[str, Any]:
-        """Return the first argument of all members' actors. Ray uses it again at restarts."""
+        """Return the cluster configuration that is passed to each member's constructor."""
         return {
             "charter": self.charter.to_dict(),
             "secrets": self.secrets,
@@ -90,26 +89,26 @@ class Place:
 def create_node(
     place: Place, member: Member, data_dir: str, host: str = "", is_new: bool = False
 ) -> Any:
-    """Create a storage node's actor; only if it `is_new` may its directory be empty.
+    """Create a storage node's actor. `is_new` means that an empty data directory is expected.
 
-    An empty `host` is the own address of the node's machine. Raises the errors of `create`.
+    If `host` is empty, the node listens at its machine's address. Raises ClusterExistsError.
     """
     where, founding = placement.pinned(member.machine), {**place.founding(), "first_start": is_new}
-    given = where, founding, row_of(member), data_dir, host
-    return create(place.charter.name, NODE, member.name, *given)
+    args = where, founding, row_of(member), data_dir, host
+    return create(place.charter.name, NODE, member.name, *args)
 
 
 def create_coordinator(place: Place, name: str, machines: Sequence[Machine], host: str = "") -> Any:
-    """Create a coordinator's actor. Each one prefers another machine, by the number in its name.
+    """Create a coordinator's actor. The number in its name selects its preferred machine.
 
-    An empty `host` is the own address of its machine. Raises the errors of `create`.
+    If `host` is empty, it listens at its machine's address. Raises ClusterExistsError.
     """
     where = placement.preferred(int(name[1:]) - 1, machines)
     return create(place.charter.name, COORDINATOR, name, where, place.founding(), name, host)
 
 
 def recreate(place: Place, role: str, name: str, folder: Path, host: str = "") -> None:
-    """Create an actor for a member without one; an empty `host` is its machine's own address."""
+    """Create a new actor for an existing node or coordinator whose actor is gone."""
     if role == COORDINATOR:
         create_coordinator(place, name, placement.machines(), host)
         return
@@ -119,7 +118,7 @@ def recreate(place: Place, role: str, name: str, folder: Path, host: str = "") -
 
 
 def remove(cluster: str, role: str, names: Collection[str]) -> None:
-    """End members' actors without closing them, and wait until Ray lists none of them."""
+    """Kill these members' actors permanently, and wait until Ray no longer lists them."""
     for name in names:
         with contextlib.suppress(ClusterNotFoundError):  # it is gone already
             ray.kill(find(cluster, role, name), no_restart=True)
@@ -129,10 +128,9 @@ def remove(cluster: str, role: str, names: Collection[str]) -> None:
 
 
 def create(cluster: str, role: str, name: str, where: dict[str, Any], *args: Any) -> Any:
-    """Create a member's actor. It starts by itself, and `describe` returns its progress.
+    """Create a member's actor and return its handle, without waiting for it to start.
 
-    `where` has the options by which Ray places it. Raises ClusterExistsError if Ray has an actor of
-    that name.
+    `where` holds Ray's placement options. Raises ClusterExistsError if the name is taken.
     """
     options = {
         "name": f"{cluster}/{role}/{name}",
@@ -157,7 +155,7 @@ def create(cluster: str, role: str, name: str, where: dict[str, Any], *args: Any
 
 
 def find(cluster: str, role: str, name: str) -> Any:
-    """Raises ClusterNotFoundError."""
+    """Return the handle of a member's actor. Raises ClusterNotFoundError if there is none."""
     try:
         return ray.get_actor(f"{cluster}/{role}/{name}", namespace=NAMESPACE)
     except ValueError as error:
@@ -165,7 +163,7 @@ def find(cluster: str, role: str, name: str) -> Any:
 
 
 def temp_dir() -> str:
-    """Return the temporary directory of the Ray that this process started."""
+    """Return the temporary directory of the Ray cluster that this process started."""
     node: Any = ray._private.worker._global_node
     return str(node.get_temp_dir_path())
 
@@ -179,7 +177,7 @@ def member_names(cluster: str, role: str) -> list[str]:
 
 
 def _members() -> list[list[str]]:
-    """Return the cluster, role and name of each member that Ray lists."""
+    """Return [cluster, role, name] for each member actor that Ray lists."""
     attach_ray()
     named = ray.util.list_named_actors(all_namespaces=True)
     split = [one["name"].split("/") for one in named if one["namespace"] == NAMESPACE]
@@ -187,7 +185,7 @@ def _members() -> list[list[str]]:
 
 
 def locate(cluster: str) -> Place:
-    """Query the actors, one more each ASK_NEXT_S, up to ASK_S. Raises ClusterNotFoundError."""
+    """Fetch a cluster's charter, view and secrets from any member. Raises ClusterNotFoundError."""
     members = [(role, name) for role in (COORDINATOR, NODE) for name in member_names(cluster, role)]
     calls: list[Any] = []
     deadline = time.monotonic() + ASK_S
@@ -210,7 +208,7 @@ def locate(cluster: str) -> Place:
 
 
 def survey(cluster: str) -> tuple[Place, dict[str, dict[str, Any]]]:
-    """Return the Place with the merged view of all nodes, and each node's description by name."""
+    """Query all nodes. Return (cluster data with their merged view, node statuses by name)."""
     place = locate(cluster)
     described = describe(members(cluster, NODE), ASK_AGAIN_S)
     return replace(place, view=merged(place.view, described.values())), described
@@ -220,13 +218,13 @@ def members(cluster: str, *roles: str) -> dict[str, Any]:
     found = {}
     for role in roles or (COORDINATOR, NODE):
         for name in member_names(cluster, role):
-            with contextlib.suppress(ClusterNotFoundError):  # the actor has just ended
+            with contextlib.suppress(ClusterNotFoundError):  # the actor has just exited
                 found[name] = find(cluster, role, name)
     return found
 
 
 def describe(actors: Mapping[str, Any], timeout_s: float) -> dict[str, dict[str, Any]]:
-    """Return each member's description; a member that does not answer has the state `down`."""
+    """Return each member's status by name. A member that does not answer is reported as "down"."""
     answers = replies({name: one.describe.remote() for name, one in actors.items()}, timeout_s)
     return {name: answers.get(name, {"state": "down"}) for name in actors}
 
@@ -240,14 +238,15 @@ def publish(cluster: str, view: View) -> None:
 
 
 def join(cluster: str, member: Member, data_dir: str, view: View) -> None:
-    """Start a node that is not in the charter; `view` adds to the others'. Raises UnavailableError.
+    """Start a new node in a running cluster, and wait until it is up. Raises UnavailableError.
 
-    Its first directory is not `is_new`: it cannot prove yet that it holds anything of its share.
+    The node starts with the cluster's current view merged with `view`.
     """
     place, _ = survey(cluster)
     view = placed(place.charter, place.view).learn(view).view
     hosts = [record.host for record in place.view.nodes().values()]
     host = "" if member.machine else max(sorted(set(hosts)), key=hosts.count)
+    # Not `is_new`: the node cannot yet prove that it holds the data of its slots.
     handle = create_node(replace(place, view=view), member, data_dir, host)
     try:
         wait_until_up({member.name: handle})
@@ -257,7 +256,7 @@ def join(cluster: str, member: Member, data_dir: str, view: View) -> None:
 
 
 def set_weight(cluster: str, node: str, weight: float) -> None:
-    """Raises UnavailableError if the node does not answer."""
+    """Set a node's weight in the ring. Raises UnavailableError if the node does not answer."""
     try:
         ray.get(find(cluster, NODE, node).weigh.remote(weight), timeout=ASK_S)
     except (ray.exceptions.RayError, TimeoutError) as error:
@@ -265,7 +264,7 @@ def set_weight(cluster: str, node: str, weight: float) -> None:
 
 
 def end(cluster: str, node: str) -> None:
-    """End a node's actor for good, if there is one."""
+    """Stop a node's actor permanently. Do nothing if it has no actor."""
     with contextlib.suppress(ClusterNotFoundError):
         stop([find(cluster, NODE, node)])
 
@@ -275,11 +274,10 @@ def row_of(member: Member) -> list[Any]:
 
 
 def wait_until_up(handles: dict[str, Any], timeout_s: float = START_S) -> dict[str, dict[str, Any]]:
-    """Return the members' descriptions once all have started.
+    """Wait until all these members have started, and return their statuses by name.
 
-    Raises UnavailableError with the reasons if some do not start. The wait ends when no member has
-    made progress for `timeout_s`, because a busy machine starts many members one after the other.
-    The progress of recoveries is logged.
+    Raises UnavailableError with the reasons if any fails to start. `timeout_s` counts from the last
+    progress of any member, because a busy machine starts many members one after the other.
     """
     log_filter.expect_members()
     described: dict[str, dict[str, Any]] = {name: {"state": "no process yet"} for name in handles}
@@ -312,19 +310,19 @@ def wait_until_up(handles: dict[str, Any], timeout_s: float = START_S) -> dict[s
         reasons = "; ".join(f"{name}: {why}" for name, why in sorted(failed.items()))
         raise UnavailableError(len(handles), len(handles) - len(failed), reasons)
     if full := [name for name, one in sorted(described.items()) if one["state"] == READ_ONLY]:
-        _log.warning("%s: no room on the disk; what is there is served", ", ".join(full))
+        _log.warning("%s: the disk is full, so only reads are served", ", ".join(full))
     log_filter.expect_members(one["pid"] for one in described.values() if "pid" in one)
-    for sentence in dict.fromkeys(s for one in described.values() for s in one.get("advice", ())):
-        if sentence not in _advised:  # coordinators start after the nodes, and repeat the advice
-            _advised.add(sentence)
-            _log.warning("%s", sentence)
+    for advice in dict.fromkeys(s for one in described.values() for s in one.get("advice", ())):
+        if advice not in _advised:  # coordinators start after the nodes, and repeat the advice
+            _advised.add(advice)
+            _log.warning("%s", advice)
     return described
 
 
 def snapshot(cluster: str, names: Sequence[str], timeout_s: float) -> dict[str, dict[str, Any]]:
-    """Return what each node wrote, or its `problem`."""
+    """Take a snapshot on each named node. Return each node's statistics or error, by name."""
     handles = members(cluster, NODE)
-    results = {name: {"problem": "it has no process"} for name in names if name not in handles}
+    results = {name: {"problem": "it is not running"} for name in names if name not in handles}
     calls = {n: handles[n].snapshot.remote(timeout_s) for n in names if n in handles}
     if calls:
         ray.wait(list(calls.values()), num_returns=len(calls), timeout=timeout_s + ASK_AGAIN_S)
@@ -339,14 +337,14 @@ def snapshot(cluster: str, names: Sequence[str], timeout_s: float) -> dict[str, 
 
 
 def send_view(handles: list[Any], view: View) -> None:
-    """Send members a view, which they pass on if it is new to them."""
+    """Send a view to these members, which gossip any entries that are new to them."""
     rows = view.to_rows()
     calls = [handle.learn.remote(rows) for handle in handles]
     ray.wait(calls, num_returns=len(calls), timeout=ASK_S)
 
 
 def stop(handles: list[Any]) -> None:
-    """Close the members in order; if none closes for ASK_S, end the remaining actors anyway."""
+    """Stop these members gracefully, then kill their actors, including any that hang."""
     closing = [handle.stop.remote() for handle in handles]
     while closing:
         closed, closing = ray.wait(closing, timeout=ASK_S)

@@ -1,8 +1,8 @@
-"""Run one server for an actor's whole life, in an asyncio loop (uvloop) with its own thread.
+"""Runs an actor's server in a uvloop event loop on a dedicated thread.
 
-The actor's other threads only pass requests in (transport by Ray) and wait for the results. If the
-server cannot start, the reason is kept for `describe`. It is never raised in the actor's
-constructor, because Ray would then give the actor up for good.
+The actor's other threads only pass calls to that loop and wait for the results. A startup error is
+reported by `describe` instead of being raised, because Ray never restarts an actor whose
+constructor raises.
 """
 
 from __future__ import annotations
@@ -28,21 +28,21 @@ AGAIN_S, AT_LEAST_EACH_S = 1.0, 15.0
 
 
 class Hosted:
-    """A server in a thread of its own: `opener` starts it, its own `close` stops it."""
+    """Runs the server that `opener` creates, in an event loop on a dedicated thread."""
 
     def __init__(self, opener: Callable[[], Coroutine[Any, Any, Any]]) -> None:
         self.server: Any = None
         self.problem = ""
         self._is_closing = False
-        self._one_closes = threading.RLock()  # reentrant, as a signal handler may interrupt `close`
+        self._close_lock = threading.RLock()  # reentrant, as a signal handler may interrupt `close`
         self._loop = uvloop.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, name="server", daemon=True)
         self._thread.start()
-        self._tried: concurrent.futures.Future[None] = concurrent.futures.Future()
+        self._first_attempt: concurrent.futures.Future[None] = concurrent.futures.Future()
         asyncio.run_coroutine_threadsafe(self._start(opener), self._loop)
 
     async def _start(self, opener: Callable[[], Coroutine[Any, Any, Any]]) -> None:
-        """Retry with longer pauses: a full disk may pass, and each try may read all data."""
+        """Start the server, retrying with exponential backoff until it succeeds."""
         pause_s = AGAIN_S
         while not await self._open(opener):
             await asyncio.sleep(pause_s)
@@ -60,13 +60,13 @@ class Hosted:
             if problem != self.problem:
                 self.problem = problem
                 traceback.print_exc()
-        if not self._tried.done():
-            self._tried.set_result(None)
+        if not self._first_attempt.done():
+            self._first_attempt.set_result(None)
         return self.server is not None
 
     def describe(self, wait_s: float) -> dict[str, Any]:
-        """Return the server's own description; before it has started, its progress or problem."""
-        concurrent.futures.wait([self._tried], timeout=wait_s)
+        """Return the server's status, waiting up to `wait_s` if it is still starting."""
+        concurrent.futures.wait([self._first_attempt], timeout=wait_s)
         if self.problem:
             return {"state": "failed", "problem": self.problem, "pid": os.getpid()}
         if self.server is None:
@@ -75,12 +75,12 @@ class Hosted:
         return {**status, "pid": os.getpid()}
 
     def _status(self) -> dict[str, Any]:
-        if self._is_closing:  # closing began after the call, so parts may be closed
+        if self._is_closing:  # shutdown may have begun since this call was queued
             return ENDING
         return {"state": "up", "view": self.server.view.to_rows(), **self.server.status()}
 
     def run(self, work: Coroutine[Any, Any, Any], timeout_s: float = DOOR_S) -> Any:
-        """Run a coroutine in the server's loop. Raises TimeoutError."""
+        """Run a coroutine in the server's event loop and return its result. Raises TimeoutError."""
         return asyncio.run_coroutine_threadsafe(work, self._loop).result(timeout_s)
 
     def call(self, function: Callable[..., T], *args: Any) -> T:
@@ -90,17 +90,17 @@ class Hosted:
         return cast(T, self.run(called()))
 
     def handle(self, request: bytes, role: str) -> bytes:
-        """Take and return the payload of one frame."""
+        """Pass a msgpack-encoded request to the server, and return the encoded reply."""
         call, kind, *fields = msgpack.unpackb(request, raw=False, use_list=True)
-        ended: concurrent.futures.Future[bytes] = concurrent.futures.Future()
-        caller = _Caller(role, ended)
+        response: concurrent.futures.Future[bytes] = concurrent.futures.Future()
+        caller = _Caller(role, response)
         if self._thread.is_alive():
-            self._loop.call_soon_threadsafe(self._hand_over, caller, call, kind, fields)
+            self._loop.call_soon_threadsafe(self._dispatch, caller, call, kind, fields)
         else:
-            caller.reply(call, Refused.KIND, (int(Code.NOT_READY), "the member has closed"))
-        return ended.result(DOOR_S)
+            caller.reply(call, Refused.KIND, (int(Code.NOT_READY), "the member has stopped"))
+        return response.result(DOOR_S)
 
-    def _hand_over(self, caller: _Caller, call: int, kind: int, fields: list[Any]) -> None:
+    def _dispatch(self, caller: _Caller, call: int, kind: int, fields: list[Any]) -> None:
         if self.server is None:
             caller.reply(call, Refused.KIND, (int(Code.NOT_READY), "the member is starting"))
             return
@@ -110,9 +110,9 @@ class Hosted:
             caller.fail(error)
 
     def close(self, timeout_s: float = DOOR_S) -> None:
-        """Further calls do nothing. Raises TimeoutError."""
+        """Stop the server and its thread, unless already stopped. Raises TimeoutError."""
         self._is_closing = True
-        with self._one_closes:
+        with self._close_lock:
             if not self._thread.is_alive():
                 return
             if self.server is not None:
@@ -122,16 +122,16 @@ class Hosted:
 
 
 class _Caller:
-    """The sender of a request that came by Ray; the reply completes its future."""
+    """Acts as the connection for a request that arrived as a Ray call; a reply sets its future."""
 
-    def __init__(self, role: str, ended: concurrent.futures.Future[bytes]) -> None:
+    def __init__(self, role: str, response: concurrent.futures.Future[bytes]) -> None:
         self.role = role
-        self._ended = ended
+        self._response = response
 
     def reply(self, call: int, kind: int, fields: Sequence[Any]) -> None:
-        if not self._ended.done():
-            self._ended.set_result(msgpack.packb((call, kind, *fields)))
+        if not self._response.done():
+            self._response.set_result(msgpack.packb((call, kind, *fields)))
 
     def fail(self, error: Exception) -> None:
-        if not self._ended.done():
-            self._ended.set_exception(error)
+        if not self._response.done():
+            self._response.set_exception(error)

@@ -1,11 +1,7 @@
-"""Query Ray from a short-lived process, to find out where a cluster is.
+"""Looks up a cluster's addresses in Ray from a short-lived subprocess.
 
-    caller ─ starts ─► process ─ is connected to Ray for a moment ─► the cluster's actors
-           ◄─ one message: where it is, or what is wrong ───────────┘
-
-Ray ends every process that is connected to it a minute after its head is lost. A program that only
-reads and writes needs Ray only once, to learn where the cluster is. So it never connects to Ray
-itself.
+Ray kills every connected process a minute after losing its head node. A client needs Ray only to
+find the cluster, so it leaves that lookup to a subprocess and never connects to Ray itself.
 """
 
 from __future__ import annotations
@@ -26,7 +22,7 @@ if TYPE_CHECKING:
     from dynamo_ray.actors.fleet import Place
 
 ANSWER_S = 60.0
-# Use this process's import paths, so that the other one finds the same dynamo_ray.
+# Use this process's import paths, so that the subprocess finds the same dynamo_ray.
 _CHILD = (
     "import json, sys; sys.path[:] = json.loads(sys.argv[1]);"
     " from dynamo_ray.actors.inquiry import answer; answer(*sys.argv[2:])"
@@ -34,10 +30,10 @@ _CHILD = (
 
 
 def ask(cluster: str, ray_address: str) -> dict[str, Any]:
-    """Return where the cluster is, from the Ray cluster at that address, as plain values.
+    """Look up a cluster in the Ray cluster at `ray_address`, using a subprocess with a timeout.
 
-    The result has `charter`, `secrets`, `view`, `addresses` and `token`. The wait has a time limit.
-    Raises ClusterNotFoundError, AuthenticationError.
+    Returns a dict with `charter`, `secrets`, `view`, `addresses` and `token`. Raises
+    ClusterNotFoundError or AuthenticationError.
     """
     paths = json.dumps(list(map(str, sys.path)))
     output, problem = b"", f"it did not answer within {ANSWER_S:g} s"
@@ -48,7 +44,7 @@ def ask(cluster: str, ray_address: str) -> dict[str, Any]:
             capture_output=True,
             timeout=ANSWER_S,
             check=False,
-            # Under `uv run` Ray would copy the current folder, however large, for no use.
+            # Under `uv run` Ray would needlessly upload the current folder, however large.
             env={**os.environ, "RAY_ENABLE_UV_RUN_RUNTIME_ENV": "0"},
         )
         errors = done.stderr.decode(errors="replace").strip().splitlines()
@@ -59,8 +55,8 @@ def ask(cluster: str, ray_address: str) -> dict[str, Any]:
         problem = str(error)
     if not output:
         raise ClusterNotFoundError(
-            f"the Ray cluster at {ray_address} could not be asked where cluster {cluster!r} is"
-            f" ({problem}); connect by address and token"
+            f"could not look up cluster {cluster!r} in the Ray cluster at {ray_address}"
+            f" ({problem}); connect by address and token instead"
         )
     result = dict(msgpack.unpackb(output, raw=False))
     if "problem" in result:
@@ -70,8 +66,8 @@ def ask(cluster: str, ray_address: str) -> dict[str, Any]:
 
 
 def answer(cluster: str, ray_address: str) -> None:
-    """Write the result to stdout. Runs in the other process."""
-    signal.alarm(int(2 * ANSWER_S))  # end also if the caller is gone
+    """Look up a cluster, write the result to stdout and exit. This is the subprocess's main."""
+    signal.alarm(int(2 * ANSWER_S))  # exit even if the parent process has died
     output = os.fdopen(os.dup(1), "wb")
     os.dup2(2, 1)  # send all other output to stderr
     try:
@@ -97,16 +93,16 @@ def as_values(place: Place) -> dict[str, Any]:
 
 
 def locate(cluster: str) -> Place:
-    """Call `fleet.locate` in the connected Ray. The error suggests similar names."""
+    """Look up a cluster in the connected Ray cluster. If not found, suggest similar names."""
     from dynamo_ray.actors import fleet
 
     try:
         return fleet.locate(cluster)
     except ClusterNotFoundError as error:
         known = fleet.clusters() if fleet.is_attached() else []
-        alike = similar(cluster, known)
-        if not alike or cluster in known:
+        hint = similar(cluster, known)
+        if not hint or cluster in known:
             raise
         raise ClusterNotFoundError(
-            f"there is no cluster {cluster!r} in the Ray cluster at {fleet.ray_address()}; {alike}"
+            f"there is no cluster {cluster!r} in the Ray cluster at {fleet.ray_address()}; {hint}"
         ) from error

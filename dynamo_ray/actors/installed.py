@@ -1,8 +1,7 @@
-"""Functions that run in a member's process, to find out what it runs, and its next one would.
+"""Functions that an upgrade runs inside a member's process, to check its release and environment.
 
-Members of all releases must be able to run them, and earlier releases lack this file. So Ray sends
-the functions by value. They take the actor as their argument, and use only those parts of the
-package that release 0.1 had.
+Older releases lack this file, so Ray sends the functions by value. They take the actor as their
+first argument, and may use only the parts of the package that release 0.1 had.
 """
 
 from __future__ import annotations
@@ -29,26 +28,31 @@ _TRIED = " from dynamo_ray.actors.tls_preflight import answer; answer()"
 
 
 def running(actor: Any, label: str) -> dict[str, Any]:
-    """`machine` is the label or host name; `lasts`: the actor survives a broken installation."""
+    """Return a dict with the release, machine name and encryption mode of this member's process."""
     machine = ray.get_runtime_context().get_node_labels().get(label) or socket.gethostname()
-    kept = {each.__name__ for each in type(actor).__mro__}
+    class_names = {each.__name__ for each in type(actor).__mro__}  # see lasting.py for `Lasting`
     version = str(getattr(sys.modules.get("dynamo_ray"), "__version__", ""))
     encrypt = os.environ.get("DYNAMO_RAY_ENCRYPT", "")
-    return {"runs": version, "machine": machine, "lasts": "Lasting" in kept, "encrypt": encrypt}
+    return {
+        "runs": version,
+        "machine": machine,
+        "lasts": "Lasting" in class_names,
+        "encrypt": encrypt,
+    }
 
 
 def installed(actor: Any) -> dict[str, str]:
-    """Return the version that a new process there would run, or the problem. Has a time limit."""
+    """Return the release installed on this member's machine, or the error from importing it."""
     output, problem = _in_a_new_process(_LOADED)
     if output and not problem:
         return {"installed": output.split()[-1], "problem": ""}
-    return {"installed": "", "problem": problem or "it prints no version"}
+    return {"installed": "", "problem": problem or "importing it printed no version"}
 
 
 def tried(actor: Any, encrypt: str, host: str, others: dict[str, str]) -> dict[str, str]:
-    """Run `tls_preflight.tried` in a new process there, and return its result."""
-    given = {"encrypt": encrypt, "host": host, "others": others}
-    output, problem = _in_a_new_process(_TRIED, json.dumps(given))
+    """Test in a new process whether this member's machine can use the encryption mode `encrypt`."""
+    arguments = {"encrypt": encrypt, "host": host, "others": others}
+    output, problem = _in_a_new_process(_TRIED, json.dumps(arguments))
     return {"problem": problem, "authority": ""} if problem else dict(json.loads(output))
 
 
@@ -62,15 +66,15 @@ def old_clients(actor: Any) -> dict[str, list[str]]:
     return {"hosts": sorted({str(one.address[0]) for one in old})}
 
 
-def _in_a_new_process(code: str, given: str = "") -> tuple[str, str]:
-    """Run code in a new Python process. Return its output, and why it failed, "" if it did not."""
+def _in_a_new_process(code: str, stdin: str = "") -> tuple[str, str]:
+    """Run Python code in a subprocess. Return (stdout, error message), with "" for no error."""
     command = [sys.executable, "-c", _PATHS + code, json.dumps(list(map(str, sys.path)))]
     try:
         done = subprocess.run(
-            command, input=given.encode(), capture_output=True, timeout=LOAD_S, check=False
+            command, input=stdin.encode(), capture_output=True, timeout=LOAD_S, check=False
         )
     except subprocess.TimeoutExpired:
-        return "", f"its code is not loaded within {LOAD_S:g} s"
+        return "", f"importing dynamo_ray took longer than {LOAD_S:g} s"
     except OSError as error:
         return "", str(error)
     output = done.stdout.decode(errors="replace").strip()
@@ -81,7 +85,7 @@ def _in_a_new_process(code: str, given: str = "") -> tuple[str, str]:
 
 
 class UpgradeLock:
-    """An actor whose creator may upgrade the cluster. Ray ends it together with that program."""
+    """A named actor that acts as a cluster's upgrade lock. Ray kills it when its creator exits."""
 
 
 cloudpickle.register_pickle_by_value(sys.modules[__name__])  # type: ignore[no-untyped-call]

@@ -1,17 +1,12 @@
-"""The actor classes that Ray stores: small wrappers that load without this package.
+"""Wrapper classes that keep members' actors restartable even if this package fails to import.
 
-    a process begins ─► the member's own class is imported and made ─► calls go to it
-         ▲                   └─ that fails ─► log why ─► a pause ─► the process ends
-         └────────────────────────────────────────────────────────────┘
+Ray never restarts an actor whose class fails to load or whose constructor raises, so a restart
+during `pip install` could lose a node. These wrappers are therefore pickled by value, and their
+constructor never raises. If the real member cannot be created, the process logs the error and exits
+after a pause. Ray then starts a fresh one, in which old and new modules cannot mix.
 
-If an actor's class cannot be loaded, or its constructor raises, Ray gives the actor up for good,
-whatever `max_restarts` says. A package that is just being installed would then cost a node. So Ray
-gets these classes by value, and their constructor raises nothing. After a failure a new process
-tries again, because old and new modules could mix in the same one.
-
-This code stays in Ray for as long as a cluster runs, even if the package is upgraded. It relies on
-one thing only: `dynamo_ray.actors.members` has a class of the same name that takes the same
-arguments.
+Ray keeps this code for as long as the cluster runs, even across upgrades. It assumes only that
+`dynamo_ray.actors.members` has a class with the same name and constructor arguments.
 """
 
 from __future__ import annotations
@@ -32,7 +27,7 @@ MEMBERS = "dynamo_ray.actors.members"
 
 
 class Lasting:
-    """An actor that wraps a member, or the reason why the member could not start."""
+    """An actor that wraps a node or coordinator, and records startup errors instead of raising."""
 
     def __init__(self, *args: Any) -> None:
         self.member: Any = None
@@ -47,12 +42,12 @@ class Lasting:
 
 
 def _end_later() -> None:
-    """End this process after a pause, like a killed one, so that Ray starts another."""
+    """Exit with an error after a pause, so that Ray restarts the actor."""
     time.sleep(PAUSE_S)
     os._exit(1)
 
 
-def _passed_on(name: str) -> Callable[..., Any]:
+def _forwarder(name: str) -> Callable[..., Any]:
     def call(self: Lasting, *args: Any) -> Any:
         if self.member is not None:
             return getattr(self.member, name)(*args)
@@ -69,8 +64,8 @@ def _passed_on(name: str) -> Callable[..., Any]:
 
 
 def lasting(member: type) -> type:
-    """Return the wrapper class for a member's class, with the same name and public methods."""
-    methods = {n: _passed_on(n) for n in dir(member) if not n.startswith("_")}
+    """Wrap an actor class so that its constructor never raises, keeping its name and methods."""
+    methods = {n: _forwarder(n) for n in dir(member) if not n.startswith("_")}
     return type(member.__name__, (Lasting,), {**methods, "__module__": __name__})
 
 

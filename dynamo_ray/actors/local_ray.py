@@ -1,8 +1,8 @@
-"""A Ray cluster on this machine: for one process (`start_here`), or outliving it (`launch`).
+"""Starts a local Ray cluster that exits with this process (`start_here`) or outlives it (`launch`).
 
-Other Ray clusters may run on the same machine. So each Ray gets a short temporary directory and
-free ports of its own, and only processes that were started here are ended, by their pids. All ports
-are on loopback: no other machine reaches them, and a change of networks does not break them.
+Other Ray clusters may run on the same machine. So each one gets its own temporary directory and
+free ports, and only its own processes are killed, by pid. All ports are on loopback, so other
+machines cannot reach them and a network change does not break them.
 """
 
 from __future__ import annotations
@@ -33,13 +33,13 @@ from dynamo_ray.profiles import write_private
 OBJECT_STORE_BYTES = 100 * 1024 * 1024
 START_S = 90.0
 END_S = 8.0
-# The server of the extra `ray[client]`: the only process whose command lacks Ray's directory.
+# The `ray[client]` server, the only Ray process without the temporary directory in its arguments.
 CLIENT_SERVER = b"ray.util.client.server"
 # Part of Ray's message when its processes took longer than the 30 s that it allows.
 TOO_SLOW = "timed out during startup"
 
-# A cluster must go on for long without its GCS, and must notice a dead process soon. Ray's memory
-# monitor is off: it would end members when the machine is short of memory, whatever used it.
+# A cluster must survive a long GCS outage, and must notice a dead process quickly. Ray's memory
+# monitor is off because it would kill members even when other programs use up the memory.
 RAY_SETTINGS = {
     "RAY_memory_monitor_refresh_ms": "0",
     "RAY_gcs_rpc_server_reconnect_timeout_s": "86400",
@@ -59,10 +59,10 @@ T = TypeVar("T")
 
 
 def _retried(start: Callable[[], T]) -> Callable[[], T]:
-    """Start Ray once more if a very busy machine took too long for it."""
+    """Decorate a function that starts Ray, so that it is retried once if the startup times out."""
 
     @wraps(start)
-    def start_patiently() -> T:
+    def start_with_retry() -> T:
         try:
             return start()
         except UnavailableError as error:
@@ -70,15 +70,15 @@ def _retried(start: Callable[[], T]) -> Callable[[], T]:
                 raise
             return start()  # faster now, as its files are in the page cache
 
-    return start_patiently
+    return start_with_retry
 
 
 @_retried
 def start_here() -> None:
-    """Start a local Ray that ends with this process. Raises UnavailableError."""
+    """Start a local Ray cluster that lasts until this process exits. Raises UnavailableError."""
     for name, value in RAY_SETTINGS.items():
         os.environ.setdefault(name, value)
-    import ray  # only now, as Ray reads its settings at its import
+    import ray  # imported late, because Ray reads these variables on import
 
     temp_dir = tempfile.mkdtemp(prefix="dr", dir="/tmp")
     atexit.register(_end_here, temp_dir, os.getpid())
@@ -99,47 +99,47 @@ def start_here() -> None:
         if TOO_SLOW not in str(error):
             raise
         end({"temp_dir": temp_dir})
-        why = f"Ray did not start, as this machine has too much to do; try again ({error})"
+        why = f"Ray did not start in time because this machine is overloaded ({error})"
         raise UnavailableError(1, 0, why) from error
 
 
 @contextmanager
 def _loopback_only() -> Iterator[None]:
-    """Set up a new Ray to use only loopback, and not to copy the current folder."""
+    """Temporarily configure Ray to listen only on loopback and not to upload the current folder."""
     from ray._private import ray_constants
 
     before = os.environ.get(LOOPBACK_ONLY)
-    had = ray_constants.ENABLE_RAY_CLUSTER, ray_constants.RAY_ENABLE_UV_RUN_RUNTIME_ENV
+    saved = ray_constants.ENABLE_RAY_CLUSTER, ray_constants.RAY_ENABLE_UV_RUN_RUNTIME_ENV
     os.environ[LOOPBACK_ONLY] = "0"
     ray_constants.ENABLE_RAY_CLUSTER = ray_constants.RAY_ENABLE_UV_RUN_RUNTIME_ENV = False
     try:
         yield
     finally:
-        ray_constants.ENABLE_RAY_CLUSTER, ray_constants.RAY_ENABLE_UV_RUN_RUNTIME_ENV = had
+        ray_constants.ENABLE_RAY_CLUSTER, ray_constants.RAY_ENABLE_UV_RUN_RUNTIME_ENV = saved
         os.environ.pop(LOOPBACK_ONLY)
         if before is not None:
             os.environ[LOOPBACK_ONLY] = before
 
 
 def reachable(address: str) -> str:
-    """Return a Ray cluster's address in a form that works for every program on this machine.
+    """Rewrite a loopback Ray address in IPv6 notation, and return other addresses unchanged.
 
-    Ray replaces `127.0.0.1` with the machine's own address, where a Ray on loopback does not
-    listen. It leaves the same address as it is in IPv6 notation.
+    Ray would replace `127.0.0.1` with the machine's own address, where a local Ray cluster does not
+    listen. It leaves the IPv6 form alone.
     """
     host, _, port = address.rpartition(":")
     return f"[::ffff:127.0.0.1]:{port}" if host in LOCAL and sys.platform == "linux" else address
 
 
 def keep_token_private(make: bool = False) -> None:
-    """Make the token in Ray's default place readable for its owner only, as Ray lets all read it.
+    """Restrict ~/.ray/auth_token to its owner, because Ray creates it world-readable.
 
-    With `make`, create the token if there is none and Ray would create one.
+    With `make`, create the token first if it is missing and Ray would need one.
     """
     if os.environ.get("RAY_AUTH_TOKEN_PATH") or os.environ.get(TOKEN):
         return
     path = Path.home() / ".ray" / "auth_token"
-    with suppress(OSError):  # a home that is read-only, or another user's file
+    with suppress(OSError):  # a read-only home directory, or another user's file
         if make and os.environ.get("RAY_AUTH_MODE", "token").lower() == "token":
             write_private(path, secrets.token_hex(32), overwrite=False)
         if path.stat().st_mode & 0o077:
@@ -148,21 +148,21 @@ def keep_token_private(make: bool = False) -> None:
 
 @contextmanager
 def own_handlers() -> Iterator[None]:
-    """Restore this program's signal handlers, as Ray replaces that of SIGTERM when it starts."""
+    """Restore the SIGTERM and SIGHUP handlers after the block, in case Ray has replaced them."""
     if threading.current_thread() is not threading.main_thread():
         yield
         return
-    before = {sign: signal.getsignal(sign) for sign in (signal.SIGTERM, signal.SIGHUP)}
+    before = {signum: signal.getsignal(signum) for signum in (signal.SIGTERM, signal.SIGHUP)}
     try:
         yield
     finally:
-        for sign, handler in before.items():
+        for signum, handler in before.items():
             if callable(handler):
-                signal.signal(sign, handler)
+                signal.signal(signum, handler)
 
 
 def _end_here(temp_dir: str, owner: int) -> None:
-    """End the Ray of `start_here`, unless this process is a fork of the one that owns it."""
+    """Shut down the Ray cluster that process `owner` started. Do nothing in a forked child."""
     if os.getpid() != owner:
         return
     import ray
@@ -173,10 +173,10 @@ def _end_here(temp_dir: str, owner: int) -> None:
 
 @_retried
 def launch() -> dict[str, Any]:
-    """Start a Ray head that outlives this process; return how to reach and how to end it.
+    """Start a Ray head node that outlives this process, and return a dict that describes it.
 
-    The result has `address`, `temp_dir`, `token_path` and `pids`, as plain values. If Ray does not
-    start, raises UnavailableError with Ray's own message.
+    The dict has `address`, `temp_dir`, `token_path` and `pids`. Raises UnavailableError with Ray's
+    own message if Ray does not start.
     """
     temp_dir = Path(tempfile.mkdtemp(prefix="dr", dir="/tmp"))
     token_path = temp_dir / "token"
@@ -190,7 +190,7 @@ def launch() -> dict[str, Any]:
         "object-manager-port",
     ]
     if find_spec("grpc") is not None:
-        # With the extra `ray[client]`, Ray starts a server, by default always at the same port.
+        # If `ray[client]` is installed, Ray starts its server, by default on a fixed port.
         ports.append("ray-client-server-port")
     command = [
         str(Path(sys.executable).with_name("ray")),
@@ -215,7 +215,7 @@ def launch() -> dict[str, Any]:
 
 
 def _run(command: list[str], instance: dict[str, Any]) -> None:
-    """Run `ray start` in a session of its own, so that an interrupt here does not reach Ray."""
+    """Run `ray start` in a new session, so that Ctrl-C in this process does not reach Ray."""
     try:
         done = subprocess.run(
             command,
@@ -234,22 +234,22 @@ def _run(command: list[str], instance: dict[str, Any]) -> None:
 
 
 def use(instance: dict[str, Any]) -> None:
-    """Set the environment for `launch`'s Ray. Call this before Ray is imported, and reads it."""
+    """Set the environment variables for connecting to a local Ray cluster, before `import ray`."""
     os.environ.pop(TOKEN, None)
     os.environ.update(_settings_of(instance))
     os.environ.setdefault("RAY_ENABLE_UV_RUN_RUNTIME_ENV", "0")
 
 
 def end(instance: dict[str, Any]) -> None:
-    """End exactly what `launch` started: its processes by pid, then its temporary directory."""
+    """Kill the processes of a local Ray cluster, and delete its temporary directory."""
     temp_dir, left = instance["temp_dir"], set[int]()
     leave(instance)
-    for sign in (signal.SIGTERM, signal.SIGKILL):
+    for signum in (signal.SIGTERM, signal.SIGKILL):
         if not (left := _pids_of(temp_dir, left)):
             break
         for pid in left:
             with suppress(ProcessLookupError):
-                os.kill(pid, sign)
+                os.kill(pid, signum)
         deadline = time.monotonic() + END_S / 2
         while (left := _pids_of(temp_dir, left)) and time.monotonic() < deadline:
             time.sleep(0.05)
@@ -257,11 +257,8 @@ def end(instance: dict[str, Any]) -> None:
 
 
 def leave(instance: dict[str, Any]) -> None:
-    """Disconnect this process from the Ray that `launch` started, but from no other one.
-
-    Ray does so itself at the end of a program, but waits for half a second. If a Ray ends while
-    this process is connected, it prints how its processes ended.
-    """
+    """Disconnect this process from Ray if it is connected to the local Ray cluster `instance`."""
+    # Ray's own disconnect at exit takes half a second, and Ray prints errors if it is killed first.
     ray = sys.modules.get("ray")
     if ray is None or not ray.is_initialized() or "address" not in instance:
         return
@@ -286,10 +283,9 @@ def _environment(instance: dict[str, Any]) -> dict[str, str]:
 
 
 def _pids_of(temp_dir: str, known: Set[int] = frozenset()) -> set[int]:
-    """Return the processes of the Ray with this temporary directory, and their children.
+    """Return the pids of the Ray cluster with this temporary directory, including child processes.
 
-    A worker can only be found through its parent. So processes that are `known` count as long as
-    they run, even after the parent has ended.
+    The `known` pids are included while they run, because an orphaned worker cannot be recognised.
     """
     inside = re.compile(re.escape(temp_dir.encode()) + rb"(/|\0|\s|$)")
     setting = f"RAY_TMPDIR={temp_dir}".encode()
@@ -313,26 +309,26 @@ def _pids_of(temp_dir: str, known: Set[int] = frozenset()) -> set[int]:
 def _in_proc() -> Iterator[tuple[int, int, str, bytes]]:
     for entry in PROC.iterdir():
         if entry.name.isdigit():
-            with suppress(OSError):  # the process has just ended
+            with suppress(OSError):  # the process has just exited
                 command = (entry / "cmdline").read_bytes()
                 state, parent = (entry / "stat").read_text().rpartition(")")[2].split()[:2]
                 yield int(entry.name), int(parent), state, command
 
 
 def _by_ps() -> Iterator[tuple[int, int, str, bytes]]:
-    """Yield what `_in_proc` does, on macOS."""
+    """Yield (pid, parent pid, state, command line) of every process, using `ps` (for macOS)."""
     for line in _ps("-A", "-o", "pid=,ppid=,stat=,command=").splitlines():
         pid, parent, state, *command = line.split(None, 3)
         yield int(pid), int(parent), state.decode(), b"".join(command)
 
 
 def command_of(pid: int) -> bytes:
-    """Return the command line, with zero bytes between its parts, or spaces on macOS."""
+    """Return a process's command line, with arguments separated by NUL bytes (spaces on macOS)."""
     return _read_process(pid, "cmdline")
 
 
 def _read_process(pid: int, file: str, *ps_options: str) -> bytes:
-    """Read a file in /proc, or query `ps`; b"" if that is not permitted, or if it has ended."""
+    """Read /proc/PID/`file`, or run `ps` if there is no /proc. Return b"" if that fails."""
     if not PROC.is_dir():
         return _ps(*ps_options, "-o", "command=", "-p", str(pid))
     try:
@@ -346,7 +342,7 @@ def _ps(*options: str) -> bytes:
 
 
 def _free_ports(count: int) -> list[int]:
-    """Ports that are free now, outside the range that Ray's workers use (10002 to 19999)."""
+    """Return `count` free ports outside the range that Ray's workers use (10002 to 19999)."""
     ports: list[int] = []
     with ExitStack() as stack:
         while len(ports) < count:

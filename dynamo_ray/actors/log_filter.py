@@ -1,8 +1,8 @@
-"""Suppress warnings of Ray that would mislead in a program that starts a cluster.
+"""Suppresses two Ray warnings that would mislead a user who starts a cluster.
 
-When a member's process dies, Ray prints four lines about the out-of-memory killer. But Ray restarts
-members, clients go on, and `status` shows what is wrong. Ray also warns of many processes on a
-small machine, which is what a user wants who starts a cluster there. All other lines are printed.
+When a member dies, Ray prints four lines about the out-of-memory killer, although it restarts the
+member and clients are unaffected. Ray also warns about many processes on a small machine, which is
+intended here.
 """
 
 from __future__ import annotations
@@ -18,14 +18,13 @@ _MANY = re.compile(r"^WARNING: \d+ PYTHON worker processes have been started on 
 _members: set[int] = set()
 
 
-class _Unprinted:
-    """Replaces Ray's pattern for lines that it does not print. `before` is the user's own one."""
+class _SkipPattern:
+    """Replaces Ray's regex of log lines to hide, adding our warnings to the user's own pattern."""
 
     def __init__(self, before: Any) -> None:
         self._before = before
 
     def search(self, line: str) -> Any:
-        """Return a match for lines that are not to be printed, None for others."""
         died = _DIED.search(line)
         if died and int(died[1]) in _members:
             return died
@@ -33,8 +32,8 @@ class _Unprinted:
 
 
 def expect_members(pids: Iterable[int] = ()) -> None:
-    """Suppress these warnings from now on; `pids` are the processes of members."""
+    """Hide Ray's warnings about too many worker processes, and about the death of these pids."""
     _members.update(pids)
     lines: Any = ray_logging.stdout_deduplicator
-    if not isinstance(lines.skip_re, _Unprinted):
-        lines.skip_re = _Unprinted(lines.skip_re)
+    if not isinstance(lines.skip_re, _SkipPattern):
+        lines.skip_re = _SkipPattern(lines.skip_re)

@@ -1,9 +1,8 @@
-"""The two kinds of Ray actor: a storage node and a coordinator, each around one server.
+"""The two Ray actor classes, storage node and coordinator, each of which wraps one server.
 
-Ray places, names, starts and restarts them. Requests reach them over the wire, or by Ray through
-`handle`, with the same messages. A restart runs the constructor again with the same arguments. A
-node then takes its identity from its data directory, and a new incarnation (rule fresh-ids), so it
-forgets nothing that it promised and uses no dot twice.
+Requests reach them over TCP, or as Ray calls to `handle`. When Ray restarts an actor, it runs the
+constructor with the original arguments. A node then reads its identity from its data directory and
+begins a new incarnation, so it keeps its promises and never reuses a dot (rule fresh-ids).
 """
 
 from __future__ import annotations
@@ -47,14 +46,13 @@ CLOSE_S = 30.0
 
 
 def current_view(cluster: str) -> View:
-    """Return the merged view of the cluster's nodes that Ray lists. Has a time limit.
+    """Query a cluster's nodes through Ray, and return the merged view of those that answer in time.
 
-    A coordinator that Ray restarts gets the view from the cluster's founding, and the nodes of that
-    time may all be gone. Nodes do not need this, because their view is in their directories.
+    A restarted coordinator needs this, because the view in its constructor arguments may be stale.
     """
     view = View()
     calls: list[Any] = []
-    with suppress(ray.exceptions.RayError, ValueError, KeyError):  # then the founding's must do
+    with suppress(ray.exceptions.RayError, ValueError, KeyError):  # fall back to the old view
         for one in ray.util.list_named_actors(all_namespaces=True):
             if one["namespace"] == NAMESPACE and one["name"].startswith(f"{cluster}/node/"):
                 node = ray.get_actor(one["name"], namespace=NAMESPACE)
@@ -71,14 +69,14 @@ def _was_restarted() -> bool:
         return bool(ray.get_runtime_context().was_current_actor_reconstructed)
 
 
-def _follow_machines(cluster: str, coordinator: str) -> None:
-    from dynamo_ray.actors.relocation import keep_looking  # which imports this module
+def _watch_machines(cluster: str, coordinator: str) -> None:
+    from dynamo_ray.actors.relocation import keep_looking  # avoids an import cycle
 
     keep_looking(cluster, coordinator)
 
 
 def old_port(view: View, coordinator: str, host: str) -> int:
-    """Return the port of this coordinator's last run, as clients may know only that; 0 if taken."""
+    """Return a coordinator's previous port, which clients still know, or 0 if it is unavailable."""
     port = next((record.port for record in view.coordinators() if record.name == coordinator), 0)
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with socket.socket(family) as tried:
@@ -97,11 +95,10 @@ class _NoPandas:
 
 
 def _warm_up_without_pandas() -> None:
-    """Create Arrow's first array while pandas is hidden, so that Arrow never loads pandas.
+    """Initialise Arrow while pandas is hidden, so that Arrow never imports pandas.
 
-    At that moment Arrow checks, once, if pandas is installed, and imports it in order to recognise
-    its values. These are 360 modules, which would take a node more processor time than the rest of
-    its start.
+    Arrow looks for pandas once, when it creates its first array. Importing those 360 modules would
+    cost more CPU time than the rest of a node's startup.
     """
     from dynamo_ray.storage.codec import warm_up
 
@@ -114,19 +111,19 @@ def _warm_up_without_pandas() -> None:
 
 
 def _actor_id() -> str:
-    """Return an id that all processes of this actor share; empty outside an actor."""
+    """Return the Ray actor id, which stays the same across restarts, or "" outside an actor."""
     return (ray.is_initialized() and ray.get_runtime_context().get_actor_id()) or ""
 
 
 class GoingInCirclesError(Exception):
-    """The processes of a member have ended soon after their start several times in a row."""
+    """A member is in a crash loop: several times in a row, it exited soon after starting."""
 
 
 class MemberActor:
-    """An actor around one server.
+    """The base class of the node and coordinator actors, each of which hosts one server.
 
-    Ray has pickled the classes of release 0.1 with references to their methods. An upgrade of such
-    a cluster needs all of these here, by the same names (tests/actors/test_lasting.py).
+    Do not rename or remove methods. Clusters started by release 0.1 have pickled references to
+    them, which an upgrade needs (tests/actors/test_lasting.py).
     """
 
     _role = CLIENT
@@ -149,7 +146,7 @@ class MemberActor:
         raise NotImplementedError
 
     async def _begin(self) -> Member:
-        """Raises GoingInCirclesError during the pause that follows short-lived processes."""
+        """Start the server. Raises GoingInCirclesError while backing off from a crash loop."""
         if time.monotonic() < self._begin_at:
             raise GoingInCirclesError(self._run.in_words())
         self._run.begin()
@@ -163,7 +160,7 @@ class MemberActor:
         return server
 
     def _on_sigterm(self, *_: Any) -> None:
-        """Exit with an error, so that Ray, if it keeps running, restarts the actor."""
+        """Stop the server, then exit with an error so that Ray restarts the actor."""
         try:
             self.stop(CLOSE_S)
         finally:
@@ -173,11 +170,11 @@ class MemberActor:
         return view_from(self.founding["view"])
 
     def describe(self, wait_s: float = 0.0) -> dict[str, Any]:
-        """Wait up to `wait_s` for a server that has not started yet."""
+        """Return the member's status, waiting up to `wait_s` if its server is still starting."""
         return self.hosted.describe(wait_s)
 
     def introduce(self) -> Founding:
-        """Return all that a process in this Ray cluster needs to join as client or coordinator."""
+        """Return the charter, secrets and current view, for a client or coordinator that joins."""
         described = self.describe(5.0)
         return {**self.founding, "view": described.get("view", self.founding["view"])}
 
@@ -188,43 +185,43 @@ class MemberActor:
         return self.hosted.handle(request, self._role)
 
     def reading(self) -> int:
-        """Return this process's monotonic clock in ms, by which requests state their expiry."""
+        """Return this process's monotonic time in ms, which clients use for request deadlines."""
         return monotonic_ms()
 
     def pid(self) -> int:
         return os.getpid()
 
     def stop(self, timeout_s: float = DOOR_S) -> bool:
-        """Sync the log, too, if this is a node. Raises TimeoutError."""
+        """Stop the server gracefully, which for a node includes an fsync. Raises TimeoutError."""
         self._run.forget()
         self.hosted.close(timeout_s)
         return True
 
 
 class NodeActor(MemberActor):
-    """A storage node; `member` is a row of `fleet.row_of`, and `host` as in CoordinatorActor."""
+    """The Ray actor of a storage node. If `host` is empty, it listens at its machine's address."""
 
     _role = PEER
 
     def __init__(self, founding: Founding, member: list[Any], data_dir: str, host: str) -> None:
-        # Imported here, as coordinators do not need Arrow; and not later, so that all modules are
-        # from one installation.
+        # Not imported at the top, because coordinators do not need Arrow. Not imported later,
+        # because the package could have been upgraded by then.
         from dynamo_ray.server.node import open_node
 
-        if _actor_id():  # in a process of its own
+        if _actor_id():  # hide pandas only in a dedicated actor process
             _warm_up_without_pandas()
         self._open_node = open_node
         self.data_dir = data_dir
         self.host = host or own_address()
         self.member = RingMember(*member)
-        if given := founding.get("node_memory"):
-            os.environ[ENVIRONMENT] = given
+        if memory := founding.get("node_memory"):
+            os.environ[ENVIRONMENT] = memory
         self.recovering = RecoveryProgress(self.member.name)
         self.closer: LogSyncWatchdog | None = None
         super().__init__(founding, self.member.name)
 
     def describe(self, wait_s: float = 0.0) -> dict[str, Any]:
-        """Add the progress of a recovery."""
+        """Return the node's status, with its data directory and the progress of any recovery."""
         status = super().describe(wait_s)
         if status["state"] == "starting" and self.recovering.has_begun:
             status |= {"state": "recovering", "recovery": self.recovering.to_dict()}
@@ -234,25 +231,24 @@ class NodeActor(MemberActor):
         self.hosted.call(lambda: self.hosted.server.weigh(weight))
 
     def snapshot(self, timeout_s: float) -> dict[str, Any]:
-        """Take a snapshot and wait for it. Return what was written, or the `problem`.
+        """Take a snapshot and return its statistics, or an error message under `problem`.
 
-        This is possible only by Ray: whoever reaches the actors has the cluster's secret anyway,
-        while a client's token only permits reading and writing.
+        This is offered only through Ray, because a client token permits only reads and writes.
         """
         server = self.hosted.server
         if server is None:
             return {"problem": "it has not started yet"}
 
         async def take() -> Any:
-            return await server.snapshot()  # which needs the server's loop from its beginning
+            return await server.snapshot()  # even the call must be made in the server's loop
 
         try:
             return dict(self.hosted.run(take(), timeout_s))
         except TimeoutError:
-            return {"problem": f"it is not done within {timeout_s:g} s, and goes on"}
+            return {"problem": f"the snapshot is still running after {timeout_s:g} s"}
 
     def stop(self, timeout_s: float = DOOR_S) -> bool:
-        """Close the server, then dismiss the process that would otherwise sync the log."""
+        """Stop the server gracefully, then stop the watchdog that fsyncs the log after a crash."""
         super().stop(timeout_s)
         if self.closer is not None:
             self.closer.dismiss()
@@ -272,35 +268,35 @@ class NodeActor(MemberActor):
             self._is_first_start(),
             self.recovering,
         )
-        if self.charter.settings.durability == WRITTEN:  # the others need none, or gain nothing
+        if self.charter.settings.durability == WRITTEN:  # only this level needs a watchdog
             earlier = server.storage.earlier_incarnation.hex()
             with suppress(OSError):
                 self.closer = await asyncio.to_thread(LogSyncWatchdog, self.data_dir, LOCK, earlier)
         return server
 
     def _is_first_start(self) -> bool:
-        """True if an empty directory is expected; otherwise it means that the disk was lost."""
+        """Return whether this is the node's first start, when an empty directory is expected."""
         return bool(self.founding["first_start"]) and not _was_restarted()
 
 
 class CoordinatorActor(MemberActor):
-    """A coordinator. With an empty `host`, it listens at its machine's own address."""
+    """The Ray actor of a coordinator. If `host` is empty, it listens at its machine's address."""
 
     def __init__(self, founding: Founding, name: str, host: str) -> None:
-        self._is_on_a_named_machine, self._follows = not host, False
+        self._has_machine_label, self._is_watching = not host, False
         self.host = host or own_address()
         self.leaving = False
         super().__init__(founding, name)
 
     def describe(self, wait_s: float = 0.0) -> dict[str, Any]:
-        """Return only the state while the coordinator leaves the pool."""
+        """Return the coordinator's status, or only "leaving" and its pid while it shuts down."""
         server = self.hosted.server
         if self.leaving or (server is not None and server.leaving):
             return {"state": LEAVING, "pid": os.getpid()}
         return super().describe(wait_s)
 
     def leave(self, timeout_s: float) -> bool:
-        """Finish requests for up to `timeout_s`, then close. A second call closes at once."""
+        """Drain requests for up to `timeout_s`, then stop. A second call stops immediately."""
         first, self.leaving = not self.leaving, True
         if first and self.hosted.server is not None:
             self.hosted.run(self.hosted.server.leave(timeout_s))
@@ -314,8 +310,8 @@ class CoordinatorActor(MemberActor):
         server = await open_coordinator(
             self.charter, self.secrets, self.name, self.host, view, port
         )
-        if self._is_on_a_named_machine and not self._follows:
-            self._follows = True
+        if self._has_machine_label and not self._is_watching:
+            self._is_watching = True
             names = self.charter.name, self.name
-            threading.Thread(target=_follow_machines, args=names, daemon=True).start()
+            threading.Thread(target=_watch_machines, args=names, daemon=True).start()
         return server

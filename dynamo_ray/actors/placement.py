@@ -1,15 +1,13 @@
-"""Where members run: storage nodes where their data is, coordinators spread over the machines.
+"""Placement of actors: nodes run where their data is, coordinators are spread over the machines.
 
-A storage node is pinned to its machine by the label with the machine's name. It waits for that
-machine, and never starts elsewhere with an empty disk. (Ray's own way to pin, node affinity, names
-a Ray node, which does not come back.) A coordinator has no data, so it prefers a machine but
-accepts any other. A Ray without labels must be a single machine; with several, nothing tells
-which one has the data.
+A storage node is pinned by a Ray label with its machine's name, so it waits for that machine and
+never starts elsewhere with an empty disk. (Ray's node affinity uses a node id, which changes on a
+restart.) A coordinator prefers one machine but accepts any. Without labels, the Ray cluster must be
+a single machine.
 
-A machine that takes over a disk also takes over the name. Ray may then list the old node for
-long, as a machine that loses its power reports nothing. If two Ray nodes have the same name and one
-does not answer, that one counts as replaced, and gets no more members. If both answer, they are two
-machines.
+A machine that takes over a disk also takes over the name. Ray may keep listing the old machine for
+a long time. If two Ray nodes have the same name and only one answers, the other counts as replaced
+and gets no more members.
 """
 
 from __future__ import annotations
@@ -42,23 +40,22 @@ _log = logging.getLogger("dynamo_ray.start")
 
 
 def machines() -> list[Machine]:
-    """Return the machines of this Ray cluster that may hold data and answer; zones alternate.
+    """Return the responsive machines that are labelled to hold data, in alternating zone order.
 
-    Returns nothing for a single machine without labels. A cluster with a Ray node on loopback
-    counts as one machine, because no other machine could reach that node. Each machine is checked,
-    because Ray may still list one that has lost its power. Raises SettingsError for impossible or
-    missing labels.
+    Returns an empty list for a single unlabelled machine. Each machine is probed, because Ray may
+    still list one that has lost power. Raises SettingsError for invalid or missing labels.
     """
     nodes = _alive()
     responsive = _responsive([node for node in nodes if MACHINE in node["Labels"]])
-    silent = _silent_duplicates()
-    nodes = [node for node in nodes if node["NodeID"] not in silent]
+    unresponsive = _unresponsive_duplicates()
+    nodes = [node for node in nodes if node["NodeID"] not in unresponsive]
     found = machines_from((node["Labels"], node["NodeManagerAddress"]) for node in nodes)
     addresses = {node["NodeManagerAddress"] for node in nodes}
+    # A Ray node on loopback implies a single machine, because no other machine could reach it.
     if not found and len(addresses) > 1 and LOOPBACK not in addresses:
         raise SettingsError(
             f"the Ray cluster has {len(addresses)} machines and none has the label {MACHINE}; start"
-            f" Ray with --labels={MACHINE}=NAME on each that is to hold data"
+            f" Ray with --labels={MACHINE}=NAME on each machine that should hold data"
         )
     by_name = {
         node["Labels"].get(MACHINE): responsive[node["NodeID"]]
@@ -76,14 +73,14 @@ def _alive() -> list[dict[str, Any]]:
     return [node for node in nodes if node["Alive"]]
 
 
-def _silent_duplicates() -> dict[str, str]:
-    """Return the names of Ray nodes that share a machine's name and do not answer, by their ids."""
+def _unresponsive_duplicates() -> dict[str, str]:
+    """Return {Ray node id: machine name} for unresponsive nodes that share a name with another."""
     nodes = [node for node in _alive() if node["Labels"].get(MACHINE)]
     names = Counter(node["Labels"][MACHINE] for node in nodes)
     duplicates = [node for node in nodes if names[node["Labels"][MACHINE]] > 1]
     responsive = _responsive(duplicates)
-    silent = [node for node in duplicates if node["NodeID"] not in responsive]
-    for node in silent:
+    unresponsive = [node for node in duplicates if node["NodeID"] not in responsive]
+    for node in unresponsive:
         if node["NodeID"] not in _logged:
             _logged.add(node["NodeID"])
             _log.warning(
@@ -91,21 +88,16 @@ def _silent_duplicates() -> dict[str, str]:
                 node["Labels"][MACHINE],
                 node["NodeManagerAddress"],
             )
-    return {node["NodeID"]: node["Labels"][MACHINE] for node in silent}
+    return {node["NodeID"]: node["Labels"][MACHINE] for node in unresponsive}
 
 
-# Caches of this process: the last probe of each Ray node, with its time and the node's cores (0 if
-# it was silent), and the silent nodes that were logged.
+# The last probe of each Ray node: (time, number of cores or 0 if it did not answer).
 _probes: dict[str, tuple[float, int]] = {}
-_logged: set[str] = set()
+_logged: set[str] = set()  # the unresponsive Ray nodes that have been logged
 
 
 def _responsive(nodes: Sequence[dict[str, Any]]) -> dict[str, int]:
-    """Return the number of cores of each Ray node that answers, by its id.
-
-    All are probed at once, and not again for PROBE_AGAIN_S: a silent node costs seconds, and a
-    start needs the result several times.
-    """
+    """Probe these Ray nodes (with caching), and return {id: cores} for those that answer."""
     since = time.monotonic() - PROBE_AGAIN_S
     due = [one for one in nodes if _probes.get(one["NodeID"], (-inf, 0))[0] < since]
     if due:
@@ -117,10 +109,11 @@ def _responsive(nodes: Sequence[dict[str, Any]]) -> dict[str, int]:
 
 
 def _reachable_ids(nodes: Sequence[dict[str, Any]]) -> list[str]:
-    """Return all nodes if none can be reached: this process may just be outside their network."""
+    """Return the ids of the Ray nodes reachable by TCP, or of all nodes if none is reachable."""
     with ThreadPoolExecutor(min(len(nodes), AT_ONCE)) as threads:
         reached = list(threads.map(_is_reachable, nodes))
     ids = [node["NodeID"] for node in nodes]
+    # If none is reachable, this process may just be outside their network.
     return [one for one, is_reached in zip(ids, reached, strict=True) if is_reached] or ids
 
 
@@ -128,7 +121,7 @@ def _is_reachable(node: dict[str, Any]) -> bool:
     try:
         address = node["NodeManagerAddress"], node["NodeManagerPort"]
         socket.create_connection(address, REACH_S).close()
-    except ConnectionError:  # refused at once, so the machine is there
+    except ConnectionError:  # a refusal shows that the machine is up
         return True
     except OSError:
         return False
@@ -136,40 +129,39 @@ def _is_reachable(node: dict[str, Any]) -> bool:
 
 
 def _run_probes(ids: Sequence[str]) -> Mapping[str, int]:
-    """Return the cores of the Ray nodes that run a test task, by id: a reachable one may hang."""
+    """Run a test task on each Ray node, and return {id: number of cores} for those that finish."""
     calls = {_on_ray_node(one, cores).remote(): one for one in ids}
-    done, silent = ray.wait(list(calls), num_returns=len(calls), timeout=TASK_S)
-    for call in silent:
+    done, unresponsive = ray.wait(list(calls), num_returns=len(calls), timeout=TASK_S)
+    for call in unresponsive:
         ray.cancel(call, force=True)
     answered = {calls[call]: call for call in done}
     return dict.fromkeys(answered, 1) | replies(answered, TASK_S)  # 1 if the task failed
 
 
 def pinned(machine: str) -> dict[str, Any]:
-    """Return the options of an actor that must run on that machine; none if it has no name.
-
-    The actor requests a byte of memory. Otherwise Ray would let a random node choose the place, and
-    would wait for ever if that node is gone.
-    """
+    """Return the Ray options that pin an actor to `machine`, or {} if `machine` is empty."""
+    # Without a resource request, a random Ray node schedules the actor, and that node may be dead.
     return {"label_selector": _on([machine]), "memory": 1} if machine else {}
 
 
 def _on(names: Iterable[str]) -> dict[str, str]:
-    """Return a label selector that excludes replaced Ray nodes."""
+    """Return a Ray label selector for these machines that excludes replaced Ray nodes."""
     wanted = {MACHINE: f"in({','.join(sorted(names))})"}
     excluded = replaced()
     return wanted | ({NODE_ID: f"!in({','.join(excluded)})"} if excluded else {})
 
 
 def replaced() -> list[str]:
-    """Return the ids of silent Ray nodes whose machine's name now belongs to one that answers."""
-    silent = _silent_duplicates()
-    present = {node["Labels"].get(MACHINE) for node in _alive() if node["NodeID"] not in silent}
-    return sorted(one for one, name in silent.items() if name in present)
+    """Return the ids of dead Ray nodes that were replaced by a node with the same machine name."""
+    unresponsive = _unresponsive_duplicates()
+    present = {
+        node["Labels"].get(MACHINE) for node in _alive() if node["NodeID"] not in unresponsive
+    }
+    return sorted(one for one, name in unresponsive.items() if name in present)
 
 
 def preferred(turn: int, machines: Sequence[Machine]) -> dict[str, Any]:
-    """Return the options of the coordinator with index `turn`: one machine in turn, else any."""
+    """Return Ray options that prefer machine number `turn` (round robin) but accept any machine."""
     if not machines:
         return {}
     return {
@@ -187,7 +179,7 @@ def own_address() -> str:
 
 
 def do_on(machine: str, act: Callable[..., Any], *args: Any) -> Any:
-    """Call `act` here if `machine` is empty. Raises UnavailableError if it does not answer."""
+    """Run `act(*args)` on `machine`, or locally if that is empty. Raises UnavailableError."""
     if not machine:
         return act(*args)
     try:
@@ -197,7 +189,7 @@ def do_on(machine: str, act: Callable[..., Any], *args: Any) -> Any:
 
 
 def do_on_each(act: Callable[..., Any], *args: Any) -> list[Any]:
-    """Return the results of the Ray nodes that answer in time."""
+    """Run `act(*args)` on every Ray node, and return the results that arrive in time."""
     ids = [node["NodeID"] for node in _alive()]
     return [*replies({one: _on_ray_node(one, act).remote(*args) for one in ids}, TASK_S).values()]
 

@@ -1,10 +1,8 @@
-"""Start and end coordinators in Ray: a cluster's first ones, and those of a pool that is scaled.
+"""Starting and stopping coordinators, at cluster startup and when their number is changed.
 
-    plan ─► end what an interrupted command left ─► start ─► publish ─► end ─► publish
-
-All members learn of new coordinators before old ones leave. A coordinator that leaves publishes a
-last membership record. If one did not answer and was killed, `last_words` makes that record for it,
-once Ray has no actor of that name any more.
+All members learn of new coordinators before old ones stop. A coordinator that stops publishes a
+final membership record. If it was unresponsive and had to be killed, that record is published on
+its behalf once its actor is gone.
 """
 
 from __future__ import annotations
@@ -29,10 +27,10 @@ _log = logging.getLogger("dynamo_ray.pool")
 
 
 def begin(place: Place, names: Sequence[str], host: str) -> tuple[list[Any], View]:
-    """Start coordinators and wait until they are up. Return their actors and the merged view.
+    """Start coordinators and wait until they are up. Return (actor handles, updated view).
 
-    They listen at `host`, or, on several machines, at their machines' own addresses. Raises
-    ClusterExistsError or UnavailableError; then none of them is left running.
+    They listen at `host`, or at their machines' addresses if the machines are labelled. Raises
+    ClusterExistsError or UnavailableError, after stopping all of them.
     """
     handles: dict[str, Any] = {}
     try:
@@ -49,20 +47,20 @@ def begin(place: Place, names: Sequence[str], host: str) -> tuple[list[Any], Vie
 
 
 def plan(cluster: str, count: int) -> Scaling:
-    """Query each existing coordinator for up to ANSWER_S."""
+    """Query the existing coordinators, and return which to start and stop to have `count`."""
     described = fleet.describe(fleet.members(cluster, COORDINATOR), ANSWER_S)
     return scaling(count, {name: one["state"] for name, one in described.items()})
 
 
 def scale(place: Place, change: Scaling, host: str) -> Place:
-    """Raises the errors of `begin`."""
+    """Start and stop coordinators as `change` says, and return `place` with the updated view."""
     cluster, view = place.charter.name, place.view
-    _end(cluster, [name for name in change.ends if name in change.starts])
+    _stop_coordinators(cluster, [name for name in change.ends if name in change.starts])
     if change.starts:
         _, view = begin(place, change.starts, host)
         fleet.publish(cluster, view)
-    leaving_ms = wall_ms()  # a later run of the same name overrides a last record
-    _end(cluster, [name for name in change.ends if name not in change.starts])
+    leaving_ms = wall_ms()  # so that a coordinator started after this overrides its final record
+    _stop_coordinators(cluster, [name for name in change.ends if name not in change.starts])
     members = fleet.members(cluster)
     view = fleet.merged(view, fleet.describe(members, ANSWER_S).values())
     view = last_words(view, change.wanted, leaving_ms)
@@ -70,12 +68,12 @@ def scale(place: Place, change: Scaling, host: str) -> Place:
     return replace(place, view=view)
 
 
-def _end(cluster: str, names: Collection[str]) -> None:
-    """Close coordinators, end their actors for good, and wait until Ray lists none of them."""
+def _stop_coordinators(cluster: str, names: Collection[str]) -> None:
+    """Stop coordinators gracefully, kill their actors, and wait until Ray no longer lists them."""
     members = fleet.members(cluster, COORDINATOR)
     calls = {name: members[name].leave.remote(LEAVE_S) for name in names if name in members}
     left = replies(calls, LEAVE_S + ANSWER_S)
     for name in calls:
-        how = "has left" if name in left else "does not answer; it is ended without closing"
+        how = "has left" if name in left else "does not answer and will be killed"
         _log.info("%s %s", name, how)
     fleet.remove(cluster, COORDINATOR, names)

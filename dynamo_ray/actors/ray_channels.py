@@ -1,4 +1,4 @@
-"""The client's side of transport by Ray: the same messages as over the wire, in actor calls."""
+"""The client side of `transport="ray"`, which sends requests as actor calls instead of over TCP."""
 
 from __future__ import annotations
 
@@ -24,18 +24,18 @@ READ_S = 2.0
 
 
 class RayChannel(Channel):
-    """A Channel over Ray actor calls. An actor that is lost may have applied the request."""
+    """A channel that sends requests to a coordinator as Ray actor calls."""
 
     def __init__(self, handle: Any, find: Callable[[], Any]) -> None:
         self._handle = handle
         self._find = find
         self._last = 0
-        self._reading_ms, self._heard_at = 0, 0.0
+        self._reading_ms, self._reading_at = 0, 0.0
         self._waiting: set[asyncio.Task[None]] = set()
 
     @property
     def connected(self) -> bool:
-        """Ray reports lost actors late, so the actor may be gone by now."""
+        """Whether the coordinator's actor has been found. It may have died since."""
         return self._handle is not None
 
     def call(
@@ -55,13 +55,13 @@ class RayChannel(Channel):
         return self._last
 
     def start(self) -> None:
-        """Look for the actor, unless a search is running. In a thread, as Ray's GCS may be away."""
+        """Start looking up the coordinator's actor in the background, unless found or under way."""
         if self._handle is None and not self._waiting:
-            self._spawn(self._look_for_it())
+            self._spawn(self._find_actor())
 
-    async def _look_for_it(self) -> None:
+    async def _find_actor(self) -> None:
         with contextlib.suppress(ClusterNotFoundError, ray.exceptions.RayError, TimeoutError):
-            handle = await asyncio.to_thread(self._find)
+            handle = await asyncio.to_thread(self._find)  # blocks while Ray's GCS is down
             await self._read_clock(handle)
             self._handle = handle
 
@@ -75,14 +75,14 @@ class RayChannel(Channel):
         task.add_done_callback(self._waiting.discard)
 
     def remote_expiry(self, timeout_ms: int) -> int:
-        """Return what the coordinator's clock will show in `timeout_ms`; 0 if it was never read."""
+        """Return the coordinator's monotonic time `timeout_ms` from now, or 0 if it is unknown."""
         if not self._reading_ms:
             return 0
-        return self._reading_ms + int((time.monotonic() - self._heard_at) * 1000) + timeout_ms
+        return self._reading_ms + int((time.monotonic() - self._reading_at) * 1000) + timeout_ms
 
     def take_reading(self, reading_ms: int) -> None:
-        """Store what the coordinator's monotonic clock shows at this moment."""
-        self._reading_ms, self._heard_at = reading_ms, time.monotonic()
+        """Record the coordinator's current monotonic time, for computing request deadlines."""
+        self._reading_ms, self._reading_at = reading_ms, time.monotonic()
 
     async def _call(
         self,
@@ -102,13 +102,13 @@ class RayChannel(Channel):
         else:
             _, kind, *fields = msgpack.unpackb(answer, raw=False)
             if kind == Refused.KIND and fields[:1] == [Code.EXPIRED]:
-                # The actor may have been restarted on a machine with another clock.
+                # The actor may have been restarted on a machine with a different monotonic time.
                 with contextlib.suppress(ray.exceptions.RayError, TimeoutError):
                     await self._read_clock(self._handle)
             on_reply(kind, fields)
 
     def set_address(self, address: tuple[str, int]) -> None:
-        """Look for the actor if it was not found yet. Ray itself knows its address."""
+        """Look up the actor if it is not yet known. `address` is ignored, as Ray routes calls."""
         self.start()
 
     def close(self) -> None:
@@ -117,15 +117,15 @@ class RayChannel(Channel):
 
 
 def ray_channels(name: str) -> dict[str, Any]:
-    """Raises ClusterNotFoundError."""
+    """Return a channel to each coordinator of a cluster, by name. Raises ClusterNotFoundError."""
     names = member_names(name, COORDINATOR)
     if not names:
         raise ClusterNotFoundError(f"no cluster {name!r} in this Ray cluster; start it first")
-    finds = {one: partial(find, name, COORDINATOR, one) for one in names}
-    handles = [look() for look in finds.values()]
+    lookups = {one: partial(find, name, COORDINATOR, one) for one in names}
+    handles = [lookup() for lookup in lookups.values()]
     channels = {
-        one: RayChannel(handle, look)
-        for (one, look), handle in zip(finds.items(), handles, strict=True)
+        one: RayChannel(handle, lookup)
+        for (one, lookup), handle in zip(lookups.items(), handles, strict=True)
     }
     readings = [handle.reading.remote() for handle in handles]
     ray.wait(readings, num_returns=len(readings), timeout=READ_S)
@@ -136,7 +136,7 @@ def ray_channels(name: str) -> dict[str, Any]:
 
 
 def ray_channel(name: str, record: MemberRecord) -> RayChannel:
-    """Open a channel to a coordinator that was started later; needs a running event loop."""
+    """Open a channel to one coordinator, looking up its actor in the background."""
     channel = RayChannel(None, partial(find, name, COORDINATOR, record.name))
     channel.start()
     return channel

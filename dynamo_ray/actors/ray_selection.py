@@ -1,8 +1,8 @@
-"""Choose the Ray in which a program's clusters are started or looked for.
+"""Selection of the Ray cluster in which `start` and `attach` operate.
 
-The first one of these is taken: the Ray that this process is connected to; the one at a given
-address or in RAY_ADDRESS; for `attach`, the one in which the cluster was started on this machine;
-for `start`, a new one that ends with this process. This module loads Ray only to connect to it.
+An existing connection comes first, then an explicit address, then RAY_ADDRESS. Failing those,
+`attach` uses the Ray cluster recorded on this machine, and `start` launches a local one. This
+module imports Ray only when it connects.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from dynamo_ray.profiles import is_kept, load_profile, missing, mount_missing
 
 
 class _Forked:
-    """The Ray to which the parent of a forked process is connected.
+    """Holds the address of the Ray cluster that this process's parent was connected to at the fork.
 
-    Ray's threads exist only in the parent, so calls of Ray would never return in this process.
+    Ray's threads do not survive a fork, so Ray calls would hang in this process.
     """
 
     address = ""
@@ -31,7 +31,7 @@ def is_connected() -> bool:
 
 
 def parents_ray() -> str:
-    """Return the address of the Ray that this process was connected to before its fork, or ""."""
+    """Return the Ray address that this process's parent was connected to at the fork, or ""."""
     if not _Forked.address:
         return ""
     from dynamo_ray.actors.local_ray import reachable
@@ -40,7 +40,7 @@ def parents_ray() -> str:
 
 
 def check_fork() -> None:
-    """Raise ClusterNotFoundError in a forked process that cannot use Ray."""
+    """Raise ClusterNotFoundError if this process was forked from one connected to Ray."""
     if _Forked.address:
         raise ClusterNotFoundError(
             "a process that was forked from one that is connected to Ray cannot use Ray; start it"
@@ -63,12 +63,12 @@ os.register_at_fork(before=_before_fork, after_in_child=_after_fork)
 
 
 def is_chosen(ray_address: str | None) -> bool:
-    """True if a Ray is connected, given or in RAY_ADDRESS. If not, `start` begins a new one."""
+    """Return whether a Ray cluster is specified by a connection, `ray_address` or RAY_ADDRESS."""
     return is_connected() or bool(ray_address) or "RAY_ADDRESS" in os.environ
 
 
 def ensure(ray_address: str | None) -> bool:
-    """Connect to Ray, or start a local one for this process; return True if one was started."""
+    """Connect to Ray, starting a local Ray cluster if none is specified. Return True if started."""
     check_fork()
     if not is_chosen(ray_address):
         from dynamo_ray.actors.local_ray import start_here
@@ -82,7 +82,7 @@ def ensure(ray_address: str | None) -> bool:
 
 
 def attach_to_ray_of(cluster: str, ray_address: str | None) -> None:
-    """Raises ClusterNotFoundError, AuthenticationError."""
+    """Connect to the specified Ray cluster, or else to the one in which `cluster` was started."""
     check_fork()
     if not is_chosen(ray_address):
         profile = load_profile(cluster)

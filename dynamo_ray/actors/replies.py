@@ -1,4 +1,4 @@
-"""Collects the replies to several calls of Ray, for a limited time."""
+"""Collects the results of several Ray calls, skipping those that fail or time out."""
 
 from __future__ import annotations
 

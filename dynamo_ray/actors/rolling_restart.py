@@ -1,12 +1,8 @@
-"""Restart members with the code that is installed now: the part that needs Ray.
+"""The Ray side of a rolling upgrade: query the members, and restart them with the installed code.
 
-    observe  query which members there are, what each runs, and what is installed where it is
-    restart  one is stopped, and Ray starts it again: with the code that is there by then
-
-For members of the first releases, Ray loads the class from the installation, and gives the actor up
-for good if that fails once. So these members get a new actor with a class that does not depend on
-the installation (lasting.py). The same is done for members that Ray has given up, and for those
-whose encryption is to change, because Ray restarts an actor with its original arguments.
+Usually a member is stopped and Ray restarts its actor. It gets a new actor instead in three cases:
+its actor is gone, its encryption changes (Ray would reuse the old arguments), or it was created by
+an early release whose actor class does not survive a failed import (lasting.py).
 """
 
 from __future__ import annotations
@@ -31,34 +27,31 @@ from dynamo_ray.core.membership.slots import placed
 from dynamo_ray.errors import ClusterNotFoundError, UnavailableError
 
 ANSWER_S = 5.0
-# For members that answer, but not yet what they run, which takes longer on a busy machine.
+# Extra time for a live member to report its release, which is slow on a busy machine.
 BUSY_S = 15.0
 STOP_S = 20.0
-# Ray notices a moment later that another program was killed.
+# How long to wait for the upgrade lock, which Ray releases shortly after its holder is killed.
 ALONE_S = 5.0
 SILENT = "it did not answer"
 
 
 @dataclass(frozen=True, slots=True)
 class Observed:
-    """The state of all members at one moment, with their descriptions by name."""
+    """The status of all members of a cluster at one moment, as an upgrade sees it."""
 
     place: Place
-    moving: int
-    """How many copies of partitions are being transferred."""
+    moving: int  # the number of slots being transferred
     described: dict[str, dict[str, Any]]
     members: tuple[Found, ...]
-    lasting: frozenset[str]
-    """The members whose actors survive an installation that cannot be loaded."""
-    substitute: str = ""
-    """The state of the temporary coordinator, if there is one; it is not in `members`."""
+    lasting: frozenset[str]  # the members whose actors survive a failed import (lasting.py)
+    substitute: str = ""  # the state of the temporary coordinator, which is not in `members`
 
     def member(self, name: str) -> Found:
         return next(one for one in self.members if one.name == name)
 
 
 def observe(cluster: str) -> Observed:
-    """Query all members at once, for a limited time. Raises ClusterNotFoundError."""
+    """Query the status and release of all members in parallel. Raises ClusterNotFoundError."""
     place = fleet.locate(cluster)
     nodes, coordinators = fleet.members(cluster, NODE), fleet.members(cluster, COORDINATOR)
     handles = nodes | coordinators
@@ -89,7 +82,7 @@ def observe(cluster: str) -> Observed:
 
 
 def with_installed(observed: Observed) -> tuple[Found, ...]:
-    """Add the versions installed on each machine, as one member there reports them."""
+    """Return `observed.members` with `installed` set to the release found on each one's machine."""
     places = {one.name: (one.machine, "") for one in observed.members}
     results = _run_at_each(observed, places, lambda _: (installed.installed,))
     silent = {"installed": "", "problem": SILENT}
@@ -100,7 +93,7 @@ def with_installed(observed: Observed) -> tuple[Found, ...]:
 
 
 def encryption_problems(observed: Observed, encrypt: str) -> dict[str, str]:
-    """Return why members could not use that encryption where they listen, by machine."""
+    """Return {machine: error message} for the machines that cannot use this encryption mode."""
     places = {}
     for one in observed.members:
         host = observed.described[one.name].get("address", "").rpartition(":")[0].strip("[]")
@@ -136,10 +129,10 @@ def _run_at_each(
     places: Mapping[str, tuple[str, str]],
     what: Callable[[str], tuple[Any, ...]],
 ) -> dict[tuple[str, str], dict[str, str]]:
-    """Call a function at one member of each place, or at the next one if that does not answer.
+    """Run a function in one member per (machine, host), and return the results by that pair.
 
-    `places` has the machine and the host of each member by name. `what` returns the function and
-    its arguments for a host.
+    `places` maps member names to (machine, host). `what(host)` returns the function and its
+    arguments. If a member does not answer, the next one with the same pair is tried.
     """
     results: dict[tuple[str, str], dict[str, str]] = {}
     waiting = [one for one in observed.members if places[one.name][0]]
@@ -155,7 +148,7 @@ def _run_at_each(
 
 
 def describe(cluster: str, member: Found) -> dict[str, Any]:
-    """Return a member's description and what it `runs`. Has a time limit."""
+    """Return a member's status, including its release under the key `runs` if it is up."""
     try:
         handle = fleet.find(cluster, member.role, member.name)
     except ClusterNotFoundError:
@@ -169,7 +162,7 @@ def describe(cluster: str, member: Found) -> dict[str, Any]:
 
 @contextmanager
 def upgrade_lock(cluster: str) -> Iterator[None]:
-    """Prevent other upgrades meanwhile, as two could stop two members. Raises UnavailableError."""
+    """Hold the cluster's upgrade lock. Raises UnavailableError if another upgrade holds it."""
     options = {"name": f"{cluster}/upgrade", "namespace": NAMESPACE, "num_cpus": 0}
     kind: Any = ray.remote(installed.UpgradeLock)
     deadline, lock = time.monotonic() + ALONE_S, None
@@ -190,14 +183,14 @@ def upgrade_lock(cluster: str) -> Iterator[None]:
 
 
 def start_substitute(observed: Observed, encrypt: str) -> None:
-    """Start one more coordinator, on the host of the others. Raises the errors of `pool.begin`."""
+    """Start a temporary coordinator that serves while the only regular one restarts."""
     place = replace(observed.place, encrypt=encrypt)
     ends = (SUBSTITUTE,) if observed.substitute else ()
     pool.scale(place, Scaling((*_pool(observed), SUBSTITUTE), (SUBSTITUTE,), ends), place.host)
 
 
 def stop_substitute(observed: Observed) -> None:
-    """End the substitute after it has finished its requests."""
+    """Stop the temporary coordinator of an upgrade, after it has finished its requests."""
     pool.scale(observed.place, Scaling(_pool(observed), (), (SUBSTITUTE,)), observed.place.host)
 
 
@@ -206,7 +199,7 @@ def _pool(observed: Observed) -> tuple[str, ...]:
 
 
 def restart(observed: Observed, member: Found, encrypt: str) -> None:
-    """Stop a member; afterwards Ray restarts it, or it gets a new actor."""
+    """Stop a member and trigger its restart with the installed code, without waiting for it."""
     cluster = observed.place.charter.name
     if member.state != GONE:
         handle = fleet.find(cluster, member.role, member.name)
@@ -224,7 +217,7 @@ def restart(observed: Observed, member: Found, encrypt: str) -> None:
 
 
 def folder_of(observed: Observed) -> Path:
-    """Return the folder with the nodes' directories. Raises UnavailableError."""
+    """Return the parent of the nodes' data directories. Raises UnavailableError if none answers."""
     known = observed.described.values()
     folders = {Path(one["data_dir"]).parent for one in known if "data_dir" in one}
     if not folders:

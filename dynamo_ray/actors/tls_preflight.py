@@ -1,8 +1,7 @@
-"""Check whether the members on a machine could use a kind of encryption, before any of them stops.
+"""Checks, before an upgrade stops any member, that a machine can use an encryption mode.
 
-This runs in a process of its own (installed.py), which sees the files and the Python that a
-member's next process will see. Members check each other's certificates, so the certificates of each
-machine must come from an authority that all other machines trust.
+The check runs in a new process (installed.py), so it sees the files and the Python that a restarted
+member will see. Each machine's certificate must be signed by a CA that all other machines trust.
 """
 
 from __future__ import annotations
@@ -20,30 +19,32 @@ from dynamo_ray.wire.errors import CertificateError
 
 
 def tried(encrypt: str, host: str, others: Mapping[str, str]) -> dict[str, str]:
-    """Return the `problem` for a member at that host, "" for none, and the trusted `authority`.
+    """Test whether a member at `host` can use `encrypt`. `others` maps machines to their CAs.
 
-    `others` has the authorities that other machines trust, by the machines' names.
+    Returns a dict with `problem`, an error message or "", and `authority`, this machine's CA.
     """
     try:
         check_way(encrypt, host)
         if encrypt == SECRET:
             return {"problem": "", "authority": ""}
-        distrusting = [machine for machine, one in others.items() if not _is_of(encrypt, one)]
+        distrusting = [
+            machine for machine, one in others.items() if not _is_signed_by(encrypt, one)
+        ]
         authority = Path(files_in(encrypt).authority).read_text("ascii", "ignore")
     except (CertificateError, OSError) as error:
         return {"problem": str(error), "authority": ""}
     if distrusting:
         where = files_in(encrypt)
         return {
-            "problem": f"the certificate in {where.certificate} is from another authority than"
-            f" {where.authority} has on {', '.join(distrusting)}",
+            "problem": f"the certificate in {where.certificate} is not signed by the authority in"
+            f" {where.authority} on {', '.join(distrusting)}",
             "authority": authority,
         }
     return {"problem": "", "authority": authority}
 
 
-def _is_of(encrypt: str, authority: str) -> bool:
-    """True if the certificate on this machine is from that authority."""
+def _is_signed_by(encrypt: str, authority: str) -> bool:
+    """Return whether this machine's certificate is signed by the CA certificate `authority`."""
     with NamedTemporaryFile("w", encoding="ascii") as file:
         file.write(authority)
         file.flush()
@@ -55,5 +56,5 @@ def _is_of(encrypt: str, authority: str) -> bool:
 
 
 def answer() -> None:
-    """Read the arguments of `tried` as JSON from stdin, and print its result as JSON."""
+    """Run the encryption check with JSON arguments from stdin, and print the result as JSON."""
     print(json.dumps(tried(**json.load(sys.stdin))))

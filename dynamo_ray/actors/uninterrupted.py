@@ -1,4 +1,4 @@
-"""Runs work that an interruption of the program must not cut in half."""
+"""Shields a function call from Ctrl-C and other exceptions raised by signal handlers."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ T = TypeVar("T")
 
 
 def uninterrupted(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-    """Delay Ctrl-C and the like until `work` has ended: signals reach only the main thread."""
-    ended: Future[T] = Future()
+    """Run `work` in a thread and return its result, deferring Ctrl-C until it has finished."""
+    result: Future[T] = Future()
 
     def run() -> None:
         try:
-            ended.set_result(work(*args, **kwargs))
+            result.set_result(work(*args, **kwargs))
         except BaseException as error:
-            ended.set_exception(error)
+            result.set_exception(error)
 
     thread, interruption = Thread(target=run), None
     try:
@@ -33,4 +33,4 @@ def uninterrupted(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
             interruption = error
     if interruption is not None:
         raise interruption
-    return ended.result()
+    return result.result()

@@ -1,8 +1,7 @@
-"""Backups of a whole cluster: written while it serves, listed, verified (storage/archive.py).
+"""Creating, listing and verifying backups of a running cluster (format: storage/archive.py).
 
-A backup has the guarantee of a Reader (dynamo_ray/admin/scan.py): it holds every write that W nodes
-acknowledged before it began, or it fails. Exact keys are saved as they were at some moment during
-the backup (admin/exact.py). Restoring is in admin/restore.py.
+A backup contains every write that W nodes acknowledged before it began, or else it fails. Each
+exact key is saved as it was at some moment during the backup. See admin/restore.py for restoring.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ WHOLE, UNFINISHED, NEWER, DAMAGED = "whole", "unfinished", "newer format", "dama
 
 T = TypeVar("T", Rows, list[ExactRow])
 
-# Called with the steps done, the steps in all, and the keys and bytes so far.
+# Called with (steps done, total steps, keys so far, bytes so far).
 OnProgress = Callable[[int, int, int, int], None]
 
 
@@ -41,7 +40,7 @@ __all__ = ["Backup", "Listed", "OnProgress", "backup_in", "create", "listing", "
 
 
 class Listed(NamedTuple):
-    """A backup in a folder. `backup` is None if its manifest cannot be read; then see `problem`."""
+    """One entry in a listing of backups: its name, and its manifest or why that is unreadable."""
 
     name: str
     state: str
@@ -57,12 +56,12 @@ async def create(
     on_progress: OnProgress,
     exact: bool = True,
 ) -> Backup:
-    """Write a backup of the session's cluster below a path or URI, with or without exact keys.
+    """Back up the cluster to the path or URI `where`, including exact keys if `exact` is set.
 
-    Raises UnavailableError if too few nodes answer, and BackupError if it cannot be written. The
-    files written by then are an unfinished backup, which is never used.
+    Raises UnavailableError if too few nodes answer, and BackupError if writing fails. Either leaves
+    an unfinished backup behind, which is never restored.
     """
-    with _explained():
+    with _converting_errors():
         folder = await asyncio.to_thread(open_place, where, new=True)
         async with reading(session, credentials) as reader:
             stamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(runtime.wall_s()))
@@ -77,16 +76,16 @@ async def create(
 
 
 def listing(where: str) -> list[Listed]:
-    """Raises BackupError, BackupNotFoundError."""
-    with _explained():
+    """List the backups at the path or URI `where`. Raises BackupError, BackupNotFoundError."""
+    with _converting_errors():
         folder = open_place(where)
         return [_listed(folder, name) for name in archive.names_of(folder)]
 
 
 def opened(where: str) -> tuple[Folder, Backup]:
-    """Raises BackupError, BackupNotFoundError, BackupRefusedError."""
+    """Open the finished backup at a path or URI, and return (its parent folder, its manifest)."""
     place, name = _parted(where)
-    with _explained():
+    with _converting_errors():
         folder = open_place(place)
         if not folder.exists(name):
             raise BackupNotFoundError(f"there is no backup {name!r} in {folder.name}")
@@ -101,7 +100,7 @@ def opened(where: str) -> tuple[Folder, Backup]:
 
 
 def verify(folder: Folder, backup: Backup, on_progress: OnProgress) -> dict[str, str]:
-    """Read all of a backup; return the problem of each damaged file."""
+    """Read a whole backup, and return {path: error message} for each damaged file."""
     damaged, done, keys, size = {}, 0, 0, 0
     files = len(backup.files) + len(backup.exact_files)
     for path, seal, problem in archive.verify(folder, backup):
@@ -112,18 +111,17 @@ def verify(folder: Folder, backup: Backup, on_progress: OnProgress) -> dict[str,
     return damaged
 
 
-class _Stopped(Exception):
-    """Carries a reading error through the writing code, which must not take it for its own."""
+class _ReadError(Exception):
+    """Wraps an error from reading the cluster, so that it is not mistaken for a write error."""
 
 
 class _Writing:
-    """Writes a backup: the loop reads a few partitions at a time, and threads write them."""
+    """Writes one backup. The event loop reads partitions, and worker threads write the files."""
 
     def __init__(
         self, reader: Reader, values: Values | None, new: NewBackup, on_progress: OnProgress
     ) -> None:
-        self.lost: set[int] = set()
-        """Partitions whose exact keys are lost for good."""
+        self.lost: set[int] = set()  # partitions whose exact keys are permanently lost
         self._reader, self._values = reader, values
         self._new, self._on_progress = new, on_progress
         self._total = reader.charter.settings.partitions
@@ -163,15 +161,15 @@ class _Writing:
     async def _write(self, write: Callable[..., None], partition: int, rows: Iterator[Any]) -> None:
         try:
             await asyncio.to_thread(write, partition, rows)
-        except _Stopped as stopped:
-            raise stopped.args[0] from None
+        except _ReadError as failed:
+            raise failed.args[0] from None
 
     def _pages(self, pages: AsyncIterator[T]) -> Iterator[T]:
-        """Yield pages in a thread. Each page is requested from the loop when it is needed."""
+        """Iterate over `pages` from a worker thread, fetching each page in the event loop."""
         while True:
             page = runtime.call_in_loop(self._next(pages), self._loop)
             if isinstance(page, Exception):
-                raise _Stopped(page)
+                raise _ReadError(page)
             if page is None:
                 return
             yield page
@@ -217,7 +215,7 @@ def _listed(folder: Folder, name: str) -> Listed:
 
 
 def backup_in(place: str, name: str) -> str:
-    """Return the path or URI of the backup of that name, as `opened` takes it."""
+    """Return the path or URI of the backup `name` inside the folder `place`."""
     path, options = _split(place)
     return f"{path.rstrip('/')}/{name}{options}"
 
@@ -226,19 +224,18 @@ def _parted(where: str) -> tuple[str, str]:
     path, options = _split(where)
     place, slash, name = path.rstrip("/").rpartition("/")
     if not archive.NAME.fullmatch(name):
-        raise BackupNotFoundError(f"{where} does not name a backup; `backup list` shows all")
+        raise BackupNotFoundError(f"{where} does not name a backup; `backup list` shows the names")
     return (place or slash or ".") + options, name
 
 
 def _split(where: str) -> tuple[str, str]:
-    """Split off a URI's options; in a local path, `?` is an ordinary character."""
+    """Split a URI into (path, query string with its "?"). A local path is never split."""
     path, mark, options = where.partition("?") if "://" in where else (where, "", "")
     return path, mark + options
 
 
 @contextmanager
-def _explained() -> Iterator[None]:
-    """Convert errors of the storage to those of the library."""
+def _converting_errors() -> Iterator[None]:
     try:
         yield
     except MissingFileError as error:

@@ -1,9 +1,7 @@
-"""Exact keys of a whole cluster: which ones exist, and their values.
+"""Listing and reading the exact keys of a whole cluster.
 
-    per partition: owners' pages (admin/scan.py) ─► keys ─► linearizable gets, some at a time
-
-The value read is the latest of the key at some moment after the reading began; there is no snapshot
-across keys. admin/votes.py shows which owner has accepted what.
+Keys are listed per partition by its owners, then read in batches with linearizable gets. Each value
+was current at some moment during the scan; there is no snapshot across keys.
 """
 
 from __future__ import annotations
@@ -33,7 +31,7 @@ RETRY_FOR_S, PAUSE_S = 15.0, 0.2
 
 
 class Values:
-    """Retries temporary failures for RETRY_FOR_S, then raises their error."""
+    """Reads and restores exact keys in batches, retrying transient failures for a limited time."""
 
     def __init__(self, session: Session) -> None:
         traffic = Traffic(session)
@@ -51,14 +49,13 @@ class Values:
         return [found[key] for key in keys]
 
     async def restore(self, rows: Sequence[ExactRow]) -> int:
-        """Return how many were written: not those that the cluster has deleted, or has as new."""
+        """Restore exact keys, except deleted or up-to-date ones. Return the number written."""
         done, deadline = 0, asyncio.get_running_loop().time() + RETRY_FOR_S
         while rows:
             with self._writes.ids(len(rows)) as ids:
                 ends = await self._restored(rows, ids, deadline)
             done += sum(not isinstance(one, DynamoError) and one.end == End.DONE for one in ends)
-            # Ids are refused as forgotten if this client's clock was behind. It is corrected now:
-            # try again.
+            # Ids are rejected if this client's time was behind. It is now corrected, so retry.
             results = zip(rows, ends, strict=True)
             rows = [row for row, one in results if isinstance(one, ForgottenError)]
         return done
@@ -66,7 +63,7 @@ class Values:
     async def _restored(
         self, rows: Sequence[ExactRow], ids: Sequence[bytes], deadline: float
     ) -> list[Any]:
-        """Retry an operation that may have been done under the same id."""
+        """Send a restore operation per row, retrying with the same ids; return the results."""
         ends: list[Any] = [None] * len(rows)
         left, options = [*range(len(rows))], OPTIONS
         while left:
@@ -91,11 +88,11 @@ class Values:
 
 
 def _must_repeat(result: Ended | DynamoError, deadline: float) -> bool:
-    """True if an operation failed and should be retried. Raises its error if that will not help."""
+    """Return whether `result` is an error to retry. Raise it if permanent or past `deadline`."""
     if not isinstance(result, DynamoError):
         return False
-    may_pass = result.retryable or isinstance(result, OperationTimeoutError)
-    if not may_pass or asyncio.get_running_loop().time() > deadline:
+    is_transient = result.retryable or isinstance(result, OperationTimeoutError)
+    if not is_transient or asyncio.get_running_loop().time() > deadline:
         raise result
     return True
 
@@ -103,7 +100,7 @@ def _must_repeat(result: Ended | DynamoError, deadline: float) -> bool:
 async def rows_of(
     reader: Reader, values: Values, partition: int, lost: set[int] | None = None
 ) -> AsyncGenerator[list[ExactRow], None]:
-    """Yield the exact keys of a partition that hold a value, with the value; see `keys_of`."""
+    """Yield batches of a partition's exact keys with their values, skipping deleted keys."""
     async for keys in keys_of(reader, partition, lost):
         found = zip(keys, await values.get(keys), strict=True)
         yield [
@@ -116,13 +113,13 @@ async def rows_of(
 async def keys_of(
     reader: Reader, partition: int, lost: set[int] | None = None
 ) -> AsyncGenerator[list[bytes], None]:
-    """Yield the exact keys of a partition, in parts whose values fit into one request.
+    """Yield a partition's exact keys, in batches whose values fit into one request.
 
-    Each key that was acknowledged before is included; some may have been deleted or have expired
-    since. Raises UnavailableError; but if the keys are lost for good and `lost` is given, the
-    partition is added to `lost` instead.
+    Every key acknowledged earlier is included, though some may since have been deleted or expired.
+    Raises UnavailableError if too few owners answer. If the keys are permanently lost and `lost` is
+    given, the partition is added to `lost` instead.
     """
-    # Wait for owners that may still get their votes, but not again after one partition was lost.
+    # Wait for owners that are still recovering their votes, unless a partition is already lost.
     async for page in reader.exact(partition, is_patient=not lost):
         if isinstance(page, TooFewOwners) and page.is_lost and lost is not None:
             lost.add(partition)
@@ -138,14 +135,14 @@ async def keys_of(
         sizes = {}
         for key, marks in zip(page.keys, page.marks, strict=True):
             known = [*map(mark_from, marks.values())]
-            if any(mark.version for mark in known):  # else all owners know that it is deleted
+            if any(mark.version for mark in known):  # skip keys that all owners have deleted
                 sizes[key] = max(mark.size for mark in known)
         for keys in parts_of(list(sizes), list(sizes.values())):
             yield keys
 
 
 def parts_of(rows: Sequence[T], sizes: Sequence[int]) -> Iterator[list[T]]:
-    """Split rows into parts that are small enough for one call, with at least one row each."""
+    """Split rows into non-empty batches that are small enough for one request."""
     part: list[T] = []
     size = 0
     for row, more in zip(rows, sizes, strict=True):
@@ -161,7 +158,7 @@ def parts_of(rows: Sequence[T], sizes: Sequence[int]) -> Iterator[list[T]]:
 async def scan_exact(
     session: Session, credentials: Credentials
 ) -> AsyncGenerator[list[bytes], None]:
-    """Yield pages of the cluster's exact keys by partition, each key once; see `keys_of`."""
+    """Yield all exact keys of the cluster in pages, partition by partition, each key once."""
     async with reading(session, credentials) as reader:
         for partition in range(reader.charter.settings.partitions):
             async for keys in keys_of(reader, partition):

@@ -1,11 +1,8 @@
-"""Connections of one command to the storage nodes of a cluster, and single requests over them.
+"""Direct connections from an admin command to a cluster's storage nodes.
 
-A node that cannot be reached is left alone for a while and then tried again, so a node that is away
-for a moment is missing for that moment only.
-
-A command that queries all nodes first requests the view of each one, so that a node that joined a
-moment ago is included. Later it learns from nodes that refuse a request because the ring has
-changed (core/reading/following.py).
+An unreachable node is retried after a pause, so a short outage does not exclude it for good. A
+command first fetches every node's view, so that it includes nodes that have just joined. It fetches
+views again when a node refuses a request because the ring has changed (core/reading/following.py).
 """
 
 from __future__ import annotations
@@ -39,10 +36,9 @@ class Nodes:
         view: Callable[[], View] = View,
         again_s: float | None = None,
     ) -> None:
-        """`view` returns what was learned of the members in other ways."""
         self._placement = placement
         self._credentials = credentials
-        self._view = view
+        self._view = view  # returns the caller's latest view, which is merged into ours
         self._again_s = AGAIN_S if again_s is None else again_s
         self._connections: dict[bytes, Connection] = {}
         self._reaching = asyncio.Lock()
@@ -58,35 +54,35 @@ class Nodes:
         return self.placement.ring
 
     async def meet(self) -> None:
-        """Connect to every member that any member knows, and learn the view of each."""
-        met: set[bytes] = set()
-        while new := [one.node for one in self.ring.members if one.node not in met]:
-            met.update(new)
+        """Connect to all nodes and merge their views, repeating until no new node is discovered."""
+        visited: set[bytes] = set()
+        while new := [one.node for one in self.ring.members if one.node not in visited]:
+            visited.update(new)
             await self.reach(new)
             await self.learn(new)
 
     async def learn(self, nodes: Sequence[bytes]) -> None:
-        """Merge in the views of those nodes that answer."""
+        """Fetch the views of these nodes and merge them into ours, skipping nodes that fail."""
         for reply in (await self.ask_all(nodes, VIEW)).values():
             if reply is not None and reply[0] == VIEWED:
                 with suppress(TypeError, ValueError, IndexError):
                     self._placement = self._placement.learn(view_from(reply[1][0]))
 
     async def reach(self, nodes: Sequence[bytes]) -> None:
-        """Connect to nodes that are not connected, unless that was tried within `again_s`."""
+        """Connect to these nodes, skipping any that are connected or were tried recently."""
         if self._connections.keys() >= set(nodes):
             return
         async with self._reaching:  # a concurrent call waits for this one, even for other nodes
             now = asyncio.get_running_loop().time()
-            away = [node for node in nodes if node not in self._connections]
-            due = [node for node in away if self._not_before.get(node, now) <= now]
+            missing = [node for node in nodes if node not in self._connections]
+            due = [node for node in missing if self._not_before.get(node, now) <= now]
             self._not_before |= dict.fromkeys(due, now + self._again_s)
             await asyncio.gather(*(self._connect(node) for node in due))
 
     async def ask(
         self, node: bytes, kind: int, fields: Sequence[Any], timeout_s: float = ANSWER_S
     ) -> tuple[int, list[Any]] | None:
-        """Return the reply's kind and fields. None means no reply: `reach` the node again."""
+        """Send a request to a node. Return the reply's (kind, fields), or None if there is none."""
         connection = self._connections.get(node)
         if connection is None:
             return None
@@ -106,13 +102,13 @@ class Nodes:
         return dict(zip(nodes, replies, strict=True))
 
     async def statuses(self, nodes: Collection[bytes]) -> dict[bytes, dict[str, Any] | None]:
-        """Return what each node reports about itself; None for one that does not answer."""
+        """Return each node's status by node id, with None for a node that does not answer."""
         return json_in(await self.ask_all(nodes, STATUS), STATUSED)
 
     async def ask_owner(
         self, node: bytes, epoch: bytes, message: Any, timeout_s: float = ANSWER_S
     ) -> Any:
-        """Send a message under the epoch of its owners. Return None without a readable reply."""
+        """Send a message with `epoch` to an owner. Return the decoded reply, or None on failure."""
         connection = self._connections.get(node)
         expires_ms = connection.remote_expiry(int(timeout_s * 1000)) if connection else 0
         fields = (expires_ms, epoch, *to_fields(message))
@@ -129,14 +125,14 @@ class Nodes:
         try:
             connection = await connect(record.host, record.port, self._credentials)
         except WireError:
-            return  # the node is missing then, and the caller reports that
+            return  # the caller reports the node as missing
         self._connections[node] = connection
 
 
 def json_in(
     replies: dict[bytes, tuple[int, list[Any]] | None], kind: int
 ) -> dict[bytes, dict[str, Any] | None]:
-    """Decode the replies of this kind; all others become None."""
+    """Decode each node's reply as JSON. A missing reply, or one of another `kind`, becomes None."""
     return {
         node: json.loads(reply[1][0]) if reply is not None and reply[0] == kind else None
         for node, reply in replies.items()

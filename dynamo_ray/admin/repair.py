@@ -1,9 +1,8 @@
-"""Comparison of all copies in a cluster on request, and the wait until it is done.
+"""On-demand anti-entropy: makes the nodes compare and repair all copies, and waits for them.
 
-Every node is told to compare the partitions that it leads (core/repair/rounds.py), and is polled
-until none is left. A node that goes away meanwhile is not waited for; the result says what it left
-undone, which is compared when the node is back. If partitions changed hands meanwhile, their new
-leaders are told to compare them, too.
+Each node is asked to compare the partitions for which it leads the comparison
+(core/repair/rounds.py), and is polled until it is done. A node that goes down is reported in the
+result instead of being waited for. Partitions whose owners change meanwhile are compared again.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ Moved = Callable[[int, int, int], None]
 
 @dataclass(frozen=True, slots=True)
 class NodeRepair:
-    """One node's work. `left_out`: owners that it did not reach; `silent`: it stopped answering."""
+    """One node's statistics from an on-demand repair."""
 
     name: str
     comparisons: int = 0
@@ -36,8 +35,8 @@ class NodeRepair:
     keys_sent: int = 0
     bytes: int = 0
     failed: int = 0
-    left_out: tuple[str, ...] = ()
-    silent: bool = False
+    left_out: tuple[str, ...] = ()  # the owners that the node could not reach
+    silent: bool = False  # the node did not answer, or stopped answering
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,9 +57,9 @@ async def repair(
     partition: int | None = None,
     moved: Moved = lambda left, total, keys: None,
 ) -> Repaired:
-    """Compare all copies now, or those of one partition.
+    """Run anti-entropy now on all partitions, or only on `partition`, and wait until it is done.
 
-    `moved` is called with the comparisons left, the comparisons in all, and the keys exchanged.
+    `moved` is called with (comparisons left, total comparisons, keys exchanged).
     """
     with closing(Nodes(session.placement(), credentials, lambda: session.view)) as nodes:
         work = _Comparisons(nodes, moved)
@@ -81,13 +80,13 @@ class _Comparisons:
         self._nodes = nodes
         self._moved = moved
         self._names: dict[bytes, str] = {}
-        # The nodes' counts at the beginning, and now; those that stop answering are left out.
+        # Each node's counters at the start and now. `_after` omits nodes that stop answering.
         self._before: dict[bytes, dict[str, Any]] = {}
         self._after: dict[bytes, dict[str, Any]] = {}
         self._left_out: dict[bytes, set[str]] = {}
 
     async def run(self, partitions: Sequence[int]) -> None:
-        """Make all nodes compare what they lead of these partitions, and wait until it is done."""
+        """Ask all nodes to run anti-entropy on these partitions, and wait until they are done."""
         self._names = {member.node: member.name for member in self._nodes.ring.members}
         await self._nodes.reach([*self._names])
         self._after = {}

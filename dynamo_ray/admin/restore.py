@@ -1,16 +1,12 @@
-"""Restore of a backup into a running cluster: states are merged in, and nothing is overwritten.
+"""Restores a backup into a running cluster by merging its states, so nothing is overwritten.
 
-    file ─► checked ─► batches of one set of owners ─► Merge(durable) at all of them ─► W took it
+The cluster may have a different size or number of partitions: each key goes to its current owners.
+They merge it as they would a state from another replica. So newer data stays, a deleted key stays
+deleted while its tombstone exists, and restoring twice changes nothing. Restored dots cannot
+collide with new ones, because no node mints under a restored writer id (core/replica/lives.py).
 
-The cluster may have another size or other partitions than the one in the backup: each key goes to
-its owners under the cluster's present ring, and if that changes meanwhile, to the new owners. The
-merge is the one that replicas use among themselves. So newer data stays, a deleted key stays
-deleted for as long as its tombstone exists, and a repeated restore changes nothing. Clocks keep the
-dots of the backup's writers; no node mints under a writer id that comes back by a merge
-(core/replica/lives.py).
-
-Exact keys have one value each, so coordinators put them (Kind.RESTORE in core/messages/exact.py),
-except for keys that have reached the same version or a later one since, or were deleted.
+Exact keys are written through coordinators instead (Kind.RESTORE in core/messages/exact.py). A key
+is skipped if the cluster has the same or a later version, or has deleted it.
 """
 
 from __future__ import annotations
@@ -52,7 +48,7 @@ PASSING = frozenset({Code.OVERLOADED, Code.NOT_READY, Code.EXPIRED})
 
 
 class Inside(NamedTuple):
-    """A running cluster, with its secrets, which are needed to merge states into it."""
+    """A running cluster's charter, view and secrets, which let a command connect as a peer node."""
 
     charter: Charter
     view: View
@@ -60,27 +56,27 @@ class Inside(NamedTuple):
 
 
 def peer_connections(cluster: Inside) -> Nodes:
-    """Return connections over which nodes take requests as from a peer."""
+    """Return a pool of connections to the nodes that authenticates as a peer, not as a client."""
     credentials = peer_credentials(cluster.secrets[0], cluster.charter.cluster_id)
     return Nodes(placed(cluster.charter, cluster.view), credentials, again_s=0)
 
 
 @dataclass(slots=True)
 class Comparison:
-    """Counts of keys in a backup that are new to the cluster, newer, concurrent, or covered."""
+    """Counts from a dry-run restore: backup keys that are new, newer, concurrent or outdated."""
 
     new: int = 0
     newer_in_backup: int = 0
     concurrent: int = 0
-    covered: int = 0
+    covered: int = 0  # the cluster has the same state or a newer one
 
     def count(self, held: bytes | None, state: bytes) -> None:
-        together = state if held is None else merge(held, state)
+        merged = state if held is None else merge(held, state)
         if held is None:
             self.new += 1
-        elif together == held:
+        elif merged == held:
             self.covered += 1
-        elif together == state:
+        elif merged == state:
             self.newer_in_backup += 1
         else:
             self.concurrent += 1
@@ -88,7 +84,7 @@ class Comparison:
 
 @dataclass(slots=True)
 class ExactRestored:
-    """The result for exact keys; those not `written` kept the cluster's value."""
+    """How many exact keys the backup has, and how many of them a restore has written."""
 
     keys: int = 0
     written: int = 0
@@ -103,7 +99,7 @@ class ExactRestored:
 
 @dataclass(slots=True)
 class Restored:
-    """`behind` are owners that missed a part of the work; `exact` is None without exact keys."""
+    """The result of a restore: the number of keys, and the owners that missed some (`behind`)."""
 
     keys: int
     behind: list[str]
@@ -118,10 +114,10 @@ async def restore(
     on_progress: OnProgress,
     dry_run: bool = False,
 ) -> Restored:
-    """Merge a backup into a cluster, or with `dry_run` compare the two.
+    """Merge a backup into a cluster. With `dry_run`, only compare the two.
 
-    Raises BackupRefusedError before the first write if any file is damaged, and RestoreStoppedError
-    if fewer than W owners of a key accepted its state; then run it again, which does no harm.
+    Raises BackupRefusedError, before writing anything, if a file is damaged. Raises
+    RestoreStoppedError if fewer than W owners accept a key; it is safe to restore again.
     """
     damaged = await asyncio.to_thread(verify, folder, backup, lambda *_: None)
     if damaged:
@@ -158,22 +154,22 @@ async def _restore_exact(
                     done.written += await values.restore(part)
                 done.keys, size = done.keys + len(part), size + sum(len(row.value) for row in part)
                 on_progress(count, len(backup.exact_files), done.keys, size)
-    except StorageError as error:  # it was intact a moment ago
+    except StorageError as error:  # the file was damaged after it was verified
         raise BackupRefusedError(f"{error}; restoring stopped there") from error
     finally:
         session.close()
     return done
 
 
-class _PartedError(Exception):
-    """Some nodes refused a batch because they know other owners for it."""
+class _RingChangedError(Exception):
+    """Some nodes refused a batch because their view has different owners for its keys."""
 
     def __init__(self, nodes: list[bytes]) -> None:
         self.nodes = nodes
 
 
 class _Batch(NamedTuple):
-    """Keys that have the same owners, which are addressed under their epoch."""
+    """Keys and states from a backup that have the same owners, sent in one request."""
 
     owners: tuple[bytes, ...]
     epoch: bytes
@@ -187,7 +183,7 @@ class _Batch(NamedTuple):
 
 
 class _Restoring:
-    """Merges states into the cluster, or compares them; nodes take its requests as from a peer."""
+    """One run of a restore, which merges a backup's states into the cluster or compares them."""
 
     def __init__(
         self,
@@ -200,8 +196,7 @@ class _Restoring:
         self._nodes, self._settings = nodes, settings
         self._folder, self._backup, self._on_progress = folder, backup, on_progress
         self._comparison = Comparison()
-        self._behind: set[bytes] = set()
-        """Nodes that missed a part of the work, and are not used again."""
+        self._failed: set[bytes] = set()  # nodes that missed a batch, and get no further ones
         self._done = self._keys = self._bytes = 0
 
     async def run(self, dry_run: bool) -> Restored:
@@ -217,18 +212,18 @@ class _Restoring:
         finally:
             for task in tasks:
                 task.cancel()
-        return Restored(self._keys, self._names_behind(), self._comparison if dry_run else None)
+        return Restored(self._keys, self._failed_names(), self._comparison if dry_run else None)
 
     def _read(self, partition: int) -> list[_Batch]:
-        """Return a file's keys, batched by their owners in the cluster; called in a thread."""
+        """Read one partition's backup file, and split it into batches by owners."""
         try:
             columns = archive.read_file(self._folder, self._backup, partition)
-        except StorageError as error:  # it was intact a moment ago
+        except StorageError as error:  # the file was damaged after it was verified
             raise BackupRefusedError(f"{error}; restoring stopped there") from error
         return list(self._batches(columns.keys, columns.states))
 
     def _batches(self, keys: Sequence[bytes], states: Sequence[bytes | None]) -> Iterator[_Batch]:
-        """Yield the keys batched by their owners; keys and bytes of each batch are bounded."""
+        """Group keys and states by their current owners, into batches of limited size."""
         batches: dict[tuple[bytes, ...], _Batch] = {}
         sizes: dict[tuple[bytes, ...], int] = {}
         for key, state in zip(keys, states, strict=True):
@@ -247,8 +242,8 @@ class _Restoring:
         yield from batches.values()
 
     async def _handle(self, batch: _Batch, dry_run: bool) -> None:
-        """Restore a batch. If owners have changed, divide it among the present ones."""
-        following, left = StaleRingRetries(), [batch]
+        """Restore a batch, or compare it in a dry run. If its owners change, regroup and retry."""
+        retries, left = StaleRingRetries(), [batch]
         while left:
             part = left.pop()
             try:
@@ -258,14 +253,14 @@ class _Restoring:
                         self._comparison.count(held[key], state)
                 else:
                     await self._merge(part)
-            except _PartedError as parted:
-                pause_s = following.pause_s(part.epoch)
+            except _RingChangedError as stale:
+                pause_s = retries.pause_s(part.epoch)
                 if pause_s is None:
-                    self._behind.update(parted.nodes)
+                    self._failed.update(stale.nodes)
                 else:
                     await asyncio.sleep(pause_s)
-                    await self._nodes.reach(parted.nodes)
-                    await self._nodes.learn(parted.nodes)
+                    await self._nodes.reach(stale.nodes)
+                    await self._nodes.learn(stale.nodes)
                 left += self._batches(part.keys, part.states)
         self._keys += len(batch.keys)
         self._bytes += sum(map(len, batch.states))
@@ -274,20 +269,20 @@ class _Restoring:
     def _report(self) -> None:
         self._on_progress(self._done, len(self._backup.files), self._keys, self._bytes)
 
-    def _names_behind(self) -> list[str]:
+    def _failed_names(self) -> list[str]:
         members = self._nodes.ring.members
-        return sorted(member.name for member in members if member.node in self._behind)
+        return sorted(member.name for member in members if member.node in self._failed)
 
     async def _merge(self, batch: _Batch) -> None:
-        """Raises RestoreStoppedError if fewer than W owners merged and fsynced the batch."""
+        """Send a batch to its owners. Raises RestoreStoppedError unless W of them fsync it."""
         message = Merge(batch.keys, batch.partitions, batch.states, b"", True)
         answers = await self._ask_all(batch.owners, OWNERS, message)
-        took = sum(isinstance(answer, Merged) for answer in answers)
-        if took < self._settings.w:
-            raise RestoreStoppedError(self._settings.w, took, self._names_behind())
+        accepted = sum(isinstance(answer, Merged) for answer in answers)
+        if accepted < self._settings.w:
+            raise RestoreStoppedError(self._settings.w, accepted, self._failed_names())
 
     async def _fetch(self, batch: _Batch) -> dict[bytes, bytes | None]:
-        """Merge what the owners hold. Raises UnavailableError if fewer than R answer."""
+        """Read a batch's keys from at least R owners, and return each key's merged state."""
         message = Fetch(batch.keys, batch.partitions)
         answers = await self._ask_all(batch.owners, batch.epoch, message)
         fetched = [answer for answer in answers if isinstance(answer, Fetched)]
@@ -308,25 +303,25 @@ class _Restoring:
     async def _ask_all(self, owners: Sequence[bytes], epoch: bytes, message: Any) -> list[Any]:
         answers = await asyncio.gather(*(self._ask(node, epoch, message) for node in owners))
         replies = zip(owners, answers, strict=True)
-        if parted := [node for node, answer in replies if is_other_ring(answer)]:
-            raise _PartedError(parted)
+        if stale := [node for node, answer in replies if is_other_ring(answer)]:
+            raise _RingChangedError(stale)
         return answers
 
     async def _ask(self, node: bytes, epoch: bytes, message: Any) -> Any:
-        """Return a node's reply. If there is none for a while, return None and do not try again."""
+        """Send a message to a node, with retries. On timeout, mark it as failed and return None."""
         loop = asyncio.get_running_loop()
         deadline, wait_s = loop.time() + RETRY_FOR_S, RETRY_FIRST_S
-        while node not in self._behind:
+        while node not in self._failed:
             await self._nodes.reach([node])
             answer = await self._nodes.ask_owner(node, epoch, message, ASK_S)
             refused_for_now = isinstance(answer, Refused) and answer.code in PASSING
             if answer is not None and not refused_for_now:
                 is_refused = isinstance(answer, Refused) and not _is_too_long(answer)
                 if is_refused and not is_other_ring(answer):
-                    self._behind.add(node)
+                    self._failed.add(node)
                 return answer
             if loop.time() + wait_s > deadline:
-                self._behind.add(node)
+                self._failed.add(node)
                 break
             await asyncio.sleep(wait_s)
             wait_s = min(2 * wait_s, RETRY_MOST_S)
@@ -338,7 +333,7 @@ def _is_too_long(answer: Any) -> bool:
 
 
 async def _at_most(most: int, tasks: set[asyncio.Task[None]]) -> set[asyncio.Task[None]]:
-    """Wait until at most `most` tasks are running. Raises the error of a task that failed."""
+    """Wait until at most `most` tasks remain, and return them. Re-raises a task's error."""
     while len(tasks) > most:
         done, tasks = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         for task in done:

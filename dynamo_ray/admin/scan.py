@@ -1,10 +1,8 @@
-"""Reading of a whole cluster, partition by partition, from all its nodes at once.
+"""Reads a whole cluster, partition by partition, from all its nodes in parallel.
 
-This is the driver of the state machines in core/reading/sweep.py, and in listing.py for exact keys.
-`Reader.states` gives keys with their whole states, `Reader.keys` the keys alone, `Reader.exact` the
-exact keys, whose values admin/exact.py reads. Each partition is read in pages over connections of
-its own, so memory is bounded by a page of each node. Nodes may come and go meanwhile. For the exact
-guarantee see `Reader`.
+This module does the I/O for the state machines in core/reading/sweep.py (ordinary keys) and
+listing.py (exact keys). Partitions are read in pages, so memory use is limited to one page per
+node. Nodes may fail or join meanwhile. `Reader` documents which writes a scan includes.
 """
 
 from __future__ import annotations
@@ -34,46 +32,43 @@ from dynamo_ray.core.replica.pages import leads_on
 from dynamo_ray.errors import UnavailableError
 from dynamo_ray.wire.keys import Credentials
 
-# Refusals by which a node of an earlier release answers a kind of request that it does not know.
+# The error codes with which a node of an older release rejects an unknown kind of request.
 UNVERSED = (Code.FORBIDDEN, Code.BAD_REQUEST)
 
 
 class Reader:
-    """Connections to all nodes of a cluster that can be reached.
+    """Reads partitions directly from all reachable storage nodes, and merges their copies.
 
-    Guarantee: if m nodes did not answer completely, a partition that was read to its end includes
-    every write that more than m nodes had acknowledged before the reader was opened. (A stand-in
-    and the owner it stands in for count as one.) Writes are acknowledged by W nodes, so if W or
-    more did not answer, a write may be missing, and UnavailableError is raised. Writes made
-    meanwhile may or may not be included, and there is no snapshot across keys; but each state is a
-    merge of what nodes held, never half of a write. All this holds while partitions change hands,
-    too.
+    A partition that is read to the end includes every write that W nodes acknowledged before the
+    reader was opened, even while slots move. (A stand-in and the owner it covers count as one
+    node.) If W or more nodes fail to answer, such a write could be missing, so UnavailableError is
+    raised. Concurrent writes may or may not be included, but are never seen in part. There is no
+    snapshot across keys.
     """
 
     def __init__(self, session: Session, credentials: Credentials) -> None:
         self.charter = session.charter
-        self.missing: set[bytes] = set()
-        """The nodes that did not answer completely for every partition that was read."""
+        self.missing: set[bytes] = set()  # nodes that failed to return some partition in full
         self._nodes = Nodes(session.placement(), credentials, lambda: session.view)
         self._members: dict[bytes, Member] = {}
         self._old: set[bytes] = set()  # nodes that do not support a prefix
 
     @property
     def members(self) -> list[Member]:
-        """The nodes that were read, or should have been, sorted by name."""
+        """All nodes that the scan has tried to read, sorted by name."""
         return sorted(self._members.values(), key=by_name)
 
     async def open(self) -> None:
-        """Connect to all nodes, and learn which members each of them knows."""
+        """Connect to all nodes, including any that only other nodes know about."""
         await self._nodes.meet()
 
     async def states(self, partition: int, prefix: bytes = b"") -> AsyncGenerator[Rows, None]:
-        """Yield the keys that begin with `prefix`, and their states. Raises UnavailableError."""
+        """Yield pages of a partition's keys that begin with `prefix`, with their merged states."""
         async for rows in self._read(Copy.KIND, partition, prefix):
             yield rows
 
     async def keys(self, partition: int) -> AsyncGenerator[Sequence[bytes], None]:
-        """Yield all keys of a partition, also deleted ones. Raises UnavailableError."""
+        """Yield pages of a partition's keys, including deleted ones. Raises UnavailableError."""
         async for rows in self._read(Scan.KIND, partition):
             yield rows.keys
 
@@ -83,14 +78,14 @@ class Reader:
     async def exact(
         self, partition: int, is_patient: bool = True
     ) -> AsyncGenerator[Listed | TooFewOwners, None]:
-        """Yield exact keys, also deleted ones; `TooFewOwners` last, if no majority answers."""
+        """Yield pages of a partition's exact keys; end with TooFewOwners if no majority answers."""
         _, owners, epoch = await self._owners_of(partition)
         machine = Listing(owners, epoch, is_patient)
         async for effect in self._run(machine, LIST, partition):
             yield effect
 
     async def exact_keys(self) -> int:
-        """Estimate the number of exact keys from the nodes that answer; 0 if none has any."""
+        """Estimate the number of exact keys in the cluster, from the nodes that answer."""
         ring = self._nodes.ring
         statuses = await self._nodes.statuses([member.node for member in ring.members])
         held = sum(one.get("exact", {}).get("keys", 0) for one in statuses.values() if one)
@@ -109,7 +104,7 @@ class Reader:
     async def _run(
         self, machine: Sweep | Listing, kind: int, partition: int, prefix: bytes = b""
     ) -> AsyncGenerator[Any, None]:
-        """Carry out the state machine's requests, and yield its other effects."""
+        """Drive a scan's state machine, fetching the pages it requests and yielding results."""
         effects: Sequence[Any] = machine.start()
         while True:
             asks = []
@@ -138,7 +133,7 @@ class Reader:
                 effects = machine.on_pages(by_node)
 
     async def _owners_of(self, partition: int) -> tuple[Sequence[bytes], Sequence[bytes], bytes]:
-        """Return a partition's present stand-ins and owners, and the owners' epoch."""
+        """Connect to a partition's nodes, and return its current (stand-ins, owners, epoch)."""
         ring = self._nodes.ring
         self._members |= {member.node: member for member in ring.members}
         nodes = ring.preference(partition)
@@ -151,15 +146,15 @@ class Reader:
         if len(swept.missing) >= w:
             answered, needed = nodes - len(swept.missing), nodes - w + 1
             text = (
-                f"{answered} of {nodes} nodes returned all they hold of partition {partition}; with"
-                f" fewer than {needed}, a write acknowledged by {w} may be missing"
+                f"{answered} of {nodes} nodes returned all their data for partition {partition};"
+                f" with fewer than {needed}, a write acknowledged by {w} may be missing"
             )
             raise UnavailableError(needed, answered, text)
 
     async def _page_within(
         self, partition: int, ask: RequestPage, prefix: bytes
     ) -> Page | OtherOwners | Unsupported | None:
-        """Return the next page of keys with `prefix`; cut off others, which old nodes return."""
+        """Fetch a node's next page of keys with `prefix`, filtering locally for older releases."""
         if ask.node not in self._old:
             fields = partition, ask.after, ask.epoch, prefix
             answer = message_in(await self._nodes.ask(ask.node, Copy.KIND, fields))
@@ -173,7 +168,7 @@ class Reader:
     async def _page(
         self, kind: int, partition: int, ask: RequestPage
     ) -> Page | OtherOwners | Unsupported | None:
-        """Return a node's next page. None if there is none; then the node is not used again."""
+        """Fetch the next page of a partition from one node. Return None if the request fails."""
         epoch = () if ask.epoch is None else (ask.epoch,)
         answer = message_in(await self._nodes.ask(ask.node, kind, (partition, ask.after, *epoch)))
         if kind == LIST and isinstance(answer, Refused) and answer.code in UNVERSED:
@@ -192,7 +187,7 @@ async def reading(session: Session, credentials: Credentials) -> AsyncIterator[R
 
 
 async def scan(session: Session, credentials: Credentials) -> AsyncGenerator[list[bytes], None]:
-    """Yield each key of the cluster once, in pages by partition. Raises the errors of a Reader."""
+    """Yield all keys of the cluster in pages, each key once. Raises UnavailableError."""
     async with reading(session, credentials) as reader:
         for partition in range(reader.charter.settings.partitions):
             async for keys in reader.keys(partition):
@@ -200,21 +195,21 @@ async def scan(session: Session, credentials: Credentials) -> AsyncGenerator[lis
 
 
 def before(prefix: bytes, most: int) -> bytes:
-    """Return the last key of at most `most` bytes before all keys with this prefix; b"" if none."""
+    """Return the greatest key of up to `most` bytes that sorts before `prefix`, or b"" if none."""
     if not prefix or not prefix[-1]:
         return prefix[:-1]
     return (prefix[:-1] + bytes((prefix[-1] - 1,))).ljust(most, b"\xff")
 
 
 def cut(page: Page, prefix: bytes) -> Page:
-    """Return the keys of a page that have this prefix, if the page begins where they begin."""
+    """Truncate a sorted page that starts at `prefix` to the keys that have this prefix."""
     count = sum(key.startswith(prefix) for key in page.keys)
     is_last = page.last or count < len(page.keys)
     return Page(page.keys[:count], page.states[:count], is_last, page.complete)
 
 
 def _page_of(answer: Any, after: bytes) -> Page | None:
-    """Return the page in a reply; None if it is not a page, or if it would make no progress."""
+    """Convert a reply to a Page. Return None if it is invalid or does not advance past `after`."""
     if not isinstance(answer, Copied | Scanned):
         return None
     keys = answer.keys

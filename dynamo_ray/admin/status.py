@@ -1,7 +1,6 @@
-"""The status of a cluster: every member is queried, over the wire and without Ray.
+"""Collects a cluster's status by querying every member directly, without Ray.
 
-The list of members comes from the view of any member. Then each member is queried itself, so the
-status shows what each one believes. A member that does not answer is shown as down.
+The list of members comes from the client's view. A member that cannot be reached is shown as down.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ from dynamo_ray.wire.options import Options
 
 ASK_S = 1.0
 LISTENS_S = 0.3
-# Resources that a node may lack for new data -> the node's state.
+# The state shown for a node that has run out of each resource.
 LACKING = {"disk": "read-only", "memory": "full"}
 # {member: {family: rows}}, as in core/metrics/families.py.
 Metrics = dict[str, dict[str, Rows]]
@@ -37,7 +36,7 @@ Metrics = dict[str, dict[str, Rows]]
 
 @dataclass(frozen=True, slots=True)
 class NodeStatus:
-    """A storage node as it describes itself; for `state` see docs/operating.md."""
+    """The status that a storage node reports. docs/operating.md lists the values of `state`."""
 
     name: str
     state: str
@@ -69,13 +68,13 @@ class NodeStatus:
 
     @property
     def answers_reads(self) -> bool:
-        """True if it takes part in reads, even if it lacks room for new data."""
+        """Whether the node serves reads, which it does even if its disk or memory is full."""
         return self.state in ("up", *LACKING.values())
 
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """A cluster as its members describe it."""
+    """The status of a cluster: its settings, and what each node and coordinator reports."""
 
     name: str
     cluster_id: str
@@ -86,10 +85,8 @@ class Status:
     durability: str
     nodes: list[NodeStatus]
     coordinators: list[dict[str, Any]]
-    # If all members that answer use TLS; and when the first of their certificates expires, in s
-    # since 1970.
-    encrypted: bool = False
-    certificates_expire: int | None = None
+    encrypted: bool = False  # whether all members that answer use TLS
+    certificates_expire: int | None = None  # the earliest expiry, in seconds since 1970
 
     @property
     def healthy(self) -> bool:
@@ -102,7 +99,7 @@ class Status:
 
 
 async def status(session: Session, credentials: Credentials) -> Status:
-    """Takes at most about two seconds."""
+    """Query every member and return the cluster's status. Takes at most about two seconds."""
     records = members_in(session.view)
     answers = await asyncio.gather(*(_ask(record, credentials) for record in records))
     known = {record.name: answer for record, answer in zip(records, answers, strict=True)}
@@ -116,10 +113,9 @@ def members_in(view: View) -> list[MemberRecord]:
 def status_from(
     placement: Placement, known: Mapping[str, dict[str, Any] | None]
 ) -> tuple[Status, Metrics]:
-    """Combine the members' replies to STATUS into one Status; return also the metrics of each.
+    """Combine the members' status replies, and return (cluster status, metrics by member name).
 
-    `known` has the replies by the members' names, None for a member that is down. Members of an
-    earlier release have no metrics.
+    `known` maps each member's name to its reply, or to None if the member is down.
     """
     charter, settings = placement.charter, placement.charter.settings
     metrics = {name: answer.get("metrics", {}) for name, answer in known.items() if answer}
@@ -185,22 +181,22 @@ async def _ask(record: MemberRecord, credentials: Credentials) -> dict[str, Any]
     try:
         kind, fields = await connection.request(STATUS, (), ASK_S)
         return dict(json.loads(fields[0])) if kind == STATUSED else None
-    except CallError as error:  # a process that hangs closes no connection
+    except CallError as error:  # a dead process drops the connection, a hung one does not
         return None if error.failure is Failure.LOST else silent(record)
     finally:
         connection.close()
 
 
 def silent(record: MemberRecord) -> dict[str, Any]:
-    """Describe a member that accepts connections and does not reply: stopped, or very busy."""
+    """Return the status for a member that accepts connections but does not reply."""
     return {"state": "silent", "address": f"{record.host}:{record.port}"}
 
 
 async def listens(record: MemberRecord) -> bool:
-    """True if an address accepts connections. For a stopped process, the system does so.
+    """Return whether a process, even a suspended one, is listening at a member's address.
 
-    The system accepts some hundred, and then ignores further ones. An unused port of this machine
-    refuses at once, so on this machine a time-out also means that a process is there.
+    The kernel accepts a few hundred connections for a suspended process, then ignores new ones. An
+    unused local port refuses at once, so on this machine a timeout also counts as listening.
     """
     try:
         async with asyncio.timeout(LISTENS_S):

@@ -1,13 +1,9 @@
-"""Comparison of all copies in a cluster, over the wire and without Ray. Changes nothing.
+"""Read-only check that all owners of each partition hold the same data. Needs no Ray.
 
-    per partition: every owner's branches ─► the same? done ─► buckets that differ ─► their keys
-                   ─► keys that differ ─► a moment later ─► those that differ still
-
-The owners' Merkle trees are read (core/replica/merkle.py), and keys only where the trees differ.
-Copies differ for a moment during a write, so differences are checked twice, and more often while
-the partition moves to another node: then it takes no writes for a moment, and gets them as hints.
-Owners are addressed under their epoch; if a partition changes hands meanwhile, its comparison
-starts again. So each result is that of one set of owners.
+The owners' Merkle trees are compared (core/replica/merkle.py), and keys are listed only where the
+trees differ. Copies differ briefly during a write, so each difference is checked again after a
+pause, several times if the partition is moving. If a partition's owners change meanwhile, its
+comparison starts over.
 """
 
 from __future__ import annotations
@@ -48,26 +44,23 @@ Moved = Callable[[int, int], None]
 
 @dataclass(frozen=True, slots=True)
 class Difference:
-    """How many keys of a partition differ; `lacking` counts those that an owner does not hold."""
+    """The number of keys that differ between a partition's owners, with some examples."""
 
     partition: int
     owners: list[str]
     keys: int
-    lacking: dict[str, int]
+    lacking: dict[str, int]  # by owner, how many of these keys it does not have at all
     examples: list[bytes] = field(default_factory=list)
 
 
 @dataclass(frozen=True, slots=True)
 class Verified:
-    """The result of a comparison. `unread`: partition -> owners that did not answer.
-
-    `doubted`: partition -> owners that cannot prove that they hold all they acknowledged.
-    """
+    """The result of comparing the owners' copies of each partition."""
 
     partitions: int
     differences: list[Difference]
-    unread: dict[int, list[str]]
-    doubted: dict[int, list[str]]
+    unread: dict[int, list[str]]  # by partition, the owners that did not answer
+    doubted: dict[int, list[str]]  # by partition, the owners that may have lost acknowledged writes
 
     @property
     def are_equal(self) -> bool:
@@ -78,13 +71,13 @@ class Verified:
 
 
 class _Comparison:
-    """One comparison of a partition's owners, as this placement names them."""
+    """One attempt to compare the copies that a partition's owners hold."""
 
     def __init__(self, nodes: Nodes, placement: Placement, partition: int) -> None:
         ring = placement.ring
         self.owners = ring.owners(partition)
         self.epoch = ring.epoch_of(partition)
-        self.parted: set[bytes] = set()
+        self.parted: set[bytes] = set()  # owners with another epoch, which voids the result
         self.unread: list[str] = []
         self.doubted: list[str] = []
         self.difference: Difference | None = None
@@ -95,12 +88,12 @@ class _Comparison:
         self._rechecks = RECHECKS_IF_MOVING if is_moving else 1
 
     async def run(self) -> None:
-        """Compare the owners' copies. If a node is in `parted` afterwards, the result is void."""
+        """Compare the owners' copies, and store any differing keys in `self.difference`."""
         await self._nodes.reach(self.owners)
         replies = await asyncio.gather(*(self._branches(node) for node in self.owners))
         trees = {n: one for n, one in zip(self.owners, replies, strict=True) if one is not None}
-        self._note(self.unread, [node for node in self.owners if node not in trees])
-        self._note(self.doubted, [node for node, one in trees.items() if not one.complete])
+        self._add_names(self.unread, [node for node in self.owners if node not in trees])
+        self._add_names(self.doubted, [node for node, one in trees.items() if not one.complete])
         nodes, differing = list(trees), dict[bytes, dict[bytes, bytes]]()
         if branches := _differing_rows([one.branches for one in trees.values()]):
             buckets = await self._buckets(nodes, branches)
@@ -120,7 +113,7 @@ class _Comparison:
                 self._partition, [*lacking], len(differing), lacking, examples
             )
 
-    def _note(self, names: list[str], nodes: Iterable[bytes]) -> None:
+    def _add_names(self, names: list[str], nodes: Iterable[bytes]) -> None:
         names += [name for node in nodes if (name := self._names[node]) not in names]
 
     async def _ask(self, node: bytes, message: Compare | Descend | Enumerate) -> Any:
@@ -130,7 +123,7 @@ class _Comparison:
         return answer
 
     async def _branches(self, node: bytes) -> Compared | None:
-        """Wait if the node must hash its tree first."""
+        """Fetch the top level of a node's Merkle tree, waiting if it is still being hashed."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + PATIENCE_S
         while True:
@@ -150,18 +143,18 @@ class _Comparison:
             if isinstance(reply, Descended) and len(reply.buckets) == size:
                 digests.append(reply.buckets)
             else:
-                self._note(self.unread, [node])
+                self._add_names(self.unread, [node])
         step = BUCKETS_A_BRANCH
         return {branches[row // step] * step + row % step for row in _differing_rows(digests)}
 
     async def _differing_keys(
         self, nodes: Sequence[bytes], buckets: Iterable[int]
     ) -> dict[bytes, dict[bytes, bytes]]:
-        """Return the keys in these buckets that differ, each with its digest by node."""
+        """Return {key: {node: digest}} for the keys in these buckets that differ between nodes."""
         wanted = sorted(buckets)
         listed = await asyncio.gather(*(self._keys(node, wanted) for node in nodes))
         digests = {node: of for node, of in zip(nodes, listed, strict=True) if of is not None}
-        self._note(self.unread, [node for node in nodes if node not in digests])
+        self._add_names(self.unread, [node for node in nodes if node not in digests])
         found: dict[bytes, dict[bytes, bytes]] = {}
         for node, of in digests.items():
             for key, digest in of.items():
@@ -193,12 +186,12 @@ async def verify(
     partitions: Sequence[int] | None = None,
     moved: Moved = lambda done, of: None,
 ) -> Verified:
-    """Compare the copies of these partitions, or of all; `moved` is called with the progress."""
-    turns = asyncio.Semaphore(AT_ONCE)
+    """Compare the owners' copies of `partitions` (default: all), reporting progress to `moved`."""
+    semaphore = asyncio.Semaphore(AT_ONCE)
     results: dict[int, _Comparison] = {}
 
     async def compare(partition: int) -> None:
-        async with turns:
+        async with semaphore:
             results[partition] = await _compared(nodes, partition)
         moved(len(results), len(wanted))
 
@@ -216,12 +209,12 @@ async def verify(
 
 
 async def _compared(nodes: Nodes, partition: int) -> _Comparison:
-    """Compare the owners of a partition, and again if they change meanwhile."""
-    following = StaleRingRetries()
+    """Compare the copies of one partition, starting over if its owners change meanwhile."""
+    retries = StaleRingRetries()
     while True:
         comparison = _Comparison(nodes, nodes.placement, partition)
         await comparison.run()
-        pause_s = following.pause_s(comparison.epoch) if comparison.parted else None
+        pause_s = retries.pause_s(comparison.epoch) if comparison.parted else None
         if pause_s is None:
             return comparison
         await asyncio.sleep(pause_s)

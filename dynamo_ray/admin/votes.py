@@ -1,13 +1,12 @@
-"""Votes on exact keys: what each owner has accepted, and recovery after votes were lost.
+"""Inspection of the owners' votes on exact keys, and recovery after votes were lost.
 
-An exact key needs only a majority of its owners. An owner that missed a write has an earlier
-version until the next write, which is not a fault. But each owner must have all votes of its slots:
-otherwise it does not vote, and the key tolerates the loss of fewer others.
+An exact key needs only a majority of its owners, so it is normal for one owner to have an older
+version. But an owner that has lost earlier votes must not vote, which reduces fault tolerance.
 
-If a majority of the owners of a partition have lost their votes, nobody can know which writes were
-acknowledged, so the owners wait until an operator decides. Accepting the loss lets them continue
-with the latest content that any of them still has. All nodes must be present, because a missing one
-may have what the others lack.
+If a majority of a partition's owners have lost their votes, it is unknown which writes were
+acknowledged, so the owners wait for an operator. Accepting the loss lets them continue with the
+latest content that any of them has. All nodes must be up for this, because a missing node may have
+what the others lack.
 """
 
 from __future__ import annotations
@@ -39,31 +38,24 @@ WAIT_S = 60.0
 
 @dataclass(frozen=True, slots=True)
 class Vote:
-    """An owner's vote on a key. `version` is None without an answer, and 0 if nothing is there.
-
-    `votes`: it has all votes of its slot. `latest`: no owner has accepted anything later.
-    """
+    """What one owner has accepted for an exact key."""
 
     name: str
-    version: int | None = None
-    votes: bool = False
-    latest: bool = False
+    version: int | None = None  # None if the owner did not answer, 0 if it has no value
+    votes: bool = False  # the owner has its slot's complete voting history, so it may vote
+    latest: bool = False  # no other owner has accepted a higher ballot
 
 
 @dataclass(slots=True)
 class Compared:
-    """Totals of all exact keys, as their owners report them.
-
-    `split`: for how many keys no majority has accepted the same; the next read of such a key
-    settles it. `lacking`: partition -> owners that did not answer, or lack votes. `short`:
-    partitions for which fewer than a majority answered, so nothing is known of their keys.
-    """
+    """The result of comparing the exact keys of all owners."""
 
     keys: int = 0
-    split: int = 0
+    split: int = 0  # keys on which no majority agrees; the next read settles each
     examples: list[bytes] = field(default_factory=list)
+    # By partition, the owners that did not answer or have lost votes.
     lacking: dict[int, list[str]] = field(default_factory=dict)
-    short: list[int] = field(default_factory=list)
+    short: list[int] = field(default_factory=list)  # partitions where no majority answered
 
     @property
     def is_whole(self) -> bool:
@@ -85,8 +77,8 @@ class Compared:
 async def votes_on(
     session: Session, credentials: Credentials, key: bytes
 ) -> tuple[int, list[Vote]]:
-    """Return a key's partition, and what each of its owners has accepted."""
-    following = StaleRingRetries()
+    """Query the owners of an exact key. Return (its partition, what each owner has accepted)."""
+    retries = StaleRingRetries()
     with closing(Nodes(session.placement(), credentials, lambda: session.view)) as nodes:
         while True:
             ring = nodes.ring
@@ -96,11 +88,11 @@ async def votes_on(
             fields = partition, before(key, session.settings.limits.key_bytes), epoch
             replies = await nodes.ask_all(owners, LIST, fields)
             answers = {node: message_in(reply) for node, reply in replies.items()}
-            parted = [node for node, answer in answers.items() if is_other_ring(answer)]
-            if not parted or following.pause_s(epoch) is None:
+            refusing = [node for node, answer in answers.items() if is_other_ring(answer)]
+            if not refusing or retries.pause_s(epoch) is None:
                 names = {member.node: member.name for member in ring.members}
                 return partition, _votes([names[node] for node in owners], answers.values(), key)
-            await nodes.learn(parted)
+            await nodes.learn(refusing)
 
 
 def _votes(names: Sequence[str], answers: Iterable[Any], key: bytes) -> list[Vote]:
@@ -119,7 +111,7 @@ def _votes(names: Sequence[str], answers: Iterable[Any], key: bytes) -> list[Vot
 async def compare(
     session: Session, credentials: Credentials, partitions: Sequence[int] | None = None
 ) -> Compared:
-    """Compare what the owners of these partitions have accepted, or of all partitions."""
+    """Compare the owners' accepted ballots for the exact keys in `partitions` (default: all)."""
     found = Compared()
     async with reading(session, credentials) as reader:
         settings = reader.charter.settings
@@ -137,9 +129,9 @@ async def compare(
 
 @dataclass(frozen=True, slots=True)
 class Losses:
-    """`lacking`: nodes without votes, each with its number of partitions; `away`: no answer."""
+    """The nodes that have lost votes on exact keys, and the nodes that did not answer."""
 
-    lacking: dict[str, int]
+    lacking: dict[str, int]  # the number of affected partitions, by node name
     away: tuple[str, ...] = ()
 
     def to_dict(self) -> dict[str, Any]:
@@ -153,9 +145,9 @@ async def losses(cluster: Inside) -> Losses:
 
 
 async def accept_losses(cluster: Inside, wait_s: float = WAIT_S) -> Losses:
-    """Let every owner continue with what is left, and wait; return which nodes lack votes then.
+    """Make owners that lost votes on exact keys resume voting; return the losses left after a wait.
 
-    Changes nothing if a node is away. Raises BadRequestError if a node does not support this.
+    Changes nothing if any node is down. Raises BadRequestError if a node does not support this.
     """
     with closing(peer_connections(cluster)) as nodes:
         await nodes.meet()
@@ -167,8 +159,8 @@ async def accept_losses(cluster: Inside, wait_s: float = WAIT_S) -> Losses:
         replies = await nodes.ask_all(names, REPAIR, (-1, True))
         if refusing := [names[n] for n, reply in replies.items() if reply and reply[0] != REPAIRED]:
             raise BadRequestError(
-                f"{', '.join(sorted(refusing))} refused this, perhaps because of an earlier"
-                " release: install the same one for all nodes, and repeat the command"
+                f"{', '.join(sorted(refusing))} refused to accept the loss, perhaps because of an"
+                " earlier release; upgrade all nodes, and repeat the command"
             )
         while found.lacking and asyncio.get_running_loop().time() < deadline:
             await asyncio.sleep(POLL_S)

@@ -1,4 +1,4 @@
-"""A cluster as a whole: start, attach, stop, and its directories, nodes and datasets."""
+"""Cluster management: start, attach, stop, data directories, node changes and Ray datasets."""
 
 from typing import TYPE_CHECKING
 

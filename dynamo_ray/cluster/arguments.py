@@ -1,7 +1,7 @@
-"""Conversion of numbers, lists and dicts of other libraries to plain Python values.
+"""Conversion of arguments such as numpy numbers and pandas Series to plain Python values.
 
-The settings of a new cluster are written as JSON, and compared with the arguments of later starts.
-So an argument from numpy or pandas becomes a plain value, or is refused, before anything begins.
+A new cluster's settings are saved as JSON and compared with the arguments of later starts, so each
+argument is converted or rejected up front.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ MOST = 2**64
 
 
 def whole_number(name: str, given: Any, what: str = "a whole number") -> int:
-    """Return a whole number, also from 2e6 or 3.0. Raises WrongTypeError."""
+    """Convert an argument to int, accepting whole floats such as 2e6. Raises WrongTypeError."""
     number = plain_number(name, given, what)
     if isinstance(number, int) or number.is_integer():
         return int(number)
@@ -26,7 +26,7 @@ def whole_number(name: str, given: Any, what: str = "a whole number") -> int:
 
 
 def plain_number(name: str, given: Any, what: str = "a number") -> int | float:
-    """Return a number, a whole one as int; from 2**64 on it is infinite. Raises WrongTypeError."""
+    """Convert an argument to int or float, or to ±inf if huge (2**64). Raises WrongTypeError."""
     for kind in (int_of, seconds_of):
         try:
             number = kind(name, given)
@@ -45,7 +45,7 @@ def plain_text(name: str, given: Any) -> str:
 
 
 def plain_list(name: str, given: Any, what: str, item: Callable[[str, Any], T]) -> list[T]:
-    """Raises WrongTypeError, also for text, tables, and iterators, which can be read only once."""
+    """Convert a 1-D collection to a list, calling `item` on each value. Raises WrongTypeError."""
     if given is None:
         return []
     is_list = isinstance(given, Collection) and not isinstance(given, str | bytes | Mapping)
@@ -58,7 +58,7 @@ def plain_list(name: str, given: Any, what: str, item: Callable[[str, Any], T]) 
 
 
 def plain_dict(name: str, given: Any) -> dict[Any, Any]:
-    """Return a dict, also from a Series. Raises WrongTypeError."""
+    """Convert a mapping, a pandas Series or None to a dict. Raises WrongTypeError."""
     if given is None:
         return {}
     if isinstance(given, Mapping) or (hasattr(given, "items") and getattr(given, "ndim", 0) == 1):

@@ -1,15 +1,11 @@
-"""Open a client of a running cluster, by its name or address: connect and connect_async.
+"""`connect` and `connect_async`, which open a client of a running cluster by name or address.
 
-With an address and a token, no Ray is needed. With a name, these places are tried until the cluster
-answers:
+Connecting by address and token does not need Ray. A name is looked up in this process's Ray
+cluster, or else in the one at RAY_ADDRESS (cached addresses first), and finally in the profile, the
+file that `start` saved on this machine.
 
-    connected to Ray     that Ray; the profile that `start` saved
-    RAY_ADDRESS is set   the last known place in that Ray; that Ray itself; the profile
-    neither              the profile
-
-A process that is not connected to Ray stays so: another process queries Ray (actors/inquiry.py). A
-process that was forked from one with a connection to Ray queries that Ray in the same way. A client
-looks for its cluster again if the cluster has left its address, or if the process was forked.
+A process that is not connected to Ray, or was forked, queries Ray through a subprocess
+(actors/inquiry.py). A client repeats the lookup if the cluster moves or the process forks.
 """
 
 from __future__ import annotations
@@ -62,15 +58,15 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 CONNECT_S = 5.0
-LIKELY_S = 2.0  # at a place that may be outdated, while others are left to try
+LIKELY_S = 2.0  # shorter timeout for cached addresses, which may be out of date
 ASK_RAY_AGAIN_S = 15.0
 
 
 @dataclass(frozen=True, slots=True)
 class Way:
-    """The arguments of a connection, as plain values, so that a client can be pickled.
+    """The arguments of `connect`, kept as plain values so that a client can be pickled.
 
-    With both a name and an address, the address is tried first, and then the name.
+    If both a name and an address are set, the address is tried first.
     """
 
     name: str | None = None
@@ -92,13 +88,13 @@ def connect(
     transport: str = "wire",
     **defaults: Any,
 ) -> Client:
-    """Return a Client of the cluster `name`, or of the one at `address` ("host:port", or several).
+    """Connect to the cluster `name`, or to the one at `address` ("host:port", or a list of them).
 
-    Without either, it is the cluster in DYNAMO_RAY_CLUSTER, or else the only one that runs here.
-    `resolver` merges concurrent values, so that `Found.value` raises no ConflictError;
-    `coordination="client"` runs the coordinator's code in this process (Dynamo §6.4; this needs the
-    cluster's secret, so it works only by name inside Ray); `transport="ray"` sends requests as Ray
-    calls. `defaults` are the options of `with_options`: r, w, strict, timeout_s.
+    The default is the cluster named in DYNAMO_RAY_CLUSTER, or else the only running cluster.
+    `resolver` merges concurrent values, so that `Found.value` raises no ConflictError.
+    `coordination="client"` runs the coordinator in this process (Dynamo §6.4), and
+    `transport="ray"` sends requests as Ray calls; both need a name and access to Ray. `defaults`
+    sets r, w, strict and timeout_s for all requests, as `with_options` does.
 
     Raises ClusterNotFoundError, AuthenticationError, BadRequestError.
     """
@@ -115,20 +111,16 @@ async def connect_async(
     transport: str = "wire",
     **defaults: Any,
 ) -> AsyncClient:
-    """Return an AsyncClient for the running loop; otherwise like `connect`."""
+    """Connect to a cluster and return an AsyncClient. Takes the same arguments as `connect`."""
     way = way_to(name, address, token, resolver, coordination, transport, defaults)
     return (await open_async(way)).share()
 
 
 def client_of(way: Way, lazily: bool = False) -> Client:
-    """Return the client for a Way; an unpickled one connects `lazily`, when first used.
-
-    Ray holds a lock while it unpickles, and a look-up by name makes a Ray call that needs the lock.
-    """
-    known: Location | None = None
+    """Create a blocking client. With `lazily`, it does not connect until its first request."""
+    known: Location | None = None  # lets a forked process reconnect without a lookup
 
     async def connected() -> AsyncClient:
-        """A forked process first tries the known addresses, without a lookup."""
         nonlocal known
         session, location = await _reach(way, known=known)
         records = [*serving(session.view), *session.view.nodes().values()]
@@ -136,16 +128,17 @@ def client_of(way: Way, lazily: bool = False) -> Client:
         known = replace(location, addresses=addresses, patience_s=LIKELY_S)
         return _client(way, session)
 
+    # An unpickled client must be lazy: Ray unpickles under a lock that a lookup by name needs.
     return Client(connected, restore=(client_of, (way, True)), lazily=lazily)
 
 
 async def open_async(way: Way, members_only: bool = False) -> AsyncClient:
-    """Connect to the cluster; with `members_only`, no coordinator has to answer."""
+    """Connect to the cluster. With `members_only`, succeed even if no coordinator answers."""
     return (await open_with_token(way, members_only))[0]
 
 
 async def open_with_token(way: Way, members_only: bool = False) -> tuple[AsyncClient, str]:
-    """Return also the cluster's token, which is needed to query single members."""
+    """Connect to the cluster and return (client, the cluster's client token)."""
     session, location = await _reach(way, members_only)
     return _client(way, session), location.token
 
@@ -156,17 +149,17 @@ def _client(way: Way, session: Session) -> AsyncClient:
 
 
 def credentials_of(token: str) -> Credentials:
-    """Raises AuthenticationError, WrongTypeError."""
+    """Derive credentials from a client token. Raises AuthenticationError if it is malformed."""
     if not isinstance(token, str):
-        raise WrongTypeError(f"a token is text (Cluster.token), not {type(token).__name__}")
+        raise WrongTypeError(f"token must be a string (Cluster.token), not {type(token).__name__}")
     try:
-        return client_credentials(token.strip())  # a file's last line ends in a newline
+        return client_credentials(token.strip())  # a token read from a file ends in a newline
     except TokenError as error:
         raise AuthenticationError(f"{error}; give the cluster's token (Cluster.token)") from error
 
 
 def parse_address(text: str) -> tuple[str, int]:
-    """Raises BadRequestError."""
+    """Split "host:port" into (host, port). Raises BadRequestError if it is malformed."""
     host, _, port = text.strip().rpartition(":")
     is_port = port.isascii() and port.isdigit() and 0 < int(port) < 65_536
     if not host or not is_port or any(map(str.isspace, host)) or "://" in host:
@@ -175,7 +168,7 @@ def parse_address(text: str) -> tuple[str, int]:
 
 
 def parse_addresses(given: str | Sequence[str]) -> list[str]:
-    """Parse several addresses: a list, or one text with commas between. Raises BadRequestError."""
+    """Return a list of "host:port" from a list or a comma-separated string, validating each."""
     several = [given] if isinstance(given, str) else given
     if not isinstance(several, Iterable) or not all(isinstance(one, str) for one in several):
         raise WrongTypeError(f"{given!r} is not an address; write it as 'host:port'")
@@ -196,7 +189,7 @@ def way_to(
     transport: str,
     defaults: dict[str, Any],
 ) -> Way:
-    """Check the arguments of `connect`. Raises BadRequestError, AuthenticationError, TypeError."""
+    """Validate the arguments of `connect` and bundle them into one picklable object."""
     if name is not None and address is not None:
         raise BadRequestError("connect takes a cluster's name or address=..., not both")
     if address is None:
@@ -204,12 +197,14 @@ def way_to(
         check_name(name)
     if address is not None and token is None:
         raise AuthenticationError(
-            "connect(address=...) needs token=..., the cluster's (Cluster.token)"
+            "connect(address=...) needs token=... too; pass the cluster's token (Cluster.token)"
         )
     if str(coordination) not in ("server", "client") or str(transport) not in ("wire", "ray"):
-        raise BadRequestError("coordination is server or client, transport is wire or ray")
+        raise BadRequestError(
+            "coordination must be 'server' or 'client', transport 'wire' or 'ray'"
+        )
     if address is not None and (coordination, transport) != ("server", "wire"):
-        raise BadRequestError("coordination='client' and transport='ray' need a name, inside Ray")
+        raise BadRequestError("coordination='client' and transport='ray' need a name, not address=")
     unknown = defaults.keys() - {"r", "w", "strict", "timeout_s"}
     if unknown:
         raise WrongTypeError(f"connect() got an unexpected keyword argument {min(unknown)!r}")
@@ -230,11 +225,11 @@ def way_to(
 async def _reach(
     way: Way, members_only: bool = False, known: Location | None = None
 ) -> tuple[Session, Location]:
-    """Open a session at the first place where the cluster answers; `known` is tried first."""
+    """Open a session at the first candidate location that answers, trying `known` first."""
     if way.transport == "ray" and parents_ray():
         raise BadRequestError(
-            "transport='ray' does not work in a process that was forked from one with a connection"
-            " to Ray; leave transport out, or start the process by 'spawn'"
+            "transport='ray' does not work in a process that was forked after connecting to Ray;"
+            " omit transport, or start the process with multiprocessing's 'spawn' method"
         )
     locations: Iterator[Location]
     if way.address is None:
@@ -243,17 +238,17 @@ async def _reach(
         locations = iter([Location([*filter(None, way.address.split(","))], way.token or "")])
     if known is not None:
         locations = chain([known], locations)
-    problem: DynamoError = ClusterNotFoundError(f"cluster {way.name!r} has no address")
+    problem: DynamoError = ClusterNotFoundError(f"found no address for cluster {way.name!r}")
     while (found := await in_daemon_thread(lambda: next(locations, None))) is not None:
         if known is not None and found is not known and {*found.addresses} <= {*known.addresses}:
-            continue  # nothing answered there a moment ago
+            continue  # these addresses have just been tried
         try:
             return await _session(way, found, members_only), found
         except (ClusterNotFoundError, AuthenticationError) as error:
             problem = error
     refusal = problem.__cause__
-    is_of_tls = isinstance(refusal, RefusedError) and refusal.code is RefusalCode.CERTIFICATE
-    if way.name and is_kept(way.name) and not is_of_tls:
+    is_tls_error = isinstance(refusal, RefusedError) and refusal.code is RefusalCode.CERTIFICATE
+    if way.name and is_kept(way.name) and not is_tls_error:
         what, _, _ = str(problem).partition(" (")
         raise type(problem)(
             f"{what}; if cluster {way.name!r} is stopped, `dynamo-ray start {way.name}` serves its"
@@ -265,10 +260,10 @@ async def _reach(
 async def _session(way: Way, location: Location, members_only: bool) -> Session:
     seeds = [parse_address(one) for one in location.addresses]
     if not seeds:
-        raise ClusterNotFoundError(f"cluster {way.name!r} has no address; is it running?")
+        raise ClusterNotFoundError(f"found no address for cluster {way.name!r}; is it running?")
     name = way.name or ""
     finder = _Finder(way, location.token) if name else None
-    channels: dict[str, Channel] | None = None  # None: connect by TCP
+    channels: dict[str, Channel] | None = None  # None means TCP
     opens: Opens | None = None
     if way.transport == "ray":
         from dynamo_ray.actors.ray_channels import ray_channel, ray_channels
@@ -281,7 +276,7 @@ async def _session(way: Way, location: Location, members_only: bool) -> Session:
         channels = {"here": Embedding(await _embedded(location), finder.embedded)}
     options = Options(interval_s=0.5, missed_pings=10)
     session = Session(seeds, credentials_of(location.token), channels, options, opens, finder)
-    # A caller with a short time-out must not wait longer for a cluster that is absent.
+    # Connecting to an unreachable cluster must not take longer than the caller's request timeout.
     timeout_s = dict(way.defaults).get("timeout_s") or CONNECT_S
     await session.open(min(CONNECT_S, timeout_s, location.patience_s), members_only)
     return session
@@ -296,28 +291,28 @@ async def _embedded(location: Location) -> EmbeddedChannel:
 
 @dataclass(frozen=True, slots=True)
 class Location:
-    """Where a cluster may be; `details` come from Ray, if that was queried (actors/inquiry.py)."""
+    """The addresses and client token with which to try to reach a cluster."""
 
     addresses: list[str]
     token: str = field(repr=False)
     patience_s: float = CONNECT_S
-    details: dict[str, Any] = field(default_factory=dict, repr=False)
+    details: dict[str, Any] = field(default_factory=dict, repr=False)  # Ray's reply, if queried
 
 
 def locations_of(way: Way, remembered: bool = True, by_ray: bool = True) -> Iterator[Location]:
-    """Yield where the named cluster may be, the likeliest first; each may take seconds.
+    """Yield candidate addresses of a named cluster, likeliest first. Each may take seconds to find.
 
-    `remembered` includes places that Ray named earlier; `by_ray` queries Ray. Raises
-    ClusterNotFoundError or AuthenticationError if there is no place to try.
+    `remembered` includes cached results of earlier lookups, and `by_ray` allows a query to Ray.
+    Raises ClusterNotFoundError or AuthenticationError if there is no candidate.
     """
     name = check_name(way.name or "")
     needs_ray = way.coordination == "client" or way.transport == "ray"
     ray_address = parents_ray()
-    is_named = not is_connected() and not ray_address
-    if is_named:
+    ray_is_from_env = not is_connected() and not ray_address
+    if ray_is_from_env:
         ray_address = os.environ.get("RAY_ADDRESS", "").strip()
-    runs_here = load_profile(name)
-    profile = None if needs_ray else runs_here
+    local_profile = load_profile(name)
+    profile = None if needs_ray else local_profile
     problem: DynamoError | None = None
     is_found = False
     if ray_address and remembered and not needs_ray:
@@ -332,11 +327,12 @@ def locations_of(way: Way, remembered: bool = True, by_ray: bool = True) -> Iter
         else:
             is_found = True
             yield Location(details["addresses"], details["token"], details=details)
-    # RAY_ADDRESS means the cluster in that Ray, not another one that has the same name on this
-    # machine.
-    if profile is not None and (not ray_address or not is_named or _is_in(profile, ray_address)):
+    # If RAY_ADDRESS is set, ignore a local cluster of the same name in another Ray cluster.
+    if profile is not None and (
+        not ray_address or not ray_is_from_env or _is_in(profile, ray_address)
+    ):
         yield Location(profile.addresses, profile.token)
-    elif problem is not None and (runs_here or isinstance(problem, AuthenticationError)):
+    elif problem is not None and (local_profile or isinstance(problem, AuthenticationError)):
         raise problem
     elif not is_found:
         raise ClusterNotFoundError(missing(name, str(problem or ""))) from problem
@@ -347,13 +343,13 @@ def _is_in(known: Profile, ray_address: str) -> bool:
 
 
 def _query_ray(name: str, ray_address: str) -> dict[str, Any]:
-    """Query the Ray of this process, or let another process query the one at `ray_address`."""
+    """Look up a cluster in Ray: directly, or through a subprocess if `ray_address` is given."""
     from dynamo_ray.actors import inquiry
 
     if not ray_address:
         return inquiry.as_values(inquiry.locate(name))
     details = inquiry.ask(name, ray_address)
-    if ":" in ray_address:  # "auto" may be another Ray the next time
+    if ":" in ray_address:  # do not cache "auto", which may mean another Ray cluster next time
         cluster_id, addresses = details["charter"]["cluster_id"], details["addresses"]
         token = details["token"]
         remember_found(Profile(name, cluster_id, addresses, token, ray_address=ray_address))
@@ -361,13 +357,13 @@ def _query_ray(name: str, ray_address: str) -> dict[str, Any]:
 
 
 def located(way: Way) -> Way:
-    """Add the named cluster's address and token: from Ray if there is one, else its profile."""
+    """Look up the cluster by name, and return `way` with the address and client token filled in."""
     location = next(locations_of(way, remembered=False))
     return replace(way, address=",".join(location.addresses), token=location.token)
 
 
 class _Finder:
-    """Looks up where a named cluster is now, and ignores other clusters that have the same name."""
+    """Looks up a cluster's current addresses by name, ignoring other clusters of the same name."""
 
     def __init__(self, way: Way, token: str) -> None:
         self._way = way
@@ -378,18 +374,17 @@ class _Finder:
         return [parse_address(one) for found in await self._find() for one in found.addresses]
 
     async def embedded(self) -> EmbeddedChannel | None:
-        """Start a coordinator in this process, if Ray finds the cluster."""
+        """Start an in-process coordinator for the cluster. Return None if Ray cannot find it."""
         found = [location for location in await self._find() if location.details]
         return await _embedded(found[0]) if found else None
 
     async def _find(self) -> list[Location]:
-        """Query Ray at most every ASK_RAY_AGAIN_S, because each query starts a process."""
-        by_ray = time.monotonic() >= self._next_query_at
+        by_ray = time.monotonic() >= self._next_query_at  # rate limit: a query starts a process
         if by_ray:
             self._next_query_at = time.monotonic() + ASK_RAY_AGAIN_S
 
         def find() -> Iterator[Location]:
-            with suppress(ClusterNotFoundError, AuthenticationError):  # no other place is known
+            with suppress(ClusterNotFoundError, AuthenticationError):  # no more candidates
                 yield from locations_of(self._way, by_ray=by_ray)
 
         found = await in_daemon_thread(lambda: list(find()))
@@ -397,13 +392,13 @@ class _Finder:
 
 
 def run_in_thread(work: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine in a loop and thread of its own, because the caller may run a loop."""
+    """Run a coroutine to completion in a new thread, which works even inside an event loop."""
     with ThreadPoolExecutor(1) as thread:
         return thread.submit(asyncio.run, work).result()
 
 
 def iterate(source: AsyncGenerator[T, None]) -> Iterator[T]:
-    """Yield the items of a generator, which runs in a loop and thread of its own."""
+    """Iterate synchronously over an async generator, which runs in a separate thread."""
 
     async def advance() -> T | None:
         return await anext(source, None)

@@ -1,10 +1,8 @@
-"""Datasets of Ray Data: a cluster's keys and values as Arrow, read and written in parallel.
+"""Ray Data integration: read a cluster into a Dataset, or write a Dataset to a cluster.
 
-    read_dataset   tasks ─► a share of the partitions each ─► all nodes ─► Arrow blocks
-    write_dataset  tasks ─► the rows of a block ─► put_many in batches, retried
-
-Only actors/datasets.py imports Ray Data, and only when one of the two functions is called. Tasks
-get an address and the client token, so they need no lookup in Ray.
+Each read task scans a share of the partitions into Arrow blocks. Each write task sends its rows
+with `put_many`. Tasks get an address and the client token, so they need no lookup in Ray. Ray Data
+itself is imported only on first use, by actors/datasets.py.
 """
 
 from __future__ import annotations
@@ -68,7 +66,7 @@ TEXT = frozenset(("string", "large_string", "string_view"))
 
 @dataclass(frozen=True, slots=True)
 class Reading:
-    """The parameters of a read, as plain values that are sent to its tasks."""
+    """The arguments of `read_dataset` that are sent to each of its Ray tasks."""
 
     way: Way
     siblings: str | Resolver
@@ -77,7 +75,7 @@ class Reading:
 
     @property
     def schema(self) -> pa.Schema | None:
-        """The blocks' schema; None if the codec decides it."""
+        """The Arrow schema of the dataset, or None if it depends on what the codec returns."""
         if self.codec is not None:
             return None
         value = pa.list_(pa.binary()) if self.siblings == LIST else pa.binary()
@@ -104,30 +102,30 @@ def read_dataset(
 ) -> Any:
     """Return a Ray Dataset of a cluster's keys and values: columns `key` and `value`, as bytes.
 
-    The cluster is given by name, or by address and token. Deleted and expired keys are left out.
+    Identify the cluster by name, or by address and token. Deleted and expired keys are skipped.
     `siblings` says what to do with concurrent values: "error" raises ConflictError, "list" makes
-    `value` a list of all, a resolver merges them into one. `codec` names the codec that turns bytes
-    into objects. The partitions are divided among `tasks` tasks; by default Ray Data chooses how
-    many. `prefix` selects the keys that begin with it; then the default is one task per processor.
+    `value` a list, and a resolver merges them. `codec` names a codec that decodes the values.
+    `prefix` selects the keys that begin with it. `tasks` is the number of read tasks; the default
+    is chosen by Ray Data, or is one per CPU if `prefix` is given.
 
-    The dataset has each key once, and every write that W nodes acknowledged before the read began,
-    even while nodes come and go; UnavailableError is raised if too few nodes answer for that. It is
-    lazy, like all datasets, and each time that it is read it shows the cluster at that time. Errors
-    of a codec or a resolver name the key. Needs `pip install 'dynamo-ray[data]'`.
+    The dataset contains each key once, and includes every write that W nodes acknowledged before
+    the read began, even if nodes fail or join. If too few nodes answer to guarantee that,
+    UnavailableError is raised. The dataset is lazy: each pass over it reads the cluster again.
+    Errors from a codec or resolver name the key. Needs `pip install 'dynamo-ray[data]'`.
     """
     if siblings not in (ERROR, LIST) and not callable(siblings):
-        raise BadRequestError('siblings is "error", "list" or a resolver')
+        raise BadRequestError('siblings must be "error", "list" or a resolver function')
     if codec is not None:
         codec_named(codec)
     if tasks is not None and (not isinstance(tasks, Integral) or tasks < 1):
-        raise BadRequestError(f"tasks is a number of tasks, at least 1, not {tasks!r}")
-    blocks, begins = None if tasks is None else int(tasks), key_bytes(prefix)
+        raise BadRequestError(f"tasks must be an integer of at least 1, not {tasks!r}")
+    blocks, key_prefix = None if tasks is None else int(tasks), key_bytes(prefix)
     way = _reachable(cluster, address, token)
-    read = Reading(way, siblings, codec, begins)
+    read = Reading(way, siblings, codec, key_prefix)
     from dynamo_ray.actors.datasets import dataset_of
 
     partitions = run_in_thread(_partitions(way))
-    return dataset_of(partial(tables, read), partitions, read.schema, blocks, bool(begins))
+    return dataset_of(partial(tables, read), partitions, read.schema, blocks, bool(key_prefix))
 
 
 def write_dataset(
@@ -140,16 +138,16 @@ def write_dataset(
     codec: str | None = None,
     **manner: Any,
 ) -> Tally:
-    """Put every row of a Ray Dataset into a cluster; return how many objects and bytes that were.
+    """Write every row of a Ray Dataset to a cluster; return the counts of objects and bytes.
 
-    `columns` names the column of the key (text or bytes) and that of the value (bytes, or what
-    `codec` takes). `manner` is ttl_s, w, strict and timeout_s. A value replaces what is there; of
-    rows with equal keys, any may be the last. Errors that may be temporary are retried for a while.
+    `columns` names the key column (text or bytes) and the value column (bytes, or objects for
+    `codec` to encode). `manner` takes the write options ttl_s, w, strict and timeout_s. Existing
+    values are overwritten. If several rows have the same key, any of them may win. Transient errors
+    are retried. If Ray reruns a task whose process died, its rows are written again.
 
-    Raises BatchError with the first thousand keys that could not be written. All others are
-    written, and `.results["objects"]` says how many. A null fails alone. If the cluster accepts
-    nothing for 20 s, the error is raised then, and the rest is not tried. Ray may rerun a task
-    whose process died, which puts the same values once more.
+    If rows fail, for example because of a null, the others are still written. BatchError then lists
+    the first thousand failed keys, and its `results["objects"]` counts the rows written. If the
+    cluster accepts nothing for 20 s, BatchError is raised and the remaining rows are skipped.
     """
     if codec is not None:
         codec_named(codec)
@@ -167,7 +165,7 @@ def write_dataset(
 
 
 def counted(parts: Iterable[Tally]) -> Tally:
-    """Add up the results of all tasks. Raises BatchError if some rows failed."""
+    """Add up the counts of all write tasks. Raises BatchError if any row failed."""
     total = Tally()
     for tally in parts:
         total.objects += tally.objects
@@ -183,12 +181,12 @@ def counted(parts: Iterable[Tally]) -> Tally:
 
 
 def tables(read: Reading, partitions: Sequence[int]) -> Iterator[pa.Table]:
-    """Yield tables of bounded size. Raises ConflictError (with the key), UnavailableError."""
+    """Read partitions into Arrow tables of limited size. Raises ConflictError, UnavailableError."""
     return iterate(_tables(read, partitions))
 
 
 def write_tables(writing: Writing, given: Iterable[pa.Table]) -> Tally:
-    """Raises BatchError if nothing was accepted for a while, as other rows would only wait, too."""
+    """Write the rows of Arrow tables to the cluster. Raises BatchError if writing stalls."""
 
     async def write() -> Tally:
         client = await open_async(writing.way)
@@ -205,8 +203,8 @@ def write_tables(writing: Writing, given: Iterable[pa.Table]) -> Tally:
 
 
 def _failed(tally: Tally) -> BatchError:
-    every = tally.objects + tally.refused
-    text = f"{tally.refused:,} of {every:,} keys failed"
+    attempted = tally.objects + tally.refused
+    text = f"{tally.refused:,} of {attempted:,} keys failed"
     if tally.stopped is not None:
         text = f"nothing could be written for {RETRY_FOR_S:.0f} s, and the rest was not tried"
     return BatchError(tally.failures, {"objects": tally.objects}, text)
@@ -226,11 +224,11 @@ def _options(given: dict[str, Any]) -> WriteOptions:
 
 
 def check_dataset(dataset: Any, columns: tuple[str, str], is_coded: bool) -> None:
-    """Refuse a dataset that cannot be written, as far as that is known before it runs."""
+    """Raise an error if `dataset` is not a Ray Dataset, or has missing or mistyped columns."""
     if not hasattr(dataset, "write_datasink"):
         raise WrongTypeError(
-            f"write_dataset takes a Dataset of Ray Data, not {type(dataset).__name__};"
-            " ray.data.from_pandas, from_arrow and from_items make one"
+            f"write_dataset takes a Ray Dataset, not {type(dataset).__name__};"
+            " create one with ray.data.from_pandas, from_arrow or from_items"
         )
     schema = dataset.schema(fetch_if_missing=False)
     if schema is None:
@@ -240,11 +238,11 @@ def check_dataset(dataset: Any, columns: tuple[str, str], is_coded: bool) -> Non
     types = dict(zip(schema.names, schema.types, strict=True))
     key, value = (types[name] for name in columns)
     if _cannot_be(key, BYTES | TEXT):
-        raise WrongTypeError(f"the column {columns[0]!r} is {key}; a key is text or bytes")
+        raise WrongTypeError(f"the column {columns[0]!r} is {key}; keys must be text or bytes")
     if not is_coded and _cannot_be(value, BYTES):
         raise WrongTypeError(
-            f"the column {columns[1]!r} is {value}; a value is bytes, and codec= names what turns"
-            " objects into bytes"
+            f"the column {columns[1]!r} is {value}; values must be bytes, so convert the column"
+            " or pass codec= to encode it"
         )
 
 
@@ -254,7 +252,7 @@ def _missing_column(what: str, names: Sequence[str], wanted: Sequence[str]) -> s
 
 
 def _cannot_be(kind: Any, wanted: frozenset[str]) -> bool:
-    """Return False if in doubt: null, extension and unknown types may hold anything."""
+    """Return whether a column of Arrow type `kind` certainly holds none of the `wanted` types."""
     if not isinstance(kind, pa.DataType) or isinstance(kind, pa.BaseExtensionType):
         return False
     if pa.types.is_dictionary(kind):
@@ -300,7 +298,7 @@ async def _tables(read: Reading, partitions: Sequence[int]) -> AsyncGenerator[pa
 
 
 def _value(read: Reading, key: bytes, siblings: Sequence[Sibling]) -> Any:
-    """Return the decoded siblings, or their merger. Errors of codecs and resolvers get a note."""
+    """Return the `value` cell for a key: its decoded value, a list of siblings, or their merge."""
     decode: Any = codec_named(read.codec).decode if read.codec is not None else bytes
     try:
         if read.siblings == LIST:
@@ -309,7 +307,7 @@ def _value(read: Reading, key: bytes, siblings: Sequence[Sibling]) -> Any:
             return decode(siblings[0].value)
         if callable(read.siblings):
             merged: Any = read.siblings(siblings)
-            # A codec may also take text, as that of JSON does.
+            # Some codecs, such as JSON, can also decode text.
             is_text = read.codec and isinstance(merged, str)
             return decode(merged if is_text else resolved_bytes(merged))
         raise ConflictError([one.value for one in siblings], key)
@@ -330,8 +328,7 @@ def _items(writing: Writing, given: Iterable[pa.Table]) -> Iterator[Item | Failu
     key_column, value_column = writing.columns
     encode = codec_named(writing.codec).encode if writing.codec is not None else value_bytes
     for table in given:
-        # Each block has the columns of its own rows, so one block may lack a column that others
-        # have.
+        # Blocks can have different schemas, so each one is checked.
         problem = _missing_column("row", table.column_names, writing.columns)
         for batch in table.to_batches(TABLE_ROWS):
             keys, values = _cells(batch, key_column), _cells(batch, value_column)
@@ -340,12 +337,12 @@ def _items(writing: Writing, given: Iterable[pa.Table]) -> Iterator[Item | Failu
 
 
 def _cells(batch: pa.RecordBatch, column: str) -> list[Any]:
-    there = column in batch.schema.names
-    return list(batch[column].to_pylist()) if there else [None] * batch.num_rows
+    has_column = column in batch.schema.names
+    return list(batch[column].to_pylist()) if has_column else [None] * batch.num_rows
 
 
 def _item(key: Any, value: Any, encode: Callable[[Any], bytes], problem: str) -> Item | Failure:
-    """Return the row, or why it cannot be written; `problem` is a problem of its whole block."""
+    """Encode a row for writing. Return a Failure if it is invalid or `problem` is not empty."""
     coded = None
     try:
         if key is not None:
@@ -353,9 +350,9 @@ def _item(key: Any, value: Any, encode: Callable[[Any], bytes], problem: str) ->
         if problem:
             raise BadRequestError(problem)
         if coded is None:
-            raise WrongTypeError("the key of a row is null; a key is text or bytes")
+            raise WrongTypeError("the key of a row is null; keys must be text or bytes")
         if value is None and encode is value_bytes:
-            raise WrongTypeError("the value is null; a value is bytes")
+            raise WrongTypeError("the value is null; values must be bytes")
         return Item(coded, encode(value))
     except DynamoError as error:
         return Failure(coded, error)

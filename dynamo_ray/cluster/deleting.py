@@ -1,7 +1,7 @@
 """Deletion of a stopped cluster: its data, its secrets, and its profile on this machine.
 
-First, all directories of its nodes are locked, as running nodes lock them, so the data of a running
-cluster is never deleted. CLUSTER.json goes last, so an interrupted deletion can be repeated.
+The nodes' directories are locked first, so the data of a running cluster is never deleted.
+CLUSTER.json is deleted last, so an interrupted deletion can be repeated.
 """
 
 from __future__ import annotations
@@ -54,38 +54,37 @@ def delete_cluster(
     data_dir: str | os.PathLike[str] | None = None,
     ray_address: str | None = None,
 ) -> None:
-    """Delete a stopped cluster permanently, with all its data. Its backups stay.
+    """Permanently delete a stopped cluster and all its data. Backups are kept.
 
-    `data_dir` is the folder with its data, if this machine does not know that. If the data is on
-    several machines, it is deleted through their Ray: the one that this process is connected to, or
-    the one at `ray_address` or RAY_ADDRESS.
+    Pass `data_dir` if this machine has no record of the cluster's data directory. Data on several
+    machines is deleted through Ray, using the current connection, `ray_address` or RAY_ADDRESS.
 
-    Raises ClusterExistsError if the cluster runs, ClusterNotFoundError if there is none of that
-    name, UnavailableError if a machine does not answer, and DataDirectoryError.
+    Raises ClusterExistsError if the cluster is running, ClusterNotFoundError if it does not exist,
+    UnavailableError if a machine does not answer, and DataDirectoryError.
     """
     stopped = find_stopped(name, data_dir)
     with starting(name, name), starting(str(stopped.folder), name):
         find_stopped(name, data_dir)  # it may have been started since
         machines, do_on = stopped.machines or ("",), _on_machines(stopped, ray_address)
-        for machine in machines:  # all machines, before anything is deleted on the first
+        for machine in machines:  # check every machine before deleting anything
             do_on(machine, check_free, stopped.folder)
         for machine in machines:
             do_on(machine, delete_nodes, stopped.folder, stopped.charter.cluster_id)
         (stopped.folder / CHARTER_FILE).unlink(missing_ok=True)
-        with suppress(OSError):  # it holds files that are not the cluster's
+        with suppress(OSError):  # keep the directory if it contains unrelated files
             stopped.folder.rmdir()
     clear_abandoned()
     forget(name)
 
 
 def find_stopped(name: str, data_dir: str | os.PathLike[str] | None = None) -> StoppedCluster:
-    """Return what `delete_cluster` would delete; change nothing. Raises the same errors."""
+    """Return a stopped cluster's charter, directory and machines. Raises if running or absent."""
     check_name(name)
     if data_dir is not None and not isinstance(data_dir, str | os.PathLike):
         raise WrongTypeError(wants("data_dir", data_dir, "the path of a folder"))
     folder = Path(data_dir_to_start(name) if data_dir is None else data_dir).absolute()
     if is_held(folder) or profile_of_running(name) is not None:
-        raise ClusterExistsError(f"cluster {name!r} runs; stop it first: `dynamo-ray stop {name}`")
+        raise ClusterExistsError(f"cluster {name!r} is running; stop it: `dynamo-ray stop {name}`")
     stored = stored_in(folder)
     if stored is None:
         raise ClusterNotFoundError(missing(name, f"there is no cluster {name!r} in {folder}"))
@@ -97,7 +96,7 @@ def find_stopped(name: str, data_dir: str | os.PathLike[str] | None = None) -> S
 
 
 def _on_machines(stopped: StoppedCluster, ray_address: str | None) -> Callable[..., Any]:
-    """Return a function that runs another on a machine, as `do_on` in actors/placement.py."""
+    """Return a function `do_on(machine, function, *args)` that runs code on the data's machines."""
     if not stopped.machines:
         return do_here
     if not ray_selection.is_chosen(ray_address):
@@ -113,15 +112,15 @@ def _on_machines(stopped: StoppedCluster, ray_address: str | None) -> Callable[.
 
 def check_free(folder: Path) -> None:
     if is_held(folder):
-        raise ClusterExistsError(f"a node runs in {folder}; stop its cluster first")
+        raise ClusterExistsError(f"a node is still running in {folder}; stop its cluster first")
 
 
 def delete_nodes(folder: Path, cluster_id: bytes) -> None:
-    """Delete the directories of the cluster's nodes on this machine. Raises ClusterExistsError."""
+    """Delete a cluster's node directories on this machine. Raises ClusterExistsError if in use."""
     nodes = []
     for node in node_folders(folder):  # including those of removed nodes
         disk, identity = RealDisk(node, create=False), None
-        with suppress(StorageError):  # nobody can say whose it is
+        with suppress(StorageError):  # a directory with an unreadable identity is deleted, too
             identity = identities.load(disk)
         disk.close()
         if identity is None or identity.cluster_id == cluster_id:

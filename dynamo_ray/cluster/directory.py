@@ -1,8 +1,7 @@
-"""A cluster's directory: created by the first start, and checked before every later one.
+"""A cluster's data directory, which is created at the first start and checked at later ones.
 
-The directory holds the charter and the secrets in CLUSTER.json, and one directory per node. Most
-settings and the first members are fixed when the cluster is created. A later start with other
-values is refused, because it would not get what it asks for.
+It contains CLUSTER.json, with the charter and the secrets, and one directory per node. Most
+settings are fixed when the cluster is created, so a later start with different values is refused.
 """
 
 from __future__ import annotations
@@ -73,12 +72,11 @@ ENCRYPTIONS = f'"{SECRET}", "{RAY}", "{OFF}", or the path of a folder with certi
 
 @dataclass(frozen=True, slots=True)
 class StartArguments:
-    """The arguments of a start: settings by name (`limits` and `times` as dicts), and the members.
+    """The arguments of `start` that describe the cluster: settings, nodes, memory and encryption.
 
-    On several `machines`, these decide the zones, and also the number of nodes if `nodes` does not.
-    `node_memory` may change at each start; "" keeps the last value, or else the default.
-    `nodes_per_machine` is a number or "cores", in place of `nodes`. `encrypt` may change at each
-    start, too; "" keeps the last value, others are OFF or as in wire/encryption.py.
+    If `machines` is given, it determines the zones and the default number of nodes.
+    `nodes_per_machine`, a number or "cores", is an alternative to `nodes`. `node_memory` and
+    `encrypt` may change at each start; "" keeps the previous value.
     """
 
     settings: dict[str, Any]
@@ -91,7 +89,7 @@ class StartArguments:
     encrypt: str = ""
 
     def plain(self) -> StartArguments:
-        """Raises WrongTypeError for values like `nodes="3"`, SettingsError for impossible ones."""
+        """Return a validated copy with plain values. Raises WrongTypeError or SettingsError."""
         check_memory(self.node_memory)
         check_encrypt(self.encrypt)
         nodes = None if self.nodes is None else whole_number("nodes", self.nodes)
@@ -109,7 +107,7 @@ class StartArguments:
         if given is None or (isinstance(given, str) and given == CORES):
             return given
         if self.nodes is not None:
-            raise SettingsError("nodes and nodes_per_machine both say how many; give one of them")
+            raise SettingsError("nodes and nodes_per_machine cannot be combined; give only one")
         count = whole_number("nodes_per_machine", given, f"a whole number, or {CORES!r}")
         if count < 1:
             raise SettingsError(f"nodes_per_machine is {count}; give at least 1")
@@ -126,8 +124,8 @@ class StartArguments:
         for what, given in (("nodes", self.nodes), ("nodes_per_machine", self.nodes_per_machine)):
             if isinstance(given, int) and given > most:
                 raise SettingsError(
-                    f"{what} is {given:,}, and there are {most} copies of partitions to hold;"
-                    " take fewer nodes, or more partitions"
+                    f"{what} is {given:,}, but there are only {most} partition copies to store;"
+                    " use fewer nodes or more partitions"
                 )
         places = self._places(settings.n)
         count = len(places)
@@ -136,7 +134,7 @@ class StartArguments:
             settings = replace(settings, partitions=partitions_for(count, settings.partitions))
         if self.weights and len(self.weights) != count:
             raise SettingsError(
-                f"there are {len(self.weights)} weights for {count} nodes; give one each"
+                f"there are {len(self.weights)} weights for {count} nodes; give one per node"
             )
         members = tuple(
             Member(os.urandom(8), f"n{i}", zone, weight, machine)
@@ -147,12 +145,12 @@ class StartArguments:
         return Charter(os.urandom(16), name, settings, members, per_machine)
 
     def _places(self, copies: int) -> list[tuple[str, str]]:
-        """Return each node's zone and machine. Raises SettingsError for fewer than n nodes."""
+        """Return (zone, machine) for each node. Raises SettingsError if there are too few nodes."""
         if self.machines:
             if self.zones:
                 raise SettingsError(
-                    f"zones come from the Ray nodes' label {ZONE} where machines have names;"
-                    " leave them out"
+                    "zones cannot be given when the Ray nodes have machine labels; set the label"
+                    f" {ZONE} on them instead"
                 )
             machines = nodes_on(self.machines, self.nodes, copies, self.nodes_per_machine or 1)
             return [(machine.zone, machine.name) for machine in machines]
@@ -161,26 +159,26 @@ class StartArguments:
             count = nodes_here(cores(), copies, self.nodes_per_machine)
         if count < copies:
             raise SettingsError(
-                f"n is {copies} and there are {count} nodes; a key's copies need n nodes"
+                f"n is {copies}, but there are only {count} nodes; use more nodes or a smaller n"
             )
         return [(zone, "") for zone in self._zones(count)]
 
     def check(self, charter: Charter) -> None:
-        """Refuse to start a cluster with other settings than its own. Raises SettingsError."""
+        """Raise SettingsError if an argument differs from what the cluster was created with."""
         for what, given, actual in self._pairs(charter):
             if given != actual:
                 raise SettingsError(
                     f"cluster {charter.name!r} was created with {what}={actual}, not {given}, and"
-                    " keeps that; leave it out, or create another cluster"
+                    " this cannot be changed; omit the option, or create another cluster"
                 )
 
     def _pairs(self, charter: Charter) -> Iterator[tuple[str, Any, Any]]:
-        """Yield each given argument: its name, its value, and the value that the cluster has."""
+        """Yield (name, requested value, the cluster's value) for each argument that was given."""
         members = charter.members
         if self.nodes is not None:
             yield "nodes", self.nodes, len(members)
         per_machine = str(self.nodes_per_machine or "")
-        if per_machine not in ("", charter.nodes_per_machine):  # "cores" means those at creation
+        if per_machine not in ("", charter.nodes_per_machine):  # "cores" was resolved at creation
             counts = sorted({*Counter(member.machine for member in members).values()})
             yield "nodes_per_machine", per_machine, " and ".join(map(str, counts))
         if self.zones:
@@ -196,21 +194,21 @@ class StartArguments:
                 yield name, given, actual
 
     def encrypted(self, before: str) -> str:
-        """Return how the cluster is encrypted from this start on; "" if it is not."""
+        """Return the encryption mode to use: the requested one, or else `before`. "" means none."""
         return way_of(self.encrypt) if self.encrypt else before
 
     def check_running(self, name: str, node_memory: str, encrypt: str = "") -> None:
-        """Refuse another memory or encryption for running nodes. Raises SettingsError."""
+        """Raise SettingsError if the running cluster has a different memory limit or encryption."""
         if self.encrypted(encrypt) != encrypt:
             raise SettingsError(
-                f"cluster {name!r} runs with encrypt={encrypt or OFF}, not {self.encrypt}; stop it,"
-                " and start it with that, or change it while it serves: `dynamo-ray upgrade"
+                f"cluster {name!r} runs with encrypt={encrypt or OFF}, not {self.encrypt}; restart"
+                " it with the new value, or change it without downtime: `dynamo-ray upgrade"
                 f" --encrypt {self.encrypt}`"
             )
         if self.node_memory not in ("", node_memory):
             raise SettingsError(
                 f"cluster {name!r} runs with node_memory={node_memory or 'its default'}, not"
-                f" {self.node_memory}; stop it, and start it with that"
+                f" {self.node_memory}; stop it, and start it with the new value"
             )
 
     def _zones(self, count: int) -> list[str]:
@@ -223,27 +221,23 @@ class StartArguments:
 
 @dataclass(frozen=True, slots=True)
 class StoredCluster:
-    """The content of a cluster's directory; `is_new` if this start has just created it.
-
-    `node_memory` is as in server/host.py, "" for the default; `encrypt` as in wire/encryption.py,
-    "" for none.
-    """
+    """A cluster's directory and the contents of its CLUSTER.json."""
 
     folder: Path
     charter: Charter
     secrets: list[bytes]
-    is_new: bool
-    node_memory: str = ""
-    encrypt: str = ""
+    is_new: bool  # this call of `start` created the cluster
+    node_memory: str = ""  # "" means the default (server/host.py)
+    encrypt: str = ""  # "" means no encryption (wire/encryption.py)
 
     def placement(self, machines: Iterable[str], do_on: Callable[..., Any]) -> Placement:
-        """Return the present owners of slots, by what the nodes' directories know."""
+        """Return the current owners of all slots, from the views that the nodes have saved."""
         views = (view_from(do_on(machine, views_in, self.folder)) for machine in machines)
         return placed(self.charter, reduce(merge_views, views, View()))
 
 
 def check_encrypt(given: str) -> None:
-    """Raises WrongTypeError, SettingsError."""
+    """Validate the `encrypt` argument of `start`. Raises WrongTypeError or SettingsError."""
     if not isinstance(given, str):
         raise WrongTypeError(wants("encrypt", given, ENCRYPTIONS))
     if given not in ("", OFF, SECRET, RAY) and os.sep not in given:
@@ -251,14 +245,14 @@ def check_encrypt(given: str) -> None:
 
 
 def way_of(given: str) -> str:
-    """Convert `encrypt` for wire/encryption.py: a folder becomes absolute, OFF becomes ""."""
+    """Normalise the `encrypt` argument: make a path absolute, and turn "off" into ""."""
     if os.sep in given:
         return os.path.abspath(os.path.expanduser(given))
     return "" if given == OFF else given
 
 
 def check_memory(given: str) -> None:
-    """Accept "", which means the default. Raises WrongTypeError, SettingsError."""
+    """Validate the `node_memory` argument of `start`. Raises WrongTypeError or SettingsError."""
     if not isinstance(given, str):
         raise WrongTypeError(wants("node_memory", given, 'text, as "2GB" or "50%"'))
     if not given:
@@ -269,8 +263,8 @@ def check_memory(given: str) -> None:
         raise SettingsError(str(error)) from error
     if 0 < bound < LEAST_MEMORY:
         raise SettingsError(
-            f"a node's memory is at least {LEAST_MEMORY >> 20} MiB, as it takes some 100 MB before"
-            f" it holds anything; {given!r} is too little"
+            f"a node's memory must be at least {LEAST_MEMORY >> 20} MiB, because an empty node"
+            f" already uses about 100 MB; {given!r} is too little"
         )
 
 
@@ -286,15 +280,15 @@ def _plain_setting(name: str, given: Any) -> Any:
 
 
 def views_in(folder: Path) -> list[Any]:
-    """Return the merged view of the nodes' directories in `folder`, as rows."""
+    """Merge the views saved by all nodes in `folder`, and return the result in serialised form."""
     paths = sorted(folder.glob(f"*/{VIEW}"))
     return reduce(merge_views, (read_view(p.parent) or View() for p in paths), View()).to_rows()
 
 
 def check_start(folder: Path, name: str, arguments: StartArguments) -> Charter | None:
-    """Return the charter of the cluster in `folder`; None if one can be created there.
+    """Check that a cluster can start in `folder`. Return its charter, or None if it would be new.
 
-    Changes nothing. Raises SettingsError or DataDirectoryError for anything that prevents a start.
+    Changes nothing. Raises SettingsError or DataDirectoryError if it cannot start.
     """
     stored = stored_in(folder, name)
     if stored is None:
@@ -319,10 +313,10 @@ def check_start(folder: Path, name: str, arguments: StartArguments) -> Charter |
 
 
 def check_writable(folder: Path) -> None:
-    """Refuse a data directory in which nothing can be written, even if it does not exist yet.
+    """Raise DataDirectoryError unless `folder` and the node directories in it are writable.
 
-    The nodes' own directories are checked, too. A full disk is accepted if it has data: its nodes
-    can still serve that. Leaves nothing behind. Raises DataDirectoryError.
+    If `folder` does not exist yet, its nearest existing parent is tested. A full disk is accepted
+    if it has node directories, because those nodes can still serve reads.
     """
     place = folder.absolute()
     while not place.exists() and place != place.parent:
@@ -337,14 +331,14 @@ def check_writable(folder: Path) -> None:
                 continue
             raise DataDirectoryError(
                 f"nothing can be written in {one} ({error.strerror}); choose another data"
-                " directory, or get the right to write there"
+                " directory, or get write permission"
             ) from error
 
 
 def create_or_read(folder: Path, name: str, arguments: StartArguments) -> StoredCluster:
-    """Return the cluster in `folder`, which is created if there is none. Raises DataDirectoryError.
+    """Read the cluster in `folder`, creating it if there is none. Raises DataDirectoryError.
 
-    If several processes create it at once, all return that of the first one.
+    If several processes create it at once, all get the cluster that the first one created.
     """
     check_start(folder, name, arguments)
     if (stored := stored_in(folder, name)) is not None:
@@ -361,14 +355,14 @@ def create_or_read(folder: Path, name: str, arguments: StartArguments) -> Stored
 
 
 def remember_start(started: StoredCluster) -> None:
-    """Save this start's memory and encryption for the next one. Raises DataDirectoryError."""
+    """Save `node_memory` and `encrypt` in CLUSTER.json, as the defaults for the next start."""
     before = _read(started.folder / CHARTER_FILE)
     if (before.node_memory, before.encrypt) != (started.node_memory, started.encrypt):
         _write(started)
 
 
 def keep_encryption(folder: Path, cluster_id: bytes, encrypt: str) -> bool:
-    """Return False if the cluster was not started from `folder`. Raises DataDirectoryError."""
+    """Save `encrypt` in the cluster's CLUSTER.json. Return False if `folder` lacks that file."""
     stored = stored_in(folder)
     if stored is None or stored.charter.cluster_id != cluster_id:
         return False
@@ -377,7 +371,7 @@ def keep_encryption(folder: Path, cluster_id: bytes, encrypt: str) -> bool:
 
 
 def stored_in(folder: Path, name: str = "") -> StoredCluster | None:
-    """Raises DataDirectoryError, also if the cluster in `folder` has another name."""
+    """Read CLUSTER.json in `folder`, or return None if there is none. Raises DataDirectoryError."""
     path = folder / CHARTER_FILE
     return _read(path, name) if _exists(path) else None
 
@@ -388,10 +382,9 @@ def encryption_in(folder: Path) -> str:
 
 
 def check_encryption(folder: Path, arguments: StartArguments, host: str) -> None:
-    """Refuse an encryption that members cannot use: Python is too old, or certificates do not fit.
+    """Raise SettingsError if members could not use the encryption, given Python and certificates.
 
-    Certificates are checked only if the members are on this machine, and listen at `host`. Raises
-    SettingsError.
+    Certificates are checked only if `host`, the members' address on this machine, is not empty.
     """
     encrypt = arguments.encrypted(encryption_in(folder))
     try:
@@ -407,9 +400,9 @@ def check_encryption(folder: Path, arguments: StartArguments, host: str) -> None
 
 
 def nodes_away(placement: Placement, machines: Sequence[Machine], ray: str) -> list[str]:
-    """Return the names of the nodes whose machines are absent; they start when these are back.
+    """Return the names of the nodes whose machines are missing from `machines`.
 
-    Raises SettingsError if no node would find its data; `ray` names the Ray cluster in the message.
+    Raises SettingsError if no node would find its data. `ray` is the Ray address, for that message.
     """
     present = {machine.name for machine in machines}
     homes = {m.name: m.machine for m in placement.ring.members if m.machine}
@@ -417,28 +410,27 @@ def nodes_away(placement: Placement, machines: Sequence[Machine], ray: str) -> l
     if not homes and len(machines) > 1:
         raise SettingsError(
             f"cluster {name!r} was created on one machine, which had no label {MACHINE},"
-            f" and the Ray cluster at {ray} has several; start it in a Ray on that machine alone"
+            f" but the Ray cluster at {ray} has several; use a Ray cluster of that machine only"
         )
     away = [node for node, machine in homes.items() if machine not in present]
     if away and len(away) == len(homes):
         raise SettingsError(
             f"the data of cluster {name!r} is on {', '.join(sorted({*homes.values()}))},"
-            f" and no Ray node of the cluster at {ray} has such a label {MACHINE}"
+            f" but Ray at {ray} has no such machine; start Ray there with --labels={MACHINE}=NAME"
         )
     return away
 
 
 def do_here(machine: str, function: Callable[..., Any], *args: Any) -> Any:
-    """Call a function on the only machine of a cluster; like `do_on` in actors/placement.py."""
+    """Call `function(*args)` in this process, ignoring `machine`. For single-machine clusters."""
     return function(*args)
 
 
 def undo(created: StoredCluster, do_on: Callable[..., Any] = do_here) -> None:
-    """Remove the files of a new cluster that never came up, so that another one can be created.
+    """Remove the files of a new cluster that failed to start, so that it can be created again.
 
-    Nothing is removed if a node runs there after all, because another process has started the
-    cluster since; if a node took a write, which may have been acknowledged to a client; or if a
-    machine does not answer. `do_on(machine, function, *args)` calls a function on a machine.
+    Nothing is removed if a node is running or has accepted a write, or if a machine does not
+    answer. `do_on(machine, function, *args)` must call a function on the given machine.
     """
     if not created.is_new:
         return
@@ -453,36 +445,36 @@ def undo(created: StoredCluster, do_on: Callable[..., Any] = do_here) -> None:
 
 
 def are_kept(nodes: Sequence[Path]) -> bool:
-    """True if one of these nodes runs, or has taken a write."""
+    """Return whether any of these node directories is in use or has ever been written to."""
     return _are_in_use(nodes) or any(map(holds_records, nodes))
 
 
 def is_running(folder: Path) -> bool:
-    """True if nodes run there, in any Ray. Waits up to UNDO_S for nodes that are ending."""
+    """Return whether nodes are running in `folder`, waiting briefly for any that are exiting."""
     return _are_in_use(node_folders(folder))
 
 
 def refuse_running(folder: Path, name: str) -> None:
-    """Raises ClusterExistsError."""
+    """Raise ClusterExistsError if nodes are running in `folder`."""
     if not is_running(folder):
         return
     if load_profile(name) is None:
         raise ClusterExistsError(
-            f"nodes of cluster {name!r} run, but its start was interrupted;"
-            f" `dynamo-ray stop {name}` ends them"
+            f"cluster {name!r} has nodes left running because its start was interrupted;"
+            f" stop them with `dynamo-ray stop {name}`"
         )
     raise ClusterExistsError(
-        f"cluster {name!r} is running already, in another Ray; `connect` reaches it"
+        f"cluster {name!r} is running already, in another Ray cluster; use `connect` to reach it"
     )
 
 
 def node_folders(folder: Path) -> list[Path]:
-    """Include the directories of removed nodes."""
+    """Return the node directories in `folder`, including those of removed nodes."""
     return sorted(path.parent for path in folder.glob(f"*/{IDENTITY}"))
 
 
 def _are_in_use(nodes: Sequence[Path]) -> bool:
-    deadline = time.monotonic() + UNDO_S  # processes that are ending need a moment
+    deadline = time.monotonic() + UNDO_S  # give exiting processes time to release their locks
     while (in_use := any(map(is_in_use, nodes))) and time.monotonic() < deadline:
         time.sleep(0.05)
     return in_use
@@ -491,12 +483,12 @@ def _are_in_use(nodes: Sequence[Path]) -> bool:
 def remove(nodes: Sequence[Path]) -> None:
     for node in nodes:
         shutil.rmtree(node, ignore_errors=True)
-    with suppress(OSError):  # it still holds something, such as CLUSTER.json
+    with suppress(OSError):  # not empty, for example because of CLUSTER.json
         nodes[0].parent.rmdir()
 
 
 def check_host(host: str) -> None:
-    """Raises BadRequestError."""
+    """Raise BadRequestError if this machine cannot listen at `host`."""
     try:
         with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as one:
             one.bind((host, 0))
@@ -515,7 +507,7 @@ def _exists(path: Path) -> bool:
 
 
 def _holds_other_files(folder: Path) -> bool:
-    """True if the folder holds more than temporary files of another start that creates it now."""
+    """Return whether `folder` has unrelated files, ignoring the temporary ones of another start."""
     if not folder.is_dir():
         return False
     try:
@@ -526,8 +518,8 @@ def _holds_other_files(folder: Path) -> bool:
 
 
 def _write(cluster: StoredCluster, overwrite: bool = True) -> bool:
-    """Return False if the file exists and is not to be replaced. Raises DataDirectoryError."""
-    # New fields come last; older versions ignore them.
+    """Write CLUSTER.json durably. Return False if it exists and `overwrite` is false."""
+    # New fields come last; older releases ignore them.
     optional = {"node_memory": cluster.node_memory, "encrypt": cluster.encrypt}
     content = {
         **cluster.charter.to_dict(),
@@ -548,14 +540,14 @@ def _write(cluster: StoredCluster, overwrite: bool = True) -> bool:
 
 
 def _read(path: Path, name: str = "") -> StoredCluster:
-    """Raises DataDirectoryError, also if the file belongs to another cluster than `name`."""
+    """Parse CLUSTER.json. Raises DataDirectoryError if it is unreadable or for another `name`."""
     try:
         content = json.loads(path.read_text())
         version = content["format"]
         if isinstance(version, int) and version > FORMAT:
             raise DataDirectoryError(
-                f"{path} was written in format {version}, this version reads {FORMAT};"
-                " start it with the newer version"
+                f"{path} was written in format {version}, but this release reads only up to"
+                f" {FORMAT}; start the cluster with a newer release"
             )
         charter, known = charter_from(content), [*map(bytes.fromhex, content["secrets"])]
         if name and charter.name != name:

@@ -1,11 +1,8 @@
-"""A coordinator in this process that finds its cluster again after the cluster has moved.
+"""An in-process coordinator that is replaced when its cluster moves to new addresses.
 
-    no storage node is reached ─► look up the cluster ─► start a new coordinator for that place
-              ▲                        └─ not found ─┐     └─► the old one finishes its requests
-              └──────────── a pause ◄────────────────┘
-
-While one node is reached, it reports the addresses of the others. After a restart, all nodes may
-have new addresses.
+As long as one storage node is reachable, the coordinator learns the other addresses from it. After
+a restart of the cluster, all addresses may be new. So when no node is reachable, the cluster is
+looked up again and a new coordinator is started. The old one gets time to finish its requests.
 """
 
 from __future__ import annotations
@@ -27,18 +24,17 @@ Anew = Callable[[], Awaitable[EmbeddedChannel | None]]
 
 
 class Embedding(EmbeddedChannel):
-    """A channel to the coordinator in this process; belongs to the running loop."""
+    """A channel to an in-process coordinator, which it replaces if the cluster moves."""
 
     def __init__(self, first: EmbeddedChannel, anew: Anew) -> None:
-        """`anew` starts the next coordinator, or returns None if the cluster is not found."""
         self._last = 0
         self._use(first)
-        self._anew = anew
+        self._reopen = anew  # starts a new coordinator; returns None if the cluster is not found
         self._closed = self._looking = False
         self._watching = asyncio.get_running_loop().create_task(self._watch())
 
     def close(self) -> None:
-        """Close the connections. A lookup in progress ends by itself."""
+        """Close the connections, without cancelling a cluster lookup that is in progress."""
         self._closed = True
         super().close()
         if not self._looking:
@@ -56,7 +52,7 @@ class Embedding(EmbeddedChannel):
     async def _move(self) -> None:
         self._looking = True
         try:
-            found = await self._anew()
+            found = await self._reopen()
         except Exception as error:
             _log.debug("the cluster could not be looked up: %s", error)
             return
@@ -75,7 +71,6 @@ class Embedding(EmbeddedChannel):
             asyncio.get_running_loop().create_task(before.close())
 
     def _reaches_a_node(self) -> bool:
-        """Rely on the coordinator answering STATUS at once, before `call` returns."""
-        reply: list[Any] = []
+        reply: list[Any] = []  # the coordinator answers STATUS before `call` returns
         self.call(STATUS, (), lambda kind, fields: reply.extend(fields), lambda failure: None)
         return bool(reply and json.loads(reply[0])["connected"])

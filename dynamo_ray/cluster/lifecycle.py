@@ -1,8 +1,7 @@
-"""Start, attach to, inspect and stop a cluster. The composition root of the package.
+"""Start, attach to, inspect and stop a cluster.
 
-`start` founds a cluster, or starts an existing one again from its data directory, which holds the
-charter, the secret, and one directory per storage node. A running cluster needs no central process;
-a Cluster object can be discarded, and attached again later.
+`start` creates a cluster, or restarts one from its data directory. A running cluster needs no
+central process, so a Cluster object can be discarded and obtained again with `attach`.
 """
 
 from __future__ import annotations
@@ -67,7 +66,7 @@ _log = logging.getLogger("dynamo_ray.start")
 
 
 class Cluster(NodeChanges):
-    """A running cluster, seen from inside its Ray cluster."""
+    """A handle for managing a running cluster, as returned by `start` and `attach`."""
 
     def __init__(
         self,
@@ -88,7 +87,7 @@ class Cluster(NodeChanges):
         self._owns_ray = self._is_stopped = False
 
     def connect(self, **options: Any) -> Client:
-        """Return a client of this cluster; options as for `dynamo_ray.connect`."""
+        """Return a client of this cluster. Takes the same options as `dynamo_ray.connect`."""
         from dynamo_ray.cluster.connecting import connect
 
         if options.keys() & {"coordination", "transport"}:
@@ -96,25 +95,25 @@ class Cluster(NodeChanges):
         return connect(address=self.addresses, token=self.token, **options)
 
     def status(self) -> Status:
-        """Return the status that every member reports; takes at most about two seconds."""
+        """Query every member and return the cluster's status. Takes at most about two seconds."""
         return status(self.addresses, self.token)
 
     def scan(self, *, exact: bool = False) -> Iterator[list[bytes]]:
-        """Yield pages of all keys, also deleted ones, each key once; or of exact keys instead.
+        """Yield all keys in pages, each key once, including deleted keys.
 
-        Raises UnavailableError.
+        With `exact`, yield the exact keys instead. Raises UnavailableError if too few nodes answer.
         """
         return scan(self.addresses, self.token, exact=exact)
 
     def snapshot(
         self, timeout_s: float = 600.0, *, nodes: Sequence[str] | None = None
     ) -> dict[str, dict[str, Any]]:
-        """Make each storage node, or those named, take a snapshot now; return the results by name.
+        """Take a snapshot on all storage nodes, or on those in `nodes`; return results by name.
 
-        A result has `records`, `bytes`, `files`, `seconds` and more, or else the `problem`, in a
-        sentence. If a node is already taking a snapshot, the call waits for that one. After
-        `timeout_s` the call returns, and the nodes continue. Raises BadRequestError for a name that
-        no node has.
+        Each result has statistics such as `records`, `bytes`, `files` and `seconds`, or an error
+        message under `problem`. If a node is already taking a snapshot, the call waits for that
+        one. After `timeout_s` the call returns while the nodes continue. Raises BadRequestError for
+        an unknown node name.
         """
         from dynamo_ray.actors import fleet
 
@@ -133,15 +132,14 @@ class Cluster(NodeChanges):
     def scale_coordinators(
         self, count: int, *, host: str | None = None, dry_run: bool = False
     ) -> Scaling:
-        """Change the number of coordinators to `count`, 1 to 64; return which ones start and end.
+        """Change the number of coordinators to `count` (1 to 64); return which ones start and stop.
 
-        The coordinators are then c1 to cN; if one of these is permanently gone, it is started, too.
-        One that ends first finishes its requests, for at most five seconds; clients go to the
-        others, with the same put ids. New ones listen at `host`, by default where the others do;
-        clients notice a change within about five seconds. `dry_run` only plans.
+        Afterwards the coordinators are named c1 to cN. A coordinator that stops gets five seconds
+        to finish its requests, and its clients retry on the others. New coordinators listen at
+        `host`, by default the host of the existing ones. Clients notice the change within about
+        five seconds. With `dry_run`, only the plan is returned.
 
-        Raises BadRequestError for an invalid count, UnavailableError if a coordinator does not
-        start.
+        Raises BadRequestError for an invalid count, UnavailableError if a coordinator cannot start.
         """
         from dynamo_ray.actors import fleet, pool
 
@@ -152,16 +150,13 @@ class Cluster(NodeChanges):
             return plan
         place = fleet.locate(self.name)
         if host is not None:
-            _machines(host)  # refuses `host` if each machine has its own
+            _machines(host)  # raises if the machines are labelled: each uses its own address
         self.addresses = pool.scale(place, plan, host or place.host).addresses
         profiles.save_addresses(self.name, self.charter.cluster_id, self.addresses)
         return plan
 
     def kill_node(self, name: str) -> int:
-        """Kill a storage node's process (SIGKILL), for drills; return its pid.
-
-        Ray starts it again.
-        """
+        """Kill a storage node with SIGKILL, for failure drills; return its pid. Ray restarts it."""
         from dynamo_ray.actors import log_filter
 
         for node in self.status().nodes:
@@ -172,11 +167,11 @@ class Cluster(NodeChanges):
         raise BadRequestError(f"cluster {self.name!r} has no running node {name!r}")
 
     def stop(self) -> None:
-        """Close every member and end its actor; the data stays. Takes a bounded time.
+        """Stop all members, keeping their data. Calling it again does nothing.
 
-        Does nothing if this object has stopped the cluster before. A Ray that `start` began for
-        this process ends, too, unless other clusters run in it. A Ray that `dynamo-ray start` began
-        ends only with this process, which may have tasks there.
+        If `start` launched a local Ray cluster, that is shut down too, unless other clusters use
+        it. A Ray cluster launched by `dynamo-ray start` is shut down only when this process exits,
+        because the process may have tasks there.
         """
         from dynamo_ray.actors import fleet
 
@@ -225,30 +220,29 @@ def start(
     nodes_per_machine: int | str | None = None,
     encrypt: str | None = None,
 ) -> Cluster:
-    """Found the cluster `name` and start it, or start it again from its data directory.
+    """Create and start the cluster `name`, or restart it from its data directory.
 
-    `nodes` storage nodes (5) keep `n` copies (3) of each key; reads wait for `r` answers (2) and
-    writes for `w` (2). With one or two `nodes`, the defaults of these three are no greater than
-    that. The i-th node is in `zones[i % len(zones)]` with weight `weights[i]`. All this is fixed
-    when the cluster is founded, even if nodes are added later: to start an existing cluster, leave
-    it out or give the same values. Uses the Ray that this process is connected to, or the one at
-    `ray_address` or RAY_ADDRESS, or starts a local one. Members listen at `host` (127.0.0.1).
+    `nodes` storage nodes (default 5) keep `n` copies (3) of each key. Reads wait for `r` replies
+    (2) and writes for `w` (2). These three defaults are capped at `nodes`. Node i has the zone
+    `zones[i % len(zones)]` and the weight `weights[i]`. All of these are fixed at creation, so on a
+    restart omit them or pass the original values. Members listen at `host` (127.0.0.1). They run in
+    the Ray cluster that this process is connected to, or the one at `ray_address` or RAY_ADDRESS,
+    or else in a new local one.
 
-    A node takes new data until it has used `node_memory`: "2GB" for each, or "50%" of a machine for
-    all nodes there, which is the default. Later starts keep the value, unless they give another
-    one.
+    `node_memory` limits the memory that a node fills with data: "2GB" per node, or "50%" (the
+    default) of the machine, shared by its nodes. Later starts keep the last value given.
 
-    If Ray nodes have labels that name their machines (docs/machines.md), there is one node on each
-    by default; its zone and address are the machine's. A node uses at most one core:
-    `nodes_per_machine` is a number, or "cores" for as many as each machine has, also if there is
-    only one machine. With it there are half as many `coordinators` as nodes, else 2.
+    If the Ray nodes have machine labels (docs/machines.md), each machine gets one node by default,
+    with that machine's zone and address. A node uses at most one core, so to use more, set
+    `nodes_per_machine` to a number or to "cores"; this also works on a single machine.
+    `coordinators` defaults to 2, or to half the number of nodes if `nodes_per_machine` is set.
 
-    `encrypt` makes all connections use TLS (docs/encryption.md): "secret", with a key made from the
-    cluster's secret (Python 3.13 or later); "ray", with Ray's certificates; or the path of a folder
-    with certificates. Later starts keep the value, unless they give another one, or "off".
+    `encrypt` turns on TLS for all connections (docs/encryption.md). It is "secret" for a key
+    derived from the cluster's secret (Python 3.13 or later), "ray" for Ray's certificates, the path
+    of a folder with certificates, or "off". Later starts keep the last value given.
 
-    Raises SettingsError, BadRequestError, ClusterExistsError (unless `exist_ok`),
-    DataDirectoryError.
+    Raises SettingsError, BadRequestError, DataDirectoryError, and ClusterExistsError if the cluster
+    is already running and `exist_ok` is false.
     """
     profiles.check_name(name)
     exist_ok = bool_of("exist_ok", exist_ok)
@@ -285,7 +279,7 @@ def _start(
     exist_ok: bool,
     ray_address: str | None,
 ) -> Cluster:
-    if not ray_selection.is_chosen(ray_address):  # refuse what is invalid before a Ray is started
+    if not ray_selection.is_chosen(ray_address):  # validate before starting a Ray cluster
         profiles.check_mounted(name, folder)
         directory.check_start(folder, name, arguments)
         directory.check_host(host or HERE)
@@ -301,8 +295,8 @@ def _start(
         return _running(name, arguments, exist_ok)
     if host in ANYWHERE:
         _log.warning(
-            "members announce the address %s, at which other machines cannot reach them; if clients"
-            " run on other machines, give an address at which these reach this machine",
+            "members will advertise the address %s, which other machines cannot connect to; if"
+            " clients run on other machines, set host to an address that they can reach",
             host,
         )
     profiles.check_mounted(name, folder)
@@ -328,7 +322,7 @@ def _start(
     profiles.note_start(profile)
     try:
         cluster = _launch(stored, host or "", coordinators, machines)
-    except ClusterExistsError:  # another process was faster
+    except ClusterExistsError:  # another process started the cluster first
         if not exist_ok:
             raise
         cluster = _running(name, arguments, exist_ok)
@@ -341,7 +335,7 @@ def _start(
 
 
 def _running(name: str, arguments: StartArguments, exist_ok: bool) -> Cluster:
-    """Return the cluster that was to be started and runs already, if `exist_ok`."""
+    """Attach to an already running cluster if `exist_ok`, or else raise ClusterExistsError."""
     if not exist_ok:
         raise ClusterExistsError(
             f"cluster {name!r} is running already; attach to it, or stop it first"
@@ -353,10 +347,10 @@ def _running(name: str, arguments: StartArguments, exist_ok: bool) -> Cluster:
 
 
 def attach(name: str | None = None, *, ray_address: str | None = None) -> Cluster:
-    """Return the running cluster `name`, found through Ray; without a name, the only one that runs.
+    """Return a handle to the running cluster `name`, or by default to the only running cluster.
 
-    Uses the Ray that this process is connected to, or the one at `ray_address` or RAY_ADDRESS, or
-    else the one in which the cluster was started on this machine. Raises ClusterNotFoundError.
+    Looks in the Ray cluster that this process is connected to, or the one at `ray_address` or
+    RAY_ADDRESS, or else the one recorded by `start` on this machine. Raises ClusterNotFoundError.
     """
     name = profiles.check_name(only_cluster() if name is None else name)
     ray_selection.attach_to_ray_of(name, ray_address)
@@ -369,8 +363,8 @@ def attach(name: str | None = None, *, ray_address: str | None = None) -> Cluste
         if profile is None or profile.ray_address == fleet.ray_address():
             raise ClusterNotFoundError(profiles.missing(name, str(error))) from error
         raise ClusterNotFoundError(
-            f"cluster {name!r} is in the Ray cluster at {profile.ray_address}, and this process is"
-            f" connected to the one at {fleet.ray_address()}; `connect` reads and writes from here"
+            f"cluster {name!r} is in the Ray cluster at {profile.ray_address}, but this process is"
+            f" connected to the one at {fleet.ray_address()}; use `connect` to read and write"
         ) from error
     return Cluster(
         place.charter,
@@ -382,7 +376,7 @@ def attach(name: str | None = None, *, ray_address: str | None = None) -> Cluste
 
 
 def status(addresses: Sequence[str], token: str) -> Status:
-    """Needs no Ray."""
+    """Return the status of the cluster at these addresses, without using Ray."""
 
     async def query() -> Status:
         client = await open_async(_way(addresses, token), members_only=True)
@@ -396,11 +390,11 @@ def status(addresses: Sequence[str], token: str) -> Status:
 
 
 def scan(addresses: Sequence[str], token: str, *, exact: bool = False) -> Iterator[list[bytes]]:
-    """Yield pages of all keys of the cluster at these addresses; needs no Ray.
+    """Yield all keys of the cluster at these addresses in pages, without using Ray.
 
-    The pages have every key that W nodes acknowledged before the scan began. Raises
-    UnavailableError if W or more of the nodes do not answer, because a key may be missing then.
-    With `exact` they have exact keys, and a majority of the owners of each must answer.
+    Every key that W nodes acknowledged before the scan began is included. Raises UnavailableError
+    if W or more nodes do not answer, because keys could then be missing. With `exact`, yields the
+    exact keys instead, which needs a majority of each partition's owners.
     """
 
     async def pages() -> AsyncGenerator[list[bytes], None]:
@@ -417,7 +411,7 @@ def scan(addresses: Sequence[str], token: str, *, exact: bool = False) -> Iterat
 
 
 def client_at(addresses: Sequence[str], token: str, **defaults: Any) -> Client:
-    """Needs no Ray."""
+    """Return a client of the cluster at these addresses, without using Ray."""
     return client_of(_way(addresses, token, **defaults))
 
 
@@ -433,7 +427,7 @@ def _pool(count: int) -> tuple[str, ...]:
 
 
 def machines(ray_address: str) -> list[Machine]:
-    """Return the machines of a Ray cluster that may hold data, if it has labels that name them."""
+    """Connect to Ray at `ray_address` and return the machines that are labelled to hold data."""
     from dynamo_ray.actors import fleet, placement
 
     fleet.attach_ray(ray_address)
@@ -446,32 +440,32 @@ def _machines(host: str | None) -> list[Machine]:
     machines = placement.machines()
     if machines and host is not None:
         raise BadRequestError(
-            f"members listen at their machines' own addresses, not at {host}; leave host out"
+            f"host={host} cannot be used: members listen at their machines' addresses; omit host"
         )
     return machines
 
 
 def _undo(stored: StoredCluster) -> None:
-    """Keep the files if a machine does not answer."""
+    """Clean up after a failed start, deleting the files of a cluster that was just created."""
     from dynamo_ray.actors import fleet, placement
 
     name = stored.charter.name
     with suppress(DynamoError):
         directory.undo(stored, placement.do_on)
-        if not fleet.member_names(name, fleet.NODE):  # else `stop` needs the note
+        if not fleet.member_names(name, fleet.NODE):  # `stop` needs the record if nodes remain
             profiles.note_undone(name)
 
 
 def _launch(
     stored: StoredCluster, host: str, names: Sequence[str], machines: Sequence[Machine]
 ) -> Cluster:
-    """Start the nodes, and then coordinators of these names, or as many as suit the nodes."""
+    """Start the storage nodes, then the coordinators in `names` (a default set if it is empty)."""
     from dynamo_ray.actors import fleet, placement, pool
 
     charter, folder = stored.charter, stored.folder.absolute()
-    homes = [machine.name for machine in machines] or [""]
-    present = stored.placement(homes, placement.do_on)
-    away = directory.nodes_away(present, machines, fleet.ray_address())
+    machine_names = [machine.name for machine in machines] or [""]
+    present = stored.placement(machine_names, placement.do_on)
+    absent = directory.nodes_away(present, machines, fleet.ray_address())
     if not names:
         count = pool_size(len(present.ring.members)) if charter.nodes_per_machine else LEAST
         names = pool_of(count)
@@ -481,12 +475,12 @@ def _launch(
     try:
         for m in present.ring.members:
             nodes[m.name] = fleet.create_node(place, m, str(folder / m.name), host, stored.is_new)
-            if m.name in away:
-                _log.warning("%s starts when its machine %s is there", m.name, m.machine)
-        up = {name: handle for name, handle in nodes.items() if name not in away}
+            if m.name in absent:
+                _log.warning("%s will start when its machine %s joins Ray", m.name, m.machine)
+        up = {name: handle for name, handle in nodes.items() if name not in absent}
         described = fleet.wait_until_up(up)
         _log.info("the nodes are up; starting %d coordinators", len(names))
-        # The nodes may remember coordinators of an earlier start with a larger pool.
+        # The nodes' views may still list extra coordinators from an earlier start.
         view = fleet.merged(View(), described.values())
         view = last_words(view, names, time.time_ns() // 1_000_000)
         fleet.send_view(list(up.values()), view)
@@ -504,7 +498,7 @@ def _launch(
 
 
 def inside(name: str, ray_address: str | None = None) -> Inside:
-    """Raises ClusterNotFoundError."""
+    """Fetch a running cluster's charter, view and secrets from Ray. Raises ClusterNotFoundError."""
     from dynamo_ray.actors import fleet
 
     fleet.attach_ray(ray_address)

@@ -1,14 +1,13 @@
-"""Commands that add, remove and replace storage nodes (Dynamo §4.8.1, §4.9), step by step.
+"""Commands that add, drain, remove and replace storage nodes (Dynamo §4.8.1, §4.9).
 
-    add       a new node starts, joins the cluster, and gets its share
-    drain     a node's weight becomes 0: what it owns goes to the others, and it stays a member
-    remove    it is drained; once it has nothing left it is removed, and its process ends
-    replace   a node is gone for good: a new one owns what it owned, copied from the other owners
+    add       start a new node, which joins the cluster and receives its share of the slots
+    drain     set a node's weight to 0, so that its slots move to others; it stays a member
+    remove    drain a node, then remove it from the cluster and stop its process
+    replace   give a dead node's slots to a new node, which copies the data from the other owners
 
-No command carries out the moves. It writes transfer requests into the view, each owner gives its
-slots away by itself (core/repair/handover.py), and the command only watches. So an interrupted
-command does no harm: the moves continue without it, and it can be given again. A new plan is made
-whenever nothing is moving, so commands that were given at the same time end in one balanced ring.
+A command only writes transfer requests into the view and polls for progress. The owners move their
+slots themselves (core/repair/handover.py), so an interrupted command is harmless and can be rerun.
+The command plans again whenever no slot is moving, so concurrent commands still balance the ring.
 """
 
 from __future__ import annotations
@@ -32,17 +31,16 @@ from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.membership.slots import Placement, placed
 from dynamo_ray.errors import BadRequestError, UnavailableError, WrongTypeError
 
-# Each poll queries all members, which takes their time from clients; so a long wait polls less
-# often.
+# Polling queries every member and competes with clients, so it slows down during a long wait.
 POLL_S, POLL_S_MAX = 0.2, 2.0
 
 
 @dataclass(frozen=True, slots=True)
 class Transfers:
-    """The progress of slots that move: how many are left, and what each giver does now.
+    """The progress of slot transfers, as reported while nodes are added, drained or replaced.
 
-    `giving` has the status of each giver by its name (docs/operating.md); `keys` and `bytes` are
-    what all of them have sent since they started.
+    `left` counts the slots still to move. `giving` maps each giver's name to its status
+    (docs/operating.md). `keys` and `bytes` are the totals sent since the nodes started.
     """
 
     left: int
@@ -55,11 +53,11 @@ Moved = Callable[[Transfers], None]
 
 
 def nobody(transfers: Transfers) -> None:
-    """Ignore the progress; the default."""
+    """Do nothing. This is the default progress callback."""
 
 
 def observe(name: str) -> tuple[Placement, Transfers, dict[str, dict[str, Any]]]:
-    """Return the present owners, the progress of moves, and each node's description."""
+    """Query a cluster and return (slot owners, transfer progress, node statuses by name)."""
     from dynamo_ray.actors import fleet
 
     place, described = fleet.survey(name)
@@ -71,9 +69,10 @@ def observe(name: str) -> tuple[Placement, Transfers, dict[str, dict[str, Any]]]
 
 
 def commit(name: str, forced: bool = False) -> int:
-    """Request the transfers that balance the ring, unless slots are moving; return their number.
+    """Request the slot transfers that would balance the ring, and return their number.
 
-    Raises UnsafeChangeError if a partition that would move has fewer than W living copies.
+    Does nothing and returns 0 while other slots are moving. Raises UnsafeChangeError if a partition
+    that would move has fewer than W live copies.
     """
     from dynamo_ray.actors import fleet
 
@@ -82,53 +81,55 @@ def commit(name: str, forced: bool = False) -> int:
         return 0
     plan = _checked(node_plans.balancing(), placement, described, forced)
     if plan.moves:
-        # Orders commands by time, as far as clocks agree.
+        # The timestamp orders concurrent commands, as far as system clocks agree.
         stamp = (time.time_ns() // 1_000_000).to_bytes(6, "big") + os.urandom(8)
         fleet.publish(name, placement.with_transfer_requests(plan.receivers.items(), stamp))
     return len(plan.moves)
 
 
 def settle(name: str, timeout_s: float, moved: Moved = nobody, forced: bool = False) -> None:
-    """Request transfers until the ring is balanced; those that have begun continue after an error.
+    """Request transfers and wait until the ring is balanced, reporting progress to `moved`.
 
-    Raises the errors of `commit`, and TimeoutError.
+    Raises UnsafeChangeError or TimeoutError. Transfers that have begun continue regardless.
     """
 
     def remaining() -> str:
         _, transfers, _ = observe(name)
         moved(transfers)
         count = transfers.left or commit(name, forced)
-        return f"{count} copies of partitions are still on their way" if count else ""
+        return f"{count} partition copies are still being transferred" if count else ""
 
     _wait_while(remaining, timeout_s)
 
 
 def _wait_while(remaining: Callable[[], str], timeout_s: float) -> None:
-    """Wait until `remaining` returns "", not a text about copies. Raises TimeoutError."""
+    """Poll `remaining` until it returns "". Raises TimeoutError with its last message."""
     began = time.monotonic()
     while copies := remaining():
         passed_s = time.monotonic() - began
         if passed_s > timeout_s:
-            raise TimeoutError(f"{copies} after {timeout_s:g} s, and go on moving")
+            raise TimeoutError(
+                f"{copies} after {timeout_s:g} s; copying continues in the background"
+            )
         time.sleep(min(POLL_S_MAX, max(POLL_S, passed_s / 20)))
 
 
 @dataclass(frozen=True, slots=True)
 class Site:
-    """A new node. Its id decides what moves, so a change takes the Site of its dry run."""
+    """The identity and data directory chosen for a new node."""
 
-    member: Member
+    member: Member  # its id decides which slots move, so a change reuses its dry run's Site
     folder: str
 
 
 def site_for(
     name: str, node: str | None, zone: str = "", weight: float = 1.0, old: str | None = None
 ) -> Site:
-    """Choose the place of a new node of the cluster, named `node` or by the next free name.
+    """Choose the name, machine, zone and directory of a new node in the cluster `name`.
 
-    On several machines, it goes to the one with the fewest nodes, or to that of the `old` node that
-    it replaces, and into the old node's zone. Raises BadRequestError for an invalid name, or if
-    there is already a directory of that name.
+    `node` defaults to the next free name. The node goes to the machine with the fewest nodes, or,
+    if it replaces `old`, to that node's machine and zone. Raises BadRequestError if the name is
+    invalid or its directory already exists.
     """
     from dynamo_ray.actors.placement import do_on
 
@@ -139,7 +140,7 @@ def site_for(
     replaced = None if old is None else member_of(placement.ring, old)
     home = _home(placement, replaced)
     if home and zone:
-        raise BadRequestError(f"zones come from the Ray nodes' label {ZONE}; leave it out")
+        raise BadRequestError(f"this cluster takes zones from the Ray node label {ZONE}; omit zone")
     if home:
         zone = home.zone
     elif replaced is not None:
@@ -156,7 +157,7 @@ def names_in(folder: Path) -> list[str]:
 
 
 def _home(placement: Placement, replaced: Member | None) -> Machine | None:
-    """Return a new node's machine, by preference the replaced node's; None without names."""
+    """Choose a new node's machine, preferring the replaced node's. None if machines are unnamed."""
     from dynamo_ray.actors.placement import machines
 
     used = [member.machine for member in placement.ring.members]
@@ -174,7 +175,7 @@ def _home(placement: Placement, replaced: Member | None) -> Machine | None:
 def join(
     name: str, site: Site, forced: bool = False, timeout_s: float = 600.0, moved: Moved = nobody
 ) -> str:
-    """Return the name once the node has its share. Raises the errors of `add_node`."""
+    """Start a new node, wait until it has its share of the slots, and return its name."""
     from dynamo_ray.actors import fleet
 
     _plan(name, node_plans.adding(site.member), forced)
@@ -191,7 +192,7 @@ def replace(
     timeout_s: float = 600.0,
     moved: Moved = nobody,
 ) -> str:
-    """Return the new node's name once it has all data. Raises the errors of `replace_node`."""
+    """Replace the node `old` with a new one, wait until that has all data, and return its name."""
     from dynamo_ray.actors import fleet
 
     plan = _plan(name, node_plans.replacing(old, site.member, forced), forced)
@@ -206,12 +207,12 @@ def replace(
         return f"{count} partitions of {member.name} are still incomplete" if count else ""
 
     _wait_while(remaining, timeout_s)
-    fleet.publish(name, observe(name)[0].view)  # so that each member can name the present nodes
+    fleet.publish(name, observe(name)[0].view)  # so that every member knows the current nodes
     return member.name
 
 
 def doubted(name: str, node: str) -> int:
-    """Return how many partitions a node cannot prove complete yet (rule proven-copies)."""
+    """Count a node's doubted partitions: all of them if it is down (rule proven-copies)."""
     placement, _, described = observe(name)
     status = described.get(node, {"state": "down"})
     owned = len(placement.owned(member_of(placement.ring, node).node))
@@ -240,7 +241,7 @@ def _checked_arguments(force: bool, timeout_s: float, moved: Moved) -> tuple[boo
 
 
 class NodeChanges:
-    """The methods of a Cluster that change its storage nodes; `name` is the cluster's."""
+    """The methods of `Cluster` that add, drain, remove, replace and upgrade nodes."""
 
     name: str
     encrypt: str
@@ -255,11 +256,11 @@ class NodeChanges:
         timeout_s: float = 600.0,
         moved: Moved = nobody,
     ) -> str:
-        """Add a storage node and give it its share of the data; return its name. Clients go on.
+        """Add a storage node, wait until it has its share of the data, and return its name.
 
-        Waits until the ring is balanced. After `timeout_s` it raises TimeoutError, and the copies
-        go on moving. `moved` is called with the progress. Raises BadRequestError for a name that is
-        taken, and UnsafeChangeError, unless `force`, if a partition has fewer than W living copies.
+        The cluster keeps serving. `moved` is called with the progress. Raises TimeoutError after
+        `timeout_s` (the transfers continue), BadRequestError if the name is taken, and
+        UnsafeChangeError if a partition has fewer than W live copies and `force` is false.
         """
         force, timeout_s = _checked_arguments(force, timeout_s, moved)
         return join(self.name, site_for(self.name, name, zone, weight), force, timeout_s, moved)
@@ -273,10 +274,10 @@ class NodeChanges:
         timeout_s: float = 600.0,
         moved: Moved = nobody,
     ) -> None:
-        """Move what a node owns to others until it owns nothing, or the share of another `weight`.
+        """Move a node's data to other nodes: all of it, or down to the share for a new `weight`.
 
-        It stays a member, and may stand in for others. Raises UnsafeChangeError, unless `force`, if
-        a partition has fewer than W living copies, and TimeoutError like `add_node`.
+        The node stays a member and can still be a stand-in. Raises TimeoutError after `timeout_s`,
+        and UnsafeChangeError if a partition has fewer than W live copies and `force` is false.
         """
         force, timeout_s = _checked_arguments(force, timeout_s, moved)
         weight = float(plain_number("weight", weight))
@@ -294,10 +295,10 @@ class NodeChanges:
         timeout_s: float = 600.0,
         moved: Moved = nobody,
     ) -> None:
-        """Move all that a node has to others, then remove it from the cluster.
+        """Move a node's data to other nodes, then remove it from the cluster. Its files are kept.
 
-        Its data stays on disk. Raises the errors of `drain_node`, and TimeoutError while the node
-        keeps copies for nodes that are away.
+        Raises the same errors as `drain_node`. It also times out if the node still holds hints for
+        owners that are down.
         """
         began = time.monotonic()
         self.drain_node(name, force=force, timeout_s=timeout_s, moved=moved)
@@ -310,12 +311,12 @@ class NodeChanges:
             is_empty = status.get("state") == "up" and not has_copies
             if is_empty and not placement.owned(member_of(placement.ring, name).node):
                 return ""
-            return f"copies that {name} keeps for others are still on their way"
+            return f"{name} still holds copies for other nodes"
 
         _wait_while(remaining, timeout_s - (time.monotonic() - began))
         node = member_of(observe(self.name)[0].ring, name).node
         fleet.publish(self.name, View(ends={node: b""}))
-        time.sleep(1.0)  # meanwhile it refers late requests to the present owners
+        time.sleep(1.0)  # let the node redirect late requests to the new owners
         fleet.end(self.name, name)
 
     def replace_node(
@@ -327,12 +328,12 @@ class NodeChanges:
         timeout_s: float = 600.0,
         moved: Moved = nobody,
     ) -> str:
-        """Replace a node that is gone for good by a new one; return the new node's name.
+        """Replace a permanently lost node with a new one, and return the new node's name.
 
-        What the old one owned is copied from the other owners; `moved` is called with the number of
-        copies left. A replacement cannot be undone: should the old node return, it is ignored.
-        Raises BadRequestError if the old node is up, and UnsafeChangeError if there are fewer than
-        W other living copies, unless `force`; also TimeoutError.
+        The data is copied from the other owners, and `moved` is called with the progress. This
+        cannot be undone: if the old node returns, it is ignored. Unless `force` is set, raises
+        BadRequestError if the old node is up, and UnsafeChangeError if fewer than W other copies
+        are live. Raises TimeoutError after `timeout_s`.
         """
         force, timeout_s = _checked_arguments(force, timeout_s, moved)
         site = site_for(self.name, new, old=old)
@@ -341,9 +342,9 @@ class NodeChanges:
     def rebalance(
         self, *, force: bool = False, timeout_s: float = 600.0, moved: Moved = nobody
     ) -> None:
-        """Continue interrupted changes of nodes, until every node has its share.
+        """Finish interrupted node changes, and wait until every node has its share of the data.
 
-        Also ends processes of removed nodes that are left. Raises the errors of `drain_node`.
+        Also stops leftover processes of removed nodes. Raises the same errors as `drain_node`.
         """
         force, timeout_s = _checked_arguments(force, timeout_s, moved)
         settle(self.name, timeout_s, moved, force)
@@ -361,21 +362,19 @@ class NodeChanges:
         timeout_s: float = 600.0,
         encrypt: str | None = None,
     ) -> Upgrade:
-        """Restart the members that run another version than this program, one after the other.
+        """Upgrade the members to this program's release, one at a time, while the cluster serves.
 
-        They start with what is installed on their machines, so install this version there first.
-        With `everybody`, members that already run it are restarted, too. Clients go on.
+        Install the release on every machine first. Members that already run it are skipped, unless
+        `everybody` is set. `encrypt` takes the same values as in `start`, and switches all members
+        to that encryption mode, also for later starts.
 
-        `encrypt`, as for `start`, makes all connections use TLS from then on, or none with "off":
-        members with another encryption are restarted, too, and later starts keep the value.
+        `timeout_s` limits each wait for a member to come back and for the cluster to be healthy.
+        Returns the plan: the members' previous state, and which ones needed a restart. With
+        `dry_run`, nothing is restarted. After an interruption or an error, call it again.
 
-        `timeout_s` limits the wait for each member, and the wait until the cluster can spare the
-        next one. Returns what was found before, and which members had to be restarted; `dry_run`
-        does no more. After an interruption or an error, call it again.
-
-        Raises BadRequestError if this version is not installed on every machine, SettingsError if a
-        machine cannot use that encryption, UnavailableError if the cluster cannot spare a member
-        before the first one has stopped, and TimeoutError.
+        Raises BadRequestError if the release is missing on a machine, SettingsError if a machine
+        cannot use the encryption, UnavailableError if the cluster is not healthy enough to begin,
+        and TimeoutError.
         """
         timeout_s = seconds_of("timeout_s", timeout_s)
         everybody, dry_run = bool_of("everybody", everybody), bool_of("dry_run", dry_run)

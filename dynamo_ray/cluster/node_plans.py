@@ -1,7 +1,7 @@
-"""Plans for a change of nodes: what the change would move, or why it is impossible.
+"""Planning of node changes: which slots a change would move, or why it is impossible.
 
 This module contacts no member and changes nothing, so a dry run shows exactly what the command
-would do or refuse. Nodes are identified by name; `states` are the states that they report.
+would do. A planner is a function that takes the ring and each node's status, and returns a Plan.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _COMING_BACK = ("starting", "recovering")
 
 
 def new_member(name: str, zone: str = "", weight: float = 1.0, machine: str = "") -> Member:
-    """Raises BadRequestError for values that no node can have."""
+    """Create a ring member with a random id. Raises BadRequestError for an invalid argument."""
     check_name(name)
     weight = _weight(weight)
     try:
@@ -35,7 +35,7 @@ def new_member(name: str, zone: str = "", weight: float = 1.0, machine: str = ""
 
 
 def zone_among(ring: Ring, given: str) -> str:
-    """Spell the zone as its present nodes do. Raises WrongTypeError, BadRequestError."""
+    """Validate a zone name, and return it spelled as the ring's existing nodes spell it."""
     if not isinstance(given, str):
         raise WrongTypeError(f"a zone is a name, not {shown(given)}")
     known = [member.zone for member in ring.members]
@@ -49,31 +49,31 @@ def zone_among(ring: Ring, given: str) -> str:
 
 
 def adding(member: Member) -> Planner:
-    """Return a planner, which raises BadRequestError if the name is taken."""
-    return lambda ring, states: _sound(lambda: plan(ring, add=[member]))
+    """Return a function that plans the addition of `member` to the ring."""
+    return lambda ring, states: _validated(lambda: plan(ring, add=[member]))
 
 
 def weighing(name: str, weight: float) -> Planner:
-    """Return a planner for another weight of a node; with 0 it hands over all that it has.
+    """Return a function that plans changing a node's weight. Weight 0 drains the node.
 
-    The planner raises BadRequestError, and UnavailableError if the node does not answer, because
-    the node itself must hand over its copies.
+    The function raises BadRequestError for an invalid change, and UnavailableError if the node does
+    not answer, because only the node itself can hand over its slots.
     """
     weight = _weight(weight)
 
     def planner(ring: Ring, states: States) -> Plan:
         known = member_of(ring, name)
         state = states.get(name, "down")
-        if not _answers(state):
+        if not _is_responsive(state):
             raise UnavailableError(
                 1,
                 0,
-                f"node {name!r} is {state} and cannot hand over what it has; replace it if it does"
+                f"node {name!r} is {state} and cannot hand over its data; replace it if it does"
                 " not come back",
             )
 
         members = ring.members
-        return _sound(
+        return _validated(
             lambda: plan(
                 ring, changed=[replace(m, weight=weight) if m is known else m for m in members]
             )
@@ -83,28 +83,28 @@ def weighing(name: str, weight: float) -> Planner:
 
 
 def balancing() -> Planner:
-    """Return a planner for shares by weight; it also finishes interrupted changes."""
+    """Return a function that plans the moves that give each node its share by weight."""
     return lambda ring, states: rebalanced(ring)
 
 
 def replacing(old: str, new: Member, forced: bool = False) -> Planner:
-    """Give the new node the old one's weight. The planner raises BadRequestError."""
+    """Return a function that plans replacing the node `old` with `new`, at the same weight."""
 
     def planner(ring: Ring, states: States) -> Plan:
         known = member_of(ring, old)
         state = states.get(old, "down")
-        if not forced and (_answers(state) or state in _COMING_BACK):
+        if not forced and (_is_responsive(state) or state in _COMING_BACK):
             raise BadRequestError(
-                f"node {old!r} is {state}; drain or remove it, which loses nothing, or force it"
+                f"node {old!r} is {state}; drain or remove it to lose no data, or force the change"
             )
         member = replace(new, weight=known.weight)
-        return _sound(lambda: plan(ring, replaced={old: member}))
+        return _validated(lambda: plan(ring, replaced={old: member}))
 
     return planner
 
 
 def check_safety(change: Plan, states: States, least: int, forced: bool) -> None:
-    """Raise UnsafeChangeError if a partition that moves has fewer than `least` living copies."""
+    """Raise UnsafeChangeError if a partition to be moved has fewer than `least` live copies."""
     weak = change.weak(living(change.before, states), least)
     if weak and not forced:
         raise UnsafeChangeError(weak, least)
@@ -115,7 +115,7 @@ def living(ring: Ring, states: States) -> list[bytes]:
 
 
 def member_of(ring: Ring, name: str) -> Member:
-    """Raises BadRequestError."""
+    """Return the ring member with this name. Raises BadRequestError if there is none."""
     for member in ring.members:
         if member.name == name:
             return member
@@ -124,10 +124,10 @@ def member_of(ring: Ring, name: str) -> Member:
 
 
 def name_for(node: str | None, placement: Placement, left: Collection[str]) -> str:
-    """Return a new node's name; by default n1, n2, ..., one after the highest that was ever used.
+    """Validate the name of a new node, or, if `node` is None, choose the next of n1, n2, ...
 
-    `left` are the names of existing directories, also those of removed nodes. Raises
-    BadRequestError for one of these, and for an invalid name.
+    `left` lists the existing node directories. Raises BadRequestError if the name is invalid or
+    belongs to a leftover directory.
     """
     present = {member.name for member in placement.ring.members}
     if node is None:
@@ -147,12 +147,11 @@ def _weight(given: Any) -> float:
     return float(plain_number("weight", given))
 
 
-def _answers(state: str) -> bool:
+def _is_responsive(state: str) -> bool:
     return state == "up" or state.startswith("suspected")
 
 
-def _sound(planned: Callable[[], Plan]) -> Plan:
-    """Raises BadRequestError for a PlanError, or an invalid weight."""
+def _validated(planned: Callable[[], Plan]) -> Plan:
     try:
         return planned()
     except ValueError as error:

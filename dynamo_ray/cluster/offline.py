@@ -1,10 +1,8 @@
-"""Tools for data directories on which no node runs: inspect, verify, repair.
+"""Offline tools that inspect, verify and repair the data directories of stopped nodes.
 
-    places ─► inspect · verify      nothing is changed, and not even a lock file is created
-           └► plan ─► repair        the plan is the repair itself, on a disk that only records
-
-None of them needs Ray. A directory is locked while it is read, so that no node starts meanwhile. If
-a node runs on it, it can only be inspected, because its files change during the reading.
+Only `repair` changes files. `plan` runs the same repair on a disk wrapper that merely records the
+changes. None of the tools needs Ray. Each locks the directory so that no node starts meanwhile. If
+a node is already running there, only `inspect` works.
 """
 
 from __future__ import annotations
@@ -54,7 +52,7 @@ from dynamo_ray.storage.voted import has_voted
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """One node's directory, and its entry in the charter beside it, if there is one."""
+    """The path of a node's directory, with the cluster's charter and the node's entry if known."""
 
     folder: Path
     charter: Charter | None = None
@@ -62,7 +60,6 @@ class Place:
 
     @property
     def is_there(self) -> bool:
-        """False if the charter names the node, but its directory is missing."""
         return self.folder.is_dir()
 
     def names(self) -> dict[bytes, str]:
@@ -72,20 +69,20 @@ class Place:
 
 @dataclass(frozen=True, slots=True)
 class DirectoryCheck:
-    """`refused`: why a start would fail; `doubted`: partitions that it cannot prove complete."""
+    """The result of verifying a node's data directory."""
 
     place: Place
     damages: list[Damage]
     notes: list[str] = field(default_factory=list)
-    doubted: int = 0
+    doubted: int = 0  # the number of doubted partitions
     torn_bytes: int = 0
     records: int = 0
     strangers: list[str] = field(default_factory=list)
-    refused: str = ""
+    refused: str = ""  # why a node would refuse to start here
 
     @property
     def is_clean(self) -> bool:
-        """Traces of a crash are not damage."""
+        """Whether no damage was found. A torn write left by a crash does not count as damage."""
         return not self.damages
 
     @property
@@ -95,7 +92,7 @@ class DirectoryCheck:
 
 @dataclass(frozen=True, slots=True)
 class Picture:
-    """The content of a directory; `used_by` describes the process that runs on it, if any."""
+    """A summary of a node's data directory, as returned by `inspect`."""
 
     place: Place
     examined: Examination
@@ -104,17 +101,17 @@ class Picture:
     quarantined: list[tuple[str, int]]
     snapshot_bytes: int
     snapshot_age_ms: int | None
-    used_by: str
+    used_by: str  # describes the process that has locked the directory, if any
     exact: Recovery
 
     @property
     def damages(self) -> list[Damage]:
-        """Damage that no crash causes."""
+        """The damage found among ordinary and exact keys, not counting torn writes from a crash."""
         return self.examined.damages + self.exact.damages
 
     @property
     def exact_keys(self) -> int:
-        """Includes deleted keys."""
+        """The number of exact keys stored, including deleted ones."""
         return sum(len(of) - (registers.KEY in of) for of in self.exact.maps)
 
     @property
@@ -123,12 +120,12 @@ class Picture:
 
 
 def places(folder: Path) -> list[Place]:
-    """Return the nodes' directories in `folder`, or `folder` itself if it is one.
+    """Return the node directories in `folder`, or just `folder` if it is a node directory itself.
 
     Raises BadRequestError if there are none, DataDirectoryError for an unreadable CLUSTER.json.
     """
     if not folder.is_dir():
-        raise BadRequestError(f"{folder} is not a directory; give a node's, or a cluster's")
+        raise BadRequestError(f"{folder} is not a directory; give a node or cluster directory")
     if _holds_node(folder):
         charter = _charter_in(folder.absolute().parent)
         return [_place(folder, charter)]
@@ -137,13 +134,13 @@ def places(folder: Path) -> list[Place]:
     names |= {one.name for one in folder.iterdir() if one.is_dir() and _holds_node(one)}
     if not names:
         raise BadRequestError(
-            f"{folder} holds no storage node's directory; give a node's, or a cluster's"
+            f"{folder} holds no storage node's directory; give a node or cluster directory"
         )
     return [_place(folder / name, charter) for name in sorted(names)]
 
 
 def inspect(place: Place) -> Picture:
-    """Raises DataDirectoryError if it cannot be opened."""
+    """Summarise a node's data directory. Raises DataDirectoryError if it cannot be opened."""
     used_by = ""
     with _opened(place) as disk:
         try:
@@ -172,7 +169,7 @@ def inspect(place: Place) -> Picture:
 
 
 def verify(place: Place) -> DirectoryCheck:
-    """Read every byte of the directory. Raises DataDirectoryError if a node runs on it."""
+    """Read a node's whole directory and report any damage. Raises DataDirectoryError if in use."""
     if not place.is_there:
         return DirectoryCheck(place, [missing(str(place.folder))])
     try:
@@ -199,7 +196,7 @@ def verify(place: Place) -> DirectoryCheck:
 
 
 def plan(place: Place) -> list[Act]:
-    """Return what a repair would change. Raises DataDirectoryError if it would be refused."""
+    """Return the file changes that a repair would make. Raises DataDirectoryError if it cannot."""
     if not place.is_there:
         raise DataDirectoryError(f"{place.folder} is missing; replace the node")
     with _opened(place) as disk:
@@ -213,7 +210,7 @@ def plan(place: Place) -> list[Act]:
             if (folder := registers.folder_in(disk)) is None:
                 return [*acts, Act("make", EXACT)]
             rehearsal, below = Rehearsal(folder), f"{EXACT}/"
-            _mend_registers(rehearsal, disk, opening, bytes(8))
+            _repair_registers(rehearsal, disk, opening, bytes(8))
             acts += (
                 act._replace(path=below + act.path, to=act.to and below + act.to)
                 for act in rehearsal.acts
@@ -222,27 +219,27 @@ def plan(place: Place) -> list[Act]:
 
 
 def repair(place: Place) -> DirectoryCheck:
-    """Repair the directory, then verify it. Raises DataDirectoryError, or DynamoError midway."""
+    """Repair a node's directory, then verify it and return the result. Raises DynamoError."""
     with _opened(place) as disk:
         disk.lock(LOCK)
         opening = _opening(disk, place)
         is_damaged = _is_damaged(examine(disk, opening).found)
         if _is_damaged(_examine_registers(disk, place)):
-            _mend_registers(RealDisk(place.folder / EXACT), disk, opening, os.urandom(8))
+            _repair_registers(RealDisk(place.folder / EXACT), disk, opening, os.urandom(8))
         if is_damaged:
             disk.close()  # a store locks its directory itself
             mend(disk, opening, os.urandom(8))
     return verify(place)
 
 
-def _mend_registers(folder: Disk, home: Disk, opening: Opening, incarnation_id: bytes) -> None:
+def _repair_registers(folder: Disk, home: Disk, opening: Opening, incarnation_id: bytes) -> None:
     with registers.saying_what_to_do(folder):
         exact = registers.opening_from(home, opening)
         mend(folder, exact, incarnation_id, registers.judge_of(opening.partitions))
 
 
 def _owned(place: Place, identity: identities.Identity) -> frozenset[int]:
-    """Return the partitions that the node owns by its last view; without a charter, all of them."""
+    """Return the partitions that the node owns in its saved view, or all if there is no charter."""
     charter = _charter_in(place.folder.absolute().parent)
     if charter is None:
         return frozenset(range(identity.partitions))
@@ -254,7 +251,7 @@ def _is_damaged(found: Recovery) -> bool:
 
 
 def _examine_registers(home: RealDisk, place: Place) -> Recovery:
-    """Examine the exact keys as a start does; paths are relative to the node's directory."""
+    """Check a node's store of exact keys the way recovery does, without changing it."""
     folder = registers.folder_in(home)
     if folder is None or not folder.names(""):
         return Recovery([], damages=[registers.LOST] if has_voted(home) else [])
@@ -273,7 +270,7 @@ def _examine_registers(home: RealDisk, place: Place) -> Recovery:
 
 @contextmanager
 def _opened(place: Place) -> Iterator[RealDisk]:
-    """Convert errors of the storage to those of the library."""
+    """Open a node's directory, converting storage errors to the library's public errors."""
     try:
         disk = RealDisk(place.folder, create=False)
         try:
@@ -287,7 +284,7 @@ def _opened(place: Place) -> Iterator[RealDisk]:
 
 
 def _opening(disk: RealDisk, place: Place) -> Opening:
-    """Return the Opening of the directory's node, or of the node that the charter names for it."""
+    """Return the parameters for opening a node's store, taking ids from the charter if known."""
     identity = identities.load(disk)
     if identity is None:
         raise DirectoryRefusedError(

@@ -1,7 +1,7 @@
-"""Detection of this user's running clusters, and the choice of one if none is named.
+"""Detection of this user's running clusters, and the choice of one when no name is given.
 
-A profile stays when a program ends without `stop`. So the cluster itself is checked: whether a
-process has locked the directory of a node, and whether anything listens at its members' addresses.
+A cluster's profile, the file saved by `start`, remains if a program exits without `stop`. So this
+module also checks whether a node directory is locked and whether any member's address is listening.
 """
 
 from __future__ import annotations
@@ -44,14 +44,12 @@ CLUSTER_VARIABLE = "DYNAMO_RAY_CLUSTER"
 
 
 def only_cluster() -> str:
-    """Return the cluster to use for a call without a name.
+    """Return the name of the default cluster: DYNAMO_RAY_CLUSTER, or else the only running one.
 
-    It is the one in DYNAMO_RAY_CLUSTER, or else the only one that runs: in the Ray that this
-    process is connected to, or by the profiles. Raises ClusterNotFoundError if none runs, and
-    BadRequestError if several do.
+    Raises ClusterNotFoundError if no cluster is running, and BadRequestError if several are.
     """
-    if given := os.environ.get(CLUSTER_VARIABLE):
-        return given
+    if name := os.environ.get(CLUSTER_VARIABLE):
+        return name
     known = _in_this_ray() or running_clusters()
     if not known:
         raise ClusterNotFoundError(nothing_runs())
@@ -61,19 +59,19 @@ def only_cluster() -> str:
 
 
 def running_clusters() -> list[str]:
-    """Do not check a single cluster: a client that connects notices if it does not run."""
+    """Return the names of this user's running clusters. A sole known cluster is not checked."""
     known = list_profiles()
     return known if len(known) < 2 else [name for name in known if profile_of_running(name)]
 
 
 def unfinished_clusters() -> list[str]:
-    """Return the clusters with running nodes whose start was never completed."""
+    """Return the names of clusters whose startup was interrupted and left nodes running."""
     names = {*known_clusters()} - {*list_profiles()} - {*under_way()}
     return sorted(name for name in names if is_held(data_dir_of(name)))
 
 
 def profile_of_running(name: str) -> Profile | None:
-    """Include clusters of which only the nodes of an interrupted start, or the Ray, run."""
+    """Return a cluster's saved profile if its members or its own Ray cluster still run, or None."""
     profile = load_profile(name)
     if profile is None and name not in under_way():
         left = load_stopped(name)
@@ -82,19 +80,22 @@ def profile_of_running(name: str) -> Profile | None:
 
 
 def has_ray(profile: Profile) -> bool:
-    """True if the Ray that was started for this cluster, and ends with it, runs."""
+    """Return whether a Ray cluster was launched for this cluster and is still running."""
     return bool(profile.ray.get("started_here")) and is_alive(profile.ray)
 
 
 def beside(name: str, instance: dict[str, Any]) -> list[Profile]:
-    """Return this user's other clusters that run in the Ray that was started for `name`."""
+    """Return this user's running clusters, other than `name`, in the Ray cluster `instance`."""
     profiles = [load_profile(one) for one in list_profiles() if one != name]
     in_ray = [one for one in profiles if one and one.ray.get("address") == instance.get("address")]
     return [one for one in in_ray if not is_over(one)]
 
 
 def hand_on(name: str, instance: dict[str, Any]) -> bool:
-    """Make another cluster responsible for the Ray of `name`; False if no other runs in it."""
+    """Make another cluster in the Ray cluster `instance` responsible for shutting it down.
+
+    Returns False if `name` is the only cluster that runs there.
+    """
     others = beside(name, instance)
     if others:
         save_profile(replace(others[0], ray={**instance, "started_here": True}))
@@ -102,7 +103,7 @@ def hand_on(name: str, instance: dict[str, Any]) -> bool:
 
 
 def end_left(name: str) -> None:
-    """End the Ray that was started for a stopped cluster, unless other clusters run in it."""
+    """Shut down the Ray cluster launched for a stopped cluster, unless other clusters use it."""
     with suppress(BadRequestError):
         left = load_stopped(name)
         if left is None or load_profile(name) is not None or not left.ray.get("started_here"):
@@ -113,18 +114,15 @@ def end_left(name: str) -> None:
 
 
 def neighbours(name: str) -> list[str]:
-    """Return the other clusters in the Ray of this process, including those started by others."""
+    """Return the names of all clusters except `name` in the Ray cluster this process is using."""
     return [one for one in _in_this_ray() if one != name]
 
 
 def is_over(profile: Profile) -> bool:
-    """True if nothing of the cluster runs any more, though nobody stopped it.
-
-    This is only known for a cluster on this machine: elsewhere, its members may have been restarted
-    at other ports.
-    """
+    """Return whether all members of a cluster have exited. Always False for a remote cluster."""
     if profile.data_dir and is_held(profile.data_dir):
         return False
+    # Members on other machines may have restarted on other ports, so a closed port proves nothing.
     is_here = all(map(_is_of_this_machine, [*profile.addresses, profile.ray_address]))
     return is_here and not is_anybody_at(profile.addresses)
 
@@ -175,8 +173,8 @@ def _accepts(address: str) -> bool:
 
 
 def is_alive(instance: dict[str, Any]) -> bool:
-    """True if its raylet runs, without which no member does; a pid may be another process's now."""
-    mark = str(instance.get("temp_dir", "")).encode()
+    """Return whether a locally launched Ray cluster is running, judging by its raylet process."""
+    mark = str(instance.get("temp_dir", "")).encode()  # guards against reused pids
     for command in map(command_of, instance.get("pids", ()) if mark else ()):
         program, *_ = command.split(b"\0" if b"\0" in command else None) or [b""]
         if mark in command and program.endswith(b"/raylet"):
@@ -185,20 +183,20 @@ def is_alive(instance: dict[str, Any]) -> bool:
 
 
 def clear_abandoned() -> None:
-    """Remove the directories of Rays whose programs were killed before they could do so."""
+    """Remove the temporary directories of local Ray clusters whose owning process was killed."""
     for instance in started_rays():
-        if not instance.get("started_here"):  # the next `start` or `stop` of its cluster ends it
+        if not instance.get("started_here"):  # otherwise the next `start` or `stop` cleans up
             _remove_abandoned(instance["temp_dir"])
 
 
 def _remove_abandoned(temp_dir: str) -> None:
-    """Remove a Ray's directory if no process listens at its raylet's socket any more."""
-    door = Path(temp_dir) / RAYLET
-    if not door.is_socket():
+    """Remove a Ray cluster's temporary directory if its raylet socket refuses connections."""
+    socket_path = Path(temp_dir) / RAYLET
+    if not socket_path.is_socket():
         return
     with socket.socket(socket.AF_UNIX) as one:
         try:
-            one.connect(str(door))
+            one.connect(str(socket_path))
         except ConnectionRefusedError:
             with suppress(OSError):
                 shutil.rmtree(temp_dir)
@@ -207,7 +205,7 @@ def _remove_abandoned(temp_dir: str) -> None:
 
 
 def is_other_version(error: Exception) -> bool:
-    """True for the error of a Ray cluster with another version of Ray or Python."""
+    """Return whether `error` means that the Ray cluster runs a different Ray or Python version."""
     from dynamo_ray.actors.attaching import RayMismatchError
 
     return isinstance(error, RayMismatchError)

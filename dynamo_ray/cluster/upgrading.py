@@ -1,11 +1,8 @@
-"""Rolling upgrade of a running cluster to another version, or encryption, member by member.
+"""Rolling upgrade of a running cluster to another release or encryption mode.
 
-    all healthy ─► one member restarts with the installed code ─► all healthy ─► the next one
-
-No progress is saved: a member that already runs the installed version, with the wanted encryption,
-is skipped. So if a command is interrupted, or stops because a member does not come back, it is
-simply given again. Meanwhile members with different encryption still reach each other
-(wire/encryption.py).
+Members restart one at a time, each only while the cluster is healthy. No progress is saved: members
+that are already up to date are skipped, so an interrupted upgrade can simply be run again. Members
+with different encryption modes can reach each other meanwhile (wire/encryption.py).
 """
 
 from __future__ import annotations
@@ -40,28 +37,26 @@ if TYPE_CHECKING:
     from dynamo_ray.actors.rolling_restart import Observed
 
 POLL_S = 0.3
-# For problems that pass by themselves, after a lost member or an interrupted upgrade.
+# How long to wait for transient problems to clear before the first restart.
 SETTLING_S = 20.0
-# Clients refresh their list of coordinators every five seconds: they must know the one that is back
-# before the next one stops.
+# The pause between coordinator restarts. Clients refresh their list of coordinators every 5 s.
 NOTICED_S = 8.0
-# For a member that neither answers nor makes progress in reading its data.
+# How long a restarted member may go without answering or making progress in its recovery.
 BACK_S = 180.0
 CANNOT_USE_TLS = (
     "programs with a release of dynamo_ray before 0.4 cannot use TLS, and will be refused{};"
-    " install a later one for them first"
+    " upgrade these programs first"
 )
 _log = logging.getLogger("dynamo_ray.upgrade")
 
 
 @dataclass(frozen=True, slots=True)
 class Upgrade:
-    """The findings of a plan, and the names of the members to restart, in order.
+    """The plan for a rolling upgrade: the members' current state, and which ones to restart.
 
-    `hindrances` are reasons why no member may be stopped at that moment, `risks` what will fail
-    meanwhile; both are sentences, and mostly there are none. `encrypt` is the new encryption of all
-    members, as in wire/encryption.py, or None to leave it as it is. `ends` names the substitute for
-    a coordinator, if it still runs and must end.
+    `turns` names the members to restart, in order. `hindrances` explains why no member can be
+    stopped now, and `risks` what may fail during the upgrade. `encrypt` is the new encryption mode,
+    or None for no change. `ends` names a leftover temporary coordinator that must be stopped.
     """
 
     version: str
@@ -74,11 +69,10 @@ class Upgrade:
 
 
 def plan(cluster: str, everybody: bool = False, encrypt: str | None = None) -> Upgrade:
-    """Plan an upgrade to the version of this program; with `everybody`, all members are restarted.
+    """Plan an upgrade to this program's release. With `everybody`, include up-to-date members.
 
-    `encrypt` is as for `start`; None or "" leaves it as it is. Raises BadRequestError if the
-    version is not installed on every member's machine, SettingsError if members could not use that
-    encryption.
+    `encrypt` is the new encryption mode; None or "" means no change. Raises BadRequestError if the
+    release is missing on a machine, and SettingsError if members could not use the encryption.
     """
     from dynamo_ray.actors import rolling_restart
 
@@ -100,7 +94,7 @@ def plan(cluster: str, everybody: bool = False, encrypt: str | None = None) -> U
         connected = f": some are connected now, from {', '.join(hosts)}" if hosts else ""
         expected.append(CANNOT_USE_TLS.format(connected))
         if encrypt == SECRET:
-            expected.append("so will be programs with Python before 3.13, which `secret` needs")
+            expected.append("`secret` needs Python 3.13, so programs on older ones will be refused")
     return Upgrade(
         VERSION,
         members,
@@ -121,29 +115,29 @@ def _check_installed(members: tuple[Found, ...]) -> None:
     problems: dict[str, str] = {}
     for one in members:
         if one.machine and one.installed != VERSION:
-            problem = f"{one.installed} is there" if one.installed else one.problem
+            problem = f"found {one.installed}" if one.installed else one.problem
             problems.setdefault(one.machine, problem)
     if problems:
         raise BadRequestError(
             f"dynamo-ray {VERSION} is not installed on every machine ({_by_machine(problems)});"
-            " install it there, where the members' Ray finds it, and give the command again"
+            " install it in the Python environment that Ray uses, and run the command again"
         )
 
 
 def _check_encrypted(observed: Observed, encrypt: str) -> None:
-    """Refuse an encryption that a member or a machine cannot use, before the first member stops."""
+    """Raise an error if any member or machine cannot use the encryption mode `encrypt`."""
     from dynamo_ray.actors import rolling_restart
 
     if old := without_tls(observed.members):
         raise BadRequestError(
-            f"{', '.join(old)} cannot use TLS yet; let all members run {VERSION} first, by"
-            " `dynamo-ray upgrade` without --encrypt, and then give this command again"
+            f"{', '.join(old)} cannot use TLS yet; first upgrade all members to {VERSION} with"
+            " `dynamo-ray upgrade` without --encrypt, then run this command again"
         )
     problems = rolling_restart.encryption_problems(observed, encrypt)
     if len(problems) == 1 == len({one.machine for one in observed.members if one.machine}):
         raise SettingsError(*problems.values())
     if problems:
-        raise SettingsError(f"not every machine can do that ({_by_machine(problems)})")
+        raise SettingsError(f"not every machine can use this encryption ({_by_machine(problems)})")
 
 
 def _by_machine(problems: dict[str, str]) -> str:
@@ -153,11 +147,10 @@ def _by_machine(problems: dict[str, str]) -> str:
 def carry_out(
     cluster: str, timeout_s: float, everybody: bool = False, encrypt: str | None = None
 ) -> None:
-    """Restart each member that runs another version, or everybody, whenever the cluster is healthy.
+    """Restart, one at a time, each member whose release or encryption mode is out of date.
 
-    Members with another encryption than `encrypt` (see wire/encryption.py) are restarted, too; None
-    leaves each as it is. Raises UnavailableError while something prevents it, such as another
-    upgrade, and TimeoutError if a member does not come back, or the cluster is not healthy in time.
+    With `everybody`, restart all members. Raises UnavailableError if the upgrade cannot begin, and
+    TimeoutError if a member does not come back or the cluster does not become healthy in time.
     """
     from dynamo_ray.actors import rolling_restart
 
@@ -166,7 +159,7 @@ def carry_out(
 
 
 class _Rollout:
-    """The restarts of one command, one after the other."""
+    """One run of a rolling upgrade, which restarts members one at a time."""
 
     def __init__(self, cluster: str, timeout_s: float, encrypt: str | None) -> None:
         self._cluster = cluster
@@ -175,8 +168,7 @@ class _Rollout:
         self._target = VERSION
         if encrypt is not None:
             self._target += ", with TLS" if encrypt else ", without TLS"
-        self._forced: set[str] = set()
-        """Members to restart whatever version they run."""
+        self._forced: set[str] = set()  # members to restart even if they are up to date
         self._done = 0
 
     def run(self, everybody: bool) -> None:
@@ -189,7 +181,7 @@ class _Rollout:
             _save_encryption(observed, self._encrypt)
         while waiting:
             before, member = observed.described, observed.member(waiting[0])
-            away_s = self._restart(observed, member)
+            down_s = self._restart(observed, member)
             progress = f"{self._done} of {self._done + len(waiting) - 1}"
             if member.role != NODE_ROLE and len(waiting) > 1:
                 time.sleep(NOTICED_S)
@@ -199,25 +191,25 @@ class _Rollout:
             if failed == 0:
                 result = ", and no request failed"
             _log.info(
-                "%s runs %s, %s; it was away for %.1f s%s",
+                "%s runs %s, %s; it was down for %.1f s%s",
                 member.name,
                 self._target,
                 progress,
-                away_s,
+                down_s,
                 result,
             )
         if observed.substitute:
             time.sleep(NOTICED_S)
             rolling_restart.stop_substitute(observed)
-            _log.info("%s, which stood in for a coordinator, has ended", SUBSTITUTE)
+            _log.info("the temporary coordinator %s has stopped", SUBSTITUTE)
             observed = rolling_restart.observe(self._cluster)
         charter = observed.place.charter
         save_addresses(charter.name, charter.cluster_id, observed.place.addresses)
 
     def _next(self) -> tuple[Observed, tuple[str, ...]]:
-        """Return the members that wait for a restart, once the cluster can spare the first of them.
+        """Wait until a member can safely stop; return (cluster state, names still to restart).
 
-        Raises UnavailableError before the first restart, TimeoutError after it.
+        On a timeout, raises UnavailableError before the first restart and TimeoutError after it.
         """
         from dynamo_ray.actors import rolling_restart
 
@@ -238,25 +230,27 @@ class _Rollout:
                 if not self._done:
                     why = f"no member may be stopped now: {why}"
                     raise UnavailableError(len(observed.members), 0, why)
-                raise TimeoutError(f"after {limit_s:g} s the cluster is not whole again: {why}")
+                raise TimeoutError(f"the cluster is still unhealthy after {limit_s:g} s: {why}")
             if reasons[0] != last_reason:
                 last_reason = reasons[0]
                 _log.debug("%s", last_reason)
             time.sleep(POLL_S)
 
     def _restart(self, observed: Observed, member: Found) -> float:
-        """Return for how many seconds the member was away. Raises TimeoutError."""
+        """Restart a member, wait until it is back, and return its downtime in seconds."""
         from dynamo_ray.actors import rolling_restart
 
         encrypt = member.encrypt if self._encrypt is None else self._encrypt
         if [one for one in observed.members if one.role != NODE_ROLE] == [member]:
-            _log.info("%s serves while %s starts again", SUBSTITUTE, member.name)
+            _log.info(
+                "the temporary coordinator %s serves while %s restarts", SUBSTITUTE, member.name
+            )
             if observed.substitute != "up":
                 rolling_restart.start_substitute(observed, encrypt)
             time.sleep(NOTICED_S)
-        _log.info("%s stops, and starts again with %s", member.name, self._target)
+        _log.info("%s is restarting with %s", member.name, self._target)
         began = time.monotonic()
-        # Ctrl-C takes effect only afterwards, so that the member has a process.
+        # Defer Ctrl-C, which could otherwise leave the member stopped.
         uninterrupted(rolling_restart.restart, observed, member, encrypt)
         self._wait_for(member, encrypt, observed.described[member.name].get("pid"))
         self._done += 1
@@ -264,7 +258,7 @@ class _Rollout:
         return time.monotonic() - began
 
     def _wait_for(self, member: Found, encrypt: str, old_pid: int | None) -> None:
-        """Wait until a new process has the wanted version and encryption. Raises TimeoutError."""
+        """Wait until a member is back with the new release and encryption. Raises TimeoutError."""
         from dynamo_ray.actors import rolling_restart
 
         began = progress_at = time.monotonic()
@@ -284,7 +278,7 @@ class _Rollout:
 
 
 def _save_encryption(observed: Observed, encrypt: str) -> None:
-    """Save the encryption for the next start, in the directory where the cluster was started."""
+    """Save the encryption mode in CLUSTER.json, on whichever machine has it, for later starts."""
     from dynamo_ray.actors import placement, rolling_restart
 
     folder, cluster_id = rolling_restart.folder_of(observed), observed.place.charter.cluster_id
@@ -292,7 +286,7 @@ def _save_encryption(observed: Observed, encrypt: str) -> None:
     if keep_encryption(*arguments) or any(placement.do_on_each(keep_encryption, *arguments)):
         return
     _log.warning(
-        "%s is on no machine of this Ray; give --encrypt %s when you start the cluster again",
+        "%s was not found on any Ray node; give --encrypt %s when you start the cluster again",
         folder / CHARTER_FILE,
         encrypt or OFF,
     )
@@ -305,7 +299,7 @@ def upgrade(
     everybody: bool = False,
     encrypt: str | None = None,
 ) -> Upgrade:
-    """Raises the errors of `plan` and `carry_out`."""
+    """Plan a rolling upgrade, carry it out unless `dry_run` is set, and return the plan."""
     upgrade_plan = plan(cluster, everybody, encrypt)
     if (upgrade_plan.turns or upgrade_plan.ends) and not dry_run:
         carry_out(cluster, timeout_s, everybody, upgrade_plan.encrypt)
