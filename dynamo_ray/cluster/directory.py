@@ -201,8 +201,8 @@ class StartArguments:
         """Raise SettingsError if the running cluster has a different memory limit or encryption."""
         if self.encrypted(encrypt) != encrypt:
             raise SettingsError(
-                f"cluster {name!r} runs with encrypt={encrypt or OFF}, not {self.encrypt}; restart"
-                " it with the new value, or change it without downtime: `dynamo-ray upgrade"
+                f"cluster {name!r} runs with encrypt={encrypt or OFF}, not {self.encrypt}; stop it"
+                " and start it with the new value, or switch without downtime: `dynamo-ray upgrade"
                 f" --encrypt {self.encrypt}`"
             )
         if self.node_memory not in ("", node_memory):
