@@ -6,11 +6,10 @@
     client.get("cart:14075").value
 
 It follows Amazon's Dynamo (SOSP 2007): every key is on N nodes, there is no leader, writes are
-accepted while W nodes can be reached, and conflicting values are kept as siblings, never silently
-dropped.
+accepted as long as W nodes are reachable, and conflicting values are kept as siblings.
 
-Names are imported when they are first used, so that a program that only reads and writes loads
-neither Ray nor Arrow.
+Public names are imported lazily, so a program that only reads and writes loads neither Ray nor
+Arrow.
 """
 
 from __future__ import annotations

@@ -1,11 +1,11 @@
-"""Codecs, which turn objects into bytes and back. The store itself sees only bytes.
+"""Codecs, which convert objects to bytes and back. The store itself holds only bytes.
 
-A codec can read whatever it writes. What it cannot represent it refuses, with a WrongTypeError or a
-BadRequestError, instead of writing something else. It decodes only bytes: a missing value or
-another type is a WrongTypeError, and invalid bytes are a ValueError.
+A codec can decode everything that it encodes. Encoding an unsupported value raises WrongTypeError
+or BadRequestError. Decoding raises WrongTypeError if the input is not bytes, and ValueError if the
+bytes are invalid.
 
-`cloudpickle` runs code when it loads, so it is used only if the program names it, both to encode
-and to decode, and it can raise any error. No codec is ever chosen by looking at the bytes.
+The `cloudpickle` codec executes code while decoding and can raise any error. For that reason, a
+program must always select its codec by name; the codec is never inferred from the stored bytes.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from dynamo_ray.errors import BadRequestError, DynamoError, WrongTypeError
 
 
 class Codec(NamedTuple):
-    """A pair of functions; `decode(encode(x))` equals x if the codec can represent x.
+    """A named pair of functions that encode objects as bytes and decode them again.
 
-    With json and msgpack a tuple comes back as a list, and with json the keys of a dict as text.
+    The json and msgpack codecs decode tuples as lists, and json decodes all dict keys as strings.
     """
 
     name: str
@@ -32,12 +32,12 @@ class Codec(NamedTuple):
 
 def _bytes_encode(value: Any) -> bytes:
     if not _is_bytes(value):
-        raise WrongTypeError(f"it encodes bytes, not {type(value).__name__}")
+        raise WrongTypeError(f"the value must be bytes, not {type(value).__name__}")
     return bytes(value)
 
 
 def _is_bytes(value: Any) -> bool:
-    """True if `bytes(value)` copies the value; bytes(5) is five zeros, and bytes([5]) one byte."""
+    # Numbers and lists are excluded: bytes(5) and bytes([5]) succeed, but do not copy the value.
     return not isinstance(value, Number) and (hasattr(value, "__bytes__") or _has_buffer(value))
 
 
@@ -51,7 +51,7 @@ def _has_buffer(value: Any) -> bool:
 
 def _utf8_encode(value: str) -> bytes:
     if not isinstance(value, str):
-        raise WrongTypeError(f"it encodes text, not {type(value).__name__}")
+        raise WrongTypeError(f"the value must be a str, not {type(value).__name__}")
     return value.encode()
 
 
@@ -60,7 +60,7 @@ def _json_encode(value: Any) -> bytes:
     for inner in _dicts(value):
         if set(map(type, inner)) - {str} and len({*map(_json_key, inner)}) < len(inner):
             raise BadRequestError(
-                "two keys of a dict become the same text, because JSON has only text as keys"
+                "two keys of a dict would become the same string in JSON; use only str keys"
             )
     return data
 
@@ -74,9 +74,7 @@ def _msgpack_encode(value: Any) -> bytes:
 
     data = bytes(msgpack.packb(value, use_bin_type=True))
     if any(isinstance(key, tuple) for inner in _dicts(value) for key in inner):
-        raise WrongTypeError(
-            "a dict cannot have a tuple as a key here: it would come back as a list"
-        )
+        raise WrongTypeError("a tuple cannot be a dict key, because it would be decoded as a list")
     return data
 
 
@@ -115,7 +113,7 @@ def _cloudpickle_decode(data: bytes) -> Any:
 
 
 def _dicts(value: Any) -> Iterator[dict[Any, Any]]:
-    """Yield every dict in a value. The value was encoded before, so it does not contain itself."""
+    # No cycle check is needed: the value has already been encoded successfully.
     if isinstance(value, dict):
         yield value
         value = value.values()
@@ -127,8 +125,8 @@ def _dicts(value: Any) -> Iterator[dict[Any, Any]]:
 
 
 @dataclass(frozen=True)
-class _Typed:
-    """Encodes with errors of dynamo_ray. A class, because Python cannot pickle nested functions."""
+class _Encoder:
+    """A picklable wrapper that converts the exceptions of an encode function to DynamoErrors."""
 
     name: str
     encode: Callable[[Any], bytes]
@@ -144,13 +142,13 @@ class _Typed:
             raise BadRequestError(f'codec("{self.name}"): {error}') from error
 
 
-# What the decoders raise for some invalid bytes, besides ValueError.
-_DAMAGED = (OSError, TypeError, NotImplementedError, RecursionError)
+# Exceptions other than ValueError that decoders raise for invalid bytes.
+_DECODE_ERRORS = (OSError, TypeError, NotImplementedError, RecursionError)
 
 
 @dataclass(frozen=True)
-class _Guarded:
-    """A decode function for bytes only; Python's own functions misread some other types."""
+class _Decoder:
+    """A wrapper around a decode function that raises WrongTypeError for input other than bytes."""
 
     name: str
     decode: Callable[[Any], Any]
@@ -159,17 +157,17 @@ class _Guarded:
         if type(data) is bytes or (isinstance(data, str) and self.decode is json.loads):
             return self._decode(data)
         if data is None:
-            raise WrongTypeError(f'codec("{self.name}"): there is no value; the key holds nothing')
+            raise WrongTypeError(f'codec("{self.name}"): cannot decode None; the key has no value')
         if not _is_bytes(data):
             raise WrongTypeError(
-                f'codec("{self.name}"): it decodes bytes, not {type(data).__name__}'
+                f'codec("{self.name}"): the input must be bytes, not {type(data).__name__}'
             )
         return self._decode(bytes(data))
 
     def _decode(self, data: Any) -> Any:
         try:
             return self.decode(data)
-        except _DAMAGED as error:
+        except _DECODE_ERRORS as error:
             if self.decode is _cloudpickle_decode:
                 raise
             raise ValueError(f'codec("{self.name}"): {error}') from error
@@ -177,7 +175,7 @@ class _Guarded:
 
 _CODECS = {
     codec.name: Codec(
-        codec.name, _Typed(codec.name, codec.encode), _Guarded(codec.name, codec.decode)
+        codec.name, _Encoder(codec.name, codec.encode), _Decoder(codec.name, codec.decode)
     )
     for codec in (
         Codec("bytes", _bytes_encode, bytes),
@@ -191,12 +189,12 @@ _CODECS = {
 
 
 def codec(name: str) -> Codec:
-    """Return the codec of that name: bytes, utf8, json, msgpack, arrow or cloudpickle.
+    """Return the codec called `name`: bytes, utf8, json, msgpack, arrow or cloudpickle.
 
-    Raises BadRequestError for another name.
+    Raises BadRequestError if the name is unknown.
     """
     try:
         return _CODECS[name]
     except (KeyError, TypeError):
         known = ", ".join(sorted(_CODECS))
-        raise BadRequestError(f"no codec {name!r}; there are {known}") from None
+        raise BadRequestError(f"no codec is named {name!r}; choose one of {known}") from None

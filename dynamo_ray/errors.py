@@ -1,10 +1,9 @@
-"""The errors of dynamo_ray. Each has its own type, and the numbers that explain it.
+"""The exceptions that dynamo_ray raises.
 
-All are DynamoErrors, and each also has the type that Python programs expect: a time-out is a
-TimeoutError, a cluster that cannot be reached a ConnectionError, a bad argument a ValueError or
-TypeError. `retryable` says whether the same call may succeed later without a change. After
-`maybe_applied=True` the write may have taken effect: another `put` or `delete` is a second write,
-not a retry of the first one.
+All derive from DynamoError, and most also from the matching built-in exception, such as
+TimeoutError, ConnectionError, ValueError or TypeError. `retryable` is True if the same call may
+succeed later. If `maybe_applied` is True, the failed write may have taken effect. Calling `put` or
+`delete` again is then a second, independent write.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
-# The values of exact keys to which `add` can add.
+# Matches the decimal values that `exact.add` can increment.
 NUMBER = re.compile(rb"-?[0-9]{1,19}")
 
 
@@ -36,21 +35,21 @@ def _rebuild(cls: type[DynamoError], args: tuple[Any, ...], state: dict[str, Any
 
 
 class UnavailableError(DynamoError, ConnectionError):
-    """Too few nodes could be reached; nothing was applied."""
+    """Too few nodes were reachable, so the operation was not applied."""
 
     retryable = True
 
     def __init__(self, required: int, alive: int, text: str = "") -> None:
-        reason = text or f"{required} nodes are needed and {alive} can be reached"
+        reason = text or f"{required} nodes are needed but only {alive} can be reached"
         super().__init__(f"{reason}; nothing was applied, try again later")
         self.required = required
         self.alive = alive
 
 
 class ClusterFullError(UnavailableError):
-    """The nodes' memory is full: they take no new data, and nothing was applied.
+    """A write was rejected because the nodes are out of memory.
 
-    Reads, deletes, and values that are no longer than the old ones still work.
+    Reads, deletes, and writes that do not make a value longer still succeed.
     """
 
     retryable = False
@@ -64,67 +63,67 @@ class ClusterFullError(UnavailableError):
 
 
 class RestoreStoppedError(UnavailableError):
-    """Too few owners took some keys of a backup. The keys that were restored before that stay."""
+    """A restore stopped because too few owners accepted some keys. Restored keys are kept."""
 
     def __init__(self, required: int, alive: int, behind: Sequence[str]) -> None:
         super().__init__(required, alive)
         self.args = (
-            f"{alive} owners took some keys of the backup, and {required} are needed"
-            f" ({', '.join(behind)} did not); the keys restored so far stay: restore again later",
+            f"the restore stopped: some keys reached only {alive} of the {required} required owners"
+            f" ({', '.join(behind)} failed); the keys restored so far are kept, so retry later",
         )
 
 
 class UnsafeChangeError(DynamoError):
-    """A change of nodes would move partitions with fewer than W copies up; nothing was changed."""
+    """A membership change was refused: it would move partitions with fewer than W live copies."""
 
     def __init__(self, partitions: Sequence[int], least: int) -> None:
         some = ", ".join(map(str, partitions[:5])) + (", …" if len(partitions) > 5 else "")
         super().__init__(
             f"{len(partitions)} partitions ({some}) have fewer than {least} living copies;"
-            " bring their nodes back first, or force it"
+            " restart their nodes first, or force the change"
         )
         self.partitions = tuple(partitions)
         self.least = least
 
 
 class OperationTimeoutError(DynamoError, TimeoutError):
-    """Too few answers came in time. With `maybe_applied` the write may still take effect."""
+    """An operation timed out. If `maybe_applied` is True, the write may still take effect."""
 
     retryable = True
 
     def __init__(
         self, required: int, received: int, maybe_applied: bool, text: str = "", advice: str = ""
     ) -> None:
-        end = (
+        next_step = (
             advice or "the write may have been applied; read the key, or repeat the call"
             if maybe_applied
             else "nothing was changed; repeat the call"
         )
-        reason = text or f"{received} of {required} answers came in time"
-        super().__init__(f"{reason}; {end}")
+        reason = text or f"timed out with {received} of {required} required replies"
+        super().__init__(f"{reason}; {next_step}")
         self.required = required
         self.received = received
         self.maybe_applied = maybe_applied
 
 
 class ConflictError(DynamoError, ValueError):
-    """The key has several concurrent values, but one is needed. `key` is set if there were many."""
+    """A single value was requested, but the key has several concurrent values (`siblings`)."""
 
     def __init__(self, siblings: Sequence[bytes], key: bytes | None = None) -> None:
         name = "the key" if key is None else f"the key {key[:100]!r}"
         super().__init__(
-            f"{name} has {len(siblings)} concurrent values; use .values, or a resolver"
+            f"{name} has {len(siblings)} concurrent values; read .values or pass a resolver"
         )
         self.siblings = tuple(siblings)
         self.key = key
 
 
 class ConditionFailedError(DynamoError):
-    """The condition of a write to an exact key did not hold; nothing was changed.
+    """A conditional write to an exact key was rejected because its condition was false.
 
-    `version` and `value` are what the key holds: 0 and None for nothing. With another version,
-    `value` is None if it is unknown, because it has been replaced since or because many keys were
-    written.
+    `version` and `value` describe the key's current contents; they are 0 and None if the key does
+    not exist. `value` can also be None for an existing key, if the value has since been replaced or
+    the call wrote many keys.
     """
 
     def __init__(
@@ -136,15 +135,15 @@ class ConditionFailedError(DynamoError):
     ) -> None:
         shown = "" if value is None else f": {value[:30]!r}"
         if version and not expected:
-            told = f"exists already{shown} (version {version}); nothing was changed"
+            problem = f"exists already{shown} (version {version}); nothing was changed"
         else:
             held = (
                 f"holds version {version}, not version {expected}{shown}"
                 if version
                 else "does not exist"
             )
-            told = f"{held}; nothing was changed: read the key again before you retry"
-        super().__init__(f"{_named(key)} {told}")
+            problem = f"{held}; nothing was changed: read the key again before you retry"
+        super().__init__(f"{_named(key)} {problem}")
         self.version = version
         self.value = value
         self.expected = expected
@@ -152,20 +151,19 @@ class ConditionFailedError(DynamoError):
 
 
 class NotANumberError(DynamoError, ValueError):
-    """An exact key holds a value to which `add` cannot add; nothing was changed.
+    """`add` failed because the exact key's value is not a decimal number or would overflow.
 
-    The value is not a decimal number, or the sum would not fit in 64 bits. `version` and `value`
-    are what the key holds.
+    The sum must fit in 64 bits. The key is unchanged; `version` and `value` are its contents.
     """
 
     def __init__(self, version: int, value: bytes | None, key: str | bytes | None = None) -> None:
         if value is not None and NUMBER.fullmatch(value):
-            told = f"holds {value.decode()}, and the sum would not fit in 64 bits"
-            advice = "put a smaller number there"
+            problem = f"holds {value.decode()}, and the sum would not fit in 64 bits"
+            advice = "store a smaller number first"
         else:
-            told = "holds no number" + ("" if value is None else f": {value[:30]!r}")
-            advice = "put a decimal number there, or delete it"
-        super().__init__(f"{_named(key)} {told}; nothing was changed: {advice}")
+            problem = "holds no number" + ("" if value is None else f": {value[:30]!r}")
+            advice = "store a decimal number first, or delete the key"
+        super().__init__(f"{_named(key)} {problem}; nothing was changed: {advice}")
         self.version = version
         self.value = value
         self.key = key
@@ -179,7 +177,7 @@ def _named(key: str | bytes | None) -> str:
 
 
 class InvalidContextError(DynamoError, ValueError):
-    """A context that this cluster did not issue for this key: malformed, altered or foreign."""
+    """The context passed to a write is malformed or was not issued by this cluster for this key."""
 
     def __init__(self, text: str = "") -> None:
         super().__init__(
@@ -188,29 +186,29 @@ class InvalidContextError(DynamoError, ValueError):
 
 
 class KeyTooLargeError(DynamoError, ValueError):
-    """A key that is empty or longer than the cluster allows."""
+    """The key is empty or longer than the cluster allows."""
 
     def __init__(self, limit: int, size: int) -> None:
-        super().__init__(f"the key has {size} bytes; a key has 1 to {limit} bytes")
+        super().__init__(f"the key has {size} bytes, but must have between 1 and {limit} bytes")
         self.limit = limit
         self.size = size
 
 
 class ValueTooLargeError(DynamoError, ValueError):
-    """A value that is longer than the cluster allows."""
+    """The value is longer than the cluster allows."""
 
     def __init__(self, limit: int, size: int) -> None:
         super().__init__(
-            f"the value has {size:,} bytes; the most is {limit:,}: store a pointer to it instead"
+            f"the value has {size:,} bytes but the limit is {limit:,}; store a pointer instead"
         )
         self.limit = limit
         self.size = size
 
 
 class TooManySiblingsError(DynamoError, ValueError):
-    """A write would give the key too many concurrent versions, or too many bytes in all of them.
+    """A write was rejected because the key's siblings would be too many or too large in total.
 
-    `limit` is in bytes, `siblings` in versions (0 if only the bytes are limited).
+    `limit` is the maximum total size in bytes. `siblings` is the maximum count, or 0 for no limit.
     """
 
     def __init__(self, limit: int, siblings: int = 0) -> None:
@@ -224,7 +222,7 @@ class TooManySiblingsError(DynamoError, ValueError):
 
 
 class OverloadedError(DynamoError):
-    """A limit of the cluster or of the client was reached; nothing was applied."""
+    """The cluster or the client is overloaded, so the operation was not applied."""
 
     retryable = True
 
@@ -235,26 +233,26 @@ class OverloadedError(DynamoError):
 
 
 class BadRequestError(DynamoError, ValueError):
-    """A request that no coordinator would accept: R or W above N, too many keys, and the like."""
+    """The request is invalid, for example because R or W exceeds N or it has too many keys."""
 
 
 class WrongTypeError(BadRequestError, TypeError):
-    """An argument of a wrong type. In a call with many keys, the other keys are not affected."""
+    """An argument has the wrong type. In a multi-key call, only the affected key fails."""
 
 
 class AnswerTooLongError(BadRequestError):
-    """An answer that does not fit into a frame. Clients then request fewer keys at a time."""
+    """A reply exceeds the maximum frame size. The client then retries with fewer keys."""
 
     def __init__(self) -> None:
-        super().__init__("the answer does not fit into a frame; request fewer keys at a time")
+        super().__init__("the reply exceeds the maximum frame size; request fewer keys at a time")
 
 
 class ClusterNotFoundError(DynamoError, ConnectionError):
-    """There is no cluster of that name, or no member of a cluster at that address."""
+    """No cluster was found under the given name or at the given address."""
 
 
 class ClusterExistsError(DynamoError, ValueError):
-    """A cluster of that name is running already."""
+    """A cluster with the given name is already running."""
 
 
 class AuthenticationError(DynamoError, ConnectionError):
@@ -262,7 +260,7 @@ class AuthenticationError(DynamoError, ConnectionError):
 
 
 class DataDirectoryError(DynamoError, ValueError):
-    """A data directory that is another cluster's, has a newer format, is in use, or is damaged."""
+    """A data directory is unusable: damaged, in use, in a newer format, or another cluster's."""
 
 
 class BackupError(DynamoError):
@@ -270,13 +268,13 @@ class BackupError(DynamoError):
 
 
 class BackupNotFoundError(BackupError):
-    """There is no backup of that name, or nothing at that place."""
+    """No backup exists with the given name or at the given location."""
 
 
 class BackupRefusedError(BackupError, ValueError):
-    """A backup that must not be used: unfinished, damaged, of a newer format, or not a backup.
+    """A backup was rejected because it is incomplete, damaged, too new, or not a backup at all.
 
-    `damaged` maps the names of its damaged files to what is wrong with them.
+    `damaged` maps the name of each damaged file to a description of the damage.
     """
 
     def __init__(self, text: str, damaged: Mapping[str, str] | None = None) -> None:
@@ -285,14 +283,14 @@ class BackupRefusedError(BackupError, ValueError):
 
 
 class ClosedError(DynamoError, ConnectionError):
-    """The client was closed."""
+    """An operation failed because the client has been closed."""
 
 
 class BatchError(DynamoError):
-    """Some keys of a call with many keys failed; `failures` has the error of each.
+    """A multi-key call failed for some of its keys.
 
-    `results` has the keys that succeeded: contexts by key for puts and deletes, found keys for
-    gets. `text` says how many keys failed if these two hold only a part of them.
+    `failures` maps each failed key to its error, and `results` maps each other key to its result.
+    If these mappings are incomplete, `text` supplies the message with the true number of failures.
     """
 
     def __init__(
@@ -305,7 +303,7 @@ class BatchError(DynamoError):
         self.results = dict(results or {})
         self.retryable = all(error.retryable for error in self.failures.values())
         first = next(iter(self.failures.values()), None)
-        every = len(self.failures) + len(self.results)
+        total = len(self.failures) + len(self.results)
         super().__init__(
-            f"{text or f'{len(self.failures)} of {every} keys failed'}; the first: {first}"
+            f"{text or f'{len(self.failures)} of {total} keys failed'}; first error: {first}"
         )

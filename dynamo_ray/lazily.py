@@ -1,4 +1,4 @@
-"""Imports the public names of a package from its modules when they are first used."""
+"""Lazy imports: a package imports each of its public names on first use."""
 
 from __future__ import annotations
 
@@ -9,7 +9,10 @@ from typing import Any
 
 
 def names_from(package: str, homes: Mapping[str, Iterable[str]]) -> Callable[[str], Any]:
-    """Return the `__getattr__` of a package; `homes` maps its modules to the names they define."""
+    """Return a module-level `__getattr__` for `package` that imports names on first access.
+
+    `homes` maps each submodule to the names that it defines.
+    """
     home_of = {name: home for home, names in homes.items() for name in names}
 
     def get(name: str) -> Any:

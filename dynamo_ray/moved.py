@@ -1,4 +1,4 @@
-"""Lets programs and pickles import modules by the names that they had in earlier releases."""
+"""Aliases for renamed modules, so that programs and pickles can still import the old names."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ MOVED = {
 
 
 class Moved(MetaPathFinder, Loader):
-    """Imports a module in MOVED by its old name: the same module, not a second one."""
+    """An import hook that resolves the old name of a renamed module to the current module."""
 
     def find_spec(
         self, name: str, path: Sequence[str] | None, target: ModuleType | None = None

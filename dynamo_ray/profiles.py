@@ -1,14 +1,13 @@
-"""Records where this user's clusters are, so that programs need no Ray to find them.
+"""Per-user files that record where clusters are, so that programs can find them without Ray.
 
-    ~/.dynamo_ray/clusters/NAME.json   the profile of a running cluster: addresses and token
-    ~/.dynamo_ray/stopped/NAME.json    where the data of a stopped cluster is; also what a start has
-                                       begun, in case it is interrupted
-    ~/.dynamo_ray/found/NAME.json      where Ray found a cluster that was started elsewhere
-    ~/.dynamo_ray/starting/            files that are locked while a cluster is started or stopped
-    ~/.dynamo_ray/data/NAME/           the cluster's data, by default
+    ~/.dynamo_ray/clusters/NAME.json   the profile (addresses and token) of a running cluster
+    ~/.dynamo_ray/stopped/NAME.json    the data location of a stopped or partly started cluster
+    ~/.dynamo_ray/found/NAME.json      the cached profile of a cluster that was discovered via Ray
+    ~/.dynamo_ray/starting/            lock files, held while a cluster is being started or stopped
+    ~/.dynamo_ray/data/NAME/           the default data directory
 
-All files are readable by their owner only, because they contain tokens. The environment variable
-DYNAMO_RAY_HOME moves `~/.dynamo_ray`.
+The files contain tokens, so only their owner can read them. Set the environment variable
+DYNAMO_RAY_HOME to use a directory other than `~/.dynamo_ray`.
 """
 
 from __future__ import annotations
@@ -38,10 +37,10 @@ TRIES, TRY_AGAIN_S = 10, 0.01
 
 @dataclass(frozen=True, slots=True)
 class Profile:
-    """A cluster's addresses and token, and what `start` began for it and `stop` has to end.
+    """The stored details of a cluster: addresses, token, data directory and Ray cluster.
 
-    `mount` is where the disk with its data is mounted, so that a missing disk is noticed.
-    `is_unfinished`: a start has begun, and has neither finished nor been undone.
+    `mount` is the mount point of the data disk, used to detect that the disk is missing.
+    `is_unfinished` is True while a cluster startup has neither completed nor been rolled back.
     """
 
     name: str
@@ -55,7 +54,7 @@ class Profile:
     is_unfinished: bool = False
 
 
-# Clusters that Ray has found. Also in memory, for a process that cannot write into its home.
+# In-memory cache of clusters discovered via Ray, in case the home directory is not writable.
 _found: dict[str, Profile] = {}
 
 
@@ -64,37 +63,37 @@ def home() -> Path:
 
 
 def check_name(name: str) -> str:
-    """Return the name of a cluster or node, if it is a safe file name. Raises BadRequestError."""
+    """Validate and return a cluster or node name. Raises BadRequestError if it is invalid."""
     if not isinstance(name, str) or not NAME_PATTERN.fullmatch(name):
-        shown = " ".join(repr(name).split())  # a table's text, for example, has many lines
+        shown = " ".join(repr(name).split())  # collapse a multi-line repr into one line
         raise BadRequestError(
-            f"{shown} cannot be a name; use letters, digits, '-', '_' and '.', at most 63"
+            f"{shown} cannot be a name; use at most 63 letters, digits, '-', '_' or '.'"
         )
     return name
 
 
 def load_profile(name: str) -> Profile | None:
-    """Return the profile of that name, or None. Raises BadRequestError if it cannot be read."""
+    """Return a running cluster's profile, or None. Raises BadRequestError if it is unreadable."""
     return _load(RUNNING, name)
 
 
 def save_profile(profile: Profile) -> Path:
-    """Write the profile atomically, readable by its owner only."""
+    """Atomically write the profile of a running cluster, and return the file's path."""
     return _save(RUNNING, profile)
 
 
 def save_addresses(name: str, cluster_id: bytes, addresses: list[str]) -> None:
-    """Save new addresses of a cluster's members, if this user has a profile of it."""
+    """Update the member addresses in a cluster's profile, if this user has such a profile."""
     profile = load_profile(name)
     if profile is not None and profile.cluster_id == cluster_id.hex():
         save_profile(replace(profile, addresses=addresses))
 
 
 def remove_profile(name: str, ray_goes_on: bool = False) -> None:
-    """Replace the profile of a stopped cluster by a record of where its data is.
+    """Delete a cluster's profile after it has stopped, keeping a record of its data directory.
 
-    With `ray_goes_on`, the record also says how to end the Ray that was started for the cluster.
-    For an unknown cluster nothing happens.
+    If `ray_goes_on` is True, the record also keeps the details of the still running Ray cluster, so
+    that it can be stopped later. Does nothing for an unknown cluster.
     """
     with suppress(BadRequestError, OSError):
         profile = load_profile(name) or load_stopped(name)
@@ -108,12 +107,12 @@ def list_profiles() -> list[str]:
 
 
 def note_start(profile: Profile) -> None:
-    """Record where a cluster will be, so that `stop` finds it if the start is interrupted."""
+    """Record that a cluster is starting, so that `stop` can clean up if startup is interrupted."""
     _save(STOPPED, replace(profile, is_unfinished=True))
 
 
 def note_undone(name: str) -> None:
-    """Delete the record of an interrupted start of which nothing runs any more."""
+    """Record that a failed cluster startup was rolled back and left no processes running."""
     record = load_stopped(name)
     if record is not None and cluster_in(record.data_dir) == name:
         _save(STOPPED, replace(record, is_unfinished=False))
@@ -122,21 +121,21 @@ def note_undone(name: str) -> None:
 
 
 def load_stopped(name: str) -> Profile | None:
-    """Return the record of a stopped or half-started cluster. Raises like `load_profile`."""
+    """Return the saved profile of a stopped or partly started cluster, or None if there is none."""
     return _load(STOPPED, name)
 
 
 def forget(name: str) -> None:
-    """Delete all profiles and records of a cluster that has no data."""
+    """Delete all profiles and restart records of a cluster whose data no longer exists."""
     _delete(RUNNING, STOPPED, FOUND, name=name)
     shutil.rmtree(home() / "restarts" / name, ignore_errors=True)
 
 
 def access_to(ray_address: str, name: str) -> dict[str, Any]:
-    """Return how to reach a Ray, from the profile of any cluster in it; empty if there is none.
+    """Return the saved connection details of the Ray cluster at `ray_address`, or {} if unknown.
 
-    Only the cluster for which the Ray was started has `started_here`, which lets `stop` end the
-    Ray.
+    The result includes `started_here`, which allows `stop` to shut Ray down, only if Ray was
+    started for the cluster `name`.
     """
     for profile in sorted(_readable(), key=lambda profile: profile.name != name):
         ray = dict(profile.ray)
@@ -149,12 +148,12 @@ def access_to(ray_address: str, name: str) -> dict[str, Any]:
 
 
 def started_rays() -> list[dict[str, Any]]:
-    """Return the Rays that were started for clusters on this machine, running or not."""
+    """Return the details of each Ray cluster that dynamo_ray started here, running or not."""
     return [profile.ray for profile in _readable() if profile.ray.get("temp_dir")]
 
 
 def _readable(*names: str) -> Iterator[Profile]:
-    """Yield the readable profiles of these clusters, or of all, whether they run or are stopped."""
+    """Yield the readable profiles, running or stopped, of the named clusters (default: all)."""
     for kind in (RUNNING, STOPPED):
         for name in names or _names_in(kind):
             with suppress(BadRequestError):
@@ -169,7 +168,7 @@ def remember_found(profile: Profile) -> None:
 
 
 def found_before(name: str, ray_address: str) -> Profile | None:
-    """Return where the Ray at that address last found the cluster; None if that is unknown."""
+    """Return the cached profile of a cluster discovered via Ray at `ray_address`, or None."""
     profile = _found.get(name)
     if profile is None:
         with suppress(BadRequestError):
@@ -177,13 +176,13 @@ def found_before(name: str, ray_address: str) -> Profile | None:
     return profile if profile is not None and profile.ray_address == ray_address else None
 
 
-# ---- clusters that do not run
+# ---- stopped clusters
 
 
 def data_dir_of(name: str) -> Path:
-    """Return the directory where `start` looks for the cluster's data, or creates it.
+    """Return the data directory that `start` uses for the cluster `name`.
 
-    That is `~/.dynamo_ray/data/NAME`, unless it has no data and the data was last seen elsewhere.
+    This is `~/.dynamo_ray/data/NAME`, unless that has no data and a profile points to other data.
     """
     default = home() / "data" / check_name(name)
     if cluster_in(default) is None:
@@ -194,7 +193,7 @@ def data_dir_of(name: str) -> Path:
 
 
 def data_dir_to_start(name: str) -> Path:
-    """Return `data_dir_of`. Raises DataDirectoryError if the data's disk is not mounted."""
+    """Return a cluster's data directory. Raises DataDirectoryError if its disk is not mounted."""
     if not is_kept(name):
         for profile in _on_missing_disks(name):
             raise _not_mounted(profile)
@@ -202,7 +201,7 @@ def data_dir_to_start(name: str) -> Path:
 
 
 def check_mounted(name: str, folder: str | os.PathLike[str]) -> None:
-    """Raise DataDirectoryError for a new cluster at the mount point of its missing data disk."""
+    """Raise DataDirectoryError if `folder` is under the mount point of the missing data disk."""
     place = Path(os.path.realpath(folder))
     if cluster_in(place) is not None:
         return
@@ -212,7 +211,7 @@ def check_mounted(name: str, folder: str | os.PathLike[str]) -> None:
 
 
 def mount_missing(name: str) -> str:
-    """Return the mount point of the missing disk with the cluster's data; empty if none is."""
+    """Return the mount point of the cluster's data disk if that disk is unmounted, else ""."""
     return "" if is_kept(name) else next((one.mount for one in _on_missing_disks(name)), "")
 
 
@@ -223,13 +222,13 @@ def _on_missing_disks(name: str) -> Iterator[Profile]:
 def _not_mounted(profile: Profile) -> DataDirectoryError:
     return DataDirectoryError(
         f"the data of cluster {profile.name!r} is in {profile.data_dir}, and no disk is mounted at"
-        f" {profile.mount}; mount it, or name another data directory for a new cluster"
+        f" {profile.mount}; mount the disk, or create a new cluster in another data directory"
     )
 
 
 def _mount_of(folder: str) -> str:
-    """Return where a folder's disk is mounted; empty for the system's disk, always there."""
-    place = os.path.realpath(folder)  # follow links, because the disk behind them may be missing
+    """Return the mount point of the disk that holds `folder`, or "" for the root file system."""
+    place = os.path.realpath(folder)  # a symlink may point to another disk
     while not os.path.ismount(place):
         place = os.path.dirname(place)
     return "" if place == os.path.dirname(place) else place
@@ -242,37 +241,37 @@ def cluster_in(folder: str | os.PathLike[str]) -> str | None:
 
 
 def known_clusters() -> list[str]:
-    """Return the names of this user's clusters, running or not, whose data or profile is here."""
+    """Return the names of this user's running and stopped clusters on this machine."""
     by_data = [path.parent.name for path in (home() / "data").glob(f"*/{CHARTER_FILE}")]
     kept = {*_names_in(STOPPED), *filter(NAME_PATTERN.fullmatch, by_data)}
     return sorted({*_names_in(RUNNING), *(n for n in kept if is_kept(n) or mount_missing(n))})
 
 
 def is_kept(name: str) -> bool:
-    """True if the cluster's data is here, so that it can be started again."""
+    """Return whether the cluster's data exists on this machine, so that it can be restarted."""
     return cluster_in(data_dir_of(name)) == name
 
 
 def is_held(folder: str | os.PathLike[str]) -> bool:
-    """True if a process has locked a node's directory in this cluster's directory."""
+    """Return whether any process has locked a node directory in the cluster directory `folder`."""
     return any(map(_holder, Path(folder).glob("*/LOCK")))
 
 
 def missing(name: str, otherwise: str = "") -> str:
-    """Return the reason why no running cluster of that name was found, and what to do.
+    """Return an error message that explains why no running cluster called `name` was found.
 
-    `otherwise` is the text if this user has no cluster that could be meant.
+    `otherwise` replaces the default message for a cluster that is entirely unknown.
     """
     holder = _holder(_lock_path(name), name)
     if holder is not None and not (holder.is_stop and holder.process == str(os.getpid())):
-        return f"{holder}; wait for it"
+        return f"{holder}; wait for it to finish"
     if is_kept(name):
-        return f"cluster {name!r} is stopped; `dynamo-ray start {name}` serves its data again"
+        return f"cluster {name!r} is stopped; restart it with `dynamo-ray start {name}`"
     if mount := mount_missing(name):
         return f"cluster {name!r} is stopped, and the disk with its data is not mounted at {mount}"
-    alike = similar(name, known_clusters())
-    if alike:
-        return f"{otherwise or f'no cluster {name!r} is known here'}; {alike}"
+    matches = similar(name, known_clusters())
+    if matches:
+        return f"{otherwise or f'no cluster {name!r} is known here'}; {matches}"
     return otherwise or (
         f"no cluster {name!r} is known here; start it, or connect by address and token"
     )
@@ -282,27 +281,27 @@ def nothing_runs() -> str:
     stopped = known_clusters()
     if not stopped:
         return (
-            "no cluster is known here; `dynamo-ray start` creates one, --address and --token reach"
-            " one elsewhere"
+            "no cluster is known here; create one with `dynamo-ray start`, or connect to a remote"
+            " one with --address and --token"
         )
-    again = f"`dynamo-ray start {stopped[0] if len(stopped) == 1 else 'NAME'}`"
-    return f"no cluster runs here; stopped: {', '.join(stopped)}; {again} serves its data again"
+    command = f"`dynamo-ray start {stopped[0] if len(stopped) == 1 else 'NAME'}`"
+    return f"no cluster runs here; stopped: {', '.join(stopped)}; restart with {command}"
 
 
 def similar(name: str, names: list[str]) -> str:
-    """Return a question that suggests similar names; empty if there are none."""
+    """Return a "did you mean ...?" hint with the `names` that resemble `name`, or "" if none do."""
     by_case = {one.lower(): one for one in names}
-    # One or two letters may differ, which is a larger part of a short name.
-    least = 0.6 if len(name) < 5 else 0.75
-    alike = [by_case[one] for one in get_close_matches(name.lower(), by_case, 2, least)]
-    return f"did you mean {' or '.join(map(repr, alike))}?" if alike else ""
+    # Allow one or two typos, which needs a lower similarity cutoff for short names.
+    cutoff = 0.6 if len(name) < 5 else 0.75
+    matches = [by_case[one] for one in get_close_matches(name.lower(), by_case, 2, cutoff)]
+    return f"did you mean {' or '.join(map(repr, matches))}?" if matches else ""
 
 
-# ---- one start at a time
+# ---- locks for starting and stopping
 
 
 class UnderWay(NamedTuple):
-    """A start or stop of a cluster that is in progress, and the process that does it."""
+    """A cluster startup or shutdown in progress, with the id of the process that performs it."""
 
     process: str
     name: str
@@ -310,15 +309,16 @@ class UnderWay(NamedTuple):
 
     def __str__(self) -> str:
         act = "stopped" if self.is_stop else "started"
-        return f"cluster {self.name!r} is being {act} just now, by process {self.process}"
+        return f"cluster {self.name!r} is being {act} right now by process {self.process}"
 
 
 @contextmanager
 def starting(what: str, name: str, wait: bool = False) -> Iterator[None]:
-    """Hold a lock while a cluster is started; `what` is its name or its directory.
+    """Hold the lock that prevents concurrent startups of a cluster.
 
-    A second start waits, or raises ClusterExistsError at once. The lock ends with its process.
-    Raises DataDirectoryError if the home folder cannot be written.
+    `what` is the cluster name or directory to lock. If another process holds the lock, block if
+    `wait` is True, else raise ClusterExistsError. Raises DataDirectoryError if the lock file cannot
+    be created.
     """
     path = _lock_path(what)
     try:
@@ -326,19 +326,19 @@ def starting(what: str, name: str, wait: bool = False) -> Iterator[None]:
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
     except OSError as error:
         raise DataDirectoryError(
-            f"nothing can be written in {home()} ({error.strerror}), where profiles are kept; set"
-            " DYNAMO_RAY_HOME to a folder of yours"
+            f"cannot write to the profile directory {home()} ({error.strerror}); set"
+            " DYNAMO_RAY_HOME to a writable directory"
         ) from error
     try:
         with os.fdopen(descriptor, "r+") as file:
             try:
                 _lock(file, wait)
             except BlockingIOError as error:
-                raise ClusterExistsError(f"{_read_holder(file, name)}; wait for it") from error
-            except OSError:  # without locks in the file system, a second start is not refused
+                raise ClusterExistsError(f"{_read_holder(file, name)}; try again later") from error
+            except OSError:  # the file system does not support locks; continue without one
                 pass
-            # The file may have been removed while we waited for it. Its lock then excludes nobody,
-            # so lock the next one.
+            # If the lock file was deleted while we waited, its lock protects nothing. In that case,
+            # start over with a new file.
             with _naming_holder(file, name) if _is_at(path, file) else starting(what, name, wait):
                 yield
     finally:
@@ -347,7 +347,7 @@ def starting(what: str, name: str, wait: bool = False) -> Iterator[None]:
 
 @contextmanager
 def stopping(name: str) -> Iterator[None]:
-    """Hold a lock, if possible, while a cluster is stopped, so that other commands see that."""
+    """Hold a cluster's lock during shutdown, if it is free, so other commands can detect it."""
     path = _lock_path(name)
     with ExitStack() as stack:
         with suppress(OSError):
@@ -359,11 +359,9 @@ def stopping(name: str) -> Iterator[None]:
 
 
 def under_way() -> dict[str, UnderWay]:
-    """Return the clusters that are being started or stopped, by name.
-
-    A lock file has no name yet right after it was locked, and none if an earlier version holds it.
-    """
+    """Return the cluster startups and shutdowns that are in progress, by cluster name."""
     found = {}
+    # A lock file contains no name right after it is locked, or if an older release holds it.
     with suppress(OSError):
         for path in (home() / "starting").iterdir():
             if (holder := _holder(path)) and NAME_PATTERN.fullmatch(holder.name):
@@ -373,7 +371,7 @@ def under_way() -> dict[str, UnderWay]:
 
 @contextmanager
 def _naming_holder(file: TextIO, name: str, is_stop: bool = False) -> Iterator[None]:
-    """Write this process and what it does into the lock file, for others to read."""
+    """Write this process's id and the cluster name into the lock file while the block runs."""
     file.truncate(0)
     file.write(f"{os.getpid()} {name}{' stops' if is_stop else ''}")
     file.flush()
@@ -391,7 +389,7 @@ def _is_at(path: Path, file: TextIO) -> bool:
 
 
 def _remove_unlocked() -> None:
-    """Remove the lock files that no process holds, each after locking it."""
+    """Delete the lock files that no process holds."""
     with suppress(OSError):
         for path in (home() / "starting").iterdir():
             with suppress(OSError), path.open() as file:
@@ -401,14 +399,14 @@ def _remove_unlocked() -> None:
 
 
 def _read_holder(file: TextIO, name: str) -> UnderWay:
-    """Read what `_naming_holder` wrote; earlier versions wrote only the process."""
+    # Older releases wrote only the process id.
     file.seek(0)
     process, *rest = file.read().split() or ["?"]
     return UnderWay(process, rest[0] if rest else name, rest[1:] == ["stops"])
 
 
 def _lock(file: TextIO, wait: bool) -> None:
-    """Lock the file. Tries several times, because other processes lock it briefly to read it."""
+    # Retry, because other processes lock the file briefly in order to read it.
     for tries_left in range(TRIES, -1, -1):
         try:
             fcntl.flock(file, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB))
@@ -420,7 +418,7 @@ def _lock(file: TextIO, wait: bool) -> None:
 
 
 def _holder(path: Path, name: str = "?") -> UnderWay | None:
-    """Return what the process that has locked this file is doing; None if it is not locked."""
+    """Return the startup or shutdown that holds the lock file `path`, or None if it is unlocked."""
     with suppress(OSError), path.open() as file:
         try:
             fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
@@ -453,8 +451,8 @@ def _load(kind: str, name: str) -> Profile | None:
     path = _path(kind, name)
     known = {one.name for one in fields(Profile)}
     try:
-        given = json.loads(path.read_text())
-        profile = Profile(**{what: value for what, value in given.items() if what in known})
+        stored = json.loads(path.read_text())
+        profile = Profile(**{what: value for what, value in stored.items() if what in known})
     except FileNotFoundError:
         return None
     except (OSError, ValueError, TypeError, AttributeError) as error:
@@ -475,7 +473,7 @@ def _save(kind: str, profile: Profile) -> Path:
     if kind == RUNNING:
         if profile.mount:
             _save(STOPPED, _without_members(profile, {}))
-        # Clients of the first version refuse unknown fields.
+        # Clients of the first release reject unknown fields.
         del written["mount"], written["is_unfinished"]
     path = _path(kind, profile.name)
     write_private(path, json.dumps(written, indent=1))
@@ -490,9 +488,9 @@ def _delete(*kinds: str, name: str) -> None:
 
 
 def write_private(path: Path, text: str, overwrite: bool = True) -> bool:
-    """Write a file atomically, readable by its owner only; create its directory.
+    """Atomically write a file that only its owner can read, creating its directory if needed.
 
-    Without `overwrite`, an existing file is kept, and the result is False.
+    Returns False, without writing, if the file exists and `overwrite` is False.
     """
     path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
     descriptor, temporary = mkstemp(prefix=f".{path.name}.", dir=path.parent)  # with mode 0600
@@ -505,10 +503,10 @@ def write_private(path: Path, text: str, overwrite: bool = True) -> bool:
             os.replace(temporary, path)
         else:
             try:
-                os.link(temporary, path)  # unlike a rename, it replaces no file
+                os.link(temporary, path)  # unlike a rename, this fails if the file exists
             except FileExistsError:
                 return False
-            except OSError:  # a file system without links
+            except OSError:  # the file system does not support hard links
                 if path.exists():
                     return False
                 os.replace(temporary, path)

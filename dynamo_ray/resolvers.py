@@ -1,7 +1,7 @@
-"""Ready-made resolvers, which turn several concurrent values into one (Dynamo §4.4).
+"""Built-in resolvers, which merge the concurrent values of a key into one (Dynamo §4.4).
 
-A resolver is a pure function from the siblings (values with their wall times) to one value. It gets
-them in canonical order, so that every reader gets the same result.
+A resolver is a pure function that takes the siblings (values with their write times) and returns
+one value. Siblings are always passed in the same order, so every reader gets the same result.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from dynamo_ray.errors import BadRequestError, ConflictError, WrongTypeError
 
 
 class Sibling(NamedTuple):
-    """A concurrent value of a key, and the wall time of its mint in ms since 1970."""
+    """One of a key's concurrent values, with the time it was written (ms since 1970)."""
 
     value: bytes
     wall_ms: int
@@ -24,40 +24,40 @@ Resolver = Callable[[Sequence[Sibling]], bytes]
 
 
 def resolver_of(given: Any) -> Resolver | None:
-    """Return the given resolver, or None. Raises WrongTypeError if it cannot be called."""
+    """Validate and return a `resolver` argument, which must be a callable or None."""
     if given is None:
         return None
     if not callable(given):
         raise WrongTypeError(
-            f"a resolver is a function, such as dynamo_ray.last_write_wins, not {given!r}"
+            f"resolver must be a function, such as dynamo_ray.last_write_wins, not {given!r}"
         )
     return cast(Resolver, given)
 
 
 def resolved_bytes(made: Any) -> bytes:
-    """Return a resolver's result as bytes. Raises WrongTypeError for any other type.
+    """Convert a resolver's result to bytes. Raises WrongTypeError if it is not bytes-like.
 
-    This matters most for None, which `update` would take for a key that holds nothing.
+    None must be rejected, because `update` would treat it as a missing key.
     """
     if isinstance(made, bytes):
         return made
     if isinstance(made, bytearray | memoryview):
         return bytes(made)
     advice = "; is a `return` missing?" if made is None else ""
-    raise WrongTypeError(f"a resolver returns bytes, not {type(made).__name__}{advice}")
+    raise WrongTypeError(f"a resolver must return bytes, not {type(made).__name__}{advice}")
 
 
 def last_write_wins(siblings: Sequence[Sibling]) -> bytes:
-    """Return the value with the latest wall time; of equal times the one with the greatest dot."""
+    """Return the most recently written value. Ties go to the sibling with the greatest dot."""
     latest = max(sibling.wall_ms for sibling in siblings)
     return [sibling.value for sibling in siblings if sibling.wall_ms == latest][-1]
 
 
 def union_of_sets(siblings: Sequence[Sibling]) -> bytes:
-    """Return the union of JSON lists of distinct items, sorted by their JSON text.
+    """Treat each sibling as a JSON list of items, and return their union as a sorted JSON list.
 
-    No added item is lost, but an item that one writer removed while another wrote may come back
-    (Dynamo §4.4). Raises BadRequestError if a value is not a JSON list.
+    Added items are never lost, but a removed item can reappear after a concurrent write (Dynamo
+    §4.4). Raises BadRequestError if a value is not a JSON list.
     """
     items: dict[str, object] = {}
     for sibling in siblings:
@@ -74,7 +74,7 @@ def union_of_sets(siblings: Sequence[Sibling]) -> bytes:
 
 
 def keep_all(siblings: Sequence[Sibling]) -> bytes:
-    """Refuse to choose: raise ConflictError with all values, as if there were no resolver."""
+    """Raise ConflictError if the siblings' values differ; otherwise return their common value."""
     distinct = tuple(dict.fromkeys(sibling.value for sibling in siblings))
     if len(distinct) == 1:
         return distinct[0]

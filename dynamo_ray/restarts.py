@@ -1,11 +1,11 @@
-"""Records how a member's processes on this machine ended, for the next process and `status`.
+"""Restart back-off: tracks a member's recent crashes and delays its next start.
 
-    ~/.dynamo_ray/restarts/CLUSTER/MEMBER.json      exists while a process is new, or has a problem
+Ray restarts a process as soon as it exits. If the cause persists, for example too little memory,
+the resulting crash loop would keep the machine busy. So after several early exits in a row, each
+new process waits longer before it starts.
 
-Ray restarts a process as soon as it has ended. If the cause lasts, for instance if a node's data
-needs more memory than the machine has, this would be an endless loop that keeps the machine busy.
-So after several quick ends in a row, each further process begins later. A killed process cannot
-report anything: its successor finds only what it recorded when it began.
+The crash count and the last known problem are stored in ~/.dynamo_ray/restarts/CLUSTER/MEMBER.json,
+which `status` also reads. The file is written at startup, because a killed process cannot write.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from typing import Any
 
 from dynamo_ray.profiles import home
 
-# A process that has served for this long did not end because of a problem at its start.
+# A process that has served for this long is considered to have started successfully.
 SETTLED_S = 10.0
-# This many quick ends in a row cause no delay: drills and clean-ups of a machine kill, too.
+# This many early exits in a row cause no delay, as they may be deliberate kills (drills, cleanups).
 AT_ONCE = 2
 PAUSE_S, LONGEST_PAUSE_S = 5.0, 300.0
 COUNTERS = Path("/proc/vmstat")
@@ -28,20 +28,23 @@ NO_MEMORY = "the machine ran out of memory, and the system killed processes"
 
 
 class Run:
-    """A member's process. `life` is the same after each restart by Ray; "" outside Ray."""
+    """The crash record of one process of a member, from which its startup delay is computed.
+
+    `life` is an id that stays the same across restarts by Ray. It is empty outside Ray.
+    """
 
     def __init__(self, cluster: str, member: str, life: str) -> None:
         self._path = _path(cluster, member)
         before = _read(self._path)
-        is_again = bool(life) and before.get("life") == life
-        self._killed = _killed_for_memory()
+        is_restart = bool(life) and before.get("life") == life
+        self._killed = _oom_kill_count()
         ended = int(before.get("quick_ends", 0)) + bool(before.get("has_begun", True))
-        self.quick_ends = ended if is_again else 0
-        self.problem = str(before.get("problem", "")) if is_again else ""
-        if is_again and self._killed > before.get("killed", self._killed):
+        self.quick_ends = ended if is_restart else 0
+        self.problem = str(before.get("problem", "")) if is_restart else ""
+        if is_restart and self._killed > before.get("killed", self._killed):
             self.problem = NO_MEMORY
         self._life = life
-        # a process that is killed while it waits did not end by itself
+        # Being killed during the startup delay does not count as a crash.
         self._has_begun = not self.pause_s
         self._write()
 
@@ -51,43 +54,43 @@ class Run:
         return min(LONGEST_PAUSE_S, PAUSE_S * 2**times) if times >= 0 else 0.0
 
     def begin(self) -> None:
-        """Record that the process has waited for long enough."""
+        """Record that the startup delay is over, so that an exit from now on counts as a crash."""
         if not self._has_begun:
             self._has_begun = True
             self._write()
 
     def in_words(self) -> str:
-        why = self.problem or "it was killed, or crashed; its log in Ray's directory may say more"
+        reason = self.problem or "it was killed or it crashed; see its log in Ray's directory"
         return (
-            f"it ended {self.quick_ends} times in a row soon after its start ({why}), and waits for"
-            f" {self.pause_s:.0f} s before it begins again"
+            f"the process exited {self.quick_ends} times in a row soon after its start ({reason});"
+            f" the next start is delayed by {self.pause_s:.0f} s"
         )
 
     def note(self, problem: str) -> None:
-        """Record why the process cannot begin yet; "" if nothing prevents it any more."""
+        """Record the problem that prevents startup. An empty string clears it."""
         if problem != self.problem:
             self.problem = problem
             self._write()
 
     def forget(self) -> None:
-        """Delete the record, so that the next process starts without delay."""
+        """Delete the crash record, so that the next process starts without delay."""
         with suppress(OSError):
             self._path.unlink(missing_ok=True)
 
     def _write(self) -> None:
         if not self._life:
             return
-        known = {"life": self._life, "quick_ends": self.quick_ends, "killed": self._killed}
-        known |= {"has_begun": self._has_begun}
-        aside = self._path.with_suffix(f".{os.getpid()}")
-        with suppress(OSError):  # if the home cannot be written, no process waits
+        record = {"life": self._life, "quick_ends": self.quick_ends, "killed": self._killed}
+        record |= {"has_begun": self._has_begun}
+        temporary = self._path.with_suffix(f".{os.getpid()}")
+        with suppress(OSError):  # without a writable home directory, there is no back-off
             self._path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-            aside.write_text(json.dumps({**known, "problem": self.problem}))
-            aside.replace(self._path)
+            temporary.write_text(json.dumps({**record, "problem": self.problem}))
+            temporary.replace(self._path)
 
 
 def trouble(cluster: str, member: str) -> str:
-    """Return why a member does not serve, if it runs on this machine and the reason is known."""
+    """Return the recorded startup problem of a member on this machine, or "" if there is none."""
     return str(_read(_path(cluster, member)).get("problem", ""))
 
 
@@ -103,7 +106,7 @@ def _read(path: Path) -> dict[str, Any]:
     return {}
 
 
-def _killed_for_memory() -> int:
+def _oom_kill_count() -> int:
     with suppress(OSError, ValueError):
         for line in COUNTERS.read_text().splitlines():
             if line.startswith("oom_kill "):

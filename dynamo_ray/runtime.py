@@ -1,7 +1,7 @@
-"""What a process gets from its machine besides the event loop: clocks, random numbers, threads.
+"""Access to system clocks, random numbers, threads and sockets, replaceable by the simulator.
 
-Servers, connections and the asynchronous client call these functions and neither `time`, `random`
-nor `threading`. So the simulator can run them in virtual time: it replaces the functions here.
+Servers, connections and the asynchronous client use this module instead of `time`, `random` and
+`threading`. The simulator replaces these functions to run that code in virtual time.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ wall_s = time.time
 thread_s = time.thread_time  # processor time of the calling thread
 random_bytes = os.urandom
 process_id = os.getpid
-# For code that waits in threads.
+# Synchronization primitives for threaded code.
 Lock = threading.Lock
 Event = threading.Event
 Answer = Future
@@ -37,7 +37,7 @@ def wall_ms() -> int:
 
 
 def chance() -> Random:
-    """The process's source of random numbers that need not be secret."""
+    """Return the process-wide random number generator. It is not suitable for secrets."""
     return _random
 
 
@@ -52,7 +52,7 @@ def end_process(why: str) -> NoReturn:
 
 
 async def _addresses(host: str, port: int) -> list[Any]:
-    """Resolve a host. Only a name needs a thread, which may take long to start."""
+    # Parse numeric addresses directly: a DNS lookup needs a thread, which can be slow to start.
     try:
         return socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
     except socket.gaierror:
@@ -61,9 +61,9 @@ async def _addresses(host: str, port: int) -> list[Any]:
 
 
 async def connect(host: str, port: int) -> socket.socket:
-    """Return a socket connected to the first of the host's addresses that answers."""
+    """Open a TCP connection to `host`, trying each of its addresses in turn."""
     loop = asyncio.get_running_loop()
-    problem = OSError("the host has no address")
+    problem = OSError("the host name did not resolve to any IP address")
     for *kind, _, address in await _addresses(host, port):
         try:
             one = socket.socket(*kind)

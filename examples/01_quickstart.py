@@ -1,8 +1,8 @@
-"""Start a cluster, write, read, delete: the first five minutes.
+"""Quickstart: start a cluster, then write, read and delete keys.
 
     python examples/01_quickstart.py
 
-If no Ray is running, `start` starts a local one for this program; both end with the block.
+If Ray is not running, `start` launches it locally. Both stop when the `with` block exits.
 """
 
 from __future__ import annotations
@@ -13,7 +13,6 @@ import dynamo_ray
 
 
 def main() -> None:
-    """Run the example."""
     with (
         tempfile.TemporaryDirectory() as folder,
         dynamo_ray.start("quickstart", nodes=3, data_dir=folder) as cluster,
@@ -23,13 +22,12 @@ def main() -> None:
         found = client.get("cart:14075")
         print("read      ", found.value)
 
-        # With the context of a read, a put replaces exactly what was read, and nothing written
-        # since.
+        # A put with the context of a read replaces only the versions that the read returned.
         done = client.put("cart:14075", b'["book", "lamp"]', context=found.context)
         client.put("cart:14075", b'["lamp"]', context=done.context)
         print("replaced  ", client.get("cart:14075").value)
 
-        # Many keys in one call take one round trip, and each key has its own outcome.
+        # A multi-key call takes one round trip, and each key succeeds or fails independently.
         client.put_many({f"feature:{i}": str(i * i).encode() for i in range(1000)})
         squares = client.get_many(f"feature:{i}" for i in range(1000))
         print("many      ", sum(int(found.value or 0) for found in squares.values()))

@@ -1,8 +1,8 @@
-"""The same with asyncio, as in a web server: thousands of concurrent requests share round trips.
+"""Use the asyncio client, as a web server would: concurrent requests are batched automatically.
 
     python examples/02_async.py
 
-A server outside the Ray cluster connects with an address and a token, and needs no Ray: `await
+A server outside the Ray cluster does not need Ray. It connects with an address and a token: `await
 dynamo_ray.connect_async(address="10.0.0.5:7400", token=...)`.
 """
 
@@ -16,7 +16,7 @@ import dynamo_ray
 
 
 async def visit(client: dynamo_ray.AsyncClient, visitor: int) -> None:
-    """Handle a request of a web server: read the session, then write the page that was visited."""
+    """Handle one web request: read the visitor's session, then store the visited page in it."""
     key = f"session:{visitor % 500}"
     found = await client.get(key)
     before = found.values[0] if found.found else b"nothing"
@@ -24,14 +24,14 @@ async def visit(client: dynamo_ray.AsyncClient, visitor: int) -> None:
 
 
 async def serve(addresses: list[str], token: str) -> None:
-    """Serve many visitors at the same time."""
+    """Connect to the cluster and handle 5,000 simulated web requests concurrently."""
     async with await dynamo_ray.connect_async(address=addresses, token=token) as client:
-        begun = time.perf_counter()
+        started = time.perf_counter()
         await asyncio.gather(*(visit(client, visitor) for visitor in range(5000)))
-        took_s = time.perf_counter() - begun
+        took_s = time.perf_counter() - started
         print(f"5,000 visits, a read and a write each, in {took_s:.2f} s")
 
-        # A copy of the client with other options shares its connections.
+        # `with_options` returns a copy of the client that shares its connections.
         quick = client.with_options(r=1, timeout_s=0.5)
         print("one answer is enough:", (await quick.get("session:7")).found)
 
@@ -42,7 +42,6 @@ async def serve(addresses: list[str], token: str) -> None:
 
 
 def main() -> None:
-    """Run the example."""
     with (
         tempfile.TemporaryDirectory() as folder,
         dynamo_ray.start("visits", nodes=3, data_dir=folder) as cluster,

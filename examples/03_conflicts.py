@@ -1,8 +1,8 @@
-"""Two writers change one cart at the same time: both carts survive, and you say how to merge them.
+"""Resolve a conflict: two clients change one cart concurrently, and a resolver merges the results.
 
     python examples/03_conflicts.py
 
-A store that keeps only the last write would silently lose the lamp or the chair here.
+A last-write-wins store would silently lose one of the two changes.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from dynamo_ray import Sibling
 
 
 def most_of_each(siblings: Sequence[Sibling]) -> bytes:
-    """Resolve a conflict by the highest count of each item, in whatever order the siblings come."""
+    """Merge conflicting carts by keeping the highest quantity of each item."""
     merged: dict[str, int] = {}
     for sibling in siblings:
         for item, count in json.loads(sibling.value).items():
@@ -25,7 +25,6 @@ def most_of_each(siblings: Sequence[Sibling]) -> bytes:
 
 
 def main() -> None:
-    """Run the example."""
     with (
         tempfile.TemporaryDirectory() as folder,
         dynamo_ray.start("conflicts", nodes=3, data_dir=folder) as cluster,
@@ -44,19 +43,18 @@ def main() -> None:
         try:
             print(found.value)
         except dynamo_ray.ConflictError as error:
-            print("no guessing :", error)
+            print("conflict    :", error)
 
-        # Read, resolve, change, and write back with the context; `update` repeats this if it must.
+        # `update` reads the key, resolves the conflict, applies the change and writes it back.
         phone.update("cart", add_a_pen, resolver=most_of_each)
-        print("one again   :", laptop.get("cart").value)
+        print("merged      :", laptop.get("cart").value)
 
         # A client can also resolve conflicts in every read.
         with cluster.connect(resolver=dynamo_ray.last_write_wins) as casual:
-            print("last one    :", casual.get("cart").value)
+            print("last write  :", casual.get("cart").value)
 
 
 def add_a_pen(cart: bytes | None) -> bytes:
-    """Add a pen to the cart."""
     return json.dumps({**json.loads(cart or b"{}"), "pen": 1}, sort_keys=True).encode()
 
 

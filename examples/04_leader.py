@@ -1,9 +1,9 @@
-"""Elect a leader: one is paused, another takes over, and the first wakes up too late.
+"""Leader election with a lease and a fencing token, built on an exact key.
 
     python examples/04_leader.py
 
-A lease alone cannot stop a process that was paused and has not noticed it. The version of the lease
-can: it only grows, and whatever the leader writes to refuses a smaller one.
+A paused leader may not notice that its lease has expired. The version of the lease key only grows,
+so it serves as a fencing token: the protected resource rejects writes with an older version.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ LEASE_S = 1.0
 
 
 class Schedule:
-    """Data that only the leader may change. It remembers the latest term that it has seen."""
+    """A shared resource that only the leader may change. It rejects writes from older terms."""
 
     def __init__(self) -> None:
         self.term = 0
@@ -26,16 +26,16 @@ class Schedule:
         self._lock = threading.Lock()
 
     def add(self, entry: str, term: int) -> None:
-        """Add an entry. Raises PermissionError for a leader that another one has replaced."""
+        """Add an entry. Raises PermissionError if a newer leader has already written."""
         with self._lock:
             if term < self.term:
-                raise PermissionError(f"term {term} is over, this is {self.term}")
+                raise PermissionError(f"term {term} has expired; the current term is {self.term}")
             self.term = term
             self.entries.append(entry)
 
 
 class Candidate:
-    """A process that wants to lead."""
+    """A participant in the leader election."""
 
     def __init__(self, name: str, client: dynamo_ray.Client) -> None:
         self.name = name.encode()
@@ -44,26 +44,25 @@ class Candidate:
         self.until = 0.0
 
     def stand(self) -> bool:
-        """Become or stay the leader for `LEASE_S` from now; False if another candidate leads."""
-        asked = time.monotonic()  # before the call, because the owners begin to count later
-        held = self.exact.get("leader")
-        if held.value not in (None, self.name):
+        """Try to acquire or renew the leader lease, and return whether that succeeded."""
+        started = time.monotonic()  # before the call, so the lease expires locally first
+        lease = self.exact.get("leader")
+        if lease.value not in (None, self.name):
             return False
         try:
-            made = self.exact.put("leader", self.name, if_version=held.version, ttl_s=LEASE_S)
+            written = self.exact.put("leader", self.name, if_version=lease.version, ttl_s=LEASE_S)
         except dynamo_ray.ConditionFailedError:
             return False
-        self.term, self.until = made.version, asked + LEASE_S
+        self.term, self.until = written.version, started + LEASE_S
         return True
 
     @property
     def leads(self) -> bool:
-        """True as far as this process knows."""
+        """True if this candidate's lease has not expired, according to its local time."""
         return time.monotonic() < self.until
 
 
 def main() -> None:
-    """Run the example."""
     with (
         tempfile.TemporaryDirectory() as folder,
         dynamo_ray.start("leader", nodes=3, data_dir=folder) as cluster,
@@ -73,7 +72,7 @@ def main() -> None:
         ada, bob = Candidate("ada", client), Candidate("bob", client)
 
         print("ada leads    ", ada.stand(), "- and bob", bob.stand())
-        print("ada's clock  ", "says so, too" if ada.leads else "says that this took too long")
+        print("ada's lease  ", "is still valid" if ada.leads else "has already expired")
         # Now ada is paused for longer than its lease, and does not notice it.
         while not bob.stand():
             time.sleep(LEASE_S / 10)

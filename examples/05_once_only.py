@@ -1,10 +1,9 @@
-"""50,000 rows, each processed once, although tasks are killed in the middle.
+"""Record the result of each batch of rows exactly once, even though Ray tasks are killed.
 
     python examples/05_once_only.py
 
-Ray restarts a killed task, and also one that does not know whether its result was written. So a
-batch may be processed twice. But its result is written under a condition, and also marks the batch
-as done: a single write, which takes effect only once.
+Ray retries failed tasks, so a batch may be processed twice. Each task stores its result with
+`if_absent=True`. That single write also marks the batch as done, and only one attempt can succeed.
 """
 
 from __future__ import annotations
@@ -21,13 +20,13 @@ ROWS, BATCH = 50_000, 1_000
 
 
 def value_of(row: int) -> int:
-    """Compute something that would be expensive in real life."""
+    """Return a row's value. This is a placeholder for an expensive computation."""
     return row % 7
 
 
 @ray.remote(num_cpus=0.5, max_retries=10, retry_exceptions=[dynamo_ray.DynamoError])
 def work(client: dynamo_ray.Client, batch: int) -> None:
-    """Process a batch. Each attempt gets the same rows."""
+    """Sum one batch of rows and store the result, unless an earlier attempt already stored it."""
     result = sum(value_of(row) for row in range(batch * BATCH, (batch + 1) * BATCH))
     if batch == 7:
         die_once(client, f"before:{batch}")
@@ -38,14 +37,13 @@ def work(client: dynamo_ray.Client, batch: int) -> None:
 
 
 def die_once(client: dynamo_ray.Client, where: str) -> None:
-    """End the first attempt that comes here, as a killed process ends."""
+    """Simulate a crash: exit the process the first time that any task reaches the point `where`."""
     with suppress(dynamo_ray.ConditionFailedError):
         client.exact.put(f"died:{where}", b"", if_absent=True)
         os._exit(1)
 
 
 def main() -> None:
-    """Run the example."""
     with (
         tempfile.TemporaryDirectory() as folder,
         dynamo_ray.start("once", nodes=3, data_dir=folder) as cluster,
@@ -56,8 +54,8 @@ def main() -> None:
 
         done = client.exact.get_many(f"sum:{batch}" for batch in batches)
         total = sum(int(found.value or 0) for found in done.values())
-        right = sum(map(value_of, range(ROWS)))
-        print(f"{len(done)} batches of {BATCH:,} rows: {total:,}, and it should be {right:,}")
+        expected = sum(map(value_of, range(ROWS)))
+        print(f"{len(done)} batches of {BATCH:,} rows: {total:,}, and it should be {expected:,}")
 
 
 if __name__ == "__main__":

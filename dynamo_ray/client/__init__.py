@@ -1,4 +1,4 @@
-"""Clients for programs: AsyncClient, Client, and the code that carries their requests."""
+"""The client library: AsyncClient, the synchronous Client, and their request handling."""
 
 from typing import TYPE_CHECKING
 

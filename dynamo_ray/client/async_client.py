@@ -1,7 +1,7 @@
-"""AsyncClient: get, put, delete and update from inside an asyncio loop.
+"""AsyncClient, the asyncio client for reading and writing keys. It does not need Ray.
 
-Needs no Ray. Every operation becomes part of a request for many keys; batching.py combines single
-operations. The synchronous Client in blocking.py has the same methods.
+Concurrent operations are combined into multi-key requests (batching.py). The synchronous Client in
+blocking.py has the same methods.
 """
 
 from __future__ import annotations
@@ -62,28 +62,28 @@ UPDATE_PAUSE_S = 0.1
 
 
 class AsyncClient:
-    """A client of one cluster, for one asyncio event loop. Create it with `connect_async`.
+    """An asyncio client of one cluster, bound to one event loop. Create it with `connect_async`.
 
-    Reads and writes take these options; `with_options` returns a copy with other defaults:
+    Reads and writes take these options; `with_options` returns a copy with different defaults:
 
     - `r`: how many owners must answer a read.
     - `w`: how many nodes must store a write.
-    - `strict`: count only the key's owners, no stand-ins for owners that are away.
+    - `strict`: count only the key's owners toward the quorum, never stand-ins.
     - `timeout_s`: how long to wait for the result.
 
-    An operation on one key raises its error; see dynamo_ray.errors. An operation on many keys
-    raises BatchError, whose `failures` has the error of each failed key.
+    A failed single-key operation raises an exception from dynamo_ray.errors. A multi-key operation
+    raises BatchError, whose `failures` maps each failed key to its error.
     """
 
     def __init__(self, session: Session, resolver: Resolver | None = None) -> None:
         self._shared = SharedSession(session)
         self._in_flight = _InFlight()
         self._resolver = resolver
-        # For calls that specify none.
-        self._of_gets = self._of_puts = BatchOptions(self._shared.traffic.usual_s)
+        # Default options, for calls that specify none.
+        self._get_options = self._put_options = BatchOptions(self._shared.traffic.usual_s)
 
     def share(self) -> AsyncClient:
-        """Switch to the connections of another client in this loop to the same cluster, if any."""
+        """Reuse this event loop's existing connections to the cluster, if any. Return self."""
         self._shared = joined(self._shared)
         return self
 
@@ -99,15 +99,15 @@ class AsyncClient:
         resolver: Resolver | None = None,
         trace: Callable[[Trace], Any] | None = None,
     ) -> AsyncClient:
-        """Return a copy with other default options, which shares this client's connections.
+        """Return a copy of this client with different default options and the same connections.
 
-        `trace` is called with a Trace of each request, before the result is returned. Traced
-        requests take longer, because they end only when every node that was contacted has answered.
+        `trace` is called with the Trace of each request before the result is returned. Traced
+        requests are slower, because they wait for a reply from every node that was contacted.
         """
         other = AsyncClient.__new__(AsyncClient)
         other.__dict__.update(self.__dict__)
-        other._of_gets = _changed(self._of_gets, "r", r, strict, timeout_s)
-        other._of_puts = _changed(self._of_puts, "w", w, strict, timeout_s)
+        other._get_options = _override(self._get_options, "r", r, strict, timeout_s)
+        other._put_options = _override(self._put_options, "w", w, strict, timeout_s)
         other._resolver = self._resolver if resolver is None else resolver_of(resolver)
         other._shared = self._shared if trace is None else traced(self._shared, trace)
         return other
@@ -115,7 +115,7 @@ class AsyncClient:
     @property
     def timeout_s(self) -> float:
         """The default time-out of operations, in seconds."""
-        return self._of_gets.timeout_s
+        return self._get_options.timeout_s
 
     # ---- one key
 
@@ -127,11 +127,11 @@ class AsyncClient:
         strict: bool | None = None,
         timeout_s: float | None = None,
     ) -> Found:
-        """Read the key from `r` owners. `Found.value` is None if the key holds nothing.
+        """Read a key from `r` owners. The result's `value` is None if the key does not exist.
 
         Raises UnavailableError, OperationTimeoutError, OverloadedError, KeyTooLargeError.
         """
-        options = self._options(self._of_gets, "r", r, strict, timeout_s)
+        options = self._options(self._get_options, "r", r, strict, timeout_s)
         row, gets, courier = (
             (key_bytes(key),),
             self._shared.gets,
@@ -153,18 +153,18 @@ class AsyncClient:
         strict: bool | None = None,
         timeout_s: float | None = None,
     ) -> Written:
-        """Write the key, and return when `w` nodes have stored it with the cluster's durability.
+        """Write a key, and return once `w` nodes have stored it at the cluster's durability level.
 
-        `context` decides what the value replaces: without one, everything that the key holds; with
-        `Found.context`, exactly what was read; with CONCURRENT, nothing. `ttl_s`: seconds until the
-        value expires.
+        By default, the value replaces all current values of the key. With the `context` of a read,
+        it replaces only the values that were read. With `context=CONCURRENT`, it is added as a
+        sibling. If `ttl_s` is given, the value expires after that many seconds.
 
-        Raises UnavailableError (nothing was applied), OperationTimeoutError (with `maybe_applied`
-        the write may still take effect), InvalidContextError, ValueTooLargeError, KeyTooLargeError,
-        TooManySiblingsError, OverloadedError.
+        Raises UnavailableError (nothing was applied), OperationTimeoutError (the write may still
+        take effect if `maybe_applied` is True), InvalidContextError, ValueTooLargeError,
+        KeyTooLargeError, TooManySiblingsError, OverloadedError.
         """
         row = put_row(key, value_bytes(value), context, ttl_s)
-        return await self._write(row, self._options(self._of_puts, "w", w, strict, timeout_s))
+        return await self._write(row, self._options(self._put_options, "w", w, strict, timeout_s))
 
     async def delete(
         self,
@@ -177,7 +177,7 @@ class AsyncClient:
     ) -> Written:
         """Delete the key by writing a tombstone. `context` and errors are the same as for `put`."""
         row = put_row(key, None, context, None)
-        return await self._write(row, self._options(self._of_puts, "w", w, strict, timeout_s))
+        return await self._write(row, self._options(self._put_options, "w", w, strict, timeout_s))
 
     async def update(
         self,
@@ -190,13 +190,13 @@ class AsyncClient:
     ) -> Written:
         """Read the key, call `change(value)`, and write the result with the context of the read.
 
-        `change` gets None if the key holds nothing, and returns None to delete the key. `resolver`
-        merges concurrent values. The value keeps its expiry unless `ttl_s` sets another. Updates of
-        one key within this process take turns. If the outcome of the write is unknown, the same put
-        is retried with the same put id; `change` is called only once.
+        `change` is called once. It receives None for a missing key and can return None to delete
+        the key. `resolver` merges concurrent values first. The value keeps its expiry unless
+        `ttl_s` is given. Updates of the same key in one process run one at a time. A write that
+        times out is retried with the same put id.
 
-        Raises ConflictError if there are several values and no resolver, and the errors of `get`
-        and `put`.
+        Raises ConflictError if the key has siblings and there is no resolver. Also raises the
+        errors of `get` and `put`.
         """
         budget = TimeBudget(timeout_s)
         turn, found = await self.begin_update(key, change, ttl_s, budget)
@@ -207,10 +207,13 @@ class AsyncClient:
     async def begin_update(
         self, key: Key, change: Any, ttl_s: float | None, budget: TimeBudget
     ) -> tuple[UpdateTurn, Found]:
-        """Wait for the turn at the key, then read it. The caller must end the returned turn."""
+        """Start an `update`: lock the key against other local updates, then read it.
+
+        Returns (lock, result of the read). The caller must release the lock.
+        """
         check_change(change, "found.context")
         ttl_ms_of(ttl_s)
-        options = self._options(self._of_gets, timeout_s=budget.timeout_s)
+        options = self._options(self._get_options, timeout_s=budget.timeout_s)
         turn = await self._shared.turn(
             self._shared.turns, key_bytes(key), options.timeout_s, budget
         )
@@ -229,11 +232,11 @@ class AsyncClient:
         budget: TimeBudget,
         ttl_s: float | None = None,
     ) -> Written:
-        """Write what `update` made of `found`; None deletes the key."""
+        """Finish `update`: write `changed` with the context of `found`; None deletes the key."""
         value = None if changed is None else value_bytes(changed)
         row = put_row(key, value, found.context, None if value is None else ttl_s)
-        keeps = value is not None and ttl_s is None and found.expiry_ms > 0
-        if keeps:
+        keeps_expiry = value is not None and ttl_s is None and found.expiry_ms > 0
+        if keeps_expiry:
             row = (*row[:-1], keeping(found.expiry_ms))
         unknown: OperationTimeoutError | None = None
         for _ in range(UPDATE_TRIES):
@@ -241,19 +244,19 @@ class AsyncClient:
                 break
             try:
                 with budget.step() as left_s:
-                    options = self._options(self._of_puts, timeout_s=left_s)
+                    options = self._options(self._put_options, timeout_s=left_s)
                     return await self._write(row, options.again() if unknown else options)
             except OperationTimeoutError as error:
                 unknown = error
             except BadRequestError as error:
-                if unknown is not None or not keeps:
+                if unknown is not None or not keeps_expiry:
                     raise unknown or error from None
-                # Members of earlier releases accept only a duration, not a fixed expiry.
-                row, keeps = (*row[:-1], left_ms(found, wall_ms())), False
+                # Older releases accept only a TTL, not an absolute expiry time.
+                row, keeps_expiry = (*row[:-1], left_ms(found, wall_ms())), False
             except (OverloadedError, UnavailableError):
                 if unknown is None:
                     raise
-                # This try applied nothing, but an earlier one may have (rule known-outcomes).
+                # This attempt was not applied, but an earlier one may be (rule known-outcomes).
                 with budget.step():
                     await asyncio.sleep(UPDATE_PAUSE_S)
         assert unknown is not None
@@ -270,11 +273,11 @@ class AsyncClient:
         timeout_s: float | None = None,
     ) -> dict[Key, Found]:
         """Read many keys and return a Found for each. Raises BatchError if some keys fail."""
-        good, wrong = valid_items(distinct_keys(keys))
-        options = self._options(self._of_gets, "r", r, strict, timeout_s)
+        valid, invalid = valid_items(distinct_keys(keys))
+        options = self._options(self._get_options, "r", r, strict, timeout_s)
         with self._in_flight:
-            results = await self._shared.gets.many((keys_bytes(list(good)),), options)
-        return outcomes_of(good, results, lambda some: Found.all_of(some, self._resolver), wrong)
+            results = await self._shared.gets.many((keys_bytes(list(valid)),), options)
+        return outcomes_of(valid, results, lambda some: Found.all_of(some, self._resolver), invalid)
 
     async def put_many(
         self,
@@ -287,9 +290,9 @@ class AsyncClient:
         timeout_s: float | None = None,
     ) -> dict[Key, Written]:
         """Write many keys and return a Written for each. Raises BatchError if some keys fail."""
-        good, wrong = valid_puts(items)
-        options = self._options(self._of_puts, "w", w, strict, timeout_s)
-        return await self._write_many(good, wrong, contexts, ttl_s, options)
+        valid, invalid = valid_puts(items)
+        options = self._options(self._put_options, "w", w, strict, timeout_s)
+        return await self._write_many(valid, invalid, contexts, ttl_s, options)
 
     async def delete_many(
         self,
@@ -301,11 +304,11 @@ class AsyncClient:
         timeout_s: float | None = None,
     ) -> dict[Key, Written]:
         """Delete many keys and return a Written for each. Raises BatchError if some keys fail."""
-        good, wrong = valid_items(distinct_keys(keys))
-        options = self._options(self._of_puts, "w", w, strict, timeout_s)
-        return await self._write_many(good, wrong, contexts, None, options)
+        valid, invalid = valid_items(distinct_keys(keys))
+        options = self._options(self._put_options, "w", w, strict, timeout_s)
+        return await self._write_many(valid, invalid, contexts, None, options)
 
-    # ---- keys with a common prefix
+    # ---- prefix queries
 
     def keys(
         self,
@@ -319,18 +322,18 @@ class AsyncClient:
     ) -> AsyncRange[bytes]:
         """Iterate over the keys that begin with `prefix`, in byte order: `for key in …`.
 
-        With an AsyncClient, use `async for`. Keys are fetched in pages, so there may be any number
-        of them; the cost depends on the keys found, not on the keys stored.
+        With an AsyncClient, use `async for`. Keys are fetched in pages. The cost depends on the
+        number of matching keys, not on the total number of keys.
 
-        - `after`: begin after this key.
-        - `limit`: end after this many keys.
+        - `after`: start after this key.
+        - `limit`: stop after this many keys.
         - `r`: how many owners of each partition must list their keys.
-        - `partial`: continue if fewer owners answer. `degraded` of the iterator is then True.
+        - `partial`: continue even if fewer owners answer, and set the iterator's `degraded` flag.
         - `timeout_s`: the time-out of each page.
 
-        A key that holds a value all the time is found exactly once. A key that is written or
-        deleted meanwhile may be missing. Raises UnavailableError if too few owners answer, unless
-        `partial`.
+        A key that exists throughout the iteration is yielded exactly once. A key that is written or
+        deleted meanwhile may be skipped. Raises UnavailableError if too few owners answer and
+        `partial` is False.
         """
         return self._range(Position(prefix, after, limit, partial, r, timeout_s), False)
 
@@ -355,28 +358,27 @@ class AsyncClient:
         r: int | None = None,
         timeout_s: float | None = None,
     ) -> AsyncRange[Any]:
-        """Iterate over keys and their values: `for key, found in client.scan(…)`.
+        """Iterate over the keys that begin with `prefix`, yielding (key, Found) pairs.
 
-        Takes the same arguments as `keys`. Each `found` is what `get_many` returns; with
-        `values=False`, only the keys are returned. Also raises BatchError if values could not be
-        read.
+        With `values=False`, yield only the keys. The other arguments are the same as for `keys`.
+        Raises BatchError if some values cannot be read.
         """
         return self._range(Position(prefix, after, limit, partial, r, timeout_s), values)
 
     def _range(self, position: Position, values: bool) -> AsyncRange[Any]:
-        self._options(self._of_gets)
+        self._options(self._get_options)
         return AsyncRange(position, self.more_rows if values else self.more_keys)
 
     async def more_keys(self, position: Position) -> list[bytes]:
-        """Return the next page of `keys`, or an empty list at the end."""
-        options = self._options(self._of_gets, "r", position.r, None, position.timeout_s)
+        """Fetch the next page of keys of a prefix query. Return [] when there are no more."""
+        options = self._options(self._get_options, "r", position.r, None, position.timeout_s)
         with self._in_flight:
             return await position.keys(
                 self.session, options.request.quorum, options.timeout_s, False
             )
 
     async def more_rows(self, position: Position) -> list[tuple[bytes, Found]]:
-        """Return the next page of `scan`, or an empty list at the end."""
+        """Fetch the next (key, Found) pairs of a scan. Return [] when there are no more."""
 
         async def get(keys: list[bytes]) -> Mapping[Any, Found]:
             return await self.get_many(keys, r=position.r, timeout_s=position.timeout_s)
@@ -387,14 +389,14 @@ class AsyncClient:
 
     @property
     def exact(self) -> AsyncExactKeys:
-        """The cluster's exact keys: linearizable keys in a namespace of their own."""
+        """The API for exact keys, which are linearizable and have a separate namespace."""
         return AsyncExactKeys(self._prepare_exact)
 
     def _prepare_exact(
         self, timeout_s: float | None
     ) -> tuple[SharedSession, _InFlight, BatchOptions]:
-        """Return what exact operations need. Of this client's options only the time-out applies."""
-        options = self._options(self._of_gets, timeout_s=timeout_s)
+        # Of this client's options, only the time-out applies to exact keys.
+        options = self._options(self._get_options, timeout_s=timeout_s)
         return self._shared, self._in_flight, BatchOptions(options.timeout_s)
 
     # ---- the cluster
@@ -402,16 +404,16 @@ class AsyncClient:
     async def staleness(self, for_s: float = 5.0) -> Staleness:
         """Measure for `for_s` seconds how likely reads are to miss a write, for each R and W.
 
-        Writes, reads and deletes 32 keys of its own, named `dynamo-ray:staleness:…`. Raises the
-        errors of `put` and `get` if no probe reaches all owners of its key.
+        The measurement writes, reads and deletes 32 probe keys named `dynamo-ray:staleness:…`. If
+        no probe reaches all owners of its key, the error of a failed `put` or `get` is raised.
         """
         from dynamo_ray.client.staleness import measured
 
         return await measured(self, timeout_of(for_s))
 
     async def ask(self, kind: int, fields: Sequence[Any]) -> list[Any]:
-        """Send a coordinator a small request that is not about data (status, where)."""
-        timeout_s = self._options(self._of_gets).timeout_s
+        """Send an administrative request, such as status, to a coordinator; return the reply."""
+        timeout_s = self._options(self._get_options).timeout_s
         answer = await self.session.request(kind, fields, timeout_s)
         return [json.loads(one) if isinstance(one, str) else one for one in answer]
 
@@ -448,31 +450,30 @@ class AsyncClient:
         strict: bool | None = None,
         timeout_s: float | None = None,
     ) -> BatchOptions:
-        """Return the options of an operation. Raises ClosedError, BadRequestError."""
+        """Return the default options `usual`, overridden by the other arguments where given."""
         self._check_loop()
         if self._in_flight.closed:
             raise ClosedError("the client is closed; connect again")
         if quorum is None and strict is None and timeout_s is None:
             return usual
-        return _changed(usual, name, quorum, strict, timeout_s)
+        return _override(usual, name, quorum, strict, timeout_s)
 
     def _check_loop(self) -> None:
-        """Raise BadRequestError outside of the event loop in which the client was opened."""
         try:
             is_ours = asyncio.get_running_loop() is self._shared.loop
         except RuntimeError:
             is_ours = False
         if not is_ours:
             raise BadRequestError(
-                "this client belongs to another event loop; make one in this loop, with"
-                " connect_async, or use connect, whose client works everywhere"
+                "this client belongs to another event loop; call connect_async in the current loop,"
+                " or call connect for a synchronous client that works in any loop or thread"
             )
 
     async def _write(self, row: Row, options: BatchOptions) -> Written:
         courier = self._shared.single_requests.courier
         future = None if courier is None else courier.ask(row, options)
-        # Members of earlier releases reject a whole request if one put keeps its expiry, so such
-        # puts are batched apart from others.
+        # Batch puts that keep their expiry separately, because older releases reject any request
+        # that contains such a put.
         client = self._in_flight if row[-1] <= TTL_MAX_MS else None
         with self._in_flight:
             return Written(await (future or self._shared.puts.add(row, options, client)))
@@ -493,7 +494,7 @@ class AsyncClient:
         return outcomes_of(good, results, written_of, wrong)
 
 
-def _changed(
+def _override(
     usual: BatchOptions,
     name: str,
     quorum: int | None,

@@ -1,18 +1,15 @@
-"""The event loop that all synchronous clients of a process share, in a thread of its own.
+"""The background thread and event loop that all synchronous clients of a process share.
 
-    a thread ─ Call ─► loop: a task ─► the thread's queue ─► result, or error
+A calling thread submits a coroutine to the loop and blocks until it finishes. The loop starts with
+the first client and stops with the last. A forked child starts its own loop. It must not touch or
+even free the parent's loop, because the two processes share its selector.
 
-The loop starts with the first client and ends with the last. A forked process starts its own. It
-must not touch the parent's loop, not even to free it, because both share one selector.
+This module uses no locks, because a signal handler that calls a client could deadlock on a lock
+held by the thread it interrupted. Other threads change shared state only through atomic set, dict
+and queue operations.
 
-This module has no locks: a signal handler that uses a client can interrupt the main thread
-anywhere, and would wait for ever for a lock that this thread holds. Threads change shared state
-only by single operations on sets, dicts and queues, which are atomic. All else is changed in the
-loop's thread.
-
-The loop's thread ends before the interpreter does. A call of a daemon thread after that never
-returns, as daemon threads stop at that point anyway. Calls from a `__del__` method or an exit
-handler run in a loop of their own.
+The background thread stops before the interpreter exits. After that, calls from daemon threads
+block forever, and calls from `__del__` methods or exit handlers run in a temporary event loop.
 """
 
 from __future__ import annotations
@@ -31,14 +28,14 @@ import uvloop
 from dynamo_ray.errors import ClosedError
 
 END_S = 5.0
-CLOSING_S = 0.01  # for connections to finish closing
+CLOSING_S = 0.01  # time for connections to finish closing
 THREAD = "dynamo_ray-client"
 SHARED = "shared"
 CLOSED = "the client is closed; connect again"
 CUT_SHORT = "the client was closed during the call; the operation may have been applied"
 OWN_THREAD = (
-    "a client cannot be used in the background thread of all clients, which runs trace functions;"
-    " let another thread do it"
+    "a synchronous client cannot be called from dynamo_ray's background thread, for example in a"
+    " trace callback; make the call from another thread"
 )
 
 _INHERITED: list[Any] = []
@@ -48,22 +45,22 @@ class User(Protocol):
     is_closed: bool
 
     def hang_up(self) -> None:
-        """Close all connections now, because the loop is ending."""
+        """Close this client's connections immediately, because the event loop is shutting down."""
 
 
 class Call:
-    """A coroutine that runs in the loop while a thread waits for its end."""
+    """A coroutine that runs in the background event loop while another thread waits for it."""
 
     __slots__ = ("_ended", "_work", "task", "user")
 
     def __init__(self, work: Coroutine[Any, Any, Any], user: User | None) -> None:
         self.user = user
-        self.task: asyncio.Task[Any] | None = None  # once it has begun
+        self.task: asyncio.Task[Any] | None = None  # None until the coroutine is started
         self._work = work
         self._ended: SimpleQueue[bool] = SimpleQueue()
 
     def begin(self, calls: set[Call]) -> None:
-        """Start the task, unless the client was closed. Runs in the loop."""
+        """Start the coroutine as a task, unless its client is closed. Runs in the event loop."""
         if self.user is not None and self.user.is_closed:
             calls.discard(self)
             self.refuse()
@@ -77,15 +74,15 @@ class Call:
         self.task.add_done_callback(end)
 
     def refuse(self) -> None:
-        """Wake the waiting thread because the client is closed or the loop has ended."""
+        """Abort the call and wake its waiting thread, because the client or the loop is closed."""
         if self.task is None:
             self._work.close()
         self._ended.put(False)
 
     def cancel(self) -> None:
-        """Cancel the task, because its caller has stopped waiting. Runs in the loop."""
+        """Cancel the task, because its caller has stopped waiting. Runs in the event loop."""
         if self.task is not None:
-            self.task.add_done_callback(_forget)
+            self.task.add_done_callback(_discard_error)
             self.task.cancel()
 
     def wait(self, timeout_s: float | None = None) -> bool:
@@ -104,8 +101,8 @@ class Call:
         return self.task.result()
 
 
-def _forget(task: asyncio.Task[Any]) -> None:
-    """Retrieve the task's error, which asyncio would log otherwise."""
+def _discard_error(task: asyncio.Task[Any]) -> None:
+    # Retrieve the exception so that asyncio does not log it.
     if not task.cancelled():
         task.exception()
 
@@ -124,24 +121,24 @@ class Background:
 
     @property
     def is_here(self) -> bool:
-        """True if the caller is this loop's own thread, which cannot wait for itself."""
+        """True if the current thread is the one that runs this event loop."""
         return threading.current_thread() is self.thread
 
     def run(self, work: Coroutine[Any, Any, Any], user: User) -> Any:
-        """Run a coroutine in the loop. A signal handler that interrupts the wait cancels it.
+        """Run a coroutine in the background event loop, and block until it returns a result.
 
-        Raises ClosedError if `user` is closed before or during the call.
+        An interrupt such as Ctrl-C cancels it. Raises ClosedError if the client `user` is closed.
         """
         call = self.begin(work, user)
         try:
             call.wait()
-        except BaseException:  # raised by a signal handler, as at Ctrl-C
+        except BaseException:  # raised by a signal handler, for example KeyboardInterrupt
             self.soon(call.cancel)
             raise
         return call.result()
 
     def begin(self, work: Coroutine[Any, Any, Any], user: User | None = None) -> Call:
-        """Start a coroutine in the loop; refuse it if the loop has ended or `user` is closed."""
+        """Submit a coroutine to the background loop, and return a Call that can be waited on."""
         call = Call(work, user)
         self._calls.add(call)
         if not self.soon(call.begin, self._calls) or self._is_over:
@@ -150,7 +147,7 @@ class Background:
         return call
 
     def soon(self, act: Callable[..., Any], *args: Any) -> bool:
-        """Schedule a function in the loop; return False if the loop has ended."""
+        """Schedule `act(*args)` in the event loop. Return False if the loop is closed."""
         try:
             self.loop.call_soon_threadsafe(act, *args)
         except RuntimeError:
@@ -158,16 +155,16 @@ class Background:
         return True
 
     def tasks_of(self, user: User) -> list[asyncio.Task[Any]]:
-        """Return the running tasks of a client. Called in the loop."""
+        """Return the running tasks of the client `user`. Must be called in the event loop."""
         return [one.task for one in tuple(self._calls) if one.user is user and one.task is not None]
 
     def leave(self, user: User) -> None:
-        """Remove a client, and end the loop if it was the last one. Called in the loop."""
+        """Unregister a client, and stop the event loop if no client is left. Runs in the loop."""
         self.users.discard(user)
         if self.users or self.is_ending:
             return
         self.is_ending = True  # from now on, new clients start another loop
-        if self.users:  # a client has joined before it could see that
+        if self.users:  # a client registered before it could see the flag
             self.is_ending = False
             return
         if self._process.shared.get(SHARED) is self:
@@ -186,14 +183,14 @@ class Background:
     def _run(self) -> None:
         self.loop.run_forever()
         self._is_over = True
-        for call in tuple(self._calls):  # which came too late to run
+        for call in tuple(self._calls):  # these calls were submitted too late to run
             call.refuse()
         self.loop.close()
         self._process.loops.discard(self)
 
 
 class _Process:
-    """The loops of this process: the one in `shared`, and any that are ending."""
+    """The background event loops of this process: the active one and any still shutting down."""
 
     def __init__(self) -> None:
         self.shared: dict[str, Background] = {}
@@ -205,31 +202,31 @@ _here = _Process()
 
 
 def enter(user: User) -> Background:
-    """Register a client, and return this process's loop. It runs until the last client leaves."""
+    """Register a client and return the process's background loop, starting it if necessary."""
     while True:
         here = _here
         background = here.shared.get(SHARED)
         if background is None:
-            made = Background(here)
-            background = here.shared.setdefault(SHARED, made)
-            if background is not made:  # another thread or a signal handler was faster
-                made.end()
+            created = Background(here)
+            background = here.shared.setdefault(SHARED, created)
+            if background is not created:  # another thread or a signal handler was faster
+                created.end()
         background.users.add(user)
         if not background.is_ending:
             return background
         background.users.discard(user)
         if here.is_ending:
-            raise closed("the program is exiting; no client can be opened any more")
-        time.sleep(0)  # let the ending loop remove itself from `shared`
+            raise closed("cannot open a client because the program is exiting")
+        time.sleep(0)  # let the stopping loop remove itself from `shared`
 
 
 def is_over() -> bool:
-    """True if the program is exiting: the shared loop has ended, and no new one can start."""
+    """Return whether the background loop has stopped for program exit. False in daemon threads."""
     return _here.is_ending and not threading.current_thread().daemon
 
 
 def run_alone(work: Coroutine[Any, Any, Any]) -> Any:
-    """Run a coroutine in a loop of its own, for calls after the shared loop has ended."""
+    """Run a coroutine in a temporary event loop, for calls made while the program exits."""
     loop = uvloop.new_event_loop()
     try:
         return loop.run_until_complete(work)
@@ -239,13 +236,13 @@ def run_alone(work: Coroutine[Any, Any, Any]) -> Any:
 
 
 def closed(text: str) -> ClosedError:
-    """Return the error of a closed client. In a daemon thread at program exit, never return."""
+    """Return a ClosedError. In a daemon thread during program exit, block forever instead."""
     if _here.is_ending and threading.current_thread().daemon:
-        _stand_still()
+        _block_forever()
     return ClosedError(text)
 
 
-def _stand_still() -> NoReturn:
+def _block_forever() -> NoReturn:
     while True:
         threading.Event().wait()
 
@@ -257,7 +254,7 @@ def _at_exit() -> None:
 
 
 def _after_fork() -> None:
-    """Forget the loops in a forked child, which has none of the parent's threads."""
+    # The child has none of the parent's threads. Keep the parent's loops from being freed.
     global _here
     _INHERITED.append(_here)
     _here = _Process()

@@ -1,11 +1,10 @@
-"""Natural batching: single operations that are submitted together are sent together.
+"""Combine concurrent single-key operations into multi-key requests.
 
-If nothing is in flight, an operation is sent at once. Otherwise it shares a request with the others
-of its event loop iteration that have the same options. While `MOST_IN_FLIGHT` requests are
-unanswered, or as much is in flight as the cluster can take (core/client/window.py), operations
-wait, and are sent together when an answer comes. So there is no timer, an idle client has no delay,
-and batches grow with the load. An operation that could not be sent in time is refused, so nothing
-of it was applied.
+If nothing is in flight, an operation is sent immediately. Otherwise, operations with equal options
+that are submitted in the same event loop iteration share a request. When `MOST_IN_FLIGHT` requests
+are unanswered or the congestion window (core/client/window.py) is full, operations queue until a
+reply arrives. Batches therefore grow with the load, and an idle client adds no delay. An operation
+that times out in the queue fails without being applied.
 """
 
 from __future__ import annotations
@@ -23,15 +22,15 @@ from dynamo_ray.wire.flush_scheduler import turn_of
 
 MOST_IN_FLIGHT = 4
 MOST_ROWS = 1000
-HELD_S = 0.05  # a timer that is later than this shows that the loop was blocked
+HELD_S = 0.05  # a timer that fires this late indicates that the event loop was blocked
 READING_S = 0.5
 
-# The operations of one request, by columns.
+# The operations of one request, stored column by column.
 Columns = tuple[Sequence[Any], ...]
 Rows = Sequence[tuple[Any, ...]]
-# Called with an answer, and whether it is final. If not, its overloaded keys are being retried.
+# Called with a reply and a flag `is_last`, which is False while overloaded keys are being retried.
 OnAnswer = Callable[[Any, bool], None]
-# True while a caller waits for the row with that number. Rows without a caller are not sent.
+# Returns whether a caller still waits for the row at this index. Abandoned rows are not sent.
 Awaits = Callable[[int], bool]
 
 
@@ -42,7 +41,7 @@ class BatchOptions(NamedTuple):
     request: RequestOptions = NO_OPTIONS
 
     def again(self) -> BatchOptions:
-        """Return the options for writes that an earlier request may have applied."""
+        """Return a copy of these options that flags the write as a possible duplicate."""
         return self._replace(request=self.request._replace(again=True))
 
 
@@ -52,7 +51,10 @@ class BatchSender(Protocol):
         """True while the fast path (single_requests.py) has an operation in flight."""
 
     def room_for(self, columns: Columns, on_room: Callable[[], None]) -> tuple[int, int]:
-        """Return how many rows can be sent now, and their weight; if 0, call `on_room` later."""
+        """Return (number of rows that can be sent now, their cost in the congestion window).
+
+        If the number is 0, `on_room` is called later, when capacity is available.
+        """
 
     def send(
         self,
@@ -63,22 +65,22 @@ class BatchSender(Protocol):
         awaits: Awaits,
         weight: int,
     ) -> None:
-        """Send the rows; `since` is when the first of them was submitted."""
+        """Send the rows as one request. `since` is when the oldest row was submitted."""
 
     def hold(self, rows: Rows) -> None:
-        """Count the memory of rows that were not sent in the loop iteration in which they came."""
+        """Add the size of these queued rows to the client's memory usage."""
 
     def let_go(self, rows: Rows) -> None:
-        """Stop counting the memory of rows that no longer wait."""
+        """Subtract the size of these rows from the client's memory usage, once dequeued."""
 
     def unsent(self, since: float) -> Refused:
-        """Return the refusal for operations that have waited since `since` and were never sent."""
+        """Return the error reply for operations queued at `since` and timed out unsent."""
 
     def left_s(self, since: float, timeout_s: float) -> float:
-        """Return the time-out of a request sent now with an operation submitted at `since`."""
+        """Return the seconds left for an operation submitted at `since`, if it is sent now."""
 
     def ends_at(self, since: float, timeout_s: float) -> float:
-        """Return until when an operation submitted at `since` may wait, as estimated now."""
+        """Return the current queueing deadline of an operation that was submitted at `since`."""
 
 
 # A waiting operation: its row, its future, and when it was submitted.
@@ -100,9 +102,9 @@ class Batch:
         self._waiting: deque[_Waiting] = deque()
         self._in_flight = 0
         self._scheduled = False
-        self._is_held = False  # there is no room; `_on_room` will be called
-        self._held = 0  # for how many of the first the memory is counted
-        self._alarm: asyncio.TimerHandle | None = None
+        self._is_blocked = False  # the window is full; `_on_room` will be called
+        self._held = 0  # operations at the head of the queue whose memory is already counted
+        self._timer: asyncio.TimerHandle | None = None
 
     def add(self, row: tuple[Any, ...]) -> asyncio.Future[Any]:
         loop = self._loop
@@ -122,25 +124,25 @@ class Batch:
             self._turn.before_flush(self._send_waiting, self._loop)
 
     def _on_room(self) -> None:
-        self._is_held = False
+        self._is_blocked = False
         self._send_waiting()
 
     def _send_waiting(self) -> None:
         self._scheduled = False
-        while self._waiting and self._in_flight < MOST_IN_FLIGHT and not self._is_held:
-            some = self._first_batch()
-            if not some:
+        while self._waiting and self._in_flight < MOST_IN_FLIGHT and not self._is_blocked:
+            batch = self._first_batch()
+            if not batch:
                 continue  # all callers were cancelled
-            columns = tuple(zip(*[row for row, _, _ in some], strict=True))
+            columns = tuple(zip(*[row for row, _, _ in batch], strict=True))
             count, weight = self._sender.room_for(columns, self._on_room)
             if not count:
-                self._is_held = True
+                self._is_blocked = True
                 break
             taken = self._take(count)
             awaited = [one for one in taken if not one[1].done()]
             if not awaited:
                 continue
-            if len(awaited) < len(some):
+            if len(awaited) < len(batch):
                 columns, weight = tuple(zip(*[row for row, _, _ in awaited], strict=True)), 0
             futures = [future for _, future, _ in awaited]
             self._in_flight += 1
@@ -148,8 +150,8 @@ class Batch:
             self._sender.send(columns, self._options, awaited[0][2], *callbacks, weight)
         if self._waiting:
             self._hold()
-            if self._alarm is None:
-                self._set_alarm()
+            if self._timer is None:
+                self._set_timer()
 
     def _take(self, count: int) -> list[_Waiting]:
         popleft = self._waiting.popleft
@@ -160,42 +162,41 @@ class Batch:
         return taken
 
     def _hold(self) -> None:
-        """Count the memory of operations that came in this loop iteration and still wait."""
         new = len(self._waiting) - self._held
         if new:
             self._held += new
             self._sender.hold([row for row, *_ in islice(reversed(self._waiting), new)])
 
     def _first_batch(self) -> Sequence[_Waiting]:
-        """Return the first operations that may share a request: those with similar times left."""
+        """Return the next batch: the oldest queued operations that have similar deadlines."""
         waiting, timeout_s = self._waiting, self._options.timeout_s
         while waiting and waiting[0][1].done():
             self._take(1)
-        some = list(islice(waiting, MOST_ROWS)) if len(waiting) > MOST_ROWS else list(waiting)
-        if not some or some[-1][2] - some[0][2] <= timeout_s / 4:
-            return some
-        if self._sender.left_s(some[0][2], timeout_s) >= timeout_s:
-            return some
-        last = some[0][2] + timeout_s / 4
-        return [one for one in some if one[2] <= last]
+        batch = list(islice(waiting, MOST_ROWS)) if len(waiting) > MOST_ROWS else list(waiting)
+        if not batch or batch[-1][2] - batch[0][2] <= timeout_s / 4:
+            return batch
+        if self._sender.left_s(batch[0][2], timeout_s) >= timeout_s:
+            return batch
+        last = batch[0][2] + timeout_s / 4
+        return [one for one in batch if one[2] <= last]
 
-    def _set_alarm(self) -> None:
+    def _set_timer(self) -> None:
         ends_at = self._sender.ends_at(self._waiting[0][2], self._options.timeout_s)
         due = max(ends_at, self._loop.time() + 0.001)
-        self._alarm = self._loop.call_at(due, self._refuse, due)
+        self._timer = self._loop.call_at(due, self._expire, due)
 
-    def _refuse(self, due: float, held_s: float = HELD_S) -> None:
-        """Refuse the operations whose time has run out, and set the timer for the others.
+    def _expire(self, due: float, held_s: float = HELD_S) -> None:
+        """Fail the queued operations that have timed out, and set a timer for the next deadline.
 
-        If the loop was blocked, wait a moment first: answers that were not read yet may make room.
+        If the event loop was blocked, wait briefly first, because unread replies may free capacity.
         """
         waiting, now, late = self._waiting, self._loop.time(), 0
         if now > due + held_s:
-            # If the timer is late every time, the loop is just busy: refuse at the next timer.
+            # Double the tolerance, so that a loop that is always busy still times out eventually.
             again = now + READING_S
-            self._alarm = self._loop.call_at(again, self._refuse, again, 2 * held_s)
+            self._timer = self._loop.call_at(again, self._expire, again, 2 * held_s)
             return
-        self._alarm = None
+        self._timer = None
         for _, _, since in waiting:
             if self._sender.ends_at(since, self._options.timeout_s) > now:
                 break
@@ -204,7 +205,7 @@ class Batch:
             answer = self._sender.unsent(waiting[0][2])
             self._settle(answer, [future for _, future, _ in self._take(late)], True)
         if waiting:
-            self._set_alarm()
+            self._set_timer()
 
     def _on_answer(self, futures: Sequence[asyncio.Future[Any]], reply: Any, is_last: bool) -> None:
         self._settle(reply, futures, is_last)

@@ -1,8 +1,8 @@
-"""Client: the same methods as AsyncClient, for code without an event loop.
+"""Client, the synchronous counterpart of AsyncClient.
 
-All clients of a process share one background thread (background.py), whose event loop runs an
-AsyncClient for each. So a client can be used from many threads, inside a running event loop, and
-after a fork. Operations that are submitted at the same time to one cluster share requests.
+Each Client wraps an AsyncClient that runs in a shared background thread (background.py). It can
+therefore be used from many threads, inside a running event loop, and after a fork. Concurrent
+operations on the same cluster are batched into shared requests.
 """
 
 from __future__ import annotations
@@ -36,31 +36,31 @@ from dynamo_ray.client.update_queue import ThreadTurn
 from dynamo_ray.errors import ClosedError, OperationTimeoutError
 from dynamo_ray.resolvers import Resolver
 
-CONNECTING_S = 1.0  # a call may wait this long for a connection, even if its time-out is shorter
+CONNECTING_S = 1.0  # minimum time allowed for connecting, even if a call's time-out is shorter
 
 Opener = Callable[[], Coroutine[Any, Any, AsyncClient]]
 Operation = Callable[[AsyncClient], Coroutine[Any, Any, Any]]
 
 
 class _InnerClient:
-    """The AsyncClient behind a client and its copies. It lives in the background thread's loop."""
+    """Owns the AsyncClient that serves a synchronous Client in the background event loop."""
 
     def __init__(self, opener: Opener) -> None:
-        self.client: AsyncClient | None = None  # once it is connected
+        self.client: AsyncClient | None = None  # None until connected
         self.is_closed = False
         self._opener = opener
         self._opening: asyncio.Task[AsyncClient] | None = None
         self.background = enter(self)
 
     def run(self, work: Coroutine[Any, Any, Any]) -> Any:
-        """Run a coroutine in the loop and wait. Raises ClosedError if the client gets closed."""
+        """Run a coroutine in the background event loop, and block until it returns a result."""
         if self.background.is_here:
             work.close()
             raise RuntimeError(OWN_THREAD)
         return self.background.run(work, self)
 
     async def connected(self, operation: Operation, limit_s: float | None) -> Any:
-        """Connect within `limit_s`, then run the operation. Concurrent calls connect once."""
+        """Connect within `limit_s`, then run `operation`. Concurrent calls share one attempt."""
         if self._opening is None:
             self._opening = asyncio.get_running_loop().create_task(self._open())
         try:
@@ -68,7 +68,7 @@ class _InnerClient:
                 client = await asyncio.shield(self._opening)
         except TimeoutError:
             raise OperationTimeoutError(
-                0, 0, False, "no connection to the cluster in time"
+                0, 0, False, "timed out connecting to the cluster"
             ) from None
         return await operation(client)
 
@@ -85,7 +85,7 @@ class _InnerClient:
             self.background.join()
 
     def close_soon(self) -> None:
-        """Close it without waiting. Any thread may call this, whatever it is doing."""
+        """Start closing the client without waiting. Safe to call from any thread at any time."""
         self.background.soon(self.close, 0.0)
 
     def hang_up(self) -> None:
@@ -106,9 +106,9 @@ class _InnerClient:
 
 
 class _Shared:
-    """The state that a client and its copies share; closed when the last of them is gone.
+    """Connection state shared by a Client and its copies, closed when all are garbage collected.
 
-    `held` maps process ids to an _InnerClient each, because a forked child inherits the parent's.
+    `held` maps process ids to inner clients, because a forked child cannot use its parent's.
     """
 
     def __init__(self) -> None:
@@ -118,17 +118,17 @@ class _Shared:
 
 
 class Client(BlockingMethods):
-    """A client of one cluster, for any number of threads. Create it with `connect`.
+    """A synchronous, thread-safe client of one cluster. Create it with `connect`.
 
-    Reads and writes take these options; `with_options` returns a copy with other defaults:
+    Reads and writes take these options; `with_options` returns a copy with different defaults:
 
     - `r`: how many owners must answer a read.
     - `w`: how many nodes must store a write.
-    - `strict`: count only the key's owners, no stand-ins for owners that are away.
+    - `strict`: count only the key's owners toward the quorum, never stand-ins.
     - `timeout_s`: how long to wait for the result.
 
-    An operation on one key raises its error; see dynamo_ray.errors. An operation on many keys
-    raises BatchError, whose `failures` has the error of each failed key.
+    A failed single-key operation raises an exception from dynamo_ray.errors. A multi-key operation
+    raises BatchError, whose `failures` maps each failed key to its error.
     """
 
     def __init__(
@@ -166,13 +166,13 @@ class Client(BlockingMethods):
     ) -> Written:
         """Read the key, call `change(value)`, and write the result with the context of the read.
 
-        `change` gets None if the key holds nothing, and returns None to delete the key. `resolver`
-        merges concurrent values. The value keeps its expiry unless `ttl_s` sets another. `change`
-        runs once, in the calling thread, and may use this client. Updates of one key within this
-        process take turns.
+        `change` runs once, in the calling thread, and may use this client. It receives None for a
+        missing key and can return None to delete the key. `resolver` merges concurrent values
+        first. The value keeps its expiry unless `ttl_s` is given. Updates of the same key in one
+        process run one at a time.
 
-        Raises ConflictError if there are several values and no resolver, and the errors of `get`
-        and `put`.
+        Raises ConflictError if the key has siblings and there is no resolver. Also raises the
+        errors of `get` and `put`.
         """
         budget = TimeBudget(timeout_s)
         with ThreadTurn() as turn:
@@ -243,7 +243,7 @@ class Client(BlockingMethods):
 
     @property
     def exact(self) -> ExactKeys:
-        """The cluster's exact keys: linearizable keys in a namespace of their own."""
+        """The API for exact keys, which are linearizable and have a separate namespace."""
         return ExactKeys(self)
 
     def with_options(
@@ -256,11 +256,11 @@ class Client(BlockingMethods):
         resolver: Resolver | None = None,
         trace: Callable[[Trace], Any] | None = None,
     ) -> Client:
-        """Return a copy with other default options. Both share connections and close together.
+        """Return a copy of this client with different default options. Closing either closes both.
 
-        `trace` is called with a Trace of each request, in the background thread of all clients.
+        `trace` is called with the Trace of each request, in dynamo_ray's background thread.
         """
-        given = {
+        overrides = {
             "r": None if r is None else quorum_of("r", r),
             "w": None if w is None else quorum_of("w", w),
             "strict": strict,
@@ -270,7 +270,7 @@ class Client(BlockingMethods):
         }
         other = Client.__new__(Client)
         other.__dict__.update(self.__dict__)
-        other._options = self._options | {k: v for k, v in given.items() if v is not None}
+        other._options = self._options | {k: v for k, v in overrides.items() if v is not None}
         return other
 
     def close(self, wait_s: float = 1.0) -> None:
@@ -305,7 +305,7 @@ class Client(BlockingMethods):
         return inner.run(inner.connected(partial(self._with_options, operation=operation), limit_s))
 
     def _limit_s(self, timeout_s: float | None) -> float | None:
-        """Return a call's time limit for the first connection; None if only `connect` limits it."""
+        """Return how long a call may wait to connect, or None to use the limit of `connect`."""
         if timeout_s is None:
             timeout_s = self._options.get("timeout_s")
         if timeout_s is None:  # after a fork, take it from the parent's client
@@ -333,18 +333,17 @@ class Client(BlockingMethods):
             raise
 
     def _inner_client(self) -> _InnerClient:
-        """Return this process's _InnerClient. The first call creates it, also after a fork."""
         shared, pid = self._shared, os.getpid()
         inner = shared.held.get(pid)
         if inner is not None:
             return inner
         if shared.is_closed:
             raise closed(CLOSED)
-        made = _InnerClient(self._opener)
-        inner = shared.held.setdefault(pid, made)
-        if inner is not made:  # another thread or a signal handler was faster
-            made.close(0)
-        elif shared.is_closed:  # since the check above
+        created = _InnerClient(self._opener)
+        inner = shared.held.setdefault(pid, created)
+        if inner is not created:  # another thread or a signal handler was faster
+            created.close(0)
+        elif shared.is_closed:  # closed since the check above
             self.close(0)
         return inner
 

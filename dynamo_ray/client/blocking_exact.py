@@ -1,7 +1,4 @@
-"""Exact keys for programs without an event loop: `client.exact` of a Client.
-
-It has the same methods as AsyncExactKeys in exact.py, which does the work.
-"""
+"""The synchronous API for exact keys (`Client.exact`), a wrapper around AsyncExactKeys."""
 
 from __future__ import annotations
 
@@ -21,12 +18,11 @@ if TYPE_CHECKING:
 
 
 class ExactKeys(BlockingMethods):
-    """The exact keys of a cluster: `client.exact`. Each key is linearizable.
+    """The API for exact (linearizable) keys, available as `client.exact`.
 
-    Every read returns the latest value, and a condition is checked in one step with the write.
-    Exact keys have a namespace of their own. They need a majority of a key's owners; without one,
-    operations raise UnavailableError. Other errors are those of ordinary keys, and
-    ConditionFailedError.
+    Every read returns the latest value, and conditional writes are atomic. Exact keys have a
+    separate namespace. An operation raises UnavailableError unless a majority of the key's owners
+    is reachable. It can also raise ConditionFailedError and the same errors as for ordinary keys.
     """
 
     def __init__(self, client: Client) -> None:
@@ -63,13 +59,12 @@ class ExactKeys(BlockingMethods):
         ttl_s: float | None = None,
         timeout_s: float | None = None,
     ) -> ExactWritten:
-        """Read the key, call `change(value)`, and write the result if the key is still the same.
+        """Atomically replace the key's value with `change(value)`, using compare-and-set.
 
-        If another writer was faster, this begins again, so `change` may be called several times. It
-        runs in the calling thread and may use this client. `change` gets None if the key holds
-        nothing, and returns None to delete the key. The value keeps its expiry unless `ttl_s` sets
-        another. Raises the errors of `put`, but ConditionFailedError only if other writers are
-        faster every time.
+        The update is retried after a concurrent write, so `change` may run several times. It runs
+        in the calling thread and may use this client. It receives None for a missing key and can
+        return None to delete the key. The value keeps its expiry unless `ttl_s` is given. Raises
+        the same errors as `put`, but ConditionFailedError only if every retry conflicts.
         """
         budget = TimeBudget(timeout_s)
         with ThreadTurn() as turn:
@@ -80,10 +75,10 @@ class ExactKeys(BlockingMethods):
             tries = 0
             while True:
                 changed = change(found.value)
-                end = self._call("write_back", key, changed, found, tries, ttl_s, budget)
-                if isinstance(end, ExactWritten):
-                    return end
-                found, tries = end, tries + 1
+                outcome = self._call("write_back", key, changed, found, tries, ttl_s, budget)
+                if isinstance(outcome, ExactWritten):
+                    return outcome
+                found, tries = outcome, tries + 1
 
     @like(AsyncExactKeys.get_many)
     def get_many(self, keys: Iterable[Key], **options: Any) -> Any:

@@ -1,10 +1,6 @@
-"""The common methods of the synchronous clients.
+"""The base class and decorators for synchronous wrappers of the asynchronous clients.
 
-    @like(AsyncClient.get)
-    def get(self, key: Key, **options: Any) -> Any:
-        return self._call("get", key, **options)
-
-So the parameters and the docstring of an operation are written once, in the asynchronous client.
+The decorators copy an async method's signature and docstring, so these are written only once.
 """
 
 from __future__ import annotations
@@ -26,7 +22,7 @@ T = TypeVar("T")
 def like(
     method: Callable[Concatenate[Async, P], Coroutine[Any, Any, T]],
 ) -> Callable[[Callable[Concatenate[Sync, ...], Any]], Callable[Concatenate[Sync, P], T]]:
-    """Give a synchronous method the parameters, the result and the docstring of a coroutine."""
+    """Return a decorator that copies the signature and docstring of the async `method`."""
     return documented_like(method)
 
 
@@ -53,22 +49,22 @@ class BlockingMethods:
         def begin(client: Any) -> Any:
             try:
                 return getattr(client, name)(*args, **options)
-            except TypeError as error:  # about the arguments, as the coroutine has not begun
+            except TypeError as error:  # a signature mismatch, since the coroutine has not started
                 raise TypeError(str(error).removeprefix("Async")) from None
 
         return self._run(begin, options.get("timeout_s"))
 
     def _call_many(self, name: str, rows: Any, **options: Any) -> Any:
-        """Call a method for many keys. Mappings among the options are read in this thread."""
-        given = {option: read_mapping(value) for option, value in options.items()}
-        return self._call(name, rows, **given)
+        # Copy mappings in the caller's thread, so that slow ones cannot block the event loop.
+        copied = {option: read_mapping(value) for option, value in options.items()}
+        return self._call(name, rows, **copied)
 
     def _range(self, position: Position, values: bool) -> Range[Any]:
         def read_on(rows: Rows[Any]) -> bool:
-            goes_on: bool = self._run(
+            has_more: bool = self._run(
                 lambda client: rows.read_on(client.more_rows if values else client.more_keys),
                 position.timeout_s,
             )
-            return goes_on
+            return has_more
 
         return Range(position, read_on)

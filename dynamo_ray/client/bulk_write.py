@@ -1,8 +1,8 @@
-"""Write a stream of items into a cluster: several requests at once, in bounded memory.
+"""Bulk writes: store a stream of items using concurrent requests and bounded memory.
 
-An item waits while an earlier one with the same key is in flight. Items that fail for a reason that
-may pass (nodes away or full, overload) are retried for a while. If nothing at all could be written
-for that long, the bulk write stops: the remaining items would only fail, too.
+Items with the same key are written in order. Temporary failures, such as overload or nodes that are
+down or full, are retried for RETRY_FOR_S seconds. If no write succeeds for that long, the bulk
+write is aborted.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ T = TypeVar("T")
 BATCH_KEYS = 256
 BATCH_BYTES = 1024 * 1024
 AT_ONCE = 4
-RETRIES_AT_ONCE = 32  # requests with keys that are retried, beside the AT_ONCE others
+RETRIES_AT_ONCE = 32  # concurrent retry requests, in addition to the AT_ONCE regular ones
 PART_ITEMS, PART_BYTES = 16 * BATCH_KEYS, 2 * BATCH_BYTES
 RETRY_FOR_S = 20.0
 RETRY_FIRST_S, RETRY_MOST_S = 0.1, 2.0
@@ -33,9 +33,9 @@ REFUSALS_KEPT = 1000
 
 
 class Item(NamedTuple):
-    """A key and its value. With `beside`, the value becomes a sibling of the key's previous one.
+    """A key and value to write. If `beside` is True, the value is added as a sibling.
 
-    `expiry_ms`: when the value of an exact key expires, in ms since 1970; 0 for never.
+    `expiry_ms` is the expiry time in ms since 1970, or 0 for none. Only exact keys use it.
     """
 
     key: bytes
@@ -50,7 +50,7 @@ class Refusal(NamedTuple):
 
 
 class Omitted(NamedTuple):
-    """An input that is left out on purpose. It counts as passed."""
+    """An input item that is skipped on purpose. It counts as processed, not as failed."""
 
     where: str
 
@@ -65,14 +65,13 @@ Given = Item | Refusal | Failure | Omitted
 
 @dataclass(slots=True)
 class Tally:
-    """The results so far. `refusals` and `failures` keep the first thousand of each.
+    """The progress of a bulk write. Only the first 1,000 `refusals` and `failures` are kept.
 
-    - `passed`: how many items, from the first one on, need no more work, because they are written
-      or never can be. A later run can begin after them.
-    - `left`: how many refused items come after those, because the reason may pass.
-    - `waits_for`: the error that keeps everything from being written at the moment.
-    - `stopped`: the error for which the bulk write was given up; the remaining items were not
-      tried.
+    - `passed`: the number of leading input items that were written or failed permanently. A later
+      run can skip them.
+    - `left`: the number of items that failed with a temporary error.
+    - `waits_for`: the error that currently blocks all writes, if any.
+    - `stopped`: the error that aborted the bulk write, if any.
     """
 
     objects: int = 0
@@ -112,19 +111,18 @@ async def write_all(
     manner: WriteOptions,
     on_progress: Callable[[Tally], None],
 ) -> Tally:
-    """Write all items, and return the tally. Only the loss of the cluster raises an error."""
+    """Write all items and return the totals. Failed items are recorded there, not raised."""
     return await _BulkWrite(client, manner, on_progress).run(items)
 
 
 async def read_aside(items: Iterable[Given]) -> AsyncIterator[list[Given]]:
-    """Yield the items in parts, read in a thread, so that a slow pipe does not block the loop."""
+    """Yield the items in chunks, read in a thread so that slow input cannot block the loop."""
     source = iter(items)
-    while part := await in_daemon_thread(lambda: _part(source)):
+    while part := await in_daemon_thread(lambda: _read_chunk(source)):
         yield part
 
 
-def _part(source: Iterator[Given]) -> list[Given]:
-    """Return the next items: enough to be worth a thread, few enough for the memory."""
+def _read_chunk(source: Iterator[Given]) -> list[Given]:
     part: list[Given] = []
     size = 0
     for item in source:
@@ -136,11 +134,11 @@ def _part(source: Iterator[Given]) -> list[Given]:
 
 
 async def in_daemon_thread(work: Callable[[], T]) -> T:
-    """Run `work` in a thread that cannot block the end of the program, if it never returns."""
-    if not threading.main_thread().is_alive():  # the program is ending, and runs no new threads
+    """Call `work` in a daemon thread, which cannot block program exit, and return its result."""
+    if not threading.main_thread().is_alive():  # no new threads can start during program exit
         return work()
     result: Future[T] = Future()
-    result.set_running_or_notify_cancel()  # it can no longer be cancelled
+    result.set_running_or_notify_cancel()  # prevents cancellation
 
     def run() -> None:
         try:
@@ -153,7 +151,7 @@ async def in_daemon_thread(work: Callable[[], T]) -> T:
 
 
 class _StuckError(Exception):
-    """Nothing could be written for RETRY_FOR_S."""
+    """Aborts a bulk write in which no write has succeeded for RETRY_FOR_S seconds."""
 
     def __init__(self, reason: DynamoError) -> None:
         super().__init__(str(reason))
@@ -164,16 +162,16 @@ class _BulkWrite:
     def __init__(
         self, client: AsyncClient, manner: WriteOptions, on_progress: Callable[[Tally], None]
     ) -> None:
-        self._client, self._manner, self._on_progress = client, manner, on_progress
+        self._client, self._options, self._on_progress = client, manner, on_progress
         self._tally = Tally()
         self._batch: dict[bytes, Item] = {}
         self._batch_bytes = 0
         self._taken = 0
-        # How many items were taken before the first one of the batch, and of each request.
+        # The input position of the first item of the current batch, and of each request in flight.
         self._before_batch = 0
         self._in_flight: dict[asyncio.Task[None], int] = {}
         self._retries: dict[asyncio.Task[None], int] = {}
-        self._first_left: int | None = None
+        self._resume_at: int | None = None
         self._keys_in_flight: set[bytes] = set()
         self._written_at = 0.0
 
@@ -186,7 +184,7 @@ class _BulkWrite:
                 await self._take(items)
             await self._send_batch()
             await self._settle(0)
-            self._pass(self._taken)
+            self._advance(self._taken)
         except _StuckError as stuck:
             self._tally.stopped = stuck.reason
         finally:
@@ -225,7 +223,7 @@ class _BulkWrite:
         self._in_flight[request] = self._before_batch
 
     async def _settle(self, most: int) -> None:
-        """Wait until at most `most` requests are in flight. With 0, wait for all retries, too."""
+        """Wait until at most `most` requests are in flight. If `most` is 0, also await retries."""
         while len(self._in_flight) > most or (most == 0 and self._retries):
             every = {*self._in_flight, *self._retries}
             done, _ = await asyncio.wait(every, return_when=asyncio.FIRST_COMPLETED)
@@ -234,55 +232,54 @@ class _BulkWrite:
                 self._in_flight.pop(task, None)
                 self._retries.pop(task, None)
             waiting = self._before_batch if self._batch else self._taken
-            self._pass(min([*self._in_flight.values(), *self._retries.values(), waiting]))
+            self._advance(min([*self._in_flight.values(), *self._retries.values(), waiting]))
             self._on_progress(self._tally)
 
-    def _pass(self, count: int) -> None:
-        """Set `passed` to `count`, but not past the first item whose failure may be temporary."""
-        self._tally.passed = count if self._first_left is None else min(count, self._first_left)
+    def _advance(self, count: int) -> None:
+        """Advance the resume position to `count`, but not past an item that failed temporarily."""
+        self._tally.passed = count if self._resume_at is None else min(count, self._resume_at)
 
     async def _write(
         self, left: dict[bytes, Item], before: int, begun: float, is_retry: bool = False
     ) -> None:
-        """Write a batch, and retry for a while the keys that failed for a reason that may pass.
+        """Write a batch of items, retrying temporary failures for up to RETRY_FOR_S seconds.
 
-        While other keys can be written, the failed ones are retried in a request of their own,
-        beside the next batches. While none can, every batch waits, and in the end the bulk write
-        stops.
+        As long as other writes succeed, retries run in a separate task, so that later batches are
+        not delayed. If no write succeeds, all batches wait, and the bulk write is finally aborted.
         """
-        wait_s, looked = RETRY_FIRST_S, begun
+        wait_s, checked_at = RETRY_FIRST_S, begun
         while left:
             if is_retry:
                 await asyncio.sleep(wait_s)
             failures = await self._try(left)
             self._count(left, failures)
-            passing = {key for key, error in failures.items() if _may_pass(error)}
-            is_quiet = self._written_at < looked
-            is_stuck = bool(passing) and is_quiet and not is_retry
-            retries_aside = not is_stuck and not is_retry and self._may_retry_aside(failures)
+            to_retry = {key for key, error in failures.items() if _is_temporary(error)}
+            is_quiet = self._written_at < checked_at
+            is_stuck = bool(to_retry) and is_quiet and not is_retry
+            split_off = not is_stuck and not is_retry and self._can_retry_separately(failures)
             now = runtime.monotonic()
             if is_stuck:
                 self._on_nothing_written(failures, before, max(begun, self._written_at))
             elif now > begun + RETRY_FOR_S and not (is_retry and is_quiet and self._in_flight):
-                # Give these keys up. But if nothing at all is written, they are not at fault: then
-                # the other requests in flight decide when to stop.
-                passing = set()
-            elif not is_retry and not retries_aside:
-                # Do not retry keys that found the nodes full: the next items may replace values,
-                # which needs no room, and must not wait for these.
-                passing -= {key for key, error in failures.items() if _is_full(error)}
-            for key in failures.keys() - passing:
+                # Give up on these keys. If no write succeeds at all, keep retrying instead, and let
+                # the other requests in flight decide when to abort.
+                to_retry = set()
+            elif not is_retry and not split_off:
+                # Do not retry keys rejected by full nodes. That would delay later items, which may
+                # only replace values and so need no free space.
+                to_retry -= {key for key, error in failures.items() if _is_full(error)}
+            for key in failures.keys() - to_retry:
                 self._fail(key, failures[key], before)
-            self._keys_in_flight -= left.keys() - passing
-            left = {key: left[key] for key in left if key in passing}
+            self._keys_in_flight -= left.keys() - to_retry
+            left = {key: left[key] for key in left if key in to_retry}
             self._tally.retried += len(left)
-            if left and retries_aside:
+            if left and split_off:
                 request = asyncio.create_task(self._write(left, before, begun, is_retry=True))
                 self._retries[request] = before
                 return
             if left and not is_retry:
                 await asyncio.sleep(wait_s)
-            looked, wait_s = now, min(2 * wait_s, RETRY_MOST_S)
+            checked_at, wait_s = now, min(2 * wait_s, RETRY_MOST_S)
 
     def _count(self, tried: dict[bytes, Item], failures: dict[Any, DynamoError]) -> None:
         written = [item for key, item in tried.items() if key not in failures]
@@ -291,25 +288,26 @@ class _BulkWrite:
         if written:
             self._written_at, self._tally.waits_for = runtime.monotonic(), None
 
-    def _may_retry_aside(self, failures: dict[Any, DynamoError]) -> bool:
-        """True if failed keys may be retried beside the next request; not under overload."""
+    def _can_retry_separately(self, failures: dict[Any, DynamoError]) -> bool:
         from dynamo_ray.errors import OverloadedError
 
         is_load = any(isinstance(error, OverloadedError) for error in failures.values())
         return not is_load and len(self._retries) < RETRIES_AT_ONCE
 
     def _fail(self, key: bytes, error: DynamoError, before: int) -> None:
-        """Count a key as failed. If that may pass, a later run must begin before this batch."""
+        """Record a failed key. If the error is temporary, a later run must repeat its batch."""
         self._tally.fail(key, error)
-        if _may_pass(error):
+        if _is_temporary(error):
             self._tally.left += 1
-            self._first_left = before if self._first_left is None else min(self._first_left, before)
+            self._resume_at = before if self._resume_at is None else min(self._resume_at, before)
 
     def _on_nothing_written(
         self, failures: dict[bytes, DynamoError], before: int, since: float
     ) -> None:
-        """Note why nothing can be written now. Raise _StuckError if this has lasted too long."""
-        key, error = max(failures.items(), key=lambda one: (_is_full(one[1]), _may_pass(one[1])))
+        """Report the error that blocks all writes. Raise _StuckError if it has lasted too long."""
+        key, error = max(
+            failures.items(), key=lambda one: (_is_full(one[1]), _is_temporary(one[1]))
+        )
         if runtime.monotonic() - since > RETRY_FOR_S:
             self._fail(key, error, before)
             raise _StuckError(error)
@@ -320,27 +318,26 @@ class _BulkWrite:
         from dynamo_ray.client.results import CONCURRENT
         from dynamo_ray.errors import BatchError
 
-        manner = self._manner
-        given: dict[str, Any] = {}
+        options = self._options
+        extra: dict[str, Any] = {}
         if expiries := {key: item.expiry_ms for key, item in items.items() if item.expiry_ms}:
-            given["expiries_ms"] = expiries  # only exact keys have them: cli/exact.py
+            extra["expiries_ms"] = expiries  # only exact keys have expiry times here (cli/exact.py)
         try:
             await self._client.put_many(
                 {key: item.value for key, item in items.items()},
                 contexts={key: CONCURRENT for key, item in items.items() if item.beside},
-                ttl_s=manner.ttl_s,
-                w=manner.w,
-                strict=manner.strict,
-                timeout_s=manner.timeout_s,
-                **given,
+                ttl_s=options.ttl_s,
+                w=options.w,
+                strict=options.strict,
+                timeout_s=options.timeout_s,
+                **extra,
             )
         except BatchError as error:
             return error.failures
         return {}
 
 
-def _may_pass(error: DynamoError) -> bool:
-    """True if the item itself is not at fault, so that it may be written later."""
+def _is_temporary(error: DynamoError) -> bool:
     return error.retryable or _is_full(error)
 
 

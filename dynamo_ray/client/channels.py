@@ -1,10 +1,9 @@
-"""A client's channels to the coordinators, and the order in which to try them.
+"""A client's channels to the coordinators, and load balancing between them.
 
-The channels follow the view: each new coordinator gets one, and a coordinator that has left gets no
-more requests. Its channel closes when nothing is outstanding there, so that it can still answer. Of
-two healthy coordinators, the one with less outstanding work is tried first
-(core/membership/pool.py). A coordinator that shows no sign of life, or that has just refused a
-request or been lost, is tried after all others.
+A channel is opened for each coordinator in the view. When a coordinator leaves, its channel gets no
+new requests and is closed once its outstanding requests are answered. Of two healthy coordinators,
+the less loaded one is tried first (core/membership/pool.py). A coordinator is tried last if it is
+unresponsive, or has just refused a request or lost its connection.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ IsAlive = Callable[[], bool]
 async def answer_of(
     channel: Channel, kind: int, fields: Sequence[Any], timeout_s: float
 ) -> list[Any] | None:
-    """Send a request, and return the fields of the answer; None if it was refused or lost."""
+    """Send a request and return the fields of the reply, or None if it was refused or lost."""
     ended: asyncio.Future[list[Any] | None] = asyncio.get_running_loop().create_future()
 
     def end(answer: list[Any] | None) -> None:
@@ -44,7 +43,7 @@ async def answer_of(
 
 
 class Here(Protocol):
-    """The extra method of a channel to a coordinator in this process. It always answers in time."""
+    """A direct interface to a coordinator in the same process, which always replies in time."""
 
     def ask(self, message: Any, timeout_s: float, answer: Callable[[Any], None]) -> None: ...
 
@@ -53,7 +52,7 @@ Opens = Callable[[MemberRecord], Channel]
 
 
 class Channels:
-    """The channels by the names of their coordinators. Without `opens`, they never change."""
+    """A client's channels to coordinators, by name. `opens`, if given, opens new channels."""
 
     def __init__(self, first: dict[str, Channel], opens: Opens | None, turn: int) -> None:
         self._open = dict(first)
@@ -91,18 +90,18 @@ class Channels:
             self._close_if_idle(channel)
 
     def first(self) -> Channel | None:
-        """Return the first of `ordered`; None if none is connected, or any is unhealthy."""
+        """Return the preferred channel, or None if none is connected or any is unhealthy."""
         channels = [channel for channel in self._open.values() if channel.connected]
         if self._unhealthy or not channels:
             return None
         return self._by_load(channels, self._turn + 1)[0]
 
     def pass_turn(self) -> None:
-        """Move on to the next coordinator, after a request to `first`."""
+        """Advance the round-robin position, so that requests rotate among coordinators."""
         self._turn += 1
 
     def ordered(self) -> list[Channel]:
-        """Return the channels in the order to try them: healthy, unhealthy, not connected."""
+        """Return all channels in order of preference: healthy, unhealthy, disconnected."""
         channels = list(self._open.values())
         self._turn += 1
         if not self._unhealthy and all([channel.connected for channel in channels]):
@@ -121,7 +120,7 @@ class Channels:
         return [channels[index] for index in order]
 
     def begun(self, channel: Channel, work: int) -> None:
-        """Add `work`, counted in keys, to what is outstanding at a coordinator."""
+        """Add `work` keys to the outstanding load of the coordinator behind `channel`."""
         self._outstanding[channel] = self._outstanding.get(channel, 0) + work
 
     def ended(self, channel: Channel, work: int) -> None:
@@ -133,7 +132,7 @@ class Channels:
         return channel in self._unhealthy
 
     def ask_last(self, channel: Channel, until: IsAlive) -> None:
-        """Try this coordinator after all others, until `until` returns True."""
+        """Mark a coordinator as unhealthy, so that it is tried last, until `until()` is True."""
         self._unhealthy[channel] = until
 
     def close(self) -> None:

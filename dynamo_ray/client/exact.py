@@ -1,10 +1,10 @@
-"""Exact keys for programs: `client.exact`, from inside an asyncio loop.
+"""The asyncio API for exact (linearizable) keys, available as `AsyncClient.exact`.
 
     found = await client.exact.get("job:7")
     await client.exact.put("job:7", b"worker-3", if_version=found.version)
 
-Each operation carries an id, so it is applied once, however often it has to be sent. The
-synchronous client has the same methods in blocking_exact.py.
+Each write has a unique id, so it is applied at most once even if it is resent. The synchronous API
+is in blocking_exact.py.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ FORGOTTEN_TRIES = 5
 UNKNOWN_TRIES = 5
 UPDATE_TRIES = 50
 UNKNOWN_PAUSE_S = 0.1
-# The longest pause between two tries of an update: before the first retry, and overall.
+# The initial and the maximum limit of the random back-off between attempts of an update.
 PAUSE_S = 0.002
 MOST_PAUSE_S = 0.5
 MOST = 2**63
@@ -62,8 +62,9 @@ MOST = 2**63
 Prepare = Callable[[float | None], tuple[SharedSession, Any, BatchOptions]]
 
 
+# None is not the default, so that passing None by mistake cannot disable the condition.
 class _Any:
-    """The default of `if_version`: any version will do. None is refused, as it may be a mistake."""
+    """The type of the sentinel that means "any version", the default for `if_version`."""
 
     def __repr__(self) -> str:
         return "any"
@@ -81,12 +82,11 @@ class Writes(NamedTuple):
 
 
 class AsyncExactKeys:
-    """The exact keys of a cluster: `client.exact`. Each key is linearizable.
+    """The API for exact (linearizable) keys, available as `client.exact`.
 
-    Every read returns the latest value, and a condition is checked in one step with the write.
-    Exact keys have a namespace of their own. They need a majority of a key's owners; without one,
-    operations raise UnavailableError. Other errors are those of ordinary keys, and
-    ConditionFailedError.
+    Every read returns the latest value, and conditional writes are atomic. Exact keys have a
+    separate namespace. An operation raises UnavailableError unless a majority of the key's owners
+    is reachable. It can also raise ConditionFailedError and the same errors as for ordinary keys.
     """
 
     def __init__(self, prepare: Prepare) -> None:
@@ -113,14 +113,14 @@ class AsyncExactKeys:
         ttl_s: float | None = None,
         timeout_s: float | None = None,
     ) -> ExactWritten:
-        """Write the key if its condition holds; else raise ConditionFailedError and change nothing.
+        """Write an exact key, optionally only if a condition holds.
 
-        `if_absent=True`: the key must hold nothing. `if_version`: the key must still hold that
-        version. Without a condition the write always replaces the value. `ttl_s`: seconds until the
-        value expires; without it the value stays.
+        `if_absent=True` requires that the key does not exist, and `if_version` requires that it has
+        that version. Otherwise ConditionFailedError is raised and the key is unchanged. If `ttl_s`
+        is given, the value expires after that many seconds.
 
-        Also raises the errors of `get`. After an OperationTimeoutError with `maybe_applied`, the
-        write may have been applied, or may still take effect.
+        Also raises the same errors as `get`. After an OperationTimeoutError whose `maybe_applied`
+        is True, the write may have been applied or may still take effect.
         """
         condition = condition_of(if_absent, if_version)
         row = key_bytes(key), value_bytes(value), int(Kind.PUT), condition, ttl_ms_of(ttl_s)
@@ -142,11 +142,11 @@ class AsyncExactKeys:
         ttl_s: float | None = None,
         timeout_s: float | None = None,
     ) -> int:
-        """Add `amount` to the decimal number that the key holds, and return the sum.
+        """Atomically add `amount` to the decimal number stored in the key, and return the sum.
 
-        A key that holds nothing counts as 0, and its new value then expires after `ttl_s`. No call
-        is counted twice. Raises NotANumberError if the key holds anything else, or if the sum does
-        not fit in 64 bits, and the errors of `put`.
+        A missing key counts as 0, and `ttl_s` applies only in that case. A call is never counted
+        twice. Raises NotANumberError if the value is not a number or the sum does not fit in 64
+        bits. Also raises the same errors as `put`.
         """
         row = key_bytes(key), amount_bytes(amount), int(Kind.ADD), None, ttl_ms_of(ttl_s)
         return sum_of(await self._write(row, timeout_s))
@@ -159,12 +159,12 @@ class AsyncExactKeys:
         ttl_s: float | None = None,
         timeout_s: float | None = None,
     ) -> ExactWritten:
-        """Read the key, call `change(value)`, and write the result if the key is still the same.
+        """Atomically replace the key's value with `change(value)`, using compare-and-set.
 
-        If another writer was faster, this begins again, so `change` may be called several times.
-        `change` gets None if the key holds nothing, and returns None to delete the key. The value
-        keeps its expiry unless `ttl_s` sets another. Raises the errors of `put`, but
-        ConditionFailedError only if other writers are faster every time.
+        The update is retried after a concurrent write, so `change` may run several times. It
+        receives None for a missing key and can return None to delete the key. The value keeps its
+        expiry unless `ttl_s` is given. Raises the same errors as `put`, but ConditionFailedError
+        only if every retry conflicts.
         """
         budget = TimeBudget(timeout_s)
         turn, found = await self.begin_update(key, change, ttl_s, budget)
@@ -172,15 +172,18 @@ class AsyncExactKeys:
             tries = 0
             while True:
                 changed = change(found.value)
-                end = await self.write_back(key, changed, found, tries, ttl_s, budget)
-                if isinstance(end, ExactWritten):
-                    return end
-                found, tries = end, tries + 1
+                outcome = await self.write_back(key, changed, found, tries, ttl_s, budget)
+                if isinstance(outcome, ExactWritten):
+                    return outcome
+                found, tries = outcome, tries + 1
 
     async def begin_update(
         self, key: Key, change: Any, ttl_s: float | None, budget: TimeBudget
     ) -> tuple[UpdateTurn, ExactFound]:
-        """Wait for the turn at the key, then read it. The caller must end the returned turn."""
+        """Start an `update`: lock the key against other local updates, then read it.
+
+        Returns (lock, result of the read). The caller must release the lock.
+        """
         check_change(change, "found.version")
         ttl_ms_of(ttl_s)
         shared, _, options = self._prepare(budget.timeout_s)
@@ -201,24 +204,24 @@ class AsyncExactKeys:
         ttl_s: float | None,
         budget: TimeBudget,
     ) -> ExactWritten | ExactFound:
-        """Write what `update` made of `found`, if the key still holds that version.
+        """Attempt the write of an `update`: store `changed` if the key still has `found.version`.
 
-        Otherwise, return what the key holds now, after a pause. After `UPDATE_TRIES`, or if no time
-        is left, raise the error.
+        On a conflict, back off, read the key again and return that result for the next attempt.
+        Raises ConditionFailedError instead if no attempts or no time remain.
         """
         value = None if changed is None else value_bytes(changed)
         kind = Kind.DELETE if value is None else Kind.PUT
-        keeps = value is not None and ttl_s is None and found.left_s is not None
-        ttl_ms = KEPT_MS if keeps else 0 if value is None else ttl_ms_of(ttl_s)
+        keeps_expiry = value is not None and ttl_s is None and found.left_s is not None
+        ttl_ms = KEPT_MS if keeps_expiry else 0 if value is None else ttl_ms_of(ttl_s)
         row = key_bytes(key), value, int(kind), found.version, ttl_ms
         try:
             try:
                 with budget.step() as left_s:
                     ended = await self._write(row, left_s, is_repeated=True)
             except BadRequestError:
-                if not keeps:
+                if not keeps_expiry:
                     raise
-                # Members of earlier releases accept only a duration.
+                # Older releases accept only a TTL, and cannot keep the current expiry.
                 row = (*row[:-1], ttl_ms_of(found.left_s))
                 with budget.step() as left_s:
                     ended = await self._write(row, left_s, is_repeated=True)
@@ -231,17 +234,17 @@ class AsyncExactKeys:
         with budget.step() as left_s:
             return await self.get(key, timeout_s=left_s)
 
-    # ---- many keys, each by itself
+    # ---- many keys (not atomic across keys)
 
     async def get_many(
         self, keys: Iterable[Key], *, timeout_s: float | None = None
     ) -> dict[Key, ExactFound]:
         """Read many keys and return an ExactFound for each. Raises BatchError if some keys fail."""
-        good, wrong = valid_items(distinct_keys(keys))
+        valid, invalid = valid_items(distinct_keys(keys))
         shared, in_flight, options = self._prepare(timeout_s)
         with in_flight:
-            results = await shared.exact_gets.many((keys_bytes(list(good)),), options)
-        return outcomes_of(good, results, lambda some: map(found_of, some), wrong)
+            results = await shared.exact_gets.many((keys_bytes(list(valid)),), options)
+        return outcomes_of(valid, results, lambda some: map(found_of, some), invalid)
 
     async def put_many(
         self,
@@ -252,13 +255,13 @@ class AsyncExactKeys:
         ttl_s: float | None = None,
         timeout_s: float | None = None,
     ) -> dict[Key, ExactWritten]:
-        """Write many keys, each if its own condition holds. Raises BatchError if some keys fail."""
-        good, wrong = valid_puts(items)
-        conditions = conditions_of(good, wrong, if_absent, if_versions)
-        values = list(good.values())
-        writes = Writes(Kind.PUT, list(good), values, conditions, ttl_ms_of(ttl_s))
+        """Write many keys, checking each condition separately. Raises BatchError if some fail."""
+        valid, invalid = valid_puts(items)
+        conditions = conditions_of(valid, invalid, if_absent, if_versions)
+        values = list(valid.values())
+        writes = Writes(Kind.PUT, list(valid), values, conditions, ttl_ms_of(ttl_s))
         results = await self._write_many(writes, timeout_s)
-        return outcomes_of(good, results, lambda some: map(written_of, some), wrong)
+        return outcomes_of(valid, results, lambda some: map(written_of, some), invalid)
 
     async def delete_many(
         self,
@@ -267,12 +270,12 @@ class AsyncExactKeys:
         if_versions: Mapping[Key, int] | None = None,
         timeout_s: float | None = None,
     ) -> dict[Key, ExactWritten]:
-        """Delete many keys, each if its own condition holds. Raises BatchError if some fail."""
-        good, wrong = valid_items(distinct_keys(keys))
-        conditions = conditions_of(good, wrong, False, if_versions)
-        writes = Writes(Kind.DELETE, list(good), [None] * len(good), conditions)
+        """Delete many keys, checking each condition separately. Raises BatchError if some fail."""
+        valid, invalid = valid_items(distinct_keys(keys))
+        conditions = conditions_of(valid, invalid, False, if_versions)
+        writes = Writes(Kind.DELETE, list(valid), [None] * len(valid), conditions)
         results = await self._write_many(writes, timeout_s)
-        return outcomes_of(good, results, lambda some: [ExactWritten(0) for _ in some], wrong)
+        return outcomes_of(valid, results, lambda some: [ExactWritten(0) for _ in some], invalid)
 
     async def add_many(
         self,
@@ -281,21 +284,21 @@ class AsyncExactKeys:
         ttl_s: float | None = None,
         timeout_s: float | None = None,
     ) -> dict[Key, int]:
-        """Add to many keys, and return the sums by key. Raises BatchError if some keys fail."""
+        """Add an amount to each key and return the sums by key. Raises BatchError if some fail."""
         texts: dict[Key, bytes] = {}
-        wrong: dict[Any, DynamoError] = {}
+        invalid: dict[Any, DynamoError] = {}
         for key, amount in items_of(amounts, "add_many").items():
             try:
                 texts[key] = amount_bytes(amount)
             except BadRequestError as error:
-                wrong[key] = error
-        good, unusable = valid_items(texts)
-        nothing = [None] * len(good)
-        writes = Writes(Kind.ADD, list(good), list(good.values()), nothing, ttl_ms_of(ttl_s))
+                invalid[key] = error
+        valid, unusable = valid_items(texts)
+        nothing = [None] * len(valid)
+        writes = Writes(Kind.ADD, list(valid), list(valid.values()), nothing, ttl_ms_of(ttl_s))
         results = await self._write_many(writes, timeout_s)
-        return outcomes_of(good, results, lambda some: map(sum_of, some), wrong | unusable)
+        return outcomes_of(valid, results, lambda some: map(sum_of, some), invalid | unusable)
 
-    # ---- keys with a common prefix
+    # ---- prefix queries
 
     def keys(
         self,
@@ -306,11 +309,10 @@ class AsyncExactKeys:
         partial: bool = False,
         timeout_s: float | None = None,
     ) -> AsyncRange[bytes]:
-        """Iterate over the exact keys that begin with `prefix`, in byte order, each once.
+        """Iterate over the exact keys that begin with `prefix`, in byte order.
 
-        Takes the same arguments as `keys` of the client, except `r`: a majority of each partition's
-        owners must list their keys. A key that has just expired may still be included; `scan`
-        leaves it out.
+        The arguments are the same as for `client.keys`, except that there is no `r`: a majority of
+        each partition's owners must reply. Unlike `scan`, this may yield a key that just expired.
         """
         return self._range(Position(prefix, after, limit, partial, None, timeout_s), False)
 
@@ -334,10 +336,10 @@ class AsyncExactKeys:
         partial: bool = False,
         timeout_s: float | None = None,
     ) -> AsyncRange[Any]:
-        """Iterate over exact keys and their values: `for key, found in client.exact.scan(…)`.
+        """Iterate over the exact keys that begin with `prefix`, yielding (key, ExactFound) pairs.
 
-        Takes the same arguments as `keys`. Each value was the latest one at some moment after the
-        scan began. With `values=False`, only the keys are returned.
+        Each value was current at some point after the scan began. With `values=False`, yield only
+        the keys. The other arguments are the same as for `keys`.
         """
         return self._range(Position(prefix, after, limit, partial, None, timeout_s), values)
 
@@ -345,13 +347,13 @@ class AsyncExactKeys:
         return AsyncRange(position, self.more_rows if values else self.more_keys)
 
     async def more_keys(self, position: Position) -> list[bytes]:
-        """Return the next page of `keys`, or an empty list at the end."""
+        """Fetch the next page of keys of a prefix query. Return [] when there are no more."""
         shared, in_flight, options = self._prepare(position.timeout_s)
         with in_flight:
             return await position.keys(shared.session, 0, options.timeout_s, True)
 
     async def more_rows(self, position: Position) -> list[tuple[bytes, ExactFound]]:
-        """Return the next page of `scan`, or an empty list at the end."""
+        """Fetch the next (key, ExactFound) pairs of a scan. Return [] when there are no more."""
 
         async def get(keys: list[bytes]) -> Mapping[Any, ExactFound]:
             return await self.get_many(keys, timeout_s=position.timeout_s)
@@ -363,14 +365,14 @@ class AsyncExactKeys:
     async def _write(
         self, row: tuple[Any, ...], timeout_s: float | None, is_repeated: bool = False
     ) -> Ended:
-        """Write one row. If the owners refuse its id as too old, retry with a new id.
+        """Send one write. If the owners reject its operation id as too old, retry with a new id.
 
-        `is_repeated`: if the outcome is unknown, send the same write again, with the same id.
+        If `is_repeated` is True, a write whose outcome is unknown is also resent, with the same id.
         """
         shared, in_flight, options = self._prepare(timeout_s)
         writes = shared.exact_writes
-        # Members of earlier releases reject a whole request if one put keeps its expiry, so such
-        # puts are batched apart from others.
+        # Batch puts that keep their expiry separately, because older releases reject any request
+        # that contains such a put.
         client = in_flight if row[-1] != KEPT_MS else None
         budget = TimeBudget(timeout_s)
         budget.begin(shared.traffic.whole_s(options.timeout_s))
@@ -399,7 +401,7 @@ class AsyncExactKeys:
         unknown: OperationTimeoutError,
         budget: TimeBudget,
     ) -> Ended:
-        """Return the outcome of a write that may have been applied, by sending it again."""
+        """Resend a timed-out write with the same id, and return its outcome or raise `unknown`."""
         shared, _, _ = self._prepare(None)
         for _ in range(UNKNOWN_TRIES):
             if budget.is_over:
@@ -415,32 +417,34 @@ class AsyncExactKeys:
         raise unknown
 
     async def _write_many(self, writes: Writes, timeout_s: float | None) -> list[Any]:
-        """Return each row's result or error. If an id was too old, retry with a new one."""
+        """Send many writes and return a list with the result or error of each."""
         shared, in_flight, options = self._prepare(timeout_s)
         kind, keys, values, conditions, ttl_ms = writes
-        given = keys_bytes(keys)
-        results: list[Any] = [None] * len(given)
-        rows: Sequence[int] = range(len(given))
+        encoded_keys = keys_bytes(keys)
+        results: list[Any] = [None] * len(encoded_keys)
+        rows: Sequence[int] = range(len(encoded_keys))
         with in_flight:
             for _ in range(FORGOTTEN_TRIES):
                 with shared.exact_writes.ids(len(rows)) as ids:
                     columns = (
-                        [given[row] for row in rows],
+                        [encoded_keys[row] for row in rows],
                         [values[row] for row in rows],
                         [int(kind)] * len(rows),
                         [conditions[row] for row in rows],
                         [ttl_ms] * len(rows),
                         ids,
                     )
-                    ends = await shared.exact_writes.many(columns, options)
-                for row, end in zip(rows, ends, strict=True):
-                    results[row] = end
+                    outcomes = await shared.exact_writes.many(columns, options)
+                for row, outcome in zip(rows, outcomes, strict=True):
+                    results[row] = outcome
                 rows = [row for row in rows if isinstance(results[row], ForgottenError)]
                 if not rows:
                     break
         return [
-            error_of_end(end, condition, key) or end if isinstance(end, Ended) else end
-            for end, condition, key in zip(results, conditions, keys, strict=True)
+            error_of_end(outcome, condition, key) or outcome
+            if isinstance(outcome, Ended)
+            else outcome
+            for outcome, condition, key in zip(results, conditions, keys, strict=True)
         ]
 
 
@@ -448,15 +452,15 @@ class AsyncExactKeys:
 
 
 def condition_of(if_absent: Any, if_version: Any) -> int | None:
-    """Return the required version: 0 for no value, None for any. Raises BadRequestError."""
+    """Return the version that a write requires: 0 for an absent key, None for any version."""
     is_absent = bool_of("if_absent", if_absent)
     if if_version is ANY:
         return 0 if is_absent else None
-    version = int_of("if_version is a version number", if_version)
+    version = int_of("if_version must be an integer", if_version)
     if is_absent and version:
-        raise BadRequestError("if_absent and if_version exclude each other; give only one of them")
+        raise BadRequestError("if_absent and if_version are mutually exclusive; pass only one")
     if not 0 <= version < MOST:
-        raise BadRequestError(f"a version is from 0 to 2^63 - 1, not {version}")
+        raise BadRequestError(f"if_version must be between 0 and 2^63 - 1, not {version}")
     return version
 
 
@@ -472,9 +476,9 @@ def conditions_of(
 
 
 def amount_bytes(amount: Any) -> bytes:
-    number = int_of("an amount is a whole number", amount)
+    number = int_of("the amount must be an integer", amount)
     if not -MOST < number < MOST:
-        raise BadRequestError(f"an amount is between -2^63 and 2^63, not {number}")
+        raise BadRequestError(f"the amount must be between -2^63 and 2^63, not {number}")
     return b"%d" % number
 
 
@@ -487,7 +491,7 @@ def error_of_end(ended: Ended, condition: int | None, key: Key) -> DynamoError |
 
 
 def done_of(ended: Ended, row: tuple[Any, ...]) -> Ended:
-    """Return `ended` if the row was applied. Raises ConditionFailedError, NotANumberError."""
+    """Return the outcome of a write if it was applied; otherwise raise the matching error."""
     error = error_of_end(ended, row[3], row[0])
     if error is not None:
         raise error

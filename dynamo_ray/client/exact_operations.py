@@ -1,9 +1,7 @@
-"""Send operations on exact keys, as operations.py does for ordinary keys.
+"""Build requests and parse replies for operations on exact keys.
 
-    get ─────────────────► ExactGets ───┐
-    put, delete, add ─ id ► ExactWrites ┴─► ClientExact ─► traffic.py, as all others
-
-Operations are batched and wait for room in the same way. A result is an `Ended` or a DynamoError.
+Batching and flow control work as for ordinary keys (operations.py). The result of each operation is
+an `Ended` tuple or a DynamoError.
 """
 
 from __future__ import annotations
@@ -30,7 +28,7 @@ KEYS_A_REQUEST = 250
 
 
 class Ended(NamedTuple):
-    """The outcome of an operation. core/messages/exact.py explains the numbers."""
+    """The result of an exact-key operation: status code, version, value and remaining TTL."""
 
     end: int
     version: int
@@ -39,11 +37,11 @@ class Ended(NamedTuple):
 
 
 class ForgottenError(OperationTimeoutError):
-    """The id is too old for the key's owners; nothing was applied, and the client retries."""
+    """The owners rejected a write's operation id as too old. The client retries with a new id."""
 
 
 class ExactGets(GetOperations):
-    """Reads of exact keys; a row is a key alone."""
+    """Sends reads of exact keys. Each row is a tuple that contains only the key."""
 
     key_weight = AS_MANY * KEY_WEIGHT
     answer = ExactDone
@@ -71,7 +69,7 @@ class ExactGets(GetOperations):
 
 
 class ExactWrites(OperationKind):
-    """Writes to exact keys; a row is key, value, kind, condition, lifetime in ms, and id."""
+    """Sends writes to exact keys. Each row is (key, value, kind, condition, TTL in ms, id)."""
 
     is_write = True
     key_weight = AS_MANY * KEY_WEIGHT
@@ -83,7 +81,7 @@ class ExactWrites(OperationKind):
 
     @contextmanager
     def ids(self, count: int) -> Iterator[list[bytes]]:
-        """Yield new ids. They are in use until the `with` block ends."""
+        """Yield `count` new operation ids, which stay in use until the `with` block exits."""
         ids = self._clock.begin(_wall_ms(), count)
         try:
             yield ids
@@ -109,7 +107,7 @@ class ExactWrites(OperationKind):
         return _ended(reply)
 
     def error_of(self, failure: Failure) -> DynamoError:
-        """Return the error of one row. If it may have been applied, the error warns of a repeat."""
+        """Convert the failure of one write to the exception that its caller receives."""
         if failure.code == Code.UNKNOWN:
             details = failure.required, failure.received, True, failure.text
             return OperationTimeoutError(*details, MAYBE_DONE)
@@ -119,7 +117,7 @@ class ExactWrites(OperationKind):
 
     def error_of_request(self, refused: Refused) -> DynamoError:
         quorum = self._settings.n // 2 + 1
-        if refused.code in (Code.UNKNOWN, Code.TOO_LONG):  # too long an answer: it is done
+        if refused.code in (Code.UNKNOWN, Code.TOO_LONG):  # TOO_LONG: only the reply was lost
             return OperationTimeoutError(quorum, 0, True, refused.text, MAYBE_DONE)
         return error_of_request(refused, True, quorum, self._traffic.retry_after_s)
 

@@ -1,9 +1,10 @@
-"""Convert rows into requests, and replies into results, for each kind of operation.
+"""Build requests from rows (one tuple per operation), and convert replies into results.
 
-    one operation ─► batching.py ─┐
-    many in one call ─────────────┴─► requests of a bounded size ─► traffic.py
+Single-key operations are first combined into batches (batching.py). Multi-key calls are split into
+requests of limited size. Both are then sent through the flow control in traffic.py.
 
-A result is a put's context, a get's (state, seal, degraded), or a DynamoError.
+The result of a put is its context, and that of a get is (state, context prefix, degraded flag). The
+result of a failed operation is a DynamoError.
 """
 
 from __future__ import annotations
@@ -60,20 +61,20 @@ from dynamo_ray.errors import (
 )
 from dynamo_ray.wire.flush_scheduler import turn_of
 
-BATCHES = 1000  # at most; there is one for each client and set of options
-# Requests in flight for one many-key call. Times BYTES_A_REQUEST, this is well below what a
-# connection queues.
+BATCHES = 1000  # maximum number of queues; there is one per client and set of options
+# Maximum requests in flight per multi-key call. Together they stay well below a connection's
+# send-buffer limit.
 PARTS_IN_FLIGHT = 6
-# The memory of a waiting operation beside its row, in bytes: a task, its coroutines, a future.
+# Memory overhead of a queued operation, in bytes: its task, coroutines and future.
 OPERATION_BYTES = 1500
-# This many many-key calls may wait at once, whatever their size, as in threads with one each.
+# This many concurrent multi-key calls are exempt from the memory limit for queued operations.
 FREE_CALLS = 100
 
 
 class OperationKind(ABC):
     is_write: bool
     key_weight = KEY_WEIGHT
-    answer: type  # the type of a reply, unless the request was refused whole
+    answer: type  # the reply type, unless the whole request was refused
 
     def __init__(self, traffic: Traffic) -> None:
         self._traffic = traffic
@@ -81,30 +82,29 @@ class OperationKind(ABC):
 
     @abstractmethod
     def message(self, columns: Columns, options: BatchOptions) -> Any:
-        """Return the request for these rows."""
+        """Build the request message for these rows."""
 
     @abstractmethod
     def results(self, reply: Any) -> list[Any]:
-        """Return the result of each row that did not fail, from a reply."""
+        """Extract one result per row from a reply. The caller replaces those of failed rows."""
 
     @abstractmethod
     def weight(self, columns: Columns) -> int:
-        """Return how much data the cluster has to move for these rows."""
+        """Estimate the bytes that the cluster must transfer for these rows, for flow control."""
 
-    # ---- one by one
+    # ---- single-key operations
 
     def add(self, row: Row, options: BatchOptions, client: Hashable = None) -> asyncio.Future[Any]:
-        """Queue one operation. It is sent with others of its client that come at the same time.
+        """Queue one operation for batching, and return a future for its result.
 
-        Each client has a queue of its own, and the queues take turns, so a busy client does not
-        delay the others. Raises OverloadedError if too much is waiting already, and the errors of
-        `check`.
+        Each client has its own queue, so a busy client does not delay the others. Raises
+        OverloadedError if the queues are full, and KeyTooLargeError or ValueTooLargeError.
         """
         self.check(row)
         return self.batch(options, client).add(row)
 
     def batch(self, options: BatchOptions, client: Hashable = None) -> Batch:
-        """Return the queue for these options. Raises OverloadedError if too much is waiting."""
+        """Return the client's queue for `options`. Raises OverloadedError if queues are full."""
         if self._traffic.is_full:
             raise self._traffic.full()
         batch = self._batches.get((client, options))
@@ -115,7 +115,7 @@ class OperationKind(ABC):
         return batch
 
     def check(self, row: Row) -> None:
-        """Raise KeyTooLargeError or ValueTooLargeError for what the cluster would refuse."""
+        """Raise KeyTooLargeError or ValueTooLargeError if the row violates a size limit."""
         limits = self._settings.limits
         value = row[1] if self.is_write else None
         if not 0 < len(row[0]) <= limits.key_bytes:
@@ -137,7 +137,7 @@ class OperationKind(ABC):
                 refused[at] = error
         return refused
 
-    # ---- as the BatchSender of its batches
+    # ---- the BatchSender protocol
 
     @property
     def is_used(self) -> bool:
@@ -169,7 +169,7 @@ class OperationKind(ABC):
         future: asyncio.Future[Any],
         sent_at: float,
     ) -> Request:
-        """Continue with an operation that was sent by the fast path (single_requests.py)."""
+        """Take over an operation that the fast path has already sent but cannot complete."""
         columns = tuple(zip(row))
         request = self.message(columns, options), self.weight(columns), options.timeout_s, sent_at
         settle = partial(settle_one, self._settle, future)
@@ -205,17 +205,17 @@ class OperationKind(ABC):
             elif is_last or not isinstance(result, OverloadedError):
                 future.set_exception(result)
 
-    # ---- many
+    # ---- multi-key calls
 
     async def many(
         self, columns: Columns, options: BatchOptions, since: float | None = None
     ) -> list[Any]:
-        """Send rows in requests of bounded size, a few at a time; the call began at `since`."""
+        """Send the rows of a multi-key call in pipelined requests; return a result per row."""
         since = self._traffic.loop.time() if since is None else since
         if refused := self._refused(columns):
             rest = [at for at in range(len(columns[0])) if at not in refused]
-            fitting_ones = tuple([[column[at] for at in rest] for column in columns])
-            sent = await self.many(fitting_ones, options, since)
+            valid_columns = tuple([[column[at] for at in rest] for column in columns])
+            sent = await self.many(valid_columns, options, since)
             results = refused | dict(zip(rest, sent, strict=True))
             return [results[at] for at in range(len(columns[0]))]
         traffic, held = self._traffic, 0
@@ -251,9 +251,9 @@ class OperationKind(ABC):
             one = _Part(self, rows_from(columns, at, count), options, since)
             parts.append(one)
             if one.is_late or self._traffic.has_room(one.weight, one.send):
-                turn.now(one.send)  # the cluster works on it while we make the next one
+                turn.now(one.send)  # the cluster processes it while we build the next one
             else:
-                await one.wait()  # so each call has only one request in the queue
+                await one.wait()  # limits each call to one queued request
             at += count
         results: list[Any] = []
         for one in parts:
@@ -265,7 +265,7 @@ class OperationKind(ABC):
             refused = (
                 reply
                 if isinstance(reply, Refused)
-                else Refused(Code.UNKNOWN, "an unexpected answer")
+                else Refused(Code.UNKNOWN, "the coordinator sent a reply of an unexpected type")
             )
             return [self.error_of_request(refused) for _ in range(count)]
         results = self.results(reply)
@@ -290,14 +290,13 @@ class OperationKind(ABC):
         return self._traffic.session.settings
 
     def _fitting(self, columns: Columns, start: int, keys: int) -> int:
-        """Return how many rows from `start` fit into one request; at least one."""
         share = self._traffic.share
         keys = max(1, min(keys, self.most_keys, share // self.key_weight))
         return rows_that_fit(columns, start, keys, min(self.request_bytes, share))
 
     @property
     def most_keys(self) -> int:
-        """The most keys for one request, so that its answer can be expected to fit in a frame."""
+        """The maximum number of keys per request, chosen so that the reply should fit a frame."""
         return KEYS_A_BATCH
 
 
@@ -311,7 +310,7 @@ def settle_one(
 
 
 class _Part:
-    """One request of a many-key call. Its time counts from `since`."""
+    """One of the requests into which a multi-key call is split. Its time-out starts at `since`."""
 
     def __init__(
         self, kind: OperationKind, columns: Columns, options: BatchOptions, since: float
@@ -331,7 +330,7 @@ class _Part:
                 async with asyncio.timeout_at(due):
                     await self._is_sent.wait()
             if asyncio.get_running_loop().time() > due + HELD_S:
-                await asyncio.sleep(READING_S)  # the loop was blocked: first read the answers
+                await asyncio.sleep(READING_S)  # the loop was blocked; read pending replies first
             if not self._is_sent.is_set() and self.is_late:
                 self.send()
 
@@ -343,7 +342,7 @@ class _Part:
         return self._kind.ends_at(self._since, self._options.timeout_s)
 
     def send(self) -> None:
-        """Send the request, as there is room, unless its time is up or its caller has gone."""
+        """Send the request now, unless it has timed out or its caller was cancelled."""
         self._is_sent.set()
         if self.results.done():
             return
@@ -352,7 +351,7 @@ class _Part:
         else:
             details = self._options, self._since, self._on_answer
             awaits: Awaits = lambda row: not self.results.done()  # noqa: E731
-            # Not GetOperations.send: the keys of a call are distinct already.
+            # Skip the deduplication in GetOperations.send: these keys are already distinct.
             OperationKind.send(self._kind, self._columns, *details, awaits, self.weight)
 
     def _on_answer(self, reply: Any, is_last: bool) -> None:
@@ -361,7 +360,7 @@ class _Part:
 
 
 class PutOperations(OperationKind):
-    """Puts and deletes; a row is the result of rows.put_row."""
+    """Sends puts and deletes. Each row is (key, value, context, put id, TTL in ms)."""
 
     is_write = True
     answer: type = PutDone
@@ -378,14 +377,14 @@ class PutOperations(OperationKind):
 
 
 class GetOperations(OperationKind):
-    """Gets; a row is a key alone."""
+    """Sends reads of ordinary keys. Each row is a tuple that contains only the key."""
 
     is_write = False
     answer: type = GetDone
 
     def __init__(self, traffic: Traffic) -> None:
         super().__init__(traffic)
-        self._bytes_a_key = 0.0  # the approximate average of the last answers
+        self._bytes_a_key = 0.0  # moving average of the reply size per key
 
     def message(self, columns: Columns, options: BatchOptions) -> Any:
         return ClientGet(columns[0], options.request)
@@ -399,14 +398,14 @@ class GetOperations(OperationKind):
         awaits: Awaits,
         weight: int = 0,
     ) -> None:
-        """Send the rows. A key that several callers read at the same time is fetched once."""
-        (given,) = columns
-        if len(given) == 1 or len(set(given)) == len(given):
+        """Send a batch of reads. A key that occurs several times is fetched only once."""
+        (requested,) = columns
+        if len(requested) == 1 or len(set(requested)) == len(requested):
             super().send(columns, options, since, on_answer, awaits, weight)
             return
-        once = list(dict.fromkeys(given))
+        once = list(dict.fromkeys(requested))
         place = {key: at for at, key in enumerate(once)}
-        places = [place[key] for key in given]
+        places = [place[key] for key in requested]
 
         def spread(reply: Any, is_last: bool) -> None:
             on_answer(_spread(reply, places), is_last)
@@ -431,18 +430,18 @@ class GetOperations(OperationKind):
         return max(1, int(self.request_bytes / max(1.0, self._bytes_a_key)))
 
     def _fitting(self, columns: Columns, start: int, keys: int) -> int:
-        """Return the base class's count, plus duplicates that follow: each key is fetched once."""
-        (given,) = columns
+        # Duplicates of keys in the request are free, because each key is fetched only once.
+        (requested,) = columns
         end = start + super()._fitting(columns, start, keys)
-        if end < len(given) and given[end] in (taken := set(given[start:end])):
-            while end < len(given) and given[end] in taken:
+        if end < len(requested) and requested[end] in (taken := set(requested[start:end])):
+            while end < len(requested) and requested[end] in taken:
                 end += 1
         return end - start
 
     async def one(self, row: Row, options: BatchOptions, client: Hashable = None) -> Any:
         try:
             return await self.add(row, options, client)
-        except AnswerTooLongError:  # because of the other keys in the request
+        except AnswerTooLongError:  # possibly caused by other keys in the batch; retry alone
             (result,) = await self.many((row,), options)
             if isinstance(result, DynamoError):
                 raise result from None
@@ -451,7 +450,7 @@ class GetOperations(OperationKind):
     async def many(
         self, columns: Columns, options: BatchOptions, since: float | None = None
     ) -> list[Any]:
-        """Get many keys. If an answer is too long, its keys are fetched again in halves."""
+        """Read many keys. If a reply is too large, retry its keys in two smaller requests."""
         since = self._traffic.loop.time() if since is None else since
         (keys,) = columns
         most = min(len(keys), self.most_keys, KEYS_A_REQUEST)
@@ -470,7 +469,7 @@ class GetOperations(OperationKind):
 
 
 def _spread(reply: Any, places: Sequence[int]) -> Any:
-    """Return the answer for rows with duplicate keys: row i gets the result at `places[i]`."""
+    """Expand the reply to a deduplicated read: row i gets the result at index `places[i]`."""
     if isinstance(reply, Refused):
         return reply
     failed = {failure.index: failure for failure in reply.failures}

@@ -1,10 +1,7 @@
-"""Keys with a common prefix, in order: the pages that `keys` and `scan` of a client read.
+"""Prefix queries: the paging and the iterators behind a client's `keys` and `scan`.
 
-    for … in client.keys("user:7:") ─► Position.more ─► a coordinator ─► a page of keys
-                                             └─ scan: their values, by gets of many keys
-
-Reading changes nothing, so a request without an answer is retried, at the same coordinator or
-another one.
+Keys are fetched from a coordinator one page at a time. `scan` then reads their values with
+multi-key gets. Queries are read-only, so an unanswered request is retried at any coordinator.
 """
 
 from __future__ import annotations
@@ -35,13 +32,13 @@ GetMany = Callable[[list[bytes]], Awaitable[Mapping[Any, Any]]]
 
 KEYS_A_PAGE = 1000
 FIRST_VALUES = 50
-BYTES_OF_VALUES = 4 * 1024 * 1024  # read together, approximately
+BYTES_OF_VALUES = 4 * 1024 * 1024  # approximate size of the values fetched per request
 PATIENCE_S = 10.0
 SILENCE_S = 0.5
 PAUSE_S = 0.1
 LEAST_S = 0.01
 TOO_OLD = (
-    "the cluster runs an earlier version, which cannot list keys; upgrade all its members,"
+    "the cluster runs an earlier release, which cannot list keys; upgrade all its members,"
     " or read everything with `dynamo-ray dump`"
 )
 
@@ -58,7 +55,7 @@ class Terms(ExactTerms, total=False):
 
 
 class Position:
-    """How far a range has been read, and the options for reading the rest."""
+    """The cursor of a prefix query: its options and how far it has progressed."""
 
     def __init__(
         self,
@@ -69,25 +66,25 @@ class Position:
         r: int | None,
         timeout_s: float | None,
     ) -> None:
-        self._left = None if limit is None else int_of("limit is a number of keys", limit)
+        self._left = None if limit is None else int_of("limit must be an integer", limit)
         if self._left is not None and self._left < 0:
-            raise BadRequestError(f"limit is at least 0, not {limit}")
+            raise BadRequestError(f"limit must be at least 0, not {limit}")
         self.r = None if r is None else quorum_of("r", r)
         self.timeout_s = None if timeout_s is None else timeout_of(timeout_s)
         self.degraded = False
         self._prefix = key_bytes(prefix)
         self._after = b"" if after is None else key_bytes(after)
-        self._takes_part = bool_of("partial", partial)
-        self._keys: list[bytes] = []  # whose values are still to be read
+        self._allows_partial = bool_of("partial", partial)
+        self._keys: list[bytes] = []  # listed keys whose values have not been read yet
         self._values = FIRST_VALUES
         self._is_last = False
 
     async def keys(self, session: Session, r: int, timeout_s: float, exact: bool) -> list[bytes]:
-        """Return the next keys, or an empty list at the end."""
+        """Fetch the next page of keys. Return an empty list when there are no more."""
         wanted = most = KEYS_A_PAGE if self._left is None else min(self._left, KEYS_A_PAGE)
         while not self._is_last and wanted:
             request = ClientRange(self._prefix, self._after, most, r, exact)
-            done = await _page(session, request, timeout_s, self._takes_part)
+            done = await _page(session, request, timeout_s, self._allows_partial)
             self.degraded |= done.incomplete > 0
             self._after, self._is_last = done.end, done.last
             if done.keys:
@@ -102,9 +99,9 @@ class Position:
     async def rows(
         self, next_keys: Callable[[], Awaitable[list[bytes]]], get_many: GetMany
     ) -> list[tuple[bytes, Any]]:
-        """Return the next keys with what they hold, or an empty list at the end.
+        """Fetch the next (key, read result) pairs. Return an empty list when there are no more.
 
-        Keys that hold nothing by now are left out. After an error the same keys are read again.
+        Keys deleted since they were listed are skipped. After an error, the next call retries.
         """
         while True:
             self._keys = self._keys or await next_keys()
@@ -134,7 +131,7 @@ More = Callable[[Position], Coroutine[Any, Any, list[T]]]
 
 
 class Rows(Generic[T]):
-    """The part of a range that was read ahead. Several tasks or threads may take rows from it."""
+    """A buffer of prefetched results of a prefix query, shared by several tasks or threads."""
 
     def __init__(self, position: Position) -> None:
         self.position = position
@@ -142,12 +139,12 @@ class Rows(Generic[T]):
         self._reading: asyncio.Task[bool] | None = None
 
     async def read_on(self, more: More[T]) -> bool:
-        """Read the next page with `more`, once for all callers that wait for it; False at the end.
+        """Fetch the next page into the buffer by calling `more`. Return False if there is none.
 
-        The page is for whoever comes next, so reading continues if a caller is cancelled.
+        Concurrent callers share one fetch, which continues even if a caller is cancelled.
         """
         loop = asyncio.get_running_loop()
-        if self._reading is None or self._reading.get_loop() is not loop:  # from before a fork
+        if self._reading is None or self._reading.get_loop() is not loop:  # e.g. after a fork
             self._reading = loop.create_task(self._read_page(more))
         return await asyncio.shield(self._reading)
 
@@ -161,7 +158,7 @@ class Rows(Generic[T]):
 
 
 class AsyncRange(AsyncIterator[T], Generic[T]):
-    """An iterator over the result of `keys` or `scan` of an AsyncClient, for one `async for`.
+    """The single-use async iterator that `AsyncClient.keys` and `AsyncClient.scan` return.
 
     Several tasks may share it; each key goes to one of them.
     """
@@ -172,7 +169,7 @@ class AsyncRange(AsyncIterator[T], Generic[T]):
 
     @property
     def degraded(self) -> bool:
-        """True if keys may be missing so far, because too few nodes answered (with `partial`)."""
+        """True if keys may have been missed because too few nodes replied (`partial=True`)."""
         return self._rows.position.degraded
 
     async def __anext__(self) -> T:
@@ -183,7 +180,7 @@ class AsyncRange(AsyncIterator[T], Generic[T]):
 
 
 class Range(Iterator[T], Generic[T]):
-    """An iterator over the result of `keys` or `scan` of a Client, for one `for`.
+    """The single-use iterator that `Client.keys` and `Client.scan` return.
 
     Several threads may share it; each key goes to one of them.
     """
@@ -194,7 +191,7 @@ class Range(Iterator[T], Generic[T]):
 
     @property
     def degraded(self) -> bool:
-        """True if keys may be missing so far, because too few nodes answered (with `partial`)."""
+        """True if keys may have been missed because too few nodes replied (`partial=True`)."""
         return self._rows.position.degraded
 
     def __next__(self) -> T:
@@ -208,14 +205,13 @@ class Range(Iterator[T], Generic[T]):
 async def _page(
     session: Session, request: ClientRange, timeout_s: float, partial: bool
 ) -> RangeDone:
-    """Return a page of keys. Raises UnavailableError if too few nodes answer, unless `partial`.
+    """Fetch one page of keys. Raises UnavailableError if too few nodes reply, unless `partial`.
 
-    The first request after a long time takes the nodes a while, on a busy machine some seconds. So
-    with the default time-out, an answer may take up to PATIENCE_S, but missing nodes are reported
-    as soon as with any other time-out.
+    With the default time-out, wait up to PATIENCE_S for a reply, because the first query after an
+    idle period can take several seconds.
     """
     loop = asyncio.get_running_loop()
-    again_until = ends_at = loop.time() + timeout_s
+    retry_until = ends_at = loop.time() + timeout_s
     if timeout_s == session.settings.times.timeout_s:
         ends_at = max(ends_at, loop.time() + PATIENCE_S)
     short: RangeDone | None = None
@@ -231,12 +227,12 @@ async def _page(
                     return reply
                 is_second = short is not None
                 # Keep the more complete page, as the last request may have had little time.
-                short = min(short or reply, reply, key=_lack)
+                short = min(short or reply, reply, key=_incompleteness)
                 if partial and is_second:
                     return short
                 break  # missing nodes may answer in a moment
             refusal = reply or refusal
-        pause_s = min(PAUSE_S, again_until - loop.time())
+        pause_s = min(PAUSE_S, retry_until - loop.time())
         is_refused = short is None and refusal is not None and refusal.code == Code.BAD_REQUEST
         if pause_s <= LEAST_S or is_refused:
             if partial and short is not None:
@@ -245,15 +241,14 @@ async def _page(
         await asyncio.sleep(pause_s)
 
 
-def _lack(page: RangeDone) -> tuple[int, int, int]:
-    """Return a sort key by which the more complete page comes first."""
+def _incompleteness(page: RangeDone) -> tuple[int, int, int]:
     return page.incomplete, -page.received, -page.old
 
 
 async def _ask(
     session: Session, channel: Channel, request: ClientRange, left_s: float
 ) -> RangeDone | Refused | None:
-    """Return a coordinator's answer; None if it gives none, or shows no sign of life."""
+    """Request a page from one coordinator. Return its reply, or None if it does not respond."""
     loop = asyncio.get_running_loop()
     ended: asyncio.Future[Any] = loop.create_future()
 
@@ -285,10 +280,10 @@ def _error(short: RangeDone | None, refusal: Refused | None, timeout_s: float) -
     if short is not None:
         text = (
             f"some keys may be missing: {short.incomplete:,} partitions have fewer than"
-            f" {short.needed} owners that listed all their keys (one has only {short.received})"
+            f" {short.needed} owners that listed all their keys (as few as {short.received})"
         )
         if short.old:
-            text += f"; {short.old} nodes run an earlier version without key listing: upgrade them"
+            text += f"; {short.old} nodes run an earlier release and must be upgraded"
         return UnavailableError(short.needed, short.received, text)
     if refusal is not None and refusal.code == Code.BAD_REQUEST:
         is_old = refusal.text == unknown(ClientRange.KIND)

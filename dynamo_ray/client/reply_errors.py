@@ -1,4 +1,4 @@
-"""Convert the codes of replies into typed errors."""
+"""Convert the error codes in coordinators' replies to exceptions."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from dynamo_ray.errors import (
 
 T = TypeVar("T")
 RETRY_AFTER_S = 0.1
-# Refusals that any kind of request may get. All others are explained by their text.
+# Codes that any request can be refused with. All other codes become a BadRequestError.
 _OF_ANY_REQUEST = frozenset(
     {Code.OVERLOADED, Code.UNKNOWN, Code.EXPIRED, Code.TOO_LONG, Code.UNAVAILABLE, Code.NOT_READY}
 )
@@ -63,14 +63,14 @@ def error_of_key(
     if code == Code.TOO_LONG:
         return AnswerTooLongError()
     if code == Code.BAD_REQUEST and required:
-        return BadRequestError(f"{required} answers were requested; a key has {received} copies")
+        return BadRequestError(f"r or w is {required}, but a key has only {received} copies")
     return BadRequestError(failure.text or f"the request was refused with code {code}")
 
 
 def error_of_request(
     refused: Refused, is_write: bool, required: int, retry_after_s: float = RETRY_AFTER_S
 ) -> DynamoError:
-    """Return the error of a request that was refused whole, or never answered."""
+    """Return the exception for a request that was refused as a whole or never answered."""
     if refused.code in _OF_ANY_REQUEST:
         failure = Failure(0, refused.code, required, 0, refused.text)
         return error_of_key(failure, is_write, Limits(), retry_after_s)
@@ -83,7 +83,7 @@ def outcomes_of(
     made_of: Callable[[list[Any]], Iterable[T]],
     wrong: dict[Any, DynamoError],
 ) -> dict[Key, T]:
-    """Return the keys' results, converted by `made_of`. Raises BatchError if any key failed."""
+    """Return a dict of each key's result, converted by `made_of`, or raise BatchError."""
     if not wrong and not any(issubclass(kind, DynamoError) for kind in types_of(results)):
         return dict(zip(keys, made_of(results), strict=True))
     failures = wrong | {
@@ -91,6 +91,6 @@ def outcomes_of(
         for key, result in zip(keys, results, strict=True)
         if isinstance(result, DynamoError)
     }
-    rest = [(key, one) for key, one in zip(keys, results, strict=True) if key not in failures]
-    made = made_of([one for _, one in rest])
-    raise BatchError(failures, dict(zip((key for key, _ in rest), made, strict=True)))
+    succeeded = [(key, one) for key, one in zip(keys, results, strict=True) if key not in failures]
+    converted = made_of([one for _, one in succeeded])
+    raise BatchError(failures, dict(zip((key for key, _ in succeeded), converted, strict=True)))

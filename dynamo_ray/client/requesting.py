@@ -1,10 +1,10 @@
-"""Send one request of a client to coordinators, as core/client/attempts.py decides.
+"""Send a client request to coordinators, with failover as decided by core/client/attempts.py.
 
-If an answer takes long, the coordinator has to show a sign of life. One that works on a slow
-request answers a ping. One that is stopped, or cut off while its connection stays open, does not.
+If a reply is slow, the coordinator is pinged. A busy coordinator answers the ping, whereas one that
+is frozen or partitioned away does not.
 
-While a program blocks its event loop, no answers are read. So a time-out that passes meanwhile has
-no effect until the loop has had a chance to read them.
+Replies are not read while the program blocks its event loop. A time-out that expires during that
+time is therefore deferred until the loop has had a chance to read them.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from dynamo_ray.wire.errors import Failure
 GRACE_S = 0.25
 PATIENCE_S = 0.2
 LEAST_PATIENCE_S = 0.05
-# How long a call stays open after its time-out: longer than a loop is usually blocked.
+# How long a reply is still accepted after the time-out, in case the event loop was blocked.
 STRAGGLER_S = 10.0
 TOO_LATE = Refused(Code.EXPIRED, "the request could not be sent to a coordinator in time")
 
@@ -37,22 +37,22 @@ class Pool(Protocol):
         """Return the coordinators in the order in which to try them."""
 
     def mark_silent(self, channel: Channel, is_alive: Callable[[], bool]) -> None:
-        """Note that a coordinator shows no sign of life, until `is_alive` returns True."""
+        """Mark a coordinator as unresponsive until `is_alive` returns True."""
 
     def mark_failed(self, channel: Channel) -> None:
-        """Note that a coordinator refused without beginning, or was lost."""
+        """Record that a coordinator rejected a request outright or lost its connection."""
 
     def begun(self) -> None:
-        """Count one more request in flight."""
+        """Increment the count of requests in flight."""
 
     def ended(self) -> None:
-        """Count one request less in flight."""
+        """Decrement the count of requests in flight."""
 
 
 def ask_here(
     pool: Pool, here: Here, message: Any, timeout_s: float, on_answer: Callable[[Any], None]
 ) -> None:
-    """Use the coordinator in this process. If its answer is not final, continue with a Request."""
+    """Send a request to the in-process coordinator, retrying after a temporary failure."""
     ends_at = asyncio.get_running_loop().time() + timeout_s
 
     def answered(reply: Any) -> None:
@@ -68,7 +68,10 @@ def ask_here(
 
 
 class Request:
-    """A request that is sent at once. `on_answer` gets the reply or a Refused, exactly once."""
+    """A client request in flight, with failover between coordinators.
+
+    `on_answer` is called exactly once, with the reply or a Refused message.
+    """
 
     __slots__ = (
         "_attempts",
@@ -90,9 +93,10 @@ class Request:
         first: Any = None,
         sent_to: Channel | None = None,
     ) -> None:
-        """Send the request, unless a coordinator has it (`sent_to`) or has answered it (`first`).
+        """Send the request, or take over one that has already been sent.
 
-        Pass the answer of `sent_to` to `on_reply` or `on_failure`.
+        `first` is a reply that was already received. `sent_to` is a channel on which the request is
+        pending; the caller must forward its outcome to `on_reply` or `on_failure`.
         """
         self._pool = pool
         self._on_answer = on_answer
@@ -128,7 +132,7 @@ class Request:
                 self._send(effect)
 
     def _check_alive(self) -> None:
-        """Request a sign of life from the last coordinator, because its answer takes long."""
+        """Ping the current coordinator, because its reply is slow."""
         if self._current is None:
             self._set_timer(self._check_alive)
         else:
@@ -137,9 +141,9 @@ class Request:
 
     def _on_silence(self, channel: Channel, is_alive: Callable[[], bool], due: float) -> None:
         self._set_timer(self._check_alive)
-        was_asleep = asyncio.get_running_loop().time() > due + self._patience_s
-        # If this loop was blocked, replies may be unread, so draw no conclusion.
-        if not was_asleep and not is_alive():
+        was_blocked = asyncio.get_running_loop().time() > due + self._patience_s
+        # If the event loop was blocked, replies may be unread, so do not suspect the coordinator.
+        if not was_blocked and not is_alive():
             self._pool.mark_silent(channel, is_alive)
             reached = [one for one in self._pool.ordered() if one.connected]
             self._perform(self._attempts.on_silence(channel, reached))
@@ -150,10 +154,10 @@ class Request:
         if left_s > self._patience_s:
             self._timer = loop.call_later(self._patience_s, act, *args)
         else:
-            self._timer = loop.call_later(left_s, self._late)
+            self._timer = loop.call_later(left_s, self._on_deadline)
 
     def _send(self, effect: Attempt) -> None:
-        """Send the request. Its remaining time is given as an expiry by the receiver's clock."""
+        """Send one attempt to a coordinator, unless the request is answered or timed out."""
         if self._attempts.answered:
             return
         left_s = self._ends_at - GRACE_S - asyncio.get_running_loop().time()
@@ -171,12 +175,12 @@ class Request:
         )
 
     def on_reply(self, channel: Channel, kind: int, fields: list[Any], request: Any = None) -> None:
-        """Handle a coordinator's answer; `request` is what that coordinator received."""
+        """Handle a coordinator's reply. `request` is the message that was sent to it."""
         self._pool.channels.ended(channel, self._work)
         try:
             message = from_fields(kind, fields)
         except BadMessageError as error:
-            message = Refused(Code.UNKNOWN, f"the answer could not be read: {error}")
+            message = Refused(Code.UNKNOWN, f"cannot decode the coordinator's reply: {error}")
         self._perform(self._on_message(channel, message, request))
 
     def _on_message(
@@ -185,7 +189,7 @@ class Request:
         if isinstance(message, Refused) and message.code in NOT_BEGUN:
             self._pool.mark_failed(channel)
             if message.code == Code.EXPIRED:
-                channel.listen()  # if this loop was blocked, its clock was misread: read it again
+                channel.listen()  # re-measure the clock offset, which a blocked loop can skew
         return self._attempts.on_reply(message, request)
 
     def on_failure(self, channel: Channel, failure: Failure) -> None:
@@ -193,20 +197,20 @@ class Request:
         if failure is Failure.LOST:
             self._pool.mark_failed(channel)
         if failure is Failure.OVERLOADED:
-            refused = Refused(Code.OVERLOADED, "too much is waiting to be sent to the coordinator")
+            refused = Refused(Code.OVERLOADED, "the send buffer for the coordinator is full")
             self._perform(self._attempts.on_reply(refused))
         elif failure is Failure.TOO_LONG:
-            refused = Refused(Code.BAD_REQUEST, "the request is longer than a frame may be")
+            refused = Refused(Code.BAD_REQUEST, "the request exceeds the maximum frame size")
             self._perform(self._attempts.on_reply(refused))
         else:
             self._perform(self._attempts.on_failure(failure.maybe_received))
 
-    def _late(self, due: float | None = None, held_s: float = HELD_S) -> None:
-        """End the request, as its time is up. If the loop was blocked, first read late answers."""
+    def _on_deadline(self, due: float | None = None, held_s: float = HELD_S) -> None:
+        """Time out the request. If the event loop was blocked, allow time to read replies first."""
         loop = asyncio.get_running_loop()
         now = loop.time()
         if now > (due or self._ends_at) + held_s:
-            # If the timer is late every time, the loop is just busy: allow for more each time.
-            self._timer = loop.call_later(GRACE_S, self._late, now + GRACE_S, 2 * held_s)
+            # Double the tolerance, so that a loop that is always busy still times out eventually.
+            self._timer = loop.call_later(GRACE_S, self._on_deadline, now + GRACE_S, 2 * held_s)
         else:
             self._perform(self._attempts.on_deadline())

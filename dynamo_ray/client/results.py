@@ -1,4 +1,4 @@
-"""The results of get and put: small values that a caller keeps and passes back."""
+"""The result types of reads and writes."""
 
 from __future__ import annotations
 
@@ -27,23 +27,23 @@ CONCURRENT = b""
 
 
 class Written(NamedTuple):
-    """The result of a put or delete that was acknowledged. Use `context` for the key's next put."""
+    """The result of a successful put or delete. Pass its `context` to the key's next put."""
 
     context: bytes
 
 
 def written_of(contexts: list[bytes]) -> Iterable[Written]:
     if _written_of is not None:
-        made: list[Written] = _written_of(Written, contexts)
-        return made
+        written: list[Written] = _written_of(Written, contexts)
+        return written
     return map(Written._make, zip(contexts))
 
 
 class ExactFound(NamedTuple):
-    """The value and version of an exact key; None and 0 if it holds nothing.
+    """The result of reading an exact key. For a missing key, `value` is None and `version` is 0.
 
-    A key's version only grows, so it can serve as a fencing token. `left_s`: how many seconds
-    are left until the value expires, at least; None if it never does.
+    A key's version only grows, so it can serve as a fencing token. `left_s` is the minimum number
+    of seconds until the value expires, or None if it never does.
     """
 
     value: bytes | None
@@ -59,14 +59,14 @@ class ExactFound(NamedTuple):
 class ExactWritten(NamedTuple):
     """The result of a write to an exact key. The next write can pass `version` as `if_version`.
 
-    After a delete `version` is 0, which stands for a key that holds nothing.
+    After a delete, `version` is 0, which means that the key does not exist.
     """
 
     version: int
 
 
 class InPython:
-    """The fields of `Found` and the fastest way to its value; native/kept.c is the same in C."""
+    """The pure-Python base class of `Found`, used if the C version (native/kept.c) is missing."""
 
     __slots__ = ("_resolver", "_seal", "_state", "degraded")
 
@@ -84,10 +84,9 @@ class InPython:
 
     @property
     def value(self) -> bytes | None:
-        """The value, or None if the key holds nothing.
+        """The key's value, or None if the key does not exist.
 
-        Of several concurrent values, the client's resolver makes one. Raises ConflictError if there
-        is no resolver.
+        Concurrent values are merged by the client's resolver. Without one, raises ConflictError.
         """
         state = self._state
         if state is None:
@@ -108,22 +107,21 @@ else:
 
 
 class Found(Kept):
-    """The result of a get. `value` is None if the key holds nothing (never written, or deleted).
+    """The result of a get. `value` is None if the key was never written or has been deleted.
 
     - `values`: the distinct concurrent values, in an order that is the same for every reader.
-    - `context`: identifies what was read. A put with it replaces exactly that. It is there even if
-      the key holds nothing.
-    - `degraded`: True if fewer than R owners answered and stand-ins filled in, so the result may be
-      old or incomplete.
+    - `context`: pass it to a put to replace exactly what was read. Missing keys have one too.
+    - `degraded`: True if stand-ins answered because fewer than R owners did, so the result may be
+      stale or incomplete.
 
-    The state is decoded only when an attribute needs it.
+    The state is decoded lazily, on attribute access.
     """
 
     __slots__ = ()
 
     @property
     def siblings(self) -> tuple[Sibling, ...]:
-        """The concurrent values with the wall times of their writes, in canonical order."""
+        """The concurrent values with their write times, in the same order for every reader."""
         if self._state is None:
             return ()
         versions = decode(self._state).versions
@@ -131,7 +129,7 @@ class Found(Kept):
 
     @property
     def values(self) -> tuple[bytes, ...]:
-        """The distinct concurrent values, in canonical order; equal bytes count as one value."""
+        """The key's concurrent values without duplicates, in the same order for every reader."""
         state = self._state
         if state is None:
             return ()
@@ -155,21 +153,21 @@ class Found(Kept):
 
     @property
     def expiry_ms(self) -> int:
-        """The value's expiry in ms since 1970; 0 for never. Of several values, the latest one."""
+        """The time at which the key's last value expires, in ms since 1970; 0 means never."""
         state = self._state
         if state is None or never_expires(state):
             return 0
-        ends = [v.expiry_ms for v in decode(state).versions if v.kind == Kind.VALUE]
-        return 0 if 0 in ends else max(ends, default=0)
+        expiries = [v.expiry_ms for v in decode(state).versions if v.kind == Kind.VALUE]
+        return 0 if 0 in expiries else max(expiries, default=0)
 
     @property
     def context(self) -> bytes:
-        """Opaque bytes that identify what was read. A put with them replaces exactly that."""
+        """An opaque token for this read. A put with it replaces only the values that were read."""
         state = self._state
         return self._seal + (EMPTY_CLOCK if state is None else clock_of(state))
 
     def resolved(self, resolver: Resolver | None) -> bytes | None:
-        """Return the value that another resolver makes of the siblings."""
+        """Return the key's value, merging siblings with `resolver` instead of the client's."""
         chosen = resolver_of(resolver) or self._resolver
         return Found(self._state, self._seal, self.degraded, chosen).value
 
@@ -183,16 +181,15 @@ class Found(Kept):
 
 
 def value_to_update(found: Found, resolver: Resolver | None) -> bytes | None:
-    """Return the value to update. Raises WrongTypeError if a resolver returned no bytes."""
+    """Return the value to pass to the callback of `update`, with any siblings resolved."""
     value = found.resolved(resolver)
     return resolved_bytes(value) if found.found else None
 
 
 def left_ms(found: Found, now_ms: int) -> int:
-    """Return the remaining lifetime of an expiring value at wall time `now_ms`.
+    """Return the remaining TTL of an expiring value, in ms, at wall time `now_ms`.
 
-    If by this clock the value has expired, or was written in the future, the clock must be wrong.
-    Then return the whole lifetime.
+    If `now_ms` is before the write or after the expiry, assume clock skew and return the full TTL.
     """
     versions = decode(found._state or EMPTY_CLOCK).versions
     lifetime_ms = max(v.expiry_ms - v.wall_ms for v in versions if v.expiry_ms == found.expiry_ms)
@@ -201,9 +198,9 @@ def left_ms(found: Found, now_ms: int) -> int:
 
 
 def shown_at(state: bytes, now_ms: int) -> tuple[Sibling, ...]:
-    """Return a key's distinct values at wall time `now_ms`, in canonical order.
+    """Return the distinct values in a key's encoded `state` that are unexpired at `now_ms`.
 
-    `state` is the whole state of the key. Of equal values, the one with the greatest dot counts.
+    Of several versions with equal values, only the one with the greatest dot is returned.
     """
     if is_simple(state) and never_expires(state):
         wall_ms = int.from_bytes(state[WALL_AT:EXPIRY_AT], "big")

@@ -1,4 +1,4 @@
-"""Operations as rows of a request: checked arguments, put ids, and the size of requests."""
+"""Validate the arguments of client calls, and convert them to rows: one tuple per operation."""
 
 from __future__ import annotations
 
@@ -23,16 +23,16 @@ from dynamo_ray.native import module
 T = TypeVar("T")
 Key = str | bytes
 Row = tuple[Any, ...]
-# Many rows, by columns: the keys, and for puts the other fields of the rows.
+# Rows stored column by column: first the keys, then the other fields of puts.
 Columns = tuple[Sequence[Any], ...]
-# The items that can be sent, with values as bytes, and the error of each other item.
+# The valid items, with values converted to bytes, and the error of each invalid item.
 Checked = tuple[Mapping[Key, bytes | None], dict[Any, DynamoError]]
 
-# The requests of a many-key call form a pipeline through client, coordinator and nodes. They are
-# short enough that all of these work at the same time, and that none blocks its loop for more than
-# about a millisecond. They are long enough that the fixed cost of a request matters little.
+# A multi-key call is split into requests of this size. They are small enough to be pipelined
+# through client, coordinator and nodes without blocking any event loop for much over a millisecond,
+# and large enough to amortize the fixed cost of a request.
 KEYS_A_REQUEST = 1000
-# The most single operations that are sent together.
+# The maximum number of single-key operations in one batch.
 KEYS_A_BATCH = 1000
 # A member handles a message of this size in two or three milliseconds.
 BYTES_A_REQUEST = 1024 * 1024
@@ -48,7 +48,7 @@ types_of: Callable[[Iterable[Any]], set[type]] = getattr(_native, "types_of", _t
 
 
 def key_bytes(key: Key) -> bytes:
-    """Return a key as bytes, text as UTF-8. Raises WrongTypeError, BadRequestError."""
+    """Convert a key to bytes, encoding a str as UTF-8. Raises BadRequestError if it is invalid."""
     if type(key) is bytes:
         return key
     if isinstance(key, str):
@@ -56,7 +56,7 @@ def key_bytes(key: Key) -> bytes:
             return key.encode()
         except UnicodeEncodeError as error:
             raise BadRequestError(f"the key cannot be encoded as UTF-8 ({error})") from None
-    raise WrongTypeError(f"a key is str or bytes, not {type(key).__name__}")
+    raise WrongTypeError(f"a key must be str or bytes, not {type(key).__name__}")
 
 
 def keys_bytes(keys: Sequence[Key]) -> Sequence[bytes]:
@@ -72,14 +72,13 @@ def value_bytes(value: Any) -> bytes:
     if isinstance(value, bytearray | memoryview):
         return bytes(value)
     raise WrongTypeError(
-        f"a value is bytes, not {type(value).__name__}; "
-        "dynamo_ray.codec(...) turns objects into bytes"
+        f"a value must be bytes, not {type(value).__name__}; encode it with dynamo_ray.codec(...)"
     )
 
 
-# Drawn in advance, as each draw is a system call. A forked child must not reuse the parent's.
+# Put ids are generated in advance to save system calls. A forked child must not reuse them.
 _put_ids: list[bytes] = []
-_CHANCE = Struct(f"{PUT_ID_BYTES - TIME_BYTES}s")
+_RANDOM_PART = Struct(f"{PUT_ID_BYTES - TIME_BYTES}s")
 os.register_at_fork(after_in_child=_put_ids.clear)
 
 
@@ -87,20 +86,20 @@ def put_id() -> bytes:
     try:
         return _put_ids.pop()
     except IndexError:
-        drawn = _drawn(PUT_IDS_A_DRAW)
-        _put_ids.extend(drawn[1:])
-        return drawn[0]
+        ids = _drawn(PUT_IDS_A_DRAW)
+        _put_ids.extend(ids[1:])
+        return ids[0]
 
 
 def _drawn(count: int) -> list[bytes]:
-    """Return new put ids. Each has the time, by which nodes recognise old ones, and random bits."""
+    """Return `count` new put ids. Each is a timestamp followed by random bits."""
     time_ms = (runtime.wall_ms()).to_bytes(TIME_BYTES, "big")
     if _native is not None:
-        made: list[bytes] = _native.put_ids(time_ms + runtime.random_bytes(_CHANCE.size), count)
-        return made
+        ids: list[bytes] = _native.put_ids(time_ms + runtime.random_bytes(_RANDOM_PART.size), count)
+        return ids
     return [
         time_ms + chance
-        for (chance,) in _CHANCE.iter_unpack(runtime.random_bytes(_CHANCE.size * count))
+        for (chance,) in _RANDOM_PART.iter_unpack(runtime.random_bytes(_RANDOM_PART.size * count))
     ]
 
 
@@ -139,7 +138,7 @@ def size_of(columns: Columns) -> int:
 def rows_that_fit(
     columns: Columns, start: int = 0, keys: int = KEYS_A_BATCH, most: int = BYTES_A_REQUEST
 ) -> int:
-    """Return how many rows from `start` fit into one request, by keys and bytes; at least one."""
+    """Return how many rows from `start` fit within `keys` keys and `most` bytes; at least one."""
     some = rows_from(columns, start, keys)
     if size_of(some) <= most:
         return len(some[0])
@@ -150,21 +149,21 @@ def rows_that_fit(
 
 
 def distinct_keys(keys: Iterable[Key]) -> dict[Key, None]:
-    """Return each key once, in order, as a dict without values. Raises WrongTypeError."""
+    """Remove duplicate keys, preserving order. Return them as a dict whose values are None."""
     if isinstance(keys, str | bytes) or not isinstance(keys, Iterable):
-        raise WrongTypeError(f"many keys are given as a list of keys, not as {type(keys).__name__}")
-    given = list(keys)
-    if not types_of(given) <= {str, bytes}:
-        # An unhashable key cannot have an error of its own in a BatchError, so raise it here.
-        given = [key if isinstance(key, Hashable) else key_bytes(key) for key in given]
-    return dict.fromkeys(given)
+        raise WrongTypeError(f"keys must be an iterable of keys, not {type(keys).__name__}")
+    key_list = list(keys)
+    if not types_of(key_list) <= {str, bytes}:
+        # An unhashable key cannot be reported in BatchError.failures, so raise its error here.
+        key_list = [key if isinstance(key, Hashable) else key_bytes(key) for key in key_list]
+    return dict.fromkeys(key_list)
 
 
 def read_keys(keys: Iterable[Key]) -> Iterable[Key]:
-    """Return keys as a list, so that a generator is read in the thread of the caller.
+    """Copy `keys` into a list, so that a generator is consumed in the caller's thread.
 
-    In the clients' loop, a slow generator would delay all clients, and one that uses a client
-    itself would wait for ever.
+    In the background event loop, a slow generator would delay all clients, and a generator that
+    calls a client would deadlock.
     """
     if isinstance(keys, str | bytes) or not isinstance(keys, Iterable):
         return keys  # `distinct_keys` will raise the error
@@ -172,52 +171,55 @@ def read_keys(keys: Iterable[Key]) -> Iterable[Key]:
 
 
 def read_mapping(given: Mapping[Key, T] | None) -> Mapping[Key, T] | None:
-    """Return any mapping as a dict, read immediately."""
+    """Convert a mapping to a plain dict. Return any other value unchanged."""
     return dict(given) if isinstance(given, Mapping) and type(given) is not dict else given
 
 
 def items_of(items: Mapping[Key, Any], caller: str = "put_many") -> Mapping[Key, Any]:
-    """Return `caller`'s argument as a dict. Raises WrongTypeError, also for a list of pairs."""
+    """Return `items` as a dict. Raises WrongTypeError, naming `caller`, if it is not a mapping."""
     if not hasattr(items, "items"):
         raise WrongTypeError(
             f"{caller} needs a dict of keys and values, not {type(items).__name__};"
-            " dict(pairs) makes one of pairs"
+            " convert a list of pairs with dict(pairs)"
         )
     return items if type(items) is dict else dict(items.items())
 
 
 def valid_items(items: Mapping[Any, Any]) -> Checked:
-    """Check items, where a value of None means that there is none, as for a get or a delete."""
+    """Validate keys and values, allowing None values. Return (valid items, errors by key)."""
     if types_of(items) == {bytes} and types_of(items.values()) <= {bytes, NoneType}:
         return items, {}
-    good: dict[Key, bytes | None] = {}
-    wrong: dict[Any, DynamoError] = {}
+    valid: dict[Key, bytes | None] = {}
+    invalid: dict[Any, DynamoError] = {}
     for key, value in items.items():
         try:
             key_bytes(key)
-            good[key] = None if value is None else value_bytes(value)
+            valid[key] = None if value is None else value_bytes(value)
         except BadRequestError as error:
-            wrong[key] = error
-    return good, wrong
+            invalid[key] = error
+    return valid, invalid
 
 
 def valid_puts(items: Mapping[Key, Any]) -> Checked:
-    """Check the argument of `put_many`, where None is an error."""
+    """Validate the items of `put_many`, rejecting None. Return (valid items, errors by key)."""
     items = items_of(items)
-    wrong: dict[Any, DynamoError] = {}
+    invalid: dict[Any, DynamoError] = {}
     if NoneType in types_of(items.values()):
-        why = "a value is bytes, not NoneType; use delete_many to delete keys"
-        wrong = {key: WrongTypeError(why) for key, value in items.items() if value is None}
+        message = "a value must be bytes, not NoneType; use delete_many to delete keys"
+        invalid = {key: WrongTypeError(message) for key, value in items.items() if value is None}
         items = {key: value for key, value in items.items() if value is not None}
-    good, unusable = valid_items(items)
-    return good, wrong | unusable
+    valid, unusable = valid_items(items)
+    return valid, invalid | unusable
 
 
 def check_change(change: Any, seen: str) -> None:
-    """Raise WrongTypeError unless `update` can call `change`; the error advises to use `seen`."""
+    """Raise WrongTypeError unless `change`, the callback of `update`, is a synchronous function.
+
+    `seen` is the attribute that the error message recommends for a manual get and put.
+    """
     if not callable(change):
         raise WrongTypeError(
-            f"update needs a function from the old value to the new one,"
+            f"update needs a function that maps the old value to the new one,"
             f" not {type(change).__name__}"
         )
     if iscoroutinefunction(change):
@@ -228,28 +230,28 @@ def check_change(change: Any, seen: str) -> None:
 
 
 def quorum_of(name: str, wanted: int) -> int:
-    """Return a caller's `r` or `w` as an int. Raises WrongTypeError, BadRequestError."""
-    count = int_of(f"{name} is a number of answers", wanted)
+    """Validate an `r` or `w` argument and return it as an int. Raises BadRequestError."""
+    count = int_of(f"{name} must be an integer", wanted)
     if not 1 <= count < 2**31:
-        raise BadRequestError(f"{name} is at least 1, not {wanted}")
+        raise BadRequestError(f"{name} must be at least 1, not {wanted}")
     return count
 
 
 def bool_of(name: str, given: Any) -> bool:
-    """Return a caller's yes or no as a bool. Raises WrongTypeError, also for text such as "no"."""
-    if hasattr(given, "__bool__"):  # numbers have it, and the booleans of other libraries
+    """Convert the argument `name` to a bool. Raises WrongTypeError for strings such as "no"."""
+    if hasattr(given, "__bool__"):  # true for numbers and for other libraries' booleans
         try:
             return bool(given)
-        except (TypeError, ValueError):  # such as a missing value, or a table
+        except (TypeError, ValueError):  # for example pandas.NA or a DataFrame
             pass
-    raise WrongTypeError(f"{name} is True or False, not {' '.join(repr(given).split())}")
+    raise WrongTypeError(f"{name} must be True or False, not {' '.join(repr(given).split())}")
 
 
 def timeout_of(timeout_s: float) -> float:
-    """Return a caller's time-out. Raises WrongTypeError, BadRequestError if it is out of range.
+    """Validate a `timeout_s` argument and return it as a float. Raises BadRequestError.
 
-    A microsecond is added, so that a given time-out never equals the default one: traffic.py counts
-    a given one from the moment of the call.
+    One microsecond is added so that an explicit time-out never equals the default. This lets
+    traffic.py tell them apart: only an explicit time-out includes time spent in the queue.
     """
     wanted_s = seconds_of("timeout_s", timeout_s)
     if not 0 < wanted_s < 3600:
@@ -258,7 +260,7 @@ def timeout_of(timeout_s: float) -> float:
 
 
 def ttl_ms_of(ttl_s: float | None) -> int:
-    """Return a lifetime in ms, 0 for ever. Raises WrongTypeError, BadRequestError."""
+    """Validate a `ttl_s` argument and convert it to milliseconds. None (no expiry) becomes 0."""
     if ttl_s is None:
         return 0
     ttl_ms = seconds_of("ttl_s", ttl_s) * 1000
@@ -267,47 +269,47 @@ def ttl_ms_of(ttl_s: float | None) -> int:
     return max(1, round(ttl_ms))
 
 
-# Numbers of other libraries keep their own width: a product of an int32 wraps around, and a sum of
-# a float32 loses digits. So each argument is first converted to a Python number.
+# Arguments are converted to Python numbers, because fixed-width types such as numpy's int32 and
+# float32 would overflow or lose precision in later arithmetic.
 
 
 def int_of(what: str, given: Any) -> int:
-    """Return a caller's whole number. Raises WrongTypeError, whose text begins with `what`."""
+    """Convert an argument to an int, or raise WrongTypeError with the message prefix `what`."""
     if not isinstance(given, bool) and hasattr(given, "__index__"):
         try:
             return index(given)
-        except TypeError:  # an array, or a time span of numpy
+        except TypeError:  # a numpy array or timedelta
             pass
     raise WrongTypeError(f"{what}, not {'None' if given is None else type(given).__name__}")
 
 
 def seconds_of(name: str, given: Any) -> float:
-    """Return a caller's number of seconds. Raises WrongTypeError."""
+    """Convert the argument `name`, a number of seconds, to a float. Raises WrongTypeError."""
     kind = type(given).__name__
     if isinstance(given, SupportsFloat) and not isinstance(given, str) and "bool" not in kind:
         try:
             return float(given)
         except OverflowError:
             return math.inf
-        except (TypeError, ValueError):  # an array, or a time span of numpy
+        except (TypeError, ValueError):  # a numpy array or timedelta
             pass
-    raise WrongTypeError(f"{name} is a number of seconds, not {kind}")
+    raise WrongTypeError(f"{name} must be a number of seconds, not {kind}")
 
 
 def by_known_key(name: str, given: Mapping[Key, T] | None, keys: Iterable[Key]) -> Mapping[Key, T]:
-    """Return a caller's contexts or versions by key.
+    """Validate and return a per-key argument such as `contexts`. None becomes an empty dict.
 
-    Raises BadRequestError if one belongs to none of the keys, because the put that it was meant for
-    would replace whatever is there.
+    Raises BadRequestError for an entry whose key is not in `keys`. Ignoring such a typo would turn
+    the intended write into an unconditional overwrite.
     """
     if given is not None and not isinstance(given, Mapping):
-        raise WrongTypeError(f"{name} is a dict by key, not {type(given).__name__}")
-    if given and (strange := given.keys() - set(keys)):
-        raise BadRequestError(f"{name} holds {strange.pop()!r}, which is none of the keys")
+        raise WrongTypeError(f"{name} must be a dict, not {type(given).__name__}")
+    if given and (extra := given.keys() - set(keys)):
+        raise BadRequestError(f"{name} contains {extra.pop()!r}, which is not one of the keys")
     return given or {}
 
 
 def _checked_context(context: bytes | None) -> bytes | None:
     if context is not None and not isinstance(context, bytes):
-        raise WrongTypeError(f"a context is bytes, not {type(context).__name__}")
+        raise WrongTypeError(f"a context must be bytes, not {type(context).__name__}")
     return context

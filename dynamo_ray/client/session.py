@@ -1,7 +1,7 @@
-"""A client's session with the coordinators of a cluster, inside one asyncio loop.
+"""A client's session: coordinator discovery, connections and failover within one event loop.
 
-The session gets the coordinators' addresses from any member, and keeps a channel to each
-(channels.py). If a coordinator is lost, another one gets the request, with the same put ids
+The session fetches the coordinators' addresses from any member and keeps a channel to each
+(channels.py). If a coordinator fails, its requests are resent to another one with the same put ids
 (core/client/attempts.py).
 """
 
@@ -35,7 +35,7 @@ LOST_S = 0.05
 FIND_S = 3.0
 ASK_S = 0.5
 REST_S = 0.2
-# The widest limits, for as long as no charter could be read: the cluster itself checks sizes.
+# The most permissive limits, used until the charter is known. The cluster still checks sizes.
 UNKNOWN = Settings(limits=Limits(key_bytes=65_535, value_bytes=2**38, frame_bytes=2**39))
 
 Address = tuple[str, int]
@@ -45,7 +45,7 @@ _log = logging.getLogger("dynamo_ray.client")
 
 
 class Session:
-    """Finds the coordinators and sends them requests. Belongs to the loop in which `open` ran."""
+    """Discovers a cluster's coordinators and sends requests to them. Bound to one event loop."""
 
     def __init__(
         self,
@@ -56,14 +56,14 @@ class Session:
         opens: Opens | None = None,
         find: Find | None = None,
     ) -> None:
-        """Use the given `channels`, or else connect to `seeds` over the wire.
+        """Create a session that uses the given `channels`, or else connects to `seeds` over TCP.
 
-        `opens` makes the channels to coordinators that come later. `find` looks up the cluster's
+        `opens` creates channels to coordinators that join later. `find` looks up the cluster's
         current addresses; it is called when no known member answers.
         """
         self.view = View()
-        self._charter: Charter | ValueError = CharterError("no member has sent its charter yet")
-        self.settings = UNKNOWN  # the cluster's, once its charter is known
+        self._charter: Charter | ValueError = CharterError("no member has sent the charter yet")
+        self.settings = UNKNOWN  # replaced by the cluster's settings once the charter is known
         self._charter_json = ""  # as it was received
         self._cluster_id: str | None = None
         self.on_lost: Callable[[], None] = ignore  # called when a connection is lost
@@ -97,19 +97,19 @@ class Session:
 
     @property
     def cluster_key(self) -> Hashable:
-        """A value that is equal for sessions that reach the same cluster in the same way."""
-        ways = frozenset(type(channel) for channel in self._channels.values())
-        return self._cluster_id, self._credentials, ways
+        """A key for sharing sessions: the cluster id, the credentials and the transport types."""
+        transports = frozenset(type(channel) for channel in self._channels.values())
+        return self._cluster_id, self._credentials, transports
 
     def adopt(self, other: Session) -> None:
-        """Take over the seeds and the look-up of `other`, whose clients now use this session."""
+        """Copy the seed addresses and the lookup function from a session being replaced."""
         self._seeds = list(dict.fromkeys([*self._seeds, *other._seeds]))
         self._find = self._find or other._find
 
     async def open(self, timeout_s: float, members_only: bool = False) -> None:
-        """Connect to any member and get the view, then to a coordinator unless `members_only`.
+        """Fetch the view from any member, then connect to a coordinator unless `members_only`.
 
-        Raises ClusterNotFoundError if none answers, AuthenticationError if the token is wrong.
+        Raises ClusterNotFoundError if no member answers, or AuthenticationError for a wrong token.
         """
         if not self._is_remote:
             await self._ask_charter(timeout_s)
@@ -130,7 +130,7 @@ class Session:
                 where = ", ".join(f"{host}:{port}" for host, port in self._seeds)
                 raise ClusterNotFoundError(
                     f"no cluster answers at {where} ({problems or 'no answer'}); "
-                    "check the address, and that the cluster runs"
+                    "check the address, and that the cluster is running"
                 )
             await asyncio.sleep(0.02)
         if not members_only:
@@ -142,10 +142,9 @@ class Session:
             self._refreshing = asyncio.get_running_loop().create_task(self._refresh_often())
 
     def _raise_if_refused(self) -> None:
-        """Raise AuthenticationError if an address refused the token and no other one is left.
+        """Raise AuthenticationError if any seed address rejected this client's credentials.
 
-        Not before: one of the addresses may belong to another cluster by now. A busy or stopping
-        member refuses, too, but not because of the token.
+        Call this only once all seeds have failed: a stale one may now belong to another cluster.
         """
         for peer in self._seed_peers:
             problem = peer.problem
@@ -170,7 +169,7 @@ class Session:
                 await asyncio.wait_for(self._idle.wait(), timeout_s)
 
     def ask(self, message: Any, timeout_s: float, on_answer: Callable[[Any], None]) -> None:
-        """Send a client's request; `on_answer` gets the reply or a Refused, exactly once."""
+        """Send a request to a coordinator. Call `on_answer` once, with the reply or a refusal."""
         here = self._channels.here
         if here is None:
             Request(self, message, timeout_s, on_answer)
@@ -178,7 +177,7 @@ class Session:
             ask_here(self, here, message, timeout_s, on_answer)
 
     async def request(self, kind: int, fields: Sequence[Any], timeout_s: float) -> list[Any]:
-        """Send any coordinator a small request (status, where). Raises ClusterNotFoundError."""
+        """Send an administrative request to each coordinator in turn; return the first reply."""
         for channel in self.ordered():
             answer = await answer_of(channel, kind, fields, timeout_s)
             if answer is not None:
@@ -212,16 +211,16 @@ class Session:
         raise ClusterNotFoundError("no coordinator answers; is the cluster running?")
 
     async def _refresh_often(self) -> None:
-        """Keep track of the coordinators: look soon after one was lost, otherwise now and then.
+        """Refresh the view periodically, and promptly after a connection is lost.
 
-        Look more often at first, because the first member that answers may not know all members of
-        a young cluster.
+        The interval starts short, because the first member to answer may not yet know all members
+        of a new cluster.
         """
         pause_s = SEARCH_S
         while True:
             if not all(channel.connected for channel in self._channels.values()):
                 pause_s = SEARCH_S
-            # Not wait_for: in Python 3.11 it swallows a cancellation that comes with the event.
+            # Avoid wait_for: in Python 3.11 it loses a cancellation that races with the event.
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(pause_s):
                     await self._lost.wait()
@@ -234,20 +233,20 @@ class Session:
                 self._try_nodes()
 
     def _try_nodes(self) -> None:
-        """Try the storage nodes, which keep their addresses, and look the cluster up again."""
+        """Connect to the seeds and storage nodes, and look up the cluster's current addresses."""
         nodes = [(record.host, record.port) for record in self.view.nodes().values()]
         self._try([*self._seeds, *nodes])
         now = asyncio.get_running_loop().time()
         if self._find is not None and now >= self._find_at:
-            self._find_at = math.inf  # until this look-up is over
+            self._find_at = math.inf  # no new lookup until this one finishes
             self._finding = asyncio.get_running_loop().create_task(self._look_up(self._find))
 
     async def _look_up(self, find: Find) -> None:
-        """Try the addresses that `find` returns. If it fails, it is called again later."""
+        """Connect to the addresses that `find` returns, and set the time of the next lookup."""
         try:
             self._try(await find())
         except Exception as error:
-            _log.debug("the cluster could not be looked up: %s", error)
+            _log.debug("failed to look up the cluster's addresses: %s", error)
         self._find_at = asyncio.get_running_loop().time() + FIND_S
 
     def _try(self, addresses: Sequence[Address]) -> None:
@@ -260,20 +259,21 @@ class Session:
 
     @property
     def charter(self) -> Charter:
-        """The cluster's charter. Reading and writing work without it.
+        """The cluster's charter, as received from a member.
 
-        Raises CharterError if no member has sent it, or if this version cannot read its format.
+        Raises CharterError if it has not been received, or if this release cannot read its format.
+        Reads and writes work even then.
         """
         if isinstance(self._charter, ValueError):
             raise self._charter
         return self._charter
 
     def placement(self) -> Placement:
-        """Return the owners of all slots, by this session's view. Raises CharterError."""
+        """Return the owners of all slots according to this session's view. Raises CharterError."""
         return placed(self.charter, self.view)
 
     def _forget_seeds(self) -> None:
-        """Stop trying silent addresses, as others answer; their members may have left for good."""
+        """Close and drop the unreachable seed connections; their members may have left."""
         for peer in self._seed_peers:
             if peer.problem is not None and not peer.connected:
                 peer.close()
@@ -301,12 +301,12 @@ class Session:
         self._channels.follow(self.view)
 
     def _learn_charter(self, text: str) -> None:
-        given = dict(json.loads(text))
-        self._charter_json, self._cluster_id = text, given.get("cluster_id")
+        parsed = dict(json.loads(text))
+        self._charter_json, self._cluster_id = text, parsed.get("cluster_id")
         try:
-            self._charter = charter = charter_from(given)
+            self._charter = charter = charter_from(parsed)
             self.settings = charter.settings
-        except ValueError as error:  # of a later version, which may have other settings
+        except ValueError as error:  # the charter of a newer release may have unknown settings
             self._charter = error
 
     def _peer_of(self, record: MemberRecord) -> Peer:
@@ -326,19 +326,19 @@ class Session:
         self.on_lost()
 
     def mark_silent(self, channel: Channel, is_alive: Callable[[], bool]) -> None:
-        """Try other coordinators first until `is_alive` returns True, and look for more of them."""
+        """Try this coordinator last until `is_alive()` is True, and trigger a view refresh."""
         self._channels.ask_last(channel, is_alive)
         self._lost.set()
 
     def mark_failed(self, channel: Channel) -> None:
-        """Try other coordinators first for a moment, after one refused at once or was lost.
+        """Briefly avoid a coordinator that rejected a request outright or lost its connection.
 
-        A coordinator that fails at once never has much outstanding work, so it would otherwise get
-        most requests. It may also have left the cluster.
+        A coordinator that fails fast appears lightly loaded, so it would otherwise attract most
+        requests. It may also have left the cluster.
         """
         loop = asyncio.get_running_loop()
-        rested_at = loop.time() + REST_S
-        self.mark_silent(channel, lambda: loop.time() > rested_at)
+        avoid_until = loop.time() + REST_S
+        self.mark_silent(channel, lambda: loop.time() > avoid_until)
 
     def begun(self) -> None:
         self._pending += 1
@@ -350,6 +350,6 @@ class Session:
 
 
 def _refusal(problem: RefusedError, address: tuple[str, int]) -> str:
-    if problem.code is RefusalCode.CERTIFICATE:  # refused by this side, not by that address
+    if problem.code is RefusalCode.CERTIFICATE:  # the client rejected the member's certificate
         return problem.sentence
     return f"{address[0]}:{address[1]} refused the connection: {problem}"

@@ -1,8 +1,8 @@
-"""Share one session for each cluster and event loop among all clients of a process.
+"""Let all clients of the same cluster in one event loop share a single session.
 
-A new client first connects by itself, so that it fails at once if the cluster cannot be reached or
-the token is wrong. If this loop already has a session with that cluster, the client then uses that
-one and closes its own.
+A new client first opens its own session, so that it fails immediately if the cluster is unreachable
+or the token is wrong. If the loop already has a session with that cluster, the client then switches
+to it and closes its own.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class SharedSession:
     async def turn(
         self, turns: UpdateQueue, key: bytes, timeout_s: float, budget: TimeBudget
     ) -> UpdateTurn:
-        """Wait for the turn of an update at its key. The whole update has `timeout_s`."""
+        """Start the time budget of an `update`, and acquire the update lock for `key`."""
         budget.begin(self.traffic.whole_s(timeout_s))
         with budget.step(self.traffic.patience_s(timeout_s)) as left_s:
             return await turns.take(key, left_s)
@@ -48,7 +48,7 @@ class SharedSession:
         other.session.close()
 
     async def leave(self, wait_s: float) -> None:
-        """Remove a client. After the last one, wait up to `wait_s` for requests, and disconnect."""
+        """Unregister a client. If it was the last, wait up to `wait_s` for requests and close."""
         self._users -= 1
         if not self._users:
             if _sessions.get(_key(self)) is self:
@@ -61,11 +61,11 @@ _sessions: WeakValueDictionary[Hashable, SharedSession] = WeakValueDictionary()
 
 
 def joined(shared: SharedSession) -> SharedSession:
-    """Return the session that this loop already has with the same cluster, or register this one.
+    """Return this event loop's existing session with the same cluster, or else register `shared`.
 
-    If the program has set up OpenTelemetry, its operations are recorded as spans.
+    If OpenTelemetry is configured, the returned session records operations as spans.
     """
-    from dynamo_ray.client.spans import spanned  # which imports this module
+    from dynamo_ray.client.spans import spanned  # avoids a circular import
 
     return spanned(_joined(shared))
 

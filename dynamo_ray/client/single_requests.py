@@ -1,11 +1,9 @@
-"""The fast path for a single operation while nothing else is in flight: native/courier.c.
+"""The client's fast path: send a single operation from C when nothing else is in flight.
 
-    its row ─► a Courier ─► a coordinator ─► its caller
-                   └─ another answer, none for long, a lost connection ─► the slow path
-
-Nearly all operations of a program that awaits each one before the next take this path. If anything
-unusual happens, the slow path (traffic.py, requesting.py) continues with the same request, which
-the coordinator has already received. Without the compiled module all operations take the slow path.
+Programs that await each operation before the next nearly always take this path. A courier
+(native/courier.c) sends the request and completes the caller's future. After an unusual reply, a
+long delay or a lost connection, the slow path (traffic.py, requesting.py) takes over the pending
+request. Without the compiled module, all operations take the slow path.
 """
 
 from __future__ import annotations
@@ -23,17 +21,17 @@ from dynamo_ray.native import module
 from dynamo_ray.wire.connections import Connection
 
 LOOK_S = PATIENCE_S / 4
-LEAST_S = 4 * PATIENCE_S  # shorter time-outs need shorter patience: the slow path
+LEAST_S = 4 * PATIENCE_S  # operations with a shorter time-out take the slow path
 
 
 class SingleRequests:
-    """The fast path of one SharedSession. `courier` is None while it is closed."""
+    """Manages a session's fast path. `courier` is the C sender, or None while the path is off."""
 
     def __init__(self, traffic: Traffic, puts: OperationKind, gets: OperationKind) -> None:
         self.courier: Any = None
         self._traffic = traffic
         self._kinds = gets, puts
-        self._channels: dict[Connection, Channel] = {}  # of each connection that has a courier
+        self._channels: dict[Connection, Channel] = {}  # for connections that have a courier
         self._compiled: Any = getattr(module(), "Courier", None)
         session = traffic.session
         if self._compiled is not None and isinstance(session, Session):
@@ -43,14 +41,14 @@ class SingleRequests:
     def _on_busy(self, is_busy: bool) -> None:
         if self.courier is not None:
             self.courier.is_open = False
-        self.courier = None if is_busy else self._chosen()
+        self.courier = None if is_busy else self._choose_courier()
 
-    def _chosen(self) -> Any:
+    def _choose_courier(self) -> Any:
         channel = self._traffic.session.channels.first()
         connection = getattr(channel, "connection", None)  # a channel through Ray has none
         if connection is None:
             return None
-        courier: Any = connection.interceptor or self._made(connection, channel)
+        courier: Any = connection.interceptor or self._create_courier(connection, channel)
         usual_s = self._traffic.usual_s
         courier.usual_s = usual_s
         courier.patience_s = self._traffic.left_s(0.0, usual_s)
@@ -59,7 +57,7 @@ class SingleRequests:
         self._traffic.courier = courier
         return courier
 
-    def _made(self, connection: Connection, channel: Any) -> Any:
+    def _create_courier(self, connection: Connection, channel: Any) -> Any:
         loop = self._traffic.loop
         callbacks = partial(self._begin, connection, channel), partial(self._hand_over, connection)
         self._channels[connection] = channel
@@ -68,45 +66,45 @@ class SingleRequests:
         return courier
 
     def _begin(self, connection: Connection, channel: Channel) -> None:
-        """Count the courier's channel as used, so that it stays open if the coordinator leaves."""
+        """Mark the channel as in use, so that it stays open even if its coordinator leaves."""
         self._traffic.session.channels.begun(channel, 1)
-        self._watch(connection, channel)
+        self._schedule_poll(connection, channel)
 
-    def _watch(self, connection: Connection, channel: Channel) -> None:
-        self._traffic.loop.call_later(LOOK_S, self._look, connection, channel)
+    def _schedule_poll(self, connection: Connection, channel: Channel) -> None:
+        self._traffic.loop.call_later(LOOK_S, self._poll, connection, channel)
 
-    def _look(self, connection: Connection, channel: Channel) -> None:
+    def _poll(self, connection: Connection, channel: Channel) -> None:
         courier: Any = connection.interceptor
-        count, *paces = courier.paces()
+        count, *latencies = courier.paces()
         if count:
-            self._traffic.on_paces(*paces)
+            self._traffic.on_paces(*latencies)
         if courier.is_waiting and courier.sent_at + PATIENCE_S <= runtime.monotonic():
             self._hand_over(connection)
         courier.is_used = bool(count or courier.is_waiting)
         if courier.is_used:
-            self._watch(connection, channel)
+            self._schedule_poll(connection, channel)
         else:
             self._traffic.session.channels.ended(channel, 1)
         if courier is self.courier and not courier.is_waiting:
             self._traffic.session.channels.pass_turn()
-            # Choose again, as another coordinator may be next. If this courier is idle and answers
-            # took long, its patience is outdated by the next operation: use the slow path.
+            # Choose again, to rotate among coordinators. If this courier is idle and its time-out
+            # was extended, that time-out will be stale by the next operation: use the slow path.
             self._on_busy(not courier.is_used and courier.patience_s > courier.usual_s)
 
     def _on_lost(self) -> None:
-        """Hand over the operations on closed connections, where no answer can come."""
+        """Move the operations that are pending on closed connections to the slow path."""
         for connection in [one for one in self._channels if not one.connected]:
             self._hand_over(connection)
             del self._channels[connection]
 
     def _hand_over(self, connection: Connection) -> None:
-        """Continue on the slow path with the operation in flight on this connection, if any."""
+        """Move the operation that is pending on this connection, if any, to the slow path."""
         courier: Any = connection.interceptor
-        left = courier.left()
-        if left is None:
+        pending = courier.left()
+        if pending is None:
             return
         channel = self._channels[connection]
-        is_put, row, options, future, call, sent_at = left
+        is_put, row, options, future, call, sent_at = pending
         request = self._kinds[is_put].resume(channel, row, options, future, sent_at)
         callbacks = partial(request.on_reply, channel), partial(request.on_failure, channel)
         left_s = max(0.0, self._traffic.left_s(sent_at, options.timeout_s))

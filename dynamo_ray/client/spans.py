@@ -1,11 +1,9 @@
-"""OpenTelemetry spans for a client's operations, in programs that have set it up.
+"""OpenTelemetry instrumentation: record each client operation as a span, such as "get carts".
 
-    get, put, … ─► a span "get carts" ─► the operation as without spans, also on the fast path
-                      └─ with_options(trace=as_spans): coordinators, and their requests to nodes
-
-A program gets spans if it sets a tracer provider before it connects. It has imported OpenTelemetry
-by then, so this module never does, and other programs pay nothing. Names and attributes follow the
-semantic conventions for databases. Spans contain no keys and no values.
+Spans are recorded if the program sets a tracer provider before it connects. With
+`with_options(trace=as_spans)`, the calls to coordinators and nodes become child spans. This module
+never imports OpenTelemetry itself, so other programs have no overhead. Names and attributes follow
+the semantic conventions for databases. Spans contain no keys or values.
 """
 
 from __future__ import annotations
@@ -26,9 +24,9 @@ FAILED = frozenset({"refused", "lost", "unreached", "silent"})
 
 
 def _api() -> Any:
-    """Return OpenTelemetry if this program has set a provider, else None."""
+    """Return the `opentelemetry.trace` module if a tracer provider is set, else None."""
     api = sys.modules.get(API)
-    if api is None or not hasattr(api, "ProxyTracerProvider"):  # it is being imported
+    if api is None or not hasattr(api, "ProxyTracerProvider"):  # absent, or still being imported
         return None
     unset = api.ProxyTracerProvider, api.NoOpTracerProvider
     return None if isinstance(api.get_tracer_provider(), unset) else api
@@ -60,7 +58,7 @@ class _Spans:
         self._tracer = api.get_tracer("dynamo_ray")
         try:
             self._cluster = shared.session.charter.name
-        except ValueError:  # no member has sent it yet
+        except ValueError:  # the charter has not been received yet
             self._cluster = ""
 
     async def around(
@@ -69,7 +67,7 @@ class _Spans:
         attributes: dict[str, Any] = {"db.system.name": SYSTEM, "db.operation.name": operation}
         if self._cluster:
             attributes["db.namespace"] = self._cluster
-        if keys is not None:  # one operation with many operands is no batch
+        if keys is not None:  # the conventions do not count a multi-key operation as a batch
             attributes["dynamo_ray.keys"] = keys
         with self._tracer.start_as_current_span(
             f"{operation} {self._cluster}".rstrip(),
@@ -131,7 +129,7 @@ class _SpannedSingleRequests:
 
 
 def name_of(row: Sequence[Any]) -> str:
-    """Return the name of an operation, from its row (rows.py, exact_operations.py)."""
+    """Return the name of the operation in a request row, such as "get", "put" or "delete"."""
     if len(row) == 1:
         return "get"
     if len(row) == 6:
@@ -143,7 +141,7 @@ def name_of(row: Sequence[Any]) -> str:
 
 
 def as_spans(trace: Trace) -> None:
-    """Record the steps of a request as spans below the span of its operation.
+    """Record the steps of a traced request as OpenTelemetry child spans of its operation.
 
     Use it as `client.with_options(trace=as_spans)`, in a program that has set up OpenTelemetry.
     """
@@ -172,7 +170,7 @@ def as_spans(trace: Trace) -> None:
 
 
 def _times(step: Step, attempt: Attempt) -> tuple[float, float]:
-    """Return when a step began and ended; one without an answer lasts as long as the attempt."""
+    """Return a step's (start, end) in ms. An unanswered step ends when its attempt does."""
     if step.said == "sent":
         return step.from_ms, step.from_ms
     return step.from_ms, max(step.from_ms, step.until_ms or attempt.until_ms or 0.0)

@@ -1,11 +1,9 @@
-"""Measure how old a read may be: by probes through a client, and by the coordinators' counters.
+"""Measure how stale reads can be, using probes and the coordinators' counters.
 
-    put, traced ──────────► when each owner had the copy, and acknowledged it
-       └─ a moment later: get of all owners, traced ─► who lacked it, and how quickly each answered
-
-Each such pair shows, for every R and W at once, whether such a read would have missed the write.
-The delays of all pairs together show how likely that is at any age
-(core/coordination/staleness.py).
+A probe is a traced put, followed shortly by a traced get from all owners. The traces show when each
+owner acknowledged the write, which owners lacked it during the read, and how fast each replied.
+From all probes, core/coordination/staleness.py computes the probability that a read misses a write,
+for every R, W and age of the write.
 """
 
 from __future__ import annotations
@@ -38,7 +36,7 @@ if TYPE_CHECKING:
     from dynamo_ray.client.async_client import AsyncClient
 
 KEY = "dynamo-ray:staleness:%d"
-KEYS = 32  # enough to meet all kinds of owners; they are overwritten again and again
+KEYS = 32  # enough to cover many sets of owners; the keys are overwritten repeatedly
 AT_ONCE = 4
 TTL_S = 60.0  # in case the program is killed before it deletes the keys
 TIMEOUT_S = 2.0
@@ -50,10 +48,10 @@ RARE = 0.001
 
 @dataclass(frozen=True, slots=True)
 class Chance:
-    """Reads that begin `age_ms` after a write was acknowledged, with these R and W.
+    """The probability that a read misses a write acknowledged `age_ms` earlier, for one R and W.
 
-    - `predicted`: the share of such reads that misses the write.
-    - `missed`: how many of the `reads` nearest to this age did miss it.
+    - `predicted`: the probability that the model predicts.
+    - `reads`, `missed`: how many probe reads had about this age, and how many missed the write.
     """
 
     age_ms: float
@@ -66,13 +64,13 @@ class Chance:
 
 @dataclass(frozen=True, slots=True)
 class Staleness:
-    """How likely a read is to miss a write, for each R and W of a cluster; its own are `r` and `w`.
+    """The result of a staleness measurement: how likely reads are to miss a recent write.
 
-    - `probes`: how many probes this is based on. `left_out` others met a node that did not answer.
-    - `reads`: how many reads the coordinators have answered since they began; None if none counts
-      that.
-    - `missed`: how many of those reads lacked a write that was older than the read, by the greatest
-      age in ms that each count stands for.
+    - `n`, `r`, `w`: the cluster's settings. The methods also accept other values of R and W.
+    - `probes`: the number of probes used. `left_out` more were discarded as incomplete.
+    - `reads`: the total reads served by the coordinators, or None if they do not count reads.
+    - `missed`: a histogram of the served reads that missed an earlier write. Each key is the upper
+      limit of a bucket for the write's age, in ms.
     """
 
     n: int
@@ -86,25 +84,25 @@ class Staleness:
     _observations: Sequence[Observation] = field(repr=False)
 
     def probability(self, age_ms: float, *, r: int | None = None, w: int | None = None) -> float:
-        """Return how likely a read is to miss a write acknowledged `age_ms` before it began."""
+        """Return the probability that a read misses a write acknowledged `age_ms` earlier."""
         return round(share_above(self._ages_of(w, r), age_ms), 5)
 
     def age_ms(
         self, probability: float = RARE, *, r: int | None = None, w: int | None = None
     ) -> float:
-        """Return the age from which on a write is missed no more often than `probability`."""
+        """Return the time after a write, in ms, at which stale reads drop to `probability`."""
         ages = self._ages_of(w, r)
         return max(0.0, ages[min(len(ages) - 1, int((1 - probability) * len(ages)))])
 
     def _ages_of(self, w: int | None, r: int | None) -> Sequence[float]:
         pair = self.w if w is None else w, self.r if r is None else r
         if pair not in self._ages:
-            text = f"r and w are from 1 to {self.n} here, the number of copies of a key"
+            text = f"r and w must be between 1 and {self.n}, the number of copies of a key"
             raise BadRequestError(text)
         return self._ages[pair]
 
     def table(self) -> list[Chance]:
-        """Return the chances above zero: R and W that do not overlap, at ages that matter."""
+        """Return the stale-read probabilities for each R + W <= N, at several write ages."""
         pairs = sorted((w + r, r, w) for w, r in self._ages if w + r <= self.n)
         last = max([self.age_ms(r=r, w=w) for _, r, w in pairs], default=0.0)
         first_above = next((at for at, age in enumerate(AGES_MS) if age > last), len(AGES_MS) - 1)
@@ -120,22 +118,22 @@ class Staleness:
 
     @property
     def sentence(self) -> str:
-        """The result for the cluster's own R and W, in words."""
+        """A human-readable summary of the result for the cluster's configured R and W."""
         own = f"R={self.r} and W={self.w}"
         if self.r + self.w > self.n:
             return (
-                f"With {own} a read shows every write that was acknowledged before it began: both"
-                " always have an owner in common, unless stand-ins take the place of owners."
+                f"With {own} a read shows every write that was acknowledged before it began,"
+                " because read and write quorums overlap, unless stand-ins replace owners."
             )
         share, after = self.probability(0.0), self.age_ms()
         return (
-            f"With {own} a read misses a write that was acknowledged just before it in"
-            f" {share:.1%} of all cases; of writes that are {after:.2g} ms old fewer than one in"
-            f" {min(1000, self.probes):,} is missed."
+            f"With {own} a read misses a just-acknowledged write {share:.1%} of the time."
+            f" Once a write is {after:.2g} ms old, fewer than one in"
+            f" {min(1000, self.probes):,} reads misses it."
         )
 
     def to_dict(self) -> dict[str, Any]:
-        """Return plain values, for JSON."""
+        """Return the measurement as a JSON-serializable dict."""
         names = ("n", "r", "w", "probes", "left_out", "reads")
         rows = [{name: getattr(one, name) for name in Chance.__slots__} for one in self.table()]
         known = {name: getattr(self, name) for name in names} | {"sentence": self.sentence}
@@ -143,7 +141,7 @@ class Staleness:
 
 
 async def measured(client: AsyncClient, for_s: float) -> Staleness:
-    """Probe for `for_s` seconds. Raises UnavailableError if no probe met all owners of its key."""
+    """Measure read staleness by probing for `for_s` seconds. Raises if no probe succeeds."""
     settings = client.session.settings
     probes = _Probes(client, settings)
     try:
@@ -154,10 +152,10 @@ async def measured(client: AsyncClient, for_s: float) -> Staleness:
     observations = probes.found.observations
     if not observations:
         raise probes.problem or UnavailableError(
-            settings.n, 0, "no probe met all owners of its key; see `dynamo-ray status`"
+            settings.n, 0, "no probe reached all owners of its key; check `dynamo-ray status`"
         )
     ages = probes.found.misses()
-    reads, missed = await _counted(client)
+    reads, missed = await _read_counters(client)
     return Staleness(
         n=settings.n,
         r=settings.r,
@@ -179,9 +177,9 @@ class _Probes:
         self.problem: DynamoError | None = None
         self._client = client.with_options(r=settings.n, w=settings.n, strict=True)
         self._n = settings.n
-        # For each of the last probes: how long the first copy took to be acknowledged, how much
-        # longer the last copy took, and how long a read took to leave the coordinator.
-        self._paces: deque[tuple[float, float, float]] = deque(maxlen=20)
+        # Timings of recent probes: the time until the first owner's acknowledgement, the time from
+        # the first to the last one, and the time until the coordinator forwarded the read.
+        self._timings: deque[tuple[float, float, float]] = deque(maxlen=20)
         self._turn = count()
 
     async def run(self, for_s: float) -> None:
@@ -200,17 +198,17 @@ class _Probes:
         traces: list[Trace] = []
         traced = self._client.with_options(trace=traces.append)
         turn, now = next(self._turn), asyncio.get_running_loop().time()
-        put = asyncio.ensure_future(_ended(traced.put(key, b"%d" % turn, ttl_s=TTL_S)))
-        await _reach(now + self._delay_ms(turn) / 1000)
-        problems = [await _ended(traced.get(key)), await put]
+        put = asyncio.ensure_future(_error_of(traced.put(key, b"%d" % turn, ttl_s=TTL_S)))
+        await _sleep_until(now + self._delay_ms(turn) / 1000)
+        problems = [await _error_of(traced.get(key)), await put]
         self.problem = next(filter(None, problems), self.problem)
         self._take({trace.operation: trace for trace in traces})
 
     def _delay_ms(self, turn: int) -> float:
-        """Return when to read: while the copies are on their way, or a little later."""
-        if len(self._paces) < AT_ONCE:
+        """Return the delay between a probe's put and get, chosen so that the get races the put."""
+        if len(self._timings) < AT_ONCE:
             return 0.0
-        first_ms, spread_ms, way_ms = (float(median(ms)) for ms in zip(*self._paces, strict=True))
+        first_ms, spread_ms, way_ms = (float(median(ms)) for ms in zip(*self._timings, strict=True))
         return first_ms - way_ms + (turn % 8) / 5 * spread_ms
 
     def _take(self, traces: Mapping[str, Trace]) -> None:
@@ -223,14 +221,14 @@ class _Probes:
         self.found.add(copies, reads)
         answered = sorted(copy.answered for copy in copies)
         way_ms = get.attempts[0].steps[0].from_ms if get else 0.0
-        self._paces.append((answered[0], answered[-1] - answered[0], way_ms))
+        self._timings.append((answered[0], answered[-1] - answered[0], way_ms))
 
 
 def _calls_of(trace: Trace | None, ends: Mapping[str, str], first: Trace | None) -> list[ProbeCall]:
-    """Return what each owner did, in ms since the first trace began.
+    """Return the timing of each call to an owner in `trace`, in ms since the start of `first`.
 
-    Return nothing if the request went to several coordinators, or if a step did not end as in
-    `ends`.
+    `ends` maps the step types of interest to their expected outcomes. The result is empty if a step
+    had another outcome, or if the request involved a stand-in or several coordinators.
     """
     if trace is None or first is None or len(trace.attempts) != 1:
         return []
@@ -249,8 +247,7 @@ def _calls_of(trace: Trace | None, ends: Mapping[str, str], first: Trace | None)
     ]
 
 
-async def _ended(work: Awaitable[Any]) -> DynamoError | None:
-    """Wait for an operation and return its error, if any. Its trace has the rest."""
+async def _error_of(work: Awaitable[Any]) -> DynamoError | None:
     try:
         await work
     except DynamoError as error:
@@ -258,19 +255,19 @@ async def _ended(work: Awaitable[Any]) -> DynamoError | None:
     return None
 
 
-async def _reach(at: float) -> None:
-    """Wait until `at`, by the loop's clock. Timers alone are only exact to a millisecond."""
+async def _sleep_until(at: float) -> None:
+    """Sleep until loop time `at`, spinning at the end because timers have only 1 ms precision."""
     loop = asyncio.get_running_loop()
     while (left_s := at - loop.time()) > 0:
         await asyncio.sleep(left_s - TIMER_S if left_s > 2 * TIMER_S else 0)
 
 
-async def _counted(client: AsyncClient) -> tuple[int | None, Counter[str]]:
+async def _read_counters(client: AsyncClient) -> tuple[int | None, Counter[str]]:
     reads: int | None = None
     missed: Counter[str] = Counter()
     for channel in client.session.channels.values():
         answer = await answer_of(channel, STATUS, (), TIMEOUT_S)
-        counts = json.loads(answer[0]).get("missed") if answer else None  # not in early versions
+        counts = json.loads(answer[0]).get("missed") if answer else None  # older releases lack it
         if counts is not None:
             reads = (reads or 0) + counts["reads"]
             missed.update(counts["missed_by_age_ms"])

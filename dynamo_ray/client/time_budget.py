@@ -1,4 +1,4 @@
-"""The time-out of a call that consists of several steps, such as `update`."""
+"""A time-out shared by all steps of a multi-step call, such as `update`."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ from contextlib import contextmanager
 
 from dynamo_ray import runtime
 
-LEAST_S = 0.4  # the minimum for a step, so that it has a chance to succeed
+LEAST_S = 0.4  # minimum time-out of a step, so that it has a chance to succeed
 
 
 class TimeBudget:
-    """The time budget that the steps of one call share.
+    """The remaining time of a multi-step call, such as `update`.
 
-    Time that the caller spends between the steps, such as in the function of an `update`, does not
-    count. Without a time-out of its own, a call has the usual time-out for each step.
+    Only time spent inside `step` counts, so the user's callback does not use up the budget. If the
+    call has no explicit time-out, each step gets the default time-out instead.
     """
 
     def __init__(self, timeout_s: float | None) -> None:
@@ -22,7 +22,7 @@ class TimeBudget:
         self._left_s: float | None = None
 
     def begin(self, timeout_s: float | None) -> None:
-        """Set the budget for all steps together; None means the usual time-out for each step."""
+        """Set the total time for all steps. With None, each step gets the default time-out."""
         self._left_s = timeout_s
 
     @property
@@ -31,7 +31,7 @@ class TimeBudget:
 
     @contextmanager
     def step(self, usual_s: float | None = None) -> Iterator[float | None]:
-        """Time one step and yield its time-out, or `usual_s` if the call was given none."""
+        """Charge the `with` block to the budget. Yield the time left, or `usual_s` if no limit."""
         began = runtime.monotonic()
         try:
             yield usual_s if self._left_s is None else max(LEAST_S, self._left_s)

@@ -1,4 +1,6 @@
-"""A trace: the coordinators and nodes that took part in one request of a client, and when.
+"""Request traces, which show the coordinators and nodes that handled a request, and when.
+
+A trace prints as a timeline. Here, coordinator c1 reads a key from the nodes n2, n5 and n1:
 
     get 'cart:42': 1.30 ms, with 2 of 3 answers
 
@@ -8,9 +10,8 @@
       n1  fetch   ━━━━━━━━━━┿━━━━━━━━━━━━━━━━   2.90 ms  has an older version
       n1  repair            ╎               ▸   2.90 ms  was sent the newer version
 
-The vertical line marks the moment at which the coordinator could answer; what ends to the right of
-it came later. All times are in ms since the request was sent, by the client's clock. The
-coordinator's steps are placed in the middle of the time that its answer took.
+The vertical line shows when the coordinator had enough replies to answer. Times are in ms since the
+client sent the request, assuming equal network delay to and from the coordinator.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ WIDTH = 80
 WRITES = frozenset({"put", "delete"})
 LEAST_BAR = 12
 MOST_SAID = 34
-# The texts for outcomes; for a fetch, see Step._found.
+# Display text for each outcome. Step._found builds the text for fetches.
 SAID = {
     "minted": "made the new version",
     "merged": "has a copy",
@@ -39,12 +40,12 @@ SAID = {
 class Step:
     """A message from a coordinator to a storage node, and its outcome.
 
-    - `asks`: mint, merge, fetch, repair or operate.
-    - `said`: minted, merged, fetched, refused, lost, unreached, or silent if there was no answer by
-      the end of the trace. A repair is `sent`, as nobody waits for its answer.
-    - `hint_for`: the owner in whose place a stand-in has the copy.
-    - `stands_in`: True if a stand-in answered a get.
-    - `found`, `behind`: of the `keys`, how many the node holds, and for how many it lacks the
+    - `asks`: the message type, which is mint, merge, fetch, repair or operate.
+    - `said`: the outcome, which is minted, merged, fetched, refused, lost, unreached, silent (no
+      reply by the end of the trace) or sent (for repairs, whose replies are not awaited).
+    - `hint_for`: the owner that the node replaced, if it stored the write as a stand-in.
+    - `stands_in`: True if the node answered a read as a stand-in.
+    - `found`, `behind`: how many of the requested keys the node has, and for how many it lacks the
       latest version.
     """
 
@@ -63,7 +64,7 @@ class Step:
 
     @property
     def text(self) -> str:
-        """The outcome, in a few words."""
+        """A short description of the step's outcome, for display."""
         if self.said == "silent" and self.suspected_ms is not None:
             return "silent: suspected"
         if self.said == "refused":
@@ -84,12 +85,12 @@ class Step:
 
 @dataclass(frozen=True, slots=True)
 class Attempt:
-    """A coordinator that got the request, its answer in a word, and its steps.
+    """One attempt to send a traced request to a coordinator, with its outcome and steps.
 
-    - `decided_ms`: when it had the answer.
-    - `answered_ms`: when that answer would have arrived, if it were not held back until all steps
-      are over, as in every traced request.
-    - `passed_by`: owners that were suspected and therefore not contacted.
+    - `decided_ms`: when the coordinator had enough replies to answer.
+    - `answered_ms`: when the answer would have reached the client without tracing. (A traced answer
+      is delayed until all steps have finished.)
+    - `passed_by`: the owners that were skipped because they were suspected to be down.
     """
 
     coordinator: str
@@ -104,13 +105,13 @@ class Attempt:
 
 @dataclass(frozen=True, slots=True)
 class Trace:
-    """One request, explained. `str` draws it for 80 columns, `draw` for other widths.
+    """The timeline of one client request. Print it, or call `draw` to choose the width.
 
-    - `keys`: the keys of the request; there may be several.
-    - `at_ms`: when it was sent, in ms since 1970.
-    - `took_ms`: how long it took to answer.
-    - `needed`, `copies`: how many answers or copies it needed, and how many copies a key has.
-    - `error`: why it failed, "" if it did not.
+    - `keys`: the keys in the request.
+    - `at_ms`: when the request was sent, in ms since 1970.
+    - `took_ms`: the latency of the request.
+    - `needed`, `copies`: the required quorum (R, W or a majority) and the replication factor N.
+    - `error`: the error message, or "" if the request succeeded.
     """
 
     operation: str
@@ -124,7 +125,7 @@ class Trace:
 
     @property
     def title(self) -> str:
-        """A sentence that says what was done, and how it ended."""
+        """A one-line summary of the request: operation, key, latency and outcome."""
         first = self.keys[0].decode(errors="backslashreplace") if self.keys else ""
         what = f"{self.operation} {first!r}"
         what += f" and {len(self.keys) - 1} more" if len(self.keys) > 1 else ""
@@ -136,13 +137,13 @@ class Trace:
         return f"{what}: {_ms(self.took_ms)} ms, {why}"
 
     def to_dict(self) -> dict[str, Any]:
-        """Return plain values, for JSON."""
-        told = asdict(self)
-        told["keys"] = [key.decode(errors="backslashreplace") for key in self.keys]
-        return told
+        """Return the trace as a JSON-serializable dict."""
+        result = asdict(self)
+        result["keys"] = [key.decode(errors="backslashreplace") for key in self.keys]
+        return result
 
     def draw(self, columns: int = WIDTH) -> str:
-        """Draw the trace in lines of at most `columns` characters, if the texts leave any room."""
+        """Render the trace as a text timeline that fits in `columns` characters if possible."""
         title = _wrapped(self.title, columns)
         return "\n".join([*title, "", *_Drawing(self, columns).lines()])
 
@@ -151,7 +152,7 @@ class Trace:
 
 
 class _Drawing:
-    """The lines below a trace's title: a label, a bar on a common time axis, a time and a text."""
+    """Renders the rows of a trace's timeline. Each has a label, a bar, a time and an outcome."""
 
     def __init__(self, trace: Trace, columns: int) -> None:
         self._trace = trace
@@ -162,13 +163,13 @@ class _Drawing:
         self._decided_ms = decided[-1] if decided else None
         self._until_ms = max([trace.took_ms, 0.001, *(end for end in ends if end is not None)])
         self._node = max([len(step.node) for step in steps], default=0)
-        self._asks = max([len(step.asks) for step in steps], default=0)
+        self._type_width = max([len(step.asks) for step in steps], default=0)
         names = [len(one.coordinator) for one in trace.attempts]
-        self._label = max(4 + self._node + self._asks, *names, 0)
+        self._label = max(4 + self._node + self._type_width, *names, 0)
         words = [len(step.text) for step in steps] + [len(one.said) for one in trace.attempts]
-        said = min(MOST_SAID, max(words, default=0))
-        self._bar = max(LEAST_BAR, columns - self._label - said - 14)
-        self._said = max(LEAST_BAR, columns - self._label - self._bar - 14)
+        text_width = min(MOST_SAID, max(words, default=0))
+        self._bar = max(LEAST_BAR, columns - self._label - text_width - 14)
+        self._text_width = max(LEAST_BAR, columns - self._label - self._bar - 14)
 
     def lines(self) -> list[str]:
         lines = []
@@ -205,7 +206,7 @@ class _Drawing:
             bar[at] = {" ": "╎", "━": "┿"}.get(bar[at], bar[at])
         time = "" if end_ms is None else f"{_ms(end_ms)} ms"
         row = f"{label:<{self._label}} {''.join(bar)} {time:>9}  "
-        words = _wrapped(said, self._said)
+        words = _wrapped(said, self._text_width)
         return [(row + words[0]).rstrip(), *(" " * len(row) + more for more in words[1:])]
 
     def _at(self, ms: float) -> int:
@@ -230,17 +231,17 @@ _STEP = {field.name for field in fields(Step)}
 
 
 def steps_of(told: Mapping[str, Any], shift_ms: float) -> tuple[Step, ...]:
-    """Return a coordinator's steps on the client's time axis, without fields of later versions."""
+    """Parse the steps in a coordinator's trace report, adding `shift_ms` to their times."""
     steps = []
     for call in told.get("calls", ()):
-        given = {name: one for name, one in call.items() if name in _STEP}
+        known = {name: one for name, one in call.items() if name in _STEP}
         for name in ("from_ms", "until_ms", "suspected_ms"):
-            if given.get(name) is not None:
-                given[name] = round(given[name] + shift_ms, 3)
-        steps.append(Step(**given))
+            if known.get(name) is not None:
+                known[name] = round(known[name] + shift_ms, 3)
+        steps.append(Step(**known))
     return tuple(steps)
 
 
 def names_of(told: Mapping[str, Any]) -> Sequence[str]:
-    """Return the owners that were suspected and not contacted."""
+    """Return the owners that a coordinator's trace report lists as suspected and skipped."""
     return tuple(told.get("passed_by", ()))

@@ -1,10 +1,8 @@
-"""Traced requests: how a client with the option `trace` sends them.
+"""Send requests with tracing, for clients that have the `trace` option.
 
-    its own SharedSession ─► its own Traffic ─► each coordinator ─ ClientTraced ─► Traced ─► a Trace
-
-Such a client shares only the connections of the others. Its operations are sent one by one, never
-on the fast path, and each message to or from a coordinator is recorded. A coordinator of an earlier
-version cannot report its steps, and gets the request again, untraced.
+A tracing client shares connections with other clients, but does not batch operations or use the
+fast path. Each request asks the coordinator to report its steps, which are collected into a Trace.
+If the coordinator's release does not support tracing, the request is resent untraced.
 """
 
 from __future__ import annotations
@@ -50,7 +48,7 @@ ENDS = {
 
 
 def traced(shared: SharedSession, trace: Any) -> SharedSession:
-    """Return a session that reports each request to `trace`. Raises WrongTypeError."""
+    """Wrap `shared` in a session that calls `trace` with the Trace of each request."""
     on_trace = calling(trace)
     if isinstance(shared, SpannedSession):
         return spanned(TracedSession(shared.inner, on_trace))
@@ -73,7 +71,7 @@ class TracedSession(SharedSession):
 
 
 class _OneByOne(OperationKind):
-    """Operations that are sent one by one, so that each has a trace of its own."""
+    """A mixin that disables batching, so that each operation gets its own trace."""
 
     def add(self, row: Row, options: BatchOptions, client: Hashable = None) -> asyncio.Future[Any]:
         self.check(row)
@@ -101,7 +99,7 @@ class _ExactWrites(_OneByOne, ExactWrites):
 
 
 class _NoFastPath:
-    """Stands for SingleRequests, as a traced request never takes the fast path."""
+    """A stub that disables the fast path, which traced requests never take."""
 
     courier = None
 
@@ -120,7 +118,7 @@ class _RecordingSession:
 
 
 class _Record:
-    """Records one request. For that request it is also the pool of coordinators (requesting.py)."""
+    """Builds the Trace of one request by wrapping the coordinator channels that it uses."""
 
     def __init__(
         self,
@@ -145,18 +143,18 @@ class _Record:
         return round(1000 * (runtime.monotonic() - self._began), 3)
 
     def _end(self, reply: Any) -> None:
-        """Call the trace function in the operation's context. Pass on the answer in any case."""
+        """Call the trace callback, then deliver the reply, even if the callback raises."""
         try:
             self._context.run(self._on_trace, self._trace(reply))
         except Exception:
-            _log.exception("the trace function of a client raised an error")
+            _log.exception("a client's trace callback raised an exception")
         self._on_answer(reply)
 
-    # ---- the pool of coordinators, with a record of each request and answer
+    # ---- the Pool protocol (requesting.py)
 
     @property
     def channels(self) -> _Record:
-        """This object, which also counts what is outstanding at each coordinator."""
+        # This class also implements the `begun` and `ended` methods of Channels.
         return self
 
     def ordered(self) -> list[Channel]:
@@ -203,7 +201,7 @@ class _Record:
         took_ms = self.now_ms()
         answers = [one for one in self.attempts if one.answered_ms is not None]
         if answers and answers[-1] is self.attempts[-1]:
-            took_ms = answers[-1].answered_ms or took_ms  # without the wait for steps
+            took_ms = answers[-1].answered_ms or took_ms  # excludes the delay caused by tracing
         return Trace(
             operation_of(message),
             tuple(message.keys),
@@ -227,7 +225,7 @@ class _Record:
 
 
 class _TracedChannel:
-    """A channel that also requests the steps from its coordinator, and records the answer."""
+    """A channel wrapper that asks the coordinator to trace each request, and records replies."""
 
     def __init__(self, channel: Channel, name: str, record: _Record) -> None:
         self.channel = channel
@@ -250,7 +248,7 @@ class _TracedChannel:
         on_failure: OnFailure,
         timeout_s: float | None = None,
     ) -> int:
-        expires, *given = fields
+        expires, *arguments = fields
         at, from_ms = len(self._record.attempts), self._record.now_ms()
         self._record.attempts.append(Attempt(self._name, from_ms))
 
@@ -261,7 +259,7 @@ class _TracedChannel:
             elif kind_of_reply == Traced.KIND:
                 inner, answer, steps = reply
                 said = f"refused: {answer[1]}" if inner == Refused.KIND else "answered"
-                self._note_steps(at, said, json.loads(steps))
+                self._record_steps(at, said, json.loads(steps))
                 on_reply(inner, answer)
             else:
                 self._replied(at, on_reply, "answered", kind_of_reply, reply)
@@ -270,7 +268,7 @@ class _TracedChannel:
             self._end(at, ENDS.get(failure, f"not asked: {failure}"))
             on_failure(failure)
 
-        message = (expires, kind, given)
+        message = (expires, kind, arguments)
         return self.channel.call(ClientTraced.KIND, message, replied, failed, timeout_s)
 
     def note(self, said: str) -> None:
@@ -290,25 +288,25 @@ class _TracedChannel:
         until_ms = self._record.now_ms()
         attempts[at] = replace(attempts[at], until_ms=until_ms, said=said, **more)
 
-    def _note_steps(self, at: int, said: str, report: dict[str, Any]) -> None:
-        """Record the steps, in the middle of the time that the coordinator's answer took."""
+    def _record_steps(self, at: int, said: str, report: dict[str, Any]) -> None:
+        """Record a coordinator's steps, assuming equal network delay in both directions."""
         one, now_ms = self._record.attempts[at], self._record.now_ms()
-        away_ms = max(0.0, now_ms - one.from_ms - report["ended_ms"])
-        begun_ms = one.from_ms + away_ms / 2
+        network_ms = max(0.0, now_ms - one.from_ms - report["ended_ms"])
+        begun_ms = one.from_ms + network_ms / 2
         self._end(
             at,
             said,
             decided_ms=round(begun_ms + report["answered_ms"], 3),
-            answered_ms=round(one.from_ms + away_ms + report["answered_ms"], 3),
+            answered_ms=round(one.from_ms + network_ms + report["answered_ms"], 3),
             passed_by=names_of(report),
             steps=steps_of(report, begun_ms),
         )
 
 
 def calling(trace: Any) -> TraceFunction:
-    """Return a client's option `trace`. Raises WrongTypeError if it cannot be called."""
+    """Validate and return a `trace` callback. Raises WrongTypeError if it is not callable."""
     if not callable(trace):
-        raise WrongTypeError(f"trace is a function that takes a Trace, not {type(trace).__name__}")
+        raise WrongTypeError(f"trace must be a callback function, not {type(trace).__name__}")
     return cast("TraceFunction", trace)
 
 

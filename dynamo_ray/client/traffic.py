@@ -1,20 +1,18 @@
-"""Limit what a process has in flight at one cluster; everything else waits in the client.
+"""Client-side flow control: limit the requests in flight to a cluster, and queue the rest.
 
-All clients in one event loop share this. Requests, or some of their keys, that are refused because
-of load are retried after a pause. So a program that submits more than the cluster can take at once
-simply takes longer.
+All clients in one event loop share the limit. Keys that are rejected because of overload are
+retried after a pause, so a program that submits too much at once slows down instead of failing.
 
-How long an operation may wait depends on its time-out:
+Time-outs work as follows:
 
-- Without `timeout_s`, it has the default time-out, or more if answers have been slow lately. That
-  time counts from the moment when the operation is sent. Before that, it waits as long as others
-  are answered, but at most MOST_WAIT_S.
-- With `timeout_s`, its caller has a result or an error by then, whatever happens.
-- If nobody is answered at all, each operation ends after its time-out. If all are only refused
-  because of load, they end after LOAD_S.
+- An explicit `timeout_s` is a hard deadline that includes time spent in the queue.
+- The default time-out starts when the operation is sent, and grows if recent replies were slow. The
+  operation may stay queued for up to MOST_WAIT_S, as long as other requests get replies.
+- If no request gets a reply, queued operations fail after their time-out. Overload rejections count
+  as replies for up to LOAD_S.
 
-Waiting operations take memory, and a program that submits without ever awaiting would use up its
-own. So at most MOST_HELD bytes may wait.
+Queued operations may use at most MOST_HELD bytes, so that a program that never awaits them cannot
+run out of memory.
 """
 
 from __future__ import annotations
@@ -59,16 +57,16 @@ class Traffic:
         self.loop = loop or asyncio.get_running_loop()
         self._window = Window(self.usual_s / 4)
         self._held: deque[tuple[int, Callable[[], None]]] = deque()
-        self._is_granting = self._is_called = False
+        self._is_granting = self._is_waking = False
         self._answered_at = self.loop.time()
         self._busy_since: float | None = None
         self._waited_s = 0.0
         self.held = 0
         self.is_full = False
         self.calls = 0
-        # Called with True when a request is sent, with False when nothing is in flight any more.
+        # Called with True when a request is sent, and with False when none is left in flight.
         self.on_busy: Callable[[bool], None] = ignore
-        self.courier: Any = None  # of the fast path, for the last operation that took it
+        self.courier: Any = None  # the most recently used fast-path sender
 
     @property
     def usual_s(self) -> float:
@@ -86,16 +84,16 @@ class Traffic:
 
     @property
     def retry_after_s(self) -> float:
-        """Seconds until a retry makes sense: about as long as the last operation had to wait."""
+        """The suggested delay before a retry, based on how long the last operation was queued."""
         return max(LEAST_RETRY_S, round(self._waited_s, 1))
 
     def hold(self, size: int) -> None:
-        """Add `size` bytes, which may be negative, to the memory of waiting operations."""
+        """Add `size` bytes, which may be negative, to the memory used by queued operations."""
         self.held += size
         self.is_full = self.held > MOST_HELD
 
     def full(self) -> OverloadedError:
-        text = f"{self.held / 1e6:,.0f} MB of operations wait in this program; await some of them"
+        text = f"this process has queued {self.held / 1e6:,.0f} MB of operations; await some first"
         return OverloadedError(self.retry_after_s, text)
 
     def unsent(self, since: float) -> Refused:
@@ -103,15 +101,15 @@ class Traffic:
         return Refused(Code.OVERLOADED, NOT_SENT)
 
     def has_room(self, weight: int, on_room: Callable[[], None]) -> bool:
-        """True if such a request may be sent now. If not, `on_room` is called once, in order.
+        """Return whether a request of size `weight` may be sent now. If not, queue `on_room`.
 
-        A woken caller may go ahead of the queue once. If its request does not fit, it stays at the
-        head.
+        Queued callbacks are called in FIFO order as capacity frees up. If a callback's request
+        still does not fit, it keeps its place at the head of the queue.
         """
-        is_called, self._is_called = self._is_called, False
-        if (is_called or not self._held) and self._window.has_room(weight):
+        is_waking, self._is_waking = self._is_waking, False
+        if (is_waking or not self._held) and self._window.has_room(weight):
             return True
-        (self._held.appendleft if is_called else self._held.append)((weight, on_room))
+        (self._held.appendleft if is_waking else self._held.append)((weight, on_room))
         return False
 
     def ask(
@@ -123,9 +121,9 @@ class Traffic:
         on_answer: OnAnswer,
         awaits: Awaits = lambda row: True,
     ) -> None:
-        """Send a request. Keys that are refused because of load are retried while time is left.
+        """Send a request, and retry keys that are rejected for overload until the time-out.
 
-        Meanwhile `on_answer` gets the results of the other keys; in the end, it gets all results.
+        `on_answer` receives partial results before each retry, and the complete results at the end.
         """
         _TrackedRequest(self, message, weight, timeout_s, since, on_answer, awaits).send()
 
@@ -139,47 +137,48 @@ class Traffic:
         on_answer: OnAnswer,
         awaits: Awaits,
     ) -> Request:
-        """Continue with a request that `channel` has. Pass its answer to the returned Request."""
+        """Take over a request already sent on `channel`; return the handler for its reply."""
         request = _TrackedRequest(self, message, weight, timeout_s, sent_at, on_answer, awaits)
         return request.resume(channel, sent_at)
 
     def on_paces(self, quickest_s: float, slowest_s: float) -> None:
-        """Take account of how long answers took on the fast path, which bypasses this class."""
+        """Update the latency estimate with the fastest and slowest recent fast-path replies."""
         self._answered_at = now = self.loop.time()
         for took_s in (quickest_s, slowest_s):
             self._window.on_answer(0, now - took_s, now)
 
     def left_s(self, since: float, timeout_s: float) -> float:
-        if self._is_patient(timeout_s):
+        if self._is_default(timeout_s):
             return self._patience_s
         return since + timeout_s - self.loop.time()
 
     def ends_at(self, since: float, timeout_s: float) -> float:
-        if not self._is_patient(timeout_s):
+        if not self._is_default(timeout_s):
             return since + timeout_s
         patience_s = self._patience_s
         return min(max(since, self._answered_at) + patience_s, since + max(patience_s, MOST_WAIT_S))
 
     def since(self, begun: float, timeout_s: float) -> float:
-        """Return from when the time of the next request counts, in a call that began at `begun`.
+        """Return when the time-out starts for the next request of a multi-key call.
 
-        A call of many keys may go on as long as it is answered, unless a time-out was given.
+        An explicit time-out starts at `begun`, the start of the call. The default time-out restarts
+        with each reply.
         """
-        return max(begun, self._answered_at) if self._is_patient(timeout_s) else begun
+        return max(begun, self._answered_at) if self._is_default(timeout_s) else begun
 
     def patience_s(self, timeout_s: float) -> float:
-        """Return how long an operation may wait for earlier ones, at most."""
-        return max(timeout_s, MOST_WAIT_S) if self._is_patient(timeout_s) else timeout_s
+        """Return the maximum time that an operation may spend queued behind earlier ones."""
+        return max(timeout_s, MOST_WAIT_S) if self._is_default(timeout_s) else timeout_s
 
     def whole_s(self, timeout_s: float) -> float | None:
-        """Return the time for all steps of a call together; None if each step has its own."""
-        return None if self._is_patient(timeout_s) else timeout_s
+        """Return the total time limit of a multi-step call, or None for the default time-out."""
+        return None if self._is_default(timeout_s) else timeout_s
 
-    def _is_patient(self, timeout_s: float) -> bool:
+    def _is_default(self, timeout_s: float) -> bool:
         return timeout_s == self.usual_s
 
     def began(self, weight: int, since: float) -> float:
-        """Count a request that is sent now and was submitted at `since`; return the time."""
+        """Record that a request, queued at `since`, is being sent. Return the current time."""
         now = self.loop.time()
         self._waited_s = now - since
         self._window.on_sent(weight)
@@ -187,29 +186,29 @@ class Traffic:
         return now
 
     def ended(self, weight: int, sent_at: float, reply: Any) -> None:
-        """Count a request that was answered, or will not be, and call those that wait for room."""
+        """Record that a request has finished, and wake queued senders that now fit the window."""
         now = self.loop.time()
         if isinstance(reply, Refused):
             if reply.code == Code.OVERLOADED:
                 self._on_busy(now)
         elif _is_answer(reply):
             self._answered_at, self._busy_since = now, None
-        self._window.on_answer(weight, sent_at, now, _shows_load(reply))
-        if not self._is_granting:  # a request that is sent below may be answered at once
+        self._window.on_answer(weight, sent_at, now, _shows_congestion(reply))
+        if not self._is_granting:  # guard against re-entry: a request may be answered at once
             self._is_granting = True
             try:
                 while self._held and self._window.has_room(self._held[0][0]):
                     _, on_room = self._held.popleft()
-                    self._is_called = True
+                    self._is_waking = True
                     on_room()
-                    self._is_called = False
+                    self._is_waking = False
             finally:
-                self._is_granting = self._is_called = False
+                self._is_granting = self._is_waking = False
             if not self._held and not self._window.in_flight:
                 self.on_busy(False)
 
     def _on_busy(self, now: float) -> None:
-        """Count a refusal because of load as an answer, for up to LOAD_S: it is worth waiting."""
+        """Extend the deadlines of queued operations after an overload rejection, up to LOAD_S."""
         if self._busy_since is None:
             self._busy_since = now
         if now < self._busy_since + LOAD_S:
@@ -217,18 +216,18 @@ class Traffic:
 
 
 class _TrackedRequest:
-    """One request. It is sent again until no key is refused because of load, or time is up."""
+    """A request that resends keys rejected for overload until they are accepted or time out."""
 
     __slots__ = (
         "_awaits",
         "_busy",
         "_message",
         "_on_answer",
+        "_partial",
         "_pause_s",
         "_rows",
         "_sent_at",
         "_since",
-        "_so_far",
         "_timeout_s",
         "_traffic",
         "_weight",
@@ -253,7 +252,7 @@ class _TrackedRequest:
         self._on_answer = on_answer
         self._pause_s = PAUSE_S
         self._busy: Refused | None = None
-        self._so_far: Any = None  # the results of all rows, except for `_rows`
+        self._partial: Any = None  # results so far; those of `_rows` are still pending
         self._rows: list[int] = []
 
     def send(self) -> None:
@@ -273,7 +272,7 @@ class _TrackedRequest:
         self._traffic.ended(self._weight, self._sent_at, reply)
         if isinstance(reply, Refused):
             self._on_refused(reply)
-        elif reply.failures or self._so_far is not None:
+        elif reply.failures or self._partial is not None:
             self._on_failures(reply)
         else:
             self._on_answer(reply, True)
@@ -282,49 +281,49 @@ class _TrackedRequest:
         if reply.code in BUSY:
             if self._busy is None or reply.code == Code.OVERLOADED:
                 self._busy = reply
-            if self._goes_on():
+            if self._schedule_retry():
                 return
-            reply = self._busy  # a refusal because of load says more than an expired time
-        if self._so_far is not None:
-            reply = refused(self._so_far, self._rows, reply)
+            reply = self._busy  # overload is a more useful error than a time-out
+        if self._partial is not None:
+            reply = refused(self._partial, self._rows, reply)
         self._on_answer(reply, True)
 
     def _on_failures(self, reply: Any) -> None:
-        if self._so_far is not None:
-            reply = filled(self._so_far, self._rows, reply, is_strict(self._message))
+        if self._partial is not None:
+            reply = filled(self._partial, self._rows, reply, is_strict(self._message))
         again = busy_rows(reply)
-        goes_on = bool(again) and self._goes_on()
-        if goes_on:
+        is_retrying = bool(again) and self._schedule_retry()
+        if is_retrying:
             before = self._rows or range(len(self._message.keys))
             still = set(again)
             rows = [at for at, row in enumerate(before) if row in still]
             self._narrow(rows)
-            self._so_far, self._rows = reply, again
-        self._on_answer(reply, not goes_on)
+            self._partial, self._rows = reply, again
+        self._on_answer(reply, not is_retrying)
 
     def _narrow(self, rows: list[int]) -> None:
         self._weight = self._weight * len(rows) // len(self._message.keys)
         self._message = narrowed(self._message, rows)
 
     def _send_again(self) -> None:
-        """Send the keys that are still awaited. An abandoned put could overwrite newer data."""
+        """Resend only keys that are still awaited; a cancelled put could overwrite newer data."""
         before = self._rows or list(range(len(self._message.keys)))
         rows = [at for at, row in enumerate(before) if self._awaits(row)]
         if len(rows) < len(before):
-            if self._so_far is None:
-                self._so_far = unbegun(self._message, GONE)
+            if self._partial is None:
+                self._partial = unbegun(self._message, GONE)
             if not rows:
-                self._on_answer(self._so_far, True)
+                self._on_answer(self._partial, True)
                 return
             self._narrow(rows)
             self._rows = [before[at] for at in rows]
         self.send()
 
-    def _goes_on(self) -> bool:
-        """Schedule a retry after a pause, if time is left for it and for an answer.
+    def _schedule_retry(self) -> bool:
+        """Schedule a retry if its reply can arrive before the deadline. Return True if scheduled.
 
-        The answer is expected to take as long as the last one. With less time, the outcome would be
-        unknown, whereas the refusal says that nothing was applied.
+        A later retry would turn a definite rejection into an unknown outcome. The reply is assumed
+        to take as long as the previous one.
         """
         traffic = self._traffic
         now = traffic.loop.time()
@@ -337,19 +336,18 @@ class _TrackedRequest:
 
 
 def _is_answer(reply: Any) -> bool:
-    """True if any key got a definite result.
+    """Return whether any key in the reply succeeded or failed definitively.
 
-    That includes errors because its nodes are full or away: other operations will then get these,
-    too.
+    Errors such as full or unreachable nodes are definitive. Time-outs and overload are not.
     """
     if not reply.failures:
         return True
-    vague = [f for f in reply.failures if f.code in (Code.UNKNOWN, Code.OVERLOADED)]
-    return len(vague) < count_of(reply)
+    indefinite = [f for f in reply.failures if f.code in (Code.UNKNOWN, Code.OVERLOADED)]
+    return len(indefinite) < count_of(reply)
 
 
-def _shows_load(reply: Any) -> bool:
-    """True if less should be in flight: keys were refused because of load, or not done in time."""
+def _shows_congestion(reply: Any) -> bool:
+    """Return whether a reply indicates congestion: an overload rejection or a time-out."""
     if isinstance(reply, Refused):
         return reply.code in BUSY or reply.code == Code.UNKNOWN
     return bool(reply.failures) and any(

@@ -1,11 +1,8 @@
-"""Updates of one key within a process take turns.
+"""Per-key locks that serialize `update` calls within a process.
 
-Concurrent updates create siblings, which make the next update more expensive. Turns avoid that, but
-are no locks: contexts protect what others write in any case. So an update loses its turn after
-HOLD_S if others wait, however long the program's function takes.
-
-    take ─► wait ─► its turn: read, change, write ─► done ─► the next one
-                        └─ HOLD_S later ──────────────────────┘
+Concurrent updates create siblings, which make later updates more expensive. The locks are only an
+optimization, because contexts already prevent lost writes. A lock is therefore released after
+HOLD_S seconds even if the user's callback is still running.
 """
 
 from __future__ import annotations
@@ -22,7 +19,7 @@ HOLD_S = 5.0
 
 
 class UpdateTurn:
-    """The turn of one update. It ends when `end` is called, or after HOLD_S."""
+    """The lock that one `update` call holds on a key, until `end` is called or HOLD_S elapses."""
 
     __slots__ = ("_key", "_timer", "_turns")
 
@@ -32,15 +29,15 @@ class UpdateTurn:
         self._timer: asyncio.TimerHandle | None = turns.loop.call_later(HOLD_S, self.end)
 
     def end(self) -> None:
-        """End the turn, so that the next update can begin. Further calls do nothing."""
+        """Release the lock, so that the next update of the key can start. Idempotent."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
             self._turns.pass_on(self._key)
 
     def end_soon(self) -> None:
-        """End the turn from any thread."""
-        with contextlib.suppress(RuntimeError):  # the loop has ended, and all turns with it
+        """Release the lock from any thread, by scheduling the release in the event loop."""
+        with contextlib.suppress(RuntimeError):  # the loop is closed, so no update is waiting
             self._turns.loop.call_soon_threadsafe(self.end)
 
     def __enter__(self) -> UpdateTurn:
@@ -56,10 +53,10 @@ class UpdateTurn:
 
 
 class ThreadTurn:
-    """The turn of an update whose `change` function runs outside the loop's thread.
+    """A context manager that holds the per-key lock of an `update` for a synchronous caller.
 
-    It ends with the `with` block, even if an exception such as KeyboardInterrupt leaves the block
-    before the thread has received the turn.
+    The lock is released on exit, even if an exception such as KeyboardInterrupt leaves the block
+    while the lock is still being acquired.
     """
 
     def __init__(self) -> None:
@@ -67,7 +64,7 @@ class ThreadTurn:
         self._is_over = False
 
     async def begin(self, begin: Callable[..., Awaitable[tuple[UpdateTurn, T]]], *args: Any) -> T:
-        """Take the turn that `begin` returns, and return what it has read. Runs in the loop."""
+        """Await `begin(*args)`, which locks and reads a key. Keep the lock; return the result."""
         self._turn, found = await begin(*args)
         if self._is_over:
             self._turn.end()
@@ -83,14 +80,14 @@ class ThreadTurn:
 
 
 class UpdateQueue:
-    """The queue of updates for each key, in order of arrival. Belongs to one loop."""
+    """A FIFO queue of waiting `update` calls for each key, bound to one event loop."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = loop
         self._waiting: dict[bytes, deque[asyncio.Future[None]]] = {}
 
     async def take(self, key: bytes, timeout_s: float | None = None) -> UpdateTurn:
-        """Wait for earlier updates of the key; after `timeout_s`, go ahead beside them."""
+        """Acquire the update lock for `key`. After `timeout_s`, proceed without exclusivity."""
         waiting = self._waiting.get(key)
         if waiting is None:
             self._waiting[key] = deque()
@@ -105,7 +102,7 @@ class UpdateQueue:
                 return UpdateTurn(self, key)
             return await UpdateQueue(self.loop).take(key)
         except asyncio.CancelledError:
-            if mine.done() and not mine.cancelled():  # the turn was granted at the same moment
+            if mine.done() and not mine.cancelled():  # the lock was granted at the same moment
                 self.pass_on(key)
             raise
         return UpdateTurn(self, key)
