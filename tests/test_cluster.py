@@ -53,7 +53,7 @@ def test_unknown_setting_error_lists_valid_names(
     at_home: Path, group: str, known: str, name: object
 ) -> None:
     with pytest.raises(
-        dynamo_ray.SettingsError, match=f"{group} has no {name!r}; it has .*{known}"
+        dynamo_ray.SettingsError, match=f"{group} has no setting {name!r}; use one of .*{known}"
     ):
         dynamo_ray.start("carts", **{group: {name: 1}})
     assert not at_home.exists()
@@ -142,7 +142,9 @@ def test_default_replicas_and_quorums_fit_node_count(
 
 def test_more_nodes_than_partition_replicas_are_refused() -> None:
     """A billion of them filled the memory of the machine."""
-    with pytest.raises(dynamo_ray.SettingsError, match="nodes is 1,000,000,000, and there are 768"):
+    with pytest.raises(
+        dynamo_ray.SettingsError, match="nodes is 1,000,000,000, but there are only"
+    ):
         StartArguments({}, 10**9, (), ()).charter("carts")
 
 

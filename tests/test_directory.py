@@ -257,7 +257,7 @@ def test_replicas_are_on_distinct_machines_with_two_nodes_each() -> None:
         (on(THREE[:1], n=2), "n is 2 and 1 machine of the Ray cluster has the label"),
         (on(THREE, nodes=2), "n is 3 and 2 nodes are asked for"),
         (on(THREE[:2], nodes=5), "n is 3 and 2 machines"),
-        (on(THREE, zones=("a", "b")), "zones come from the Ray nodes' label dynamo-ray/zone"),
+        (on(THREE, zones=("a", "b")), "set the label dynamo-ray/zone"),
         (on(THREE, weights=(1.0, 2.0)), "2 weights for 3 nodes"),
     ],
     ids=str,
@@ -294,7 +294,7 @@ def test_cores_option_gives_one_node_per_core(
     assert len(each("cores").charter("x").members) == 16
     assert len(each(4).charter("x").members) == 4
     assert each("cores", settings={"partitions": 8}).charter("x").settings.partitions == 8
-    with pytest.raises(SettingsError, match="n is 3 and there are 2 nodes"):
+    with pytest.raises(SettingsError, match="n is 3, but there are only 2 nodes"):
         each(2).charter("x")
 
 
@@ -328,7 +328,7 @@ def test_nodes_per_machine_must_match_existing_node_count() -> None:
             "nodes_per_machine is 'many', which is str; give a whole number, or 'cores'",
         ),
         (each(True), "which is bool"),
-        (replace(each(2), nodes=4), "both say how many"),
+        (replace(each(2), nodes=4), "cannot be combined"),
     ],
     ids=str,
 )
@@ -432,7 +432,7 @@ def test_cluster_file_of_newer_version_is_refused(tmp_path: Path) -> None:
     create_or_read(tmp_path, "carts", said())
     path = tmp_path / CHARTER_FILE
     path.write_text(path.read_text().replace(f'"format": {FORMAT}', f'"format": {FORMAT + 1}'))
-    with pytest.raises(DataDirectoryError, match="start it with the newer version"):
+    with pytest.raises(DataDirectoryError, match="start the cluster with a newer release"):
         check_start(tmp_path, "carts", said())
 
 

@@ -114,7 +114,7 @@ def test_http_url_is_refused_as_ray_address() -> None:
         (
             "RPC error: Token authentication is enabled on this client, but it has no token or the"
             " cluster has token authentication disabled",
-            "takes no tokens; before Python starts, set RAY_AUTH_MODE=disabled",
+            "does not use tokens; before Python starts, set RAY_AUTH_MODE=disabled",
         ),
         (
             "Token authentication is enabled on this client, but it has no token or the cluster has"
@@ -180,7 +180,7 @@ def test_reason_for_failed_join_is_reported(launched: dict[str, Any], tmp_path: 
     nothing = join(launched, HOME=str(tmp_path), RAY_AUTH_MODE="token")
     assert nothing.startswith("AuthenticationError this process has no token for the Ray cluster")
     another = join(launched, before="import ray; ray.__version__ = '2.9.9'", **right)
-    assert another.startswith("RayMismatchError") and "this program Ray 2.9.9" in another
+    assert another.startswith("RayMismatchError") and "this program has Ray 2.9.9" in another
     grpc = [port for port, host in ports_of(launched).items() if len(host) > 8]
     raylet_s = next(port for port in grpc if port not in launched["address"])
     assert "another port of Ray" in join(launched, f"127.0.0.1:{raylet_s}", **right)

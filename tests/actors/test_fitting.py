@@ -28,7 +28,7 @@ def test_a_certificate_must_be_trusted_by_the_other_machines(folder: Path) -> No
     assert tried(str(folder), HERE, {}) == fine == tried(str(folder), HERE, {"east": own})
     assert tried(str(folder), HERE, {"east": other + own}) == fine
     told = tried(str(folder), HERE, {"east": own, "west": other})["problem"]
-    assert told.endswith(f"is from another authority than {folder}/ca.crt has on west")
+    assert told.endswith(f"is not signed by the authority in {folder}/ca.crt on west")
 
 
 @pytest.mark.parametrize(

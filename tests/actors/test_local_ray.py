@@ -33,7 +33,7 @@ def test_slow_ray_start_is_retried_once(failures: int, monkeypatch: pytest.Monke
     ended: list[dict[str, Any]] = []
     monkeypatch.setattr(local_ray, "end", ended.append)
     if failures == 2:
-        with pytest.raises(UnavailableError, match="too much to do; try again"):
+        with pytest.raises(UnavailableError, match="this machine is overloaded"):
             local_ray.start_here()
     else:
         local_ray.start_here()

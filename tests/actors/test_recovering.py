@@ -99,7 +99,7 @@ def test_node_with_full_disk_counts_as_started(
     full = PlayedNode({"state": "read-only"})
     described = fleet.wait_until_up({"n2": full, "n1": full, "n3": PlayedNode(UP)}, 5.0)
     assert described["n1"] == {"state": "read-only"}
-    assert caplog.messages == ["n1, n2: no room on the disk; what is there is served"]
+    assert caplog.messages == ["n1, n2: the disk is full, so only reads are served"]
 
 
 def test_start_does_not_wait_for_failed_node(ray: PlayedRay) -> None:

@@ -78,7 +78,7 @@ def test_backup_commands_report_down_nodes_and_damaged_files(
     again = dr("backup", "create", str(place))
     assert again.code == 0 and "not all data of n1 was read" in again.err
     done = dr("backup", "restore", str(where), "--yes")
-    assert done.code == 9 and "n1 did not take all copies" in done.err
+    assert done.code == 9 and "n1 did not accept all restored copies" in done.err
     fragile.run(fragile.cluster.kill_node("n2"))
     assert dr("backup", "create", str(place)).code == 4
     assert dr("backup", "restore", str(where), "--yes").code == 4

@@ -45,7 +45,7 @@ def test_load_lists_refused_files_and_exits_1(dr: Command, carts: Threaded, tree
     (tree / "large").write_bytes(b"x" * (1024 * 1024 + 1))
     done = dr("load", str(tree))
     assert done.code == 1 and done.out == b""
-    assert "not loaded: 1" in done.err and "large: 1,048,577 bytes" in done.err
+    assert "not loaded: 1" in done.err and "large: the value has 1,048,577 bytes" in done.err
     assert dr("get", "large").code == 3
     assert dr("load", str(tree), "--json").json["refusals"][0]["where"] == "large"
 
@@ -238,7 +238,7 @@ def test_load_into_full_cluster_stops_at_valid_resume_position(
     with Threaded(tmp_path / "small", nodes=3) as threaded:
         known_as("small", threaded)
         done = dr("load", str(file), "--json")
-        assert done.code == 4 and "in memory and takes new data up to" in done.err
+        assert done.code == 4 and "is at its memory limit" in done.err
         passed = int(done.err.split("--skip ")[1])
         assert 0 < passed <= done.json["objects"] < 20_000
         with client_at(threaded.address, threaded.cluster.token) as client:

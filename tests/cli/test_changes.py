@@ -163,7 +163,7 @@ def test_node_change_without_terminal_requires_yes_option(
 @pytest.mark.parametrize(
     "words, sentence",
     [
-        (("add", "n2"), "'n2' is there already"),
+        (("add", "n2"), "'n2' already exists"),
         (("add", "--weight", "inf"), "a weight must be finite"),
         (("add", "--weight", "-1"), "greater than or equal to 0"),
         (("add", "a/b"), "cannot be a name"),
@@ -171,7 +171,7 @@ def test_node_change_without_terminal_requires_yes_option(
         (("remove", "n9"), "no node 'n9'"),
         (("replace", "n9"), "no node 'n9'"),
         (("replace", "n2"), "'n2' is up"),
-        (("replace", "n2", "--by", "n3", "--force"), "'n3' is there already"),
+        (("replace", "n2", "--by", "n3", "--force"), "'n3' already exists"),
         (("drain",), "Missing argument"),
     ],
 )
@@ -247,7 +247,7 @@ def test_interrupted_node_change_says_that_transfers_continue(
     """At the first Ctrl-C, which asyncio would keep to itself until all is done."""
     played.interrupted = True
     done = dr("node", *words, "--yes")
-    assert done.code == 130 and "the transfers go on" in done.err
+    assert done.code == 130 and "the transfers continue" in done.err
     how = {"add": "ring transfers", "drain": "ring transfers", "remove": "node remove n2"}
     assert f"dynamo-ray {how.get(words[0], 'status --json')}" in done.err
 

@@ -424,10 +424,7 @@ def test_stop_never_ends_ray_used_by_other_clusters(
     save_profile(Profile("second", "", ["127.0.0.1:1"], "SECRET", ray=shared))
     played.neighbours = ["second", "third"]
     done = dr("stop", "first", "--yes")
-    assert (
-        done.code == 8
-        and "stop third first, which would end with the Ray of cluster 'first'" in done.err
-    )
+    assert done.code == 8 and "other clusters on its Ray instance; stop third first" in done.err
     assert played.stopped == [] and played.ended == []
     played.neighbours = ["second"]
     done = dr("stop", "first", "--yes", "--json")
@@ -476,7 +473,7 @@ def test_stop_of_unknown_cluster_exits_7_and_suggests_ray_address(
     dr: Command, played: Played
 ) -> None:
     done = dr("stop", "carts", "--yes")
-    assert done.code == 7 and "set RAY_ADDRESS to the Ray that it runs in" in done.err
+    assert done.code == 7 and "set RAY_ADDRESS to the address of its Ray" in done.err
 
 
 @pytest.mark.parametrize(

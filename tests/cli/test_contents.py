@@ -39,7 +39,7 @@ def test_put_refuses_input_over_size_limit_without_reading_it_all(
     with large.open("wb") as file:
         file.truncate(1 << 40)
     for source in (("-", None), (None, large), ("x" * 101, None)):
-        with pytest.raises(CommandError, match="more than 100 bytes, the most that") as caught:
+        with pytest.raises(CommandError, match="the cluster's limit of 100 bytes") as caught:
             asyncio.run(read_value(*source, CLIENT))
         assert caught.value.ending.code == Exit.FAILED
 

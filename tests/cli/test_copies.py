@@ -61,7 +61,7 @@ def test_verify_and_repair_accept_only_existing_partitions(dr: Command, fragile:
     assert dr("repair", "run", "--partition", "7").code == 0
     for words in (("verify",), ("repair", "run")):
         done = dr(*words, "--partition", "256")
-        assert done.code == 2 and "the last one is 255" in done.err
+        assert done.code == 2 and "between 0 and 255" in done.err
 
 
 def test_verify_and_repair_exit_9_and_name_down_replica(dr: Command, fragile: Threaded) -> None:

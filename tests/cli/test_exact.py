@@ -96,16 +96,16 @@ def test_add_accepts_exact_option_and_negative_numbers(dr: Command) -> None:
 def test_message_hints_at_same_key_in_other_namespace(dr: Command) -> None:
     dr("put", "e-held", "me", "--exact")
     nothing = dr("get", "e-held")
-    assert nothing.code == 3 and "holds nothing; there is an exact key of that name" in nothing.err
+    assert nothing.code == 3 and "not found; there is an exact key of that name" in nothing.err
     deleted = dr("delete", "e-held")
     assert deleted.code == 0 and "nothing; there is an exact key of that name" in deleted.err
     dr("put", "o-held", "me")
     nothing = dr("get", "o-held", "--exact")
-    assert nothing.code == 3 and "nothing; there is an ordinary key of that name" in nothing.err
+    assert nothing.code == 3 and "not found; there is an ordinary key of that name" in nothing.err
     deleted = dr("delete", "o-held", "--exact")
     assert deleted.code == 0 and "nothing; there is an ordinary key of that name" in deleted.err
     dr("delete", "o-held")
-    assert dr("get", "o-held").err == "error: 'o-held' holds nothing\n"
+    assert dr("get", "o-held").err == "error: key 'o-held' not found\n"
     assert dr("delete", "o-held").err == "'o-held' held nothing\n"
 
 

@@ -135,7 +135,7 @@ def test_locked_command_runs_in_terminal_foreground(
 
 def test_missing_command_takes_no_lock(dr: Command, carts: Threaded) -> None:
     none = dr("lock", "l-none", "--", "no-such-program-here")
-    assert none.code == 2 and "there is no command 'no-such-program-here'" in none.err
+    assert none.code == 2 and "command not found: 'no-such-program-here'" in none.err
     assert dr("lock", "l-none").code == 2
     assert dr("get", "l-none", "--exact").code == 3
 

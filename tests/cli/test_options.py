@@ -133,13 +133,13 @@ def test_empty_folder_argument_means_current_folder(
 
 def test_error_names_empty_argument(dr: Command) -> None:
     done = dr("backup", "create", "")
-    assert done.code == 2 and "Invalid value for 'URI': it is empty" in done.err
+    assert done.code == 2 and "Invalid value for 'URI': must not be empty" in done.err
 
 
 @pytest.mark.parametrize("command", ["status", "top", "upgrade"])
 def test_cluster_name_without_option_suggests_option(dr: Command, command: str) -> None:
     save_profile(Profile("carts", "", ["127.0.0.1:1"], "none"))
-    assert "name the cluster with an option: -c carts" in dr(command, "carts").err
+    assert "cluster name as an option: use -c carts" in dr(command, "carts").err
     other = dr(command, "nobody")
     assert other.code == 2 and "unexpected extra argument(s) (nobody)" in other.err
 

@@ -56,7 +56,7 @@ def test_get_prefix_omits_keys_with_concurrent_values(dr: Command) -> None:
         dr("put", key, value, "--concurrent")
     found = dr("get", "--prefix", "twice:")
     assert (found.code, found.out) == (6, b"twice:b\t3\n")
-    assert "several concurrent values: 1, 'twice:a' for example; --all" in found.err
+    assert "1 key(s) have several concurrent values, for example 'twice:a'; use --all" in found.err
     every = dr("get", "--prefix", "twice:", "--all")
     assert (every.code, every.out) == (0, b"twice:a\t1\ntwice:a\t2\ntwice:b\t3\n")
 

@@ -39,10 +39,10 @@ def test_ring_plan_with_too_few_live_replicas_exits_8(dr: Command, fragile: Thre
     "transfer_request, sentence",
     [
         (("--remove", "n9"), "no node 'n9'"),
-        (("--add", "n1"), "'n1' is there already"),
+        (("--add", "n1"), "'n1' already exists"),
         (("--add", "n6:z:heavy"), "--add n6:z:heavy"),
         (("--replace", "n2"), "OLD:NEW"),
-        (("--replace", "n9:n10"), "OLD one of n1"),
+        (("--replace", "n9:n10"), "OLD is one of n1"),
         (("--remove", "n1", "--remove", "n2", "--remove", "n3"), "3 copies need 3 nodes"),
     ],
 )

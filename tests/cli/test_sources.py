@@ -129,7 +129,7 @@ def test_endless_row_is_refused_and_reading_stops(
     monkeypatch.setattr("sys.stdin", endless)
     items, refused = read(Path("-"), name=form)
     assert set(items) == {b"a"} and set(refused) == {where}
-    assert "a value has at most 50 bytes" in refused[where]
+    assert "values are limited to 50 bytes" in refused[where]
 
 
 @pytest.mark.parametrize(("form", "begin"), [("parquet", b""), ("csv", b'key,"')])
@@ -149,7 +149,7 @@ def test_prefix_is_prepended_to_each_key(tmp_path: Path) -> None:
     bounds = Bounds(key_bytes=5, value_bytes=50, prefix=b"p:")
     file = tmp_path / "rows.csv"
     file.write_text("key,v\na,1\n,2\nlong,3\n")
-    refused = {"line 3": "the key is empty", "line 4": "the key has 6 bytes; the most is 5"}
+    refused = {"line 3": "the key is empty", "line 4": "the key has 6 bytes; the limit is 5"}
     assert read(file, None, "v", bounds) == ({b"p:a": b"1"}, refused)
     assert set(read(tmp_path, bounds=replace(bounds, key_bytes=20))[0]) == {b"p:rows.csv"}
 
@@ -357,7 +357,7 @@ def test_unclosed_quote_is_refused_at_size_limit(tmp_path: Path) -> None:
     items, refused = read(file, None, "v")
     assert items == {b"a": b"1"}
     assert all(
-        "a cell is too long; a value has at most 50 bytes" in why for why in refused.values()
+        "a cell is too long; values are limited to 50 bytes" in why for why in refused.values()
     )
 
 
@@ -641,13 +641,13 @@ def test_data_not_matching_given_encoding_is_refused(tmp_path: Path) -> None:
     file = tmp_path / "rows.csv"
     file.write_bytes(b"key,v\na,\x81\nb,\xe4\n")
     items, refused = read(file, None, "v", encoding="cp1252")
-    assert items == {b"b": "ä".encode()} and "no cp1252" in refused["line 2"]
+    assert items == {b"b": "ä".encode()} and "not valid cp1252" in refused["line 2"]
     assert read(file, None, "v", encoding="utf-8")[0] == {}
     for wrong in ("cp12520", "hex", "idna", "utf-16"):
         with pytest.raises(CommandError, match="utf-16"):
             read(file, encoding=wrong)
     file.write_bytes(CSV.encode("utf-8-sig"))
-    with pytest.raises(CommandError, match="leave --encoding out"):
+    with pytest.raises(CommandError, match="omit --encoding"):
         read(file, encoding="cp1252")
     assert read(file, bounds=Bounds(), encoding="utf-8") == (WANTED, {})
 
@@ -656,7 +656,7 @@ def test_data_not_matching_given_encoding_is_refused(tmp_path: Path) -> None:
     "text, named",
     [
         ("id;name\n1;2\n", "id, name"),
-        ("Report of May\n\nkey,v\na,b\n", "line 3 has the columns"),
+        ("Report of May\n\nkey,v\na,b\n", "the header is on line 3"),
         ("key,v,v\na,b,c\n", "2 columns are called 'v'"),
         ("key;x|key\n", "semicolons or vertical bars"),
         ("PK\x03\x04 and so on", "Excel"),
@@ -895,7 +895,7 @@ def test_column_oriented_json_is_refused_with_advice(tmp_path: Path) -> None:
         ({"all rows": [{"key": "a"}]}, r"jq -c '.\[\"all rows\"\]\[\]' FILE"),
         ({"a": {"n": 1}, "b": {"n": 2}}, r"jq -c 'to_entries\[\]' FILE"),
         ({"id": "a", "n": 1}, "name the key's field with --key; the fields are id, n$"),
-        ({"key": None, "n": 1}, "it has no 'key'$"),
+        ({"key": None, "n": 1}, "has no 'key' value$"),
     ],
 )
 def test_object_without_key_is_refused_with_advice(
@@ -959,7 +959,7 @@ def test_stdin_format_is_detected_from_first_bytes(
     assert piped(CSV.encode(), name="csv") == WANTED
     with pytest.raises(CommandError, match="--format"):
         piped(CSV.encode())
-    with pytest.raises(CommandError, match="--format parquet reads it"):
+    with pytest.raises(CommandError, match="use --format parquet"):
         piped(file.read_bytes(), name="csv")
 
 
@@ -1086,10 +1086,10 @@ def test_float32_is_written_with_shortest_digits(tmp_path: Path) -> None:
 def test_nan_key_is_refused(tmp_path: Path) -> None:
     """All rows without one would be one object, and only the last of them would be left."""
     file = parquet(tmp_path, {"key": [float("nan"), 1.5, float("nan")], "v": [b"1", b"2", b"3"]})
-    refused = {f"row {row}": "it has no 'key'" for row in (1, 3)}
+    refused = {f"row {row}": "the row has no 'key' value" for row in (1, 3)}
     assert read(file, None, "v") == ({b"1.5": b"2"}, refused)
     items, found = read(ndjson(tmp_path, '{"key": NaN}', '{"key": NaN, "v": 1}', '{"key": 2.5}'))
-    assert set(items) == {b"2.5"} and set(found.values()) == {"it has no 'key'"}
+    assert set(items) == {b"2.5"} and set(found.values()) == {"the row has no 'key' value"}
 
 
 def test_parquet_nan_becomes_null_with_note(tmp_path: Path) -> None:
@@ -1126,7 +1126,7 @@ def test_parquet_rows_are_read(tmp_path: Path) -> None:
     file = parquet(tmp_path, {"id": [1, 2, None], "v": [b"\xff", b"", b"x"]})
     items, refused = read(file, "id", "v")
     assert items == {b"1": b"\xff", b"2": b""}
-    assert refused == {"row 3": "it has no 'id'"}
+    assert refused == {"row 3": "the row has no 'id' value"}
 
 
 def test_whole_parquet_row_can_be_value(tmp_path: Path) -> None:

@@ -29,7 +29,7 @@ def test_trace_is_included_in_json_output(dr: Command) -> None:
 
 def test_trace_is_shown_for_absent_key(dr: Command) -> None:
     found = dr("get", "never", "--trace")
-    assert found.code == 3 and "holds nothing" in found.err and "fetch" in found.err
+    assert found.code == 3 and "not found" in found.err and "fetch" in found.err
 
 
 def test_exact_keys_are_traced_too(dr: Command) -> None:

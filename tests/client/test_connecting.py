@@ -236,7 +236,7 @@ def test_invalid_options_are_refused_before_connecting(token: str) -> None:
 def test_option_of_wrong_type_is_refused_with_clear_message(cluster: Threaded, token: str) -> None:
     given = {"address": cluster.address, "token": token}
     for wrong, words in (
-        ({"token": token.encode()}, "a token is text"),
+        ({"token": token.encode()}, "token must be a string"),
         ({"strict": "no"}, "strict is True or False, not 'no'"),
         ({"resolver": "lww"}, r"as dynamo_ray\.last_write_wins, not 'lww'"),
     ):
@@ -251,7 +251,7 @@ def test_conflicting_name_and_address_options_are_refused(token: str) -> None:
     with pytest.raises(dynamo_ray.BadRequestError, match="not both"):
         connect("carts", address="a:1", token=token)
     for wrong in ({"coordination": "both"}, {"transport": "carrier pigeon"}):
-        with pytest.raises(dynamo_ray.BadRequestError, match="coordination is"):
+        with pytest.raises(dynamo_ray.BadRequestError, match="coordination must be"):
             connect("carts", **wrong)
     for wrong in ({"coordination": "client"}, {"transport": "ray"}):
         with pytest.raises(dynamo_ray.BadRequestError, match="need a name"):

@@ -149,7 +149,7 @@ def test_cluster_without_exact_keys_is_reported() -> None:
 
     async def told(exact: AsyncExactKeys) -> None:
         for call in (exact.get("k"), exact.put("k", b"v")):
-            with pytest.raises(BadRequestError, match="earlier version, which has no exact keys"):
+            with pytest.raises(BadRequestError, match="earlier release, which has no exact keys"):
                 await call
 
     story(owned, told)

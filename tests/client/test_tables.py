@@ -226,7 +226,7 @@ FINE = Dataset({"key": pa.string(), "value": pa.binary(), "n": pa.int64()})
 @pytest.mark.parametrize(
     ("dataset", "given", "words"),
     [
-        (None, {}, "takes a Dataset of Ray Data, not NoneType"),
+        (None, {}, "takes a Ray Dataset, not NoneType"),
         (FINE, {"ttl": 1}, "has no option 'ttl'; it has ttl_s, w, strict, timeout_s"),
         (FINE, {"ttl_s": "5"}, "ttl_s is a number of seconds, not str"),
         (FINE, {"timeout_s": 0}, "timeout_s must be above 0"),
@@ -234,9 +234,9 @@ FINE = Dataset({"key": pa.string(), "value": pa.binary(), "n": pa.int64()})
         (FINE, {"strict": "no"}, "strict is True or False"),
         (FINE, {"columns": "id"}, "columns takes two names"),
         (FINE, {"columns": ("id", "value")}, "no column 'id'; it has key, value, n"),
-        (FINE, {"columns": ("n", "value")}, "'n' is int64; a key is text or bytes"),
-        (FINE, {"columns": ("key", "n")}, "'n' is int64; a value is bytes, and codec="),
-        (FINE, {"columns": ("value", "key")}, "'key' is string; a value is bytes"),
+        (FINE, {"columns": ("n", "value")}, "'n' is int64; keys must be text or bytes"),
+        (FINE, {"columns": ("key", "n")}, "'n' is int64; values must be bytes, so convert"),
+        (FINE, {"columns": ("value", "key")}, "'key' is string; values must be bytes"),
     ],
 )
 def test_invalid_write_options_are_refused_before_dataset_runs(

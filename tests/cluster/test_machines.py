@@ -324,7 +324,7 @@ def test_cluster_restarts_while_one_machine_is_powered_off(carts: Machines) -> N
     carts.store(START.removeprefix("dynamo-ray "), timeout_s=MOVED_S)
     print({"start_s": round(took, 1), "again_s": round(time.monotonic() - begun, 1)})
     assert "carts is up" in said and "machine m3 at 192.0.2.13 does not answer" in said
-    assert "n3 starts when its machine m3 is there" in said
+    assert "n3 will start when its machine m3 joins Ray" in said
     assert carts.store("get -c carts kept") == "yes"
     assert carts.states() == {"n1": "up", "n2": "up", "n3": "down"}
     carts.hosts["m3"].power_on()

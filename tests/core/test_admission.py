@@ -25,12 +25,12 @@ def test_batch_within_limits_and_single_large_value_are_admitted(message: Any) -
 @pytest.mark.parametrize(
     ("message", "text"),
     [
-        (ClientGet([b"k"] * 4), "4 keys in one request; the limit is 3"),
+        (ClientGet([b"k"] * 4), "4 keys in one request; the limit is 3, so split it"),
         (
             put_of(keys=[b"a", b"b"], values=[b"12", b"345"]),
-            "5 bytes in one request; the limit is 4",
+            "5 bytes in one request; the limit is 4, so split it",
         ),
-        ("nonsense", "this message is not a client request"),
+        ("nonsense", "expected a client request, got str"),
     ],
 )
 def test_batch_over_limit_or_unknown_message_is_refused_whole(message: Any, text: str) -> None:

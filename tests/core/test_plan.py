@@ -115,9 +115,9 @@ def test_plan_reports_partitions_with_too_few_live_copies() -> None:
     [
         ({"remove": ["n9"]}, "no node 'n9'"),
         ({"replaced": {"n9": member(7)}}, "no node 'n9'"),
-        ({"add": [member(1)]}, "'n1' is there already"),
-        ({"remove": ["n1"], "replaced": {"n1": member(7)}}, "'n1' is named 2 times"),
-        ({"add": [member(7), member(7)]}, "'n7' is named 2 times"),
+        ({"add": [member(1)]}, "'n1' already exists"),
+        ({"remove": ["n1"], "replaced": {"n1": member(7)}}, "'n1' is listed 2 times"),
+        ({"add": [member(7), member(7)]}, "'n7' is listed 2 times"),
         ({"remove": ["n1", "n2", "n3"]}, "3 copies need 3 nodes"),
     ],
 )

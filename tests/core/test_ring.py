@@ -147,9 +147,9 @@ def test_ring_does_not_depend_on_the_order_of_members() -> None:
 @pytest.mark.parametrize(
     "change, message",
     [
-        ({"slots": SMALL.slots[:-1]}, "6 slots, 5 owners"),
-        ({"slots": (*SMALL.slots[:-1], D.node)}, "1 owners are not among the 3 members"),
-        ({"slots": (A.node,) * 6}, "partition 0 has 1 distinct owners"),
+        ({"slots": SMALL.slots[:-1]}, "expected 6 slot owners, got 5"),
+        ({"slots": (*SMALL.slots[:-1], D.node)}, "1 slot owners are not ring members"),
+        ({"slots": (A.node,) * 6}, "partition 0 has the same owner twice"),
         ({"members": (A, B, C, replace(A, name="again"))}, "same node id"),
         ({"partitions": 0}, "0 partitions"),
     ],
@@ -166,7 +166,7 @@ def test_weights_are_finite_and_not_negative(weight: float) -> None:
 
 
 def test_a_node_id_has_eight_bytes() -> None:
-    with pytest.raises(ValueError, match="8 bytes, this has 2"):
+    with pytest.raises(ValueError, match="8 bytes long, got 2"):
         Member(b"n1", "n1")
 
 
@@ -258,9 +258,9 @@ def test_the_partitions_of_a_dead_node_find_different_stand_ins(size: int) -> No
 
 
 def test_claim_with_fewer_nodes_than_copies_is_refused() -> None:
-    with pytest.raises(ValueError, match="3 copies need 3 nodes with a weight, there are 2"):
+    with pytest.raises(ValueError, match="3 copies need 3 nodes with a weight above 0, got only 2"):
         claim([member(1), member(2)])
-    with pytest.raises(ValueError, match="there are 2"):
+    with pytest.raises(ValueError, match="got only 2"):
         claim([member(1), member(2), member(3, weight=0)])
 
 
@@ -451,4 +451,4 @@ except ImportError as error:
 def test_import_fails_if_blake2b_accepts_no_digest_size() -> None:
     """As that of some systems in FIPS mode, where BLAKE2b takes no digest size."""
     done = subprocess.run([sys.executable, "-c", FIPS], capture_output=True, text=True, check=True)
-    assert "refuses" in done.stdout and "use another build of Python" in done.stdout
+    assert "does not allow" in done.stdout and "use another build of Python" in done.stdout

@@ -54,10 +54,10 @@ def test_healthy_cluster_has_no_hindrance_to_a_restart() -> None:
         ({"state": "down"}, "n2 is down"),
         ({"state": "failed", "problem": "a disk"}, "n2 is failed (a disk)"),
         ({"suspected": {"n1": 3.0}}, "n2 cannot reach n1"),
-        ({"runs": ""}, "n2 is too busy to say which version it runs"),
-        ({"lacks": "memory"}, "n2 has no memory for new data"),
-        ({"doubted": 7}, "n2 cannot prove 7 partitions complete yet"),
-        ({"hints": {"n1": 2, "n3": 1}}, "n2 keeps 3 hints for other nodes"),
+        ({"runs": ""}, "n2 is too busy to report which release it runs"),
+        ({"lacks": "memory"}, "n2 does not have enough free memory for new data"),
+        ({"doubted": 7}, "n2 has 7 doubted partitions that are not rebuilt yet"),
+        ({"hints": {"n1": 2, "n3": 1}}, "n2 has not yet delivered 3 hints to other nodes"),
         ({"exact": {"without_votes": 4}}, "n2 does not vote on exact keys of 4 partitions yet"),
     ],
 )
@@ -71,7 +71,9 @@ def test_node_that_is_down_is_reported_only_once() -> None:
 
 
 def test_moving_partitions_are_a_hindrance_to_a_restart() -> None:
-    assert list(hindrances({"n1": UP}, 3)) == ["3 copies of partitions are on their way"]
+    assert list(hindrances({"n1": UP}, 3)) == [
+        "3 partition copies are still being moved to other nodes"
+    ]
 
 
 DEAF = {**UP, "suspected": {"n1": 9.0}, "hints": {"n1": 4}}

@@ -61,7 +61,7 @@ def copy_of(key: bytes, value: bytes | None, **options: Any) -> Merge:
 def test_new_data_is_refused_with_numbers_if_memory_is_full() -> None:
     at = holding(1.0)
     assert settled(at, ask(at, mint(b"new", b"v"))) == Refused(
-        Code.NO_MEMORY, "a node has 1 MB in memory and takes new data up to 1 MB"
+        Code.NO_MEMORY, "a node is at its memory limit (1 MB used, limit 1 MB)"
     )
     assert at.room.shortage == "memory"
     for grows in (mint(b"held", LONG + b"."), mint(b"held", b"v", context=CONCURRENT)):

@@ -48,9 +48,9 @@ def test_settings_survive_conversion_to_a_dict_and_back() -> None:
 @pytest.mark.parametrize(
     ("given", "told"),
     [
-        ({"m": 3}, "a cluster has no 'm'; it has n, r, w, partitions"),
-        ({"limits": {"keys": 3}}, "limits has no 'keys'; it has key_bytes"),
-        ({"times": {"when": 1}}, "times has no 'when'; it has timeout_s"),
+        ({"m": 3}, "a cluster has no setting 'm'; use one of n, r, w, partitions"),
+        ({"limits": {"keys": 3}}, "limits has no setting 'keys'; use one of key_bytes"),
+        ({"times": {"when": 1}}, "times has no setting 'when'; use one of timeout_s"),
         ({"n": "3"}, "has the wrong type"),
         ({"limits": 7}, "has the wrong type"),
     ],

@@ -123,7 +123,7 @@ def test_timeout_reports_keys_that_were_not_begun_as_overloaded() -> None:
     (done,) = at.on_tick(1.0, WALL)
     codes = [failure.code for failure in done.message.failures]
     assert codes == [Code.UNKNOWN] * 2 + [Code.OVERLOADED] * 2
-    assert "time ran out while it waited behind others" in done.message.failures[-1].text
+    assert "timed out in the coordinator's queue" in done.message.failures[-1].text
     assert at.on_tick(10.0, WALL) == [] and at.in_flight == 0
 
 

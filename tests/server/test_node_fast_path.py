@@ -672,7 +672,7 @@ def test_reason_for_a_missing_fast_path_is_reported(
     """pip shows nothing of what happened when the wheel was built."""
     monkeypatch.setattr(native, "FOLDER", tmp_path)
     for error, name, text, why in (
-        (ModuleNotFoundError(), "", "", "it was not built at the installation"),
+        (ModuleNotFoundError(), "", "", "it was not built during installation"),
         (ModuleNotFoundError(), "_compiled.txt", "no gcc\n", "no gcc"),
         (ModuleNotFoundError(), "_compiled.other.so", "", "it was built for another Python"),
         (ImportError("no GLIBC_2.99"), "", "", "it cannot be loaded: no GLIBC_2.99"),

@@ -144,7 +144,7 @@ def test_scan_finds_every_key_once(tmp_path: Path) -> None:
             for name in ("n2", "n3", "n4", "n5"):
                 await cluster.kill_node(name)
             with pytest.raises(
-                UnavailableError, match="0 of 5 nodes returned all they hold of partition"
+                UnavailableError, match="0 of 5 nodes returned all their data for partition"
             ):
                 [page async for page in scan(client.session, credentials)]
 

@@ -226,7 +226,7 @@ def test_member_too_busy_to_report_its_version_is_not_restarted(
     for name, one in played.found.items():
         played.found[name] = replace(one, runs="" if name == "n2" else VERSION)
     monkeypatch.setattr(upgrading, "SETTLING_S", 0.05)
-    with pytest.raises(UnavailableError, match="n2 is too busy to say which version it runs"):
+    with pytest.raises(UnavailableError, match="n2 is too busy to report which release it runs"):
         upgrading.carry_out("carts", 5)
     observe = played.observe
 
@@ -299,7 +299,7 @@ def test_upgrade_to_unusable_encryption_restarts_no_member(played: Played, kept:
     with pytest.raises(SettingsError, match='give "secret", "ray"'):
         upgrading.upgrade("carts", dry_run=False, timeout_s=5, encrypt="tls")
     played.found["n3"] = replace(played.found["n3"], runs="0.3.0")
-    with pytest.raises(BadRequestError, match=r"^n3 cannot use TLS yet; let all members run"):
+    with pytest.raises(BadRequestError, match=r"^n3 cannot use TLS yet; first upgrade all members"):
         upgrading.upgrade("carts", dry_run=False, timeout_s=5, encrypt="/tls")
     assert played.done == kept == []
 
@@ -322,6 +322,6 @@ def test_upgrade_error_names_machines_without_the_new_version(played: Played) ->
     played.found["n2"] = replace(played.found["n2"], machine="east", installed=OLD)
     broken = {"machine": "west", "installed": "", "problem": "SyntaxError: half"}
     played.found["n3"] = replace(played.found["n3"], **broken)
-    with pytest.raises(BadRequestError, match=r"\(east: 0\.1\.0 is there; west: SyntaxError"):
+    with pytest.raises(BadRequestError, match=r"\(east: found 0\.1\.0; west: SyntaxError"):
         upgrading.upgrade("carts", dry_run=False, timeout_s=5)
     assert played.done == []

@@ -55,21 +55,21 @@ tests:
           - exp_labels: {cluster: c, severity: page}
             exp_annotations:
               summary: "Cluster c: 0.4975% of operations fail or are refused"
-              runbook: "docs/operating.md, section Monitoring: `dynamo-ray status` says what is missing and what that means."
+              runbook: "docs/operating.md, section Monitoring: `dynamo-ray status` shows which members are down, and the impact."
       - eval_time: 8m
         alertname: DynamoPartitionsWithoutQuorum
         exp_alerts:
           - exp_labels: {cluster: c, severity: page}
             exp_annotations:
-              summary: "Cluster c: 4 partitions have too few owners up for sure reads"
-              runbook: "docs/operating.md, section Monitoring: start the nodes that are down; one that is lost for good is replaced, see section Replace a node."
+              summary: "Cluster c: 4 partitions have too few owners up for a read quorum"
+              runbook: "docs/operating.md, section Monitoring: start the nodes that are down. If a node is permanently lost, see section Replace a node."
       - eval_time: 15m
         alertname: DynamoMemberAway
         exp_alerts:
           - exp_labels: {cluster: c, member: n2, severity: ticket}
             exp_annotations:
-              summary: "n2 of cluster c is away; Ray starts it again in seconds, as a rule"
-              runbook: "docs/operating.md, section Monitoring: `dynamo-ray status` says why, if that is known on its machine."
+              summary: "n2 of cluster c is down, although Ray normally restarts a member within seconds"
+              runbook: "docs/operating.md, section Monitoring: `dynamo-ray status` shows the cause, if it is known on the member's machine."
   - name: the numbers of one cluster stop coming, those of another one go on
     interval: 15s
     input_series:
@@ -82,7 +82,7 @@ tests:
         exp_alerts:
           - exp_labels: {cluster: c, severity: page}
             exp_annotations:
-              summary: "No numbers come from cluster c: `dynamo-ray metrics` does not run, or finds no member"
+              summary: "No metrics received from cluster c: `dynamo-ray metrics` is not running or cannot reach any member"
               runbook: "docs/metrics.md, section Troubleshooting: check /healthz first, then `dynamo-ray status`."
   - name: numbers never came
     interval: 15s
@@ -93,7 +93,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: page}
             exp_annotations:
-              summary: "No numbers come: `dynamo-ray metrics` does not run, or finds no member"
+              summary: "No metrics received: `dynamo-ray metrics` is not running or cannot reach any member"
               runbook: "docs/metrics.md, section Troubleshooting: check /healthz first, then `dynamo-ray status`."
   - name: what can wait for the morning
     interval: 1m
@@ -122,25 +122,25 @@ tests:
           - exp_labels: {cluster: c, member: n2, severity: ticket}
             exp_annotations:
               summary: "n2 of cluster c waits for a processor for 50% of the time"
-              runbook: "docs/operating.md, section Ray settings: other programs on its machine take it; `RAY_worker_niceness=0` gives members their share."
+              runbook: "docs/operating.md, section Ray settings: other programs on the machine use the CPU; `RAY_worker_niceness=0` gives members a fair share."
       - eval_time: 30m
         alertname: DynamoHintsStay
         exp_alerts:
           - exp_labels: {cluster: c, owner: n2, severity: ticket}
             exp_annotations:
-              summary: "9 copies wait for n2 of cluster c, which is up and does not get them"
+              summary: "9 hints are pending for n2 of cluster c, although that node is up"
               runbook: "docs/operating.md, section Replica repair."
       - eval_time: 100m
         alertname: DynamoDiskFullSoon
         exp_alerts:
           - exp_labels: {cluster: c, member: n1, severity: ticket}
             exp_annotations:
-              summary: "The disk of n1 of cluster c is full within four hours"
+              summary: "The disk of n1 of cluster c will be full within four hours"
               runbook: "docs/operating.md, section A disk is full."
       - eval_time: 100m
         alertname: DynamoVersionsDiffer
         exp_alerts:
           - exp_labels: {cluster: c, severity: ticket}
             exp_annotations:
-              summary: "The members of cluster c run 2 versions: an upgrade was left half done"
+              summary: "The members of cluster c run 2 different releases; finish the upgrade"
               runbook: "docs/upgrading.md, section Problems."
