@@ -46,6 +46,17 @@ def call_in_loop(work: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop) 
     return asyncio.run_coroutine_threadsafe(work, loop).result()
 
 
+async def shielded(work: asyncio.Future[T]) -> T:
+    """Return the result of a task that must continue if the caller is cancelled.
+
+    If the task fails after that, its exception is dropped; `asyncio.shield` would have it logged.
+    """
+    if not work.done():
+        work.add_done_callback(lambda _: work.cancelled() or work.exception())
+        await asyncio.wait([work])
+    return work.result()
+
+
 def end_process(why: str) -> NoReturn:
     os.write(2, f"{why}\n".encode())
     os._exit(1)

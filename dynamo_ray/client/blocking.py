@@ -14,6 +14,7 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Literal, Unpack, overload
 
+from dynamo_ray import runtime
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.background import (
     CLOSED,
@@ -65,7 +66,7 @@ class _InnerClient:
             self._opening = asyncio.get_running_loop().create_task(self._open())
         try:
             async with asyncio.timeout(limit_s):
-                client = await asyncio.shield(self._opening)
+                client = await runtime.shielded(self._opening)
         except TimeoutError:
             raise OperationTimeoutError(
                 0, 0, False, "timed out connecting to the cluster"

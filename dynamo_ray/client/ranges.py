@@ -12,6 +12,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Itera
 from contextlib import suppress
 from typing import Any, Generic, TypedDict, TypeVar
 
+from dynamo_ray import runtime
 from dynamo_ray.client.channels import Channel
 from dynamo_ray.client.rows import Key, bool_of, int_of, key_bytes, quorum_of, timeout_of
 from dynamo_ray.client.session import Session
@@ -146,7 +147,7 @@ class Rows(Generic[T]):
         loop = asyncio.get_running_loop()
         if self._reading is None or self._reading.get_loop() is not loop:  # e.g. after a fork
             self._reading = loop.create_task(self._read_page(more))
-        return await asyncio.shield(self._reading)
+        return await runtime.shielded(self._reading)
 
     async def _read_page(self, more: More[T]) -> bool:
         try:

@@ -113,10 +113,8 @@ class Taking(ABC):
                 raise
 
         working = asyncio.ensure_future(asyncio.to_thread(run_or_abandon))
-        # Retrieve the exception, which is expected after a cancellation, or asyncio would log it.
-        working.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
         try:
-            await asyncio.shield(working)
+            await runtime.shielded(working)
         except asyncio.CancelledError:
             self._stopped.set()
             await asyncio.wait([working])
