@@ -249,6 +249,7 @@ class Cluster:
         # A machine may lose an acknowledged write between the node's answer and the client's.
         if self.plan.durability != "memory" and not self.history.forgot(write):
             states = [node.witness.logged.get(write.key) for node in self.nodes]
+            states += [node.witness.owed(write.key) for node in self.nodes]
             self.history.on_acknowledged(write, now_us, states)
 
     # ---- what happens

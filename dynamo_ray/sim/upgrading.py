@@ -66,17 +66,19 @@ class Upgrading:
 
     def _look(self) -> None:
         members = {host.name: host for host in self._members()}
+        wanted = str(self.installed)
+        due = turns([_found(host, wanted) for host in members.values()], wanted)
+        if due and self._may_restart(members):
+            members[due[0]].restart(0.05 + 0.45 * self._chance.random())
+        self._cluster.world.after(LOOK_S, None, self._look)
+
+    def _may_restart(self, members: dict[str, Host]) -> bool:
         # Do not wait for votes that are lost for good: their loss is accepted after the calm.
         lost = self._cluster.lost_votes()
         statuses = {name: _status(host, lost) for name, host in members.items()}
         servers = [host.server for host in members.values() if host.serves]
         moving = max((len(server.placement.under_way) for server in servers), default=0)
-        if not any(hindrances(statuses, moving)):
-            wanted = str(self.installed)
-            due = turns([_found(host, wanted) for host in members.values()], wanted)
-            if due:
-                members[due[0]].restart(0.05 + 0.45 * self._chance.random())
-        self._cluster.world.after(LOOK_S, None, self._look)
+        return not any(hindrances(statuses, moving))
 
 
 def _found(host: Host, installed: str) -> Found:

@@ -239,11 +239,9 @@ class Witness:
     def _check_handed_home(self, row: Row, held: bytes | None) -> None:
         """Check that an owner had fsynced a copy before this node deleted its own."""
         host = self._host
-        owners = [
-            host.cluster.directory[one]
-            for one in host.placement.ring.owners(row.partition)
-            if one != host.id
-        ]
+        nodes, ids = host.cluster.directory.values(), host.placement.ring.owners(row.partition)
+        # The owner may have been replaced between its answer and this log record.
+        owners = [one for one in nodes if one is not host and (one.id in ids or one.ousted)]
         for owner in owners:
             kept = owner.witness.synced.get(row.key)
             if held is None or kept == held:
@@ -252,6 +250,17 @@ class Witness:
                 return
         text = f"{host.name} deleted its copy of {row.key!r} before an owner fsynced it"
         host.breach("let go", text)
+
+    def owed(self, key: bytes) -> bytes | None:
+        """Return a key's state if this node owns the key and also holds it for another owner.
+
+        This happens if a stand-in receives the slot of an owner. The two copies of a write are then
+        one, until the hint is delivered.
+        """
+        host = self._host
+        is_hinted = key in self._hinted
+        is_both = is_hinted and partition_of(key, host.settings.partitions) in host.replica.owned
+        return self.logged.get(key) if is_both else None
 
     def on_sync(self) -> tuple[int, dict[bytes, bytes]]:
         """Return what an fsync that begins now makes durable, for `on_synced`."""
