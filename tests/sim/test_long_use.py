@@ -1,0 +1,87 @@
+"""Long use: after days of the same work, nothing has grown, drifted, overflowed or slowed down."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from itertools import pairwise
+from statistics import median
+
+import pytest
+
+from dynamo_ray.core.exact import proposer
+from dynamo_ray.core.node import trend
+from dynamo_ray.core.repair.reap import Reaper
+from dynamo_ray.core.replica.remembered import RememberedPuts
+from dynamo_ray.server.coordinator import CoordinatorServer
+from tests.sim.long_use import LIVE_KEYS, Day, Routine, live_through
+
+WEEK = Routine(days=7, day_s=86_400, rounds=600, misses=5_000, tick_s=10.0)
+SHORT_WEEK = Routine(days=6, day_s=720, rounds=10, misses=200, tick_s=3.0)
+# Caches that take longer than a run to fill, with their limits in items of the census.
+LIMITS = {
+    "Trend._seen": 3 * (trend.DAY_S / trend.EVERY_S + 1),
+    "Proposer._kept": 5 * proposer.KEPT,
+}
+DRIFT = 1000
+
+
+def problems_of(days: list[Day]) -> list[str]:
+    """Compare the days after the first, in which caches fill."""
+    days = days[1:]
+    problems = [
+        f"{day.copies} copies of {LIVE_KEYS} live keys are left after the night"
+        for day in days
+        if day.copies != 3 * LIVE_KEYS
+    ]
+    sizes = {name: [day.resources[name] for day in days] for name in days[-1].resources}
+    sizes["events in an idle hour"] = [day.night_events // 20 for day in days]
+    for process, last in days[-1].censuses.items():
+        censuses = [day.censuses[process] for day in days]
+        for name, size in last.sizes.items():
+            if size > LIMITS.get(name, 0):
+                sizes[f"{name} in {process}"] = [census.sizes[name] for census in censuses]
+        for name in last.floats:
+            values = [max(map(abs, census.floats.get(name, [0]))) for census in censuses]
+            if _drifts(values):
+                problems.append(f"{name} in {process} drifts: {values}")
+    problems += [f"{name} grows: {series}" for name, series in sizes.items() if _grows(series)]
+    latencies_s = [median(day.latencies_s) for day in days]
+    if latencies_s[-1] > 1.2 * latencies_s[0]:
+        problems.append(f"the median latency grows: {latencies_s}")
+    return problems
+
+
+def _grows(series: list[int]) -> bool:
+    is_steady = len(series) > 4 and all(before < after for before, after in pairwise(series))
+    return is_steady or series[-1] > 1.5 * series[0] + 40
+
+
+def _drifts(values: list[float]) -> bool:
+    first, last = values[0], values[-1]
+    return first != last and bool(first and last) and not 1 / DRIFT < last / first < DRIFT
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(3600)
+def test_nothing_grows_or_drifts_in_a_week():
+    assert problems_of(live_through(WEEK)) == []
+
+
+def test_nothing_grows_or_drifts_in_six_short_days():
+    assert problems_of(live_through(SHORT_WEEK)) == []
+
+
+def test_leak_unreaped_keys_and_drifting_estimate_are_reported(monkeypatch):
+    on_tick = CoordinatorServer.on_tick
+
+    def decay(server):
+        server.estimate = 0.9 * getattr(server, "estimate", 1.0)
+        on_tick(server)
+
+    monkeypatch.setattr(CoordinatorServer, "on_tick", decay)
+    monkeypatch.setattr(RememberedPuts, "on_tick", lambda *_: None)
+    monkeypatch.setattr(Reaper, "on_tick", lambda *_: [])
+    report = "\n".join(problems_of(live_through(replace(SHORT_WEEK, days=4, misses=0))))
+    assert "RememberedPuts._young in n1 grows" in report
+    assert "live keys are left after the night" in report
+    assert "CoordinatorServer.estimate in c1 drifts" in report
