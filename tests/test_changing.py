@@ -87,8 +87,8 @@ CALLS: list[Callable[..., Any]] = [
 @pytest.mark.parametrize(
     ("given", "words"),
     [
-        ({"force": "no"}, "force is True or False, not 'no'"),
-        ({"timeout_s": "5"}, "timeout_s is a number of seconds, not str"),
+        ({"force": "no"}, "force must be True or False, not 'no'"),
+        ({"timeout_s": "5"}, "timeout_s must be a number of seconds, not str"),
         ({"moved": 5}, "moved must be a function"),
     ],
     ids=str,

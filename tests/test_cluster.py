@@ -33,9 +33,9 @@ def at_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         ({"data_dir": b"/tmp"}, "give the path"),
         ({"host": 5}, "host is 5, which is int; give an address"),
         ({"ray_address": 6379}, "ray_address is 6379, which is int; give an address"),
-        ({"exist_ok": "no"}, "exist_ok is True or False, not 'no'"),
-        ({"exist_ok": pd.NA}, "exist_ok is True or False, not <NA>"),
-        ({"exist_ok": pd.Series([1, 2])}, "exist_ok is True or False, not 0 1 1 2"),
+        ({"exist_ok": "no"}, "exist_ok must be True or False, not 'no'"),
+        ({"exist_ok": pd.NA}, "exist_ok must be True or False, not <NA>"),
+        ({"exist_ok": pd.Series([1, 2])}, "exist_ok must be True or False, not 0 1 1 2"),
     ],
     ids=str,
 )

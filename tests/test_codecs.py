@@ -151,13 +151,13 @@ def test_unsupported_value_is_refused(name: str, value: Any, kind: type) -> None
 @pytest.mark.parametrize("name", ["bytes", "utf8", "json", "msgpack", "arrow", "cloudpickle"])
 def test_decode_refuses_input_that_is_not_bytes(name: str, tmp_path: Path) -> None:
     """A number would be so many zeros, and a text the name of a file."""
-    with pytest.raises(WrongTypeError, match=f'codec."{name}".: there is no value; the key holds'):
+    with pytest.raises(WrongTypeError, match=f'codec."{name}".: cannot decode None; the key has'):
         codec(name).decode(None)  # type: ignore[arg-type]
     file = tmp_path / "table"
     file.write_bytes(codec("arrow").encode({"n": [1]}))
     texts = [] if name == "json" else [str(file)]  # Python reads a JSON text, too
     for wrong in (5, np.int64(5), [1, 2], *texts):
-        with pytest.raises(WrongTypeError, match="it decodes bytes, not"):
+        with pytest.raises(WrongTypeError, match="the input must be bytes, not"):
             codec(name).decode(wrong)  # type: ignore[arg-type]
     value = {"n": [1]} if name == "arrow" else b"1" if name == "bytes" else "1"
     encoded = codec(name).encode(value)
@@ -210,5 +210,5 @@ def test_data_codecs_never_execute_pickled_code(name: str, tmp_path: Path) -> No
 
 @pytest.mark.parametrize("name", ["pickle", "", "JSON", "yaml", ["json"]])
 def test_unknown_codec_name_is_refused(name: str) -> None:
-    with pytest.raises(DynamoError, match=r"no codec .*; there are arrow, bytes, cloudpickle"):
+    with pytest.raises(DynamoError, match=r"no codec .*; choose one of arrow, bytes, cloudpickle"):
         codec(name)

@@ -70,7 +70,7 @@ def test_running_cluster_cannot_be_deleted(carts: Path) -> None:
         (profiles.home() / "stopped" / "carts.json").unlink(missing_ok=True)
     assert sorted(carts.rglob("*")) == before
     disk.close()
-    with starting("carts", "carts"), pytest.raises(dynamo_ray.ClusterExistsError, match="just now"):
+    with starting("carts", "carts"), pytest.raises(dynamo_ray.ClusterExistsError, match="is being"):
         dynamo_ray.delete_cluster("carts")
     assert (carts / "n1").exists()
 

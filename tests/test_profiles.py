@@ -176,7 +176,7 @@ def test_clusters_with_deleted_data_are_not_listed(tmp_path: Path) -> None:
 def test_missing_cluster_message_explains_reason(at_home: Path) -> None:
     create_or_read(at_home / "data" / "carts", "carts", SAID)
     assert missing("carts") == (
-        "cluster 'carts' is stopped; `dynamo-ray start carts` serves its data again"
+        "cluster 'carts' is stopped; restart it with `dynamo-ray start carts`"
     )
     for typed in ("cart", "CARTS", "catrs"):
         assert "did you mean 'carts'?" in missing(typed)
@@ -210,7 +210,7 @@ def test_concurrent_start_is_refused_or_waits() -> None:
         other.kill()  # its lock ends with it
         with starting("carts", "carts", wait=True):
             assert f"by process {os.getpid()}" in missing("carts")
-    assert "started just now" not in missing("carts")
+    assert "started right now" not in missing("carts")
 
 
 ONE_AT_A_TIME = """
@@ -240,8 +240,8 @@ def test_starts_and_stops_in_progress_are_visible() -> None:
     with starting("carts", "carts"), config.stopping("two"):
         known = config.under_way()
         assert {name: one.is_stop for name, one in known.items()} == {"carts": False, "two": True}
-        assert "just now" not in missing("two"), "who stops it is not told to wait for himself"
-        with pytest.raises(ClusterExistsError, match="being stopped just now"):
+        assert "right now" not in missing("two"), "who stops it is not told to wait for himself"
+        with pytest.raises(ClusterExistsError, match="being stopped right now"):
             with starting("two", "two"):
                 pass
         with config.stopping("carts"), config.stopping("two"):

@@ -76,5 +76,5 @@ def test_resolver_is_not_called_if_nothing_was_found() -> None:
     for held in (state(simple), state(simple, twice)):
         one = Found(held, b"", False, never)
         assert one.value == b"v" == one.resolved(never)
-    with pytest.raises(dynamo_ray.WrongTypeError, match="a resolver is a function"):
+    with pytest.raises(dynamo_ray.WrongTypeError, match="resolver must be a function"):
         nothing.resolved(5)  # type: ignore[arg-type]

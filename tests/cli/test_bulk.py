@@ -222,7 +222,7 @@ def test_load_without_reachable_nodes_stops_and_prints_resume_option(
 def test_restart_hint_is_given_only_for_stopped_cluster(at_home: Path) -> None:
     assert stopped_meanwhile("carts") == ""
     create_or_read(data_dir_of("carts"), "carts", StartArguments({}, None, (), ()))
-    assert "`dynamo-ray start carts` serves its data again" in stopped_meanwhile("carts")
+    assert "restart it with `dynamo-ray start carts`" in stopped_meanwhile("carts")
     save_profile(Profile("carts", "00" * 16, ["127.0.0.1:1"], "token"))
     assert stopped_meanwhile("carts") == "", "it runs"
 

@@ -11,7 +11,7 @@ from tests.cli.conftest import ROOT
 PROMISED = {
     "01_quickstart.py": "many       332833500",
     "02_async.py": "5,000 visits",
-    "03_conflicts.py": 'one again   : b\'{"book": 2, "chair": 1, "lamp": 1, "pen": 1}\'',
+    "03_conflicts.py": 'merged      : b\'{"book": 2, "chair": 1, "lamp": 1, "pen": 1}\'',
     "04_leader.py": "the schedule  ['by bob']",
     "05_once_only.py": "149,997, and it should be 149,997",
 }

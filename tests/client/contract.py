@@ -279,9 +279,9 @@ async def empty_or_oversized_key_is_refused(make: Maker) -> None:
 async def key_of_wrong_type_is_refused(make: Maker) -> None:
     client = await make()
     for key in (1, None, 1.5, ("a",), bytearray(b"a")):
-        with pytest.raises(TypeError, match="a key is str or bytes"):
+        with pytest.raises(TypeError, match="a key must be str or bytes"):
             await client.get(key)
-        with pytest.raises(TypeError, match="a key is str or bytes"):
+        with pytest.raises(TypeError, match="a key must be str or bytes"):
             await client.put(key, b"x")
     with pytest.raises(ValueError):
         await client.get("\ud800")  # half a character has no bytes
@@ -308,7 +308,7 @@ async def item_of_wrong_type_fails_alone_in_batch(make: Maker) -> None:
             await many([good, 5, None])
         assert list(caught.value.results) == [good]
         assert set(caught.value.failures) == {5, None}
-        with pytest.raises(TypeError, match="a key is str or bytes"):
+        with pytest.raises(TypeError, match="a key must be str or bytes"):
             await many([bytearray(b"a")])
     assert not (await client.get(good)).found
 
@@ -320,7 +320,7 @@ async def value_must_be_bytes_like(make: Maker) -> None:
         await client.put(key, value)
         assert (await client.get(key)).value == bytes(value)
     for wrong in ("text", 1, None, {"a": 1}, [1]):
-        with pytest.raises(TypeError, match="a value is bytes"):
+        with pytest.raises(TypeError, match="a value must be bytes"):
             await client.put(key, wrong)
     assert (await client.get(key)).value == bytes(range(256))
 
@@ -392,7 +392,7 @@ async def context_of_other_key_is_refused(make: Maker) -> None:
 async def context_of_wrong_type_is_refused(make: Maker) -> None:
     client = await make()
     for context in ("text", 1, {}, dynamo_ray.Written(b"x")):
-        with pytest.raises(TypeError, match="a context is bytes"):
+        with pytest.raises(TypeError, match="a context must be bytes"):
             await client.put(fresh(), b"x", context)
 
 
@@ -533,7 +533,7 @@ async def read_and_write_quorums_can_be_chosen(make: Maker) -> None:
 async def quorum_above_replica_count_is_refused(make: Maker) -> None:
     client, key = await make(), fresh()
     for operation in (client.get(key, r=4), client.put(key, b"x", w=4), client.delete(key, w=99)):
-        with pytest.raises(dynamo_ray.BadRequestError, match="a key has 3 copies"):
+        with pytest.raises(dynamo_ray.BadRequestError, match="a key has only 3 copies"):
             await operation
     with pytest.raises(dynamo_ray.BatchError) as caught:
         await client.with_options(w=5).put_many({key: b"x"})
@@ -641,7 +641,7 @@ async def error_in_update_function_reaches_caller(make: Maker) -> None:
 
     with pytest.raises(ZeroDivisionError, match="of the caller"):
         await client.update(key, change)
-    with pytest.raises(TypeError, match="a value is bytes"):
+    with pytest.raises(TypeError, match="a value must be bytes"):
         await client.update(key, lambda value: "text")
     assert not (await client.get(key)).found
 
@@ -692,11 +692,11 @@ async def update_is_refused_if_resolver_returns_no_bytes(make: Maker) -> None:
     client, key = await make(), fresh()
     await siblings_of(client, key, b"one", b"two")
     forgot = client.with_options(resolver=lambda siblings: None)
-    with pytest.raises(dynamo_ray.WrongTypeError, match="returns bytes, not NoneType"):
+    with pytest.raises(dynamo_ray.WrongTypeError, match="must return bytes, not NoneType"):
         await client.update(key, lambda value: value, resolver=lambda siblings: None)
-    with pytest.raises(dynamo_ray.WrongTypeError, match="returns bytes, not str"):
+    with pytest.raises(dynamo_ray.WrongTypeError, match="must return bytes, not str"):
         await client.update(key, lambda value: b"x", resolver=lambda siblings: "x")
-    with pytest.raises(dynamo_ray.WrongTypeError, match="returns bytes, not NoneType"):
+    with pytest.raises(dynamo_ray.WrongTypeError, match="must return bytes, not NoneType"):
         await forgot.update(key, lambda value: (value or b"") + b"x")
     found = await forgot.get(key)
     assert set(found.values) == {b"one", b"two"}
@@ -789,20 +789,20 @@ async def invalid_arguments_are_refused_with_clear_messages(make: Maker) -> None
     """By types of ours that are Python's, too, and before anything is sent."""
     client, key = await make(), fresh()
     calls = [
-        (TypeError, "ttl_s is a number of seconds, not str", client.put(key, b"x", ttl_s="60")),
-        (TypeError, "timeout_s is a number", client.put(key, b"x", timeout_s="2")),
+        (TypeError, "must be a number of seconds, not str", client.put(key, b"x", ttl_s="60")),
+        (TypeError, "timeout_s must be a number", client.put(key, b"x", timeout_s="2")),
         (TypeError, "put_many needs a dict.*not list", client.put_many([(key, b"x")])),
-        (TypeError, "contexts is a dict", client.put_many({key: b"x"}, contexts=[b""])),
-        (TypeError, "many keys are given as a list", client.get_many(5)),
-        (TypeError, "a key is str or bytes, not int", client.get(5)),
-        (TypeError, "a value is bytes, not str", client.put(key, "x")),
-        (TypeError, "a context is bytes", client.put(key, b"x", {})),
+        (TypeError, "contexts must be a dict", client.put_many({key: b"x"}, contexts=[b""])),
+        (TypeError, "keys must be an iterable", client.get_many(5)),
+        (TypeError, "a key must be str or bytes, not int", client.get(5)),
+        (TypeError, "a value must be bytes, not str", client.put(key, "x")),
+        (TypeError, "a context must be bytes", client.put(key, b"x", {})),
         (TypeError, "update needs a function", client.update(key, b"x")),
         (TypeError, "put it back with found.context", client.update(key, asyncio.sleep)),
-        (TypeError, "ttl_s is a number", client.update(key, lambda value: b"x", ttl_s="60")),
-        (TypeError, "a resolver is a func", client.update(key, lambda value: b"x", resolver=5)),
+        (TypeError, "ttl_s must be a number", client.update(key, lambda value: b"x", ttl_s="60")),
+        (TypeError, "must be a function", client.update(key, lambda value: b"x", resolver=5)),
         (ValueError, "ttl_s must be above 0", client.put(key, b"x", ttl_s=-1)),
-        (ValueError, "r is at least 1", client.get(key, r=0)),
+        (ValueError, "r must be at least 1", client.get(key, r=0)),
         (ValueError, "cannot be encoded as UTF-8", client.get("\ud800")),
     ]
     for kind, text, call in calls:

@@ -109,7 +109,7 @@ async def add_to_value_that_is_no_number_is_refused(make: Maker) -> None:
     with pytest.raises(dynamo_ray.NotANumberError):
         await exact.add(key)
     for amount in (1.5, "1", None, True):
-        with pytest.raises(TypeError, match="whole number"):
+        with pytest.raises(TypeError, match="must be an integer"):
             await exact.add(key, amount)
     with pytest.raises(ValueError):
         await exact.add(key, 2**63)
@@ -209,7 +209,7 @@ async def batch_checks_version_of_each_key(make: Maker) -> None:
     with pytest.raises(dynamo_ray.BatchError) as caught:
         await exact.delete_many([old, new], if_versions=versions)
     assert list(caught.value.failures) == [old, new]
-    with pytest.raises(ValueError, match="none of the keys"):
+    with pytest.raises(ValueError, match="not one of the keys"):
         await exact.put_many({new: b"4"}, if_versions={new + "?": 1})
 
 

@@ -129,7 +129,7 @@ def test_blocking_call_in_client_thread_is_refused(client: dynamo_ray.Client) ->
             ended.append(error)
 
     client._run(call)
-    assert "let another thread do it" in str(ended[0])
+    assert "call from another thread" in str(ended[0])
 
 
 def test_client_works_in_forked_child_and_parent(client: dynamo_ray.Client) -> None:
@@ -534,6 +534,6 @@ keep.append(client)
 
 
 def test_close_refuses_wait_time_that_is_no_number(client: dynamo_ray.Client) -> None:
-    with pytest.raises(dynamo_ray.BadRequestError, match="wait_s is a number of seconds, not str"):
+    with pytest.raises(dynamo_ray.BadRequestError, match="wait_s must be a number of seconds"):
         client.close("1")  # type: ignore[arg-type]
     assert client.get("key") is not None, "it is still open"

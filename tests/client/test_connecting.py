@@ -237,7 +237,7 @@ def test_option_of_wrong_type_is_refused_with_clear_message(cluster: Threaded, t
     given = {"address": cluster.address, "token": token}
     for wrong, words in (
         ({"token": token.encode()}, "token must be a string"),
-        ({"strict": "no"}, "strict is True or False, not 'no'"),
+        ({"strict": "no"}, "strict must be True or False, not 'no'"),
         ({"resolver": "lww"}, r"as dynamo_ray\.last_write_wins, not 'lww'"),
     ):
         with pytest.raises(dynamo_ray.WrongTypeError, match=words):
@@ -467,7 +467,7 @@ def test_embedded_coordinator_finds_cluster_restarted_on_new_ports(
 def test_error_distinguishes_stopped_from_unknown_cluster(tmp_path: Path) -> None:
     for name in ("carts", "two"):
         create_or_read(config.data_dir_of(name), name, StartArguments({}, None, (), ()))
-    with pytest.raises(dynamo_ray.ClusterNotFoundError, match="stopped; `dynamo-ray start two`"):
+    with pytest.raises(dynamo_ray.ClusterNotFoundError, match="with `dynamo-ray start two`"):
         connect("two")
     with pytest.raises(dynamo_ray.ClusterNotFoundError, match="did you mean 'carts'"):
         connect("Cart")

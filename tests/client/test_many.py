@@ -89,7 +89,7 @@ def test_oversized_keys_and_values_are_never_sent() -> None:
         session = Told(answer, key_bytes=9, value_bytes=99)
         plain = AsyncClient(session)  # type: ignore[arg-type]
         for client in (plain, plain.exact):
-            with pytest.raises(ValueTooLargeError, match=r"100 bytes; the most is 99"):
+            with pytest.raises(ValueTooLargeError, match=r"100 bytes but the limit is 99"):
                 await client.put("key", bytes(100))
             for key in ("", "ten bytes!"):
                 for work in (client.get(key), client.put(key, b""), client.delete(key)):

@@ -69,7 +69,7 @@ SPAN = np.timedelta64(60, "s")
 def test_argument_that_is_no_number_is_refused(take: Any, given: Any) -> None:
     if given is None and take in (ttl_ms_of, limit_of):
         return  # for ever, and as many as there are
-    with pytest.raises(WrongTypeError, match=r"^\w+ .*is an? .*number.*, not \w+$"):
+    with pytest.raises(WrongTypeError, match=r"^\w+ .*must be an? (number.*|integer), not \w+$"):
         take(given)
 
 

@@ -242,7 +242,7 @@ def test_client_calls_in_trace_function_are_refused(site: Site) -> None:
     )
     traced.get("key")
     for end in ends:
-        assert isinstance(end.error, RuntimeError) and "let another thread" in str(end.error)
+        assert isinstance(end.error, RuntimeError) and "from another thread" in str(end.error)
     assert len(ends) == len(CALLS)
 
 

@@ -94,7 +94,7 @@ def test_siblings_raise_error_or_are_listed_or_resolved(served: Threaded) -> Non
     text = Reading(way(served), lambda found: "7", "json")  # type: ignore[arg-type,return-value]
     partition = next(p for p in range(256) if b"twice" in dict(rows_of(joined, [p])))
     assert dict(rows_of(text, [partition]))[b"twice"] == 7
-    with pytest.raises(WrongTypeError, match="a resolver returns bytes, not NoneType"):
+    with pytest.raises(WrongTypeError, match="a resolver must return bytes, not NoneType"):
         rows_of(Reading(way(served), lambda found: None, None))  # type: ignore[arg-type,return-value]
     with pytest.raises(ConflictError, match="the key b'twice' has 2"):
         rows_of(Reading(way(served), keep_all, None))
@@ -158,9 +158,9 @@ def test_invalid_row_fails_alone_and_is_reported_by_key(tmp_path: Path) -> None:
     ("block", "failed", "why"),
     [
         ({"key": ["b", "c"]}, {b"b", b"c"}, "the row has no column 'value'; it has key"),
-        ({"key": ["b", "c"], "value": [1, 2]}, {b"b", b"c"}, "a value is bytes, not int"),
+        ({"key": ["b", "c"], "value": [1, 2]}, {b"b", b"c"}, "a value must be bytes, not int"),
         ({"value": [b"2", b"3"]}, {None}, "the row has no column 'key'; it has value"),
-        ({"key": [2, 3], "value": [b"2", b"3"]}, {None}, "a key is str or bytes, not int"),
+        ({"key": [2, 3], "value": [b"2", b"3"]}, {None}, "a key must be str or bytes, not int"),
     ],
 )
 def test_a_block_that_cannot_be_written_fails_alone(
@@ -172,7 +172,7 @@ def test_a_block_that_cannot_be_written_fails_alone(
     told = write_tables(writing, [good[0], pa.table(block), good[1]])
     assert (told.objects, told.refused, set(told.failures)) == (2, 2, failed)
     assert all(why in str(error) for error in told.failures.values())
-    with pytest.raises(BatchError, match=f"2 of 4 keys failed; the first: {why}"):
+    with pytest.raises(BatchError, match=f"2 of 4 keys failed; first error: {why}"):
         counted([told])
 
 
@@ -228,10 +228,10 @@ FINE = Dataset({"key": pa.string(), "value": pa.binary(), "n": pa.int64()})
     [
         (None, {}, "takes a Ray Dataset, not NoneType"),
         (FINE, {"ttl": 1}, "has no option 'ttl'; it has ttl_s, w, strict, timeout_s"),
-        (FINE, {"ttl_s": "5"}, "ttl_s is a number of seconds, not str"),
+        (FINE, {"ttl_s": "5"}, "ttl_s must be a number of seconds, not str"),
         (FINE, {"timeout_s": 0}, "timeout_s must be above 0"),
-        (FINE, {"w": "2"}, "w is a number of answers"),
-        (FINE, {"strict": "no"}, "strict is True or False"),
+        (FINE, {"w": "2"}, "w must be an integer"),
+        (FINE, {"strict": "no"}, "strict must be True or False"),
         (FINE, {"columns": "id"}, "columns takes two names"),
         (FINE, {"columns": ("id", "value")}, "no column 'id'; it has key, value, n"),
         (FINE, {"columns": ("n", "value")}, "'n' is int64; keys must be text or bytes"),
@@ -263,6 +263,6 @@ def test_batch_error_counts_all_failures_but_keeps_only_some(monkeypatch: Any) -
     monkeypatch.setattr(module, "REFUSALS_KEPT", 3)
     wrong = BadRequestError("wrong")
     parts = [Tally(500, refused=2, failures={i: wrong, i + 1: wrong}) for i in (0, 2)]
-    with pytest.raises(BatchError, match=r"^4 of 1,004 keys failed; the first: wrong") as caught:
+    with pytest.raises(BatchError, match=r"^4 of 1,004 keys failed; first error: wrong") as caught:
         counted(parts)
     assert len(caught.value.failures) == 3 and caught.value.results == {"objects": 1000}

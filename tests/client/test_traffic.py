@@ -404,7 +404,7 @@ def test_operations_over_memory_limit_of_client_are_refused(
         ends = await asyncio.gather(*puts, return_exceptions=True)
         refused = [end for end in ends if isinstance(end, Exception)]
         assert 450 < len(refused) < 600 and {type(end) for end in refused} == {OverloadedError}
-        assert "5 MB of operations wait in this program; await some of them" in str(refused[0])
+        assert "this process has queued 5 MB of operations; await some first" in str(refused[0])
         assert not client._shared.traffic.held, "whoever was served or refused waits no more"
         at_once = (client.put(b"%d" % i, bytes(10_000)) for i in range(1000))
         assert len(await asyncio.gather(*at_once)) == 1000, "what is there already may be sent"

@@ -130,7 +130,7 @@ def test_prefix_query_treats_older_nodes_as_unavailable(
             monkeypatch.setattr(nodes.NodeServer, "_judge_envelope", as_before)
             assert [key async for key in client.keys("user:")] == KEYS
             old.append(cluster.nodes["n2"])
-            with pytest.raises(UnavailableError, match="2 nodes run an earlier version without"):
+            with pytest.raises(UnavailableError, match="2 nodes run an earlier release and"):
                 [key async for key in client.keys("user:", timeout_s=2)]
 
             submit = CoordinatorServer.submit
@@ -142,7 +142,7 @@ def test_prefix_query_treats_older_nodes_as_unavailable(
                     submit(self, kind, fields, answer, client)
 
             monkeypatch.setattr(CoordinatorServer, "submit", strange)
-            with pytest.raises(BadRequestError, match="runs an earlier version, which cannot list"):
+            with pytest.raises(BadRequestError, match="runs an earlier release, which cannot list"):
                 [key async for key in client.keys("user:")]
 
     assert Range.KIND in nodes._NODE_KINDS

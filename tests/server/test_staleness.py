@@ -33,7 +33,7 @@ def test_staleness_measurement_leaves_no_keys_behind(tmp_path: Path) -> None:
             assert found.probability(0.0) == 0.0 and "shows every write" in found.sentence
             assert found.probability(0.0, r=1, w=1) >= found.probability(0.0, r=1, w=2)
             assert found.age_ms(r=1, w=1) >= found.age_ms(r=1, w=1, probability=0.5) >= 0.0
-            with pytest.raises(BadRequestError, match="from 1 to 3"):
+            with pytest.raises(BadRequestError, match="between 1 and 3"):
                 found.probability(1.0, r=4)
             assert {(one.r, one.w) for one in found.table()} == {(1, 1), (1, 2), (2, 1)}
             assert json.loads(json.dumps(found.to_dict()))["probes"] == found.probes

@@ -144,7 +144,7 @@ def test_synchronous_client_reports_traces(tmp_path: Path) -> None:
         given = {"address": ",".join(threaded.address), "token": threaded.cluster.token}
         with dynamo_ray.connect(**given) as client:
             client.with_options(trace=traces.append).update("k", lambda value: b"v")
-            with pytest.raises(WrongTypeError, match="a function that takes a Trace, not bool"):
+            with pytest.raises(WrongTypeError, match="must be a callback function, not bool"):
                 client.with_options(trace=True)  # type: ignore[arg-type]
         assert [one.operation for one in traces] == ["get", "put"]
 
@@ -175,7 +175,7 @@ def test_request_succeeds_if_the_trace_function_raises_an_error(
             assert (await client.get("k")).value == b"v"
 
     run(story())
-    assert "the trace function of a client raised an error" in caplog.text
+    assert "a client's trace callback raised an exception" in caplog.text
 
 
 def test_unsupported_request_gets_the_same_error_with_a_trace(tmp_path: Path) -> None:
