@@ -1,14 +1,13 @@
-"""A backup on disk: one Arrow file per non-empty partition, and a manifest.
+"""Reads and writes backups. A backup is one Arrow file per non-empty partition, plus a manifest.
 
-    carts-20261018T093000Z/p00012.arrow        as in a snapshot: partition, key, state (no hints)
-    carts-20261018T093000Z/exact-p00012.arrow  exact keys, if there are any: the state is version
-                                               u64, remaining lifetime u64 ms, and the value
-    carts-20261018T093000Z/MANIFEST            written last: the origin, and each file's checksum
+    carts-20261018T093000Z/p00012.arrow        the keys and states of partition 12, without hints
+    carts-20261018T093000Z/exact-p00012.arrow  its exact keys, if any; each state is a u64 version,
+                                               a u64 remaining lifetime in ms, and the value
+    carts-20261018T093000Z/MANIFEST            the source cluster and the checksum of each file
 
-Releases without exact keys ignore those files, and read the rest. A backup without a manifest is
-unfinished and is never used. Nothing that is read is trusted: a file's checksum is checked before
-the file is parsed, its states are decoded strictly, and its keys must lie in its partition. A
-manifest can name only files of the forms above.
+The manifest is written last, so a backup without one is unfinished and is never used. Reading
+validates the file names, checksums and states, and that each key is in the right partition.
+Releases that predate exact keys ignore the `exact-` files.
 """
 
 from __future__ import annotations
@@ -59,7 +58,7 @@ EXACT_HEAD = struct.Struct(">QQ")
 
 @dataclass(frozen=True, slots=True)
 class Counts:
-    """Numbers of keys, of values, and of versions left by a delete or an expiry (`tombstones`)."""
+    """The number of keys, values and tombstones (deleted or expired versions) in a backup."""
 
     keys: int = 0
     values: int = 0
@@ -95,7 +94,7 @@ class Backup:
     files: dict[int, FileSeal] = field(repr=False)
     exact_files: dict[int, FileSeal] = field(repr=False, default_factory=dict)
     exact_lost: list[int] = field(default_factory=list)
-    """Partitions whose exact keys had been lost before, so that the backup lacks them."""
+    """Partitions whose exact keys are not in the backup because the cluster had lost them."""
 
     @property
     def bytes(self) -> int:
@@ -114,7 +113,7 @@ class Backup:
 
 
 class NewBackup:
-    """A backup being written: `write` (and `write_exact`) from any thread, then `finish`."""
+    """Writes a new backup. Partitions may be written from any thread; call `finish` last."""
 
     def __init__(self, folder: Folder, name: str) -> None:
         """Create the backup's directory. Raises WriteFailedError, SyncFailedError."""
@@ -127,7 +126,7 @@ class NewBackup:
         folder.sync_dir("")
 
     def write(self, partition: int, records: Iterable[Record]) -> None:
-        """Write a partition's file durably, unless it is empty. Raises the folder's errors."""
+        """Write a partition's records to a file and sync it. An empty partition gets no file."""
         counting = _Counting(records)
         path = f"{self.name}/{file_name(partition)}"
         seal = write_arrow(self._folder, path, counting)
@@ -168,9 +167,9 @@ class NewBackup:
 
 
 def free_name(folder: Folder, cluster: str, stamp: str) -> str:
-    taken, name = set(folder.names("")), f"{cluster}-{stamp}"
-    others = (f"{name}-{i}" for i in range(2, len(taken) + 3))
-    return name if name not in taken else next(one for one in others if one not in taken)
+    existing, name = set(folder.names("")), f"{cluster}-{stamp}"
+    others = (f"{name}-{i}" for i in range(2, len(existing) + 3))
+    return name if name not in existing else next(one for one in others if one not in existing)
 
 
 def names_of(folder: Folder) -> list[str]:
@@ -182,50 +181,50 @@ def is_finished(folder: Folder, name: str) -> bool:
 
 
 def read_backup(folder: Folder, name: str) -> Backup:
-    """Read a manifest. Raises NewerFormatError, ForeignDirectoryError or another StorageError."""
+    """Load the backup `name` from its manifest. Raises StorageError if that is not usable."""
     content = read_sealed(folder, f"{name}/{MANIFEST}")
     where = f"{folder.name}/{name}"
     if content.get("kind") != KIND:
-        raise ForeignDirectoryError(f"{where} is not the backup of a cluster")
+        raise ForeignDirectoryError(f"{where} is not a backup: its {MANIFEST} lacks kind={KIND!r}")
     written_in = content.get("format")
     if isinstance(written_in, int) and written_in > FORMAT:
         raise NewerFormatError(
-            f"{where} was written in format {written_in}, this version reads {FORMAT};"
-            " use it with the newer version"
+            f"{where} was written in format {written_in}, but this release reads only up to format"
+            f" {FORMAT}; upgrade dynamo_ray to use this backup"
         )
     try:
         origin, counts = Origin(**content["origin"]), Counts(**content["counts"])
-        if written_in != FORMAT or not _fits(origin) or not _fits(counts):
-            raise DamagedFileError(f"{where}/{MANIFEST} does not have the fields of a backup")
+        if written_in != FORMAT or not _has_valid_fields(origin) or not _has_valid_fields(counts):
+            raise DamagedFileError(f"{where}/{MANIFEST} has a bad format, origin or counts field")
         files = seals_in(content["files"], origin.partitions)
         exact_files = seals_in(content.get("exact_files", {}), origin.partitions)
         lost = [int(partition) for partition in content.get("exact_lost", [])]
         return Backup(name, origin, counts, files, exact_files, lost)
     except (KeyError, TypeError, ValueError, AttributeError) as error:
-        raise DamagedFileError(f"{where}/{MANIFEST} cannot be read ({error})") from error
+        raise DamagedFileError(f"{where}/{MANIFEST}: missing or bad field ({error})") from error
 
 
 def read_file(folder: Folder, backup: Backup, partition: int) -> Columns:
-    """Read a partition's records. Raises StorageError if any is invalid."""
+    """Read a partition's records from a backup. Raises StorageError if any record is invalid."""
     path = backup.path(partition)
     columns = _read(folder, path, backup, partition, backup.files[partition])
     for key, state in zip(columns.keys, columns.states, strict=True):
         try:
             decode_strict(state or b"")
         except MalformedStateError as error:
-            raise DamagedFileError(f"the key {key!r} in {path} has an invalid state") from error
+            raise DamagedFileError(f"key {key!r} in {path} has a bad state: {error}") from error
     return columns
 
 
 def read_exact_file(folder: Folder, backup: Backup, partition: int) -> list[ExactRow]:
-    """Read a partition's exact keys. Raises StorageError if any is invalid."""
+    """Read a partition's exact keys from a backup. Raises StorageError if any is invalid."""
     path, rows = backup.exact_path(partition), []
     columns = _read(folder, path, backup, partition, backup.exact_files[partition])
     for key, state in zip(columns.keys, columns.states, strict=True):
         head, value = (state or b"")[: EXACT_HEAD.size], (state or b"")[EXACT_HEAD.size :]
         version, left_ms = EXACT_HEAD.unpack(head) if len(head) == EXACT_HEAD.size else (0, 0)
         if not version:
-            raise DamagedFileError(f"the exact key {key!r} in {path} has no version")
+            raise DamagedFileError(f"{path} is damaged: the exact key {key!r} has no version")
         rows.append(ExactRow(key, value, version, left_ms))
     return rows
 
@@ -233,17 +232,17 @@ def read_exact_file(folder: Folder, backup: Backup, partition: int) -> list[Exac
 def _read(folder: Folder, path: str, backup: Backup, partition: int, seal: FileSeal) -> Columns:
     columns = read_sealed_arrow(folder, path, partition, seal)
     if any(columns.hints) or None in columns.states:
-        raise DamagedFileError(f"{path} holds records that a backup cannot have")
+        raise DamagedFileError(f"{path} contains hints or null states, which no valid backup has")
     if not all(a < b for a, b in pairwise(columns.keys)):
-        raise DamagedFileError(f"the keys in {path} are not in order")
+        raise DamagedFileError(f"{path} is damaged: its keys are not in strictly ascending order")
     for key in columns.keys:
         if partition_of(key, backup.origin.partitions) != partition:
-            raise DamagedFileError(f"the key {key!r} in {path} belongs to another partition")
+            raise DamagedFileError(f"key {key!r} in {path} does not hash to partition {partition}")
     return columns
 
 
 def verify(folder: Folder, backup: Backup) -> Iterator[tuple[str, FileSeal, str]]:
-    """Read every file; yield its path, its seal, and the problem, which is "" if there is none."""
+    """Check each file of a backup, and yield (path, manifest entry, error message or "")."""
     for partition in sorted(backup.files):
         problem = _problem(read_file, folder, backup, partition)
         yield backup.path(partition), backup.files[partition], problem
@@ -284,7 +283,7 @@ def _kinds_of(state: bytes) -> list[int]:
     return [state[KIND_AT]] if is_simple(state) else [v.kind for v in decode(state).versions]
 
 
-def _fits(stored: Origin | Counts) -> bool:
+def _has_valid_fields(stored: Origin | Counts) -> bool:
     for one in fields(stored):
         value: Any = getattr(stored, one.name)
         if one.type == "int":

@@ -1,14 +1,14 @@
-"""Records as Arrow: the schema, and one record batch message per log frame.
+"""Encodes the records of a log frame as one Arrow record batch message, and decodes them.
 
-    partition  uint32            where the key lies on the ring
+    partition  uint32            the key's partition
     key        binary
-    state      binary, nullable  the key's canonical state; null: the node dropped the key
-    hints      binary, nullable  the 8-byte ids of the nodes that the copy is kept for; null: none
+    state      binary, nullable  the key's encoded state, or null if the node dropped the key
+    hints      binary, nullable  the 8-byte ids of the owners that the copy is kept for, or null
 
-A message has exactly one form: the bytes that Arrow itself gives for such a batch, uncompressed.
-This module packs them without pyarrow, and compares them when it reads. So the format on disk does
-not depend on a library's version, and no length from the disk ever reaches a parser. A message is a
-head of 336 bytes, computed from six numbers, then the columns' buffers, each padded to 8.
+A message is byte for byte what Arrow writes for an uncompressed batch: a 336-byte header, then the
+column buffers, each padded to a multiple of 8 bytes. This module builds and validates the header
+itself, so the format does not depend on the pyarrow release, and pyarrow never sees an unchecked
+length from disk.
 """
 
 from __future__ import annotations
@@ -35,19 +35,18 @@ SCHEMA = pa.schema(
     ],
     metadata={"dynamo_ray.format": str(FORMAT)},
 )
-# Arrow's binary columns have 32-bit offsets; half of their range leaves room for the rest.
+# Arrow's binary columns have 32-bit offsets. Using only half of that range leaves a safety margin.
 COLUMN_BYTES_MAX = 1 << 30
-# From this many rows on, pyarrow encodes or decodes a column faster than this module. Below, its
-# fixed cost of some microseconds is greater.
+# The row counts from which pyarrow encodes (MANY) and decodes (MANY_TO_READ) a column faster than
+# plain Python. For fewer rows, its overhead of a few microseconds per call dominates.
 MANY = 48
 MANY_TO_READ = 8
 PADDING = [bytes(-n % 8) for n in range(8)]
 
 HEAD = struct.Struct("<40sq24sq8s22q8s8q")
 END = struct.Struct("<i")
-TOO_LARGE = "a batch of records is over 1 GiB; store smaller values"
-# The constant parts of a RecordBatch message with 4 columns and 11 buffers; its numbers go between
-# them.
+TOO_LARGE = "a batch of log records exceeds the limit of 1 GiB; store smaller values"
+# The constant parts of a RecordBatch header with 4 columns and 11 buffers. `_head` adds the sizes.
 MESSAGE = bytes.fromhex(
     "ffffffff4801000014000000000000000c0016000600050008000c000c0000000003040018000000"
 )
@@ -57,7 +56,7 @@ COLUMNS = bytes.fromhex("0000000004000000")
 
 
 class Record(NamedTuple):
-    """One log entry. `state` None: the node no longer has the key. `hints`: node ids, or b""."""
+    """A key's state and hints, as stored on disk. `state` is None if the node dropped the key."""
 
     partition: int
     key: bytes
@@ -66,7 +65,7 @@ class Record(NamedTuple):
 
 
 class Records(Protocol):
-    """Anything with the columns of `Columns`, such as the Persist effect of a state machine."""
+    """Any object that holds records as parallel sequences of partitions, keys, states and hints."""
 
     @property
     def partitions(self) -> Sequence[int]: ...
@@ -79,7 +78,7 @@ class Records(Protocol):
 
 
 class Columns(NamedTuple):
-    """Records as columns of equal length. `hints` may be () if no record has any."""
+    """A batch of records as parallel sequences. `hints` may be empty if no record has a hint."""
 
     partitions: Sequence[int]
     keys: Sequence[bytes]
@@ -88,7 +87,7 @@ class Columns(NamedTuple):
 
 
 class Laid(NamedTuple):
-    """A binary column in Arrow's layout. `bits` is empty if no value is null."""
+    """An Arrow binary column: null count, validity bitmap (empty if no nulls), offsets and data."""
 
     nulls: int
     bits: bytes | memoryview
@@ -121,14 +120,14 @@ def encode(records: Sequence[Record]) -> bytes:
 
 
 def encode_columns(columns: Columns) -> bytes:
-    """Encode at least one record as a message. Raises RecordTooLargeError."""
+    """Encode one or more records as an Arrow record batch message. Raises RecordTooLargeError."""
     partitions, keys, states, hints = columns
     rows = len(partitions)
     assert rows and rows == len(keys) == len(states) and len(hints) in (0, rows)
     places = struct.pack(f"<{rows}I", *partitions)
     key = _lay_out(keys)
     state = _lay_out(states)
-    hint = _lay_out([one or None for one in hints]) if any(hints) else _nothing(rows)
+    hint = _lay_out([one or None for one in hints]) if any(hints) else _all_nulls(rows)
     sizes = len(key.content), len(state.content), len(hint.content)
     head = _head(rows, *sizes, state.nulls, hint.nulls)
     parts: list[bytes | memoryview] = [head, places, PADDING[len(places) & 7]]
@@ -143,11 +142,13 @@ def decode(message: bytes) -> list[Record]:
 
 
 def decode_columns(message: bytes) -> Columns:
-    """Decode a message. Raises MalformedBatchError for anything that `encode` cannot return."""
+    """Decode an Arrow record batch message. Raises MalformedBatchError if it is invalid."""
     fields = _fields(message[: HEAD.size])
     size, rows, state_nulls, hint_nulls = fields[1], fields[3], fields[33], fields[35]
     if len(message) != HEAD.size + size:
-        raise MalformedBatchError("its length differs from the one in its head")
+        raise MalformedBatchError(
+            f"the record batch is {len(message)} bytes long, but its header says {HEAD.size + size}"
+        )
     partitions = struct.unpack_from(f"<{rows}I", message, HEAD.size)
     keys = _values(rows, 0, message, fields[9:15])
     states = _values(rows, state_nulls, message, fields[15:21])
@@ -158,27 +159,27 @@ def decode_columns(message: bytes) -> Columns:
 
 
 def warm_up() -> None:
-    """Make pyarrow import pandas now, if installed: later, this would block a serving node."""
+    """Trigger pyarrow's slow lazy import of pandas now, so that it cannot block requests later."""
     pa.array([b""], BINARY)
 
 
 def node_lists(hints: Sequence[bytes | None]) -> list[bytes]:
-    """Replace nulls by b"". Raises MalformedBatchError unless each value is a list of node ids."""
+    """Replace None by b"" in a column of hints. Raises MalformedBatchError for a partial id."""
     lists = [ids or b"" for ids in hints]
     if any(len(ids) % NODE_ID_BYTES for ids in lists):
-        raise MalformedBatchError("hints that are not a list of node ids")
+        raise MalformedBatchError(f"a record's hints are not a multiple of {NODE_ID_BYTES} bytes")
     return lists
 
 
 @lru_cache(maxsize=1024)
 def _fields(head: bytes) -> tuple[Any, ...]:
-    """Unpack a head. Raises MalformedBatchError unless its six numbers determine all of it."""
+    """Validate and unpack a record batch header. Raises MalformedBatchError if it is invalid."""
     if len(head) < HEAD.size:
-        raise MalformedBatchError("shorter than a message's head")
+        raise MalformedBatchError(f"the record batch header has {len(head)} of {HEAD.size} bytes")
     fields = HEAD.unpack(head)
-    six = [fields[at] for at in (3, 14, 20, 26, 33, 35)]
-    if six[0] < 1 or min(six) < 0 or max(six) > COLUMN_BYTES_MAX or head != _head(*six):
-        raise MalformedBatchError("not the head of a batch of our schema")
+    counts = [fields[at] for at in (3, 14, 20, 26, 33, 35)]
+    if counts[0] < 1 or min(counts) < 0 or max(counts) > COLUMN_BYTES_MAX or head != _head(*counts):
+        raise MalformedBatchError("the record batch header does not match the log's Arrow schema")
     return fields
 
 
@@ -186,7 +187,7 @@ def _fields(head: bytes) -> tuple[Any, ...]:
 def _head(
     rows: int, keys: int, states: int, hints: int, state_nulls: int, hint_nulls: int
 ) -> bytes:
-    """Compute the head from a batch's six numbers: each buffer begins where the last one ended."""
+    """Build a record batch header from the row count and the columns' sizes and null counts."""
     places, ends, bits = 4 * rows, 4 * rows + 4, (rows + 7) // 8
     state_bits, hint_bits = bits if state_nulls else 0, bits if hint_nulls else 0
     a = places + 7 & -8
@@ -211,7 +212,6 @@ def _head(
 
 
 def _lay_out(values: Sequence[bytes | None]) -> Laid:
-    """Return a column's buffers; both implementations give the same bytes."""
     laid = _lay_out_few(values) if len(values) < MANY else _lay_out_many(values)
     if laid is None or len(laid.content) > COLUMN_BYTES_MAX:
         raise RecordTooLargeError(TOO_LARGE)
@@ -221,8 +221,8 @@ def _lay_out(values: Sequence[bytes | None]) -> Laid:
 def _lay_out_few(values: Sequence[bytes | None]) -> Laid | None:
     nulls, bits = values.count(None), b""
     if nulls:
-        held = sum(1 << i for i, value in enumerate(values) if value is not None)
-        bits = held.to_bytes(-(-len(values) // 8), "little")
+        validity = sum(1 << i for i, value in enumerate(values) if value is not None)
+        bits = validity.to_bytes(-(-len(values) // 8), "little")
     content = b"".join([value or b"" for value in values])
     if len(content) > COLUMN_BYTES_MAX:
         return None
@@ -245,20 +245,20 @@ def _lay_out_many(values: Sequence[bytes | None]) -> Laid | None:
     )
 
 
-def _nothing(rows: int) -> Laid:
+def _all_nulls(rows: int) -> Laid:
     return Laid(rows, bytes(-(-rows // 8)), bytes(4 * rows + 4), b"")
 
 
 def _values(rows: int, nulls: int, message: bytes, places: Sequence[int]) -> list[Any]:
-    """Return a column's values, after checking that its offsets span its content exactly."""
+    """Decode a binary column of a record batch. Raises MalformedBatchError if it is invalid."""
     bits, ends_at, content = places[1], HEAD.size + places[2], places[5]
     reach = END.unpack_from(message, ends_at) + END.unpack_from(message, ends_at + 4 * rows)
     if reach != (0, content):
-        raise MalformedBatchError("the offsets of a column do not span its content")
+        raise MalformedBatchError(f"an Arrow column's offsets span {reach}, not (0, {content})")
     if rows < MANY_TO_READ and not bits:
         ends = struct.unpack_from(f"<{rows + 1}i", message, ends_at)
         if list(ends) != sorted(ends):
-            raise MalformedBatchError("a column whose offsets decrease")
+            raise MalformedBatchError("an Arrow column's offsets are not in ascending order")
         at = HEAD.size + places[4]
         return [message[at + start : at + end] for start, end in pairwise(ends)]
     return _values_by_arrow(rows, nulls, message, places)
@@ -276,8 +276,8 @@ def _values_by_arrow(rows: int, nulls: int, message: bytes, places: Sequence[int
         array = pa.Array.from_buffers(BINARY, rows, buffers)
         array.validate(full=True)
     except (pa.ArrowException, ValueError) as error:
-        raise MalformedBatchError(f"not a column of bytes: {error}") from error
+        raise MalformedBatchError(f"the record batch has an invalid column: {error}") from error
     if array.null_count != nulls:
-        raise MalformedBatchError("the number of nulls differs from the one in the head")
+        raise MalformedBatchError(f"an Arrow column has {array.null_count} nulls; expected {nulls}")
     values: list[bytes | None] = array.to_pylist()
     return values

@@ -1,6 +1,6 @@
-"""Values that describe damage to a directory: what recovery finds, and what a judge rejects.
+"""Types that describe damage found in a data directory.
 
-A start continues with what is left (rule checked-bytes); the offline tools report the damage.
+A node starts with the undamaged data (rule checked-bytes). The offline tools report the damage.
 """
 
 from __future__ import annotations
@@ -10,14 +10,15 @@ from typing import NamedTuple
 
 from dynamo_ray.storage.codec import Columns
 
-# What damage costs: nothing, the completeness of some partitions, or that of the whole node.
+# The values of `Damage.cost`: no data is lost, certain partitions may be incomplete, or any may be.
 NOTHING, PARTITIONS, NODE = "nothing", "partitions", "node"
 
 
 class Damage(NamedTuple):
-    """Bytes that were changed after they were written, or are gone; `end` is 0 for a whole file.
+    """A corrupt or missing byte range of a file. `end` is 0 if the whole file is affected.
 
-    `cost` is NOTHING, PARTITIONS (these are quarantined) or NODE (everything is suspect).
+    `what` describes the damage. `cost` says which data may now be incomplete: NOTHING, the listed
+    PARTITIONS, or everything on the NODE.
     """
 
     path: str
@@ -30,15 +31,15 @@ class Damage(NamedTuple):
     @property
     def consequence(self) -> str:
         if self.cost == NODE:
-            return "all that the node holds is doubted until compared with the other owners"
+            return "all partitions of the node are doubted until compared with the other owners"
         if self.cost == PARTITIONS:
-            places = ", ".join(map(str, self.partitions))
-            return f"partition {places} is quarantined until compared with the other owners"
-        return "nothing that was stored is lost"
+            numbers = ", ".join(map(str, self.partitions))
+            return f"partition {numbers} is quarantined until compared with the other owners"
+        return "no stored data is lost"
 
 
 class Misfit(NamedTuple):
-    """A row with intact bytes that no correct node can have written."""
+    """A stored record that passes its checksum but has invalid content, with the reason."""
 
     row: int
     why: str

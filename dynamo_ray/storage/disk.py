@@ -1,14 +1,13 @@
-"""The interface through which storage uses files, and its implementation for real disks.
+"""The file system interface of the storage package, and its implementation for real disks.
 
-Everything in this package goes through `Disk`, so the same code runs on a simulated disk that loses
-unsynced bytes and tears the last write. Paths are relative names inside one directory
-("log-0000000000000001.dynr", "snap-…/MANIFEST"); "" is the directory itself.
+All file access goes through `Disk`, so the same code also runs on a simulated disk. Paths are
+relative to the data directory, and "" is the directory itself.
 
-A disk guarantees only this: `sync` makes a file's bytes durable, and `sync_dir` the names in a
-directory; a rename is atomic; bytes that were appended but not synced may be lost, torn, zeroed or
-reordered by a power loss, but not by the end of the process alone.
+A disk gives three guarantees: `sync` makes a file's content durable, `sync_dir` makes a directory's
+entries durable, and a rename is atomic. Unsynced data survives a process crash, but a power loss
+may drop, tear, zero or reorder it.
 
-Calls may come from several threads. A `sync` may run beside an `append` to the same path.
+Methods may be called from several threads, and a file may be synced while it is appended to.
 """
 
 from __future__ import annotations
@@ -33,11 +32,11 @@ from dynamo_ray.storage.errors import (
 )
 
 SAFE_PART = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,127}\Z")
-# O_NONBLOCK: opening a named pipe must not block; regular files ignore the flag.
+# O_NONBLOCK keeps open() from blocking on a named pipe. Regular files ignore the flag.
 FLAGS = os.O_NOFOLLOW | os.O_CLOEXEC | os.O_NONBLOCK
-# A sparse file can be much longer than its data, and reading it would fill the memory. Files of
-# this package are never that sparse: each value has some hundred bytes around it that no file
-# system can compress away.
+# Reading a huge sparse file would exhaust memory, so a read above CLAIMED_BYTES is refused if it is
+# more than CLAIMED_RATIO times the allocated size. Valid files never compress that well, because
+# each value is stored with a few hundred incompressible bytes.
 CLAIMED_BYTES = 64 << 20
 CLAIMED_RATIO = 4096
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
@@ -48,7 +47,7 @@ NO_FULL_SYNC = {errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOTTY}
 
 
 class Folder(Protocol):
-    """Files that are read and written as a whole. Methods raise only the errors named below."""
+    """The interface to a local or remote directory whose files are each written in one call."""
 
     @property
     def name(self) -> str:
@@ -62,7 +61,7 @@ class Folder(Protocol):
         """Return up to `size` bytes from `start`. Raises MissingFileError, ReadFailedError."""
 
     def size(self, path: str) -> int:
-        """Return the file's length in bytes. Raises MissingFileError, ReadFailedError."""
+        """Return the file's size in bytes. Raises MissingFileError, ReadFailedError."""
 
     def exists(self, path: str) -> bool: ...
 
@@ -76,13 +75,13 @@ class Folder(Protocol):
         """Create or replace a whole file. Raises WriteFailedError."""
 
     def sync(self, path: str) -> None:
-        """Make the file's bytes and length durable. Raises SyncFailedError; never retry then."""
+        """Make the file's content durable. Raises SyncFailedError, which must not be retried."""
 
     def sync_dir(self, path: str) -> None:
-        """Make the names in the directory durable. Raises SyncFailedError."""
+        """Make the directory's entries durable. Raises SyncFailedError."""
 
     def rename(self, before: str, after: str) -> None:
-        """Rename atomically, replacing `after`. Raises WriteFailedError."""
+        """Rename a file atomically, replacing `after` if it exists. Raises WriteFailedError."""
 
     def remove(self, path: str) -> None:
         """Remove a file or an empty directory, if it exists. Raises WriteFailedError."""
@@ -90,10 +89,10 @@ class Folder(Protocol):
 
 class Disk(Folder, Protocol):
     def append(self, path: str, content: bytes) -> None:
-        """Append to an existing file. A WriteFailedError says how many bytes were written."""
+        """Append to an existing file. Raises WriteFailedError with the number of bytes written."""
 
     def truncate(self, path: str, size: int) -> None:
-        """Cut the file to `size` bytes. Raises WriteFailedError."""
+        """Truncate the file to `size` bytes. Raises WriteFailedError."""
 
     def lock(self, path: str) -> None:
         """Lock the directory for this process until `close`. Raises DirectoryInUseError."""
@@ -103,7 +102,7 @@ class Disk(Folder, Protocol):
 
 
 class Handle:
-    """An open file descriptor, closed (and free for reuse) only after its last user is done."""
+    """Owns a file descriptor, and closes it when the last reference to this object is dropped."""
 
     __slots__ = ("fd",)
 
@@ -116,7 +115,7 @@ class Handle:
 
 
 class RealDisk:
-    """A directory on a real disk, created unless `create` is False. Follows no links inside."""
+    """File access within a local directory, created if `create` is true. Never follows symlinks."""
 
     writes_whole = False
 
@@ -141,7 +140,7 @@ class RealDisk:
             with self._opened(path, os.O_RDONLY) as fd:
                 found = os.fstat(fd)
                 end = found.st_size if size is None else min(start + size, found.st_size)
-                _refuse_hollow(end - start, found)
+                _refuse_sparse(end - start, found)
                 return _read_all(fd, start, end)
         except FileNotFoundError as error:
             raise MissingFileError(self._where(path)) from error
@@ -187,8 +186,8 @@ class RealDisk:
             with self._opened(path, os.O_WRONLY | os.O_CREAT) as fd:
                 os.ftruncate(fd, 0)
                 for part in parts:
-                    taken, failure = _write_all(fd, part)
-                    written += taken
+                    count, failure = _write_all(fd, part)
+                    written += count
                     if failure is not None:
                         raise failure
         except OSError as error:
@@ -199,9 +198,9 @@ class RealDisk:
             handle = self._open.get(path) or self._keep_open(path)
         except OSError as error:
             raise WriteFailedError(self._where(path), 0, _reason(error)) from error
-        taken, failure = _write_all(handle.fd, content)
+        count, failure = _write_all(handle.fd, content)
         if failure is not None:
-            raise WriteFailedError(self._where(path), taken, _reason(failure)) from failure
+            raise WriteFailedError(self._where(path), count, _reason(failure)) from failure
 
     def truncate(self, path: str, size: int) -> None:
         with self._writing(path):
@@ -248,22 +247,22 @@ class RealDisk:
     def lock(self, path: str) -> None:
         with self._writing(path):
             handle = self._handle(path, os.O_RDWR | os.O_CREAT)
-        self._hold(handle, fcntl.LOCK_EX)
-        with suppress(OSError):  # informational; the lock works without it
+        self._flock(handle, fcntl.LOCK_EX)
+        with suppress(OSError):  # the pid is only for error messages
             os.ftruncate(handle.fd, 0)
             os.pwrite(handle.fd, b"%d\n" % os.getpid(), 0)
 
     def share(self, path: str) -> None:
-        """Take a shared lock, changing nothing. Raises DirectoryInUseError, ReadFailedError."""
+        """Take a shared lock on a lock file. Raises DirectoryInUseError, ReadFailedError."""
         try:
-            self._hold(self._handle(path, os.O_RDONLY), fcntl.LOCK_SH)
+            self._flock(self._handle(path, os.O_RDONLY), fcntl.LOCK_SH)
         except FileNotFoundError:
             return  # no process has ever locked it
         except OSError as error:
             raise ReadFailedError(self._where(path), _reason(error)) from error
 
     def changed_ms(self, path: str) -> int:
-        """Return the file's modification time. Raises MissingFileError, ReadFailedError."""
+        """Return the file's mtime in Unix ms. Raises MissingFileError, ReadFailedError."""
         try:
             with self._opened(path, os.O_RDONLY) as fd:
                 return os.fstat(fd).st_mtime_ns // 1_000_000
@@ -273,7 +272,7 @@ class RealDisk:
             raise ReadFailedError(self._where(path), _reason(error)) from error
 
     def room(self) -> tuple[int, int] | None:
-        """Return the free and the total bytes of the file system; None if unknown."""
+        """Return the file system's (free bytes, total bytes), or None if they are unknown."""
         try:
             found = os.fstatvfs(self._root.fd)
         except OSError:
@@ -284,14 +283,14 @@ class RealDisk:
         self._open.clear()
         self._lock = None
 
-    def _hold(self, handle: Handle, how: int) -> None:
+    def _flock(self, handle: Handle, how: int) -> None:
         try:
             fcntl.flock(handle.fd, how | fcntl.LOCK_NB)
         except OSError as error:
             holder = os.pread(handle.fd, 20, 0).decode("ascii", "replace").strip() or "unknown"
             raise DirectoryInUseError(
-                f"{self.name} is in use (pid {holder}); stop that node first, or give this one"
-                " a directory of its own"
+                f"{self.name} is in use (pid {holder}); stop that node first, or give this node"
+                " its own data directory"
             ) from error
         self._lock = handle
 
@@ -356,7 +355,7 @@ class RealDisk:
 def check_path(path: str) -> None:
     """Raise UnsafePathError if a path could lead out of the directory."""
     if not all(map(SAFE_PART.match, path.split("/"))):
-        raise UnsafePathError(f"{path!r} is not a valid path in a data directory")
+        raise UnsafePathError(f"path {path!r} must be relative, with simple ASCII file names")
 
 
 def _reason(error: OSError) -> str:
@@ -369,17 +368,17 @@ def disk_at(folder: Path) -> RealDisk:
 
 
 def boot_id() -> str:
-    """Return an id that changes at each boot of the machine; "" if the system has none."""
+    """Return an id that changes each time the machine boots, or "" if the OS provides none."""
     try:
         return BOOT_ID.read_text().strip()
     except OSError:
         return ""
 
 
-def _refuse_hollow(size: int, found: os.stat_result) -> None:
-    held = found.st_blocks * 512
-    if size > max(CLAIMED_BYTES, held * CLAIMED_RATIO):
-        raise OSError(f"its length is {found.st_size:,} bytes, but it holds only {held:,}")
+def _refuse_sparse(size: int, found: os.stat_result) -> None:
+    on_disk = found.st_blocks * 512
+    if size > max(CLAIMED_BYTES, on_disk * CLAIMED_RATIO):
+        raise OSError(f"its length is {found.st_size:,} bytes, but only {on_disk:,} are on disk")
 
 
 def _read_all(fd: int, start: int, end: int) -> bytes:
@@ -399,10 +398,10 @@ def _write_all(fd: int, content: bytes) -> tuple[int, OSError | None]:
     try:
         written = os.write(fd, content)
         while written < total:
-            taken = os.write(fd, memoryview(content)[written:])
-            if not taken:
+            count = os.write(fd, memoryview(content)[written:])
+            if not count:
                 raise OSError(errno.EIO, os.strerror(errno.EIO))
-            written += taken
+            written += count
     except OSError as error:
         return written, error
     return written, None

@@ -1,13 +1,12 @@
-"""The file EARLIER: an earlier release may still open this directory.
+"""The marker file EARLIER, which keeps a data directory readable by releases before 0.3.
 
-    this release starts on a directory of release 0.1 or 0.2 ─► EARLIER
-    all nodes support the new features ─► IDENTITY has the level, old releases refuse ─► no EARLIER
+While the file exists, the node writes nothing that those releases could not read. It is created
+when this release first opens a directory of release 0.1 or 0.2. It is also created when a node
+joins or has lost its disk, because the other nodes may still run such a release.
 
-    a node joins, or its disk was lost: the others may run an earlier release ─► EARLIER
-    all nodes support the new features ─► no EARLIER; no level either, as 0.3 could not read it
-
-While the file exists, nothing is written that an earlier release could not read. Such a release
-ignores files that it does not know, like this one.
+The file is deleted once all nodes support the new features. If an old release had used the
+directory, the feature level is then recorded in IDENTITY, so that old releases refuse to open it.
+Otherwise no level is recorded, because release 0.3 could not read it.
 """
 
 from __future__ import annotations
@@ -26,9 +25,10 @@ JOINED = b"The other nodes may run a release before 0.3; until all are known to 
 
 
 def note_earlier(disk: Disk, is_founder: bool = True) -> None:
-    """Create EARLIER, before the directory is opened, if an earlier release used it last.
+    """Create the marker file EARLIER if compatibility with releases before 0.3 may be needed.
 
-    Also create it in an empty directory, except for a founder: all founders run the same release.
+    That is the case if such a release last used the directory, or if the directory is empty and the
+    node is not one of the cluster's first nodes (`is_founder`). Call it before opening the store.
     """
     is_used = disk.exists(identities.PATH)
     if not disk.exists(FOLDER) and (is_used or not is_founder):
@@ -41,13 +41,13 @@ def is_earlier(disk: Disk) -> bool:
 
 
 def has_joined(disk: Disk) -> bool:
-    """True if no earlier release has ever opened the directory."""
+    """Return whether the marker file EARLIER was created for a new node, not for an upgrade."""
     with suppress(StorageError):
         return disk.read(EARLIER) == JOINED
     return False
 
 
 def end_earlier(disk: Disk) -> None:
-    """Delete EARLIER durably: if it came back after a crash, the node would stop voting."""
+    """Delete the marker file EARLIER durably, so that it cannot reappear and block voting."""
     disk.remove(EARLIER)
     disk.sync_dir("")

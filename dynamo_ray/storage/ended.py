@@ -1,10 +1,9 @@
-"""The file ENDED: the log of a killed process was synced, so none of it is missing.
+"""The file ENDED, which records that a killed node's log was synced and is complete.
 
-A killed process leaves a log without a closing frame, and its last appends may be only in the page
-cache. If the machine still runs, nothing is lost. On another machine, this looks like a power loss,
-and the node would have to doubt all its data (rule proven-copies). So a process that outlives the
-node syncs the log, and records the incarnation and where the log ended. The next incarnation makes
-this record void.
+A killed node leaves a log without a closing frame, and its last appends may be only in the page
+cache. If it restarts on another machine, it cannot tell this from a power loss, and must doubt all
+its data (rule proven-copies). To avoid that, a watchdog process syncs the log after the node exits,
+and records the incarnation and the log's length. The next incarnation invalidates the record.
 """
 
 from __future__ import annotations
@@ -19,15 +18,15 @@ from dynamo_ray.storage.sealed import read_sealed, write_sealed
 from dynamo_ray.storage.unsynced import note_unsynced
 
 ENDED = "ENDED"
-SEGMENTS = "log-"  # log.py has the full pattern, but imports Arrow, which is too large here
+SEGMENTS = "log-"  # not imported from log.py, which would load pyarrow into the watchdog
 
 
 def sync_log(disk: Disk) -> dict[str, Any]:
-    """Make the log of an ended process durable; return the argument for `note_end`.
+    """Sync the log of a node that has exited. Return its incarnation, last segment and size.
 
-    Raises a StorageError if the log may not be durable. A failed fsync is recorded (unsynced.py).
+    Raises StorageError if the log may not be durable. A failed fsync also creates UNSYNCED.
     """
-    end = _end_of(disk)  # measured first: later appends may not be synced
+    end = _end_of(disk)  # measure first, because later appends may miss the sync
     try:
         for name in _segments(disk):
             disk.sync(name)
@@ -39,17 +38,18 @@ def sync_log(disk: Disk) -> dict[str, Any]:
 
 
 def note_end(disk: Disk, synced: dict[str, Any], earlier: str = "") -> None:
-    """Create ENDED durably, unless a new run has begun. The caller holds the directory's lock.
+    """Record in the file ENDED that the log is durable up to `synced`, the result of `sync_log`.
 
-    Nothing is noted for an `earlier` incarnation (in hex): its end was judged when this run began,
-    and may be torn. The directory names that incarnation until this run has written its own.
+    Does nothing if the log or the incarnation has changed since, or if the incarnation is `earlier`
+    (in hex). That one belongs to the previous process, whose log may be torn. The caller must hold
+    the directory's lock.
     """
     if synced and synced == _end_of(disk) and synced["incarnation"] != earlier:
         write_sealed(disk, ENDED, synced)
 
 
 def has_ended(disk: Disk) -> bool:
-    """True if all that the last incarnation appended was synced after its process ended."""
+    """Return whether the last incarnation's whole log was synced after its process exited."""
     with suppress(StorageError):
         stored = read_sealed(disk, ENDED)
         return bool(stored) and stored == _end_of(disk)
@@ -61,7 +61,6 @@ def _segments(disk: Disk) -> list[str]:
 
 
 def _end_of(disk: Disk) -> dict[str, Any]:
-    """Return the last incarnation and the end of its log; {} if nothing was appended."""
     identity, segments = identities.load(disk), _segments(disk)
     if identity is None or not identity.incarnation or not segments:
         return {}

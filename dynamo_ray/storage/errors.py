@@ -1,23 +1,23 @@
-"""Errors of a node's directory. Each message says what to do, and where.
+"""Exceptions of the storage package.
 
-A DirectoryRefusedError ends a start before anything was changed. A disk's errors (WriteFailedError,
-SyncFailedError, ...) describe one call. The store converts them into errors that its caller must
-handle: AppendFailedError, SnapshotFailedError, and SyncFailedError unchanged.
+A DirectoryRefusedError aborts startup before anything is changed. WriteFailedError and
+ReadFailedError report one failed disk operation. The store converts a failed write to
+AppendFailedError or SnapshotFailedError, and passes on the log's SyncFailedError unchanged.
 """
 
 from __future__ import annotations
 
 
 class StorageError(Exception):
-    """Base class of the errors that this package raises on purpose."""
+    """Base class of the storage package's exceptions."""
 
 
 class UnsafePathError(StorageError, ValueError):
-    """A name that leads, or could lead, out of the data directory."""
+    """A path could lead outside the data directory, or is not a regular file or directory."""
 
 
 class MissingFileError(StorageError):
-    """A file that does not exist."""
+    """The requested file does not exist."""
 
 
 class ReadFailedError(StorageError):
@@ -26,7 +26,7 @@ class ReadFailedError(StorageError):
 
 
 class WriteFailedError(StorageError):
-    """A write failed after about `written` bytes: the disk is full, over quota or broken."""
+    """A write failed because the disk is full or faulty. About `written` bytes were written."""
 
     def __init__(self, path: str, written: int, reason: str) -> None:
         super().__init__(
@@ -37,41 +37,41 @@ class WriteFailedError(StorageError):
 
 
 class SyncFailedError(StorageError):
-    """An fsync failed. Fatal: the system may have dropped bytes, so a retry proves nothing."""
+    """An fsync failed. This is fatal, because the OS may have dropped the unsynced data."""
 
     def __init__(self, path: str, reason: str) -> None:
         super().__init__(
-            f"cannot make {path} durable ({reason}); check the disk and start the node again"
+            f"fsync of {path} failed ({reason}); check the disk and start the node again"
         )
 
 
 class AppendFailedError(StorageError):
-    """An append failed. Without `cut_back`, parts of it may be read again after a crash."""
+    """An append to the log failed. `cut_back` is True if no partial write remains in the log."""
 
     def __init__(self, cut_back: bool, reason: str) -> None:
-        left = "nothing was written" if cut_back else "parts may have been written"
-        super().__init__(f"cannot append to the log, {left}: {reason}")
+        outcome = "nothing was written" if cut_back else "parts may have been written"
+        super().__init__(f"cannot append to the log ({outcome}): {reason}")
         self.cut_back = cut_back
 
 
 class SnapshotFailedError(StorageError):
-    """A snapshot was abandoned; the previous snapshot and the log are unchanged."""
+    """A snapshot could not be written. The previous snapshot and the log are unchanged."""
 
 
 class RecordTooLargeError(StorageError, ValueError):
-    """A record is too large for a frame; nothing was written."""
+    """A record is too large for a log frame, so nothing was written."""
 
 
 class MalformedBatchError(StorageError, ValueError):
-    """Bytes that are not a record batch of this format."""
+    """The bytes are not a valid Arrow record batch with the storage schema."""
 
 
 class DamagedFileError(StorageError):
-    """A file whose content does not match its checksum."""
+    """A file does not match its checksum, or has invalid content."""
 
 
 class DirectoryRefusedError(StorageError):
-    """The data directory cannot be used as it is; nothing in it was changed."""
+    """The node cannot use the data directory, and has left it unchanged."""
 
 
 class ForeignDirectoryError(DirectoryRefusedError):
@@ -79,7 +79,7 @@ class ForeignDirectoryError(DirectoryRefusedError):
 
 
 class NewerFormatError(DirectoryRefusedError):
-    """The directory was written by a newer version."""
+    """The directory was written by a newer release, in a format that this release cannot read."""
 
 
 class DirectoryInUseError(DirectoryRefusedError):
@@ -87,4 +87,4 @@ class DirectoryInUseError(DirectoryRefusedError):
 
 
 class DamagedIdentityError(DirectoryRefusedError):
-    """The directory's IDENTITY is damaged, or missing although there is a log."""
+    """The directory's IDENTITY file is damaged, or is missing although the directory has data."""

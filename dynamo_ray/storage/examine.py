@@ -1,9 +1,8 @@
-"""Offline inspection of a node's directory: its content, and whether that is valid.
+"""Inspects and validates a node's data directory offline.
 
-    examine ─► the real recovery on a Rehearsal: its changes are listed, and none is made
-
-Beyond the checksums that every start checks, a judge decodes each state strictly and checks that
-each key lies in its partition. This finds intact bytes that a faulty node has written.
+It runs the normal recovery as a dry run, which lists the changes instead of making them. In
+addition to the checksums, it checks that each state decodes strictly and that each key is in the
+right partition. This finds invalid records written by a faulty node.
 """
 
 from __future__ import annotations
@@ -64,7 +63,7 @@ ASIDE_ENDINGS = (".new", ".aside")
 
 @dataclass(frozen=True, slots=True)
 class Examination:
-    """The findings of a start, and the changes that it would make (`acts`)."""
+    """The result of a dry-run recovery: what it found, and which file changes it would make."""
 
     identity: Identity
     found: Recovery
@@ -72,13 +71,13 @@ class Examination:
 
     @property
     def damages(self) -> list[Damage]:
-        """Damage that no crash causes; empty for a clean directory."""
+        """The damage that a crash cannot explain. Empty if the directory is healthy."""
         return self.found.damages
 
 
 @dataclass(frozen=True, slots=True)
 class Segment:
-    """A log segment. `first` and `last` are the positions of its readable frames, 0 for none."""
+    """A summary of a log segment. `first` and `last` are frame positions, or 0 without frames."""
 
     number: int
     size: int
@@ -89,7 +88,11 @@ class Segment:
 
 @dataclass(slots=True)
 class Counts:
-    """Totals. `values` and `expired` count versions, `siblings` conflicting keys, `size` bytes."""
+    """Statistics about the data that a node stores.
+
+    `values`, `tombstones` and `expired` count versions. `siblings` counts keys with more than one
+    value. `size` is the bytes of all keys and states.
+    """
 
     keys: int = 0
     values: int = 0
@@ -101,7 +104,7 @@ class Counts:
 
 
 def is_node_directory(disk: Disk) -> bool:
-    """True if a storage node has ever used the directory, whatever is left of it."""
+    """Return whether the directory contains a node's IDENTITY file, log segments or snapshots."""
     names = disk.names("")
     return identities.PATH in names or any(
         SEGMENT_NAME.fullmatch(name) or DIRECTORY.fullmatch(name) for name in names
@@ -123,7 +126,7 @@ def opening_of(identity: Identity, boot_id: str, now_ms: int) -> Opening:
 
 
 def examine(disk: Disk, opening: Opening, judge: Judge | None = None) -> Examination:
-    """Check a directory more strictly than a start, with the same refusals; change nothing."""
+    """Run recovery as a dry run, validating every record. Raises DirectoryRefusedError."""
     rehearsal = Rehearsal(disk)
     store = Store.open(rehearsal, opening)
     found = store.recover(judge=judge or judge_of(opening.partitions))
@@ -132,31 +135,33 @@ def examine(disk: Disk, opening: Opening, judge: Judge | None = None) -> Examina
 
 
 def judge_of(partitions: int) -> Judge:
-    """Return a judge that rejects rows that no node can write in a ring of `partitions`."""
+    """Return a function that yields the records with a wrong partition, bad key or bad state."""
 
     def judge(columns: Columns) -> Iterator[Misfit]:
-        due = partitions_of(columns.keys, partitions)
-        for row, (place, key, state, _) in enumerate(zip(*columns, strict=True)):
-            if place != due[row]:
-                yield Misfit(row, "of keys that lie in other partitions", (place, due[row]))
+        expected = partitions_of(columns.keys, partitions)
+        for row, (partition, key, state, _) in enumerate(zip(*columns, strict=True)):
+            if partition != expected[row]:
+                yield Misfit(
+                    row, "whose keys belong to other partitions", (partition, expected[row])
+                )
             elif not 0 < len(key) <= KEY_BYTES_MAX:
-                yield Misfit(row, "of keys that are too short or too long", (place,))
+                yield Misfit(row, "whose keys are empty or too long", (partition,))
             elif state is not None and not is_canonical(state_in(state)):
-                yield Misfit(row, "whose states are not in canonical form", (place,))
+                yield Misfit(row, "whose states are not canonically encoded", (partition,))
 
     return judge
 
 
 def segments_in(disk: Disk, seed: int) -> list[Segment]:
-    """Return the log's segments, oldest first; unreadable ones have no frames."""
+    """Return a summary of each log segment, oldest first. An unreadable segment has 0 frames."""
     return [_segment(disk, seed, number) for number in segments_on(disk)]
 
 
 def count(found: Recovery, now_ms: int) -> Counts:
     counts = Counts()
-    for of in found.maps:
-        counts.keys += len(of)
-        for key, state in of.items():
+    for states in found.maps:
+        counts.keys += len(states)
+        for key, state in states.items():
             counts.size += len(key) + len(state)
             kinds = Counter[int]()
             for version in decode(state).versions:
@@ -177,7 +182,7 @@ def set_aside(disk: Disk) -> list[tuple[str, int]]:
 
 
 def strangers(disk: Disk) -> list[str]:
-    """Return names that no node gives to a file; nodes never touch such files."""
+    """Return the names of unrecognised files in a data directory. Nodes never touch them."""
     return [
         name
         for name in disk.names("")
@@ -189,12 +194,12 @@ def strangers(disk: Disk) -> list[str]:
 
 
 def missing(name: str) -> Damage:
-    text = "the directory is missing: a start would begin with an empty one"
+    text = "the data directory is missing, so the node would start without any data"
     return Damage(name, 0, 0, text, NODE)
 
 
 def damages_to_view(disk: Disk) -> Iterator[Damage]:
-    """Yield damage to VIEW, which recovery does not read: harmless, but the disk is failing."""
+    """Yield a Damage if the file VIEW is corrupt. No data is lost, but the disk may be failing."""
     try:
         unseal_bytes(disk.read(VIEW, 0, VIEW_BYTES_MAX))
     except MissingFileError:

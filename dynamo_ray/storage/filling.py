@@ -1,10 +1,9 @@
-"""Replay of records into a node's maps, in the order in which they were written.
+"""Rebuilds a node's in-memory maps by replaying records in the order they were written.
 
-The last record of a key wins, except that deltas are merged into the current state
-(core/versions/deltas.py).
+The last record of a key wins, except that a delta is merged into the key's current state.
 
-Each state that a record replaces is reported, because put ids are remembered from these states
-(rule known-outcomes). That includes records that the snapshot already covers.
+Each replaced state is passed to a callback, even if the snapshot already covers the record. The
+node needs the put ids in those states to recognise retries (rule known-outcomes).
 """
 
 from __future__ import annotations
@@ -16,67 +15,69 @@ from dynamo_ray.core.versions.deltas import DELTA, state_in, taken, taken_into
 from dynamo_ray.native import new_map
 from dynamo_ray.storage.codec import Columns
 
-# Frames, new records, where they end, the last new position, and the last position.
+# The result of a replay in C: (frames read, records applied, end offset, last position applied,
+# last position read).
 Replayed = tuple[int, int, int, int, int]
-# Called with the key, and its state before and after a replayed record (None: dropped).
+# Called with (key, old state, new state). The new state is None if the key was dropped.
 Replaced = Callable[[bytes, bytes, bytes | None], None]
 
 
 class Filling:
-    """Maps and hints being filled. `maps`: {key: state} per partition. `hints`: {key: node ids}."""
+    """Builds a {key: state} map per partition, and a {key: node ids} map of hints, from records."""
 
     def __init__(self, partitions: int, on_replaced: Replaced | None) -> None:
         self.maps = [new_map() for _ in range(partitions)]
         self.hints: dict[bytes, bytes] = {}
         self._on_replaced = on_replaced
-        # States of keys that the snapshot covers, as the log had them, until it has a newer record.
+        # Each key's (partition, state) according to the log records that the snapshot already
+        # covers.
         self._older: dict[bytes, tuple[int, bytes]] = {}
 
     def apply(self, columns: Columns) -> None:
-        """Apply records that are newer than all before them."""
+        """Apply the next batch of records to the maps and hints."""
         maps, hints, older, on_replaced = self.maps, self.hints, self._older, self._on_replaced
-        for partition, key, state, kept in zip(*columns, strict=True):
-            of = maps[partition]
+        for partition, key, state, owner_ids in zip(*columns, strict=True):
+            states = maps[partition]
             if state is not None and state.startswith(DELTA):
-                self._add(partition, key, state, kept)
+                self._apply_delta(partition, key, state, owner_ids)
                 continue
-            # The log's own state first: the snapshot may contain later changes.
-            before = older.pop(key)[1] if key in older else of.get(key)
+            # Prefer the state from the log, because the snapshot may contain later changes.
+            before = older.pop(key)[1] if key in older else states.get(key)
             if state is None:
-                of.pop(key, None)
+                states.pop(key, None)
             else:
-                of[key] = state
-            if kept:
-                hints[key] = kept
+                states[key] = state
+            if owner_ids:
+                hints[key] = owner_ids
             elif hints:
                 hints.pop(key, None)
             if before is not None and on_replaced is not None and before != state:
                 on_replaced(key, before, state)
 
-    def _add(self, partition: int, key: bytes, delta: bytes, kept: bytes) -> None:
-        of, word = self.maps[partition], self._older.get(key)
-        held = of.get(key)
-        before = held if word is None else word[1]
+    def _apply_delta(self, partition: int, key: bytes, delta: bytes, owner_ids: bytes) -> None:
+        states, logged = self.maps[partition], self._older.get(key)
+        current = states.get(key)
+        before = current if logged is None else logged[1]
         after, replaces = taken_into(before, delta)
-        if word is None or held == before:
-            of[key] = after
+        if logged is None or current == before:
+            states[key] = after
         else:
-            of[key] = taken(held, delta)
-        if word is not None:
+            states[key] = taken(current, delta)
+        if logged is not None:
             self._older[key] = partition, after
-        if kept:
-            self.hints[key] = kept
+        if owner_ids:
+            self.hints[key] = owner_ids
         else:
             self.hints.pop(key, None)
         if self._on_replaced is None or before is None:
             return
-        if after == before:  # the snapshot has seen the delta, and maybe what replaced it
+        if after == before:  # the snapshot already includes the delta, which may be superseded
             self._on_replaced(key, state_in(delta), after)
         elif replaces:
             self._on_replaced(key, before, after)
 
     def replay(self, replay: Callable[..., Replayed], *where: bytes | int | None) -> Replayed:
-        """Apply a run of frames with the compiled `replay`, as `apply` and `look_at` would."""
+        """Apply consecutive log frames to the maps by calling `replay`, a C function."""
         changes: list[tuple[bytes, bytes, bytes]] | None = None if self._on_replaced is None else []
         replayed = replay(*where, self.maps, self.hints, self._older, changes)
         if self._on_replaced is not None:
@@ -85,36 +86,39 @@ class Filling:
         return replayed
 
     def take_whole(self, partition: int, columns: Columns) -> bool:
-        """Use a file as the map of an empty partition; False if `apply` could give another map."""
+        """Bulk-load an empty partition from a snapshot file's records, and return True.
+
+        Returns False and loads nothing if there are hints, dropped keys or duplicate keys.
+        """
         if None in columns.states or any(columns.hints):
             return False
-        whole = new_map()
-        whole.update(zip(columns.keys, cast("list[bytes]", columns.states), strict=True))
-        return len(whole) == len(columns.keys) and self.take_map(partition, whole)
+        states = new_map()
+        states.update(zip(columns.keys, cast("list[bytes]", columns.states), strict=True))
+        return len(states) == len(columns.keys) and self.take_map(partition, states)
 
     def take_map(self, partition: int, whole: dict[bytes, bytes]) -> bool:
-        """Use `whole` as the partition's map; False if there were hints earlier."""
+        """Install `whole` as the partition's map unless hints exist. Return whether it was used."""
         if not self.hints:
             self.maps[partition] = whole
         return not self.hints
 
     def look_at(self, columns: Columns) -> None:
-        """Process records that the snapshot covers: only the states that they replaced matter."""
+        """Report replaced states for log records that the snapshot covers. The maps stay as is."""
         if self._on_replaced is None:
             return
         for partition, key, record, _ in zip(*columns, strict=True):
             before = self._older.pop(key, None)
-            word = before and before[1]
-            state, replaces = taken_into(word, record) if record is not None else (None, True)
+            logged = before and before[1]
+            state, replaces = taken_into(logged, record) if record is not None else (None, True)
             if state is not None:
                 self._older[key] = partition, state
             if before is not None and replaces:
                 self._on_replaced(key, before[1], state)
 
     def leave_covered(self) -> None:
-        """Report covered states that the log did not replace, if the snapshot has newer ones."""
+        """Finish the replay by reporting each logged state that the snapshot has superseded."""
         for key, (partition, state) in self._older.items():
-            now = self.maps[partition].get(key)
-            if now != state and self._on_replaced is not None:
-                self._on_replaced(key, state, now)
+            current = self.maps[partition].get(key)
+            if current != state and self._on_replaced is not None:
+                self._on_replaced(key, state, current)
         self._older.clear()

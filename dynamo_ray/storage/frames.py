@@ -1,16 +1,15 @@
-"""The byte format of a log segment: its header, its frames, and the gaps that damage leaves.
+"""The binary format of a log segment, which is a header followed by frames.
 
-    segment  magic 8 · u16 format · u16 length of the cluster id · node id 8 · cluster id (32 bytes,
-             zero-filled) · u64 number · u64 position of its first frame · u32 crc
-    frame    magic 4 · u16 kind · u64 segment · u64 offset · u64 position · u32 payload bytes
-             · u32 payload crc · u32 how many partitions · u32 crc of their list
-             · u32 crc of all this · the list of partitions (u32 each) · the payload
+    header  magic (8 bytes), u16 format, u16 cluster id length, node id (8 bytes), cluster id
+            (zero-padded to 32 bytes), u64 segment number, u64 position of the first frame, u32 CRC
+    frame   magic (4 bytes), u16 kind, u64 segment number, u64 offset, u64 position, u32 payload
+            length, u32 payload CRC, u32 partition count, u32 partition list CRC, u32 CRC of these
+            fields, then the partition list (u32 each) and the payload
 
-All numbers are big-endian. A position is the number of a frame in the node's log, over all
-segments. The head has a checksum of its own, so a frame with a damaged payload still shows which
-partitions it held. The head also contains the frame's segment and offset, so a frame that was
-written, copied or left at another place is not accepted. Every crc starts from the cluster's and
-the node's id, so no frame of another log is accepted.
+All numbers are big-endian. A position is a frame's sequence number in the whole log. Because the
+checksums are separate, a frame with a damaged payload still shows which partitions it held. A
+misplaced frame is rejected by its segment number and offset. A frame of another node is rejected
+because frame CRCs are seeded with the cluster id and node id.
 """
 
 from __future__ import annotations
@@ -31,14 +30,13 @@ FRAME_BYTES = FRAME.size + 4
 HEAD = struct.Struct(FRAME.format + "I")
 CRC = PLACE = struct.Struct(">I")
 
-# DELTAS: a batch in which some records must be merged into the current state
-# (core/versions/deltas.py).
+# Frame kinds. CLOSED marks a clean shutdown. DELTAS is a BATCH in which some records are deltas.
 BATCH, CLOSED, DELTAS = 0, 1, 2
 KINDS = (BATCH, CLOSED, DELTAS)
 
 
 class Owner(NamedTuple):
-    """The cluster and the node that a log belongs to. `seed` starts every checksum."""
+    """The ids of the cluster and node that a log belongs to. They seed the frames' checksums."""
 
     cluster_id: bytes
     node_id: bytes
@@ -49,7 +47,7 @@ class Owner(NamedTuple):
 
 
 class Frame(NamedTuple):
-    """A frame with a readable head; `payload` and `partitions` are None if damaged."""
+    """A log frame with a valid header. `payload` and `partitions` are each None if damaged."""
 
     start: int
     end: int
@@ -60,7 +58,10 @@ class Frame(NamedTuple):
 
 
 class Gap(NamedTuple):
-    """Bytes that are not a frame. `is_cut`: a frame's beginning, cut off by the end of the file."""
+    """A byte range of a log segment that is not a valid frame.
+
+    `is_cut` is True if the range is the start of a frame that the end of the file cuts off.
+    """
 
     start: int
     end: int
@@ -74,8 +75,8 @@ def segment_header(owner: Owner, number: int, first: int) -> bytes:
 
 
 def first_position(header: bytes, owner: Owner, number: int) -> int | None:
-    """Return the first frame's position; None if the header is damaged or foreign."""
-    fields = _whole_header(header)
+    """Return the first frame position in a segment header, or None if it is damaged or foreign."""
+    fields = _parse_header(header)
     if fields is None:
         return None
     _, log_format, length, node, cluster, stored, first = fields
@@ -84,12 +85,12 @@ def first_position(header: bytes, owner: Owner, number: int) -> int | None:
 
 
 def newer_format(header: bytes) -> int:
-    """Return the format of an intact header if this version is too old to read it, else 0."""
-    fields = _whole_header(header)
+    """Return a segment header's format number if it is too new for this release, otherwise 0."""
+    fields = _parse_header(header)
     return int(fields[1]) if fields is not None and fields[1] > LOG_FORMAT else 0
 
 
-def _whole_header(header: bytes) -> tuple[Any, ...] | None:
+def _parse_header(header: bytes) -> tuple[Any, ...] | None:
     body, crc = header[: SEGMENT.size], header[SEGMENT.size : SEGMENT_BYTES]
     if len(crc) < CRC.size or not body.startswith(SEGMENT_MAGIC) or CRC.pack(crc32(body)) != crc:
         return None
@@ -105,8 +106,8 @@ def frame(
     payload: bytes,
     kind: int = BATCH,
 ) -> bytes:
-    few = len(partitions) == 1
-    places = PLACE.pack(*partitions) if few else struct.pack(f">{len(partitions)}I", *partitions)
+    single = len(partitions) == 1
+    listed = PLACE.pack(*partitions) if single else struct.pack(f">{len(partitions)}I", *partitions)
     head = FRAME.pack(
         FRAME_MAGIC,
         kind,
@@ -116,13 +117,13 @@ def frame(
         len(payload),
         crc32(payload, seed),
         len(partitions),
-        crc32(places, seed),
+        crc32(listed, seed),
     )
-    return b"".join((head, CRC.pack(crc32(head, seed)), places, payload))
+    return b"".join((head, CRC.pack(crc32(head, seed)), listed, payload))
 
 
 def scan(content: bytes, seed: int, segment: int, at: int = SEGMENT_BYTES) -> Iterator[Frame | Gap]:
-    """Yield all frames in order, and the gaps around them, from the end of a frame (`at`) on."""
+    """Yield a segment's frames and the invalid byte ranges between them, from offset `at` on."""
     at = min(at, len(content))
     while at < len(content):
         found = _frame_at(content, at, seed, segment)
@@ -136,23 +137,23 @@ def scan(content: bytes, seed: int, segment: int, at: int = SEGMENT_BYTES) -> It
 
 
 def _frame_at(content: bytes, at: int, seed: int, segment: int) -> Frame | None:
-    """Return the frame at exactly `at`; None without a valid head, or if the file ends first."""
+    """Parse the frame at offset `at`. Return None if it is truncated or its header is invalid."""
     head = _head_at(content, at, seed, segment)
     if head is None:
         return None
-    kind, position, size, payload_crc, count, places_crc = head
+    kind, position, size, payload_crc, count, list_crc = head
     start = at + FRAME_BYTES + 4 * count
     end = start + size
     if end > len(content):
         return None
-    places = content[at + FRAME_BYTES : start]
+    listed = content[at + FRAME_BYTES : start]
     partitions: tuple[int, ...] | None = None
-    if crc32(places, seed) == places_crc:
-        few = count == 1
-        partitions = PLACE.unpack(places) if few else struct.unpack(f">{count}I", places)
+    if crc32(listed, seed) == list_crc:
+        single = count == 1
+        partitions = PLACE.unpack(listed) if single else struct.unpack(f">{count}I", listed)
     payload = content[start:end]
-    is_whole = crc32(payload, seed) == payload_crc
-    return Frame(at, end, kind, position, partitions, payload if is_whole else None)
+    is_intact = crc32(payload, seed) == payload_crc
+    return Frame(at, end, kind, position, partitions, payload if is_intact else None)
 
 
 def _head_at(
@@ -160,14 +161,14 @@ def _head_at(
 ) -> tuple[int, int, int, int, int, int] | None:
     if at + FRAME_BYTES > len(content):
         return None
-    magic, kind, stored, offset, position, size, payload_crc, count, places_crc, crc = (
+    magic, kind, stored, offset, position, size, payload_crc, count, list_crc, crc = (
         HEAD.unpack_from(content, at)
     )
     if magic != FRAME_MAGIC or crc != crc32(content[at : at + FRAME.size], seed):
         return None
     if stored != segment or offset != at or kind not in KINDS:
         return None
-    return kind, position, size, payload_crc, count, places_crc
+    return kind, position, size, payload_crc, count, list_crc
 
 
 def _gap_at(content: bytes, at: int, seed: int, segment: int) -> Gap:

@@ -1,14 +1,12 @@
-"""The file IDENTITY: which node a directory belongs to, and which writer ids it has used.
+"""The file IDENTITY, which records the node that owns a data directory and its last incarnation.
 
-The name is a label; the ids of the cluster and the node decide. An incarnation is durable before it
-is used (rule fresh-ids). If a crash or a copied directory let a node use it twice, two different
-writes would get the same dot.
+The cluster id and node id identify the node, and the name is only a label. An incarnation is made
+durable before it is used, because reusing one would give two writes the same dot (rule fresh-ids).
 
-`doubted` are the partitions that the node cannot prove complete (rule proven-copies). They stay
-doubted, over any number of starts, until compared with other owners. `granted` are the slot and
-generation of each partition that the node has promised its giver to keep (rule sealed-handover).
-`level` is the feature level that a release needs to read the directory (core/membership/levels.py);
-without it, the first release can.
+`doubted` lists the doubted partitions, which stay doubted across restarts until they are compared
+with other owners (rule proven-copies). `granted` has the slot and generation of each partition that
+the node has promised its giver to keep (rule sealed-handover). `level` is the feature level that a
+release needs to read the directory, or 0 if every release can.
 """
 
 from __future__ import annotations
@@ -30,7 +28,7 @@ from dynamo_ray.storage.errors import (
 from dynamo_ray.storage.sealed import read_sealed, write_sealed
 
 PATH = "IDENTITY"
-FORMAT = 2  # 2 added the level; without a level, 1 is written
+FORMAT = 2  # format 2 adds `level`; a file without a level is still written as format 1
 RANDOM_BYTES = 8
 INCARNATION_BYTES = 14
 PARTITIONS_MAX = 65_536
@@ -39,7 +37,7 @@ LAST_MS = (1 << 48) - 1
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """The content of IDENTITY. `boot_id` and `durability` are those of the last incarnation."""
+    """A node's IDENTITY file. `boot_id` and `durability` describe the node's last incarnation."""
 
     cluster_id: bytes
     node_id: bytes
@@ -59,7 +57,7 @@ class Identity:
 
 
 def next_incarnation(last: bytes, now_ms: int, random8: bytes) -> bytes:
-    """Return a new incarnation: u48 wall time in ms, which only rises, then 8 random bytes."""
+    """Return an incarnation id greater than `last`: a 48-bit time in ms, then 8 random bytes."""
     assert len(random8) == RANDOM_BYTES
     last_ms = int.from_bytes(last[:6], "big") if last else -1
     return min(max(last_ms + 1, now_ms), LAST_MS).to_bytes(6, "big") + random8
@@ -71,27 +69,28 @@ def save(disk: Disk, identity: Identity) -> None:
 
 
 def load(disk: Disk) -> Identity | None:
-    """Read the identity; None if there is none. Raises DamagedIdentityError, NewerFormatError."""
+    """Read IDENTITY, or return None if missing. Raises DamagedIdentityError, NewerFormatError."""
     try:
         content = read_sealed(disk, PATH)
         stored = content["format"]
         if isinstance(stored, int) and stored > FORMAT:
             raise NewerFormatError(
-                f"{disk.name} was written in format {stored}, this version reads {FORMAT};"
-                " start it with the newer version"
+                f"{disk.name} was written in format {stored}, but this release reads only up to"
+                f" format {FORMAT}; start the node with a newer version of dynamo_ray"
             )
         identity = _from_json(content)
         if identity.level > LATEST:
             raise NewerFormatError(
-                f"{disk.name} needs feature level {identity.level}, this version supports"
-                f" {LATEST}; start it with the newer version"
+                f"{disk.name} needs feature level {identity.level}, but this release supports only"
+                f" up to {LATEST}; start the node with a newer version of dynamo_ray"
             )
         return identity
     except MissingFileError:
         return None
     except (DamagedFileError, ValueError, TypeError, KeyError) as error:
+        reason = f"the field {error} is missing" if isinstance(error, KeyError) else error
         raise DamagedIdentityError(
-            f"{disk.name}/{PATH} is damaged ({error});"
+            f"{disk.name}/{PATH} is damaged ({reason});"
             " move the directory aside and replace the node"
         ) from error
 
@@ -128,19 +127,22 @@ def _from_json(content: dict[str, Any]) -> Identity:
         granted={int(p): (int(slot), int(number)) for p, slot, number in content["granted"]},
         level=int(content.get("level", 0)),
     )
-    if _to_json(identity) != content:
-        raise ValueError("fields of the wrong type")
-    if not all(_in_range(identity)):
-        raise ValueError("fields out of range")
+    if (expected := _to_json(identity)) != content:
+        wrong = [name for name in content if (name, content[name]) not in expected.items()]
+        raise ValueError(f"these fields are unknown or have the wrong type or value: {wrong}")
+    for name, is_valid, allowed in _range_checks(identity):
+        if not is_valid:
+            raise ValueError(f"the field {name} is {content[name]!r:.80}, but must be {allowed}")
     return identity
 
 
-def _in_range(identity: Identity) -> Iterator[bool]:
-    yield 1 <= len(identity.cluster_id) <= 32
-    yield len(identity.node_id) == NODE_ID_BYTES
-    yield 1 <= identity.partitions <= PARTITIONS_MAX
-    yield 0 <= identity.created_ms <= LAST_MS
-    yield len(identity.incarnation) in (0, INCARNATION_BYTES)
-    yield identity.durability in ("", *Durability.__members__)
-    yield all(0 <= one < identity.partitions for one in identity.doubted)
-    yield all(0 <= one < identity.partitions for one in identity.granted)
+def _range_checks(identity: Identity) -> Iterator[tuple[str, bool, str]]:
+    count, incarnation = identity.partitions, identity.incarnation
+    yield "cluster_id", 1 <= len(identity.cluster_id) <= 32, "1 to 32 bytes"
+    yield "node_id", len(identity.node_id) == NODE_ID_BYTES, f"{NODE_ID_BYTES} bytes"
+    yield "partitions", 1 <= count <= PARTITIONS_MAX, f"1 to {PARTITIONS_MAX}"
+    yield "created_ms", 0 <= identity.created_ms <= LAST_MS, f"0 to {LAST_MS}"
+    yield "incarnation", len(incarnation) in (0, INCARNATION_BYTES), f"{INCARNATION_BYTES} bytes"
+    yield "durability", identity.durability in ("", *Durability.__members__), "a durability level"
+    yield "doubted", all(0 <= p < count for p in identity.doubted), f"partitions below {count}"
+    yield "granted", all(0 <= p < count for p in identity.granted), f"partitions below {count}"

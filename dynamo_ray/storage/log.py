@@ -1,16 +1,14 @@
-"""The append-only log: one write per group of records, in segments `log-<16 hex>.dynr`.
+"""A node's append-only log, stored in segment files named `log-<16 hex digits>.dynr`.
 
-    append ─► frames written ──────────────► position          with the OS: survives the process
-                └─ the disk is full ─► cut back ─► AppendFailedError(cut_back=True)
-                                        └─ cannot: close the segment for good, start another
-    sync ───► everything up to position is durable             survives the machine
+`append` passes a batch of records to the OS in one write, and `sync` makes them durable. A failed
+write is truncated away. If the truncation fails too, the log continues in a new segment. Each
+segment's header has the position of its first frame, so recovery can ignore what a failed write
+left at the end of the previous segment.
 
-A later run never appends to an existing segment. The header of a segment contains the position of
-its first frame, so a reader can tell that whatever a failed write left at the end of the previous
-segment is void. The old segment is synced before a new one begins, so a crash removes frames only
-from the very end.
+A restarted node never appends to an existing segment. A segment is synced before the next one is
+created, so a crash can lose frames only at the very end of the log.
 
-Calls must not overlap, except that `sync` may run beside `append` in another thread.
+Calls must not overlap, except that `sync` may run in another thread during `append`.
 """
 
 from __future__ import annotations
@@ -43,16 +41,16 @@ from dynamo_ray.storage.frames import (
 from dynamo_ray.storage.sealed import replace_file
 
 SEGMENT_BYTES_MAX = 64 << 20
-# A frame is decoded as a whole, and damage to any part loses all of it: keep it small.
+# Frames are kept small, because damage to any part of a payload loses all of its records.
 PAYLOAD_BYTES_MAX = 16 << 20
-# The compiled module makes frames up to this size; longer ones are as quick without it. At most
+# The largest frame that is encoded in C. Python is just as fast for larger ones. Must not exceed
 # PAYLOAD_BYTES_MAX.
 PACKED_BYTES_MAX = 1 << 20
 NAME = re.compile(r"log-([0-9a-f]{16})\.dynr")
 
 
 class Reached(NamedTuple):
-    """The end of the log: its newest segment, and its last position if it was closed (or 0)."""
+    """How far the log extends: its newest segment, and its last position (0 unless closed)."""
 
     segment: int
     position: int = 0
@@ -68,7 +66,7 @@ def segments_on(disk: Disk) -> list[int]:
 
 
 def payloads(columns: Columns) -> Iterator[tuple[Sequence[int], bytes]]:
-    """Split the records into payloads of bounded size, each with its distinct partitions."""
+    """Encode records into size-limited frame payloads. Yield (partitions, payload) for each."""
     rows = len(columns.partitions)
     try:
         payload = encode_columns(columns)
@@ -85,7 +83,11 @@ def payloads(columns: Columns) -> Iterator[tuple[Sequence[int], bytes]]:
 
 
 class Log:
-    """The writer of a node's log. `segments`: (number, first position). `size`: replayed bytes."""
+    """Appends frames to a node's log, and manages its segment files.
+
+    `segments` has the (number, first position) of each existing segment. `size` is the number of
+    log bytes that recovery read.
+    """
 
     def __init__(
         self,
@@ -101,8 +103,8 @@ class Log:
     ) -> None:
         self.position = position
         self.segments = segments
-        self._written_before = size  # without the headers of later segments, see `_start`
-        self._held_before = sum(_size(disk, number) for number, _ in segments)
+        self._written_before = size  # excludes the headers of segments that `_start` creates
+        self._old_segment_bytes = sum(_size(disk, number) for number, _ in segments)
         self._disk = disk
         self._native = module()
         self._owner = owner
@@ -114,28 +116,28 @@ class Log:
         self._size = 0
         self._first = 0
         self.starts_segment = True
-        # Frames of an earlier run may not be synced either. Path and position are one tuple,
-        # because `sync` may read them in another thread.
+        # Path and position share a tuple so that `sync` can read both atomically in another thread.
+        # Recovered frames count as unsynced, because the previous process may have crashed.
         self._tail = (segment_path(segments[-1][0]) if segments else "", position)
         self._synced = -1 if segments else position
 
     @property
     def written(self) -> int:
-        """The log bytes that the start had to replay, plus those appended since."""
+        """The number of log bytes replayed at startup plus the number appended since."""
         return self._written_before + self._size
 
     @property
     def held(self) -> int:
-        return self._held_before + self._size
+        return self._old_segment_bytes + self._size
 
     @property
     def number(self) -> int:
         return self._number
 
     def append(self, records: Records) -> int:
-        """Write the records to the OS, all or none; return the position of the last frame.
+        """Append the records, all or none, without syncing. Return the last frame's position.
 
-        Raises AppendFailedError and RecordTooLargeError, and SyncFailedError if a segment ended.
+        Raises AppendFailedError, RecordTooLargeError, or SyncFailedError when switching segments.
         """
         if self.starts_segment:
             self._start()
@@ -149,11 +151,11 @@ class Log:
         return self._write(payloads(columns), kind)
 
     def mark_closed(self) -> None:
-        """Append a closing frame. A log that ends with one, and is synced, is complete."""
+        """Append a closing frame, which tells recovery that no frames are missing at the end."""
         self._write(iter([([], b"")]), CLOSED)
 
     def sync(self) -> int:
-        """Make all appends durable; return the last durable position. Raises SyncFailedError."""
+        """Make all appends durable, and return the last synced position. Raises SyncFailedError."""
         path, position = self._tail
         if position > self._synced:
             self._disk.sync(path)
@@ -161,45 +163,45 @@ class Log:
         return position
 
     def rewrite_tail(self) -> None:
-        """Write the newest segment again, after a run that ended with a failed fsync.
+        """Rewrite the newest segment, to make it durable after an earlier fsync failed.
 
-        Bytes that the fsync dropped may still be readable from the page cache, and another fsync of
-        the same file would succeed without writing them. Older segments were synced before this one
-        began. Raises WriteFailedError, SyncFailedError.
+        The data may now exist only in the page cache, and a second fsync would succeed without
+        writing it. Older segments are already synced. Raises WriteFailedError, SyncFailedError.
         """
         path = self._tail[0]
-        with suppress(MissingFileError, ReadFailedError):  # then nothing of it was recovered either
+        with suppress(MissingFileError, ReadFailedError):  # recovery could not read it either
             content = self._disk.read(path) if path else b""
             if content:
                 replace_file(self._disk, path, content)
 
     def rotate(self) -> int:
-        """Sync and end the segment; return the log's last position. Raises SyncFailedError."""
+        """Sync and close the current segment. Return the last position. Raises SyncFailedError."""
         self.sync()
         if self.position >= self._first:
             self._end_segment()
         return self.position
 
     def has_until(self, through: int) -> bool:
-        """True if the oldest segment has frames, and none of them after `through`."""
+        """Return whether the log has frames, and its oldest segment ends by position `through`."""
         last = self.segments[1][1] - 1 if len(self.segments) > 1 else self.position
         return last <= through and self.held > SEGMENT_BYTES
 
     def begin_segment(self) -> None:
-        """Start the next segment now, so that this one can be removed. Raises like `append`."""
+        """Create a pending new segment now instead of at the next append. Raises like `append`."""
         if self.starts_segment:
             self._start()
 
     def cut(self, through: int) -> int:
-        """Remove segments that end at or before `through`, except the newest; return how many.
+        """Delete the segments that end at or before position `through`, and return their count.
 
-        The oldest is removed first, so that a crash leaves no gap. Raises WriteFailedError.
+        The newest segment is always kept. The oldest is deleted first, so that a crash leaves no
+        gap. Raises WriteFailedError.
         """
         removed = 0
         while len(self.segments) > 1 and self.segments[1][1] <= through + 1:
             size = _size(self._disk, self.segments[0][0])
             self._disk.remove(segment_path(self.segments[0][0]))
-            self._held_before -= size
+            self._old_segment_bytes -= size
             del self.segments[0]
             removed += 1
         return removed
@@ -210,16 +212,16 @@ class Log:
         position, offset, frames = self.position, self._size, []
         for partitions, payload in groups:
             position += 1
-            made = frame(self._seed, self._number, offset, position, partitions, payload, kind)
-            frames.append(made)
-            offset += len(made)
+            encoded = frame(self._seed, self._number, offset, position, partitions, payload, kind)
+            frames.append(encoded)
+            offset += len(encoded)
         return self._put(b"".join(frames), len(frames))
 
     def _packed(self, records: Records) -> bytes | None:
-        """Return the next frame, made in C with the same bytes; None if it cannot."""
+        """Encode the records as one frame in C, or return None if Python must encode them."""
         if self._native is None or (records.hints and any(records.hints)):
             return None
-        made: bytes | None = self._native.record_frame(
+        encoded: bytes | None = self._native.record_frame(
             records.partitions,
             records.keys,
             records.states,
@@ -229,7 +231,7 @@ class Log:
             self.position + 1,
             PACKED_BYTES_MAX,
         )
-        return made
+        return encoded
 
     def _put(self, content: bytes, frames: int) -> int:
         try:
@@ -244,7 +246,7 @@ class Log:
         return position
 
     def _cut_back(self, error: WriteFailedError) -> AppendFailedError:
-        """Remove what a failed write left; if that fails, never use the segment again."""
+        """Truncate a failed write, or else abandon the segment. Return the error to raise."""
         try:
             self._disk.truncate(self._path, self._size)
         except WriteFailedError:
@@ -269,7 +271,7 @@ class Log:
             self._end_segment()
             raise AppendFailedError(True, str(error)) from error
         self._written_before += self._size - SEGMENT_BYTES
-        self._held_before += self._size
+        self._old_segment_bytes += self._size
         self._number, self._path, self._size, self._first = number, path, SEGMENT_BYTES, first
         self.starts_segment = False
         self.segments.append((number, first))

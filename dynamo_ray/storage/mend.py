@@ -1,11 +1,8 @@
-"""Repair of a damaged directory: do what a start would do, and leave nothing damaged in it.
+"""Repairs a damaged data directory offline.
 
-    recover ─► save the doubts ─► take a snapshot ─► move damaged segments, keep their whole frames
-
-The new snapshot has everything that was recovered before anything is removed. Damaged files are
-moved to `quarantine/` as a whole. The log's undamaged frames stay, though the snapshot covers them,
-because retries are recognised from them (rule known-outcomes): only the put ids in damaged frames
-are lost.
+A repair runs the normal recovery, saves which partitions are doubted, and writes a snapshot of the
+recovered data. Only then does it move damaged log segments to `quarantine/`. Their undamaged frames
+stay in the log, because their put ids are needed to recognise retries (rule known-outcomes).
 """
 
 from __future__ import annotations
@@ -39,52 +36,52 @@ from dynamo_ray.storage.views import PATH as VIEW
 
 
 def mend(disk: Disk, opening: Opening, random8: bytes, judge: Judge | None = None) -> Recovery:
-    """Repair the directory; return what was found.
+    """Repair a data directory, and return the result of the recovery, including the damage found.
 
-    `random8` is for a new incarnation. Raises a DirectoryRefusedError where a start would be
-    refused, and a disk's errors. An interrupted repair leaves the directory no worse, and can be
-    run again.
+    `random8` is the random part of the new incarnation. An interrupted repair is safe to run again.
+    Raises DirectoryRefusedError if a node could not start there, or another StorageError.
     """
     judge = judge or judge_of(opening.partitions)
     store = Store.open(disk, opening)
     try:
         found = store.recover(judge=judge)
-        _keep(disk, found)
+        _save_damaged_files(disk, found)
         store.new_incarnation(opening.now_ms, random8)
         _take_snapshot(store, found)
-        hurt = {damage.path for damage in [*found.damages, *damages_to_view(disk)]}
-        for path in (REACHED, VIEW):  # REACHED is rewritten at the end, VIEW by a server
-            if path in hurt and disk.exists(path):
+        damaged = {damage.path for damage in [*found.damages, *damages_to_view(disk)]}
+        for path in (REACHED, VIEW):  # close() recreates REACHED; a running node recreates VIEW
+            if path in damaged and disk.exists(path):
                 quarantine.replace(disk, path, "")
         for number in segments_on(disk):
-            if segment_path(number) in hurt:
+            if segment_path(number) in damaged:
                 _replace(disk, store.owner, number, opening.partitions, judge)
     finally:
         store.close()
     return found
 
 
-def _keep(disk: Disk, found: Recovery) -> None:
-    """Make quarantined copies durable, before their originals are removed."""
+def _save_damaged_files(disk: Disk, found: Recovery) -> None:
+    """Copy the damaged snapshot files to quarantine, and sync everything in that folder."""
     disk.make_dir(quarantine.FOLDER)
     for damage in found.damages:
-        if "/" in damage.path and disk.exists(damage.path):  # a snapshot's file, partly used
+        if "/" in damage.path and disk.exists(damage.path):  # a partly valid snapshot file
             disk.write(quarantine.place_of(damage.path), [disk.read(damage.path)])
     quarantine.make_durable(disk)
 
 
 def _take_snapshot(store: Store, found: Recovery) -> None:
-    taking = store.begin_snapshot()
-    for partition, of in enumerate(found.maps):
+    snapshot = store.begin_snapshot()
+    for partition, states in enumerate(found.maps):
         hints = found.hints
-        taking.write(
-            partition, (Record(partition, k, state, hints.get(k, b"")) for k, state in of.items())
+        snapshot.write(
+            partition,
+            (Record(partition, k, state, hints.get(k, b"")) for k, state in states.items()),
         )
-    taking.finish()
+    snapshot.finish()
 
 
 def _replace(disk: Disk, owner: Owner, number: int, partitions: int, judge: Judge) -> None:
-    """Move the segment to quarantine, and put one with its undamaged frames in its place."""
+    """Move a log segment to quarantine, and replace it with a copy of its undamaged frames."""
     path = segment_path(number)
     later = [one for one in segments_on(disk) if one > number]
     stop = _first(disk, owner, later[0]) if later else None
@@ -95,8 +92,8 @@ def _replace(disk: Disk, owner: Owner, number: int, partitions: int, judge: Judg
         rewritten.append(segment_header(owner, number, first))
         pieces = scan(content, owner.seed, number)
         frames = [one for one in pieces if isinstance(one, Frame)]
-        whole = [one for one in frames if stop is None or one.position < stop]
-        rewritten += _rewritten(whole, owner, number, partitions, judge)
+        kept = [one for one in frames if stop is None or one.position < stop]
+        rewritten += _rewritten(kept, owner, number, partitions, judge)
     if rewritten:
         disk.write(path + BESIDE, rewritten)
         disk.sync(path + BESIDE)
@@ -104,7 +101,7 @@ def _replace(disk: Disk, owner: Owner, number: int, partitions: int, judge: Judg
 
 
 def _first(disk: Disk, owner: Owner, number: int) -> int | None:
-    """Return the position of a segment's first frame, from its header or else from the frame."""
+    """Return the position of a segment's first frame, or None if nothing is readable."""
     content = disk.read(segment_path(number), 0, SEGMENT_BYTES_READ)
     first = first_position(content[:SEGMENT_BYTES], owner, number)
     if first is not None:
@@ -120,23 +117,23 @@ def _rewritten(
     for one in frames:
         payload, places = one.payload, one.partitions
         if one.kind != CLOSED:
-            columns = _fitting(payload, partitions, judge)
+            columns = _valid_records(payload, partitions, judge)
             if columns is None:
                 continue
             payload, places = encode_columns(columns), tuple(sorted(set(columns.partitions)))
-        made = frame(
+        encoded = frame(
             owner.seed, number, offset, one.position, places or (), payload or b"", one.kind
         )
-        offset += len(made)
-        yield made
+        offset += len(encoded)
+        yield encoded
 
 
-def _fitting(payload: bytes | None, partitions: int, judge: Judge) -> Columns | None:
+def _valid_records(payload: bytes | None, partitions: int, judge: Judge) -> Columns | None:
     try:
         columns = decode_columns(payload or b"")
     except MalformedBatchError:
         return None
     if max(columns.partitions) >= partitions:
         return None
-    fitting = without(columns, {misfit.row for misfit in judge(columns)})
-    return fitting if fitting.keys else None
+    valid = without(columns, {misfit.row for misfit in judge(columns)})
+    return valid if valid.keys else None

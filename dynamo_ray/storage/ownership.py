@@ -1,8 +1,7 @@
-"""Ownership of a data directory: which node may open it, and checks from outside.
+"""Checks which node may open a data directory, and inspects directories without opening a store.
 
-A directory belongs to one node of one cluster, for good (IDENTITY), and to one process at a time
-(LOCK). Another node, or a release older than the one that wrote the directory, is refused before
-anything is changed.
+A directory belongs permanently to the node named in its IDENTITY file, and LOCK restricts it to one
+process at a time. Other nodes, and releases too old to read it, are refused before any change.
 """
 
 from __future__ import annotations
@@ -37,11 +36,11 @@ LOCK = "LOCK"
 
 @dataclass(frozen=True, slots=True)
 class Opening:
-    """The node that opens a directory, and its machine.
+    """The arguments for opening a data directory: the node, its settings, and the boot id.
 
-    `node_id` None stands for the directory's own node, or for `fresh_id` (8 random bytes) if it is
-    empty. `first_start`: the node has never run, so an empty directory is complete; otherwise its
-    disk was lost, and everything that it should hold is doubted.
+    If `node_id` is None, the id stored in the directory is used, or `fresh_id` if the directory is
+    empty. `first_start` is True if the node has never run. If it is False, an empty directory means
+    that the disk was lost, and all partitions are doubted.
     """
 
     cluster_id: bytes
@@ -56,7 +55,7 @@ class Opening:
 
 
 def refuse_others(folder: Path, cluster_id: bytes, node_id: bytes, partitions: int) -> None:
-    """Raise a DirectoryRefusedError if the directory is another node's or newer; change nothing."""
+    """Raise DirectoryRefusedError if the directory belongs to another node or a newer release."""
     if not folder.is_dir():
         return
     disk = RealDisk(folder)
@@ -70,7 +69,7 @@ def refuse_others(folder: Path, cluster_id: bytes, node_id: bytes, partitions: i
 
 
 def holds_records(folder: Path) -> bool:
-    """True if anything was ever appended there; an empty log that was closed does not count."""
+    """Return whether a data directory contains any log records or snapshots."""
     if not folder.is_dir():
         return False
     disk, empty = RealDisk(folder), SEGMENT_BYTES + FRAME_BYTES
@@ -95,7 +94,7 @@ def is_in_use(folder: Path) -> bool:
 
 
 def created(disk: Disk, opening: Opening) -> Identity:
-    """Create an identity. Raises DamagedIdentityError if the directory has data without one."""
+    """Create the file IDENTITY. Raises DamagedIdentityError if it already has data."""
     if segments_on(disk) or generations_on(disk):
         raise DamagedIdentityError(
             f"{disk.name} holds a log or snapshots but no {identities.PATH};"
@@ -111,13 +110,13 @@ def created(disk: Disk, opening: Opening) -> Identity:
     )
     write_sealed(disk, REACHED, Reached(0)._asdict())
     if not opening.first_start:
-        note_voted(disk)  # before IDENTITY, which hides from later starts that the disk was lost
+        note_voted(disk)  # first, because once IDENTITY exists the disk no longer looks lost
     identities.save(disk, identity)
     return identity
 
 
 def check(disk: Disk, opening: Opening, identity: Identity) -> None:
-    """Raise a DirectoryRefusedError unless the directory is this node's, and readable."""
+    """Raise DirectoryRefusedError unless the directory is this node's and in a supported format."""
     if identity.cluster_id != opening.cluster_id:
         raise ForeignDirectoryError(
             f"{disk.name} belongs to cluster {identity.cluster_id.hex()}, not to"
@@ -130,8 +129,8 @@ def check(disk: Disk, opening: Opening, identity: Identity) -> None:
         )
     if identity.partitions != opening.partitions:
         raise ForeignDirectoryError(
-            f"{disk.name} was made for {identity.partitions} partitions, not for"
-            f" {opening.partitions}; start the node with the cluster's own settings"
+            f"{disk.name} was created with {identity.partitions} partitions, but the node is set to"
+            f" {opening.partitions}; start the node with the cluster's original settings"
         )
     for number in segments_on(disk):
         with suppress(MissingFileError, ReadFailedError, UnsafePathError):
@@ -146,6 +145,6 @@ def check(disk: Disk, opening: Opening, identity: Identity) -> None:
 def _refuse_newer(disk: Disk, path: str, stored: object, known: int) -> None:
     if isinstance(stored, int) and stored > known:
         raise NewerFormatError(
-            f"{disk.name}/{path} was written in format {stored}, this version reads {known};"
-            " start it with the newer version"
+            f"{disk.name}/{path} was written in format {stored}, but this release reads only up to"
+            f" format {known}; start the node with a newer version of dynamo_ray"
         )

@@ -1,7 +1,6 @@
-"""Locations for backups: a local folder, or an object store through pyarrow's file systems.
+"""Opens backup locations: a local folder, or an object store accessed through pyarrow.
 
-A location is a `Folder`. A local one is a RealDisk (checked names, no symbolic links, fsync). Any
-other is a RemoteFolder, where a file exists, and is durable, once it has been written to its end.
+Both implement `Folder`. In an object store, a file is visible and durable once it is fully written.
 """
 
 from __future__ import annotations
@@ -27,10 +26,9 @@ from dynamo_ray.storage.errors import (
 PROBLEMS = (pa.ArrowException, OSError)
 # The file systems of pyarrow in which a file becomes visible only when it is complete.
 OBJECT_STORES = {"s3", "gcs", "abfs"}
-# Here pyarrow would create an object for a folder and for each above it, which needs more
-# permissions.
+# In these stores, creating a folder writes an object for each parent and needs extra permissions.
 NO_FOLDERS = {"s3", "gcs"}
-ADVICE = "check the connection, and your permissions there"
+ADVICE = "check the connection to the backup location and your permissions there"
 ONE_SLASH = re.compile(r"([a-z][a-z0-9+.-]+):/(?!/)")  # `s3:/bucket` would be a folder named `s3:`
 
 
@@ -46,10 +44,10 @@ class NoPlaceError(StorageError):
 
 
 def open_place(where: str, *, new: bool = False) -> Folder:
-    """Open a path or URI; create it if `new`. Raises MissingFileError, NoPlaceError."""
+    """Open a backup location, creating it if `new`. Raises MissingFileError, NoPlaceError."""
     local = where
-    if slip := ONE_SLASH.match(where):
-        raise NoPlaceError(where, f"a URI begins with {slip[1]}://")
+    if typo := ONE_SLASH.match(where):
+        raise NoPlaceError(where, f"a slash is missing; such a URI begins with {typo[1]}://")
     if "://" in where:
         try:
             system, path = fs.FileSystem.from_uri(where)
@@ -68,13 +66,13 @@ def open_place(where: str, *, new: bool = False) -> Folder:
 
 
 class RemoteFolder:
-    """A folder in one of pyarrow's file systems. Names are checked as on a RealDisk."""
+    """A remote directory, such as an S3 prefix, accessed through a pyarrow file system."""
 
     def __init__(self, system: Any, path: str, name: str) -> None:
         self.name = name
         self.writes_whole = system.type_name in OBJECT_STORES
         self._has_folders = system.type_name not in NO_FOLDERS
-        # Google's listing omits a folder for which no object was created.
+        # GCS omits folders that have no marker object, so they are found by a recursive listing.
         self._lists_all = system.type_name == "gcs"
         self._system = system
         self._path = path.rstrip("/")

@@ -1,9 +1,8 @@
-"""The file PUTS: put ids from log segments that were deleted early.
+"""The file PUTS, which preserves the put ids of log segments that were deleted early.
 
-A retry is recognised by its put id for a while (rule known-outcomes), and after a start the ids
-come from the log. On a disk with little room, the log is deleted as soon as a snapshot covers it,
-so the ids are kept here: 54 bytes each instead of a whole record. A damaged file counts as empty;
-older releases ignore it.
+A node recognises retries by their put ids (rule known-outcomes), and normally recovers the ids from
+the log. When disk space is low, the log is deleted as soon as a snapshot covers it, and the ids are
+saved here at 54 bytes each. A damaged file counts as empty. Older releases ignore the file.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ def save_puts(disk: Disk, puts: Mapping[bytes, bytes]) -> None:
 
 
 def load_puts(disk: Disk) -> dict[bytes, bytes]:
-    """Return the saved put ids and dots; {} if the file is missing or unreadable."""
+    """Return the saved {put id: dot} map, or {} if the file is missing or unreadable."""
     try:
         rows = unseal_bytes(disk.read(PATH, 0, BYTES_MAX))
     except StorageError:

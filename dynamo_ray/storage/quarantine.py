@@ -1,7 +1,7 @@
-"""The folder `quarantine`: damaged bytes, kept for the operator and never read by a node.
+"""The folder `quarantine`, which keeps damaged data for the operator. Nodes never load it.
 
-Small pieces are copied there. Unusable files are moved, because they can be of any length. A start
-ignores failures, since a full disk must not prevent a start; a repair does not.
+Small damaged ranges are copied there. Unusable files are moved, because they may be large. Startup
+ignores failures to do so, since it must work on a full disk, but an offline repair raises them.
 """
 
 from __future__ import annotations
@@ -32,10 +32,10 @@ def move(disk: Disk, path: str) -> None:
 
 
 def move_generation(disk: Disk, number: int) -> None:
-    """Move a snapshot, its manifest last: without one, it would pass for an unfinished one."""
+    """Move a snapshot to quarantine. The manifest goes last, so the rest never looks unfinished."""
     try:
         names = set(disk.names(directory(number))) - {MANIFEST}
-    except StorageError:  # a link or a file with that name, not a directory
+    except StorageError:  # the snapshot's name is a symlink or a file, not a directory
         move(disk, directory(number))
         return
     for name in [*sorted(names), MANIFEST]:
@@ -43,9 +43,9 @@ def move_generation(disk: Disk, number: int) -> None:
 
 
 def replace(disk: Disk, path: str, successor: str) -> None:
-    """Move the file to quarantine, durably, and put `successor` in its place.
+    """Durably move a file to quarantine, and rename the file `successor` to take its place.
 
-    `successor` is a synced file, or "" for none. Raises WriteFailedError, SyncFailedError.
+    `successor` must already be synced, or be "" for none. Raises WriteFailedError, SyncFailedError.
     """
     disk.make_dir(FOLDER)
     place, copies = place_of(path), 1
@@ -60,10 +60,10 @@ def replace(disk: Disk, path: str, successor: str) -> None:
 
 
 def make_durable(disk: Disk) -> None:
-    """Sync the quarantined files and their names. Raises WriteFailedError, SyncFailedError."""
+    """Sync the quarantine folder and its files. Raises WriteFailedError, SyncFailedError."""
     disk.make_dir(FOLDER)
     for name in disk.names(FOLDER):
-        with suppress(UnsafePathError):  # a link or a pipe that was moved has no bytes
+        with suppress(UnsafePathError):  # a quarantined symlink or pipe has nothing to sync
             disk.sync(f"{FOLDER}/{name}")
     disk.sync_dir(FOLDER)
     disk.sync_dir("")

@@ -1,4 +1,4 @@
-"""The result of a recovery: maps, damage, and partitions in doubt."""
+"""The result of recovering a node's data directory at startup."""
 
 from __future__ import annotations
 
@@ -10,12 +10,11 @@ from dynamo_ray.storage.snapshot import Generation
 
 @dataclass
 class Recovery:
-    """The result of a recovery. `maps`: {key: state} per partition. `hints`: {key: node ids}.
+    """The data that recovery loaded from a node's directory, and the problems that it found.
 
-    `quarantined`: partitions with known damage. `suspect`: data of an unknown partition is lost.
-    `doubted`: partitions that cannot be proved complete, now or since an earlier start, because of
-    damage or after a crash (rule proven-copies). `notes` describe everything irregular; `damages`
-    only what no crash causes.
+    `maps` has one {key: state} map per partition, and `hints` maps keys to node ids. `quarantined`
+    lists the partitions with known damage. `suspect` is True if data was lost from unknown
+    partitions. `notes` lists all anomalies, and `damages` those that a crash cannot explain.
     """
 
     maps: list[dict[bytes, bytes]]
@@ -34,5 +33,5 @@ class Recovery:
 
     @property
     def complete(self) -> bool:
-        """True if nothing is doubted, so that the node's copies count towards R."""
+        """Whether no partition is doubted, so that all of the node's copies count towards R."""
         return not self.doubted

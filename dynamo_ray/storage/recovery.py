@@ -1,14 +1,13 @@
-"""Recovery at a start: the newest snapshot, the log on top of it, and what is in doubt.
+"""Recovers a node's data at startup by loading the newest valid snapshot and replaying the log.
 
-    newest snapshot with a valid manifest ─► maps    a damaged file costs its partition
-      └─ segments in order ─► frames ─► maps         the last record of a key wins
-           ├─ a gap at the end of the last segment   torn: cut, if a crash can have left it
-           ├─ a frame with a damaged payload         its partitions are quarantined
-           └─ missing positions                      the whole node is suspect
+Frames have consecutive positions, so a missing position reveals a lost frame. Damage never raises
+an error, but is handled as follows:
 
-The positions of frames rise by one, so a loss shows as a missing position; only then do bytes that
-are not a frame matter. Recovery raises no error for damage. It cuts a torn tail. It copies the
-damaged bytes of a segment to `quarantine/`, and moves unusable files there.
+    a torn write at the end of the log  is truncated, if a crash can explain it
+    a damaged snapshot file or payload  makes the affected partitions doubted
+    a missing frame                     makes all partitions doubted
+
+Damaged parts of a segment are copied to `quarantine/`, and unusable files are moved there.
 """
 
 from __future__ import annotations
@@ -48,9 +47,9 @@ from dynamo_ray.storage.snapshot import (
 )
 from dynamo_ray.storage.unsynced import REACHED
 
-# Longer than any segment gets. A longer file has grown by an accident, and may not fit in memory.
+# No valid segment is this long. The limit keeps a corrupt, oversized file from exhausting memory.
 SEGMENT_BYTES_READ = 1 << 30
-# Called with the records read so far, the bytes read so far, and the bytes in all.
+# Called with (records read, bytes read, total bytes).
 Progress = Callable[[int, int, int], None]
 # Progress is reported about once per this many bytes.
 BYTES_A_WORD = 4 << 20
@@ -59,7 +58,10 @@ NO_STOP = 1 << 63
 
 
 class Replay:
-    """One recovery, with its result in `found`. `reached`: the recorded end, None if unreadable."""
+    """Loads a node's snapshot and replays its log. `run` stores the result in `found`.
+
+    `reached` is the end of the log according to the file REACHED, or None if that is unreadable.
+    """
 
     def __init__(
         self,
@@ -87,16 +89,16 @@ class Replay:
         self._is_same_boot = is_same_boot
         self._judge = judge
         self._on_progress = on_progress
-        self._bytes_in_all = 0
+        self._total_bytes = 0
         self._native = module()
         self._quarantined: set[int] = set()
-        self._came_to = 0  # the log's last position in its files, even if covered
+        self._last_seen = 0  # the highest position seen in the log, even if the snapshot covers it
 
     def run(self) -> None:
         numbers = segments_on(self._disk)
         for number in numbers:
             with suppress(StorageError):
-                self._bytes_in_all += self._disk.size(segment_path(number))
+                self._total_bytes += self._disk.size(segment_path(number))
         self._load_snapshot()
         firsts = [self._first(number) for number in numbers]
         last = self._last_with_frames(numbers, firsts)
@@ -105,23 +107,23 @@ class Replay:
             if number <= last:
                 self._read_segment(number, first, stop, number == last)
             else:
-                self._pass_hollow(number)
+                self._skip_empty(number)
         self.segment = max([self.segment, *numbers])
-        self._compare(self._reached)
+        self._check_end(self._reached)
         self._filling.leave_covered()
         self.found.quarantined = frozenset(self._quarantined)
 
-    def _compare(self, reached: Reached | None) -> None:
-        """Check if frames are missing at the very end of the log, where no gap would show it."""
+    def _check_end(self, reached: Reached | None) -> None:
+        """Record damage if the log ends before `reached`, its separately recorded end."""
         if reached is None:
-            self._hurt(REACHED, (0, 0), "the record of where the log ended cannot be read", NODE)
+            self._damage(REACHED, (0, 0), "the file that records the log's end is unreadable", NODE)
         elif self.segment < reached.segment:
-            text = f"log segments up to number {reached.segment} are gone"
-            self._hurt(segment_path(reached.segment), (0, 0), text, NODE)
+            text = f"log segments {self.segment + 1} to {reached.segment} are gone from the disk"
+            self._damage(segment_path(reached.segment), (0, 0), text, NODE)
         elif self.found.position < reached.position:
             missing = reached.position - self.found.position
-            text = f"{missing} frames at the end of the log, which was closed, are lost"
-            self._hurt(segment_path(reached.segment), (0, 0), text, NODE)
+            text = f"the log lacks its last {missing} frames, which existed when it was closed"
+            self._damage(segment_path(reached.segment), (0, 0), text, NODE)
 
     # ---- the snapshot
 
@@ -136,13 +138,13 @@ class Replay:
                 continue
             except StorageError as error:
                 text = f"snapshot {number} is damaged and was not used ({error})"
-                self._hurt(f"{directory(number)}/{MANIFEST}", (0, 0), text, NOTHING)
+                self._damage(f"{directory(number)}/{MANIFEST}", (0, 0), text, NOTHING)
                 quarantine.move_generation(self._disk, number)
                 continue
             self.covered = self.found.position = generation.position
             self.segment = generation.segment
             self.found.generation = generation
-            self._bytes_in_all += sum(seal.size for seal in generation.files.values())
+            self._total_bytes += sum(seal.size for seal in generation.files.values())
             for partition in generation.files:
                 self._load_partition(generation, partition)
             return
@@ -158,18 +160,18 @@ class Replay:
             columns = columns_in(content, path, partition, seal)
         except StorageError as error:
             text = f"partition {partition} is quarantined: {error}"
-            self._hurt(path, (0, 0), text, PARTITIONS, [partition])
+            self._damage(path, (0, 0), text, PARTITIONS, [partition])
             quarantine.move(self._disk, path)
             return
         finally:
             self._report_progress(seal.size)
-        fitting = self._judged(columns, path, (0, 0))
-        if fitting is not columns:
+        valid = self._validated(columns, path, (0, 0))
+        if valid is not columns:
             with suppress(StorageError):
                 quarantine.copy(self._disk, path, self._disk.read(path))
-        self.found.records += len(fitting.keys)
-        if not self._filling.take_whole(partition, fitting):
-            self._filling.apply(fitting)
+        self.found.records += len(valid.keys)
+        if not self._filling.take_whole(partition, valid):
+            self._filling.apply(valid)
 
     # ---- the log
 
@@ -180,7 +182,7 @@ class Replay:
         return None
 
     def _last_with_frames(self, numbers: list[int], firsts: list[int | None]) -> int:
-        """Return the segment in which the log ends: the newest with a readable header or frame."""
+        """Return the number of the newest segment with a readable header or frame, or 0."""
         for number, first in reversed(list(zip(numbers, firsts, strict=True))):
             if first is not None:
                 return number
@@ -189,98 +191,98 @@ class Replay:
                 return number
         return 0
 
-    def _pass_hollow(self, number: int) -> None:
-        """Handle a newer segment without header and frames: torn at creation, or damaged since?"""
+    def _skip_empty(self, number: int) -> None:
+        """Classify a trailing segment that has no valid header or frames as torn or damaged."""
         path = segment_path(number)
         self.ends_closed = False
         if self._content(number) is None:
-            self._miss_segment(number)
+            self._unreadable_segment(number)
             return
         self.segments.append((number, self.found.position + 1))
         if self._reached is None or number <= self._reached.segment:
-            text = f"nothing of log segment {number} can be read"
-            self._hurt(path, (0, 0), text, NODE)
+            text = f"log segment {number} has no valid header and no valid frames"
+            self._damage(path, (0, 0), text, NODE)
         elif self._length(number) > SEGMENT_BYTES:
-            # A segment's name is durable, and noted in REACHED, before its first frame is written.
-            self._hurt(path, (0, 0), f"log segment {number} is not this node's", NOTHING)
+            # This node records a segment in REACHED before it writes the segment's first frame.
+            self._damage(path, (0, 0), f"this node did not write log segment {number}", NOTHING)
         else:
             self._note_torn(number)
 
     def _read_segment(
         self, number: int, first: int | None, stop: int | None, is_last: bool
     ) -> None:
-        """Replay a segment. From position `stop` on, the next segment replaces its frames."""
+        """Replay a log segment, ignoring frames from position `stop` (the next segment's) on."""
         path, frames = segment_path(number), 0
         self.ends_closed = False
         content = self._content(number)
         if content is None:
-            self._miss_segment(number)
+            self._unreadable_segment(number)
             return
         self.segments.append((number, self.found.position + 1 if first is None else first))
         self.size += len(content)
         if first is not None:
             self._expect(first, number)
         # The last position that this segment is known to contain.
-        came_to = 0 if first is None else first - 1
+        last_seen = 0 if first is None else first - 1
         reported, at = 0, SEGMENT_BYTES
         while at < len(content):
-            at, many, last = self._replay_fast(content, at, number, stop)
-            frames += many
-            came_to = max(came_to, last)
+            at, replayed, last = self._replay_fast(content, at, number, stop)
+            frames += replayed
+            last_seen = max(last_seen, last)
             piece = next(scan(content, self._owner.seed, number, at), None)
             if isinstance(piece, Frame):
                 at = piece.end
                 frames += 1
                 if stop is None or piece.position < stop:
-                    came_to = max(came_to, piece.position)
-                    self._take(piece, content, number)
+                    last_seen = max(last_seen, piece.position)
+                    self._apply_frame(piece, content, number)
             elif piece is not None:
                 at = piece.end
                 if at == len(content) and is_last:
-                    self._end_with(piece, content, number)
+                    self._invalid_tail(piece, content, number)
                 else:
-                    ends_whole = at == len(content) and stop is not None and came_to + 1 >= stop
-                    self._pass_gap(piece, content, number, ends_whole)
+                    ends_whole = at == len(content) and stop is not None and last_seen + 1 >= stop
+                    self._skip_gap(piece, content, number, ends_whole)
             if at - reported >= BYTES_A_WORD:
                 self._report_progress(at - reported)
                 reported = at
         if reported < len(content):
             self._report_progress(len(content) - reported)
-        self._came_to = max(self._came_to, came_to)
+        self._last_seen = max(self._last_seen, last_seen)
         if first is None:
-            is_void = not frames and stop is not None and self._came_to + 1 >= stop
-            self._miss_header(number, is_void, len(content))
+            is_void = not frames and stop is not None and self._last_seen + 1 >= stop
+            self._damaged_header(number, is_void, len(content))
         if self._length(number) > len(content):
-            text = f"log segment {number} is too long, and was not read to its end"
-            self._hurt(path, (len(content), self._length(number)), text, NODE)
+            text = f"log segment {number} is too long; only {len(content)} bytes of it were read"
+            self._damage(path, (len(content), self._length(number)), text, NODE)
 
     def _note_torn(self, number: int) -> None:
-        self._note(f"log segment {number} was torn while it was created; nothing was in it")
+        self._note(f"the creation of log segment {number} was interrupted; it held no records")
 
-    def _miss_segment(self, number: int) -> None:
-        """Record a segment that cannot be read, and move it away: it could not even be synced."""
+    def _unreadable_segment(self, number: int) -> None:
+        """Record an unreadable segment as damage, and quarantine it because it cannot be synced."""
         text = f"log segment {number} cannot be read"
-        self._hurt(segment_path(number), (0, 0), text, NODE)
+        self._damage(segment_path(number), (0, 0), text, NODE)
         quarantine.move(self._disk, segment_path(number))
 
-    def _pass_gap(self, gap: Gap, content: bytes, number: int, is_void: bool) -> None:
-        """Record bytes that are not a frame: left by a failed write (void), or damaged since."""
-        text = f"{_bytes(gap)} of log segment {number} are not a frame"
+    def _skip_gap(self, gap: Gap, content: bytes, number: int, is_void: bool) -> None:
+        """Quarantine invalid bytes in a segment. `is_void` means that a failed write left them."""
+        text = f"{_bytes(gap)} of log segment {number} are not a valid frame"
         if is_void:
-            self._note(f"{text}: left by a crash or a failed write, and void")
+            self._note(f"{text}; a crash or a failed write left them, and they are ignored")
         else:
-            self._hurt(segment_path(number), gap[:2], text, NOTHING)
+            self._damage(segment_path(number), gap[:2], text, NOTHING)
         self._quarantine(number, content, gap)
 
-    def _miss_header(self, number: int, is_void: bool, size: int) -> None:
+    def _damaged_header(self, number: int, is_void: bool, size: int) -> None:
         text = f"the header of log segment {number} is damaged"
         if is_void and size <= SEGMENT_BYTES:
             self._note_torn(number)
         else:
-            self._hurt(segment_path(number), (0, min(size, SEGMENT_BYTES)), text, NOTHING)
+            self._damage(segment_path(number), (0, min(size, SEGMENT_BYTES)), text, NOTHING)
 
     def _content(self, number: int) -> bytes | None:
-        """Return the segment's bytes; None if the disk does not return all of them."""
+        """Return a segment's content, or None if it cannot be read in full."""
         path = segment_path(number)
         with suppress(StorageError):
             content = self._disk.read(path, 0, SEGMENT_BYTES_READ)
@@ -293,7 +295,7 @@ class Replay:
             return self._disk.size(segment_path(number))
         return 0
 
-    def _take(self, frame: Frame, content: bytes, number: int) -> None:
+    def _apply_frame(self, frame: Frame, content: bytes, number: int) -> None:
         found = self.found
         self.ends_closed = frame.kind == CLOSED
         is_covered = frame.position <= self.covered
@@ -305,38 +307,38 @@ class Replay:
             return
         columns = self._columns(frame)
         if columns is None:
-            self._lose(frame, content, number, is_covered)
+            self._damaged_frame(frame, content, number, is_covered)
             return
         path = segment_path(number)
-        fitting = self._judged(columns, path, frame[:2], is_covered)
-        if fitting is not columns:
+        valid = self._validated(columns, path, frame[:2], is_covered)
+        if valid is not columns:
             self._quarantine(number, content, frame)
         if is_covered:
-            self._filling.look_at(fitting)
+            self._filling.look_at(valid)
             return
         if frame.partitions is None:
-            text = f"{_bytes(frame)} of log segment {number} are damaged, but not its records"
-            self._hurt(path, frame[:2], text, NOTHING)
+            text = f"a frame in log segment {number} has intact records but a bad partition list"
+            self._damage(path, frame[:2], text, NOTHING)
         found.frames += 1
-        found.records += len(fitting.keys)
-        self._filling.apply(fitting)
+        found.records += len(valid.keys)
+        self._filling.apply(valid)
 
-    def _lose(self, frame: Frame, content: bytes, number: int, is_covered: bool) -> None:
-        path, places = segment_path(number), frame.partitions
+    def _damaged_frame(self, frame: Frame, content: bytes, number: int, is_covered: bool) -> None:
+        path, affected = segment_path(number), frame.partitions
         text = f"{_bytes(frame)} of log segment {number} are damaged"
         if is_covered:
-            text += "; the snapshot has what they held, except for put ids"
-            self._hurt(path, frame[:2], text, NOTHING)
-        elif places is not None and max(places, default=0) < len(self.found.maps):
-            self._hurt(path, frame[:2], f"{text}: quarantined", PARTITIONS, places)
+            text += "; only put ids are lost, because the snapshot contains these records"
+            self._damage(path, frame[:2], text, NOTHING)
+        elif affected is not None and max(affected, default=0) < len(self.found.maps):
+            self._damage(path, frame[:2], f"{text} and were quarantined", PARTITIONS, affected)
         else:
-            self._hurt(path, frame[:2], text, NODE)
+            self._damage(path, frame[:2], text, NODE)
         self._quarantine(number, content, frame)
 
     def _replay_fast(
         self, content: bytes, at: int, number: int, stop: int | None
     ) -> tuple[int, int, int]:
-        """Replay frames in C, up to one that needs the slow path; return end, number, position."""
+        """Replay as many frames as possible in C. Return (end offset, count, last position)."""
         if self._judge is not None or self._native is None:
             return at, 0, 0
         found = self.found
@@ -361,38 +363,36 @@ class Replay:
             return None
         return columns if max(columns.partitions) < len(self.found.maps) else None
 
-    def _judged(
+    def _validated(
         self, columns: Columns, path: str, place: tuple[int, int], is_covered: bool = False
     ) -> Columns:
         misfits = list(self._judge(columns)) if self._judge is not None else []
         if not misfits:
             return columns
         for why, count in Counter(one.why for one in misfits).items():
-            places = sorted({p for one in misfits if one.why == why for p in one.partitions})
+            affected = sorted({p for one in misfits if one.why == why for p in one.partitions})
             cost = NOTHING if is_covered else PARTITIONS
-            self._hurt(path, place, f"{path} holds {count} records {why}", cost, places)
+            self._damage(path, place, f"{path} holds {count} records {why}", cost, affected)
         return without(columns, {one.row for one in misfits})
 
-    def _end_with(self, gap: Gap, content: bytes, number: int) -> None:
-        """Handle a log that ends in bytes that are not a frame: torn, or damaged?
+    def _invalid_tail(self, gap: Gap, content: bytes, number: int) -> None:
+        """Classify invalid bytes at the end of the log as a torn write or as damage.
 
-        The end of a process leaves the beginning of a frame; a crash of the machine can leave
-        anything. If the machine has run without a stop since, anything but a beginning is damage to
-        complete frames. If it has stopped, bytes that are neither a beginning nor zeros may be such
-        damage, and the node cannot be sure (rule proven-copies).
+        A process crash can leave only a truncated frame, so anything else is damage unless the
+        machine has rebooted. After a reboot, bytes that are neither a truncated frame nor zeros
+        could be either, and set `ends_unclear` (rule proven-copies).
         """
         self.ends_closed = False
         if not gap.is_cut and self._is_same_boot:
             text = f"{_bytes(gap)} at the end of log segment {number} are damaged"
-            self._hurt(segment_path(number), gap[:2], text, NODE)
+            self._damage(segment_path(number), gap[:2], text, NODE)
             self._quarantine(number, content, gap)
             return
         self.ends_unclear = not gap.is_cut and any(content[gap.start : gap.end])
-        self._note(f"{_bytes(gap)} of log segment {number} were torn by a crash, and are not used")
+        self._note(f"{_bytes(gap)} of log segment {number} were torn by a crash and are ignored")
         self.found.torn_bytes += gap.end - gap.start
-        # Bytes that stay are void, because the next segment's header has the position at which it
-        # begins. They stay if the truncation fails, or while they are a reason to doubt that is not
-        # durable yet.
+        # Ambiguous bytes are kept as evidence until the doubted partitions are saved. Leftover
+        # bytes are harmless, because the next segment's header says where the log resumes.
         if not self.ends_unclear:
             with suppress(StorageError):
                 self._disk.truncate(segment_path(number), gap.start)
@@ -401,8 +401,8 @@ class Replay:
         """Record a loss if any frame before `position` is missing."""
         missing = position - self.found.position - 1
         if missing > 0:
-            text = f"{missing} frames before or in log segment {number} are lost"
-            self._hurt(segment_path(number), (0, 0), text, NODE)
+            text = f"{missing} frames are missing before frame {position} in log segment {number}"
+            self._damage(segment_path(number), (0, 0), text, NODE)
             self.found.position = position - 1
 
     # ---- reports and quarantine
@@ -410,12 +410,12 @@ class Replay:
     def _report_progress(self, size: int) -> None:
         self.found.bytes += size
         if self._on_progress is not None:
-            self._on_progress(self.found.records, self.found.bytes, self._bytes_in_all)
+            self._on_progress(self.found.records, self.found.bytes, self._total_bytes)
 
     def _note(self, text: str) -> None:
         self.found.notes.append(text)
 
-    def _hurt(
+    def _damage(
         self,
         path: str,
         place: tuple[int, int],
@@ -435,4 +435,4 @@ class Replay:
 
 
 def _bytes(piece: Frame | Gap) -> str:
-    return f"{piece.end - piece.start} bytes at {piece.start}"
+    return f"{piece.end - piece.start} bytes at offset {piece.start}"

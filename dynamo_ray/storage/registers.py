@@ -1,8 +1,7 @@
-"""The store of a node's exact keys, in `exact/`, for tools that inspect directories.
+"""Helpers for opening and checking the store of a node's exact keys, in the folder `exact/`.
 
-It is an ordinary store with registers instead of states; this module has only what differs. A
-repair drops unreadable registers and doubts their partitions. So no vote is invented, and the node
-queries the other owners before it votes again.
+It is an ordinary store that holds registers instead of states. A repair drops unreadable registers
+and doubts their partitions, so the node queries the other owners before it votes again.
 """
 
 from __future__ import annotations
@@ -25,59 +24,58 @@ from dynamo_ray.storage.ownership import Opening
 from dynamo_ray.storage.store import SYNCED
 from dynamo_ray.storage.voted import FOLDER, has_voted
 
-LOST = Damage(
-    FOLDER, 0, 0, "the exact keys' folder is gone, and with it all votes of the node", NODE
-)
+LOST = Damage(FOLDER, 0, 0, "the folder of exact keys is gone, so the node's votes are lost", NODE)
 
 
 def void(maps: list[dict[bytes, bytes]], doubted: frozenset[int]) -> None:
-    """Mark the votes of these partitions as lost, in their memory records.
+    """Record in `maps` that the node may be missing votes for the `doubted` partitions.
 
-    This writes nothing to the log: a full disk would refuse it, and the old records would count
-    again.
+    The change is made only in memory, so that it also works when the disk is full.
     """
     for partition in doubted:
-        of = maps[partition]
-        if KEY in of:
-            of[KEY] = memory_from(of[KEY])._replace(held=b"").to_bytes()
+        registers = maps[partition]
+        if KEY in registers:
+            registers[KEY] = memory_from(registers[KEY])._replace(held=b"").to_bytes()
 
 
 @contextmanager
 def saying_what_to_do(disk: Disk) -> Iterator[None]:
-    """Add advice to a DamagedIdentityError: only the folder `exact/` is lost, not the node."""
+    """Re-raise a DamagedIdentityError of the exact keys' store with advice on how to recover."""
     try:
         yield
     except DamagedIdentityError as error:
         raise DamagedIdentityError(
-            f"{disk.name}/IDENTITY is damaged or gone; move {disk.name} aside and start again:"
-            " the node then gets its exact keys back from the other owners"
+            f"{disk.name}/IDENTITY is damaged or gone; move {disk.name} aside and restart the node,"
+            " which then fetches its exact keys from the other owners"
         ) from error
 
 
 def opening_from(home: Disk, opening: Opening) -> Opening:
-    """Derive this store's Opening from that of the node's own store. Raises ReadFailedError."""
+    """Adapt the main store's `opening` arguments to the store of exact keys."""
     return replace(opening, durability=SYNCED, first_start=not has_voted(home))
 
 
 def folder_in(home: Disk) -> RealDisk | None:
-    """Open the folder without changing anything; None if there is none."""
+    """Open the folder of exact keys in the data directory `home`, or return None if missing."""
     folder = Path(home.name) / FOLDER
     return RealDisk(folder, create=False) if folder.is_dir() else None
 
 
 def judge_of(partitions: int) -> Judge:
     def judge(columns: Columns) -> Iterator[Misfit]:
-        due = partitions_of(columns.keys, partitions)
+        hashed = partitions_of(columns.keys, partitions)
         for row, (place, key, register, _) in enumerate(zip(*columns, strict=True)):
-            if key != KEY and place != due[row]:
-                yield Misfit(row, "of exact keys that lie in other partitions", (place, due[row]))
-            elif register is not None and not _is_whole(key, register):
-                yield Misfit(row, "whose registers cannot be read", (place,))
+            if key != KEY and place != hashed[row]:
+                yield Misfit(
+                    row, "whose exact keys belong to other partitions", (place, hashed[row])
+                )
+            elif register is not None and not _is_valid(key, register):
+                yield Misfit(row, "whose registers cannot be decoded", (place,))
 
     return judge
 
 
-def _is_whole(key: bytes, register: bytes) -> bool:
+def _is_valid(key: bytes, register: bytes) -> bool:
     try:
         read = memory_from(register) if key == KEY else register_from(register)
     except struct.error:

@@ -1,10 +1,7 @@
-"""A dry run of a disk: it records how a directory would change, and changes nothing.
+"""A dry-run disk, which records changes in memory instead of making them.
 
-    read ─► what was written here ─► or else the real file
-    write, append, truncate, rename, remove ─► remembered, and listed in `acts`
-
-Code that changes a directory runs on it unmodified. The directory is neither created nor locked;
-that is up to the caller.
+Reads see the recorded changes on top of the real files, so code that modifies a directory runs on
+it unchanged. The caller must lock the real directory if needed.
 """
 
 from __future__ import annotations
@@ -15,12 +12,15 @@ from typing import NamedTuple
 from dynamo_ray.storage.disk import Disk
 from dynamo_ray.storage.errors import MissingFileError, ReadFailedError, WriteFailedError
 
-# Of a longer file only the length is remembered: a whole snapshot may not fit in memory again.
+# Only the length of a larger file is kept, because a whole snapshot may not fit in memory.
 KEPT_BYTES = 16 << 20
 
 
 class Act(NamedTuple):
-    """A change: make, write, add, cut, move (to `to`) or remove. `size`: the resulting length."""
+    """A file change recorded by a dry run. `verb` is make, write, add, cut, move or remove.
+
+    `size` is the file's resulting length, and `to` is the destination of a move.
+    """
 
     verb: str
     path: str
@@ -29,9 +29,10 @@ class Act(NamedTuple):
 
 
 class Shown(NamedTuple):
-    """A file as it would be: the first `kept` bytes of `base` (None: all), then `more`.
+    """The simulated content of a file during a dry run.
 
-    After these come `unkept` bytes that were not remembered.
+    It consists of the first `kept` bytes of the real file `base` (all of it if None), then `more`,
+    then `unkept` bytes whose content was discarded to save memory.
     """
 
     base: str
@@ -41,7 +42,7 @@ class Shown(NamedTuple):
 
 
 class Rehearsal:
-    """A `storage.disk.Disk` on top of another one, which is only read."""
+    """A dry-run wrapper around a Disk. It lists changes in `acts` and never writes to the disk."""
 
     writes_whole = False
 
@@ -53,19 +54,19 @@ class Rehearsal:
         self._directories: set[str] = set()
 
     def read(self, path: str, start: int = 0, size: int | None = None) -> bytes:
-        shown = self._shown(path)
+        file = self._simulated(path)
         stop = self.size(path) if size is None else start + size
-        if shown.unkept:
-            raise ReadFailedError(f"{self.name}/{path}", "its content was not kept in this dry run")
-        kept = self._kept(shown)
+        if file.unkept:
+            raise ReadFailedError(f"{self.name}/{path}", "the file is too large for a dry run")
+        kept = self._kept(file)
         content = (
-            self._disk.read(shown.base, start, min(stop, kept) - start) if start < kept else b""
+            self._disk.read(file.base, start, min(stop, kept) - start) if start < kept else b""
         )
-        return content + shown.more[max(0, start - kept) : max(0, stop - kept)]
+        return content + file.more[max(0, start - kept) : max(0, stop - kept)]
 
     def size(self, path: str) -> int:
-        shown = self._shown(path)
-        return self._kept(shown) + len(shown.more) + shown.unkept
+        file = self._simulated(path)
+        return self._kept(file) + len(file.more) + file.unkept
 
     def exists(self, path: str) -> bool:
         if path in self._files:
@@ -96,22 +97,22 @@ class Rehearsal:
         self.acts.append(Act("write", path, len(content) + unkept))
 
     def append(self, path: str, content: bytes) -> None:
-        shown = self._changing(path)
-        self._files[path] = shown._replace(kept=self._kept(shown), more=shown.more + content)
+        file = self._changing(path)
+        self._files[path] = file._replace(kept=self._kept(file), more=file.more + content)
         self.acts.append(Act("add", path, self.size(path)))
 
     def truncate(self, path: str, size: int) -> None:
-        shown = self._changing(path)
-        kept = self._kept(shown)
-        more = shown.more[: max(0, size - kept)]
-        self._files[path] = Shown(shown.base, min(kept, size), more)
+        file = self._changing(path)
+        kept = self._kept(file)
+        more = file.more[: max(0, size - kept)]
+        self._files[path] = Shown(file.base, min(kept, size), more)
         self.acts.append(Act("cut", path, size))
 
     def sync(self, path: str) -> None:
-        """Do nothing: nothing is really written."""
+        """Do nothing, because a dry run writes nothing."""
 
     def sync_dir(self, path: str) -> None:
-        """Do nothing, like `sync`."""
+        """Do nothing, because a dry run writes nothing."""
 
     def rename(self, before: str, after: str) -> None:
         self._files[after] = self._changing(before)
@@ -125,23 +126,23 @@ class Rehearsal:
             self.acts.append(Act("remove", path))
 
     def lock(self, path: str) -> None:
-        """Do nothing: locking the real disk is up to the caller."""
+        """Do nothing. The caller is responsible for locking the real disk."""
 
     def close(self) -> None:
-        """Do nothing: the real disk belongs to the caller."""
+        """Do nothing. The caller is responsible for closing the real disk."""
 
-    def _shown(self, path: str) -> Shown:
+    def _simulated(self, path: str) -> Shown:
         if path not in self._files:
             return Shown(path, None, b"")
-        shown = self._files[path]
-        if shown is None:
+        file = self._files[path]
+        if file is None:
             raise MissingFileError(f"{self.name}/{path}")
-        return shown
+        return file
 
     def _changing(self, path: str) -> Shown:
         if not self.exists(path):
             raise WriteFailedError(f"{self.name}/{path}", 0, "there is no such file")
-        return self._shown(path)
+        return self._simulated(path)
 
-    def _kept(self, shown: Shown) -> int:
-        return self._disk.size(shown.base) if shown.kept is None else shown.kept
+    def _kept(self, file: Shown) -> int:
+        return self._disk.size(file.base) if file.kept is None else file.kept

@@ -1,9 +1,8 @@
-"""Small files under a checksum: IDENTITY, the MANIFEST of a snapshot or backup (JSON), VIEW.
+"""Reads and atomically writes small checksummed ("sealed") files, such as IDENTITY and MANIFEST.
 
-A sealed file is exactly the bytes that `seal` returns for its content, so no accidental change goes
-unnoticed. It is written under another name, synced, renamed, and the directory synced, so a reader
-finds the old file or the new one. An object store replaces files atomically by itself; there a
-rename is a copy and a delete, for which a program may lack permission.
+A file is written under a temporary name, synced and renamed, so a reader sees either the old or the
+new content. In an object store it is written directly, because writes there are already atomic and
+a rename would need permission to delete.
 """
 
 from __future__ import annotations
@@ -22,21 +21,21 @@ DIGEST_BYTES = 16
 
 
 def seal(content: dict[str, Any]) -> bytes:
-    """Return the file for `content`: plain JSON with a checksum of the rest."""
+    """Encode `content` as JSON, with an added "checksum" field that covers the other fields."""
     digest = blake2b(_text(content).encode(), digest_size=16).hexdigest()
     return _text({**content, "checksum": digest}).encode()
 
 
-def unseal(sealed: bytes) -> dict[str, Any]:
-    """Return the content of a sealed file. Raises DamagedFileError for anything else."""
+def unseal(sealed: bytes, name: str = "the file") -> dict[str, Any]:
+    """Decode checksummed JSON. Raises DamagedFileError, which mentions `name`, if it is invalid."""
     try:
         content = json.loads(sealed)
         content.pop("checksum")
-        is_whole = seal(content) == sealed
+        is_intact = seal(content) == sealed
     except (ValueError, TypeError, AttributeError, KeyError, RecursionError) as error:
-        raise DamagedFileError(f"not a sealed file ({error})") from error
-    if not is_whole:
-        raise DamagedFileError("the checksum does not match")
+        raise DamagedFileError(f"{name} is not JSON with a checksum field ({error})") from error
+    if not is_intact:
+        raise DamagedFileError(f"the checksum stored in {name} does not match its content")
     return dict(content)
 
 
@@ -45,23 +44,20 @@ def seal_bytes(content: bytes) -> bytes:
 
 
 def unseal_bytes(sealed: bytes) -> bytes:
-    """Remove the checksum of `seal_bytes`. Raises DamagedFileError if it does not match."""
+    """Verify and strip the leading checksum. Raises DamagedFileError if it does not match."""
     content = sealed[DIGEST_BYTES:]
     if seal_bytes(content) != sealed:
-        raise DamagedFileError("the checksum does not match")
+        raise DamagedFileError("the checksum at the start of the file does not match its content")
     return content
 
 
 def write_sealed(disk: Folder, path: str, content: dict[str, Any]) -> None:
-    """Write a sealed file durably. Raises WriteFailedError, SyncFailedError."""
+    """Write a checksummed JSON file durably. Raises WriteFailedError, SyncFailedError."""
     replace_file(disk, path, seal(content))
 
 
 def replace_file(disk: Folder, path: str, content: bytes) -> None:
-    """Replace a file atomically and durably. Raises WriteFailedError, SyncFailedError.
-
-    If the disk is full, the unfinished file is removed, because freeing space needs some space.
-    """
+    """Replace a file atomically and durably. Raises WriteFailedError, SyncFailedError."""
     if disk.writes_whole:
         disk.write(path, [content])
         return
@@ -69,7 +65,7 @@ def replace_file(disk: Folder, path: str, content: bytes) -> None:
         disk.write(path + ASIDE, [content])
     except WriteFailedError:
         with suppress(WriteFailedError):
-            disk.remove(path + ASIDE)
+            disk.remove(path + ASIDE)  # a partial file would waste space on a full disk
         raise
     disk.sync(path + ASIDE)
     disk.rename(path + ASIDE, path)
@@ -77,10 +73,10 @@ def replace_file(disk: Folder, path: str, content: bytes) -> None:
 
 
 def read_sealed(disk: Folder, path: str) -> dict[str, Any]:
-    """Read a sealed file. Raises DamagedFileError, MissingFileError, ReadFailedError."""
-    if disk.size(path) > BYTES_MAX:
-        raise DamagedFileError(f"{path} is too long")
-    return unseal(disk.read(path))
+    """Read a checksummed JSON file. Raises DamagedFileError, MissingFileError, ReadFailedError."""
+    if (size := disk.size(path)) > BYTES_MAX:
+        raise DamagedFileError(f"{path} is too long: {size:,} bytes; the limit is {BYTES_MAX:,}")
+    return unseal(disk.read(path), path)
 
 
 def _text(content: dict[str, Any]) -> str:

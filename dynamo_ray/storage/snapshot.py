@@ -1,12 +1,12 @@
-"""Snapshots: one Arrow IPC file per partition, under a manifest that is written last.
+"""Reads and writes snapshots. A snapshot is one Arrow IPC file per partition, plus a manifest.
 
-    snap-<16 hex>/p00012.arrow   any Arrow reader opens it; the columns are the codec's
-    snap-<16 hex>/MANIFEST       sealed: each file's length, checksum and record count; the position
-                                 after which the log must be replayed on top; the cluster and node
+    snap-<16 hex>/p00012.arrow   the records of partition 12, readable by any Arrow library
+    snap-<16 hex>/MANIFEST       the cluster and node ids, the last log position covered, and each
+                                 file's length, checksum and record count
 
-A snapshot, or generation, without its manifest is unfinished and is never read. Arrow has no
-checksums, so each file's checksum is checked before the file is parsed; then only our schema is
-accepted, uncompressed. A damaged file costs its partition only.
+The manifest is written last, so a snapshot without one is unfinished and is never read. Each file's
+checksum is verified before parsing, and only uncompressed files with the storage schema are
+accepted. A damaged file affects only its own partition.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ UINT32 = pa.uint32()
 
 
 class Generation(NamedTuple):
-    """A finished snapshot. It holds everything up to `position`; `segment` was the log's newest."""
+    """A finished snapshot, covering the log up to `position` in the segment numbered `segment`."""
 
     number: int
     position: int
@@ -69,17 +69,17 @@ def file_path(number: int, partition: int) -> str:
 
 
 def generations_on(disk: Disk) -> list[int]:
-    """Return the generations on the disk, finished or not, oldest first."""
+    """Return the numbers of all snapshots on the disk, finished or not, oldest first."""
     found = map(DIRECTORY.fullmatch, disk.names(""))
     return sorted(int(match[1], 16) for match in found if match)
 
 
 class NewSnapshot:
-    """A snapshot in progress: `write` each partition, then `finish`, or `abandon`.
+    """Writes a new snapshot. Call `write` for each partition, then `finish` or `abandon`.
 
-    It may be written in another thread than the log. Records may be newer than `position`, because
-    a replay ends with the newest anyway, but must be in the log before `finish`. If an append fails
-    meanwhile, the snapshot is void: it may contain changes that were undone.
+    It may run in another thread while the log is appended to. It may include records newer than
+    `position`, provided they are in the log before `finish`. A failed append invalidates the
+    snapshot (`is_void`), because it may contain changes that were rolled back.
     """
 
     def __init__(
@@ -103,19 +103,19 @@ class NewSnapshot:
         self._files: dict[int, FileSeal] = {}
 
     def begin(self) -> None:
-        """Create the directory. Raises SnapshotFailedError."""
-        with _failing(self._disk, self.number):
+        """Create the snapshot's directory. Raises SnapshotFailedError."""
+        with _snapshot_errors(self._disk, self.number):
             self._disk.make_dir(directory(self.number))
             self._disk.sync_dir("")
 
     def write(self, partition: int, records: Iterable[Record]) -> None:
-        """Write a partition's file durably, unless it is empty. Raises SnapshotFailedError."""
+        """Write and sync a partition's file, if it has records. Raises SnapshotFailedError."""
         self.write_columns(partition, _slices(records))
 
     def write_columns(self, partition: int, slices: Iterable[Columns]) -> None:
-        """Write each slice (none may be empty) as one batch, before the next one is requested."""
+        """Write a partition's file from non-empty batches of records, consumed one at a time."""
         assert 0 <= partition < self._partitions and partition not in self._files
-        with _failing(self._disk, self.number):
+        with _snapshot_errors(self._disk, self.number):
             seal = write_slices(self._disk, file_path(self.number, partition), slices)
         if seal is not None:
             self._files[partition] = seal
@@ -128,10 +128,10 @@ class NewSnapshot:
         """Write the manifest, then remove all other snapshots. Raises SnapshotFailedError."""
         if self.is_void:
             raise SnapshotFailedError(
-                f"{self._disk.name}/{directory(self.number)} was given up, because an append failed"
-                " while it was taken; take another one"
+                f"{self._disk.name}/{directory(self.number)} was abandoned because an append failed"
+                " while the snapshot was being written; take another one"
             )
-        with _failing(self._disk, self.number):
+        with _snapshot_errors(self._disk, self.number):
             self._disk.sync_dir(directory(self.number))
             write_sealed(self._disk, f"{directory(self.number)}/{MANIFEST}", self._manifest())
         self.is_finished = True
@@ -155,7 +155,7 @@ class NewSnapshot:
 
 
 def remove(disk: Disk, number: int) -> None:
-    """Remove a snapshot. A failure costs only disk space, and the next snapshot tries again."""
+    """Delete a snapshot. Errors are ignored, because the next snapshot retries the deletion."""
     with suppress(StorageError):
         for name in disk.names(directory(number)):
             disk.remove(f"{directory(number)}/{name}")
@@ -169,18 +169,20 @@ def remove_others(disk: Disk, number: int) -> None:
 
 
 def read_manifest(disk: Disk, owner: Owner, partitions: int, number: int) -> Generation:
-    """Read a snapshot's manifest. Raises StorageError if it cannot be trusted."""
+    """Read a snapshot's manifest. Raises StorageError if it is missing, damaged or foreign."""
     content = read_sealed(disk, f"{directory(number)}/{MANIFEST}")
     try:
         stored = content["format"], content["cluster_id"], content["node_id"], content["partitions"]
-        if stored != (FORMAT, owner.cluster_id.hex(), owner.node_id.hex(), partitions):
-            raise DamagedFileError("it belongs to another cluster, node, format or partitioning")
+        if stored != (ours := (FORMAT, owner.cluster_id.hex(), owner.node_id.hex(), partitions)):
+            raise DamagedFileError(
+                f"the manifest's format, cluster, node and partitions are {stored}; expected {ours}"
+            )
         files = seals_in(content["files"], partitions)
-        if content["generation"] != number:
-            raise DamagedFileError("it belongs to another generation")
+        if (named := content["generation"]) != number:
+            raise DamagedFileError(f"the manifest is for snapshot {named!r}; expected {number}")
         return Generation(number, _count(content["position"]), _count(content["segment"]), files)
     except (KeyError, TypeError, ValueError, AttributeError) as error:
-        raise DamagedFileError(f"its manifest has unexpected fields ({error})") from error
+        raise DamagedFileError(f"the manifest has a missing or invalid field ({error})") from error
 
 
 def file_name(partition: int) -> str:
@@ -192,20 +194,20 @@ def listed(files: dict[int, FileSeal]) -> dict[str, list[Any]]:
 
 
 def seals_in(listing: dict[str, Any], partitions: int) -> dict[int, FileSeal]:
-    """Parse the files in a manifest. Raises DamagedFileError if any is impossible."""
+    """Parse a manifest's file list into {partition: entry}. Raises DamagedFileError if invalid."""
     files = {_partition(name): _seal(*seal) for name, seal in listing.items()}
     if wrong := [partition for partition in files if partition >= partitions]:
-        raise DamagedFileError(f"it lists an impossible file: {file_name(wrong[0])}")
+        raise DamagedFileError(f"the manifest lists partition {wrong[0]}, which does not exist")
     return files
 
 
 def write_arrow(disk: Folder, path: str, records: Iterable[Record]) -> FileSeal | None:
-    """Write records to a file durably; None if there are none. Raises the disk's errors."""
+    """Write and sync an Arrow file. Return its manifest entry, or None if there are no records."""
     return write_slices(disk, path, _slices(records))
 
 
 def write_slices(disk: Folder, path: str, slices: Iterable[Columns]) -> FileSeal | None:
-    """Do `write_arrow` with slices: each becomes one batch of the file, and none is empty."""
+    """Write and sync an Arrow file of non-empty batches. Return its manifest entry, or None."""
     source = iter(slices)
     first = next(source, None)
     if first is None:
@@ -221,28 +223,31 @@ def read_sealed_arrow(disk: Folder, path: str, partition: int, seal: FileSeal) -
 
 
 def read_sealed_file(disk: Folder, path: str, seal: FileSeal) -> bytes:
-    """Return the bytes of a file. Raises StorageError if they are not what was written."""
+    """Read a file. Raises StorageError unless its length and checksum match its manifest entry."""
     size, checksum, _ = seal
-    if disk.size(path) != size:
-        raise DamagedFileError(f"the length of {path} does not match its manifest")
+    if (found := disk.size(path)) != size:
+        raise DamagedFileError(f"the length of {path} is {found} bytes; its manifest says {size}")
     content = disk.read(path)
     if _checksum(content).hexdigest() != checksum:
-        raise DamagedFileError(f"the checksum of {path} does not match")
+        raise DamagedFileError(f"the checksum of {path} does not match the one in its manifest")
     return content
 
 
 def columns_in(content: bytes, path: str, partition: int, seal: FileSeal) -> Columns:
-    """Return the records in a file's bytes. Raises StorageError if they do not match the seal."""
+    """Parse a partition's Arrow file. Raises StorageError if it does not match its manifest."""
     columns = read_arrow(content)
     if not 0 < seal.records == len(columns.keys) == columns.partitions.count(partition):
-        raise DamagedFileError(f"the records in {path} do not match its manifest")
+        raise DamagedFileError(
+            f"the records in {path} do not match its manifest: found {len(columns.keys)},"
+            f" expected {seal.records}, all in partition {partition}"
+        )
     return columns
 
 
 def map_in(content: bytes, partition: int, records: int) -> dict[bytes, bytes] | None:
-    """Parse a file into {key: state} in C. Raises MalformedBatchError.
+    """Parse a partition's Arrow file into {key: state} in C. Raises MalformedBatchError.
 
-    Returns None unless the file has one partition, no duplicate keys, no nulls and no hints.
+    Returns None unless the file has `records` distinct keys in `partition`, without nulls or hints.
     """
     native = module()
     if native is None:
@@ -253,55 +258,54 @@ def map_in(content: bytes, partition: int, records: int) -> dict[bytes, bytes] |
         is_simple = hints.null_count == batch.num_rows and not states.null_count
         if not is_simple or partitions.null_count or keys.null_count:
             return None
-        places = [partitions.buffers()[1], *keys.buffers()[1:], *states.buffers()[1:]]
-        is_whole = all(place is not None for place in places)
-        if not is_whole or not native.fill(found, partition, batch.num_rows, *places):
+        buffers = [partitions.buffers()[1], *keys.buffers()[1:], *states.buffers()[1:]]
+        has_buffers = all(buffer is not None for buffer in buffers)
+        if not has_buffers or not native.fill(found, partition, batch.num_rows, *buffers):
             return None
     return found if 0 < len(found) == records else None
 
 
 def read_arrow(content: bytes) -> Columns:
-    """Read an uncompressed Arrow file of our schema. Raises MalformedBatchError."""
+    """Parse the records in an uncompressed Arrow file. Raises MalformedBatchError if invalid."""
     columns: tuple[list[Any], ...] = [], [], [], []
     for batch in _batches(content):
-        for column, arrived in zip(columns, _lists(batch), strict=True):
-            column += arrived
+        for column, values in zip(columns, _lists(batch), strict=True):
+            column += values
     return Columns(*columns)
 
 
 def _batches(content: bytes) -> Iterator[pa.RecordBatch]:
     try:
         if not content.startswith(ARROW_MAGIC):
-            raise MalformedBatchError("not an Arrow file")
-        # After its magic, an Arrow file is a stream; only readers that jump need its footer.
+            raise MalformedBatchError("the partition file does not start with the magic ARROW1")
+        # After its magic bytes, an Arrow file can be read as a stream, without its footer.
         messages = pa.ipc.MessageReader.open_stream(pa.py_buffer(content).slice(len(ARROW_MAGIC)))
         schema = pa.ipc.read_schema(messages.read_next_message())
         if not schema.equals(SCHEMA, check_metadata=True):
-            raise MalformedBatchError("another schema")
+            raise MalformedBatchError("the Arrow file does not have dynamo_ray's record schema")
         for message in messages:
             if message.type != "record batch" or _is_compressed(message.metadata):
-                raise MalformedBatchError("a compressed batch, or a message that is no batch")
+                raise MalformedBatchError("the Arrow file has a compressed or non-batch message")
             batch = pa.ipc.read_record_batch(message, SCHEMA)
             batch.validate(full=True)
             yield batch
     except (pa.ArrowException, OSError, StopIteration, struct.error) as error:
-        raise MalformedBatchError(f"not an Arrow file of ours: {error}") from error
+        raise MalformedBatchError(f"the partition file is not valid Arrow IPC: {error}") from error
 
 
 def _lists(batch: pa.RecordBatch) -> Iterator[list[Any]]:
-    """Yield the columns of a batch as lists; null hints become b"", as in a record."""
     partitions, keys, states, hints = batch.columns
     if partitions.null_count or keys.null_count:
-        raise MalformedBatchError("a null where none may be")
+        raise MalformedBatchError("the Arrow file has a record whose partition or key is null")
     yield from (partitions.to_pylist(), keys.to_pylist(), states.to_pylist())
-    if hints.null_count == batch.num_rows:  # nearly always true, and ten times as fast
+    if hints.null_count == batch.num_rows:  # the usual case; this shortcut is ten times as fast
         yield [b""] * batch.num_rows
     else:
         yield node_lists(hints.to_pylist())
 
 
 class _ArrowFile:
-    """An Arrow file produced in parts, so that a large partition is never in memory twice."""
+    """Encodes an Arrow file in chunks, so that a large partition is never in memory twice."""
 
     def __init__(self, source: Iterator[Columns]) -> None:
         self.records = 0
@@ -312,7 +316,6 @@ class _ArrowFile:
         self._hash = _checksum(b"")
 
     def write(self, part: bytes | pa.Buffer) -> None:
-        """Take a part of the file; pyarrow calls this as on a Python file."""
         self._parts.append(bytes(part))
 
     def flush(self) -> None:
@@ -323,13 +326,13 @@ class _ArrowFile:
             for columns in self._source:
                 self.records += len(columns.keys)
                 writer.write_batch(_batch(columns))
-                yield self._taken()
-        yield self._taken()
+                yield self._drain()
+        yield self._drain()
 
     def seal(self) -> FileSeal:
         return FileSeal(self.size, self._hash.hexdigest(), self.records)
 
-    def _taken(self) -> bytes:
+    def _drain(self) -> bytes:
         part = b"".join(self._parts)
         self._parts.clear()
         self._hash.update(part)
@@ -337,8 +340,8 @@ class _ArrowFile:
         return part
 
 
-class _failing:
-    """Converts the disk's errors to SnapshotFailedError. The store itself continues."""
+class _snapshot_errors:
+    """A context manager that converts write and sync errors to SnapshotFailedError."""
 
     def __init__(self, disk: Disk, number: int) -> None:
         self._where = f"{disk.name}/{directory(number)}"
@@ -349,25 +352,25 @@ class _failing:
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if isinstance(error, WriteFailedError | SyncFailedError):
             raise SnapshotFailedError(
-                f"{self._where} was given up ({error}); take another one"
+                f"the snapshot {self._where} could not be written ({error}); take another one"
             ) from error
 
 
 def _slices(records: Iterable[Record]) -> Iterator[Columns]:
     source = iter(records)
-    while taken := _some(source):
-        yield columns_of(taken)
+    while rows := _next_batch(source):
+        yield columns_of(rows)
 
 
-def _some(source: Iterator[Record]) -> list[Record]:
-    taken: list[Record] = []
+def _next_batch(source: Iterator[Record]) -> list[Record]:
+    rows: list[Record] = []
     size = 0
     for record in islice(source, BATCH_ROWS):
-        taken.append(record)
+        rows.append(record)
         size += len(record.key) + len(record.state or b"")
         if size >= BATCH_BYTES:
             break
-    return taken
+    return rows
 
 
 def _batch(columns: Columns) -> pa.RecordBatch:
@@ -382,9 +385,9 @@ def _batch(columns: Columns) -> pa.RecordBatch:
 
 
 def _is_compressed(metadata: pa.Buffer) -> bool:
-    """True if a RecordBatch message has a field `compression`, its fourth.
+    """Return whether a RecordBatch message is compressed, judging by its metadata alone.
 
-    Checked before pyarrow decompresses anything: 33 KB can be made to grow to a gigabyte.
+    Call it before pyarrow reads the batch, because 33 KB can decompress to a gigabyte.
     """
     table = memoryview(metadata)
     message = struct.unpack_from("<I", table, 0)[0]
@@ -394,7 +397,7 @@ def _is_compressed(metadata: pa.Buffer) -> bool:
 
 
 def _field(table: memoryview, at: int, number: int) -> int:
-    """Return the offset of a flatbuffer table's field from the table; 0 if it is absent."""
+    """Return the offset of field `number` in the FlatBuffers table at `at`, or 0 if absent."""
     fields = at - struct.unpack_from("<i", table, at)[0]
     size: int = struct.unpack_from("<H", table, fields)[0]
     place = 4 + 2 * number
@@ -404,19 +407,19 @@ def _field(table: memoryview, at: int, number: int) -> int:
 def _partition(name: str) -> int:
     match = FILE.fullmatch(name)
     if match is None:
-        raise DamagedFileError(f"its manifest lists a file that snapshots do not have: {name!r}")
+        raise DamagedFileError(f"the manifest lists {name!r}; expected a name like 'p00012.arrow'")
     return int(match[1])
 
 
 def _seal(size: Any, checksum: Any, records: Any) -> FileSeal:
     if type(checksum) is not str:
-        raise DamagedFileError(f"its manifest has {checksum!r} instead of a checksum")
+        raise DamagedFileError(f"the manifest has {checksum!r} as a checksum; expected a string")
     return FileSeal(_count(size), checksum, _count(records))
 
 
 def _count(stored: Any) -> int:
     if type(stored) is not int or not 0 <= stored < 1 << 63:
-        raise DamagedFileError(f"its manifest has {stored!r} instead of a size or count")
+        raise DamagedFileError(f"the manifest has {stored!r} where a size or count is expected")
     return stored
 
 

@@ -1,16 +1,12 @@
-"""A node's directory: identity, log and snapshots behind one class.
+"""The Store class, which manages a node's data directory: its identity, log and snapshots.
 
-    open ─► recover ─► new_incarnation ─► append, sync, ... ─► close
-                            ▲                  │
-                            └── append failed ─┘          sync failed: the end, start again
+Call `open`, `recover` and `new_incarnation` in that order, then `append` and `sync` as needed, and
+finally `close`. A failed append requires a new incarnation, and a failed sync requires a restart.
+The caller decides, by durability level, whether to sync before it acknowledges a write.
 
-    begin_snapshot ─► write(partition) ... ─► finish ─► cut_log
-
-The store has two operations, `append` (write to the OS) and `sync` (make durable). Which of them
-must precede an acknowledgement depends on the durability level, and is up to the caller. Nothing
-here waits, reads a clock or draws a random number. Calls come from one thread at a time, but these
-may run beside `append`: `sync`; one of `new_incarnation`, `proved`, `doubt` and `grant`; and a
-snapshot's `write` and `finish`.
+The store never sleeps, reads the time or generates random numbers. Calls must not overlap, except
+that these may run during `append`: `sync`, a snapshot's `write` and `finish`, and one at a time of
+`new_incarnation`, `proved`, `doubt` and `grant`.
 """
 
 from __future__ import annotations
@@ -48,7 +44,7 @@ WRITTEN, SYNCED = Durability.written.name, Durability.synced.name
 
 
 class Store:
-    """A node's store, as described above. All that it raises on purpose is a StorageError."""
+    """A node's persistent storage: identity, log and snapshots. Failures raise StorageError."""
 
     def __init__(
         self, disk: Disk, opening: Opening, identity: Identity, segment_bytes: int
@@ -60,16 +56,16 @@ class Store:
         self._segment_bytes = segment_bytes
         self._log: Log | None = None
         self._is_renewed = False
-        self._passing = b""
+        self._unsaved_incarnation = b""
         self._closed_at = -1
         self._covered = 0
-        self._taking: NewSnapshot | None = None
-        self._taken_at = self._taking_at = 0
+        self._snapshot: NewSnapshot | None = None
+        self._covered_bytes = self._pending_bytes = 0
         self._failure: SyncFailedError | None = None
 
     @classmethod
     def open(cls, disk: Disk, opening: Opening, *, segment_bytes: int = SEGMENT_BYTES_MAX) -> Store:
-        """Lock the directory and check that it is this node's. Raises a DirectoryRefusedError."""
+        """Lock a data directory and return its store. Raises DirectoryRefusedError if unusable."""
         disk.lock(LOCK)
         try:
             identity = identities.load(disk)
@@ -87,26 +83,26 @@ class Store:
 
     @property
     def bytes_since_snapshot(self) -> int:
-        """About how much log a start would have to replay, to decide when to take a snapshot."""
+        """The approximate number of log bytes written since the last finished snapshot began."""
         if self._log is None:  # the status of a closing member can still be requested
             return 0
-        self._note_finished()
-        return self._log.written - self._taken_at
+        self._update_covered()
+        return self._log.written - self._covered_bytes
 
     @property
     def log_bytes(self) -> int:
-        """The size of the log, including what a snapshot already covers."""
+        """The size of the log on disk, including segments that a snapshot already covers."""
         return self._ready.held
 
     @property
     def has_covered(self) -> bool:
-        """True if `release_log` would free disk space."""
-        self._note_finished()
+        """Whether the log has a segment that the last snapshot covers, and that can be deleted."""
+        self._update_covered()
         return self._ready.has_until(self._covered)
 
     @property
     def starts_segment(self) -> bool:
-        """True if the next append starts a segment, and so waits for the disk several times."""
+        """Whether the next append will create a new segment, which takes several fsyncs."""
         return self._ready.starts_segment
 
     @property
@@ -119,15 +115,15 @@ class Store:
         on_progress: Progress | None = None,
         judge: Judge | None = None,
     ) -> Recovery:
-        """Read the whole directory; damage raises no error. Call it once, before the methods below.
+        """Load the snapshot and replay the log. Call this once, right after `open`.
 
-        `on_replaced` is called in order with every state that a replayed record replaces;
-        `on_progress`, now and then, with records, bytes, and bytes in all. What `judge` rejects is
-        quarantined as if it were damaged.
+        Damage is reported in the result, not raised. `on_replaced` is called for each state that a
+        replayed record replaces. `on_progress` is called periodically with (records read, bytes
+        read, total bytes). Records that the validator `judge` rejects are quarantined.
         """
         assert self._log is None
         identity, boot_id = self.identity, self._opening.boot_id
-        # In both cases nothing can be missing that a process had written to the OS.
+        # No append can be lost if the machine has not rebooted, or if the watchdog synced the log.
         is_same_boot = bool(boot_id) and identity.boot_id == boot_id
         is_same_boot = is_same_boot or has_ended(self._disk)
         replay = Replay(
@@ -143,7 +139,7 @@ class Store:
         replay.run()
         found = replay.found
         if not found.damages:
-            # A snapshot that was not finished may take all the room that the next one needs.
+            # An unfinished snapshot may occupy the disk space that the next one needs.
             with suppress(StorageError):
                 remove_others(self._disk, found.generation.number if found.generation else 0)
         doubted = identity.doubted | found.quarantined
@@ -166,12 +162,11 @@ class Store:
         return found
 
     def new_incarnation(self, now_ms: int, random8: bytes) -> bytes:
-        """Return 14 bytes that no writer id had before (rule fresh-ids), after making them durable.
+        """Create a new, unique incarnation id, save it durably, and return it (rule fresh-ids).
 
-        What was recovered or appended is durable then, too. Raises WriteFailedError,
-        SyncFailedError.
+        Also syncs the log. Raises WriteFailedError, SyncFailedError.
         """
-        opening, last = self._opening, max(self.identity.incarnation, self._passing)
+        opening, last = self._opening, max(self.identity.incarnation, self._unsaved_incarnation)
         incarnation = identities.next_incarnation(last, now_ms, random8)
         renewed = replace(
             self.identity,
@@ -179,24 +174,24 @@ class Store:
             boot_id=opening.boot_id,
             durability=opening.durability,
         )
-        with self._watching():
+        with self._sync_guard():
             if self._disk.exists(UNSYNCED):
                 self._ready.rewrite_tail()
             self._ready.sync()
             if not self._is_renewed and not Durability[opening.durability].survives_process:
                 self._open_log()
             identities.save(self._disk, renewed)
-            # IDENTITY now has the doubts that this file stood for.
+            # UNSYNCED is no longer needed, because IDENTITY now lists the doubted partitions.
             self._disk.remove(UNSYNCED)
         self.identity = renewed
         self._is_renewed = True
         return renewed.incarnation
 
     def _open_log(self) -> None:
-        """Start a segment, so that the log no longer ends with the closing frame of the last run.
+        """Start a new segment, so that the log no longer looks cleanly closed.
 
-        Otherwise a start would take the log for complete, though at the level `memory` writes are
-        acknowledged before the first append. Raises WriteFailedError, SyncFailedError.
+        Durability `memory` acknowledges writes before appending them. After a crash, the previous
+        closing frame would hide their loss. Raises WriteFailedError, SyncFailedError.
         """
         try:
             self._ready.begin_segment()
@@ -205,31 +200,29 @@ class Store:
         self._closed_at = -1
 
     def passing_incarnation(self, now_ms: int, random8: bytes) -> bytes:
-        """Return an incarnation that is on no disk, for a run that has only read so far.
+        """Return a temporary, unsaved incarnation id, so that a node with a full disk can read.
 
-        Later incarnations are greater. What was recovered is durable then. Raises WriteFailedError
-        if it cannot be made durable, and SyncFailedError.
+        Later incarnations are greater. Also syncs the recovered log. Raises WriteFailedError if the
+        log must be rewritten first, or SyncFailedError.
         """
         if self._disk.exists(UNSYNCED):
-            raise WriteFailedError(
-                f"{self._disk.name}/{UNSYNCED}", 0, "the log must be rewritten first"
-            )
+            reason = "an earlier fsync failed, so the log must be rewritten first"
+            raise WriteFailedError(f"{self._disk.name}/{UNSYNCED}", 0, reason)
         self.sync()
         last = self.identity.incarnation
-        self._passing = identities.next_incarnation(last, now_ms, random8)
-        return self._passing
+        self._unsaved_incarnation = identities.next_incarnation(last, now_ms, random8)
+        return self._unsaved_incarnation
 
     @property
     def earlier_incarnation(self) -> bytes:
-        """The incarnation on disk, if it is from an earlier run; else b""."""
+        """The previous process's incarnation id, or b"" once this process has saved its own."""
         return b"" if self._is_renewed else self.identity.incarnation
 
     def append(self, records: Sequence[Record]) -> int:
-        """Write the records to the OS, all or none; return the position of the last frame.
+        """Append the records, all or none, without syncing. Return the last frame's position.
 
-        After an AppendFailedError the caller undoes its map changes and requests a new incarnation
-        (rule persist-first); later appends may succeed. Also raises RecordTooLargeError, and
-        SyncFailedError as `sync` does.
+        After an AppendFailedError, the caller must roll back its in-memory changes and start a new
+        incarnation (rule persist-first). Also raises RecordTooLargeError, SyncFailedError.
         """
         return self.append_columns(columns_of(records)) if records else self.position
 
@@ -238,38 +231,38 @@ class Store:
             raise self._failure
         try:
             if not self._is_renewed:
-                raise AppendFailedError(True, "this run has no incarnation on the disk yet")
+                raise AppendFailedError(True, "no incarnation has been saved since startup")
             return self._ready.append(columns)
         except AppendFailedError:
-            if self._taking is not None:
-                self._taking.is_void = True
+            if self._snapshot is not None:
+                self._snapshot.is_void = True
             raise
         except SyncFailedError as error:
             self._give_up(error)
             raise
 
     def sync(self) -> int:
-        """Make what was appended durable; return the last durable position.
+        """Make all appended records durable, and return the last synced position.
 
-        A SyncFailedError ends this store: everything is doubted, every later call raises the error
-        again, and the node must be started again.
+        A SyncFailedError is fatal. Later writes raise it again, and the node must be restarted,
+        after which all its partitions are doubted.
         """
-        with self._watching():
+        with self._sync_guard():
             return self._ready.sync()
 
     def begin_snapshot(self) -> NewSnapshot:
-        """Start a snapshot of everything appended so far; one in progress becomes void.
+        """Start a snapshot that covers the whole log so far, and return its writer.
 
-        Raises SnapshotFailedError, SyncFailedError.
+        Invalidates any snapshot in progress. Raises SnapshotFailedError, SyncFailedError.
         """
-        if self._taking is not None:
-            self._taking.is_void = True
-        self._note_finished()
-        with self._watching():
+        if self._snapshot is not None:
+            self._snapshot.is_void = True
+        self._update_covered()
+        with self._sync_guard():
             position = self._ready.rotate()
-        self._taking_at = self._ready.written
+        self._pending_bytes = self._ready.written
         number = max([0, *generations_on(self._disk)]) + 1
-        self._taking = NewSnapshot(
+        self._snapshot = NewSnapshot(
             self._disk,
             self.owner,
             self.identity.partitions,
@@ -277,74 +270,74 @@ class Store:
             position=position,
             segment=self._ready.number,
         )
-        self._taking.begin()
-        return self._taking
+        self._snapshot.begin()
+        return self._snapshot
 
     def cut_log(self, through: int | None = None) -> int:
-        """Remove the segments that the last finished snapshot covers; return how many.
+        """Delete the log segments that the last finished snapshot covers. Return their count.
 
-        `through` keeps frames after that position, because put ids are remembered from the log
-        (rule known-outcomes). Raises WriteFailedError.
+        Frames after position `through` are kept, because their put ids are needed to recognise
+        retries (rule known-outcomes). Raises WriteFailedError.
         """
-        self._note_finished()
+        self._update_covered()
         limit = self._covered if through is None else min(through, self._covered)
         return self._ready.cut(limit)
 
     def release_log(self) -> int:
-        """Remove everything that the last finished snapshot covers, even the newest segment.
+        """Delete all log segments that the last snapshot covers, even the newest. Return how many.
 
-        The put ids in the log go with it, see storage/puts.py. Must not run beside an append.
-        Raises AppendFailedError, SyncFailedError, WriteFailedError.
+        Their put ids are lost unless the caller saves them (puts.py). Must not run during an
+        append. Raises AppendFailedError, SyncFailedError, WriteFailedError.
         """
-        self._note_finished()
-        with self._watching():
+        self._update_covered()
+        with self._sync_guard():
             if self.position <= self._covered:
                 self._ready.begin_segment()
         return self._ready.cut(self._covered)
 
     def proved(self, partitions: Iterable[int]) -> None:
-        """Durably mark partitions as complete, after a comparison (rule proven-copies)."""
-        self._identify(doubted=self.identity.doubted - frozenset(partitions))
+        """Durably mark partitions as complete, so no longer doubted (rule proven-copies)."""
+        self._update_identity(doubted=self.identity.doubted - frozenset(partitions))
 
     def doubt(self, partitions: Iterable[int]) -> None:
-        """Mark partitions as possibly incomplete, durably, until they are proved."""
+        """Durably mark partitions as doubted, meaning that acknowledged writes may be missing."""
         if not self.identity.doubted.issuperset(partitions):
-            self._identify(doubted=self.identity.doubted.union(partitions))
+            self._update_identity(doubted=self.identity.doubted.union(partitions))
 
     @property
     def is_held_back(self) -> bool:
-        """True while a release before 0.3 may open the directory again (earlier.py)."""
+        """Whether the directory must remain readable by releases before 0.3 (see earlier.py)."""
         return not self.identity.level and is_earlier(self._disk)
 
     def begin_level(self, level: int) -> None:
-        """Record, durably, the level that a release must support to open the directory."""
+        """Stop supporting releases before 0.3, and record the feature level now required."""
         if not has_joined(self._disk):
-            self._identify(level=max(level, self.identity.level))
+            self._update_identity(level=max(level, self.identity.level))
         end_earlier(self._disk)
 
     @property
     def granted(self) -> Mapping[int, tuple[int, int]]:
-        """The promises to givers of partitions, as partition -> (slot, generation)."""
+        """The slots that this node has promised to keep, as {partition: (slot, generation)}."""
         return self.identity.granted
 
     def grant(self, promises: Mapping[int, tuple[int, int]]) -> None:
-        """Promise, durably, to keep partitions that were given to this node; they are complete now.
+        """Durably record that this node will keep the slots it received (rule sealed-handover).
 
-        `promises` is partition -> (slot, generation). Rule sealed-handover.
+        `promises` is {partition: (slot, generation)}. These partitions are no longer doubted.
         """
         known = self.identity
         doubted, granted = known.doubted.difference(promises), {**known.granted, **promises}
-        self._identify(doubted=doubted, granted=granted)
+        self._update_identity(doubted=doubted, granted=granted)
 
     def close(self, is_complete: bool = True) -> None:
-        """Leave a log that is provably complete, and unlock the directory. Idempotent.
+        """Mark the log as cleanly closed, sync it, and unlock the directory. Idempotent.
 
-        Unless `is_complete`, the next start doubts everything.
+        Pass `is_complete=False` if records are unwritten. The next startup then doubts all data.
         """
         log, self._log = self._log, None
         try:
-            if self._taking is not None and not self._taking.is_finished:
-                self._taking.abandon()
+            if self._snapshot is not None and not self._snapshot.is_finished:
+                self._snapshot.abandon()
             if log is not None and self._failure is None:
                 if not is_complete:
                     note_unsynced(self._disk, AppendFailedError(True, "the disk was full"))
@@ -354,11 +347,11 @@ class Store:
             self._disk.close()
 
     def _mark_closed(self, log: Log) -> None:
-        with self._watching(), suppress(AppendFailedError, WriteFailedError):
+        with self._sync_guard(), suppress(AppendFailedError, WriteFailedError):
             try:
                 if log.position != self._closed_at:
                     log.mark_closed()
-            finally:  # on a full disk, too
+            finally:  # sync even if the disk has no space for the closing frame
                 log.sync()
             self._save_reached(Reached(log.number, log.position))
 
@@ -367,14 +360,13 @@ class Store:
         assert self._log is not None
         return self._log
 
-    def _note_finished(self) -> None:
-        """Note what the last finished snapshot covers: no start has to replay it."""
-        if self._taking is not None and self._taking.is_finished:
-            self._covered, self._taken_at = self._taking.position, self._taking_at
+    def _update_covered(self) -> None:
+        if self._snapshot is not None and self._snapshot.is_finished:
+            self._covered, self._covered_bytes = self._snapshot.position, self._pending_bytes
 
-    def _identify(self, **changes: Any) -> None:
+    def _update_identity(self, **changes: Any) -> None:
         identity = replace(self.identity, **changes)
-        with self._watching():
+        with self._sync_guard():
             identities.save(self._disk, identity)
         self.identity = identity
 
@@ -382,7 +374,7 @@ class Store:
         self._save_reached(Reached(number))
 
     def _save_reached(self, reached: Reached) -> None:
-        # Not in IDENTITY, which another thread may be writing at the moment.
+        # This is a separate file, because another thread may be writing IDENTITY.
         write_sealed(self._disk, REACHED, reached._asdict())
 
     def _reached(self) -> Reached | None:
@@ -394,7 +386,7 @@ class Store:
         return reached if all(type(one) is int and one >= 0 for one in reached) else None
 
     def _is_proved(self, replay: Replay, is_same_boot: bool) -> bool:
-        """True if nothing that was acknowledged can be missing at the log's end."""
+        """Return whether the end of the log is certain to contain every acknowledged write."""
         if self._disk.exists(UNSYNCED):
             return False
         if replay.ends_closed or not self.identity.incarnation:
@@ -406,7 +398,7 @@ class Store:
         return level.survives_process and (is_same_boot or not was_used)
 
     @contextmanager
-    def _watching(self) -> Iterator[None]:
+    def _sync_guard(self) -> Iterator[None]:
         if self._failure is not None:
             raise self._failure
         try:
@@ -416,6 +408,6 @@ class Store:
             raise
 
     def _give_up(self, error: SyncFailedError) -> None:
-        """End this store. The next start must doubt what was only in the page cache."""
+        """Disable the store after a failed fsync, and make the next startup doubt all data."""
         self._failure = error
         note_unsynced(self._disk, error)

@@ -1,8 +1,7 @@
-"""The file UNSYNCED: an fsync of the log failed, so readable bytes may be on no disk.
+"""The marker file UNSYNCED, which records that an fsync of the log failed.
 
-The system reports this once: a second fsync succeeds, but does not write what the first one
-dropped. So the process that gets the error notes it, and the next start doubts what it finds (rule
-proven-copies).
+The log's data may then be readable but not on disk. The OS reports the failure only once, so it is
+recorded here, and the next startup doubts all partitions (rule proven-copies).
 """
 
 from __future__ import annotations
@@ -12,19 +11,18 @@ from contextlib import suppress
 from dynamo_ray.storage.disk import Disk
 from dynamo_ray.storage.errors import StorageError
 
-# Exists from a failed fsync until the next start has dealt with it.
 UNSYNCED = "UNSYNCED"
-# Records how far the log has come, so that a loss at its end is noticed (storage/log.py).
+# The file that records how far the log extends, so that recovery notices a missing tail.
 REACHED = "REACHED"
 
 
 def note_unsynced(disk: Disk, error: Exception) -> None:
-    """Create UNSYNCED, even if other writes fail."""
+    """Record a failed fsync in the marker file UNSYNCED, even on a full disk. Ignores errors."""
     with suppress(StorageError):
         disk.write(UNSYNCED, [str(error).encode()])
     with suppress(StorageError):
         if not disk.exists(UNSYNCED):
-            # A full disk may refuse a new name, but rename an existing file. A start that finds no
-            # REACHED doubts everything, too.
+            # A full disk may refuse a new file but still allow a rename. Losing REACHED is
+            # harmless, because its absence also makes the next startup doubt all partitions.
             disk.rename(REACHED, UNSYNCED)
         disk.sync_dir("")

@@ -1,7 +1,7 @@
-"""The file VIEW: the last view of the cluster that the node saved.
+"""The file VIEW, in which a node saves its latest view of the cluster.
 
-Entries that the node wrote for its own slots are durable there before they are sent to others (rule
-single-writer). A damaged file counts as missing: the other nodes send their entries again.
+A node saves changes to its own slots here before it sends them to others (rule single-writer). A
+damaged file is treated as missing, and the node learns the view again from the other nodes.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ def save_view(disk: Disk, view: View) -> None:
 
 
 def load_view(disk: Disk) -> View | None:
-    """Return the saved view; None if it is missing or unreadable."""
+    """Return the saved view, or None if the file is missing or unreadable."""
     try:
         return view_from(msgpack.unpackb(unseal_bytes(disk.read(PATH, 0, BYTES_MAX)), raw=False))
     except (StorageError, ValueError, TypeError):
@@ -33,7 +33,7 @@ def load_view(disk: Disk) -> View | None:
 
 
 def read_view(folder: Path) -> View | None:
-    """Return the view from a directory that may be in use, without changing anything there."""
+    """Return the view saved in a data directory, or None. Safe while the node is running."""
     try:
         disk = RealDisk(folder, create=False)
     except StorageError:

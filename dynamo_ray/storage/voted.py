@@ -1,8 +1,8 @@
-"""The file VOTED: the node has voted on exact keys, or may have before its disk was lost.
+"""The marker file VOTED, which records that a node may have voted on exact keys.
 
-A node that has lost its votes and starts like a new one would vote twice. So the file is created
-before the first vote, in the node's directory and in the folder of the exact keys' own store. If
-either has it and the registers are gone, they were lost.
+A node that lost its votes but started like a new node could vote twice. So this file is created
+before the first vote, both in the data directory and in `exact/`. If either copy exists but the
+registers do not, the node knows that it has lost votes.
 """
 
 from __future__ import annotations
@@ -11,15 +11,15 @@ from dynamo_ray.storage.disk import Disk
 from dynamo_ray.storage.sealed import write_sealed
 
 FOLDER = "exact"
-"""The folder of the exact keys' own store, in the node's directory."""
+"""The subfolder of a node's data directory that holds the store of exact keys."""
 VOTED = "VOTED"
 
 
 def note_voted(disk: Disk) -> None:
-    """Create the file durably. Raises WriteFailedError, SyncFailedError."""
+    """Durably create the marker file VOTED. Raises WriteFailedError, SyncFailedError."""
     write_sealed(disk, VOTED, {"format": 1})
 
 
 def has_voted(disk: Disk) -> bool:
-    """True if the file exists, whatever its content. Raises ReadFailedError."""
+    """Return whether the marker file VOTED exists. Raises ReadFailedError."""
     return VOTED in disk.names("")

@@ -1,9 +1,8 @@
-"""The wire: authenticated stream connections that carry framed messages between processes.
+"""Authenticated TCP connections that carry framed messages between processes.
 
-This package sends and receives messages of the form [call, kind, *fields], authenticates the other
-side, and checks if it is alive. It does not interpret the messages. frames, keys, handshake and
-calls do no I/O; connections, greeting, arrivals, listener and peers use them with asyncio.
-encryption sets up TLS, and certificates reads its files.
+A message is a list [call id, kind, *fields]. This package delivers messages without interpreting
+them, authenticates the other side, and checks that it is alive. The modules frames, keys, handshake
+and calls do no I/O. The other modules run them on asyncio and add TLS.
 """
 
 from dynamo_ray.wire.calls import OnFailure, OnReply

@@ -1,12 +1,7 @@
-"""Accepted sockets, until their first byte shows whether the other side uses TLS.
+"""Accepts sockets, and peeks at their first byte to tell TLS (22) from plaintext (`D`).
 
-    accepted ─► counted ─► look at its first byte ─► TLS or plaintext ─► a Greeting
-                   └─ silent for too long, or closed
-
-An event loop creates the protocol for a TLS connection only after the TLS handshake. Before that,
-the connection could not be counted or timed out. So this module accepts the sockets itself. The
-first byte is read without removing it from the socket: it is 22 for TLS, and `D` for one of our
-frames.
+An asyncio server reports a TLS connection only after the TLS handshake, too late to count it or
+time it out. A listener that uses TLS therefore accepts its sockets through this module.
 """
 
 from __future__ import annotations
@@ -24,12 +19,15 @@ from dynamo_ray.wire.handshake import refusal
 
 AT_ONCE = 64  # sockets accepted in one loop iteration
 BACKLOG = 512
-PAUSE_S = 1.0  # after the system had no room for another socket
-_NO_ROOM = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
+PAUSE_S = 1.0  # how long to stop accepting after running out of file descriptors or memory
+_OUT_OF_RESOURCES = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 
 
 class Arrival:
-    """An accepted socket. Ends by `on_heard` with its first byte, by `on_gone`, or by `take`."""
+    """An accepted socket that is waiting for its first byte.
+
+    Calls `on_heard` with that byte, or `on_gone` if the socket closes or `limit_s` passes first.
+    """
 
     def __init__(
         self,
@@ -43,7 +41,7 @@ class Arrival:
         self._on_gone = on_gone
         self._loop = loop = asyncio.get_running_loop()
         self._is_over = self._is_taken = False
-        self._timer = loop.call_later(limit_s, self._on_time)
+        self._timer = loop.call_later(limit_s, self._on_timeout)
         loop.add_reader(accepted, self._on_byte)
 
     @property
@@ -55,9 +53,9 @@ class Arrival:
 
     @property
     def has_hung_up(self) -> bool:
-        looked_at = select.poll()
-        looked_at.register(self._socket, getattr(select, "POLLRDHUP", 0))
-        return bool(looked_at.poll(0))
+        poller = select.poll()
+        poller.register(self._socket, getattr(select, "POLLRDHUP", 0))
+        return bool(poller.poll(0))
 
     def take(self) -> socket.socket:
         self._is_taken = True
@@ -66,7 +64,7 @@ class Arrival:
         return self._socket
 
     def refuse(self, code: RefusalCode, sentence: str) -> None:
-        """Send the reason in plaintext, unless the other side may have begun TLS, and close."""
+        """Close the socket, first sending a plaintext refusal if no data has arrived yet."""
         if not self._is_taken:
             hang_up(self.take(), b"" if self._is_over else pack(refusal(code, sentence)))
 
@@ -85,31 +83,30 @@ class Arrival:
             self._end(str(error))
             return
         if first:
-            self._loop.remove_reader(self._socket)  # it would report the same byte again
+            self._loop.remove_reader(self._socket)  # the peeked byte would keep the socket readable
             self._timer.cancel()
             self._is_over = True
             self._on_heard(self, first[0])
         else:
-            self._end("it closed the connection")
+            self._end("the client closed the connection without sending any data")
 
-    def _on_time(self) -> None:
-        """End a silent socket. Check it first, because this loop may have been blocked."""
-        self._on_byte()
+    def _on_timeout(self) -> None:
+        self._on_byte()  # data may have arrived while the event loop was blocked
         if not self._is_over:
-            self._end("it sent nothing")
+            self._end("the client sent no data within the handshake timeout")
 
-    def _end(self, why: str) -> None:
+    def _end(self, reason: str) -> None:
         self._is_over = True
         address = self.address
         self.take().close()
-        self._on_gone(self, f"{address}: {why}")
+        self._on_gone(self, f"{address}: {reason}")
 
 
 def hang_up(one: socket.socket, last_words: bytes) -> None:
-    """Send these last bytes if the socket takes them at once, and close it."""
+    """Try to send `last_words` without blocking, then close the socket."""
     with suppress(OSError):
         one.send(last_words)
-        one.recv(1 << 16)  # unread input at the close would discard the last bytes
+        one.recv(1 << 16)  # closing with unread input would discard the data just sent
     one.close()
 
 
@@ -156,17 +153,17 @@ class Entrance:
             try:
                 accepted, _ = listening.accept()
             except OSError as error:
-                if error.errno in _NO_ROOM:
-                    self._rest()
-                return  # no more sockets wait, or this one has closed again
+                if error.errno in _OUT_OF_RESOURCES:
+                    self._pause_accepting()
+                return  # the backlog is empty, or the client has already disconnected
             accepted.setblocking(False)
             with suppress(OSError):  # the socket may have been closed
                 # Asyncio sets this option only on sockets that it has created itself.
                 accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             self._on_socket(accepted)
 
-    def _rest(self) -> None:
-        """Pause accepting: without room for sockets, the system would report them repeatedly."""
+    def _pause_accepting(self) -> None:
+        """Stop accepting for PAUSE_S, to avoid a busy loop while out of file descriptors."""
         for one in self._sockets:
             self._loop.remove_reader(one)
         self._pause = self._loop.call_later(PAUSE_S, self._watch)

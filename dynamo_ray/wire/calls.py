@@ -1,11 +1,8 @@
-"""Calls: the interface of everything that sends them, and the table of those without a reply yet.
+"""The Channel interface for making calls, and a connection's table of pending calls.
 
-The table belongs to one connection. It does no I/O and reads no clock.
-
-Every call ends once: by its reply, by its time-out (`expired`), or with the connection
-(`take_all`). Whichever removes it from `waiting` ends it. Call ids are odd on the side that
-connected, and even on the side that accepted. So a message with one of our ids is a reply, and one
-with an id of the other side is a request. Both sides can make calls.
+Every call completes exactly once: by a reply, by a timeout, or because the connection closes. Both
+sides can make calls. The connecting side uses odd call ids and the accepting side uses even ones,
+so the id shows whether an incoming message is a reply or a request.
 """
 
 from __future__ import annotations
@@ -24,7 +21,7 @@ _STALE_MIN = 64
 
 
 class Channel(Protocol):
-    """A way to a member: a connection, Ray, or this process. By default always reachable."""
+    """The interface for sending requests to a member, over TCP, through Ray or in-process."""
 
     @property
     def connected(self) -> bool:
@@ -38,19 +35,18 @@ class Channel(Protocol):
         on_failure: OnFailure,
         timeout_s: float | None = None,
     ) -> int:
-        """Send a request.
+        """Send a request, and return its call id, or 0 if the call was refused immediately.
 
-        Exactly one of `on_reply` and `on_failure` is called, once. Returns the call's id, or 0 if
-        the call was refused at once.
+        Exactly one of `on_reply` and `on_failure` is called, once.
         """
         raise NotImplementedError
 
     def listen(self) -> Callable[[], bool]:
-        """Return a function that says if any sign of life has arrived since."""
+        """Return a function that tells whether the member has sent anything since this call."""
         return lambda: True
 
     def remote_expiry(self, timeout_ms: int) -> int:
-        """Return the reading of the member's clock at which a request sent now expires."""
+        """Return the expiry time, in ms on the member's monotonic clock, of a request sent now."""
         raise NotImplementedError
 
     def set_address(self, address: tuple[str, int]) -> None:
@@ -61,7 +57,10 @@ class Channel(Protocol):
 
 
 class Calls:
-    """Open calls. `last` is the newest one, `sent` the newest one passed to the transport."""
+    """The calls of one connection that are waiting for a reply, with their deadlines.
+
+    `last` is the newest call id, and `sent` is the newest one written to the transport.
+    """
 
     __slots__ = ("_deadlines", "last", "sent", "waiting")
 
@@ -69,11 +68,11 @@ class Calls:
         self.last = last
         self.sent = last
         self.waiting: dict[int, Waiting] = {}
-        # A heap. A call that ends before its time-out stays in it until the next sweep.
+        # A heap of (deadline, call id). Entries of completed calls are removed lazily.
         self._deadlines: list[tuple[float, int]] = []
 
     def limit(self, call: int, deadline: float) -> bool:
-        """Set a call's deadline; return True if it is the earliest: the timer must be reset."""
+        """Set a call's deadline, and return whether it is now the earliest deadline."""
         deadlines = self._deadlines
         heapq.heappush(deadlines, (deadline, call))
         if len(deadlines) > 2 * len(self.waiting) + _STALE_MIN:
@@ -94,7 +93,7 @@ class Calls:
         return self._deadlines[0][0] if self._deadlines else None
 
     def take_all(self) -> list[tuple[Waiting, Failure]]:
-        """Remove and return all open calls: UNSENT if the frame never left, else LOST."""
+        """Remove all pending calls. Return (callbacks, LOST if sent or else UNSENT) for each."""
         ended = [
             (waiting, Failure.LOST if call <= self.sent else Failure.UNSENT)
             for call, waiting in self.waiting.items()
@@ -104,6 +103,5 @@ class Calls:
         return ended
 
     def _sweep(self) -> None:
-        """Remove the deadlines of ended calls: the majority, so the cost per call is constant."""
         self._deadlines[:] = [entry for entry in self._deadlines if entry[1] in self.waiting]
         heapq.heapify(self._deadlines)

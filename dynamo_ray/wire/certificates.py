@@ -1,12 +1,9 @@
-"""The certificate files of this process. They are loaded, tested, and reloaded when renewed.
+"""Loads and validates this process's TLS certificate files, and reloads them when they change.
 
-    tls.crt, tls.key, ca.crt ─► new contexts ─► a test handshake ─► used from now on
-                                     └─ if anything is wrong ─► reported; the old ones stay in use
-
-The file names are those of Kubernetes and cert-manager; for Ray's own certificates, Ray's
-environment variables name the files. The other side's certificate is always checked against ca.crt.
-The test handshake in memory finds every problem for which others would refuse the certificate: a
-key that does not match, another authority, or an expired certificate.
+The files are tls.crt, tls.key and ca.crt, as in Kubernetes, or those named by Ray's TLS environment
+variables. New files are tested with an in-memory handshake, which detects a mismatched key, a wrong
+certificate authority (CA) or an expired certificate. If the test fails, the problem is logged and
+the previous certificate stays in use.
 """
 
 from __future__ import annotations
@@ -30,17 +27,14 @@ RAY = "ray"
 RAY_FILES = ("RAY_TLS_SERVER_CERT", "RAY_TLS_SERVER_KEY", "RAY_TLS_CA_CERT")
 FILES = ("tls.crt", "tls.key", "ca.crt")
 ANYWHERE = ("0.0.0.0", "::")
-# The cluster's own authority has a few kilobytes of certificates. A system's list of all
-# authorities has more than 200 KB.
+# This limit admits a private CA file (a few KB), but not a system CA bundle (over 200 KB).
 AUTHORITY_BYTES = 64 << 10
 TOLD = "the certificate authority that the cluster sent"
-# A certificate should be renewed this long before it expires, or in the last quarter of its
-# lifetime, whichever is later.
+# Renewal is due this long before expiry, but not before the last quarter of the lifetime.
 DUE_S = 14 * 86_400
-# Rejected files are tried again after this time: a certificate may not have been valid yet by this
-# machine's clock.
+# Rejected files are retried after this delay, in case the certificate was only not valid yet.
 AGAIN_S = 10.0
-# Reasons for rejecting a certificate: OpenSSL's X509_V_ERR_..., in `verify_code`.
+# OpenSSL's X509_V_ERR_* codes, as found in SSLCertVerificationError.verify_code.
 NOT_YET, ENDED, PURPOSE, OTHER_NAME, OTHER_ADDRESS = 9, 10, 26, 62, 64
 OTHER_AUTHORITY = (2, 7, 18, 19, 20, 21, 30)
 
@@ -55,13 +49,13 @@ class Files:
     authority: str
 
     def stamp(self) -> _Stamp:
-        """Return a value that changes when a file does. Raises CertificateError."""
+        """Return the mtime, inode and size of each file. Raises CertificateError."""
         return tuple(map(_stamp_of, (self.certificate, self.key, self.authority)))
 
 
 @dataclass(frozen=True, slots=True)
 class Loaded:
-    """TLS contexts, and the certificate's digest, end (`ends`) and renewal (`due`) in Unix time."""
+    """A certificate and its TLS contexts. It expires at Unix time `ends`; renew it from `due`."""
 
     accepting: ssl.SSLContext
     connecting: ssl.SSLContext
@@ -72,35 +66,35 @@ class Loaded:
 
 
 class Certificates:
-    """The certificate files in one place, reloaded when they change; see `certificates_in`."""
+    """A certificate, key and CA file, which are reloaded whenever they change on disk."""
 
     def __init__(self, place: str) -> None:
         self.files = files_in(place)
-        self.problem = ""  # why newer files are not used
+        self.problem = ""  # why the last reload failed, if it did
         self._stamp = self.files.stamp()
         self._loaded = load(self.files)
-        self._again_at = inf
+        self._retry_at = inf
 
     def now(self) -> Loaded:
-        """Return the contexts for the next connection, after reloading changed files."""
+        """Return the current certificate and TLS contexts, reloading the files if they changed."""
         before, self._stamp = self._stamp, ()  # stays empty if a file is missing now
         try:
             self._stamp = self.files.stamp()
-            if self._stamp == before and runtime.monotonic() < self._again_at:
+            if self._stamp == before and runtime.monotonic() < self._retry_at:
                 return self._loaded
-            self._loaded, self.problem, self._again_at = load(self.files), "", inf
+            self._loaded, self.problem, self._retry_at = load(self.files), "", inf
             _log.info("the certificate in %s was renewed", self.files.certificate)
         except CertificateError as error:
-            self._again_at = runtime.monotonic() + AGAIN_S
+            self._retry_at = runtime.monotonic() + AGAIN_S
             if str(error) != self.problem:
                 self.problem = str(error)
                 _log.warning("the previous certificate stays in use: %s", error)
         return self._loaded
 
     def advice(self, wall_s: float) -> list[str]:
-        return [*self._on_renewal(wall_s), *open_key(self.files.key)]
+        return [*self._renewal_warnings(wall_s), *open_key(self.files.key)]
 
-    def _on_renewal(self, wall_s: float) -> Iterator[str]:
+    def _renewal_warnings(self, wall_s: float) -> Iterator[str]:
         loaded = self.now()
         if self.problem:
             yield f"the previous certificate stays in use: {self.problem}"
@@ -112,44 +106,44 @@ class Certificates:
     def check_address(self, host: str) -> None:
         if host in ANYWHERE:
             raise CertificateError(
-                f"a certificate cannot be for {host}, which means all addresses of this machine;"
+                f"no certificate can match the wildcard address {host};"
                 " let members listen on the one address at which others reach them"
             )
         try:
-            _rehearse(self._loaded.accepting, self._loaded.connecting, host)
+            _test_handshake(self._loaded.accepting, self._loaded.connecting, host)
         except ssl.SSLError as error:
             raise CertificateError(
                 f"the certificate in {self.files.certificate} is not for {host}, where this member"
-                " listens; make one that has this address in its subjectAltName"
+                " listens; issue a certificate with this address in its subjectAltName"
             ) from error
 
 
 @lru_cache(maxsize=64)
 def certificates_in(place: str) -> Certificates:
-    """Return this process's shared object for a folder, or for RAY. Raises CertificateError."""
+    """Return the cached certificates of a folder, or Ray's for "ray". Raises CertificateError."""
     return Certificates(place)
 
 
 def files_in(place: str) -> Files:
-    """Return the paths of the files. Raises CertificateError if Ray's variables are not set."""
+    """Return the certificate paths in a folder, or Ray's for "ray". Raises CertificateError."""
     if place != RAY:
         return Files(*(str(Path(place) / name) for name in FILES))
     missing = [name for name in RAY_FILES if not os.environ.get(name)]
     if missing:
         raise CertificateError(
-            f"{' and '.join(missing)} must name certificate files, in every process of this Ray"
-            " cluster; or give a folder that contains them"
+            f"{' and '.join(missing)} must name Ray's certificate files; set the missing variables"
+            " in every Ray process, or use a folder of certificates instead"
         )
     return Files(*(os.environ[name] for name in RAY_FILES))
 
 
 def load(files: Files) -> Loaded:
-    """Load and test the files. Raises CertificateError, which says what is wrong."""
+    """Load the certificate files and test them with a handshake. Raises CertificateError."""
     authority = _read(files.authority)
     if len(authority) > AUTHORITY_BYTES:
         raise CertificateError(
-            f"{files.authority} has {len(authority):,} bytes, so it seems to list many authorities;"
-            " anyone with a certificate from one of them could join: give only the cluster's own"
+            f"{files.authority} ({len(authority):,} bytes) looks like a bundle of many CAs, so"
+            " anyone with a certificate from one of them could join; keep only the cluster's CA"
         )
     accepting = _context(ssl.PROTOCOL_TLS_SERVER, authority, files.authority)
     connecting = _context(ssl.PROTOCOL_TLS_CLIENT, authority, files.authority)
@@ -159,13 +153,13 @@ def load(files: Files) -> Loaded:
         _load_pair(context, files)
     connecting.check_hostname = False
     try:
-        shown = _rehearse(accepting, connecting, None)
+        session = _test_handshake(accepting, connecting, None)
     except ssl.SSLCertVerificationError as error:
-        raise CertificateError(_unfit(error, files)) from error
+        raise CertificateError(_rejection_message(error, files)) from error
     except ssl.SSLError as error:
-        raise CertificateError(f"{files.certificate} cannot be used ({in_short(error)})") from error
+        raise CertificateError(f"TLS rejects {files.certificate}: {in_short(error)}") from error
     connecting.check_hostname = True
-    parsed, content = shown.getpeercert(), shown.getpeercert(binary_form=True)
+    parsed, content = session.getpeercert(), session.getpeercert(binary_form=True)
     assert parsed is not None and content is not None
     begins, ends = (ssl.cert_time_to_seconds(str(parsed[at])) for at in ("notBefore", "notAfter"))
     due = ends - min(DUE_S, (ends - begins) / 4)
@@ -173,10 +167,10 @@ def load(files: Files) -> Loaded:
 
 
 def open_key(path: str) -> Iterator[str]:
-    """Return a warning if every user of this machine may read the private key.
+    """Yield a warning if all users of this machine can access the private key file.
 
-    Access for a group is allowed, as on Debian. So is access for all users in a pod: Kubernetes
-    mounts secrets that way, behind links, in a folder whose name begins with two dots.
+    Group access is accepted. So are Kubernetes secret mounts, which are world-readable by default
+    and are recognised by a folder name that begins with two dots.
     """
     with suppress(OSError):
         mode = os.stat(path).st_mode & 0o777
@@ -186,12 +180,12 @@ def open_key(path: str) -> Iterator[str]:
 
 
 def authority_in(path: str) -> bytes:
-    """Read the file for each connection: it may have been renewed. Raises CertificateError."""
+    """Return the current content of a CA certificate file. Raises CertificateError."""
     return _read(path)
 
 
 def trusting(authority: bytes, where: str = TOLD) -> ssl.SSLContext:
-    """Return the TLS context of a client, which has no certificate. Raises CertificateError."""
+    """Return a client TLS context that trusts the CA `authority`. Raises CertificateError."""
     return _context(ssl.PROTOCOL_TLS_CLIENT, authority, where)
 
 
@@ -216,20 +210,20 @@ def _load_pair(context: ssl.SSLContext, files: Files) -> None:
                 f"the key in {files.key} does not belong to the certificate in {files.certificate}"
             ) from error
         raise CertificateError(
-            f"{files.certificate} and {files.key} must be a certificate and a key in PEM format,"
-            " the key without a password"
+            f"{files.certificate} and {files.key} could not be loaded; they must be a certificate"
+            " and an unencrypted private key in PEM format"
         ) from error
-    except OSError as error:  # the file was replaced at this moment
+    except OSError as error:  # the file was replaced after the check above
         raise _unreadable(files.certificate, error) from error
 
 
-def _rehearse(
+def _test_handshake(
     accepting: ssl.SSLContext, connecting: ssl.SSLContext, host: str | None
 ) -> ssl.SSLObject:
-    """Run a TLS handshake in memory, checked by both sides; return the client. Raises SSLError."""
-    there, here = ssl.MemoryBIO(), ssl.MemoryBIO()
-    client = connecting.wrap_bio(there, here, server_hostname=host)
-    server = accepting.wrap_bio(here, there, server_side=True)
+    """Run a TLS handshake in memory, and return its client side. Raises SSLError on failure."""
+    to_client, to_server = ssl.MemoryBIO(), ssl.MemoryBIO()
+    client = connecting.wrap_bio(to_client, to_server, server_hostname=host)
+    server = accepting.wrap_bio(to_server, to_client, server_side=True)
     for side in (client, server, client, server):
         try:
             side.do_handshake()
@@ -238,16 +232,16 @@ def _rehearse(
     return client
 
 
-def _unfit(error: ssl.SSLCertVerificationError, files: Files) -> str:
+def _rejection_message(error: ssl.SSLCertVerificationError, files: Files) -> str:
     code, certificate = error.verify_code, files.certificate
     if code == ENDED:
-        return f"the certificate in {certificate}, or that of its authority, has expired; renew it"
+        return f"the certificate in {certificate} or its CA certificate has expired; renew it"
     if code == NOT_YET:
-        return f"the certificate in {certificate} is not valid yet; or this machine's clock is slow"
+        return f"the certificate in {certificate} is not valid yet; check the system clock"
     if code in OTHER_AUTHORITY:
         return f"the certificate in {certificate} is not from the authority in {files.authority}"
     if code == PURPOSE:
-        return f"the certificate in {certificate} must allow use by servers and clients"
+        return f"the certificate in {certificate} must allow use by both servers and clients"
     return f"the certificate in {certificate} cannot be used ({error.verify_message})"
 
 

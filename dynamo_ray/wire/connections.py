@@ -1,17 +1,12 @@
-"""An authenticated connection: calls, replies, one-way messages and pings.
+"""An authenticated connection that carries calls, replies, one-way messages and pings.
 
-Both sides use the same class. The ids of calls show which side connected (calls.py). Nothing here
-awaits, and no objects are created for a message except the message itself: a call only stores two
-callbacks in a table. Messages are written in batches, without timers (flush_scheduler.py).
+A call or one-way message fails immediately if too many calls are in flight or too many bytes are
+queued. Replies and pings are exempt, so that an overloaded member does not look dead. Instead, the
+accepting side stops reading while its replies pile up. The connecting side never does, which avoids
+deadlock. A connection is closed if the other side accepts no data for `stall_s`.
 
-Bounds: a call or one-way message is refused at once, with a reason, if too many calls are in flight
-or too many bytes wait. Replies and pings have no such bounds, so that an overloaded member does not
-look dead. Instead, the accepting side stops reading from a connection that does not take its
-replies. (Only the accepting side does: otherwise both could wait for each other.) A connection that
-accepts no data for `stall_s` is closed.
-
-If a call is refused, its callback may be called before `call` returns. If a callback raises, the
-error is reported to the loop's exception handler and counted, and the connection continues.
+The failure callback of a refused call may run before `call` returns. An exception in a callback
+goes to the event loop's exception handler, and the connection stays open.
 """
 
 from __future__ import annotations
@@ -34,35 +29,39 @@ CLOSED_HERE = "closed by this side"
 CLOSED_THERE = "closed by the other side"
 _INTERNET = (socket.AF_INET, socket.AF_INET6)
 _ACKED = slice(120, 128)  # tcpi_bytes_acked in Linux's struct tcp_info
-_LINGER_S = 1.0  # how long a closed connection may take to send what still waits
+_LINGER_S = 1.0  # how long a closing connection may take to send its queued data
 
 
 class FrameInterceptor(Protocol):
-    """Handles encoded frames. If `in_order`, only pings may overtake a message that it left."""
+    """A hook that handles incoming frames before they are decoded, for the fast path.
+
+    If `in_order` is true, then after it declines a message other than a ping, it is not offered the
+    rest of that chunk.
+    """
 
     in_order: bool
 
     def begin(self, size: int) -> bool:
-        """Prepare for a chunk of this many bytes. Returns False to leave all of it."""
+        """Prepare for a received chunk of `size` bytes. Return False to decline the whole chunk."""
 
     def take_frames(self, chunk: bytes) -> int:
-        """Take short frames from the start, up to one that it leaves; return the bytes taken."""
+        """Handle the chunk's leading short frames until one is declined. Return the bytes used."""
 
     def take(self, payload: memoryview) -> bool:
-        """Take a message and return True, or leave it and return False."""
+        """Handle one encoded message and return True, or return False to decline it."""
 
     def end(self, connection: Connection) -> None:
-        """Send the answers; the chunk is done."""
+        """Finish the current chunk, and send the replies to the messages that were handled."""
 
 
 class Connection(asyncio.Protocol):
-    """An authenticated connection, created by connect() and serve(). It belongs to one event loop.
+    """An authenticated connection, created by connect() or serve() and bound to one event loop.
 
-    role        role of the connecting side: "peer" or "client"
-    welcome     identity of the accepting side; None on the accepting side itself
-    knows_tls   False if the other side's release is too old for TLS
-    knows_rows  False if it needs one flag `degraded` for all keys of an answer
-    reading_ms  last reading of the other side's monotonic clock, received at heard_at
+    role        the role of the connecting side, "peer" or "client"
+    welcome     the accepting side's handshake result, or None if this is the accepting side
+    knows_tls   whether the other side's release supports TLS
+    knows_rows  whether the other side supports a separate `degraded` flag for each key of a reply
+    reading_ms  the other side's last reported monotonic time, which was received at `heard_at`
     """
 
     def __init__(
@@ -84,9 +83,9 @@ class Connection(asyncio.Protocol):
         self.heard_at = clock()
         self.round_trip_s: float | None = None
         self.closed_by: str | None = None  # why it was closed; None while it is open
-        self.fault: FrameError | None = None  # the invalid input for which it was closed
+        self.fault: FrameError | None = None  # set if it was closed because of invalid input
         self.late_replies = 0
-        self.chunks = 0  # how many chunks have arrived, as a sign of life
+        self.chunks = 0  # the number of chunks received, used to check liveness
         self.arrived_at = self.heard_at  # when the last chunk arrived
         self.callback_faults = 0
         self.on_close = on_close
@@ -101,19 +100,19 @@ class Connection(asyncio.Protocol):
         self._options = options
         self._max_in_flight = options.max_in_flight
         self._max_out_bytes = options.max_out_bytes
-        # Up to this many waiting bytes do not count as a queue: a small part of what may wait.
-        self._little_bytes = min(options.high_water_bytes, options.max_out_bytes // 16)
+        # With at most this many bytes queued, `open_calls` does not consider the connection busy.
+        self._busy_bytes = min(options.high_water_bytes, options.max_out_bytes // 16)
         self._longest = met.max_frame_bytes + HEADER_BYTES
         self._reader = FrameReader(options.max_frame_bytes)
         self._out: list[bytes] = []
         self._out_bytes = 0
         self._write: Callable[[bytes | memoryview], None] = ignore
-        # the rest of a chunk whose writing was interrupted by a pause
-        self._left: bytes | memoryview = b""
+        # The unwritten rest of a chunk, if the transport paused in the middle of it.
+        self._unwritten: bytes | memoryview = b""
         self._paused = False
-        # True if reading is paused, because the other side does not take our replies
+        # Reading is paused while the other side is not consuming our replies.
         self._reading_paused = False
-        self._unhandled: list[list[Any]] = []  # messages read before that and not handled yet
+        self._unhandled: list[list[Any]] = []  # messages received but deferred by that pause
         self._alarm: asyncio.TimerHandle | None = None
         self._stall: asyncio.TimerHandle | None = None
 
@@ -138,7 +137,7 @@ class Connection(asyncio.Protocol):
     @property
     def unsent_bytes(self) -> int:
         written = self._transport.get_write_buffer_size() if self._paused else 0
-        return self._out_bytes + len(self._left) + written
+        return self._out_bytes + len(self._unwritten) + written
 
     def call(
         self,
@@ -148,7 +147,7 @@ class Connection(asyncio.Protocol):
         on_failure: OnFailure,
         timeout_s: float | None = None,
     ) -> int:
-        """Send a request, as described in Channel.call."""
+        """Send a request. Return its call id, or 0 if `on_failure` was called immediately."""
         calls = self._calls
         if self.closed_by is not None:
             return _refused(on_failure, Failure.UNSENT)
@@ -169,7 +168,7 @@ class Connection(asyncio.Protocol):
         return call
 
     def send(self, kind: int, fields: Sequence[Any]) -> Failure | None:
-        """Send a message that needs no reply. Returns None, or the reason if it was refused."""
+        """Send a one-way message. Return None if it was queued, or else the reason why not."""
         if self.closed_by is not None:
             return Failure.UNSENT
         frame = pack((0, kind, *fields))
@@ -179,49 +178,49 @@ class Connection(asyncio.Protocol):
         return refusal
 
     def reply(self, call: int, kind: int, fields: Sequence[Any]) -> None:
-        """Reply, without the bounds. Raises FrameError if that is too long for the other side."""
+        """Send a reply, even if the send queue is full. Raises FrameError if it is too long."""
         if self.closed_by is not None or not call:
             return
         self.reply_frame(pack((call, kind, *fields)))
 
     def reply_frame(self, frame: bytes) -> None:
         if len(frame) > self._longest:
-            detail = f"a reply of {len(frame)} bytes; the other side takes up to {self._longest}"
+            detail = f"the reply has {len(frame)} bytes, but the receiver allows {self._longest}"
             raise FrameError(FrameFault.TOO_LONG, detail)
         self.reply_frames(frame)
 
     def reply_frames(self, frames: bytes) -> None:
-        """Send several encoded replies, none of which is too long."""
+        """Queue already encoded replies. The caller must have checked the frame size limit."""
         if self.closed_by is None:
             self._queue(frames)
             if self._accepting and (self._paused or self._out_bytes > self._max_out_bytes):
                 self._pause_reading()
 
     def reply_now(self, frames: bytes) -> None:
-        """Like `reply_frames`, but write at once unless earlier messages wait."""
+        """Write already encoded replies immediately, or queue them behind any unsent messages."""
         if self._out or self._paused or self.closed_by is not None:
             self.reply_frames(frames)
             return
         self._write(frames)
-        if self._paused and self._accepting:  # because of this write
+        if self._paused and self._accepting:  # this write filled the transport's buffer
             self._pause_reading()
 
     # ---- for callers that encode their calls themselves
 
     def open_calls(self) -> tuple[int, int] | None:
-        """Return the last call's id and the other side's clock; None if no call can be sent now."""
-        is_busy = self._paused or self._out_bytes > self._little_bytes
+        """Return (last call id, remote time in ms), or None if the connection is busy or closed."""
+        is_busy = self._paused or self._out_bytes > self._busy_bytes
         if self.closed_by is not None or is_busy or len(self._waiting) >= self._max_in_flight:
             return None
         clock_ms = self.reading_ms + int((self._clock() - self.heard_at) * 1000)
         return self._calls.last, clock_ms
 
     def open_now(self) -> tuple[int, int] | None:
-        """Like `open_calls`, but None if the calls could not leave at once."""
+        """Return (last call id, remote time in ms) if calls can be written right now, else None."""
         return None if self._turn.receiving or self._out else self.open_calls()
 
     def send_now(self, frames: bytes, last: int) -> None:
-        """Send encoded calls, at once if possible; `last` is the last id. Stores no callbacks."""
+        """Send already encoded calls with ids up to `last`, without registering callbacks."""
         self._calls.last = last
         if self._out or self._paused:
             self._queue(frames)
@@ -232,7 +231,7 @@ class Connection(asyncio.Protocol):
     def await_call(
         self, call: int, on_reply: OnReply, on_failure: OnFailure, timeout_s: float
     ) -> None:
-        """Wait for the reply to a call that was sent by `send_now`, as `call` would."""
+        """Register callbacks and a timeout for a call that `send_now` has already sent."""
         calls = self._calls
         if self.closed_by is not None:
             on_failure(Failure.LOST if call <= calls.sent else Failure.UNSENT)
@@ -241,16 +240,16 @@ class Connection(asyncio.Protocol):
         if calls.limit(call, self._clock() + timeout_s):
             self._set_alarm(timeout_s)
 
-    # ---- signs of life, and closing
+    # ---- liveness and closing
 
     def copy_clock_reading(self, other: Connection) -> None:
-        """Take over the clock reading that the other side has sent on another connection."""
+        """Copy the remote monotonic time from `other`, another connection to the same process."""
         self.reading_ms, self.heard_at = other.reading_ms, other.heard_at
 
     def ping(self, on_pong: Callable[[float], None] = ignore) -> bool:
-        """Request the other side's clock; `on_pong` gets the time of the answer.
+        """Send a ping, and call `on_pong` with the local monotonic time when the reply arrives.
 
-        Returns False if the connection is closed or another ping is in flight.
+        Returns False without sending if the connection is closed or another ping is in flight.
         """
         if self.closed_by is not None or self._pings:
             return False
@@ -264,34 +263,33 @@ class Connection(asyncio.Protocol):
         self, kind: int, fields: Sequence[Any], timeout_s: float | None = None
     ) -> tuple[int, list[Any]]:
         """Send a request and await its reply as (kind, fields). Raises CallError."""
-        ended: asyncio.Future[tuple[int, list[Any]]] = asyncio.get_running_loop().create_future()
+        result: asyncio.Future[tuple[int, list[Any]]] = asyncio.get_running_loop().create_future()
 
         def on_reply(kind: int, fields: list[Any]) -> None:
-            if not ended.done():
-                ended.set_result((kind, fields))
+            if not result.done():
+                result.set_result((kind, fields))
 
         def on_failure(failure: Failure) -> None:
-            if not ended.done():
-                ended.set_exception(CallError(failure))
+            if not result.done():
+                result.set_exception(CallError(failure))
 
         self.call(kind, fields, on_reply, on_failure, timeout_s)
-        return await ended
+        return await result
 
     def remote_expiry(self, timeout_ms: int) -> int:
-        """Return the reading of the other side's clock at which a request sent now expires.
+        """Return the expiry time, in ms on the other side's clock, of a request sent now.
 
-        The last reading is older than its arrival by its travel time, so the result is a little
-        early: a request may be dropped too soon, never too late. The result can be late only if the
-        other clock has stood still since, because that machine was asleep.
+        The estimate ignores network delay, so a request may expire slightly early. It can expire
+        late only if the other machine was suspended after it last reported its time.
         """
         return self.reading_ms + int((self._clock() - self.heard_at) * 1000) + timeout_ms
 
     def close(self, reason: str = CLOSED_HERE) -> None:
-        """Fail all open calls, send what waits for up to _LINGER_S, and close."""
+        """Fail all pending calls and close, allowing queued data up to a second to be sent."""
         if self.closed_by is None:
             self._paused = False  # the transport buffers what it cannot send yet
-            if self._left:
-                self._transport.write(self._left)
+            if self._unwritten:
+                self._transport.write(self._unwritten)
             self._write = self._transport.write
             self.flush()
             self._end(reason)
@@ -299,14 +297,14 @@ class Connection(asyncio.Protocol):
             self._loop.call_later(_LINGER_S, self._transport.abort)
 
     def abort(self, reason: str = CLOSED_HERE) -> None:
-        """Close at once, without sending what waits."""
+        """Close the connection immediately, discarding queued data."""
         self._end(reason)
         self._transport.abort()
 
     # ---- callbacks of the transport
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # uvloop's class does not inherit from it
+        # A cast is needed because uvloop's transports do not inherit from asyncio.Transport.
         self._transport = cast(asyncio.Transport, transport)
         self._transport.set_write_buffer_limits(high=self._options.high_water_bytes)
         self._write = self._transport.write
@@ -326,7 +324,7 @@ class Connection(asyncio.Protocol):
                 self._handle_messages(self._reader.feed(chunk))
             else:
                 try:
-                    messages = self._left_by(interceptor, chunk)
+                    messages = self._intercept(interceptor, chunk)
                 finally:
                     interceptor.end(self)
                 if messages:
@@ -345,13 +343,13 @@ class Connection(asyncio.Protocol):
 
     def resume_writing(self) -> None:
         self._paused = False
-        if self._left:
-            self._write_pieces(self._left)
+        if self._unwritten:
+            self._write_pieces(self._unwritten)
         self.flush()
         self._resume_reading()
 
     def connection_lost(self, error: Exception | None) -> None:
-        self._end(CLOSED_THERE if error is None else f"lost: {error}")
+        self._end(CLOSED_THERE if error is None else f"connection lost: {error}")
 
     def flush(self) -> None:
         out = self._out
@@ -366,18 +364,18 @@ class Connection(asyncio.Protocol):
     # ---- internal
 
     def _write_pieces(self, chunk: bytes | memoryview) -> None:
-        """Write in pieces, because with TLS the transport asks for a pause only after a write."""
+        """Write `chunk` in pieces until the transport pauses, so TLS never buffers all of it."""
         size = self._options.high_water_bytes
         while len(chunk) > size and not self._paused:
             self._transport.write(memoryview(chunk)[:size])
             chunk = memoryview(chunk)[size:]
         if self._paused:
-            self._left = chunk
+            self._unwritten = chunk
         else:
-            self._left = b""
+            self._unwritten = b""
             self._transport.write(chunk)
 
-    def _left_by(self, interceptor: FrameInterceptor, chunk: bytes) -> list[list[Any]]:
+    def _intercept(self, interceptor: FrameInterceptor, chunk: bytes) -> list[list[Any]]:
         if self._reader.is_between:
             taken = interceptor.take_frames(chunk)
             if taken == len(chunk):
@@ -412,10 +410,10 @@ class Connection(asyncio.Protocol):
                 break
 
     def _on_ping(self, call: int, fields: list[Any]) -> None:
-        is_read = self._take_clock_reading(fields)
+        has_time = self._take_clock_reading(fields)
         if call:
             self._queue_first(pack((call, PING, self._now_ms())))
-        if is_read:
+        if has_time:
             self.on_pinged(self)
 
     def _on_pong(self, call: int, fields: list[Any]) -> None:
@@ -445,13 +443,13 @@ class Connection(asyncio.Protocol):
             self._transport.resume_reading()
 
     def _pause_reading(self) -> None:
-        """Pause reading while more than max_out_bytes of replies wait for the other side."""
+        """Pause reading if more than `max_out_bytes` are waiting to be sent."""
         if not self._reading_paused and self.unsent_bytes > self._max_out_bytes:
             self._reading_paused = True
             self._transport.pause_reading()
 
     def _queue_first(self, frame: bytes) -> None:
-        """Send a frame before all that waits, so that pings do not measure the queue."""
+        """Send a frame ahead of all queued frames, so that pings are not delayed by the queue."""
         if not self._out and not self._paused:
             self._calls.sent = self._calls.last
             self._write(frame)
@@ -489,14 +487,14 @@ class Connection(asyncio.Protocol):
             self._set_alarm(max(0.001, following - self._clock()))
 
     def _watch_stall(self) -> None:
-        unsent, taken = self._transport.get_write_buffer_size(), bytes_taken(self._transport)
-        self._stall = self._loop.call_later(self._options.stall_s, self._on_stall, unsent, taken)
+        unsent, acked = self._transport.get_write_buffer_size(), bytes_taken(self._transport)
+        self._stall = self._loop.call_later(self._options.stall_s, self._on_stall, unsent, acked)
 
-    def _on_stall(self, unsent: int, taken: int) -> None:
+    def _on_stall(self, unsent: int, acked: int) -> None:
         self._stall = None
         if self.closed_by is None and self._paused:
-            is_less = self._transport.get_write_buffer_size() < unsent
-            if is_less or bytes_taken(self._transport) != taken:
+            has_shrunk = self._transport.get_write_buffer_size() < unsent
+            if has_shrunk or bytes_taken(self._transport) != acked:
                 self._watch_stall()
             else:
                 self.abort(f"the other side accepted no data for {self._options.stall_s:g} s")
@@ -525,7 +523,7 @@ class Connection(asyncio.Protocol):
 
     def _report(self, error: Exception) -> None:
         self.callback_faults += 1
-        message = "a callback of a wire connection raised"
+        message = "unhandled exception in a connection's callback"
         self._loop.call_exception_handler(
             {"message": message, "exception": error, "protocol": self}
         )
@@ -537,9 +535,9 @@ def _refused(on_failure: OnFailure, failure: Failure) -> int:
 
 
 def bytes_taken(transport: asyncio.Transport) -> int:
-    """Return how many bytes the other side's system has acknowledged; 0 if this is unknown.
+    """Return the number of bytes that the other side has acknowledged over TCP, or 0 if unknown.
 
-    TLS passes on large pieces, so on a slow network the transport's buffer alone shows no progress.
+    On a slow network this shows progress even while a TLS transport's buffer does not shrink.
     """
     connected = transport.get_extra_info("socket")
     if sys.platform != "linux" or getattr(connected, "family", None) not in _INTERNET:

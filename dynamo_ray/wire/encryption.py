@@ -1,17 +1,12 @@
-"""How connections are encrypted, and how the connecting side learns about it.
+"""Sets up TLS for connections, and lets the connecting side discover which method to use.
 
-    connecting ─► HELLO in plaintext ─► REFUSAL with a MAC: "use TLS, like this" ─► TLS ─► HELLO ...
-         └─ if this is already known ─────────────────────────────────────────────┘
+There are two methods. The first uses pre-shared keys derived from the cluster's secret. The second
+uses certificates, which members verify mutually and clients verify for the member only.
 
-There are two ways. With the cluster's secret, no certificates are needed: each role has a
-pre-shared key for TLS, which is derived from its key (wire/keys.py). With certificates
-(wire/certificates.py), members show theirs to each other, and clients check the member's.
-
-No configuration is needed on the connecting side. If it connects in plaintext, the server's refusal
-says how to connect instead, and contains the certificate authority to check. The refusal has a MAC
-with the key that both sides hold, so it cannot be forged. A man in the middle cannot make the two
-sides do without TLS, because the proofs of the handshake include the channel that each side sees
-(`channel_of`). The answer is remembered only to save this step next time.
+The connecting side needs no configuration. It first tries plaintext, and a server that requires TLS
+replies with the method and the certificate authority (CA) to trust. That reply has a MAC under the
+shared key, so it cannot be forged, and it is cached for later connections. A man in the middle
+cannot force plaintext, because the handshake's proofs cover the TLS channel (`channel_of`).
 """
 
 from __future__ import annotations
@@ -45,31 +40,31 @@ from dynamo_ray.wire.handshake import IN_THE_CLEAR, EncryptionInfo, Secured
 from dynamo_ray.wire.keys import CLIENT, PEER, Credentials, key_id, tls_key
 
 SECRET = "secret"
-# Environment variable that says how a member's process uses TLS, as in `Options.encrypt`.
+# The environment variable that sets a member's encryption method, like `Options.encrypt`.
 ENVIRONMENT = "DYNAMO_RAY_ENCRYPT"
-# Environment variable of a client: a file with the authority of the cluster's certificates.
+# The environment variable that gives a client the path of the cluster's CA certificate.
 AUTHORITY = "DYNAMO_RAY_AUTHORITY"
 # Python 3.15 has a separate flag for TLS 1.3.
 HAS_SECRET_WAY = getattr(ssl, "HAS_PSK_TLS13", getattr(ssl, "HAS_PSK", False))
-NEEDS = "needs Python 3.13 or newer, with an OpenSSL that has pre-shared keys"
-# The first byte of a TLS connection, and a server's answer if it does not use TLS.
+NEEDS = "needs Python 3.13 or newer with OpenSSL support for pre-shared keys"
+# The first byte of every TLS connection, and the reply to it from a server without TLS.
 TLS_BYTE = 0x16
-NO_TLS = bytes((21, 3, 3, 0, 2, 2, 70))  # an alert, fatal: protocol version
+NO_TLS = bytes((21, 3, 3, 0, 2, 2, 70))  # a fatal TLS alert, "protocol version"
 BY_SECRET = b"by the secret"
 
-# How members are encrypted, by the key of the connecting side.
+# The discovered encryption method of each cluster, indexed by the key used to connect to it.
 _known: dict[bytes, EncryptionInfo] = {}
 
 
 def known_encryption(credentials: Credentials) -> EncryptionInfo | None:
-    """Return how the members for these credentials are encrypted; None if that is not known yet."""
+    """Return the encryption method to use with these credentials, or None if not yet known."""
     if credentials.role == CLIENT and (path := os.environ.get(AUTHORITY)):
         return EncryptionInfo(path, is_fixed=True)
     return _known.get(credentials.key)
 
 
 def remember(credentials: Credentials, encryption: EncryptionInfo | None) -> None:
-    """Remember how members are encrypted. With None, the next connection begins in plaintext."""
+    """Cache the encryption method for these credentials, or clear the entry if it is None."""
     if encryption is None:
         _known.pop(credentials.key, None)
     else:
@@ -77,9 +72,9 @@ def remember(credentials: Credentials, encryption: EncryptionInfo | None) -> Non
 
 
 def check_way(how: str, host: str = "") -> None:
-    """Raise CertificateError if this process cannot use this encryption for a member at `host`."""
+    """Raise CertificateError unless a member at `host` can use the encryption method `how`."""
     if how == SECRET and not HAS_SECRET_WAY:
-        raise CertificateError(f"encryption by the cluster's secret {NEEDS}; or use certificates")
+        raise CertificateError(f"encrypt='secret' {NEEDS}; upgrade Python or use certificates")
     if how and how != SECRET:
         certificates = certificates_in(how)
         certificates.now()
@@ -95,18 +90,18 @@ def connecting_by(encryption: EncryptionInfo, credentials: Credentials) -> ssl.S
     if encryption.how == SECRET:
         if not HAS_SECRET_WAY:
             raise CertificateError(
-                f"the cluster is encrypted by its secret, which {NEEDS}; use such a Python for this"
-                " program, or start the cluster with certificates"
+                f"the cluster uses encrypt='secret', which {NEEDS}; upgrade this program's Python,"
+                " or start the cluster with certificates"
             )
         return _with_key(credentials.key)
     if credentials.role == PEER:
         return certificates_in(encryption.how).now().connecting
     if encryption.is_fixed:
-        return _by_user(encryption.how)
+        return _trusting_file(encryption.how)
     return _trusting(encryption.authority)
 
 
-def _by_user(path: str) -> ssl.SSLContext:
+def _trusting_file(path: str) -> ssl.SSLContext:
     try:
         return _trusting(authority_in(path), path)
     except CertificateError as error:
@@ -115,12 +110,12 @@ def _by_user(path: str) -> ssl.SSLContext:
 
 @lru_cache(maxsize=64)
 def _with_key(key: bytes) -> ssl.SSLContext:
-    """Return a context that trusts no authority, so a server without this key is refused."""
+    """Return a client TLS context that accepts only servers with the same pre-shared key."""
     context: Any = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False
-    shown = key_id(key).hex(), tls_key(key)
-    context.set_psk_client_callback(lambda hint: shown)
+    psk = key_id(key).hex(), tls_key(key)
+    context.set_psk_client_callback(lambda hint: psk)
     return context  # type: ignore[no-any-return]
 
 
@@ -128,7 +123,7 @@ _trusting = lru_cache(maxsize=64)(trusting)
 
 
 class Lock:
-    """Encryption of the listening side: `how` is "", SECRET, or where the certificates are."""
+    """A listener's TLS configuration. `how` is "" (no TLS), "secret", "ray" or a folder path."""
 
     def __init__(self, how: str) -> None:
         check_way(how)
@@ -145,7 +140,7 @@ class Lock:
         self._keys = {key_id(key).hex(): tls_key(key) for key in keys}
 
     def next(self) -> tuple[ssl.SSLContext, bytes]:
-        """Return the next connection's TLS context, and the channel as the other side sees it."""
+        """Return (TLS context, channel binding for the handshake) for a new incoming connection."""
         if self._by_secret is not None:
             return self._by_secret, BY_SECRET
         assert self._certificates is not None
@@ -153,22 +148,22 @@ class Lock:
         return loaded.accepting, loaded.digest
 
     def secured(self, transport: Any, channel: bytes) -> Secured:
-        """Return the channel's properties for its handshake. Without TLS, `channel` is empty."""
+        """Return a connection's TLS properties for its handshake. `channel` is b"" in plaintext."""
         if not self.how:
             return IN_THE_CLEAR
         if not channel:
             return Secured(wants=self._wants())
         if self._certificates is None:
             return Secured(channel)
-        shown = transport.get_extra_info("ssl_object").getpeercert(binary_form=True)
-        return Secured(channel, (CLIENT,) if shown is None else (PEER, CLIENT))
+        certificate = transport.get_extra_info("ssl_object").getpeercert(binary_form=True)
+        return Secured(channel, (CLIENT,) if certificate is None else (PEER, CLIENT))
 
     def check_address(self, host: str) -> None:
         if self._certificates is not None:
             self._certificates.check_address(host)
 
     def status(self) -> dict[str, Any]:
-        """Return the kind of encryption (`by`), and when a certificate expires, in Unix time."""
+        """Return a status dict with the encryption method and any certificate's expiry time."""
         if self._certificates is None:
             return {"by": self.how} if self.how else {}
         status = {"by": "certificates", "expires": self._certificates.now().ends}
@@ -186,19 +181,22 @@ class Lock:
 
     def _accepting_by_keys(self) -> ssl.SSLContext:
         context: Any = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        context.minimum_version = ssl.TLSVersion.TLSv1_3  # which uses new keys for each connection
+        context.minimum_version = ssl.TLSVersion.TLSv1_3  # for per-connection session keys
         context.num_tickets = 0
         context.set_psk_server_callback(lambda identity: self._keys.get(identity or "", b""))
         return context  # type: ignore[no-any-return]
 
 
 def channel_of(transport: Any) -> bytes:
-    """Identify the channel from the connecting side: by the server's certificate, if it has one."""
+    """Return the client's channel binding, which ties the handshake to the TLS connection.
+
+    It is the digest of the server's certificate, a constant for a pre-shared key, or b"" if no TLS.
+    """
     tls = transport.get_extra_info("ssl_object")
     if tls is None:
         return b""
-    shown = tls.getpeercert(binary_form=True)
-    return BY_SECRET if shown is None else sha256(shown).digest()
+    certificate = tls.getpeercert(binary_form=True)
+    return BY_SECRET if certificate is None else sha256(certificate).digest()
 
 
 # ---- errors
@@ -213,39 +211,39 @@ def shows_certificate(encryption: EncryptionInfo, credentials: Credentials) -> b
 
 
 def is_of_tls(error: Exception) -> bool:
-    """True if TLS may have caused this error, so that an attempt in plaintext makes sense."""
+    """Return whether TLS may have caused a connection error, so that plaintext is worth trying."""
     return isinstance(error.__cause__, TLS_ENDS) or isinstance(error, UnacceptedError)
 
 
 def in_words(
     error: Exception, where: str, encryption: EncryptionInfo
 ) -> RefusedError | UnreachableError:
-    fixed = f"; {AUTHORITY}={encryption.how} requires TLS with that authority: correct or unset it"
-    problem = _in_words(error, where, fixed if encryption.is_fixed else "")
+    advice = f"; {AUTHORITY}={encryption.how} requires TLS with that CA, so correct or unset it"
+    problem = _explain(error, where, advice if encryption.is_fixed else "")
     problem.__cause__ = error
     return problem
 
 
-def _in_words(error: Exception, where: str, fixed: str) -> RefusedError | UnreachableError:
+def _explain(error: Exception, where: str, advice: str) -> RefusedError | UnreachableError:
     if isinstance(error, ssl.SSLCertVerificationError):
-        return RefusedError(RefusalCode.CERTIFICATE, _of_theirs(error, where, fixed))
-    why = f"{where} closed the connection during the TLS handshake{fixed}"
+        return RefusedError(RefusalCode.CERTIFICATE, _rejection_message(error, where, advice))
+    message = f"{where} closed the connection during the TLS handshake{advice}"
     if isinstance(error, ssl.SSLError):
-        why = f"the TLS handshake with {where} failed ({in_short(error)}){fixed}"
-    return RefusedError(RefusalCode.CERTIFICATE, why) if fixed else UnreachableError(why)
+        message = f"the TLS handshake with {where} failed ({in_short(error)}){advice}"
+    return RefusedError(RefusalCode.CERTIFICATE, message) if advice else UnreachableError(message)
 
 
-def _of_theirs(error: ssl.SSLCertVerificationError, where: str, fixed: str) -> str:
+def _rejection_message(error: ssl.SSLCertVerificationError, where: str, advice: str) -> str:
     code = error.verify_code
     if code == ENDED:
-        return f"the certificate of {where} has expired; renew it there; no restart is needed"
+        return f"the certificate of {where} has expired; renew it there (no restart is needed)"
     if code == NOT_YET:
-        return f"the certificate of {where} is not valid yet; or the clock of this machine is slow"
+        return f"the certificate of {where} is not valid yet; check this machine's system clock"
     if code in (OTHER_NAME, OTHER_ADDRESS):
         return (
-            f"the certificate of {where} is not for that address; make one that has the"
-            " address in its subjectAltName, or connect to an address that it has"
+            f"the certificate of {where} is not for that address; add the address to the"
+            " certificate's subjectAltName, or connect to an address listed there"
         )
     if code in OTHER_AUTHORITY:
-        return f"the certificate of {where} is not from the cluster's authority{fixed}"
+        return f"the certificate of {where} is not from the cluster's authority{advice}"
     return f"the certificate of {where} cannot be used ({error.verify_message})"

@@ -1,8 +1,7 @@
-"""The errors of the wire package, as types.
+"""The exceptions and failure codes of the wire package.
 
-Exceptions (all under WireError) end a connection, an attempt to connect, or an attempt to listen. A
-Failure ends one call. It is a value and not an exception, because failed calls are normal for the
-state machines that use this package. It says whether the other side may have received the call.
+A WireError ends a connection, or an attempt to connect or listen. A Failure ends a single call. It
+is a value rather than an exception, because failed calls are routine for the state machines.
 """
 
 from __future__ import annotations
@@ -11,15 +10,13 @@ from enum import StrEnum
 
 
 class Failure(StrEnum):
-    """Why a call has no reply. Only after LOST and TIMED_OUT may the call have been received."""
+    """Why a call got no reply. The request may have been delivered only if LOST or TIMED_OUT."""
 
     UNSENT = "unsent"  # not connected, or the frame never left this side
-    OVERLOADED = (
-        "overloaded"  # too many calls in flight or bytes waiting; refused before it was queued
-    )
-    TOO_LONG = "too long"  # longer than the frames that the other side accepts
+    OVERLOADED = "overloaded"  # not sent, because too many calls or bytes were pending
+    TOO_LONG = "too long"  # not sent, because it exceeds the other side's frame size limit
     LOST = "lost"  # the connection ended between the call and its reply
-    TIMED_OUT = "timed out"  # no reply in the time given; a late one is ignored
+    TIMED_OUT = "timed out"  # no reply before the deadline; a late reply is ignored
 
     @property
     def maybe_received(self) -> bool:
@@ -36,7 +33,7 @@ class FrameFault(StrEnum):
 
 
 class RefusalCode(StrEnum):
-    """Why a handshake failed. Sent as text, because newer releases may use more codes."""
+    """Why a handshake failed. Codes are sent as text, so that newer releases can add more."""
 
     MALFORMED = "malformed"
     WRONG_TOKEN = "wrong token"
@@ -52,7 +49,7 @@ class RefusalCode(StrEnum):
 
 
 class WireError(Exception):
-    """Base class of all exceptions that this package raises on purpose."""
+    """Base class of the wire package's exceptions."""
 
 
 class FrameError(WireError):
@@ -64,7 +61,7 @@ class FrameError(WireError):
 
 
 class RefusedError(WireError):
-    """A handshake was refused by either side. `sentence` is the reason as text."""
+    """One side refused the handshake. `sentence` is the error message."""
 
     def __init__(self, code: RefusalCode, sentence: str) -> None:
         super().__init__(sentence)
@@ -73,9 +70,9 @@ class RefusedError(WireError):
 
 
 class EncryptedError(RefusedError):
-    """The other side accepts only TLS, and has proved that it holds the key.
+    """The server refused a plaintext connection because it requires TLS.
 
-    `how` and `authority` say how to connect; see wire/encryption.py.
+    `how` is the encryption method to use, and `authority` is the CA certificate to trust, if any.
     """
 
     def __init__(self, sentence: str, how: str, authority: bytes) -> None:
@@ -85,26 +82,26 @@ class EncryptedError(RefusedError):
 
 
 class CertificateError(WireError, ValueError):
-    """This side cannot encrypt: a certificate file is missing, does not match, or has expired."""
+    """This process cannot set up TLS, for example because its certificate is missing or expired."""
 
 
 class UnreachableError(WireError, ConnectionError):
-    """No connection: nothing listens there, or the other side closed it or was silent too long."""
+    """Connecting failed because nothing listens there, or the server hung up or did not respond."""
 
 
 class BusyError(UnreachableError):
-    """The other side was reached, but the handshake took too long: one side is overloaded."""
+    """The TCP connection was established but the handshake timed out, which suggests overload."""
 
 
 class UnacceptedError(UnreachableError):
-    """The other side closed the connection after the TLS handshake; it may reject our certificate.
+    """The server hung up right after the TLS handshake, and may have rejected our certificate.
 
-    This side cannot tell, because with TLS 1.3 its handshake is complete before the check.
+    The cause is uncertain, because a TLS 1.3 client finishes before the server checks it.
     """
 
 
 class TokenError(WireError, ValueError):
-    """The text is not a valid client token; often a part of it was lost in copying."""
+    """A client token is malformed, often because it was not copied in full."""
 
 
 class PortInUseError(WireError, OSError):
@@ -115,8 +112,8 @@ class PortInUseError(WireError, OSError):
 
 
 class CallError(WireError):
-    """Raised by the awaitable form of a call instead of returning a Failure."""
+    """An awaited request got no reply. `failure` is the reason."""
 
     def __init__(self, failure: Failure) -> None:
-        super().__init__(f"the call has no reply: {failure}")
+        super().__init__(f"the request failed without a reply ({failure})")
         self.failure = failure

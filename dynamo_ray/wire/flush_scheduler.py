@@ -1,12 +1,11 @@
-"""Batches messages by loop iteration: everything sent during one is written at its end.
+"""Batches outgoing messages, so that each connection writes them with a single call.
 
-While a received chunk is handled, messages may be sent on several connections. Each connection
-writes once, when the chunk is done. Messages sent at other times are written in the next loop
-iteration. So no message waits for a timer, and batches grow with the load.
+Messages sent while a received chunk is being handled are written when the chunk is done. Other
+messages are written in the next event loop iteration. No message waits for a timer, and batches
+grow with the load.
 
-A function passed to `before_flush` is called once the whole chunk is handled, and before anything
-is written, so that its messages leave in the same batch. If it raises, the error goes to the loop's
-exception handler, and does not affect the connection or the other functions.
+Callbacks passed to `before_flush` run just before the write, so their messages join the batch.
+Their exceptions go to the event loop's exception handler.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ class Speaker(Protocol):
 
 
 class FlushScheduler:
-    """The objects of one event loop with messages to write, and the limits for TLS handshakes."""
+    """Flushes one event loop's pending writes in batches, and holds its TLS handshake queues."""
 
     __slots__ = ("_acts", "_scheduled", "accepting", "connecting", "dirty", "receiving")
 
@@ -32,7 +31,7 @@ class FlushScheduler:
         self._acts: list[Callable[[], None]] = []
         self._scheduled = False
         self.dirty: list[Speaker] = []
-        self.receiving = False  # a chunk is being handled, whose handler will flush
+        self.receiving = False  # True while a received chunk is handled; a flush follows it
         self.accepting, self.connecting = HandshakeQueue(), HandshakeQueue()
 
     def add(self, speaker: Speaker, loop: asyncio.AbstractEventLoop) -> None:
@@ -41,7 +40,7 @@ class FlushScheduler:
             self._schedule(loop)
 
     def before_flush(self, act: Callable[[], None], loop: asyncio.AbstractEventLoop) -> None:
-        """Call `act` once at the end of this iteration, or in the next if no chunk is handled."""
+        """Schedule `act` to be called once, just before the next batch of messages is written."""
         self._acts.append(act)
         if not self.receiving and not self._scheduled:
             self._schedule(loop)
@@ -70,7 +69,7 @@ class FlushScheduler:
             try:
                 act()
             except Exception as error:
-                fault = {"message": "a call at the end of a turn raised", "exception": error}
+                fault = {"message": "exception in a before_flush callback", "exception": error}
                 asyncio.get_running_loop().call_exception_handler(fault)
         self.receiving = False
 
@@ -83,11 +82,12 @@ class FlushScheduler:
         self.flush()
 
 
+# A scheduler must not reference its loop, or the loop could never be freed.
 _turns: WeakKeyDictionary[asyncio.AbstractEventLoop, FlushScheduler] = WeakKeyDictionary()
 
 
 def turn_of(loop: asyncio.AbstractEventLoop) -> FlushScheduler:
-    """Return this loop's scheduler. It has no reference to the loop, so the loop can be freed."""
+    """Return the event loop's FlushScheduler, creating it on first use."""
     turn = _turns.get(loop)
     if turn is None:
         turn = _turns[loop] = FlushScheduler()

@@ -1,16 +1,13 @@
-"""Frames: encode messages as bytes and decode them again, without I/O.
+"""Encodes messages as frames for the network, and decodes them. Does no I/O.
 
-    header   magic "DR" · u8 version · u8 flags (0) · u32 length · u32 crc32 of the payload
+    header   magic "DR", u8 version, u8 flags (0), u32 payload length, u32 CRC-32 of the payload
     payload  one msgpack array [call: int, kind: int, *fields]
 
 A field is bytes, text, an integer, None, a boolean, or a list of fields. Maps, extension types and
-timestamps are refused when reading: they are the part of msgpack that calls code or builds objects,
-and are never sent.
+timestamps are never sent, and are rejected because decoding them builds objects or calls code.
 
-The reader checks the length as soon as the header has arrived, so a client that is not
-authenticated cannot make it store more than the limit. After one invalid frame it refuses
-everything, because the start of the next frame is unknown. Each byte is copied at most twice: into
-the buffer of an incomplete frame, and into the decoded values.
+The reader checks the length as soon as it has the header, so a sender cannot make it buffer more
+than the limit. After an invalid frame it rejects all input, because the frame boundaries are lost.
 """
 
 from __future__ import annotations
@@ -28,16 +25,15 @@ from dynamo_ray.wire.errors import FrameError, FrameFault
 VERSION = 1
 HEADER = struct.Struct(">III")
 HEADER_BYTES = HEADER.size
-# all in one integer, for one comparison per frame
+# Magic, version and flags as one integer, so that a single comparison checks all three.
 PREFIX = int.from_bytes(b"DR" + bytes((VERSION, 0)), "big")
 MAX_FRAME_BYTES = 64 << 20
-STRANGER_FRAME_BYTES = 4096  # a handshake needs 300 bytes; the rest is for future versions
-# msgpack allocates a list before it has seen its items, and lists can be nested. Without this
-# limit, 4 KiB of nested lists took 32 MiB (measured). For authenticated senders, up to 80 MiB is
-# accepted.
+STRANGER_FRAME_BYTES = 4096  # the limit before authentication; a handshake needs only 300 bytes
+# The list length limit before authentication. msgpack allocates a list before it reads the items,
+# so 4 KiB of nested lists could take 32 MiB. For authenticated senders, up to 80 MiB is tolerated.
 STRANGER_LIST_ITEMS = 16
-PING = 0  # the only kind that this package handles itself: [call, 0, the sender's clock]
-# a packer never shrinks, so it is replaced after packing more than this
+PING = 0  # the only message kind handled in this package: [call, 0, sender's time in ms]
+# A msgpack Packer's buffer never shrinks, so the Packer is replaced after a message this large.
 _KEEP_PACKER_BYTES = 1 << 20
 
 Message = list[Any]
@@ -69,7 +65,7 @@ class FrameReader:
 
     def __init__(self, max_bytes: int = MAX_FRAME_BYTES, max_list_items: int = -1) -> None:
         self._max_bytes = max_bytes
-        self._max_list_items = max_list_items  # -1: limited only by the payload's size
+        self._max_list_items = max_list_items  # -1 means limited only by the payload's size
         self._held = bytearray()  # the start of an incomplete frame
         self._need = HEADER_BYTES  # how many bytes must be held before decoding can continue
         self._fault: FrameError | None = None
@@ -81,11 +77,11 @@ class FrameReader:
         take: Callable[[memoryview], bool] | None = None,
         in_order: bool = True,
     ) -> list[Message]:
-        """Return the messages that this chunk completes, at most `most`; the rest is kept.
+        """Consume a chunk of bytes, and return up to `most` complete messages. Raises FrameError.
 
-        Payloads that `take` accepts are not decoded. If `in_order`, `take` is not called any more
-        after it has left a message, so that no message overtakes that one. Pings do not count.
-        Raises FrameError.
+        The remaining bytes are buffered. Each payload is first offered to `take`, and is skipped if
+        `take` returns True. If `in_order` is true, `take` gets no more payloads from this chunk
+        after it declines one that is not a ping.
         """
         if self._fault:
             raise self._fault
@@ -95,7 +91,7 @@ class FrameReader:
                 return []
             chunk, self._held = self._held, bytearray()
         messages: list[Message] = []
-        is_left = False
+        has_declined = False
         view = memoryview(chunk)
         start, size, need = 0, len(chunk), HEADER_BYTES
         while size - start >= HEADER_BYTES and len(messages) < most:
@@ -109,10 +105,10 @@ class FrameReader:
                 break
             payload = view[body:end]
             if crc32(payload) != checksum:
-                self._refuse(FrameFault.BAD_CHECKSUM, f"the checksum of {length} bytes is wrong")
-            if take is None or is_left or not take(payload):
+                self._refuse(FrameFault.BAD_CHECKSUM, f"a {length}-byte frame failed its CRC check")
+            if take is None or has_declined or not take(payload):
                 messages.append(message := self._decode(payload))
-                is_left = is_left or (in_order and message[1] != PING)
+                has_declined = has_declined or (in_order and message[1] != PING)
             start = end
         if start < size:
             self._held += view[start:]
@@ -124,7 +120,7 @@ class FrameReader:
         return not self._held and self._fault is None
 
     def rest(self) -> bytes:
-        """Return the bytes that were not decoded yet, for the reader that takes over."""
+        """Remove and return the buffered bytes that have not been decoded yet."""
         rest, self._held = bytes(self._held), bytearray()
         return rest
 
@@ -148,17 +144,17 @@ class FrameReader:
             and message[1] >= 0
         ):
             return message
-        self._refuse(FrameFault.NOT_A_MESSAGE, "not an array that starts with a call and a kind")
+        self._refuse(FrameFault.NOT_A_MESSAGE, "the frame's payload is not [call id, kind, ...]")
 
     def _refuse_header(self, prefix: int, length: int) -> NoReturn:
         magic, version, flags = prefix >> 16, prefix >> 8 & 0xFF, prefix & 0xFF
         if magic != PREFIX >> 16:
-            self._refuse(FrameFault.BAD_MAGIC, f"a frame starts with {magic:#06x}")
+            self._refuse(FrameFault.BAD_MAGIC, f"a frame starts with {magic:#06x}, not with 'DR'")
         if version != VERSION:
-            self._refuse(FrameFault.BAD_VERSION, f"a frame of version {version}, not {VERSION}")
+            self._refuse(FrameFault.BAD_VERSION, f"frame version is {version}; expected {VERSION}")
         if flags:
-            self._refuse(FrameFault.BAD_FLAGS, f"a frame has unknown flags {flags:#04x}")
-        self._refuse(FrameFault.TOO_LONG, f"{length} bytes, the limit is {self._max_bytes}")
+            self._refuse(FrameFault.BAD_FLAGS, f"frame flags are {flags:#04x}; expected 0")
+        self._refuse(FrameFault.TOO_LONG, f"frame has {length} bytes; limit is {self._max_bytes}")
 
     def _refuse(self, fault: FrameFault, detail: str) -> NoReturn:
         self._fault = FrameError(fault, detail)
@@ -167,4 +163,4 @@ class FrameReader:
 
 
 def _refuse(*_: object) -> NoReturn:
-    raise ValueError("a map or an extension type")
+    raise ValueError("the frame contains a msgpack map or extension type, which is not allowed")

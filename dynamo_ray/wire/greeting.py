@@ -1,11 +1,10 @@
-"""The handshake phase of a socket. A Connection then takes over.
+"""Runs the authentication handshake on a socket, then hands the socket over to a Connection.
 
-It decodes one small frame at a time, so a client that is not authenticated costs at most a few
-kilobytes and one timer. Messages that follow the handshake are left to the Connection, which has
-its own limits.
+The handshake decodes one small frame at a time, so an unauthenticated client costs at most a few
+kilobytes and one timer.
 
-`connect` uses the encryption that the cluster required before. The first time, it begins in
-plaintext, and the server says if TLS is required (encryption.py).
+`connect` reuses the encryption method that the cluster last required. The first attempt is made in
+plaintext, and the server replies if it requires TLS (encryption.py).
 """
 
 from __future__ import annotations
@@ -53,17 +52,17 @@ from dynamo_ray.wire.handshake import (
 from dynamo_ray.wire.keys import Credentials
 from dynamo_ray.wire.options import DEFAULTS, Handler, Options, ignore
 
-CLOSED = "the connection was closed during the handshake"
+CLOSED = "the other side closed the connection during the handshake"
 Build = Callable[[Welcome | Admitted], Connection]
 Ended = Callable[["Greeting", Connection | WireError], None]
-# The server's message with its certificate authority may be long: a certificate has some kilobytes.
-_MET_FRAME_BYTES = 128 << 10
-# With these settings the kernel notices after 25 s that the other machine has vanished.
+# A server's handshake messages may be larger, because one of them can contain CA certificates.
+_SERVER_FRAME_BYTES = 128 << 10
+# With these settings, the kernel detects an unreachable machine after 25 s.
 _KEEPALIVE = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 3}
 
 
 class Greeting(asyncio.Protocol):
-    """Runs one handshake, then calls `ended` once with the Connection from `build` or an error."""
+    """Runs the handshake on a socket, then calls `ended` with the new Connection or an error."""
 
     def __init__(
         self,
@@ -85,10 +84,10 @@ class Greeting(asyncio.Protocol):
         return self.transport.get_extra_info("peername")
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # uvloop's class does not inherit from it
+        # A cast is needed because uvloop's transports do not inherit from asyncio.Transport.
         self.transport = transport = cast(asyncio.Transport, transport)
         _keep_alive(transport)
-        self._timer = asyncio.get_running_loop().call_later(self._limit_s, self._too_slow)
+        self._timer = asyncio.get_running_loop().call_later(self._limit_s, self._on_timeout)
         if isinstance(self._handshake, ConnectingHandshake):
             self._handshake.channel = channel_of(transport)
             transport.write(pack(self._handshake.hello))
@@ -136,7 +135,7 @@ class Greeting(asyncio.Protocol):
         if rest:
             connection.data_received(rest)
 
-    def _too_slow(self) -> None:
+    def _on_timeout(self) -> None:
         self.drop(UnreachableError(f"the handshake took longer than {self._limit_s:g} s"))
 
     def _end(self, result: Connection | WireError) -> None:
@@ -155,10 +154,11 @@ async def connect(
     options: Options = DEFAULTS,
     patience_s: float = 0.0,
 ) -> Connection:
-    """Connect within options.connect_s.
+    """Connect to a member, authenticate, and return the Connection.
 
-    Raises RefusedError, FrameError or UnreachableError. If `patience_s` is given, it limits the
-    time after the other side was reached; if that is exceeded, BusyError is raised.
+    The time limit is `options.connect_s`. If `patience_s` is given, the handshake gets that long
+    once TCP is connected, and raises BusyError if it takes longer. Also raises RefusedError,
+    FrameError and UnreachableError.
     """
     attempt = _Attempt(host, port, credentials, handler, options, patience_s)
     return await attempt.connection()
@@ -184,16 +184,16 @@ class _Attempt:
 
     async def connection(self) -> Connection:
         encryption = known_encryption(self._credentials)
-        if encryption is not None:  # waiting for a place does not count towards the time limit
+        if encryption is not None:  # time in the handshake queue is outside the time limit
             await turn_of(asyncio.get_running_loop()).connecting.turn()
         try:
             async with asyncio.timeout(self._options.connect_s) as self._limit:
                 return await self._connect_by(encryption)
         except TimeoutError:
-            took_s = self._patience_s if self._is_reached else self._options.connect_s
-            sentence = f"{self._where} did not answer within {took_s:g} s"
+            waited_s = self._patience_s if self._is_reached else self._options.connect_s
+            message = f"{self._where} did not answer within {waited_s:g} s"
             kind = BusyError if self._is_reached else UnreachableError
-            raise kind(sentence) from None
+            raise kind(message) from None
 
     async def _connect_by(self, encryption: EncryptionInfo | None) -> Connection:
         if encryption is not None:
@@ -202,7 +202,7 @@ class _Attempt:
             except WireError as error:
                 if encryption.is_fixed or not is_of_tls(error):
                     raise
-            remember(self._credentials, None)  # the encryption may have changed: begin in plaintext
+            remember(self._credentials, None)  # the method may have changed, so retry in plaintext
         try:
             return await self._connect()
         except EncryptedError as error:
@@ -213,17 +213,19 @@ class _Attempt:
 
     async def _connect(self, encryption: EncryptionInfo | None = None) -> Connection:
         loop = asyncio.get_running_loop()
-        met: asyncio.Future[Connection] = loop.create_future()
+        future: asyncio.Future[Connection] = loop.create_future()
         connection = None
         try:
             tls: dict[str, Any] = {}
             if encryption is not None:
                 context = connecting_by(encryption, self._credentials)
                 tls = {"ssl": context, "server_hostname": self._address[0]}
-            reached = await runtime.connect(*self._address)
+            tcp_socket = await runtime.connect(*self._address)
             self._on_reached()
-            await loop.create_connection(self._caller(met, encryption), sock=reached, **tls)
-            connection = await met
+            await loop.create_connection(
+                self._protocol_factory(future, encryption), sock=tcp_socket, **tls
+            )
+            connection = await future
             return connection
         except CertificateError as error:
             raise RefusedError(RefusalCode.CERTIFICATE, str(error)) from error
@@ -235,15 +237,15 @@ class _Attempt:
             raise UnreachableError(f"cannot connect to {self._where}: {error}") from error
         finally:
             if connection is None:
-                _give_up(met)
+                _cancel_attempt(future)
 
     def _on_reached(self) -> None:
         if self._patience_s:
             self._is_reached = True
             self._limit.reschedule(asyncio.get_running_loop().time() + self._patience_s)
 
-    def _caller(
-        self, met: asyncio.Future[Connection], encryption: EncryptionInfo | None
+    def _protocol_factory(
+        self, future: asyncio.Future[Connection], encryption: EncryptionInfo | None
     ) -> Callable[[], Greeting]:
         role, options = self._credentials.role, self._options
 
@@ -251,12 +253,12 @@ class _Attempt:
             return Connection(welcome, role, self._handler, options=options)
 
         def ended(greeting: Greeting, result: Connection | WireError) -> None:
-            if met.done():
+            if future.done():
                 greeting.transport.abort()
             elif isinstance(result, Connection):
-                met.set_result(result)
+                future.set_result(result)
             else:
-                met.set_exception(result)
+                future.set_exception(result)
 
         handshake = ConnectingHandshake(
             self._credentials,
@@ -264,27 +266,26 @@ class _Attempt:
             max_frame_bytes=options.max_frame_bytes,
         )
         limit_s = max(options.connect_s, self._patience_s)
-        greeting = Greeting(handshake, build, ended, limit_s, _MET_FRAME_BYTES)
+        greeting = Greeting(handshake, build, ended, limit_s, _SERVER_FRAME_BYTES)
         if encryption is not None and shows_certificate(encryption, self._credentials):
-            # With TLS 1.3 this side's handshake is complete before the other side checks the
-            # certificate.
+            # With TLS 1.3, a rejected client certificate shows up only as a closed connection.
             greeting.lost = UnacceptedError(CLOSED + DOUBTED)
         return lambda: greeting
 
 
-def _give_up(met: asyncio.Future[Connection]) -> None:
-    """Cancel the attempt. If a connection was made at this very moment, close it."""
-    met.cancel()
-    if not met.cancelled() and met.exception() is None:
-        met.result().abort()
+def _cancel_attempt(future: asyncio.Future[Connection]) -> None:
+    """Cancel a connection attempt, and close the connection if it has just been established."""
+    future.cancel()
+    if not future.cancelled() and future.exception() is None:
+        future.result().abort()
 
 
 def _keep_alive(transport: asyncio.Transport) -> None:
-    """Enable TCP keep-alive, which detects a vanished machine, as far as this system can."""
+    """Enable TCP keep-alive on the transport's socket, with short timers where supported."""
     connected = transport.get_extra_info("socket")
     if connected is None or connected.family not in (socket.AF_INET, socket.AF_INET6):
         return
     connected.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    for knob, value in _KEEPALIVE.items():
-        if hasattr(socket, knob):
-            connected.setsockopt(socket.IPPROTO_TCP, getattr(socket, knob), value)
+    for option, value in _KEEPALIVE.items():
+        if hasattr(socket, option):
+            connected.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), value)

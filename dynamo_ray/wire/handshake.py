@@ -1,28 +1,23 @@
-"""The handshake: each side proves that it holds the key.
+"""The handshake in which both sides of a connection prove that they hold the same key.
 
-    connecting                                              accepting
-    HELLO versions, role, key id, nonce, cluster, 1 ───►
-              ◄─── CHALLENGE version, nonce                 or REFUSAL code, sentence
-    PROOF mac, reading, max frame ───►
-              ◄─── WELCOME mac, cluster, id, incarnation,   or REFUSAL code, sentence
-                           reading, max frame
+It consists of four messages. The server may send REFUSAL (code, message) instead of either reply.
 
-A mac is an HMAC-SHA256 with the role's key, over a label of the sending side and everything sent
-before it and with it. So a proof cannot be replayed (the nonces are new each time) or sent back to
-its sender (the labels differ), and the offered versions cannot be altered (the mac covers them).
-The accepting side reveals its identity only after the other side has proved itself. Its WELCOME is
-both its own proof and the admission of the other side.
+    client: HELLO      protocol versions, role, key id, nonce, cluster id, feature flags
+    server: CHALLENGE  chosen protocol version, nonce
+    client: PROOF      MAC, monotonic time, frame size limit
+    server: WELCOME    MAC, cluster id, server id, incarnation, monotonic time, frame size limit
 
-The handshake does not protect the messages that follow it against an attacker on the network path;
-TLS does. Each proof also covers the channel that its side sees, so an attacker cannot move a
-handshake from one TLS connection, or from plaintext, to another connection. A server that requires
-TLS refuses a HELLO in plaintext, and says how to connect instead, with a mac (wire/encryption.py).
-The 1 in HELLO says that the connecting side understands this.
+Each MAC is an HMAC-SHA256 over a label for the sending side and all fields sent so far, so a proof
+cannot be replayed, reflected or altered. The proofs also cover the TLS channel, so they cannot be
+relayed to another connection. The server reveals its identity only after the client's proof.
 
-There are two state machines, one for each side. `on_message` takes a message and returns the
-answer. `outcome` is None until the handshake has ended. Nonces and clock readings are arguments. A
-REFUSAL does not prove who sent it, so it can only end the attempt. Its sentence is shown as text,
-shortened and without control characters.
+Only TLS protects the messages after the handshake. A server that requires TLS refuses a plaintext
+HELLO with authenticated instructions for reconnecting (wire/encryption.py). Any other REFUSAL is
+unauthenticated and can only end the attempt. Its message is truncated and stripped of control
+characters before it is shown.
+
+Each side is a state machine. `on_message` takes a message and returns the reply, and `outcome` is
+None until the handshake has ended.
 """
 
 from __future__ import annotations
@@ -44,7 +39,7 @@ from dynamo_ray.wire.keys import CLIENT, PEER, Credentials, key_id
 HELLO, CHALLENGE, PROOF, WELCOME, REFUSAL = 1, 2, 3, 4, 5
 VERSIONS = (2, 2)  # the oldest and the newest protocol version that this side supports
 NONCE_BYTES = 32
-_SENTENCE_CHARS = 300
+_REFUSAL_CHARS = 300
 _IS_ENCRYPTED = (
     "the cluster's connections are encrypted, which this program's release of dynamo_ray does not"
     " support; install the release that the cluster uses"
@@ -53,7 +48,7 @@ _IS_ENCRYPTED = (
 
 @dataclass(frozen=True)
 class Identity:
-    """Identity of the accepting side. It is sent only after the other side has proved itself."""
+    """The ids that identify a server. They are sent only after the client has authenticated."""
 
     cluster_id: bytes
     server_id: bytes
@@ -62,7 +57,7 @@ class Identity:
 
 @dataclass(frozen=True)
 class Welcome:
-    """The result of the handshake for the connecting side."""
+    """What the connecting side learns about the server from a successful handshake."""
 
     identity: Identity
     reading_ms: int  # the other side's monotonic clock when it sent this
@@ -72,10 +67,10 @@ class Welcome:
 
 @dataclass(frozen=True)
 class Admitted:
-    """The result of the handshake for the accepting side.
+    """What the server learns about the connecting side from a successful handshake.
 
-    `knows_tls` is True if the other side also supports TLS, and `knows_rows` if it takes a
-    `GetDone` that is degraded for some rows only.
+    `knows_tls` says whether that side supports TLS. `knows_rows` says whether it supports a
+    separate `degraded` flag for each key in the reply to a get.
     """
 
     role: str
@@ -88,9 +83,9 @@ class Admitted:
 
 @dataclass(frozen=True, slots=True)
 class EncryptionInfo:
-    """How a member is encrypted: by the secret, or by certificates of this authority.
+    """The encryption method for connecting to a member, and the CA certificate to trust, if any.
 
-    `is_fixed`: the user of this side has set this, so announcements of members do not change it.
+    `is_fixed` is True if the user configured the method, so that servers cannot override it.
     """
 
     how: str
@@ -100,11 +95,11 @@ class EncryptionInfo:
 
 @dataclass(frozen=True)
 class Secured:
-    """Facts about the channel, for the accepting side.
+    """The TLS properties of an incoming connection, which the server needs for the handshake.
 
-    channel    as defined in wire/encryption.py; empty in plaintext
-    admits     the roles that may use it: with certificates, a member must show one
-    wants      set in plaintext if TLS is required: how peers and how clients should connect
+    channel  identifies the TLS channel in the proofs, and is empty in plaintext
+    admits   the roles allowed on this connection; with certificates, a peer must present one
+    wants    the encryption for (peers, clients) if TLS is required but was not used, else None
     """
 
     channel: bytes = b""
@@ -116,7 +111,7 @@ IN_THE_CLEAR = Secured()
 
 
 class ConnectingHandshake:
-    """The connecting side. Send `hello`, then call `on_message` until there is an outcome."""
+    """The client side of the handshake. Send `hello`, then pass each reply to `on_message`."""
 
     def __init__(
         self,
@@ -158,16 +153,16 @@ class ConnectingHandshake:
         if kind == WELCOME and self._challenge is not None:
             self.outcome = self._welcomed(message)
             return None
-        raise _malformed("the other side sent an unexpected handshake message")
+        raise _malformed(f"the server sent an unexpected handshake message of kind {kind}")
 
     def _refused(self, message: Message) -> RefusedError:
-        """Convert a refusal. Only a sender that proves to hold the key can demand TLS."""
+        """Convert a REFUSAL to an exception. A demand for TLS is honoured only with a valid MAC."""
         refused, more = _refusal_in(message), message[4:]
         if refused.code is not RefusalCode.ENCRYPTED or len(more) < 3:
             return refused
         how, authority, mac = _fields([0, REFUSAL, *more], str, bytes, bytes)
-        mine = _mac(self._credentials.key, b"encrypted", self.hello, [how, authority])
-        if not hmac.compare_digest(mac, mine):
+        expected = _mac(self._credentials.key, b"encrypted", self.hello, [how, authority])
+        if not hmac.compare_digest(mac, expected):
             return _impostor("the other side could not prove that it holds the cluster's secret")
         return EncryptedError(refused.sentence, how, authority)
 
@@ -175,12 +170,12 @@ class ConnectingHandshake:
         version, nonce = _fields(challenge, int, bytes)
         oldest, newest = self._versions
         if not oldest <= version <= newest:
-            raise _malformed("the other side chose a protocol version that was not offered")
+            raise _malformed(f"the server chose protocol {version}; expected {oldest} to {newest}")
         if nonce == self._nonce or len(nonce) != NONCE_BYTES:
-            raise _impostor("the other side sent back the challenge instead of its own")
+            raise _impostor("the server's handshake nonce is a copy of ours or has the wrong size")
         self._challenge = challenge
         fields = [now_ms, self._max_frame_bytes]
-        channel = _named(self.channel)
+        channel = _channel_binding(self.channel)
         mac = _mac(self._credentials.key, b"connecting", self.hello, challenge, fields, *channel)
         self._proof = [0, PROOF, mac, *fields]
         return self._proof
@@ -191,8 +186,8 @@ class ConnectingHandshake:
         )
         assert self._challenge is not None
         key, fields = self._credentials.key, message[3:]
-        mine = _mac(key, b"accepting", self.hello, self._challenge, self._proof, fields)
-        if not hmac.compare_digest(mac, mine):
+        expected = _mac(key, b"accepting", self.hello, self._challenge, self._proof, fields)
+        if not hmac.compare_digest(mac, expected):
             raise _impostor("the other side could not prove that it holds the cluster's secret")
         if self._credentials.cluster_id not in (None, cluster_id):
             raise _other_cluster()
@@ -202,7 +197,7 @@ class ConnectingHandshake:
 
 
 class AcceptingHandshake:
-    """The accepting side, with the keys that it accepts (see keys.honoured_keys)."""
+    """The server side of the handshake. `honoured` maps each accepted key id to (role, key)."""
 
     def __init__(
         self,
@@ -243,7 +238,7 @@ class AcceptingHandshake:
             return self._challenged(message)
         if message[1] == PROOF and self._hello is not None:
             return self._welcome(message, now_ms)
-        raise _malformed("unexpected handshake message")
+        raise _malformed(f"the client sent an unexpected handshake message of kind {message[1]}")
 
     def _challenged(self, hello: Message) -> Message:
         oldest, newest, role, identifier, nonce, cluster_id = _fields(
@@ -254,53 +249,51 @@ class AcceptingHandshake:
             raise _other_cluster()
         self._role, self._key = self._honoured.get(identifier, ("", b""))
         if not self._key:
-            sentence = "this cluster does not accept this token or secret, or no longer does"
-            raise RefusedError(RefusalCode.WRONG_TOKEN, sentence)
+            reason = "the token or secret belongs to another cluster or is no longer valid"
+            raise RefusedError(RefusalCode.WRONG_TOKEN, reason)
         if role != self._role:
-            sentence = f"this key is not valid for the role {role[:16]!r}"
-            raise RefusedError(RefusalCode.WRONG_ROLE, sentence)
+            reason = f"the token or secret is not valid for the requested role {role[:16]!r}"
+            raise RefusedError(RefusalCode.WRONG_ROLE, reason)
         if len(nonce) != NONCE_BYTES:
-            raise _malformed("the nonce has the wrong length")
+            raise _malformed(f"the handshake nonce has {len(nonce)} bytes; expected {NONCE_BYTES}")
         if self.secured.wants is not None:
             wants = self.secured.wants[role == CLIENT]
             raise EncryptedError(_IS_ENCRYPTED, wants.how, wants.authority)
         if role not in self.secured.admits:
-            sentence = "members of this cluster need a certificate, and none was sent"
-            raise RefusedError(RefusalCode.CERTIFICATE, sentence)
+            reason = "members of this cluster need a certificate, but none was presented"
+            raise RefusedError(RefusalCode.CERTIFICATE, reason)
         self._hello = hello
         self._challenge = [0, CHALLENGE, version, self._nonce]
         return self._challenge
 
     def _redirection(self, hello: Message, refused: EncryptedError) -> Message:
-        """Return the instructions to use TLS, for releases that understand them."""
+        """Return the REFUSAL fields that tell a client how to use TLS: [method, CA, MAC]."""
         fields = [refused.how, refused.authority]
         return [*fields, _mac(self._key, b"encrypted", hello, fields)]
 
     def _chosen_version(self, oldest: int, newest: int) -> int:
-        mine_oldest, mine_newest = self._versions
-        if oldest > mine_newest:
-            sentence = (
-                f"protocol {oldest} or newer was requested; this side supports up to {mine_newest}"
-            )
-            raise RefusedError(RefusalCode.NEWER_PROTOCOL, sentence)
-        if newest < mine_oldest:
-            sentence = f"protocol {newest} or older was requested; this side needs {mine_oldest}"
-            raise RefusedError(RefusalCode.OLDER_PROTOCOL, sentence)
-        return min(newest, mine_newest)
+        our_oldest, our_newest = self._versions
+        if oldest > our_newest:
+            reason = f"the client needs protocol {oldest} or newer; the server has {our_newest}"
+            raise RefusedError(RefusalCode.NEWER_PROTOCOL, reason)
+        if newest < our_oldest:
+            reason = f"the client's protocol {newest} is too old; the server needs {our_oldest}"
+            raise RefusedError(RefusalCode.OLDER_PROTOCOL, reason)
+        return min(newest, our_newest)
 
     def _welcome(self, proof: Message, now_ms: int) -> Message:
         mac, reading_ms, max_frame_bytes = _fields(proof, bytes, int, int)
         assert self._hello is not None
-        channel = _named(self.secured.channel)
-        mine = _mac(self._key, b"connecting", self._hello, self._challenge, proof[3:], *channel)
-        if not hmac.compare_digest(mac, mine):
-            sentence = "the proof does not match: the key is different, or the message was altered"
-            raise RefusedError(RefusalCode.WRONG_TOKEN, sentence)
+        channel = _channel_binding(self.secured.channel)
+        expected = _mac(self._key, b"connecting", self._hello, self._challenge, proof[3:], *channel)
+        if not hmac.compare_digest(mac, expected):
+            reason = "authentication failed: the key is wrong, or the message was altered"
+            raise RefusedError(RefusalCode.WRONG_TOKEN, reason)
         max_frame_bytes = max(max_frame_bytes, STRANGER_FRAME_BYTES)
         knows = self._hello[8:9] == [1], self._hello[9:10] == [1]
         self.outcome = Admitted(self._role, reading_ms, self._challenge[2], max_frame_bytes, *knows)
-        who = self._identity
-        fields = [who.cluster_id, who.server_id, who.incarnation, now_ms, self._max_frame_bytes]
+        ids = self._identity
+        fields = [ids.cluster_id, ids.server_id, ids.incarnation, now_ms, self._max_frame_bytes]
         mac = _mac(self._key, b"accepting", self._hello, self._challenge, proof, fields)
         return [0, WELCOME, mac, *fields]
 
@@ -310,43 +303,43 @@ def refusal(code: RefusalCode, sentence: str) -> Message:
 
 
 def _mac(key: bytes, label: bytes, *fields: Message) -> bytes:
-    """Return the mac over the messages' encoding, so no byte can move to another field."""
+    """Return an HMAC of `label` and the msgpack encoding of `fields`."""
     return hmac.digest(key, b"dynamo_ray/1 " + label + pack(fields)[HEADER_BYTES:], "sha256")
 
 
-def _named(channel: bytes) -> list[Message]:
-    """Return the part of a mac that names the channel: nothing in plaintext, as in release 0.1."""
+def _channel_binding(channel: bytes) -> list[Message]:
+    """Return the extra MAC input that binds a proof to its TLS channel. Empty in plaintext."""
     return [[channel]] if channel else []
 
 
 def _fields(message: Message, *types: type | tuple[type, ...]) -> Message:
-    """Check and return the first fields. Newer releases may send more after them."""
+    """Check and return a message's first fields. Extra fields from newer releases are ignored."""
     fields = message[2 : 2 + len(types)]
     if len(fields) < len(types) or not all(map(isinstance, fields, types)):
-        raise _malformed("a message of the handshake has the wrong form")
+        raise _malformed("a handshake message has too few fields, or a field of the wrong type")
     return fields
 
 
 def _check_flat(message: Message) -> None:
-    """Refuse lists: they could be nested too deeply to encode again, which the mac requires."""
+    """Reject a message that contains a list, which could be too deep to re-encode for the MAC."""
     if any(isinstance(field, list) for field in message):
-        raise _malformed("a message of the handshake contains a list")
+        raise _malformed("a handshake message contains a list, but only scalar fields are allowed")
 
 
 def _refusal_in(message: Message) -> RefusedError:
-    code, sentence = _fields(message, str, str)
+    code, reason = _fields(message, str, str)
     known = RefusalCode(code) if code in tuple(RefusalCode) else RefusalCode.OTHER
-    shown = "".join(char if char.isprintable() else "?" for char in sentence[:_SENTENCE_CHARS])
-    return RefusedError(known, f"refused by the other side: {shown}")
+    printable = "".join(char if char.isprintable() else "?" for char in reason[:_REFUSAL_CHARS])
+    return RefusedError(known, f"refused by the other side: {printable}")
 
 
-def _malformed(sentence: str) -> RefusedError:
-    return RefusedError(RefusalCode.MALFORMED, sentence)
+def _malformed(reason: str) -> RefusedError:
+    return RefusedError(RefusalCode.MALFORMED, reason)
 
 
-def _impostor(sentence: str) -> RefusedError:
-    return RefusedError(RefusalCode.IMPOSTOR, sentence)
+def _impostor(reason: str) -> RefusedError:
+    return RefusedError(RefusalCode.IMPOSTOR, reason)
 
 
 def _other_cluster() -> RefusedError:
-    return RefusedError(RefusalCode.OTHER_CLUSTER, "this is not the cluster that was expected")
+    return RefusedError(RefusalCode.OTHER_CLUSTER, "the server belongs to a different cluster")

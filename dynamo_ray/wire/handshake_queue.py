@@ -1,9 +1,8 @@
-"""Limits TLS handshakes to one new one per loop iteration.
+"""Starts at most one TLS handshake per event loop iteration.
 
-A handshake takes milliseconds of processor time, in four steps with other work between them. If all
-began at once, for instance when a whole cluster restarts, all would end late, on a busy machine
-after their time limit, and begin again. One by one, the first ones end first, and messages are
-handled in between.
+A handshake takes milliseconds of CPU time. If many started at once, as after a cluster restart,
+they could all time out and be retried. Staggering them lets the first ones finish early, and lets
+the loop handle messages in between.
 """
 
 from __future__ import annotations
@@ -19,13 +18,13 @@ class HandshakeQueue:
         self._waiting: deque[asyncio.Future[None]] = deque()
 
     async def turn(self) -> None:
-        """Wait for a loop iteration in which no other handshake begins."""
+        """Wait until the caller may start a TLS handshake. One caller proceeds per iteration."""
         loop = asyncio.get_running_loop()
-        mine: asyncio.Future[None] = loop.create_future()
-        self._waiting.append(mine)
+        future: asyncio.Future[None] = loop.create_future()
+        self._waiting.append(future)
         if len(self._waiting) == 1:
             loop.call_soon(self._next, loop)
-        await mine
+        await future
 
     def _next(self, loop: asyncio.AbstractEventLoop) -> None:
         while self._waiting:

@@ -1,11 +1,8 @@
-"""Keys that are derived from the cluster's secret, and the token of clients.
+"""Derives the authentication keys and the client token from the cluster's secret.
 
-    secret (32 random bytes) ─► peer key     for nodes and coordinators, which may send all messages
-                             └► client key   as text: a token, for the requests of clients only
-
-Neither key reveals the secret or the other key. A key has an id, which is sent in plaintext and
-tells the server which of its keys is used. So two secrets can be valid at the same time while one
-replaces the other.
+Members use the peer key, which allows all messages. Clients use the client key, which allows only
+client requests and is handed out as a text token. Neither key reveals the secret or the other key.
+A key's id is sent in plaintext, so a server can accept two secrets while one replaces the other.
 """
 
 from __future__ import annotations
@@ -23,13 +20,13 @@ PEER = "peer"
 CLIENT = "client"
 SECRET_BYTES = 32
 KEY_ID_BYTES = 8
-_TOKEN_MARK = "drc1."  # identifies the text, for people and for scanners for leaked secrets
-_TOKEN_CHECK_BYTES = 4  # tells a cut or mistyped token from one of another cluster
+_TOKEN_PREFIX = "drc1."  # makes tokens recognisable to people and to secret scanners
+_TOKEN_CHECK_BYTES = 4  # distinguishes a mistyped token from another cluster's token
 
 
 @dataclass(frozen=True)
 class Credentials:
-    """The connecting side's role and key, and the cluster that it expects (None: any)."""
+    """The role and key to connect with, and the expected cluster id (None accepts any cluster)."""
 
     role: str
     key: bytes = field(repr=False)
@@ -49,22 +46,22 @@ def peer_key(secret: bytes) -> bytes:
 
 
 def client_token(secret: bytes) -> str:
-    """Return the token that admits clients. It is as secret as a password."""
+    """Return the token with which clients authenticate. Treat it like a password."""
     key = _derived(_checked(secret), b"client")
-    return _TOKEN_MARK + base64.urlsafe_b64encode(key + _check(key)).decode()
+    return _TOKEN_PREFIX + base64.urlsafe_b64encode(key + _check(key)).decode()
 
 
 def client_key(token: str) -> bytes:
-    """Return the key in a token. Raises TokenError if the text is not a complete token."""
-    if not token.startswith(_TOKEN_MARK):
-        raise TokenError(f"a client token starts with {_TOKEN_MARK!r}")
+    """Return the key encoded in a client token. Raises TokenError if the token is malformed."""
+    if not token.startswith(_TOKEN_PREFIX):
+        raise TokenError(f"the client token is invalid: it must start with {_TOKEN_PREFIX!r}")
     try:
-        content = base64.b64decode(token[len(_TOKEN_MARK) :], altchars=b"-_", validate=True)
+        content = base64.b64decode(token[len(_TOKEN_PREFIX) :], altchars=b"-_", validate=True)
     except (binascii.Error, ValueError):
         raise TokenError("the client token is incomplete or has invalid characters") from None
     key, check = content[:-_TOKEN_CHECK_BYTES], content[-_TOKEN_CHECK_BYTES:]
     if len(key) != SECRET_BYTES or check != _check(key):
-        raise TokenError("the client token is damaged: its checksum is wrong; copy it whole")
+        raise TokenError("the client token is damaged (wrong checksum); copy it again in full")
     return key
 
 
@@ -73,7 +70,7 @@ def key_id(key: bytes) -> bytes:
 
 
 def tls_key(key: bytes) -> bytes:
-    """Return the pre-shared key for TLS. Its TLS identity is the id of `key`."""
+    """Derive the TLS pre-shared key from a peer key or a client key."""
     return _derived(key, b"tls")
 
 
@@ -96,5 +93,5 @@ def _check(key: bytes) -> bytes:
 
 def _checked(secret: bytes) -> bytes:
     if len(secret) != SECRET_BYTES:
-        raise ValueError(f"a cluster's secret has {SECRET_BYTES} bytes, this one has {len(secret)}")
+        raise ValueError(f"the cluster's secret must be {SECRET_BYTES} bytes, not {len(secret)}")
     return secret

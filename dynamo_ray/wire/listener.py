@@ -1,14 +1,10 @@
-"""Listens on a port, and turns incoming connections into authenticated ones.
+"""Listens on a port, and authenticates incoming connections.
 
-    Arrival ─ its first byte ─► TLS, if this side uses it ─► Greeting ─► Connection
+A connection that is not yet authenticated is called a stranger. Their number is limited, and one
+that violates the protocol is closed. The first byte, the TLS handshake and authentication may each
+take `handshake_s`. A new identity, secret or certificate affects only new connections.
 
-A connection that is not authenticated yet is called a stranger. If it breaks the protocol, it is
-closed and counted. The number of strangers is limited, and each step above may take at most
-`handshake_s`. The identity, the accepted secrets and the certificates may change at any time.
-Existing connections stay, and new ones use the new values.
-
-If a client connects in plaintext and TLS is required, the refusal says how to connect instead. If
-it uses TLS and this side does not, it gets a TLS alert.
+A TLS listener tells plaintext clients how to reconnect. A plaintext listener rejects TLS clients.
 """
 
 from __future__ import annotations
@@ -54,7 +50,7 @@ from dynamo_ray.wire.options import DEFAULTS, Handler, Options, ignore
 
 _log = logging.getLogger("dynamo_ray.wire")
 _CLOSE_S = 1.0
-TOO_MANY = "too many connections; try again later"
+TOO_MANY = "the server has too many connections; try again later"
 
 
 @dataclass(frozen=True)
@@ -66,10 +62,10 @@ class Door:
 
 
 class Listener:
-    """Listens on a port; created by serve().
+    """A server that accepts and authenticates connections. Created by serve().
 
-    counts: admitted, refused, redirected (to TLS), garbage (invalid data), gone (before they were
-    authenticated), turned away.
+    `counts` tallies connections by outcome: "admitted", "refused", "redirected" (to TLS), "garbage"
+    (invalid data), "gone" (closed before authentication) and "turned away" (over the limit).
     """
 
     def __init__(self, handler: Handler, door: Door, options: Options) -> None:
@@ -83,13 +79,13 @@ class Listener:
         self._handler = handler
         self._door = door
         self._entrance = Entrance(self._on_socket)
-        self._warned = ""
+        self._last_warning = ""
         self._server: asyncio.Server | None = None
         self._greeting = OrderedSet[asyncio.Task[None]]()
         self.honour(door.secrets)
 
     def honour(self, secrets: Sequence[bytes]) -> None:
-        """Admit connections with one of these secrets, or with a token of one, from now on."""
+        """Set the secrets that new connections may authenticate with, directly or by token."""
         self._honoured = honoured_keys(secrets)
         self.lock.honour(key for _, key in self._honoured.values())
 
@@ -99,15 +95,15 @@ class Listener:
             if self.lock.speaks_tls:
                 self.port = await self._entrance.open(host, port)
             else:
-                self.port = await self._open_in_the_clear(host, port)
+                self.port = await self._open_plaintext(host, port)
             self.host = host
         except OSError as error:
             if error.errno == errno.EADDRINUSE:
                 raise PortInUseError(host, port) from error
             raise
 
-    async def _open_in_the_clear(self, host: str, port: int) -> int:
-        """Listen without TLS, by the event loop's own server, which is faster."""
+    async def _open_plaintext(self, host: str, port: int) -> int:
+        """Listen without TLS, using the event loop's faster built-in server. Return the port."""
         loop = asyncio.get_running_loop()
         self._server = await loop.create_server(
             lambda: _Stranger(self), host, port, backlog=BACKLOG
@@ -128,10 +124,10 @@ class Listener:
         if self._greeting:
             await asyncio.wait(self._greeting, timeout=_CLOSE_S)
 
-    # ---- handling a stranger
+    # ---- unauthenticated connections
 
     def _is_full(self) -> bool:
-        """Return True, and count it, if there is no room for one more connection."""
+        """Return whether a connection limit is reached, and if so count a rejected connection."""
         is_full = len(self.connections) >= self.options.max_connections
         if is_full or len(self.strangers) >= self.options.max_strangers:
             self.counts["turned away"] += 1
@@ -151,9 +147,9 @@ class Listener:
             limit_s = self.options.handshake_s
             self.strangers.add(Arrival(accepted, limit_s, self.meet, self._on_gone))
 
-    def _on_gone(self, arrival: Arrival, why: str) -> None:
+    def _on_gone(self, arrival: Arrival, cause: str) -> None:
         self.strangers.discard(arrival)
-        self._count(UnreachableError(why), arrival.address)
+        self._count(UnreachableError(cause), arrival.address)
 
     def meet(self, arrival: Arrival, first: int) -> None:
         task = asyncio.get_running_loop().create_task(self._greet(arrival, first == TLS_BYTE))
@@ -165,8 +161,8 @@ class Listener:
             if is_tls:
                 await turn_of(asyncio.get_running_loop()).accepting.turn()
                 if arrival.has_hung_up:
-                    raise ConnectionResetError("it closed the connection before the TLS handshake")
-            await self._speak(arrival, is_tls)
+                    raise ConnectionResetError("the client disconnected before the TLS handshake")
+            await self._start_handshake(arrival, is_tls)
         except OSError as error:
             self._count(RefusedError(RefusalCode.ENCRYPTED, str(error)), arrival.address)
             if isinstance(error, ssl.SSLCertVerificationError):
@@ -175,7 +171,7 @@ class Listener:
             self.strangers.discard(arrival)
             arrival.leave()
 
-    async def _speak(self, arrival: Arrival, is_tls: bool) -> None:
+    async def _start_handshake(self, arrival: Arrival, is_tls: bool) -> None:
         stranger = _Stranger(self, arrival)
         tls: dict[str, Any] = {}
         if is_tls:
@@ -184,11 +180,11 @@ class Listener:
         loop = asyncio.get_running_loop()
         await loop.connect_accepted_socket(lambda: stranger, arrival.take(), **tls)
 
-    def _warn(self, sentence: str) -> None:
-        """Log a problem once: a rejected member does not see it, and tries again and again."""
-        if sentence != self._warned:
-            self._warned = sentence
-            _log.warning("%s", sentence)
+    def _warn(self, message: str) -> None:
+        """Log a warning unless it repeats the last one, because rejected members keep retrying."""
+        if message != self._last_warning:
+            self._last_warning = message
+            _log.warning("%s", message)
 
     def handshake(self) -> AcceptingHandshake:
         nonce = runtime.random_bytes(NONCE_BYTES)
@@ -201,13 +197,13 @@ class Listener:
         return Connection(met, met.role, self._handler, options=self.options, on_close=self._closed)
 
     def ended(self, stranger: Greeting, result: Connection | WireError) -> None:
-        borne = stranger in self.strangers
+        was_tracked = stranger in self.strangers
         self.strangers.discard(stranger)
         if isinstance(result, Connection):
             self.counts["admitted"] += 1
             self.connections.add(result)
             self._door.on_open(result)
-        elif borne:
+        elif was_tracked:
             self._count(result, stranger.address)
 
     def _closed(self, connection: Connection, reason: str) -> None:
@@ -224,14 +220,14 @@ class Listener:
 
 
 class _Stranger(Greeting):
-    """Greets a stranger. It replaces the stranger's Arrival, if there is one."""
+    """Runs the server side of the handshake on an incoming connection."""
 
     def __init__(self, listener: Listener, arrival: Arrival | None = None) -> None:
         limit_s = listener.options.handshake_s
         handshake = listener.handshake()
         super().__init__(handshake, listener.build, listener.ended, limit_s)
         self.channel = b""
-        self._has_spoken = False
+        self._has_received = False
         self._accepting = handshake
         self._listener = listener
         self._arrival = arrival
@@ -246,7 +242,7 @@ class _Stranger(Greeting):
         self._listener.strangers.add(self)
 
     def data_received(self, chunk: bytes) -> None:
-        is_first, self._has_spoken = not self._has_spoken, True
+        is_first, self._has_received = not self._has_received, True
         if is_first and chunk[0] == TLS_BYTE and not self._listener.lock.speaks_tls:
             fault = FrameError(FrameFault.BAD_MAGIC, "the other side uses TLS, this side does not")
             self._end(fault)
@@ -259,7 +255,7 @@ class _Stranger(Greeting):
 async def serve(
     host: str, port: int, handler: Handler, *, door: Door, options: Options = DEFAULTS
 ) -> Listener:
-    """Listen on a port; 0 chooses a free one. Raises PortInUseError, CertificateError."""
+    """Start a listener (on a free port if `port` is 0). Raises PortInUseError, CertificateError."""
     listener = Listener(handler, door, options)
     await listener.open(host, port)
     return listener

@@ -1,22 +1,15 @@
-"""A connection to one address that is kept open, and reopened when it is lost.
+"""A persistent connection to one address, which reconnects with jittered exponential backoff.
 
-    IDLE ─ start / first call ─► CONNECTING ─ admitted ─► UP
-                                     ▲   │ failed          │ lost, silent, or another address
-                                     │   ▼                 ▼
-                                     └─ WAITING ◄──────────┘   50 ms, doubling to 1 s, jittered
+While disconnected, calls fail immediately, so that the caller can try another member.
 
-A call without a connection fails at once, so that the caller can use another member.
+While connected, the other side is pinged, and any received data shows that it is alive. After
+several missed pings in a row the connection is closed, because TCP can stay stalled long after a
+network fault. Missed pings are counted rather than timed, so that a process that was itself
+suspended does not blame the other side.
 
-While the connection is up, the other side is pinged. Each answer brings a new reading of its clock.
-All received data counts as a sign of life (on_heard). After several pings in a row without an
-answer the connection is closed, because a TCP connection may stay stalled long after a network
-fault. Missed pings are counted, not timed: a process that was itself suspended has received nothing
-either, which proves nothing.
-
-If the other side also has a connection to this one, one of the two pings is enough
-(`leave_pinging`). A side sends a ping only after its last one was answered, so a received ping
-proves as much as an answer. The exceptions: if something waits on our connection, we ping, too, and
-our connection is also tested now and then.
+If two members are connected in both directions, only one needs to ping (`leave_pinging`). A side
+pings only after its previous ping was answered, so a received ping proves as much as a reply. The
+other member still pings occasionally, and whenever its own connection has pending work.
 """
 
 from __future__ import annotations
@@ -45,15 +38,15 @@ from dynamo_ray.wire.tick_alignment import until_next_beat
 
 _log = logging.getLogger("dynamo_ray.wire")
 Address = tuple[str, int]
-LEAST_MISSED = 3  # missed pings in a row, even if pings are rare
-SPARED = 2  # ping intervals within which the other side must ping, or we do
-MOST_PATIENCE_S = 30.0  # for the handshake with a member that was reached
-UNTRIED = 5  # intervals without a ping of ours after which our own connection is tested
+LEAST_MISSED = 3  # tolerate at least this many missed pings, however long the interval
+SPARED = 2  # resume pinging if the other side has not pinged for this many intervals
+MOST_PATIENCE_S = 30.0  # the upper limit of the handshake timeout, which doubles on overload
+UNTRIED = 5  # skip at most this many pings in a row, so that our own connection is tested too
 
 
 @dataclass(frozen=True)
 class Hooks:
-    """Callbacks of a Peer. `handler` gets the requests and one-way messages of the other side."""
+    """Callbacks for events on a Peer's connection. `handler` receives incoming requests."""
 
     on_up: Callable[[Connection], None] = ignore
     on_down: Callable[[str], None] = ignore
@@ -69,7 +62,7 @@ def _always() -> bool:
 
 
 class Backoff:
-    """Computes the delay before each attempt: doubling, and reduced by up to half at random."""
+    """Exponential backoff with jitter. Each delay is randomly reduced by up to half."""
 
     def __init__(self, first_s: float, most_s: float, rng: Random) -> None:
         self._first_s = first_s
@@ -87,7 +80,7 @@ class Backoff:
 
 
 class Peer(Channel):
-    """A connection to one address, kept open. Belongs to the event loop in which it is started."""
+    """A connection that reconnects automatically. It is bound to the event loop that starts it."""
 
     def __init__(
         self,
@@ -99,7 +92,7 @@ class Peer(Channel):
         options: Options = DEFAULTS,
         server_id: bytes | None = None,
     ) -> None:
-        """Without `server_id`, any member of the cluster is accepted at the address."""
+        """Create an unconnected Peer. If `server_id` is given, only that member is accepted."""
         self.address = address
         self.credentials = credentials  # may be replaced; used from the next attempt on
         self.connection: Connection | None = None
@@ -116,7 +109,7 @@ class Peer(Channel):
         self._timer: asyncio.TimerHandle | None = None  # for the next attempt or the next ping
         self._missed = 0
         self._arrived = 0
-        self._is_pinged, self._untried = False, 0
+        self._is_pinged, self._skipped_pings = False, 0
         self._came_up = asyncio.Event()
 
     # ---- the interface
@@ -134,14 +127,14 @@ class Peer(Channel):
         return None if self.connection is None else self.connection.round_trip_s
 
     def ping_every(self, interval_s: float) -> None:
-        """Change the ping interval. The tolerated silence stays about the same."""
+        """Set the ping interval, scaling the missed-ping limit to keep about the same timeout."""
         options = self._options
         self._interval_s = interval_s
         most = round(options.missed_pings * options.interval_s / interval_s)
         self._most_missed = max(most, min(LEAST_MISSED, options.missed_pings))
 
     def leave_pinging(self, incoming: Connection) -> None:
-        """Ping only while the other side does not ping on `incoming`, the connection it opened."""
+        """Skip our own pings while the other side pings us on `incoming`, its connection to us."""
         incoming.on_pinged = self._on_pinged
 
     def start(self) -> None:
@@ -157,7 +150,7 @@ class Peer(Channel):
         on_failure: OnFailure,
         timeout_s: float | None = None,
     ) -> int:
-        """Like Connection.call. Without a connection, fail at once as UNSENT, and connect."""
+        """Send a request. If disconnected, fail it as UNSENT, return 0, and start connecting."""
         connection = self.connection
         if connection is not None:
             return connection.call(kind, fields, on_reply, on_failure, timeout_s)
@@ -172,20 +165,20 @@ class Peer(Channel):
         return Failure.UNSENT
 
     def set_address(self, address: Address) -> None:
-        """Use another address from now on. Calls in flight at the old one are LOST."""
+        """Switch to a new address, and fail the calls that are in flight to the old one."""
         if address == self.address or self._closed:
             return
         self.address = address
         under_way = self._under_way()
-        self._stop("another address")
+        self._stop("the member moved to another address")
         self._backoff.reset()
         if under_way:
             self.start()
 
     def listen(self) -> Callable[[], bool]:
-        """Send a ping. The returned function returns True if any sign of life has arrived since.
+        """Send a ping, and return a function that tells whether any data has arrived since.
 
-        A lost connection counts as one, because its callers get a failure anyway.
+        That function also returns True after a disconnect, because pending calls then fail anyway.
         """
         connection = self.connection
         if connection is None:
@@ -195,7 +188,7 @@ class Peer(Channel):
         return lambda: connection.chunks != before or connection is not self.connection
 
     def remote_expiry(self, timeout_ms: int) -> int:
-        """Like Connection.remote_expiry; 0 without a connection."""
+        """Return when a request sent now expires on the remote clock (ms), or 0 if disconnected."""
         return 0 if self.connection is None else self.connection.remote_expiry(timeout_ms)
 
     async def wait_connected(self, timeout_s: float) -> bool:
@@ -207,7 +200,7 @@ class Peer(Channel):
         return True
 
     def close(self) -> None:
-        """Close the connection for good. Calls in flight are LOST."""
+        """Close the connection, fail the calls in flight, and stop reconnecting."""
         self._closed = True
         self._stop(CLOSED_HERE)
 
@@ -233,7 +226,7 @@ class Peer(Channel):
             )
             self._check(connection)
         except WireError as error:
-            if isinstance(error, BusyError):  # the work done for this handshake was wasted
+            if isinstance(error, BusyError):  # allow more time, so the next try is not wasted too
                 self._patience_s = min(MOST_PATIENCE_S, 2 * self._patience_s)
             self._warn_of(error)
             self._attempt, self.problem = None, error
@@ -243,27 +236,27 @@ class Peer(Channel):
             self._up(connection)
 
     def _check(self, connection: Connection) -> None:
-        """Refuse an unexpected member, which took over the port or to which we were redirected."""
+        """Close the connection and raise UnreachableError if the wrong member answered."""
         welcome = connection.welcome
         if self._server_id is None or welcome is None:
             return
         if welcome.identity.server_id != self._server_id:
-            connection.abort("another member was expected")
+            connection.abort("connected to a different member than expected")
             host, port = self.address
-            raise UnreachableError(f"another member of the cluster listens at {host}:{port}")
+            raise UnreachableError(f"{host}:{port} is now the address of another member")
 
     def _warn_of(self, error: WireError) -> None:
-        """Log a certificate problem once on members, because it does not go away by itself."""
-        is_known = str(error) == str(self.problem)
+        """Log a member's certificate error, unless the previous attempt failed in the same way."""
+        is_repeat = str(error) == str(self.problem)
         if isinstance(error, RefusedError) and error.code is RefusalCode.CERTIFICATE:
-            if self.credentials.role == PEER and not is_known:
+            if self.credentials.role == PEER and not is_repeat:
                 _log.warning("%s", error)
 
     def _wait(self) -> None:
         self._timer = self._loop.call_later(self._backoff.next_s(), self._begin)
 
     def _up(self, connection: Connection) -> None:
-        if not connection.connected:  # lost since it was made
+        if not connection.connected:  # it was closed right after the handshake
             self._wait()
             return
         connection.on_close = self._on_close
@@ -278,7 +271,7 @@ class Peer(Channel):
     def _on_close(self, connection: Connection, reason: str) -> None:
         if connection is self.connection:
             if self._loop.time() - self._up_at > self._options.backoff_most_s:
-                # not earlier, so that a server that closes connections at once is not flooded
+                # Only a lasting connection resets the backoff, to avoid flooding a failing server.
                 self._backoff.reset()
             self._forget()
             self._wait()
@@ -311,18 +304,18 @@ class Peer(Channel):
         connection = self.connection
         if connection is None:
             return
-        is_spared = self._is_spared(connection)
-        due_s = until_next_beat(self._interval_s * (SPARED if is_spared else 1))
+        can_skip = self._can_skip_ping(connection)
+        due_s = until_next_beat(self._interval_s * (SPARED if can_skip else 1))
         self._timer = self._loop.call_later(due_s, self._beat)
         arrived, self._arrived = connection.chunks != self._arrived, connection.chunks
         if connection.arrived_at > connection.heard_at:  # data that was not an answer to a ping
             self._hooks.on_heard(connection.arrived_at)
-        if is_spared or connection.ping(self._hooks.on_heard) or arrived:
+        if can_skip or connection.ping(self._hooks.on_heard) or arrived:
             self._missed = 0
             return
         self._missed += 1  # a ping is in flight, and nothing has arrived since the last one
         if self._missed >= self._most_missed:
-            connection.abort(f"silent for {self._missed} pings")
+            connection.abort(f"no response for {self._missed} ping intervals")
 
     def _on_pinged(self, incoming: Connection) -> None:
         self._is_pinged, connection = True, self.connection
@@ -334,11 +327,11 @@ class Peer(Channel):
         else:
             connection.ping(self._hooks.on_heard)
 
-    def _is_spared(self, connection: Connection) -> bool:
-        """True if the other side pings instead, and our connection need not be tested yet."""
-        self._untried += 1
-        is_spared = self._is_pinged and self._untried <= UNTRIED and connection.is_idle
+    def _can_skip_ping(self, connection: Connection) -> bool:
+        """Return whether this ping can be skipped because the other side has pinged us recently."""
+        self._skipped_pings += 1
+        can_skip = self._is_pinged and self._skipped_pings <= UNTRIED and connection.is_idle
         self._is_pinged = False
-        if not is_spared:
-            self._untried = 0
-        return is_spared
+        if not can_skip:
+            self._skipped_pings = 0
+        return can_skip
