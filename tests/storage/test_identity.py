@@ -122,7 +122,7 @@ def test_full_disk_refuses_a_new_incarnation_and_keeps_the_last() -> None:
     [
         ({"cluster_id": b"D" * 16}, ForeignDirectoryError, "belongs to cluster 4343"),
         ({"node_id": OTHER}, ForeignDirectoryError, "belongs to node 'n1'"),
-        ({"partitions": 16}, ForeignDirectoryError, "made for 8 partitions, not for 16"),
+        ({"partitions": 16}, ForeignDirectoryError, "8 partitions, but the node is set to 16"),
     ],
 )
 def test_directory_of_another_cluster_or_node_is_refused_unchanged(

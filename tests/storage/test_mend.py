@@ -238,7 +238,7 @@ def test_leftover_of_a_failed_append_is_void_and_not_damage() -> None:
     store.append(NEW[1])
     examined = examine(disk.killed(), opening())
     assert examined.damages == [] and examined.found.complete
-    assert any("void" in note for note in examined.found.notes)
+    assert any("a failed write left" in note for note in examined.found.notes)
     assert held(examined.found) == replayed([*OLD, *NEW[1]])
 
 
@@ -248,9 +248,9 @@ def test_leftover_of_a_failed_append_is_void_and_not_damage() -> None:
 GOOD = written_by_a_node(20)
 MISPLACED = written_by_a_node(21)._replace(partition=(written_by_a_node(21).partition + 1) % 8)
 MISFITS = {
-    "not in canonical form": written_by_a_node(22)._replace(state=b"\1 no state"),
-    "lie in other partitions": MISPLACED,
-    "too short or too long": written_by_a_node(23)._replace(key=b"", partition=6),
+    "not canonically encoded": written_by_a_node(22)._replace(state=b"\1 no state"),
+    "belong to other partitions": MISPLACED,
+    "empty or too long": written_by_a_node(23)._replace(key=b"", partition=6),
 }
 
 

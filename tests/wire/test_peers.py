@@ -176,7 +176,7 @@ def test_peer_reconnects_after_unanswered_pings(on_net: Any) -> None:
         served._transport.pause_reading()
         net.ends.call(peer, ECHO)
         await net.until(lambda: len(log) >= 3)
-        assert log == ["up", "down: silent for 3 pings", "up"]
+        assert log == ["up", "down: no response for 3 ping intervals", "up"]
         assert net.ends.all() == [Failure.LOST]
 
 
@@ -193,7 +193,7 @@ def test_allowed_missed_pings_follow_from_the_ping_interval(on_net: Any) -> None
         [served] = listener.connections
         served._transport.pause_reading()
         await net.until(lambda: len(log) >= 2)
-        assert log[1] == "down: silent for 5 pings"
+        assert log[1] == "down: no response for 5 ping intervals"
         peer.ping_every(1.0)
         assert peer._most_missed == 3
 
@@ -251,7 +251,7 @@ def test_connection_with_traffic_is_not_dropped_as_silent(on_net: Any) -> None:
         assert log == ["up"]
         for _ in range(3):
             beat(peer)
-        assert log == ["up", "down: silent for 3 pings"]
+        assert log == ["up", "down: no response for 3 ping intervals"]
 
 
 def test_liveness_check_distinguishes_a_paused_server(on_net: Any) -> None:
@@ -334,7 +334,7 @@ def test_peer_reconnects_at_once_to_a_new_address(on_net: Any) -> None:
         peer.set_address(("127.0.0.1", new.port))
         assert not peer.connected and net.ends.all() == [Failure.LOST]
         await net.until(lambda: peer.connected, 4.0)
-        assert log == ["up", "down: another address", "up"]
+        assert log == ["up", "down: the member moved to another address", "up"]
         await net.until(lambda: not old.connections and len(new.connections) == 1)
         peer.set_address(("127.0.0.1", new.port))
         assert peer.connected, "the same address changes nothing"
