@@ -302,7 +302,7 @@ def test_missing_register_identity_is_reported_and_repair_is_refused(
     done = dr("data", "verify", str(voter), "--json")
     assert done.code == 9 and "exact aside" in done.json["nodes"][0]["damages"][0]["what"]
     refused = dr("data", "repair", str(voter), "--yes")
-    assert refused.code == 8 and "start again" in refused.err
+    assert refused.code == 8 and "restart the node" in refused.err
 
 
 def test_directory_in_use_is_refused_except_by_inspect(dr: Command, cluster: Path) -> None:

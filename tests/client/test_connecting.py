@@ -498,7 +498,7 @@ def test_wrong_certificate_authority_is_explained(
     assert refusal() == f"{AUTHORITY}: {path} has no certificates in PEM format"
     path.write_bytes(trustme.CA().cert_pem.bytes())
     assert refusal().endswith(
-        f"{AUTHORITY}={path} requires TLS with that authority: correct or unset it"
+        f"{AUTHORITY}={path} requires TLS with that CA, so correct or unset it"
     )
 
 
