@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import socket
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
@@ -31,7 +30,6 @@ if TYPE_CHECKING:
     from dynamo_ray.profiles import Profile
 
 DEFAULT_NAME = "default"
-NODE_TITLE = b"ray::NodeActor"
 
 NAME = argument("The cluster's name.", metavar="NAME", autocompletion=running_clusters)
 
@@ -474,11 +472,8 @@ async def kill(
         raise CommandError(
             Exit.REFUSED, f"cannot kill {node}: it is {found.state} and reports no pid"
         )
-    host = found.address.rpartition(":")[0]
-    if not _is_here(host) or not running.command_of(found.pid).startswith(NODE_TITLE):
-        raise CommandError(
-            Exit.REFUSED, f"{node} (pid {found.pid} on {host}) does not run on this machine"
-        )
+    if problem := running.why_not_killable(found):
+        raise CommandError(Exit.REFUSED, problem)
     if not confirmed(change, f"kill -9 {found.pid}: {node} of cluster {status.name}"):
         return
     os.kill(found.pid, signal.SIGKILL)
@@ -486,13 +481,3 @@ async def kill(
         render.show_json({"schema": "dynamo_ray.kill/1", "node": node, "pid": found.pid})
     else:
         render.say(f"{node} is killed; watch it come back: dynamo-ray status --watch 1")
-
-
-def _is_here(host: str) -> bool:
-    try:
-        family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        with socket.socket(family) as one:
-            one.bind((host, 0))
-    except OSError:
-        return False
-    return True

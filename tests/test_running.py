@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import os
 import socket
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 import dynamo_ray
+from dynamo_ray.admin.status import NodeStatus
 from dynamo_ray.cluster import running
 from dynamo_ray.cluster.connecting import way_to
 from dynamo_ray.cluster.directory import StartArguments, create_or_read
@@ -63,7 +66,7 @@ def test_connect_without_running_cluster_names_stopped_one(at_home: Path) -> Non
     with pytest.raises(dynamo_ray.ClusterNotFoundError, match="no cluster is known here"):
         dynamo_ray.connect()
     create_or_read(at_home / "data" / "carts", "carts", SAID)
-    with pytest.raises(dynamo_ray.ClusterNotFoundError, match="`dynamo-ray start carts` serves"):
+    with pytest.raises(dynamo_ray.ClusterNotFoundError, match="with `dynamo-ray start carts`"):
         dynamo_ray.connect()
 
 
@@ -93,3 +96,19 @@ def test_cluster_of_connected_ray_is_default(monkeypatch: pytest.MonkeyPatch, do
     monkeypatch.setattr(running, "is_connected", lambda: True)
     monkeypatch.setattr(fleet, "clusters", lambda: ["carts"])
     assert only_cluster() == "carts"
+
+
+@pytest.mark.parametrize("is_local", [True, False])
+def test_kill_node_sends_no_signal_to_a_process_that_is_not_the_node(
+    monkeypatch: pytest.MonkeyPatch, is_local: bool
+) -> None:
+    node, killed = NodeStatus("n1", "up", address="127.0.0.1:7000", pid=4242), []
+    monkeypatch.setattr(running, "is_local", lambda host: is_local)
+    monkeypatch.setattr(
+        running, "command_of", lambda pid: b"vim" if is_local else b"ray::NodeActor"
+    )
+    monkeypatch.setattr(os, "kill", lambda *args: killed.append(args))
+    cluster = SimpleNamespace(name="carts", status=lambda: SimpleNamespace(nodes=[node]))
+    with pytest.raises(dynamo_ray.BadRequestError, match="does not run on this machine"):
+        dynamo_ray.Cluster.kill_node(cluster, "n1")
+    assert killed == []

@@ -202,14 +202,15 @@ async def listens(record: MemberRecord) -> bool:
         async with asyncio.timeout(LISTENS_S):
             _, writer = await asyncio.open_connection(record.host, record.port)
     except TimeoutError:
-        return _is_here(record.host)
+        return is_local(record.host)
     except OSError:
         return False
     writer.close()
     return True
 
 
-def _is_here(host: str) -> bool:
+def is_local(host: str) -> bool:
+    """Return whether a host name or IP address belongs to this machine."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as one:
         one.bind((host, 0))

@@ -39,7 +39,7 @@ from dynamo_ray.cluster.connecting import (
 )
 from dynamo_ray.cluster.directory import StartArguments, StoredCluster
 from dynamo_ray.cluster.node_changes import NodeChanges
-from dynamo_ray.cluster.running import clear_abandoned, end_left, only_cluster
+from dynamo_ray.cluster.running import clear_abandoned, end_left, only_cluster, why_not_killable
 from dynamo_ray.core.membership.charter import Charter
 from dynamo_ray.core.membership.machines import Machine
 from dynamo_ray.core.membership.membership import View
@@ -120,7 +120,9 @@ class Cluster(NodeChanges):
         wanted = plain_list("nodes", nodes, 'a list of names, as ["n1"]', plain_text)
         timeout_s = seconds_of("timeout_s", timeout_s)
         if not 0 < timeout_s <= 86_400:
-            raise BadRequestError(f"timeout_s is {timeout_s:g}; give 0 to 86400 seconds")
+            raise BadRequestError(
+                f"timeout_s is {timeout_s:g}; it must be above 0 and at most 86400"
+            )
         known = fleet.member_names(self.name, fleet.NODE)
         for name in wanted:
             if name not in known:
@@ -156,11 +158,16 @@ class Cluster(NodeChanges):
         return plan
 
     def kill_node(self, name: str) -> int:
-        """Kill a storage node with SIGKILL, for failure drills; return its pid. Ray restarts it."""
+        """Kill a storage node with SIGKILL, for failure drills; return its pid. Ray restarts it.
+
+        Raises BadRequestError if the node does not run on this machine.
+        """
         from dynamo_ray.actors import log_filter
 
         for node in self.status().nodes:
             if node.name == name and node.pid:
+                if problem := why_not_killable(node):
+                    raise BadRequestError(problem)
                 log_filter.expect_members([node.pid])
                 os.kill(node.pid, signal.SIGKILL)
                 return node.pid

@@ -22,6 +22,7 @@ from dynamo_ray.actors.local_ray import launch as launch
 from dynamo_ray.actors.local_ray import leave as leave
 from dynamo_ray.actors.local_ray import use as use
 from dynamo_ray.actors.ray_selection import is_connected
+from dynamo_ray.admin.status import NodeStatus, is_local
 from dynamo_ray.errors import BadRequestError, ClusterNotFoundError
 from dynamo_ray.profiles import (
     Profile,
@@ -209,3 +210,14 @@ def is_other_version(error: Exception) -> bool:
     from dynamo_ray.actors.attaching import RayMismatchError
 
     return isinstance(error, RayMismatchError)
+
+
+def why_not_killable(node: NodeStatus) -> str:
+    """Return why this machine must not send a signal to the node's pid, or "" if it may.
+
+    If the node runs on another machine or in a container, an unrelated process may have that pid.
+    """
+    host = node.address.rpartition(":")[0]
+    if is_local(host) and command_of(node.pid).startswith(b"ray::NodeActor"):
+        return ""
+    return f"{node.name} (pid {node.pid} on {host}) does not run on this machine; kill it there"

@@ -13,7 +13,6 @@ from typing import Any
 import pytest
 
 import dynamo_ray
-from cli import cluster as commands
 from cli import render
 from dynamo_ray.actors.attaching import RayMismatchError
 from dynamo_ray.cluster import lifecycle, running
@@ -530,15 +529,15 @@ def test_node_kill_refuses_node_on_other_machine(
 ) -> None:
     """There may be a process of that number here, too."""
     monkeypatch.setattr(running, "command_of", lambda pid: b"ray::NodeActor")
-    monkeypatch.setattr(commands, "_is_here", lambda host: False)
+    monkeypatch.setattr(running, "is_local", lambda host: False)
     assert dr("node", "kill", "n1", "--yes").code == 8
     assert killed == []
 
 
 def test_local_host_names_and_addresses_are_recognized(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert commands._is_here("127.0.0.1") and commands._is_here(socket.gethostname())
-    assert not commands._is_here("198.51.100.1")
-    assert not commands._is_here("no-such-host.invalid")
+    assert running.is_local("127.0.0.1") and running.is_local(socket.gethostname())
+    assert not running.is_local("198.51.100.1")
+    assert not running.is_local("no-such-host.invalid")
 
 
 def test_node_kill_of_unknown_node_exits_2(dr: Command, carts: Threaded) -> None:
