@@ -56,6 +56,9 @@ def follow(cluster: str, me: str, lost: Collection[str]) -> None:
         return
     place, described = fleet.survey(cluster)
     folders = {Path(one["data_dir"]).parent for one in described.values() if "data_dir" in one}
+    if not folders:  # check before any actor is killed, because it could not be recreated
+        _log.warning("no node reports its data directory, so members are not moved yet")
+        return
     for role, name in sorted(moving, reverse=True):  # nodes first
         fleet.remove(cluster, role, [name])
         fleet.recreate(place, role, name, min(folders))

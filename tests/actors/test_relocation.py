@@ -118,3 +118,12 @@ def test_members_move_only_after_long_silence_of_machine(
 
 def test_roles_sort_so_that_nodes_move_first() -> None:
     assert NODE > COORDINATOR
+
+
+def test_no_actor_is_killed_while_no_node_reports_its_directory(
+    played: Played, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    place, _ = played.survey("carts")
+    monkeypatch.setattr(relocation.fleet, "survey", lambda _: (place, {"n1": {"state": "down"}}))
+    relocation.follow("carts", "c2", [LOST])
+    assert (played.ended, played.begun) == ([], [])
