@@ -50,7 +50,7 @@ class Run:
 
     @property
     def pause_s(self) -> float:
-        times = self.quick_ends - AT_ONCE - 1
+        times = min(self.quick_ends - AT_ONCE - 1, 32)  # 2**1024 would overflow a float
         return min(LONGEST_PAUSE_S, PAUSE_S * 2**times) if times >= 0 else 0.0
 
     def begin(self) -> None:

@@ -74,3 +74,9 @@ def test_restarts_are_not_recorded_without_home_or_ray(
     run.note("trouble")
     run.forget()
     assert trouble("carts", "n1") == ""
+
+
+def test_pause_stays_at_its_limit_in_a_crash_loop_of_days() -> None:
+    run = begun()
+    run.quick_ends = 5000
+    assert run.pause_s == LONGEST_PAUSE_S
