@@ -33,7 +33,7 @@ from dynamo_ray.watch.verdict import (
 )
 
 SCHEMA = "dynamo_ray.story/1"
-READS = ("get", "exact_get")
+READS = ("get", "keys", "exact_get")
 REQUESTS = "dynamo_request_seconds"
 FSYNCS = "dynamo_fsync_seconds"
 MOST_EVENTS = 200

@@ -458,3 +458,12 @@ def test_uncounted_requests_are_unknown_instead_of_zero() -> None:
     story = story_of(history)
     assert story is not None and story.now.reads is None
     assert set(seconds(history)["reads"]) == {None}
+
+
+def test_pages_of_keys_count_as_reads() -> None:
+    history = History()
+    for second in range(5):
+        metrics = {"c1": {"dynamo_operations_total": [["keys", "ok", 10 * second]]}}
+        history.add(reading(1000.0 + second, *UP, metrics=metrics))
+    now = story_of(history).now
+    assert (now.reads, now.writes) == (10, 0)

@@ -1,6 +1,6 @@
 // Draws request rates, latencies, member states and events on one time axis.
 
-import {AWAY, brief, kind, latency, say, stateAt, svg, word} from "./parts.js";
+import {brief, kind, latency, stateAt, svg, word} from "./parts.js";
 
 const SHORTEST_S = 30, LATE_S = 3, LANE = 16, MOST_LANES = 12;
 const STEPS = [5, 10, 15, 30, 60, 120, 300, 600, 1200];  // seconds between two labels of the axis
