@@ -139,8 +139,12 @@ def _cluster_in(folder: Path) -> Iterator[Profile]:
         start_new_session=True,
     )
     try:
-        with render.ticking("starting"):
-            _, stderr = starting.communicate(timeout=START_S)
+        try:
+            with render.ticking("starting"):
+                _, stderr = starting.communicate(timeout=START_S)
+        except subprocess.TimeoutExpired:
+            text = f"the demo cluster did not start within {START_S:g} s; retry on an idle machine"
+            raise CommandError(Exit.FAILED, text) from None
         profile = load_profile(NAME)
         if starting.returncode or profile is None:
             lines = stderr.decode(errors="replace").strip().splitlines()

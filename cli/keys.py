@@ -8,7 +8,7 @@ import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn
 
 from . import exact as exactly
 from . import prefixes, render, scans
@@ -33,9 +33,6 @@ from .options import (
 from .reach import connected
 from .scans import DEGRADED, found_as_json, sibling_as_json
 from .trace import Output, tracing
-
-if TYPE_CHECKING:
-    pass
 
 NO_KEY = "missing KEY; specify a key, or --prefix TEXT for all keys that begin with TEXT"
 

@@ -67,7 +67,8 @@ def check_name(name: str) -> str:
     if not isinstance(name, str) or not NAME_PATTERN.fullmatch(name):
         shown = " ".join(repr(name).split())  # collapse a multi-line repr into one line
         raise BadRequestError(
-            f"{shown} cannot be a name; use at most 63 letters, digits, '-', '_' or '.'"
+            f"{shown} cannot be a name; use at most 63 letters, digits, '-', '_' or '.',"
+            " and begin with a letter or digit"
         )
     return name
 

@@ -419,8 +419,8 @@ def _sync(fd: int) -> None:
 
 
 def _sync_parent(path: str) -> None:
-    handle = Handle(os.open(os.path.dirname(os.path.abspath(path)), os.O_RDONLY | os.O_CLOEXEC))
     try:
+        handle = Handle(os.open(os.path.dirname(os.path.abspath(path)), os.O_RDONLY | os.O_CLOEXEC))
         _sync(handle.fd)
     except OSError as error:
         raise SyncFailedError(path, _reason(error)) from error

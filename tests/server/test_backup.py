@@ -345,7 +345,7 @@ def test_missing_or_linked_backup_file_is_reported_as_damaged(copy: Path, made: 
 
 def test_backup_in_newer_format_is_refused(copy: Path) -> None:
     reseal(copy, format=2, tomorrow={})
-    with pytest.raises(BackupRefusedError, match="format 2, but .* up to format 1"):
+    with pytest.raises(BackupRefusedError, match=r"format 2, but .* up to format 1"):
         opened(str(copy))
     [listed] = listing(str(copy.parent))
     assert listed.state == "newer format" and "format 2" in listed.problem

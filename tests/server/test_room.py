@@ -232,7 +232,7 @@ def test_default_memory_bound_is_divided_among_nodes_on_a_machine(
     assert Budget().bound(3) == 0
 
 
-@pytest.mark.parametrize("given", ["much", "0", "0%", "120%", "-1GB", "5 XB", "1 GB or so"])
+@pytest.mark.parametrize("given", ["much", "0", "0%", "120%", "-1GB", "5 XB", "1 GB or so", "5i"])
 def test_invalid_memory_limit_is_refused_with_an_example(given: str) -> None:
     with pytest.raises(ValueError, match="like 2GB or 50%"):
         Budget(given)

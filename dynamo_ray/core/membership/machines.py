@@ -88,9 +88,12 @@ def nodes_on(
         on = [machines[i % len(machines)] for i in range(nodes)]
     used = min(len(on), len(machines))
     if used < copies:
+        more = (
+            "nodes" if len(machines) >= copies else f"machines (ray start --labels={MACHINE}=NAME)"
+        )
         raise SettingsError(
             f"n is {copies} and {_counted(used, nodes)}, but each of a key's n copies needs its own"
-            f" machine; add machines (ray start --labels={MACHINE}=NAME) or lower n"
+            f" machine; add {more} or lower n"
         )
     return on
 
