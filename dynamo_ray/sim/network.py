@@ -6,6 +6,7 @@ sender writes ─► on_sent(frame) ─► … ─► receiver reads ─► on_r
 
 from __future__ import annotations
 
+import re
 from collections import deque
 from collections.abc import Sequence
 from typing import Any, NamedTuple, Protocol
@@ -25,6 +26,8 @@ from dynamo_ray.wire.frames import PING, FrameReader
 HEADS = dict.fromkeys(CLIENT_KINDS, 1) | dict.fromkeys(_NODE_KINDS, 2)
 NAMES = {kind: cls.__name__ for kind, cls in _BY_KIND.items()}
 NAMES |= {kinds.NEWS: "News", kinds.HEARD: "Heard", kinds.DIGESTS: "Digests", kinds.KNOWN: "Known"}
+# A frame header, then the msgpack array [call, PING, a clock reading of 32 bits].
+_PING = re.compile(rb".{12}\x93(?:[\x00-\x7f]|\xcc.|\xcd..)\x00\xce....", re.DOTALL)
 
 
 class Frame(NamedTuple):
@@ -84,6 +87,9 @@ class WatchedStream(Stream):
         super().write(data)
 
     def _look_at(self, data: bytes) -> None:
+        if _PING.fullmatch(data):  # half of all writes, and not worth decoding
+            self._sent += len(data)
+            return
         try:
             messages = self._reader.feed(data)
         except FrameError:

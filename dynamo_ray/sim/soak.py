@@ -103,7 +103,7 @@ def soak(
 
 def work() -> None:
     """Run the seeds in this worker's argument, and print one line of JSON for each."""
-    gc.set_threshold(100_000)  # saves 7 % of the time; a run is short and needs little memory
+    gc.set_threshold(1_000_000)  # saves 7 % of the time; a run is short and needs little memory
     for seed in _seeds_in(sys.argv[1]):
         try:
             row = _row(run_seed(seed))

@@ -173,7 +173,7 @@ class Network:
 
     def hold(self, source: str, to: str, act: Callable[[], None]) -> bool:
         """Return True if the link is cut, and call `act` once it is healed."""
-        if not self._cuts[source, to]:
+        if not self._cuts.get((source, to)):
             return False
         self._held.append(act)
         return True
