@@ -1,8 +1,8 @@
-"""A disk in memory that breaks whatever a disk does not promise: what tests put under a store.
+"""An in-memory disk for storage tests that loses whatever a real disk may lose.
 
-It has two pictures of each file and of the names: what is read back, and what is durable. A test
-can stop it at its k-th change, fill it, make it refuse to cut or to sync, and then take what a
-killed process or a machine without power leaves.
+It keeps two copies of each file and directory entry: the current one and the durable one. A test
+can crash it at the k-th change, fill it, or make truncate and fsync fail. The test can then get the
+disk as it would be after a process kill or a power loss.
 """
 
 from __future__ import annotations
@@ -23,18 +23,18 @@ GARBAGE = bytes(range(256)) * 64
 
 
 class Stopped(BaseException):
-    """The process is gone; nothing that it has still to say counts."""
+    """Raised by the disk to simulate that the process was killed during a disk operation."""
 
 
 @dataclass(eq=False)
 class File:
-    """The bytes that are read back, and the bytes that are durable."""
+    """An in-memory file, with its current content and its content at the last fsync."""
 
     content: bytearray = field(default_factory=bytearray)
     durable: bytes = b""
 
     def left(self, how: str) -> bytes:
-        """What a power loss leaves of it."""
+        """Return the file's content after a power loss of the kind `how` (see BYTES_LEFT)."""
         kept, content = len(self.durable), bytes(self.content)
         if how == "synced":
             return self.durable
@@ -47,14 +47,14 @@ class File:
 
 
 class Gone:
-    """What a name stands for after it was removed."""
+    """Marks a path as removed in a directory change that is not yet synced."""
 
 
 GONE = Gone()
 
 
 class MemoryDisk:
-    """`storage.disk.Disk`, with switches."""
+    """An in-memory implementation of `storage.disk.Disk`, with attributes that inject faults."""
 
     writes_whole = False
 
@@ -62,7 +62,7 @@ class MemoryDisk:
         self.name = name
         self.now: dict[str, File | None] = {}  # None: a directory
         self.durable: dict[str, File | None] = {}
-        self.pending: list[dict[str, File | Gone | None]] = []  # changes of names, not synced
+        self.pending: list[dict[str, File | Gone | None]] = []  # unsynced directory changes
         self.changes = 0
         self.stop_at = -1
         self.room: int | None = None
@@ -72,10 +72,10 @@ class MemoryDisk:
         self.locked = False
         self.calls: list[str] = []
 
-    # ---- what is left of it
+    # ---- the disk after a crash
 
     def killed(self) -> MemoryDisk:
-        """What the next process finds: everything. (All names count as durable then.)"""
+        """Return a copy of the disk as it would be after a process kill, which loses no data."""
         left = MemoryDisk(self.name)
         for path, file in self.now.items():
             left.now[path] = file and File(bytearray(file.content), file.durable)
@@ -83,9 +83,10 @@ class MemoryDisk:
         return left
 
     def unplugged(self, names: str, how: str) -> MemoryDisk:
-        """What the next process finds after a power loss.
+        """Return a copy of the disk as it would be after a power loss.
 
-        Of the changes of names that were not synced it finds none, all, the newest or every second.
+        `names` selects which unsynced directory changes survive: none, all, the newest, or every
+        second one. `how` selects what becomes of unsynced file content.
         """
         parts = {
             "synced": slice(0, 0),
@@ -106,10 +107,9 @@ class MemoryDisk:
         return left
 
     def contents(self) -> dict[str, bytes]:
-        """All files."""
         return {path: bytes(file.content) for path, file in self.now.items() if file}
 
-    # ---- the calls of Disk
+    # ---- the Disk interface
 
     def read(self, path: str, start: int = 0, size: int | None = None) -> bytes:
         content = self._file(path).content
@@ -194,7 +194,7 @@ class MemoryDisk:
     def close(self) -> None:
         self.locked = False
 
-    # ---- inside
+    # ---- helpers
 
     def _file(self, path: str) -> File:
         file = self.now.get(path)

@@ -1,4 +1,4 @@
-"""What the tests of storage share: a node's opening, records, and what a recovery should hold."""
+"""Helpers for storage tests: open a store, build records, and check the result of a recovery."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ Held = dict[bytes, tuple[int, bytes]]
 
 
 def opening(**changes: Any) -> Opening:
-    """A node's opening in its first boot."""
+    """Return default arguments for `Store.open`, for a node's first start, with overrides."""
     usual = {
         "cluster_id": CLUSTER,
         "node_id": None,
@@ -40,32 +40,32 @@ def opening(**changes: Any) -> Opening:
 
 
 def recovered(disk: Disk, segment_bytes: int = 1 << 20, **changes: Any) -> tuple[Store, Recovery]:
-    """A store that has read its directory."""
+    """Open a store on `disk` and run its recovery. Return the store and the recovery result."""
     store = Store.open(disk, opening(**changes), segment_bytes=segment_bytes)
     return store, store.recover()
 
 
 def started(disk: Disk, segment_bytes: int = 1 << 20, **changes: Any) -> Store:
-    """A store that takes records."""
+    """Return a store that is recovered, has a new incarnation, and so accepts appends."""
     store, _ = recovered(disk, segment_bytes, **changes)
     store.new_incarnation(1_000, RANDOM8)
     return store
 
 
 def looked_at(disk: Disk, **changes: Any) -> Recovery:
-    """What a start finds; the directory is let go of as a killed process would."""
+    """Run recovery on `disk` and return its result, without closing the store cleanly."""
     _, found = recovered(disk, **changes)
     disk.close()
     return found
 
 
 def record(n: int, size: int = 40) -> Record:
-    """The n-th record of a test: a key of its own, and a state that only it has."""
+    """Return test record number `n`, whose key and state are unique to that number."""
     return Record(n % PARTITIONS, b"key %d" % n, (b"state %d " % n).ljust(size, b"."), b"")
 
 
 def written_by_a_node(n: int, value: bytes = b"", kind: Kind = Kind.VALUE) -> Record:
-    """A record as a node writes it: its key lies in its partition, its state is canonical."""
+    """Return a realistic record, with a validly encoded state and its key's correct partition."""
     key, dot = b"key %d" % n, Dot(WRITER, n + 1)
     payload = b"" if kind == Kind.TOMBSTONE else value or b"value %d" % n
     version = Version(dot, kind, 1_000 + n, 0, n.to_bytes(16, "big"), payload)
@@ -74,17 +74,21 @@ def written_by_a_node(n: int, value: bytes = b"", kind: Kind = Kind.VALUE) -> Re
 
 
 def silently_wrong(found: Recovery, truth: Held, ever: Iterable[Record]) -> list[bytes]:
-    """The keys that are not as they should be, in partitions that nobody doubts."""
+    """Return the keys that were recovered wrongly although their partition is not doubted.
+
+    `truth` is the expected data. Also asserts that every recovered state is in `ever`, the records
+    that the test has written.
+    """
     got = held(found)
     places = {key: partition for partition, key, _, _ in ever}
     made_up = {(key, *what) for key, what in got.items()} - {(k, p, s) for p, k, s, _ in ever if s}
-    assert not made_up, "nobody ever wrote this"
+    assert not made_up, "recovery returned a state that was never written"
     wrong = {key for key in {*got, *truth} if got.get(key) != truth.get(key)}
     return [key for key in wrong if places[key] not in found.doubted]
 
 
 def held(found: Recovery) -> Held:
-    """All keys with their partitions and states."""
+    """Return the recovered data as {key: (partition, state)}."""
     return {
         key: (partition, state)
         for partition, of in enumerate(found.maps)
@@ -93,7 +97,7 @@ def held(found: Recovery) -> Held:
 
 
 def replayed(records: Iterable[Record]) -> Held:
-    """What should be held after these records: the dumb twin of recovery."""
+    """Return the data that replaying `records` should give, as {key: (partition, state)}."""
     after: Held = {}
     for partition, key, state, _ in records:
         if state is None:

@@ -1,4 +1,4 @@
-"""The one form of a batch: what Arrow itself gives, and nothing else is read."""
+"""Tests that record batches are encoded exactly as by pyarrow, and that other forms are refused."""
 
 from __future__ import annotations
 
@@ -39,8 +39,8 @@ RECORDS = st.lists(
 )
 
 
-def by_arrow(records: list[Record]) -> bytes:
-    """The same batch as pyarrow writes it."""
+def encode_with_pyarrow(records: list[Record]) -> bytes:
+    """Encode the records with pyarrow, as a reference for the project's own encoder."""
     partitions, keys, states, hints = columns_of(records)
     columns = [
         pa.array(partitions, pa.uint32()),
@@ -74,14 +74,14 @@ def test_a_batch_can_be_read_by_any_arrow_reader() -> None:
 
 @given(RECORDS)
 def test_encoded_batch_equals_that_of_pyarrow(records: list[Record]) -> None:
-    assert encode(records) == by_arrow(records)
+    assert encode(records) == encode_with_pyarrow(records)
 
 
 @given(st.integers(0, 2**32 - 1), st.binary(max_size=40), st.binary(max_size=80))
 def test_encoded_single_record_equals_that_of_pyarrow(
     partition: int, key: bytes, state: bytes
 ) -> None:
-    arrow = by_arrow([Record(partition, key, state, b"")])
+    arrow = encode_with_pyarrow([Record(partition, key, state, b"")])
     assert encode_columns(Columns([partition], [key], [state], [b""])) == arrow
     assert encode_columns(Columns([partition], [key], [state], ())) == arrow
 
@@ -90,8 +90,8 @@ def test_encoded_single_record_equals_that_of_pyarrow(
 def test_empty_hints_column_may_be_omitted_when_encoding(records: list[Record]) -> None:
     bare = [record._replace(hints=b"") for record in records]
     columns = columns_of(bare)._replace(hints=())
-    assert encode_columns(columns) == by_arrow(bare)
-    assert encode_columns(part_of(columns, 0, len(bare))) == by_arrow(bare)
+    assert encode_columns(columns) == encode_with_pyarrow(bare)
+    assert encode_columns(part_of(columns, 0, len(bare))) == encode_with_pyarrow(bare)
 
 
 @given(RECORDS)
@@ -131,7 +131,7 @@ def test_column_over_the_arrow_size_limit_is_refused(monkeypatch: pytest.MonkeyP
             encode([Record(0, b"k", b"x" * 1001, b"")] * size)
 
 
-# ---- nothing from the disk is trusted
+# ---- malformed input
 
 
 MESSAGE = encode(
@@ -156,7 +156,7 @@ def test_changed_header_is_refused_and_changed_body_never_crashes() -> None:
                 decode(bytes(changed))
             except MalformedBatchError:
                 continue
-            assert at >= HEAD.size, f"byte {at} of the head may be anything"
+            assert at >= HEAD.size, f"a change to header byte {at} was not detected"
 
 
 @pytest.mark.parametrize("place", range(HEAD.size // 8))
@@ -199,15 +199,15 @@ def test_batch_with_other_schema_compression_or_noise_is_refused() -> None:
     batch = pa.ipc.read_record_batch(pa.py_buffer(MESSAGE), SCHEMA)
     fewer = batch.select(["partition", "key", "state"]).serialize().to_pybytes()
     options = pa.ipc.IpcWriteOptions(compression="zstd")
-    squeezed = pa.RecordBatch.from_arrays(
+    compressible = pa.RecordBatch.from_arrays(
         [pa.array([0]), *[pa.array([bytes(100_000)])] * 3], names=SCHEMA.names
     )
     stream = pa.BufferOutputStream()
-    with pa.ipc.new_stream(stream, squeezed.schema, options=options) as writer:
-        writer.write_batch(squeezed)
+    with pa.ipc.new_stream(stream, compressible.schema, options=options) as writer:
+        writer.write_batch(compressible)
     written = stream.getvalue().to_pybytes()
-    chance = Random(7)
-    noise = [chance.randbytes(chance.randrange(2000)) for _ in range(200)]
+    rng = Random(7)
+    noise = [rng.randbytes(rng.randrange(2000)) for _ in range(200)]
     for message in (fewer, written, written[-600:], b"", bytes(1000), *noise):
         with pytest.raises(MalformedBatchError):
             decode(message)

@@ -1,9 +1,9 @@
-"""A node is killed or unplugged at each of its disk's changes: nothing durable is lost.
+"""Tests that a process kill or a power loss at any disk change loses no durable record.
 
-One life with everything in it (appends, syncs, a snapshot taken while appends go on, the log cut,
-a clean end, a second start) is repeated, each time ending one step later. What must hold then:
-recovery raises nothing; what it holds is what some number of the appends made, at least all that
-were durable; what is not doubted is right; and the node goes on from there.
+One scenario covers appends, syncs, a snapshot during appends, log deletion, a clean stop and a
+restart. It is run repeatedly, and crashes one disk change later each time. Recovery must then
+succeed and return a prefix of the appends that includes all durable ones. Partitions that are not
+doubted must be correct, and the node must be able to append again.
 """
 
 from __future__ import annotations
@@ -38,8 +38,8 @@ GROUPS = [
 ]
 
 
-class Life:
-    """What a node did until it was stopped: how many groups it appended, how many were durable."""
+class Scenario:
+    """One run of the crash scenario, which counts the record groups appended and made durable."""
 
     def __init__(self, disk: MemoryDisk, durability: str) -> None:
         self.disk = disk
@@ -60,19 +60,19 @@ class Life:
             self.append(store, group)
             yield
         self.sync(store)
-        taking = store.begin_snapshot()
+        writer = store.begin_snapshot()
         for partition in range(PARTITIONS):
             if partition == 3:
                 self.append(store, GROUPS[3])
             now = replayed(one for group in GROUPS[: self.appended] for one in group)
             kept = {b"key 1": b"node-abc"}
-            taking.write(
+            writer.write(
                 partition,
                 [Record(p, k, s, kept.get(k, b"")) for k, (p, s) in now.items() if p == partition],
             )
             yield
         self.append(store, GROUPS[4])
-        taking.finish()
+        writer.finish()
         store.cut_log()
         yield
         self.append(store, GROUPS[5])
@@ -95,16 +95,16 @@ class Life:
 
 
 @cache
-def lives(durability: str) -> list[tuple[int, Life]]:
-    """The same life, ended at each step. What is left of its disk is a copy: it can be shared."""
-    ended: list[tuple[int, Life]] = []
+def crashed_runs(durability: str) -> list[tuple[int, Scenario]]:
+    """Return (n, scenario) for each disk change n, with the scenario run until a crash there."""
+    ended: list[tuple[int, Scenario]] = []
     while True:
-        life = Life(MemoryDisk(), durability)
-        life.disk.stop_at = stop = len(ended) + 1
+        scenario = Scenario(MemoryDisk(), durability)
+        scenario.disk.stop_at = stop = len(ended) + 1
         try:
-            life.run()
+            scenario.run()
         except Stopped:
-            ended.append((stop, life))
+            ended.append((stop, scenario))
         else:
             return ended
 
@@ -114,21 +114,21 @@ def states_after(least: int, most: int) -> list[dict[bytes, tuple[int, bytes]]]:
 
 
 def test_crash_scenario_has_over_70_disk_changes() -> None:
-    assert len(lives("written")) > 70
+    assert len(crashed_runs("written")) > 70
 
 
 def test_kill_at_any_disk_change_loses_no_appended_record() -> None:
-    for stop, life in lives("written"):
-        left = life.disk.killed()
+    for stop, scenario in crashed_runs("written"):
+        left = scenario.disk.killed()
         found = looked_at(left)
-        assert held(found) in states_after(life.appended, life.begun), stop
+        assert held(found) in states_after(scenario.appended, scenario.begun), stop
         assert found.complete and not found.quarantined, (stop, found.notes)
-        goes_on(left, life, "boot 1")
+        assert_node_continues(left, scenario, "boot 1")
 
 
 @pytest.fixture(scope="module")
 def tried() -> set[Hashable]:
-    """Where a life was stopped and what was left of its disk: most power losses leave the same."""
+    """The crash cases already checked. Many kinds of power loss leave identical disks."""
     return set()
 
 
@@ -137,42 +137,42 @@ def tried() -> set[Hashable]:
 def test_power_loss_at_any_disk_change_loses_no_fsynced_record(
     names: str, how: str, tried: set[Hashable]
 ) -> None:
-    for stop, life in lives("synced"):
-        left = life.disk.unplugged(names, how)
+    for stop, scenario in crashed_runs("synced"):
+        left = scenario.disk.unplugged(names, how)
         case = stop, how == "garbage", frozenset(left.contents().items()), frozenset(left.now)
         if case in tried:
             continue
         found = looked_at(left, boot_id="boot 2", durability="synced")
         assert not found.suspect, (stop, found.notes)
         assert any(
-            all(held(found).get(key) == what for key, what in truth.items() if sure(found, what))
-            for truth in states_after(life.durable, life.begun)
-        ), (stop, life.disk.calls[-1])
+            all(held(found).get(key) == what for key, what in truth.items() if trusted(found, what))
+            for truth in states_after(scenario.durable, scenario.begun)
+        ), (stop, scenario.disk.calls[-1])
         if how != "garbage":
-            assert found.complete and held(found) in states_after(life.durable, life.begun)
-        goes_on(left, life, "boot 2")
+            assert found.complete and held(found) in states_after(scenario.durable, scenario.begun)
+        assert_node_continues(left, scenario, "boot 2")
         tried.add(case)
 
 
-def sure(found, what) -> bool:  # type: ignore[no-untyped-def]
-    """Whether the node vouches for what it holds there."""
+def trusted(found, what) -> bool:  # type: ignore[no-untyped-def]
+    """Return whether the partition of `what`, a (partition, state) pair, is not doubted."""
     return what[0] not in found.doubted
 
 
-def goes_on(left: MemoryDisk, life: Life, boot_id: str) -> None:
-    """One more append, and a start that finds it; under an incarnation never seen before."""
+def assert_node_continues(left: MemoryDisk, scenario: Scenario, boot_id: str) -> None:
+    """Assert that the node restarts with a new incarnation and can append a recoverable record."""
     before = held(looked_at(left.killed(), boot_id=boot_id))
     store = started(left, boot_id=boot_id, durability="synced")
-    assert store.identity.incarnation not in life.incarnations
+    assert store.identity.incarnation not in scenario.incarnations
     store.append([record(77)])
     assert held(looked_at(left.killed(), boot_id=boot_id)) == {**before, **replayed([record(77)])}
 
 
 def test_log_that_lost_records_in_a_power_loss_is_doubted() -> None:
-    for stop, life in lives("written"):
-        left = life.disk.unplugged("synced", "synced")
+    for stop, scenario in crashed_runs("written"):
+        left = scenario.disk.unplugged("synced", "synced")
         found = looked_at(left, boot_id="boot 2")
-        lost = life.appended > life.durable and held(found) not in states_after(
-            life.appended, life.begun
+        lost = scenario.appended > scenario.durable and held(found) not in states_after(
+            scenario.appended, scenario.begun
         )
         assert not (lost and found.complete), stop

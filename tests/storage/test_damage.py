@@ -1,9 +1,9 @@
-"""Every byte of a small directory is cut at and flipped: nothing is silently wrong or missing.
+"""Tests that damage at any byte of a data directory never causes undetected loss or wrong data.
 
-For each file of a node that was closed, and each place in it: the file ends there; one bit of the
-byte there is flipped (another one at each place); the whole byte is. Whatever comes of it, what is
-held was written once, and what is not held as it should be lies in partitions that are doubted, or
-the start is refused. Each case is one overlay over one disk, so the whole matrix takes seconds.
+At each offset of each file, the tests truncate the file, flip one bit, and flip the whole byte.
+Either startup is refused, or every recovered state was really written and every wrong or missing
+key is in a doubted partition. Each case is an overlay on one shared disk, which keeps the tests
+fast.
 """
 
 from __future__ import annotations
@@ -46,15 +46,15 @@ EVER = {*BEFORE, *(one for group in AFTER for one in group)}
 TRUTH = replayed([*BEFORE, *(one for group in AFTER for one in group)])
 
 
-def whole(after: list[list[Record]]) -> MemoryDisk:
-    """A snapshot, the log since then in two segments (one if it is short), and a clean end."""
+def closed_disk(after: list[list[Record]]) -> MemoryDisk:
+    """Return the disk of a cleanly stopped node, with a snapshot and then `after` in its log."""
     disk = MemoryDisk()
     store = started(disk, segment_bytes=800)
     store.append(BEFORE)
-    taking = store.begin_snapshot()
+    writer = store.begin_snapshot()
     for partition in {one.partition for one in BEFORE}:
-        taking.write(partition, [one for one in BEFORE if one.partition == partition])
-    taking.finish()
+        writer.write(partition, [one for one in BEFORE if one.partition == partition])
+    writer.finish()
     for group in after:
         store.append(group)
     store.cut_log()
@@ -63,19 +63,19 @@ def whole(after: list[list[Record]]) -> MemoryDisk:
 
 
 @pytest.fixture(autouse=True)
-def files_alike_are_parsed_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """All files but one are the same from case to case."""
+def cache_parsed_files(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Cache the parsing of files, because only one file differs from case to case."""
     monkeypatch.setattr(sealed, "unseal", lru_cache(maxsize=64)(sealed.unseal))
     monkeypatch.setattr(snapshot, "read_arrow", lru_cache(maxsize=64)(snapshot.read_arrow))
 
 
-DISK = whole(AFTER)
-SHORT = whole(AFTER[:1])
+DISK = closed_disk(AFTER)
+SHORT = closed_disk(AFTER[:1])
 FILES = sorted(path for path in DISK.contents() if path not in ("LOCK",))
 
 
 def damaged(content: bytes) -> Iterator[tuple[str, int, bytes]]:
-    """The file, cut and flipped at each of its places."""
+    """Yield (kind of damage, offset, damaged content) for truncations and flips at each offset."""
     for at, byte in enumerate(content):
         yield "cut", at, content[:at]
         for how, mask in (("bit", 1 << at % 8), ("byte", 0xFF)):
@@ -83,7 +83,7 @@ def damaged(content: bytes) -> Iterator[tuple[str, int, bytes]]:
 
 
 def started_with(path: str, content: bytes | None, disk: MemoryDisk = DISK) -> Recovery:
-    """What a start finds if one file is other than it was written, or gone."""
+    """Return the recovery result with the file `path` set to `content`, or removed if None."""
     changed = Rehearsal(disk)
     changed.remove(path) if content is None else changed.write(path, [content])
     return looked_at(changed)
@@ -99,18 +99,18 @@ def test_sample_directory_contains_every_kind_of_file() -> None:
 
 @pytest.mark.parametrize("path", [path for path in FILES if path != "IDENTITY"])
 def test_truncated_or_flipped_file_is_never_silently_wrong(path: str) -> None:
-    # On top of a partition's file less log will do, and takes less time.
+    # A shorter log is enough to test partition files, and is faster.
     disk, after = (SHORT, AFTER[:1]) if path.endswith(".arrow") else (DISK, AFTER)
     truth = replayed([*BEFORE, *(one for group in after for one in group)])
     for how, at, content in damaged(disk.read(path)):
         found = started_with(path, content, disk)
         assert not silently_wrong(found, truth, EVER), (how, at)
-        assert found.damages or found.torn_bytes, (how, at, "nobody said so")
+        assert found.damages or found.torn_bytes, (how, at, "the damage was not reported")
         costs = {one.cost for one in found.damages}
         assert found.suspect == (NODE in costs)
         assert bool(found.quarantined) == (PARTITIONS in costs)
     gone = started_with(path, None)
-    assert not silently_wrong(gone, TRUTH, EVER) and gone.doubted, "a file that is gone is missed"
+    assert not silently_wrong(gone, TRUTH, EVER) and gone.doubted, "a missing file went unnoticed"
 
 
 def test_truncated_or_flipped_identity_is_refused() -> None:
@@ -131,8 +131,8 @@ def test_damaged_partition_file_makes_only_its_partition_doubted() -> None:
 
 
 def test_truncated_open_log_yields_a_state_it_had_before() -> None:
-    # Only a closed log says how far it had come. Of one that was not, a cut at the very end cannot
-    # be told from a write that a crash tore: then what is held is what was held at some time.
+    # Only a closed log records its length. In an open log, truncation looks like a write torn by a
+    # crash, so recovery can only be expected to return some earlier state.
     disk = MemoryDisk()
     store = started(disk)
     groups = [BEFORE, *AFTER[1:]]

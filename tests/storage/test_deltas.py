@@ -1,4 +1,4 @@
-"""Records that add siblings to what is held: a start finds the same as if each had been whole."""
+"""Tests that a log with deltas recovers to the same data as a log of full states would."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ PLACES = [partition_of(key, PARTITIONS) for key in KEYS]
 
 
 def replica_of(maps: list[dict[bytes, bytes]]) -> Replica:
-    """A node's machine that holds this."""
+    """Return a replica state machine that holds `maps`, one {key: state} dict per partition."""
     every = frozenset(range(PARTITIONS))
     replica = Replica(b"N" * 8, Settings(partitions=PARTITIONS), maps, every)
     replica.on_incarnation(bytes(14))
@@ -37,7 +37,7 @@ def replica_of(maps: list[dict[bytes, bytes]]) -> Replica:
 
 
 def started_again(disk: MemoryDisk) -> tuple[Recovery, RememberedPuts]:
-    """What a start finds, and what it remembers of what was replaced."""
+    """Run recovery on `disk`. Return its result and the put ids of the replaced versions."""
     puts = RememberedPuts(keep_ms=1, most=1_000)
     found = Store.open(disk, opening()).recover(
         lambda key, before, after: puts.on_replayed(before, after)
@@ -45,8 +45,8 @@ def started_again(disk: MemoryDisk) -> tuple[Recovery, RememberedPuts]:
     return found, puts
 
 
-class Life:
-    """A node's machine and its store: what is put is logged, and the map is the truth."""
+class LoggedReplica:
+    """A replica that logs its puts to a store. Its in-memory data is what recovery must return."""
 
     def __init__(self, seed: int, segment_bytes: int = 4_000) -> None:
         self.disk, self.chance, self.puts = MemoryDisk(), Random(seed), 0
@@ -55,7 +55,7 @@ class Life:
         self.replica.whole_bytes = 0
 
     def put(self) -> None:
-        """One to three puts in one message; most of them beside what is there."""
+        """Apply one to three random puts in one message. Most of them add a sibling."""
         rows = self.chance.randint(1, 3)
         keys = [self.chance.choice(KEYS) for _ in range(rows)]
         self.puts += rows
@@ -66,7 +66,6 @@ class Life:
         self.mint(Mint(keys, places, values, manners, ids, [0] * rows))
 
     def mint(self, message: Mint) -> None:
-        """Put this, and log it."""
         record, _ = self.replica.on_mint("", message, 1)
         assert isinstance(record, Persist)
         self.store.append_columns(Columns(record.partitions, record.keys, record.states, ()))
@@ -78,47 +77,48 @@ class Life:
         return CONCURRENT if self.chance.random() < 0.85 else some
 
     def snapshot(self) -> None:
-        """Of each partition as it is when its turn comes; it may be newer than the position."""
-        taking = self.store.begin_snapshot()
+        """Write a snapshot with puts in between, so that it may be ahead of its log position."""
+        writer = self.store.begin_snapshot()
         for partition, of in enumerate(self.replica.maps):
             if self.chance.random() < 0.5:
                 self.put()
-            taking.write(partition, [Record(partition, *one, b"") for one in of.items()])
-        taking.finish()
+            writer.write(partition, [Record(partition, *one, b"") for one in of.items()])
+        writer.finish()
 
 
 @pytest.mark.parametrize("seed", range(40))
 def test_restart_restores_states_and_put_ids_from_deltas(seed: int) -> None:
-    life, cuts = Life(seed), seed % 2
-    life.snapshot()  # so that keys are born while it is written
+    node, cuts = LoggedReplica(seed), seed % 2
+    node.snapshot()  # so that some keys are created during a snapshot
     for turn in range(40):
-        life.put()
+        node.put()
         if turn % 15 == 14:
-            life.snapshot()
+            node.snapshot()
             if cuts:
-                life.store.cut_log()
-    found, puts = started_again(life.disk.killed())
-    assert found.maps == life.replica.maps and not found.damages
-    remembered, known = puts.all(), life.replica.puts.all()
+                node.store.cut_log()
+    found, puts = started_again(node.disk.killed())
+    assert found.maps == node.replica.maps and not found.damages
+    remembered, known = puts.all(), node.replica.puts.all()
     assert remembered == known if not cuts else remembered.items() <= known.items()
 
 
 def test_retry_of_a_put_that_the_log_lost_is_applied() -> None:
-    """The first record of a key replaced nothing of a snapshot that was written after it.
+    """A snapshot may hold a newer state of a key than the last record that survived in the log.
 
-    The node took the lost put for one that it had known, and never said whether it was applied.
+    Recovery must not treat that state as replaced. Otherwise the node takes the retried put for an
+    old one, and never reports whether it was applied.
     """
-    life = Life(1)
+    node = LoggedReplica(1)
     first, second = (
         Mint([b"a"], [PLACES[0]], [value], [None], [value * 8], [0]) for value in (b"v1", b"v2")
     )
-    taking = life.store.begin_snapshot()
-    life.mint(first)
-    life.store.sync()
-    life.mint(second)
-    taking.write(PLACES[0], [Record(PLACES[0], b"a", life.replica.maps[PLACES[0]][b"a"], b"")])
-    taking.finish()
-    found, puts = started_again(life.disk.unplugged("synced", "synced"))
+    writer = node.store.begin_snapshot()
+    node.mint(first)
+    node.store.sync()
+    node.mint(second)
+    writer.write(PLACES[0], [Record(PLACES[0], b"a", node.replica.maps[PLACES[0]][b"a"], b"")])
+    writer.finish()
+    found, puts = started_again(node.disk.unplugged("synced", "synced"))
     assert found.frames == 1
     replica = replica_of(found.maps)
     replica.puts = puts
@@ -129,45 +129,45 @@ def test_retry_of_a_put_that_the_log_lost_is_applied() -> None:
 
 @pytest.mark.parametrize("size", [10, 1_000])
 def test_log_growth_per_put_does_not_depend_on_sibling_count(size: int) -> None:
-    life = Life(1, 64 << 20)
-    life.replica.whole_bytes = WHOLE_BYTES
-    most = life.replica._limits.siblings
+    node = LoggedReplica(1, 64 << 20)
+    node.replica.whole_bytes = WHOLE_BYTES
+    most = node.replica._limits.siblings
     for number in range(most):
-        before, put_id = life.store.log_bytes, number.to_bytes(16, "big")
-        life.mint(Mint([b"a"], [PLACES[0]], [bytes(size)], [CONCURRENT], [put_id], [0]))
-        grown = life.store.log_bytes - before
+        before, put_id = node.store.log_bytes, number.to_bytes(16, "big")
+        node.mint(Mint([b"a"], [PLACES[0]], [bytes(size)], [CONCURRENT], [put_id], [0]))
+        grown = node.store.log_bytes - before
         assert grown < 2 * size + 2_000, f"for sibling {number + 1}"
-    found, _ = started_again(life.disk.killed())
-    assert found.maps == life.replica.maps and len(found.maps[PLACES[0]][b"a"]) > most * size
+    found, _ = started_again(node.disk.killed())
+    assert found.maps == node.replica.maps and len(found.maps[PLACES[0]][b"a"]) > most * size
 
 
-def used(seed: int) -> MemoryDisk:
-    """A killed node's disk, with a log of many deltas in one segment."""
-    life = Life(seed, 1 << 20)
+def disk_with_deltas(seed: int) -> MemoryDisk:
+    """Return the disk of a killed node whose only log segment holds many deltas."""
+    node = LoggedReplica(seed, 1 << 20)
     for _ in range(20):
-        life.put()
-    life.store.sync()
-    return life.disk.killed()
+        node.put()
+    node.store.sync()
+    return node.disk.killed()
 
 
 def frames(disk: MemoryDisk) -> list[Frame]:
-    """What is whole in that segment."""
+    """Return the intact frames of the first log segment."""
     pieces = scan(disk.read(segment_path(1)), OWNER.seed, 1)
     return [one for one in pieces if isinstance(one, Frame) and one.payload is not None]
 
 
-def test_older_version_doubts_a_log_with_deltas(
+def test_older_release_doubts_a_log_with_deltas(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The first releases know no frames of this kind; they must not take the log for complete."""
-    disk = used(1)
+    """The first releases cannot read delta frames, so they must not consider the log complete."""
+    disk = disk_with_deltas(1)
     monkeypatch.setattr("dynamo_ray.storage.frames.KINDS", (BATCH, CLOSED))
     found = Store.open(disk, opening()).recover()
     assert found.suspect and found.doubted == frozenset(range(PARTITIONS))
 
 
 def test_delta_records_are_verified_and_repaired() -> None:
-    disk = used(2)
+    disk = disk_with_deltas(2)
     assert not examine(disk, opening()).damages
     deltas = [one for one in frames(disk) if one.kind == DELTAS]
     content = bytearray(disk.read(segment_path(1)))

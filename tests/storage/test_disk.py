@@ -1,4 +1,4 @@
-"""The contract of a disk, over a real directory and two in memory; then what only the real has."""
+"""Tests of the Disk interface on real, in-memory and simulated disks, and of RealDisk alone."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def real(tmp_path: Path) -> Iterator[RealDisk]:
     disk.close()
 
 
-# ---- the contract
+# ---- all implementations
 
 
 def test_a_file_is_written_as_a_whole_and_read_in_parts(disk: Disk) -> None:
@@ -61,7 +61,7 @@ def test_a_file_is_written_as_a_whole_and_read_in_parts(disk: Disk) -> None:
     assert disk.read("a") == b"new"
 
 
-def test_appends_go_to_the_end_also_after_a_truncate(disk: Disk) -> None:
+def test_appends_go_to_the_end_even_after_a_truncate(disk: Disk) -> None:
     disk.write("log", [b"head"])
     disk.append("log", b"one")
     disk.append("log", b"two")
@@ -126,7 +126,7 @@ def test_the_lock_is_held_until_close(disk: Disk) -> None:
     disk.close()
 
 
-# ---- a real directory
+# ---- RealDisk only
 
 
 UNSAFE = [
@@ -251,7 +251,7 @@ def test_failed_fsync_raises_an_error(real: RealDisk, monkeypatch: pytest.Monkey
 def test_full_fsync_is_used_where_the_file_system_supports_it(
     real: RealDisk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """On macOS, for folders as for files; on a network's file systems an fsync must do."""
+    """On macOS, files and directories get F_FULLFSYNC, or a plain fsync if it is unsupported."""
     full: list[int] = []
     plain: list[int] = []
     answer = 0

@@ -1,4 +1,4 @@
-"""What a start may believe after a failed fsync, a short read, or with an empty log.
+"""Tests of when recovery doubts a log: after a failed fsync, a short read, or unlogged writes.
 
 Rule proven-copies.
 """
@@ -15,8 +15,8 @@ from tests.storage.disks import MemoryDisk
 from tests.storage.stores import RANDOM8, held, looked_at, record, recovered, replayed, started
 
 
-class LazyDisk(MemoryDisk):
-    """It gives less of a segment than it holds."""
+class ShortReadDisk(MemoryDisk):
+    """A disk that returns 20 bytes too few when the body of a log segment is read."""
 
     def read(self, path: str, start: int = 0, size: int | None = None) -> bytes:
         content = super().read(path, start, size)
@@ -25,17 +25,17 @@ class LazyDisk(MemoryDisk):
 
 
 def test_short_read_of_a_log_segment_is_not_taken_for_a_torn_tail() -> None:
-    disk = LazyDisk()
+    disk = ShortReadDisk()
     started(disk).append([record(n) for n in range(4)])
     before = disk.contents()[segment_path(1)]
     disk.close()
     found = looked_at(disk)
     assert found.suspect and not found.complete
-    assert before in disk.contents().values(), "nothing of it is cut, wherever it is kept"
+    assert before in disk.contents().values(), "the segment must be kept in full, under any name"
 
 
 def test_newest_segment_becomes_a_new_file_after_a_failed_fsync() -> None:
-    """What the fsync dropped would be dropped again, and a second fsync would not say so."""
+    """A second fsync of the same file would succeed without writing the data that was dropped."""
     disk = MemoryDisk()
     store = started(disk)
     store.append([record(1)])
@@ -53,7 +53,7 @@ def test_newest_segment_becomes_a_new_file_after_a_failed_fsync() -> None:
 
 
 def test_failed_fsync_is_remembered_even_on_a_completely_full_disk() -> None:
-    """Some file systems say only at the fsync that they are full."""
+    """Some file systems report a full disk only at fsync, when no new file can be created."""
     disk = MemoryDisk()
     store = started(disk, durability="synced")
     store.append([record(1)])
@@ -82,17 +82,17 @@ def test_start_trusts_the_log_according_to_its_durability_level(level: Durabilit
 
 def test_empty_log_is_doubted_after_a_run_at_durability_memory() -> None:
     disk = MemoryDisk()
-    assert looked_at(disk.killed(), durability="memory").complete, "it never ran"
+    assert looked_at(disk.killed(), durability="memory").complete, "no earlier run exists"
     started(disk, durability="memory")
     assert not looked_at(disk.killed(), durability="memory").complete
 
 
 def test_log_of_a_killed_run_is_doubted_at_durability_memory() -> None:
-    """Writes are acknowledged before the log has the first of them."""
+    """At durability `memory`, writes are acknowledged before any of them reaches the log."""
     disk, memory = MemoryDisk(), {"durability": "memory"}
     store = started(disk, **memory)
     store.append([record(1)])
-    for _ in range(2):  # also if nothing is written
+    for _ in range(2):  # the second run writes nothing
         store.close()
         assert looked_at(disk.killed(), **memory).complete
         store = started(disk, **memory)

@@ -1,4 +1,4 @@
-"""A log that was synced after its process was killed is believed on any machine; no other is."""
+"""Tests that a log is trusted on another machine if it was synced after its process was killed."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ EVERY = frozenset(range(PARTITIONS))
 
 
 def killed(**changes: object) -> MemoryDisk:
-    """What a node leaves that appended all records and synced some of them."""
+    """Return the disk of a node that was killed after syncing only part of its records."""
     disk = MemoryDisk()
     store = started(disk, segment_bytes=300, **changes)
     for n, one in enumerate(RECORDS):
@@ -34,7 +34,7 @@ def killed(**changes: object) -> MemoryDisk:
 
 
 def on_another_machine(disk: MemoryDisk) -> MemoryDisk:
-    """The disk has only what is durable, and nobody there knows the boot."""
+    """Return a copy of the disk with only its durable data, as another machine would see it."""
     return disk.unplugged("synced", "synced")
 
 
@@ -59,7 +59,7 @@ def test_end_record_is_not_written_if_the_log_fsync_fails() -> None:
 
 
 def test_log_is_doubted_on_the_same_machine_if_its_fsync_failed() -> None:
-    """The system says once that an fsync failed, and the next start's would have succeeded."""
+    """The kernel reports a failed fsync only once, so the fsync at the next start would succeed."""
     for durability in ("written", "synced"):
         disk = killed(durability=durability)
         disk.refuses_to_sync = True
@@ -120,7 +120,7 @@ def test_empty_directory_gets_no_end_record() -> None:
 
 
 def test_end_record_of_a_run_without_an_incarnation_is_not_trusted() -> None:
-    """A torn log was taken for complete once the node that found it on a full disk was killed."""
+    """A node finds a torn log on a full disk and is killed. The log must stay doubted."""
     disk = on_another_machine(killed())
     disk.room = 0
     store, found = recovered(disk, boot_id="boot 2")
@@ -129,7 +129,7 @@ def test_end_record_of_a_run_without_an_incarnation_is_not_trusted() -> None:
         store.new_incarnation(2_000, RANDOM8)
     store.passing_incarnation(2_000, RANDOM8)
     left = disk.killed()
-    left.room = None  # its end made some
+    left.room = None  # the process's exit freed some space
     note_end(left, sync_log(left), store.earlier_incarnation.hex())
     assert looked_at(left, boot_id="boot 2").doubted == EVERY
     disk.room = None

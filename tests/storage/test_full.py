@@ -1,7 +1,7 @@
-"""A disk gets full at each of its changes, and the node is killed soon after, or works on.
+"""Tests in which the disk fills up at each disk change, and the node is killed or keeps running.
 
-What the log took is there after the next start, and nothing else; what it refused and could not cut
-back may be. Promises to givers of partitions are kept as they were noted.
+Recovery must return exactly the records that the log accepted, plus at most a failed append that
+could not be truncated. The node's recorded promises to keep received slots must also survive.
 """
 
 from __future__ import annotations
@@ -28,16 +28,16 @@ from tests.storage.stores import (
 
 SEGMENT = 1500
 Group = list[Record]
-# Where it may be killed after that, in changes of the disk; the last is never.
-SOON = (1, 3, 1 << 30)
-# How many changes later there is room again.
-A_MOMENT = 3
+# Disk changes between the disk filling up and the kill. The last value means no kill.
+KILL_DELAYS = (1, 3, 1 << 30)
+# Disk changes after which a briefly full disk has free space again.
+BRIEFLY_FULL_CHANGES = 3
 
 
 class FillingDisk(MemoryDisk):
-    """From its n-th change on there are so many bytes left.
+    """A disk that has only `room` free bytes from its change number `full_at` on.
 
-    `how` it is then: "jams" if nothing can be cut, "briefly" if there is room again soon.
+    If `how` is "jams", truncation then fails too. If it is "briefly", space soon becomes free.
     """
 
     def __init__(self, full_at: int = -1, room: int = 0, how: str = "") -> None:
@@ -47,13 +47,13 @@ class FillingDisk(MemoryDisk):
     def _stops(self, call: str, path: str) -> bool:
         if self.changes + 1 == self.full_at:
             self.room, self.refuses_to_cut = self.room_then, self.how == "jams"
-        elif self.how == "briefly" and self.changes + 1 == self.full_at + A_MOMENT:
+        elif self.how == "briefly" and self.changes + 1 == self.full_at + BRIEFLY_FULL_CHANGES:
             self.room = None
         return super()._stops(call, path)
 
 
-class Life:
-    """What a node did, and what its log took of that."""
+class Scenario:
+    """One run of the full-disk scenario, which tracks the record groups that the log accepted."""
 
     def __init__(self, disk: FillingDisk, durability: str) -> None:
         self.disk, self.durability = disk, durability
@@ -65,7 +65,7 @@ class Life:
         self._has_incarnation = False
 
     def run(self) -> None:
-        """Appends, syncs, promises, a snapshot, and the log cut; twice."""
+        """Run two rounds of appends, a sync, a slot promise, a snapshot and log deletion."""
         store, _ = recovered(self.disk, SEGMENT, durability=self.durability)
         for turn in range(2):
             for n in range(3):
@@ -108,57 +108,57 @@ class Life:
         self.begun = self.granted
 
     def snapshot(self, store: Store, n: int) -> None:
-        """Of what is in the map: also what the log is about to refuse."""
-        taking = store.begin_snapshot()
+        """Write a snapshot that already includes record `n`, whose append may then fail."""
+        writer = store.begin_snapshot()
         try:
             for partition in range(PARTITIONS):
                 now = replayed(one for group in self.took for one in group)
                 if partition == n % PARTITIONS:
                     now[record(n).key] = partition, record(n).state or b""
                 rows = [Record(p, key, state, b"") for key, (p, state) in now.items()]
-                taking.write(partition, [row for row in rows if row.partition == partition])
+                writer.write(partition, [row for row in rows if row.partition == partition])
             self.append(store, [record(n)])
-            taking.finish()
+            writer.finish()
         except SnapshotFailedError:
-            taking.abandon()
+            writer.abandon()
             raise
 
     def may_find(self, least: int) -> Iterator[Held]:
-        """What a start may find if so many groups were durable."""
+        """Yield each result that recovery may return if at least `least` groups were durable."""
         for groups in (self.took, self.took + self.unsure):
             for count in range(least, len(groups) + 1):
                 yield replayed(one for group in groups[:count] for one in group)
 
 
-def lives(durability: str, room: int, how: str) -> Iterator[tuple[tuple[int, int], Life]]:
-    """The same life with a disk that gets full, and an end, one change later each time."""
-    whole = Life(FillingDisk(), durability)
+def runs(durability: str, room: int, how: str) -> Iterator[tuple[tuple[int, int], Scenario]]:
+    """Yield ((n, kill delay), scenario) for runs in which the disk fills up at its change n."""
+    whole = Scenario(FillingDisk(), durability)
     whole.run()
     assert whole.disk.changes > 70
     for full_at in range(8, whole.disk.changes + 1):
-        for soon in SOON:
-            life = Life(FillingDisk(full_at, room, how), durability)
-            life.disk.stop_at = full_at + soon
+        for soon in KILL_DELAYS:
+            scenario = Scenario(FillingDisk(full_at, room, how), durability)
+            scenario.disk.stop_at = full_at + soon
             with suppress(Stopped):
-                life.run()
-            yield (full_at, soon), life
+                scenario.run()
+            yield (full_at, soon), scenario
 
 
 @pytest.mark.parametrize("how", ["", "jams", "briefly"])
 @pytest.mark.parametrize("room", [0, 200])
 def test_kill_on_a_full_disk_loses_no_record_the_log_accepted(room: int, how: str) -> None:
-    for when, life in lives("written", room, how):
-        found = looked_at(life.disk.killed())
-        assert held(found) in life.may_find(len(life.took)), (when, found.notes)
+    for when, scenario in runs("written", room, how):
+        found = looked_at(scenario.disk.killed())
+        assert held(found) in scenario.may_find(len(scenario.took)), (when, found.notes)
         assert found.complete and not found.suspect, (when, found.notes)
-        store, _ = recovered(life.disk.killed())
-        assert store.granted in (life.granted, life.begun), when
+        store, _ = recovered(scenario.disk.killed())
+        assert store.granted in (scenario.granted, scenario.begun), when
 
 
 @pytest.mark.parametrize("room", [0, 200])
 def test_power_loss_on_a_full_disk_loses_no_fsynced_record(room: int) -> None:
-    for when, life in lives("synced", room, ""):
-        left = life.disk.unplugged("synced", "synced")
+    for when, scenario in runs("synced", room, ""):
+        left = scenario.disk.unplugged("synced", "synced")
         found = looked_at(left, boot_id="boot 2", durability="synced")
-        assert held(found) in life.may_find(life.durable), (when, found.notes)
+        assert held(found) in scenario.may_find(scenario.durable), (when, found.notes)
         assert found.complete and not found.suspect, (when, found.notes)

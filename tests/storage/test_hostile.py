@@ -1,7 +1,7 @@
-"""Files that somebody put there on purpose: refused by name, in bounded memory, nothing followed.
+"""Tests that maliciously crafted files are refused, in limited memory and without following links.
 
-Most have checksums that fit, as whoever can write to the directory can make them. A start still
-does not fail on them, and verifying names each.
+Most of the files have valid checksums, which anyone with write access can compute. The node must
+still start, and verification must name each bad file.
 """
 
 from __future__ import annotations
@@ -55,13 +55,13 @@ TERABYTE = 1 << 40
 
 
 def fill(disk: Any, cluster_id: bytes = OWNER.cluster_id) -> None:
-    """A node's life: a snapshot, the log gone, one record since."""
+    """Write a data directory with a snapshot and one later log record, and close it cleanly."""
     store = started(disk, cluster_id=cluster_id)
     store.append(RECORDS)
-    taking = store.begin_snapshot()
+    new_snapshot = store.begin_snapshot()
     for partition in range(PARTITIONS):
-        taking.write(partition, [one for one in RECORDS if one.partition == partition])
-    taking.finish()
+        new_snapshot.write(partition, [one for one in RECORDS if one.partition == partition])
+    new_snapshot.finish()
     store.append([written_by_a_node(20)])
     store.cut_log()
     store.close()
@@ -75,7 +75,7 @@ def node(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def outside(tmp_path: Path) -> Iterator[Path]:
-    """A folder that must stay as it is."""
+    """Return a copy of the disk as it would be after a process kill, which loses no data."""
     folder = tmp_path / "outside"
     folder.mkdir()
     (folder / "file").write_bytes(b"mine")
@@ -85,7 +85,7 @@ def outside(tmp_path: Path) -> Iterator[Path]:
 
 
 @contextmanager
-def little_memory(most: int = 32 << 20) -> Iterator[None]:
+def assert_memory_below(most: int = 32 << 20) -> Iterator[None]:
     tracemalloc.start()
     arrow = pa.total_allocated_bytes()
     try:
@@ -97,7 +97,7 @@ def little_memory(most: int = 32 << 20) -> Iterator[None]:
 
 
 def manifest_with(disk: MemoryDisk, **changes: Any) -> MemoryDisk:
-    """The same disk with other fields in its manifest, sealed again."""
+    """Return a copy of the disk whose manifest has changed fields and a valid checksum."""
     other = disk.killed()
     content = unseal(disk.read(MANIFEST_PATH))
     other.write(MANIFEST_PATH, [seal({**content, **changes})])
@@ -105,7 +105,7 @@ def manifest_with(disk: MemoryDisk, **changes: Any) -> MemoryDisk:
 
 
 def partition_with(disk: MemoryDisk, content: bytes, records: int) -> MemoryDisk:
-    """The same disk with another file of partition 0, and a manifest that vouches for it."""
+    """Return a copy of the disk with `content` as partition 0's file and a matching manifest."""
     checksum = blake2b(content, digest_size=16).hexdigest()
     files = unseal(disk.read(MANIFEST_PATH))["files"]
     files = {**files, "p00000.arrow": [len(content), checksum, records]}
@@ -121,7 +121,7 @@ def memory() -> MemoryDisk:
     return disk.killed()
 
 
-# ---- files that are longer than what they hold, or no files
+# ---- sparse files, links, pipes and folders
 
 
 @pytest.mark.parametrize("name", ["log", "partition", "manifest", "IDENTITY", "REACHED"])
@@ -133,7 +133,7 @@ def test_sparse_file_of_a_terabyte_is_treated_as_damaged(node: Path, name: str) 
     }
     path = paths.get(name, name)
     os.truncate(node / path, TERABYTE)
-    with little_memory():
+    with assert_memory_below():
         if name == "IDENTITY":
             with pytest.raises(DamagedIdentityError, match=name):
                 examine(RealDisk(node, create=False), opening())
@@ -141,8 +141,8 @@ def test_sparse_file_of_a_terabyte_is_treated_as_damaged(node: Path, name: str) 
             damages = examine(RealDisk(node, create=False), opening()).damages
             assert any(one.path == path for one in damages)
             assert looked_at(RealDisk(node)).doubted
-    held_now = sum(one.stat().st_blocks for one in node.rglob("*")) * 512
-    assert held_now < 1 << 20, "and it was not copied to the quarantine"
+    allocated = sum(one.stat().st_blocks for one in node.rglob("*")) * 512
+    assert allocated < 1 << 20, "the sparse file must not be copied to the quarantine"
 
 
 def test_log_segment_is_read_only_up_to_the_size_limit(
@@ -156,20 +156,20 @@ def test_log_segment_is_read_only_up_to_the_size_limit(
     found = looked_at(RealDisk(node))
     assert found.suspect and written_by_a_node(20).key in held(found)
     assert any("too long" in note for note in found.notes)
-    assert last.stat().st_size == size + 1000, "nothing of it is cut"
+    assert last.stat().st_size == size + 1000, "the segment must not be truncated"
 
 
-def test_sparse_file_cannot_be_read_whole_but_in_parts(tmp_path: Path) -> None:
+def test_sparse_file_can_be_read_only_in_parts(tmp_path: Path) -> None:
     disk = RealDisk(tmp_path / "node")
     disk.write("hollow", [b"x"])
     os.truncate(tmp_path / "node" / "hollow", TERABYTE)
     with (
-        little_memory(),
+        assert_memory_below(),
         pytest.raises(ReadFailedError, match=r"hollow .*length is 1,099,511,627,776"),
     ):
         disk.read("hollow")
-    assert disk.read("hollow", 0, 10) == b"x" + bytes(9), "a part of it can be"
-    with little_memory(1 << 20):
+    assert disk.read("hollow", 0, 10) == b"x" + bytes(9), "reading a part must still work"
+    with assert_memory_below(1 << 20):
         disk.write("short", [b"abc"])
         assert disk.read("short", 1, TERABYTE) == b"bc"
 
@@ -229,7 +229,7 @@ def test_a_link_instead_of_identity_or_lock_is_refused(
         Store.open(RealDisk(node), opening())
 
 
-# ---- IDENTITY and MANIFEST with checksums that fit
+# ---- invalid IDENTITY and MANIFEST files with valid checksums
 
 
 @pytest.mark.parametrize(
@@ -254,7 +254,7 @@ def test_identity_with_a_value_out_of_range_is_refused(
 ) -> None:
     disk = memory.killed()
     disk.write("IDENTITY", [seal({**unseal(disk.read("IDENTITY")), **changes})])
-    with little_memory(), pytest.raises(DamagedIdentityError, match="IDENTITY is damaged"):
+    with assert_memory_below(), pytest.raises(DamagedIdentityError, match="IDENTITY is damaged"):
         Store.open(disk, opening())
 
 
@@ -282,7 +282,7 @@ def test_manifest_with_an_invalid_value_is_reported_as_damaged(
     memory: MemoryDisk, changes: dict[str, Any]
 ) -> None:
     disk = manifest_with(memory, **changes)
-    with little_memory():
+    with assert_memory_below():
         with pytest.raises(DamagedFileError):
             read_manifest(disk, OWNER, PARTITIONS, 1)
         found = looked_at(disk)
@@ -302,20 +302,20 @@ def test_manifest_in_newer_format_is_refused_and_left_unchanged(memory: MemoryDi
 
 
 def test_a_snapshot_of_another_cluster_is_not_read(memory: MemoryDisk) -> None:
-    stranger = MemoryDisk()
-    fill(stranger, cluster_id=b"D" * 16)
+    foreign = MemoryDisk()
+    fill(foreign, cluster_id=b"D" * 16)
     disk = memory.killed()
     disk.make_dir(directory(7))
-    for name in stranger.names(directory(1)):
-        disk.write(f"{directory(7)}/{name}", [stranger.read(f"{directory(1)}/{name}")])
+    for name in foreign.names(directory(1)):
+        disk.write(f"{directory(7)}/{name}", [foreign.read(f"{directory(1)}/{name}")])
     found = looked_at(disk)
     assert held(found) == held(looked_at(memory.killed())) and found.complete
     assert [one.path for one in found.damages] == [f"{directory(7)}/{MANIFEST}"]
     with pytest.raises(DirectoryRefusedError, match="belongs to cluster"):
-        Store.open(stranger, opening())
+        Store.open(foreign, opening())
 
 
-# ---- Arrow files with checksums that fit
+# ---- invalid Arrow files with valid checksums
 
 
 def as_file(table: pa.Table, **options: Any) -> bytes:
@@ -340,7 +340,7 @@ def deep(levels: int) -> pa.DataType:
     return kind
 
 
-STRANGE: dict[str, Callable[[], bytes]] = {
+INVALID_FILES: dict[str, Callable[[], bytes]] = {
     "empty": lambda: b"",
     "cut": lambda: as_file(rows_as_arrow())[:300],
     "dictionaries": lambda: as_file(pa.table({"key": pa.array([b"a", b"a"]).dictionary_encode()})),
@@ -369,10 +369,10 @@ STRANGE: dict[str, Callable[[], bytes]] = {
 }
 
 
-@pytest.mark.parametrize("what", STRANGE)
+@pytest.mark.parametrize("what", INVALID_FILES)
 def test_invalid_arrow_file_quarantines_only_its_partition(memory: MemoryDisk, what: str) -> None:
-    disk = partition_with(memory, STRANGE[what](), 1)
-    with little_memory(64 << 20):
+    disk = partition_with(memory, INVALID_FILES[what](), 1)
+    with assert_memory_below(64 << 20):
         found = looked_at(disk)
     assert found.quarantined == {0} and not found.suspect
     assert [one.path for one in found.damages] == [file_path(1, 0)]
@@ -380,7 +380,7 @@ def test_invalid_arrow_file_quarantines_only_its_partition(memory: MemoryDisk, w
 
 def test_forged_arrow_lengths_cause_no_large_allocation() -> None:
     content = as_file(rows_as_arrow())
-    with little_memory():
+    with assert_memory_below():
         for at in range(8, len(content) - 8, 4):
             for value in (-1, -(2**63), 2**31, 2**40, 2**62):
                 forged = bytearray(content)

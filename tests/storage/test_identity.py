@@ -1,4 +1,4 @@
-"""Whose directory it is, who is refused, and that no writer id is ever used twice.
+"""Tests of the IDENTITY file: which node may open a directory, and that writer ids are unique.
 
 Rule fresh-ids.
 """
@@ -33,8 +33,8 @@ from tests.storage.disks import BYTES_LEFT, NAMES_LEFT, MemoryDisk, Stopped
 from tests.storage.stores import NODE, OTHER, RANDOM8, looked_at, opening, record, started
 
 
-def used(disk: Disk) -> None:
-    """Live in the directory once, with one record."""
+def run_once(disk: Disk) -> None:
+    """Start a store on `disk`, append one record and close the store."""
     store = started(disk)
     store.append([record(0)])
     store.close()
@@ -45,20 +45,20 @@ def used(disk: Disk) -> None:
 
 def test_an_incarnation_is_the_wall_time_and_eight_random_bytes() -> None:
     store = started(MemoryDisk())
-    made = store.new_incarnation(0x0123456789AB, b"12345678")
-    assert made == bytes.fromhex("0123456789ab") + b"12345678" and len(made) == 14
+    created = store.new_incarnation(0x0123456789AB, b"12345678")
+    assert created == bytes.fromhex("0123456789ab") + b"12345678" and len(created) == 14
 
 
 def test_incarnations_rise_even_if_the_clock_goes_back() -> None:
     disk = MemoryDisk()
-    made = []
+    created = []
     for now_ms in (5_000, 4_000, 0, 5_001, 9_000):
         store = Store.open(disk, opening())
         store.recover()
-        made += [store.new_incarnation(now_ms, RANDOM8), store.new_incarnation(now_ms, RANDOM8)]
+        created += [store.new_incarnation(now_ms, RANDOM8), store.new_incarnation(now_ms, RANDOM8)]
         disk = disk.killed()
-    assert made == sorted(set(made))
-    times = [int.from_bytes(one[:6], "big") for one in made]
+    assert created == sorted(set(created))
+    times = [int.from_bytes(one[:6], "big") for one in created]
     assert times == [5_000, 5_001, 5_002, 5_003, 5_004, 5_005, 5_006, 5_007, 9_000, 9_001]
 
 
@@ -75,7 +75,7 @@ def test_incarnation_is_durable_before_it_is_returned() -> None:
     store = Store.open(disk, opening())
     store.recover()
     disk.calls.clear()
-    made = store.new_incarnation(7, RANDOM8)
+    created = store.new_incarnation(7, RANDOM8)
     assert disk.calls[:4] == [
         "write IDENTITY.new",
         "sync IDENTITY.new",
@@ -84,7 +84,7 @@ def test_incarnation_is_durable_before_it_is_returned() -> None:
     ]
     for how in BYTES_LEFT:
         for names in NAMES_LEFT:
-            assert Store.open(disk.unplugged(names, how), opening()).identity.incarnation == made
+            assert Store.open(disk.unplugged(names, how), opening()).identity.incarnation == created
 
 
 def test_incarnation_is_never_reused_after_a_crash() -> None:
@@ -109,12 +109,12 @@ def test_full_disk_refuses_a_new_incarnation_and_keeps_the_last() -> None:
     with pytest.raises(WriteFailedError):
         store.new_incarnation(9_000, RANDOM8)
     assert store.identity == before
-    assert disk.room == 10, "what was begun is not in the way of whatever makes room"
+    assert disk.room == 10, "the failed write must free the space that it used"
     disk.room = None
     assert store.new_incarnation(9_000, RANDOM8) > before.incarnation
 
 
-# ---- who is refused
+# ---- directories that are refused
 
 
 @pytest.mark.parametrize(
@@ -128,7 +128,7 @@ def test_full_disk_refuses_a_new_incarnation_and_keeps_the_last() -> None:
 def test_directory_of_another_cluster_or_node_is_refused_unchanged(
     tmp_path: Path, changes: dict[str, object], error: type[Exception], says: str
 ) -> None:
-    used(RealDisk(tmp_path))
+    run_once(RealDisk(tmp_path))
     before = {path: path.read_bytes() for path in tmp_path.rglob("*") if path.name != "LOCK"}
     with pytest.raises(error, match=says) as refused:
         Store.open(RealDisk(tmp_path), opening(**changes))
@@ -149,7 +149,7 @@ def test_a_directory_in_use_is_refused(tmp_path: Path) -> None:
 
 def test_directory_in_newer_format_is_refused() -> None:
     disk = MemoryDisk()
-    used(disk)
+    run_once(disk)
     content = unseal(disk.read("IDENTITY"))
     content.pop("checksum", None)
     newer = disk.killed()
@@ -167,7 +167,7 @@ def test_directory_in_newer_format_is_refused() -> None:
 
 def test_identity_with_any_changed_byte_is_refused() -> None:
     disk = MemoryDisk()
-    used(disk)
+    run_once(disk)
     content = disk.read("IDENTITY")
     for at in range(len(content)):
         for mask in (0x01, 0x20, 0x80):
@@ -185,7 +185,7 @@ def test_identity_with_any_changed_byte_is_refused() -> None:
 )
 def test_invalid_identity_content_is_refused(content: bytes) -> None:
     disk = MemoryDisk()
-    used(disk)
+    run_once(disk)
     disk.write("IDENTITY", [content])
     with pytest.raises(DamagedIdentityError):
         Store.open(disk, opening())
@@ -196,7 +196,7 @@ def test_invalid_identity_content_is_refused(content: bytes) -> None:
 )
 def test_identity_with_invalid_fields_is_refused(change: dict[str, object]) -> None:
     disk = MemoryDisk()
-    used(disk)
+    run_once(disk)
     disk.write("IDENTITY", [seal({**unseal(disk.read("IDENTITY")), **change})])
     with pytest.raises(DamagedIdentityError, match="fields"):
         Store.open(disk, opening())
@@ -204,7 +204,7 @@ def test_identity_with_invalid_fields_is_refused(change: dict[str, object]) -> N
 
 def test_used_directory_without_identity_is_refused() -> None:
     disk = MemoryDisk()
-    used(disk)
+    run_once(disk)
     disk.remove("IDENTITY")
     with pytest.raises(DamagedIdentityError, match="no IDENTITY"):
         Store.open(disk, opening())
@@ -212,7 +212,7 @@ def test_used_directory_without_identity_is_refused() -> None:
 
 def test_lock_is_released_after_a_refusal() -> None:
     disk = MemoryDisk()
-    used(disk)
+    run_once(disk)
     for wrong in (opening(cluster_id=b"D" * 16), opening(node_id=OTHER)):
         with pytest.raises(DirectoryRefusedError):
             Store.open(disk, wrong)
@@ -226,7 +226,7 @@ def test_empty_directory_gets_the_given_node_id_or_a_new_one() -> None:
     assert Store.open(MemoryDisk(), opening()).identity.node_id == NODE
     assert Store.open(MemoryDisk(), opening(node_id=OTHER)).identity.node_id == OTHER
     disk = MemoryDisk()
-    used(disk)
+    run_once(disk)
     assert Store.open(disk, opening(fresh_id=OTHER)).identity.node_id == NODE
     disk.close()
     assert Store.open(disk, opening(node_id=NODE, name="renamed")).identity.node_id == NODE
@@ -236,7 +236,7 @@ def test_empty_directory_is_doubted_except_at_the_first_start() -> None:
     assert looked_at(MemoryDisk()).complete
     lost = MemoryDisk()
     assert looked_at(lost, first_start=False).doubted == frozenset(range(8))
-    assert looked_at(lost).doubted == frozenset(range(8)), "it stays so"
+    assert looked_at(lost).doubted == frozenset(range(8)), "the doubt must survive a restart"
 
 
 def test_start_after_a_crash_in_the_first_start_is_not_doubted() -> None:
@@ -261,7 +261,7 @@ def test_unseal_returns_the_sealed_content(content: dict[str, object]) -> None:
 
 def test_sealed_file_is_readable_text() -> None:
     disk = MemoryDisk()
-    used(disk)
+    run_once(disk)
     text = disk.read("IDENTITY").decode()
     assert '"name": "n1"' in text and '"node_id": "4e4e4e4e4e4e4e4e"' in text
 

@@ -1,4 +1,4 @@
-"""Appending: one write per group, segments, and what happens when the disk takes only a part."""
+"""Tests of appending to the log: grouped writes, segments, full disks and failed fsyncs."""
 
 from __future__ import annotations
 
@@ -117,7 +117,7 @@ def test_sync_makes_the_log_durable_and_is_free_without_new_records() -> None:
 
 
 def test_start_fsyncs_records_that_an_earlier_run_left_unsynced() -> None:
-    # Otherwise a run at `synced` would vouch for what a run at `written` never made durable.
+    # Otherwise a run at durability `synced` would trust records that were never made durable.
     disk = MemoryDisk()
     started(disk).append([record(0)])
     disk = disk.killed()
@@ -170,8 +170,8 @@ def test_log_segment_is_abandoned_if_it_cannot_be_truncated() -> None:
     assert found.complete and not found.suspect
 
 
-class TakesAllAndFails(MemoryDisk):
-    """A disk that writes everything and then says that it did not."""
+class WritesThenFailsDisk(MemoryDisk):
+    """A disk whose appends write all their data and then raise an error, while `fails` is set."""
 
     fails = False
 
@@ -182,18 +182,18 @@ class TakesAllAndFails(MemoryDisk):
 
 
 def test_frame_of_a_failed_append_is_void_after_the_next_append() -> None:
-    disk = TakesAllAndFails()
+    disk = WritesThenFailsDisk()
     store = started(disk)
     store.append([record(0)])
     disk.fails = disk.refuses_to_cut = True
     with pytest.raises(AppendFailedError) as failed:
         store.append([record(1)])
-    assert not failed.value.cut_back, "its outcome is unknown: it may be read after a crash"
+    assert not failed.value.cut_back, "the record may still be recovered after a crash"
     assert held(looked_at(disk.killed())) == replayed([record(0), record(1)])
     disk.fails = disk.refuses_to_cut = False
     assert store.append([record(2)]) == 2
     found = looked_at(disk.killed())
-    assert held(found) == replayed([record(0), record(2)]), "the failed append came back"
+    assert held(found) == replayed([record(0), record(2)]), "the failed append was recovered"
     assert found.complete and found.position == 2
 
 
@@ -243,10 +243,10 @@ def test_failed_fsync_leaves_all_partitions_doubted_until_proved() -> None:
         store.sync()
     disk = disk.killed()
     store = started(disk)
-    assert store.doubted == frozenset(range(8)), "the same boot, but pages may have been dropped"
+    assert store.doubted == frozenset(range(8)), "the kernel may have dropped unwritten pages"
     disk = disk.killed()
     store = started(disk)
-    assert store.doubted == frozenset(range(8)), "still nobody has compared it"
+    assert store.doubted == frozenset(range(8)), "no partition has been proved yet"
     store.proved(range(1, 8))
     disk = disk.killed()
     assert looked_at(disk).doubted == {0}
@@ -276,7 +276,7 @@ def test_failed_fsync_of_a_new_segment_stops_the_log() -> None:
         store.append([record(0)])
 
 
-# ---- cutting the log
+# ---- deleting old segments
 
 
 def test_only_older_segments_covered_by_a_snapshot_are_deleted() -> None:
@@ -285,12 +285,12 @@ def test_only_older_segments_covered_by_a_snapshot_are_deleted() -> None:
     for n in range(8):
         store.append([record(n)])
     assert store.cut_log() == 0, "there is no snapshot"
-    taking = store.begin_snapshot()
+    writer = store.begin_snapshot()
     for n in range(8):
-        taking.write(n, [record(n)])
-    assert store.cut_log() == 0, "it is not finished"
+        writer.write(n, [record(n)])
+    assert store.cut_log() == 0, "the snapshot is not finished"
     store.append([record(8)])
-    taking.finish()
+    writer.finish()
     before = segments_on(disk)
     assert store.cut_log(through=3) == 1
     assert store.cut_log() == len(before) - 2
@@ -305,10 +305,10 @@ def test_interrupted_segment_deletion_loses_no_record() -> None:
         store = started(disk, segment_bytes=600)
         for n in range(6):
             store.append([record(n)])
-        taking = store.begin_snapshot()
+        writer = store.begin_snapshot()
         for n in range(6):
-            taking.write(n, [record(n)])
-        taking.finish()
+            writer.write(n, [record(n)])
+        writer.finish()
         disk.stop_at = stop
         with suppress(Stopped):
             store.cut_log()
@@ -328,13 +328,13 @@ def test_bytes_since_snapshot_counts_the_log_to_replay() -> None:
     store = started(disk)
     size = store.bytes_since_snapshot
     store.begin_snapshot().abandon()
-    assert store.bytes_since_snapshot == size, "one that was given up shortens nothing"
-    taking = store.begin_snapshot()
+    assert store.bytes_since_snapshot == size, "an abandoned snapshot must not lower the count"
+    writer = store.begin_snapshot()
     store.append([record(1)])
-    assert store.bytes_since_snapshot > size, "nor does one that is not finished"
+    assert store.bytes_since_snapshot > size, "an unfinished snapshot must not lower the count"
     grown = store.bytes_since_snapshot - size
-    taking.finish()
-    assert store.bytes_since_snapshot == grown, "what was appended meanwhile is to be replayed"
+    writer.finish()
+    assert store.bytes_since_snapshot == grown, "appends during the snapshot must still count"
 
 
 def test_log_bytes_equals_the_size_of_the_segments_on_disk() -> None:
@@ -356,14 +356,14 @@ def test_log_bytes_equals_the_size_of_the_segments_on_disk() -> None:
 
 
 def test_release_log_deletes_all_segments_covered_by_a_snapshot() -> None:
-    """Where nothing is appended because there is no room, the newest segment goes, too."""
+    """Even the newest segment is deleted, because on a full disk no append would start another."""
     disk = MemoryDisk()
     store = started(disk)
     store.append([record(n) for n in range(6)])
-    taking = store.begin_snapshot()
+    writer = store.begin_snapshot()
     for n in range(6):
-        taking.write(n, [record(n)])
-    taking.finish()
+        writer.write(n, [record(n)])
+    writer.finish()
     assert store.has_covered and store.release_log() == 1
     assert store.log_bytes == disk.size(segment_path(2)) == SEGMENT_BYTES
     assert not store.has_covered and store.release_log() == 0
@@ -377,9 +377,9 @@ def test_release_log_keeps_records_appended_after_the_snapshot() -> None:
     disk = MemoryDisk()
     store = started(disk, segment_bytes=600)
     store.append([record(0)])
-    taking = store.begin_snapshot()
-    taking.write(0, [record(0)])
-    taking.finish()
+    writer = store.begin_snapshot()
+    writer.write(0, [record(0)])
+    writer.finish()
     for n in range(1, 9):
         store.append([record(n)])
     assert len(segments_on(disk)) > 3 and store.release_log() == 1

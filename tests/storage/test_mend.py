@@ -1,4 +1,4 @@
-"""Repairing a directory: no readable record is lost, and what is damaged is kept aside."""
+"""Tests that repairing a data directory keeps all readable records and quarantines damaged data."""
 
 from __future__ import annotations
 
@@ -42,22 +42,22 @@ OLD = [written_by_a_node(n) for n in range(8)]
 NEW = [[written_by_a_node(n, b"newer")] for n in range(4)]
 HINTED = written_by_a_node(9)._replace(hints=b"node-abc" * 2)
 LAST = [written_by_a_node(0, b"newest"), HINTED]
-Told = list[tuple[bytes, bytes, bytes | None]]
+Replacements = list[tuple[bytes, bytes, bytes | None]]
 
 
-def used(closes: bool = True) -> MemoryDisk:
-    """Two segments that a snapshot covers and that are still there, and two since."""
+def sample_disk(closes: bool = True) -> MemoryDisk:
+    """Return a disk with a snapshot, two log segments that it covers, and two later segments."""
     disk = MemoryDisk()
     store = started(disk, segment_bytes=1200)
     store.append(OLD)
     for group in NEW[:2]:
         store.append(group)
-    taking = store.begin_snapshot()
+    writer = store.begin_snapshot()
     now = replayed([*OLD, *NEW[0], *NEW[1]])
     for partition in range(PARTITION_COUNT):
         rows = [Record(p, k, s, b"") for k, (p, s) in now.items() if p == partition]
-        taking.write(partition, rows)
-    taking.finish()
+        writer.write(partition, rows)
+    writer.finish()
     for group in [*NEW[2:], LAST]:
         store.append(group)
     store.cut_log(0)
@@ -66,28 +66,28 @@ def used(closes: bool = True) -> MemoryDisk:
     return disk.killed()
 
 
-DISK = used()
+DISK = sample_disk()
 SEGMENTS = sorted(path for path in DISK.contents() if path.startswith("log-"))
 TRUTH = replayed([*OLD, *(one for group in NEW for one in group), *LAST])
 FILES = sorted(path for path in DISK.contents() if path not in ("LOCK", "IDENTITY"))
 
 
-def mended(disk: MemoryDisk) -> Recovery:
+def repair(disk: MemoryDisk) -> Recovery:
     found = mend(disk, opening(), RANDOM8)
     assert not disk.locked
     return found
 
 
-def told(disk: MemoryDisk) -> tuple[Recovery, Told]:
-    """What a start finds, and the states that it is told were replaced: put ids are in them."""
-    replaced: Told = []
-    shown = Rehearsal(disk.killed())
-    found = Store.open(shown, opening()).recover(lambda *one: replaced.append(one))
+def recover_copy(disk: MemoryDisk) -> tuple[Recovery, Replacements]:
+    """Recover a copy of the disk. Return the result and each (key, old, new) state replacement."""
+    replaced: Replacements = []
+    dry_run = Rehearsal(disk.killed())
+    found = Store.open(dry_run, opening()).recover(lambda *one: replaced.append(one))
     return found, replaced
 
 
-def hurt(path: str, at: int, disk: MemoryDisk = DISK) -> MemoryDisk:
-    """The same disk with one bit of one file flipped."""
+def flip_bit(path: str, at: int, disk: MemoryDisk = DISK) -> MemoryDisk:
+    """Return a copy of the disk with one bit flipped at offset `at` of the file `path`."""
     content = bytearray(disk.read(path))
     content[at] ^= 0x10
     other = disk.killed()
@@ -97,11 +97,11 @@ def hurt(path: str, at: int, disk: MemoryDisk = DISK) -> MemoryDisk:
 
 
 def damaged() -> Iterator[tuple[str, int | None, MemoryDisk]]:
-    """Every file with flips and cuts at some of its places, and gone (None)."""
+    """Yield (path, offset, disk) with one file flipped, truncated, or removed (offset None)."""
     for path in FILES:
         size = DISK.size(path)
         for at in range(0, size, 83):
-            yield path, at, hurt(path, at)
+            yield path, at, flip_bit(path, at)
         for at in range(1, size, 173):
             cut = DISK.killed()
             cut.truncate(path, at)
@@ -112,7 +112,7 @@ def damaged() -> Iterator[tuple[str, int | None, MemoryDisk]]:
 
 
 def damaged_frames(path: str, content: bytes) -> bytes:
-    """Those bytes of a segment's frames that were whole before it was damaged: what may be lost."""
+    """Return the original bytes of the log frames that are no longer intact in `content`."""
     if not path.startswith("log-"):
         return b""
     number, before = int(path[4:20], 16), DISK.read(path)
@@ -128,20 +128,20 @@ def is_whole(piece: Frame | Gap) -> bool:
 def test_sample_directory_has_segments_needed_only_for_put_ids() -> None:
     assert len(SEGMENTS) == 4
     assert examine(DISK, opening()).damages == []
-    found, replaced = told(DISK)
+    found, replaced = recover_copy(DISK)
     assert held(found) == TRUTH
     assert len(replaced) == 5 and found.hints == {HINTED.key: HINTED.hints}
 
 
 def test_repaired_directory_is_clean_and_keeps_all_readable_data() -> None:
     for path, at, disk in damaged():
-        before, ids = told(disk)
+        before, ids = recover_copy(disk)
         content = disk.contents().get(path, b"")
         examined = examine(disk, opening())
-        said = examined.damages or before.torn_bytes
-        assert said or held(before) == TRUTH, (path, at)
-        mended(disk)
-        after, ids_after = told(disk)
+        listed = examined.damages or before.torn_bytes
+        assert listed or held(before) == TRUTH, (path, at)
+        repair(disk)
+        after, ids_after = recover_copy(disk)
         assert held(after) == held(before) and after.hints == before.hints, (path, at)
         assert after.doubted == before.doubted, (path, at)
         clean = examine(disk, opening())
@@ -150,32 +150,32 @@ def test_repaired_directory_is_clean_and_keeps_all_readable_data() -> None:
         assert all(state in damaged_frames(path, content) for state in lost), (path, at)
         if at is not None and not before.torn_bytes:
             kept = [one for name, one in disk.contents().items() if name.startswith("quarantine/")]
-            assert content in kept, (path, at, "all of what was damaged is kept")
+            assert content in kept, (path, at, "the damaged file must be quarantined in full")
 
 
 def test_truncated_closed_log_stays_doubted_after_the_repair() -> None:
     cut = DISK.killed()
     cut.truncate(SEGMENTS[-1], cut.size(SEGMENTS[-1]) - 3)
-    mended(cut)
+    repair(cut)
     assert looked_at(cut).doubted == frozenset(range(PARTITION_COUNT))
 
 
 def test_interrupted_repair_can_be_repeated() -> None:
-    hurt_thrice = hurt(SEGMENTS[0], 300, hurt(SEGMENTS[2], 200, hurt(file_path(1, 0), 700)))
-    due = looked_at(Rehearsal(hurt_thrice))
+    broken = flip_bit(SEGMENTS[0], 300, flip_bit(SEGMENTS[2], 200, flip_bit(file_path(1, 0), 700)))
+    due = looked_at(Rehearsal(broken))
     for stop in range(1, 100):
-        disk = hurt_thrice.killed()
+        disk = broken.killed()
         disk.stop_at = stop
         try:
-            mended(disk)
+            repair(disk)
         except Stopped:
-            # Killed, or unplugged in one of three ways, in turn.
+            # Alternate between a kill and three kinds of power loss.
             ends = None, ("synced", "synced"), ("written", "half"), ("odd", "written")
             end = ends[stop % len(ends)]
             left = disk.killed() if end is None else disk.unplugged(*end)
             found = looked_at(Rehearsal(left))
             assert held(found) == held(due) and found.doubted >= due.doubted, stop
-            mended(left)
+            repair(left)
             assert examine(left, opening()).damages == [], stop
             assert held(looked_at(left)) == held(due), stop
         else:
@@ -186,34 +186,36 @@ def test_interrupted_repair_can_be_repeated() -> None:
 def test_dry_run_of_a_repair_lists_exactly_its_changes() -> None:
     verbs = {"write": "write", "append": "add", "truncate": "cut", "rename": "move"}
     for path in (SEGMENTS[0], SEGMENTS[2], f"{directory(1)}/{MANIFEST}"):
-        disk = hurt(path, 90)
+        disk = flip_bit(path, 90)
         before = disk.contents()
-        shown = Rehearsal(disk)
-        mend(shown, opening(), RANDOM8)
+        dry_run = Rehearsal(disk)
+        mend(dry_run, opening(), RANDOM8)
         assert disk.contents() == before
         disk.calls.clear()
-        mended(disk)
+        repair(disk)
         done = [call.split() for call in disk.calls]
         really = [(verbs[call[0]], call[1]) for call in done if call[0] in verbs and len(call) == 2]
-        said = [(act.verb, act.to or act.path) for act in shown.acts if act.verb in verbs.values()]
-        assert said == really
+        listed = [
+            (act.verb, act.to or act.path) for act in dry_run.acts if act.verb in verbs.values()
+        ]
+        assert listed == really
 
 
 def test_repair_on_a_full_disk_fails_without_data_loss() -> None:
-    disk = hurt(SEGMENTS[2], 200)
+    disk = flip_bit(SEGMENTS[2], 200)
     expected = held(looked_at(Rehearsal(disk)))
     disk.room = 700
     with pytest.raises(StorageError):
-        mended(disk)
+        repair(disk)
     disk.room = None
     assert held(looked_at(Rehearsal(disk))) == expected
-    mended(disk)
+    repair(disk)
     assert examine(disk, opening()).damages == []
 
 
 def test_repair_refuses_damaged_identity_and_directory_in_use() -> None:
     with pytest.raises(DamagedIdentityError):
-        mended(hurt("IDENTITY", 40))
+        repair(flip_bit("IDENTITY", 40))
     busy = DISK.killed()
     busy.lock("LOCK")
     with pytest.raises(DirectoryInUseError):
@@ -221,9 +223,9 @@ def test_repair_refuses_damaged_identity_and_directory_in_use() -> None:
 
 
 def test_repair_starts_a_new_incarnation() -> None:
-    disk = hurt(SEGMENTS[0], 300)
+    disk = flip_bit(SEGMENTS[0], 300)
     last = Store.open(Rehearsal(disk), opening()).identity.incarnation
-    mended(disk)
+    repair(disk)
     assert Store.open(Rehearsal(disk), opening()).identity.incarnation > last
 
 
@@ -242,30 +244,30 @@ def test_leftover_of_a_failed_append_is_void_and_not_damage() -> None:
     assert held(examined.found) == replayed([*OLD, *NEW[1]])
 
 
-# ---- bytes that are as they were written, by a node that was wrong
+# ---- invalid records with valid checksums, as a faulty node would write them
 
 
 GOOD = written_by_a_node(20)
 MISPLACED = written_by_a_node(21)._replace(partition=(written_by_a_node(21).partition + 1) % 8)
-MISFITS = {
+INVALID_ROWS = {
     "not canonically encoded": written_by_a_node(22)._replace(state=b"\1 no state"),
     "belong to other partitions": MISPLACED,
     "empty or too long": written_by_a_node(23)._replace(key=b"", partition=6),
 }
 
 
-@pytest.mark.parametrize("why", MISFITS)
+@pytest.mark.parametrize("why", INVALID_ROWS)
 @pytest.mark.parametrize("where", ["log", "snapshot"])
 def test_invalid_row_with_valid_checksum_is_quarantined_by_repair(why: str, where: str) -> None:
-    bad = MISFITS[why]
+    bad = INVALID_ROWS[why]
     disk = MemoryDisk()
     store = started(disk)
     store.append([GOOD, bad])
     if where == "snapshot":
-        taking = store.begin_snapshot()
+        writer = store.begin_snapshot()
         for partition in range(PARTITION_COUNT):
-            taking.write(partition, [one for one in (GOOD, bad) if one.partition == partition])
-        taking.finish()
+            writer.write(partition, [one for one in (GOOD, bad) if one.partition == partition])
+        writer.finish()
     store.close()
     disk = disk.killed()
     damages = examine(disk, opening()).damages
@@ -275,7 +277,7 @@ def test_invalid_row_with_valid_checksum_is_quarantined_by_repair(why: str, wher
     else:
         assert sorted(costs) == [(False, PARTITIONS), (True, NOTHING)]
     assert all(why in one.what and bad.partition in one.partitions for one in damages)
-    mended(disk)
+    repair(disk)
     assert examine(disk, opening()).damages == []
     found = looked_at(disk)
     assert held(found) == replayed([GOOD]) and bad.partition in found.doubted
@@ -303,9 +305,9 @@ def test_repair_preserves_tombstones_and_forgotten_keys() -> None:
     store.append([HINTED._replace(state=None, hints=b"")])
     disk = disk.killed()
     disk.append(segment_path(1), b"\xd7DR")
-    before, ids = told(disk)
+    before, ids = recover_copy(disk)
     assert before.torn_bytes == 3
-    mended(disk)
-    after, ids_after = told(disk)
+    repair(disk)
+    after, ids_after = recover_copy(disk)
     assert held(after) == held(before) and len(held(after)) == 1 and ids == ids_after
-    assert disk.size(segment_path(1)) > SEGMENT_BYTES, "the log stays for its put ids"
+    assert disk.size(segment_path(1)) > SEGMENT_BYTES, "the log must be kept for its put ids"

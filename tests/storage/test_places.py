@@ -1,4 +1,4 @@
-"""Places for backups: a local folder and any file system of pyarrow's behave alike."""
+"""Tests that backups work the same in a local folder and on any pyarrow file system."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ STATE = bytes.fromhex("01000000000000000000000000")
 
 
 class ObjectStore:
-    """S3 as somebody has it who may only read and write below `place`."""
+    """A fake S3 file system that allows reads and writes, but no deletes, moves or mkdir."""
 
     type_name = "s3"
 
@@ -115,9 +115,9 @@ def test_backup_is_read_back_from_local_and_remote_places(place: Folder) -> None
     new = NewBackup(place, name)
     records = [Record(0, b"%04d" % i, STATE, b"") for i in range(9000)]
     new.write(0, iter(records))
-    made = new.finish(ORIGIN)
-    assert names_of(place) == [name] and read_backup(place, name) == made
-    assert read_file(place, made, 0).keys == [record.key for record in records]
+    backup = new.finish(ORIGIN)
+    assert names_of(place) == [name] and read_backup(place, name) == backup
+    assert read_file(place, backup, 0).keys == [record.key for record in records]
     assert free_name(place, "carts", "20260101T000000Z") == f"{name}-2"
 
 
@@ -153,6 +153,6 @@ def test_invalid_place_error_gives_the_reason_and_creates_no_folder(
 
 
 def test_a_folder_may_have_any_name(tmp_path: Path) -> None:
-    """A question mark begins options in a URI only."""
+    """Special characters are allowed in a path. A question mark starts options only in a URI."""
     for name in ("what?", "a b", "é", "new\nline", "s3:"):
         assert open_place(f"{tmp_path}/{name}", new=True).name == f"{tmp_path}/{name}"

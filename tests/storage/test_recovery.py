@@ -1,7 +1,7 @@
-"""Reading the log again after the end of a process or a machine, and after damage.
+"""Tests of log recovery after a process kill, a power loss, or damage to the files.
 
-The invariant of all damage tests: what is held was written once, and what is not held as it should
-be lies in a partition that is said to be doubted. Wrong and silent never come together.
+All damage tests check one invariant: every recovered state was really written, and every wrong or
+missing key is in a partition that is reported as doubted.
 
 Rule checked-bytes.
 """
@@ -63,7 +63,7 @@ SEED = OWNER.seed
 
 
 def written(groups: list[list[Record]] = GROUPS, **changes: object) -> MemoryDisk:
-    """A disk with these groups in one segment, as a killed process leaves it."""
+    """Return the disk of a node that was killed after appending `groups` to one log segment."""
     disk = MemoryDisk()
     store = started(disk, **changes)  # type: ignore[arg-type]
     for group in groups:
@@ -72,7 +72,7 @@ def written(groups: list[list[Record]] = GROUPS, **changes: object) -> MemoryDis
 
 
 def with_bytes(disk: MemoryDisk, path: str, content: bytes) -> MemoryDisk:
-    """The same disk with another content of one file."""
+    """Return a copy of the disk in which the file `path` holds `content`."""
     changed = disk.killed()
     file = changed.now[path]
     assert file is not None
@@ -81,7 +81,6 @@ def with_bytes(disk: MemoryDisk, path: str, content: bytes) -> MemoryDisk:
 
 
 def frames_in(disk: MemoryDisk, number: int = 1) -> list[Frame]:
-    """The frames of a segment."""
     pieces = scan(disk.read(segment_path(number)), SEED, number)
     return [piece for piece in pieces if isinstance(piece, Frame)]
 
@@ -90,7 +89,7 @@ ALL = {one for group in GROUPS for one in group}
 TRUTH = replayed(one for group in GROUPS for one in group)
 
 
-# ---- the end of a process, at every byte
+# ---- a process kill at every byte of the log
 
 
 def test_start_finds_exactly_the_whole_frames_of_a_torn_log() -> None:
@@ -136,17 +135,17 @@ def test_hints_are_recovered_and_removed_with_their_copies() -> None:
 
 def test_recovery_reports_replaced_states_in_order() -> None:
     disk = written()
-    told: list[tuple[bytes, bytes, bytes | None]] = []
+    reports: list[tuple[bytes, bytes, bytes | None]] = []
     Store.open(disk, opening()).recover(
-        lambda key, before, after: told.append((key, before, after))
+        lambda key, before, after: reports.append((key, before, after))
     )
-    assert told == [
+    assert reports == [
         (b"key 1", record(1).state, None),
         (b"key 2", b"state of a copy", b"state handed home"),
     ]
 
 
-# ---- the end of a machine
+# ---- power loss
 
 
 @pytest.mark.parametrize("how", ["zeros", "garbage", "half"])
@@ -168,7 +167,7 @@ def test_torn_tail_after_a_power_loss_costs_no_fsynced_record(how: str) -> None:
         else:
             assert held(found) == safe
         assert found.torn_bytes > 0 and not found.suspect
-        assert found.complete is (how != "garbage"), "a damaged frame that was synced looks so too"
+        assert found.complete is (how != "garbage"), "garbage may be a damaged fsynced frame"
         store = started(left, boot_id="boot 2")
         store.append([record(9)])
         assert held(looked_at(left.killed(), boot_id="boot 2")) == {
@@ -182,7 +181,7 @@ def test_log_at_durability_written_is_doubted_after_a_power_loss() -> None:
     assert looked_at(disk.killed()).complete
     assert looked_at(disk.killed(), boot_id="boot 2").doubted == frozenset(range(8))
     assert looked_at(written(boot_id="")).doubted == frozenset(range(8)), (
-        "no boot id proves nothing"
+        "without a boot id, a reboot cannot be ruled out"
     )
 
 
@@ -191,7 +190,7 @@ def test_log_at_durability_written_is_doubted_after_a_power_loss() -> None:
 
 @pytest.mark.parametrize("how", ["bit", "byte"])
 def test_changed_log_byte_is_always_detected(how: str) -> None:
-    """A bit of each byte, another one from byte to byte; and the whole of each."""
+    """Flip one bit, or all bits, of each byte of the log in turn."""
     disk = written()
     content = disk.read(FIRST)
     frames = frames_in(disk)
@@ -201,22 +200,22 @@ def test_changed_log_byte_is_always_detected(how: str) -> None:
         damaged = with_bytes(disk, FIRST, bytes(changed))
         found = looked_at(damaged)
         assert not silently_wrong(found, TRUTH, ALL), at
-        assert found.notes, f"byte {at} was changed and nobody said so"
+        assert found.notes, f"the change to byte {at} was not reported"
         hit = next((one for one in frames if one.start <= at < one.end), None)
         if hit is not None and at >= hit.start + FRAME_BYTES + 4 * len(hit.partitions or ()):
-            assert found.quarantined == set(hit.partitions or ()), "its head is whole"
+            assert found.quarantined == set(hit.partitions or ()), "the frame header is intact"
             assert found.doubted == found.quarantined and not found.suspect
         elif hit is not None and at < hit.start + FRAME_BYTES:
-            assert found.suspect, "its head cannot be read"
+            assert found.suspect, "the frame header is unreadable"
         else:
-            assert held(found) == TRUTH, "a header or a list that the payload can replace"
+            assert held(found) == TRUTH, "a segment header or partition list is redundant"
         if at % 16:
             continue
         store = started(damaged)
         store.append([record(9)])
         after = looked_at(damaged.killed())
         assert held(after) == {**held(found), **replayed([record(9)])}
-        assert after.doubted >= found.doubted, "doubt does not go away by a restart"
+        assert after.doubted >= found.doubted, "a restart must not clear the doubt"
 
 
 def test_changed_byte_in_an_older_segment_is_always_detected() -> None:
@@ -256,16 +255,16 @@ def test_torn_log_tail_is_distinguished_from_damage() -> None:
     short = with_bytes(disk, FIRST, content[: last.end - 5])
     torn = looked_at(short)
     assert torn.torn_bytes == last.end - 5 - last.start and not torn.suspect
-    assert short.size(FIRST) == last.start, "it is cut"
+    assert short.size(FIRST) == last.start, "the torn tail must be truncated"
 
     headless = content[: middle.start] + bytes(20) + content[middle.start + 20 :]
     found = looked_at(with_bytes(disk, FIRST, headless), boot_id="boot 2", durability="synced")
-    assert found.suspect and found.torn_bytes == 0, "a whole frame follows: never cut"
-    assert found.frames == len(frames) - 1, "and it is read"
+    assert found.suspect and found.torn_bytes == 0, "an intact frame follows, so this is damage"
+    assert found.frames == len(frames) - 1, "the frames after the damage must be read"
 
     ending = content[: last.start] + bytes(last.end - last.start)
     now = looked_at(with_bytes(disk, FIRST, ending))
-    assert now.suspect and now.torn_bytes == 0, "the machine has not stopped, so nothing tore it"
+    assert now.suspect and now.torn_bytes == 0, "without a reboot, zeros are not a torn write"
     later = looked_at(with_bytes(disk, FIRST, ending), boot_id="boot 2")
     assert later.torn_bytes == last.end - last.start and not later.suspect
 
@@ -292,12 +291,12 @@ def test_quarantined_partition_stays_doubted_until_proved() -> None:
     content[frames_in(disk)[0].end - 10] ^= 1
     disk = with_bytes(disk, FIRST, bytes(content))
     store = started(disk)
-    taking = store.begin_snapshot()
-    taking.finish()
+    writer = store.begin_snapshot()
+    writer.finish()
     store.append([record(9)])
     store.cut_log()
     store.close()
-    assert disk.names("").count(FIRST) == 0, "the damage itself is gone"
+    assert disk.names("").count(FIRST) == 0, "the damaged segment must have been deleted"
     store = started(disk)
     assert store.doubted == {0, 1}
     store.proved([0])
@@ -335,32 +334,32 @@ def test_frame_copied_to_another_position_is_not_accepted() -> None:
                 with_bytes(disk, FIRST, content[: target.start] + copy + content[target.end :])
             )
             assert found.suspect and not silently_wrong(found, truth, ever)
-            assert found.frames == len(frames) - 1, "all others are read, whatever the copy says"
+            assert found.frames == len(frames) - 1, "all other frames must still be read"
 
 
 def test_frame_of_another_segment_or_node_is_not_accepted() -> None:
     disk = written(EVEN)
     content, target = disk.read(FIRST), frames_in(disk)[2]
     payload = encode([Record(2, b"key 2", b"foreign", b"")])
-    strangers = [
+    foreign_frames = [
         frame(SEED, 2, target.start, target.position, [2], payload),
         frame(SEED, 1, target.start + 8, target.position, [2], payload),
         frame(Owner(CLUSTER, OTHER).seed, 1, target.start, target.position, [2], payload),
         frame(Owner(b"D" * 16, OWNER.node_id).seed, 1, target.start, target.position, [2], payload),
     ]
-    for stranger in strangers:
-        forged = content[: target.start] + stranger + content[target.start + len(stranger) :]
+    for foreign in foreign_frames:
+        forged = content[: target.start] + foreign + content[target.start + len(foreign) :]
         found = looked_at(with_bytes(disk, FIRST, forged))
         assert b"foreign" not in found.maps[2].values() and found.suspect
 
 
 def test_frame_bytes_inside_a_value_are_not_read_as_a_frame() -> None:
     inside = frame(SEED, 1, 5000, 2, [2], encode([Record(2, b"key 2", b"smuggled", b"")]))
-    tale = segment_header(OWNER, 1, 1) + inside * 3
-    disk = written([[Record(1, b"key 1", tale, b"")], [record(3)]])
-    assert looked_at(disk.killed()).maps[1] == {b"key 1": tale}
+    value = segment_header(OWNER, 1, 1) + inside * 3
+    disk = written([[Record(1, b"key 1", value, b"")], [record(3)]])
+    assert looked_at(disk.killed()).maps[1] == {b"key 1": value}
     content = bytearray(disk.read(FIRST))
-    content[SEGMENT_BYTES] ^= 1  # the reader must now look for the next frame through the value
+    content[SEGMENT_BYTES] ^= 1  # makes the reader search through the value for the next frame
     found = looked_at(with_bytes(disk, FIRST, bytes(content)))
     assert found.suspect and held(found) == replayed([record(3)])
 
@@ -378,15 +377,15 @@ def test_missing_log_segment_is_always_detected() -> None:
 
 
 def test_a_foreign_segment_in_the_directory_is_not_read() -> None:
-    stranger = MemoryDisk()
-    store = started(stranger, fresh_id=OTHER)
+    foreign = MemoryDisk()
+    store = started(foreign, fresh_id=OTHER)
     for n in range(5, 8):
         store.append([record(n)])
     disk = written()
-    disk.write(SECOND, [stranger.read(FIRST)])
+    disk.write(SECOND, [foreign.read(FIRST)])
     found = looked_at(disk)
     assert held(found) == TRUTH and found.notes
-    assert disk.read(SECOND) == stranger.read(FIRST), "nothing of it is cut"
+    assert disk.read(SECOND) == foreign.read(FIRST), "the foreign segment must be left unchanged"
 
 
 def test_two_damaged_headers_at_the_end_are_not_taken_for_a_crash() -> None:
@@ -412,7 +411,7 @@ def test_node_starts_even_if_a_log_segment_is_unreadable() -> None:
 
 
 def test_frame_with_an_impossible_length_is_ignored() -> None:
-    # A forger who knows the ids can make a head whose checksum fits; it still cannot lead anywhere.
+    # Anyone who knows the cluster and node ids can forge a frame header with a valid checksum.
     disk = written()
     content = disk.read(FIRST)
     for size, count in ((2**32 - 1, 1), (10, 2**32 - 1), (2**31, 2**30)):
@@ -476,23 +475,23 @@ def test_a_scan_accounts_for_every_byte() -> None:
 def test_fast_snapshot_load_equals_record_by_record_replay(
     records: list[Record], cuts: list[int]
 ) -> None:
-    """Whatever a file says: keys twice, forgotten, in two partitions, with hints; and a log."""
+    """Covers duplicate keys, forgotten keys, keys in two partitions, hints, and a later log."""
     before, after = min(cuts), max(cuts)
     disk = MemoryDisk()
     store = started(disk)
     for one in records[:before]:
         store.append([one])
-    taking = store.begin_snapshot()
+    writer = store.begin_snapshot()
     for partition in (0, 1):
-        taking.write(partition, [one for one in records[:after] if one.partition == partition])
-    taking.finish()
+        writer.write(partition, [one for one in records[:after] if one.partition == partition])
+    writer.finish()
     for one in records[after:]:
         store.append([one])
 
     def outcome() -> tuple[Recovery, list[tuple[bytes, bytes, bytes | None]]]:
-        told: list[tuple[bytes, bytes, bytes | None]] = []
+        reports: list[tuple[bytes, bytes, bytes | None]] = []
         reading = Store.open(disk.killed(), opening())
-        return reading.recover(lambda *one: told.append(one)), told
+        return reading.recover(lambda *one: reports.append(one)), reports
 
     fast = outcome()
     with pytest.MonkeyPatch.context() as patch:
@@ -508,7 +507,7 @@ def test_fast_snapshot_load_equals_record_by_record_replay(
         st.lists(
             st.builds(
                 Record,
-                st.integers(0, PARTITIONS),  # one more than there are
+                st.integers(0, PARTITIONS),  # includes one partition that does not exist
                 st.sampled_from([b"k%d" % i for i in range(4)]),
                 st.sampled_from([None, b"", b"one", b"two", b"three"]),
                 st.sampled_from([b"", b"", b"", b"node-abc"]),
@@ -530,14 +529,14 @@ def test_log_replay_gives_same_result_with_and_without_fast_path(
     segment_bytes: int,
     run: int,
 ) -> None:
-    """Whatever is in the log, covered by a snapshot or not, and whatever happened to its bytes."""
+    """Covers random logs, with and without a snapshot, and with randomly corrupted bytes."""
     disk = MemoryDisk()
     store = started(disk, segment_bytes=segment_bytes)
     for number, group in enumerate(groups):
         if number == snapshot_after:
-            taking = store.begin_snapshot()
-            taking.write(0, [one for one in replayed_records(groups[:number]) if not one[0]])
-            taking.finish()
+            writer = store.begin_snapshot()
+            writer.write(0, [one for one in replayed_records(groups[:number]) if not one[0]])
+            writer.finish()
         store.append(group)
     for at, mask in flips:
         paths = [path for path in disk.names("") if path.endswith(".dynr")]
@@ -546,10 +545,10 @@ def test_log_replay_gives_same_result_with_and_without_fast_path(
             file.content[at % len(file.content)] ^= mask
 
     def outcome() -> object:
-        told: list[tuple[bytes, bytes, bytes | None]] = []
+        reports: list[tuple[bytes, bytes, bytes | None]] = []
         left = disk.killed()
-        found = Store.open(left, opening()).recover(lambda *one: told.append(one))
-        return found, told, left.names("quarantine")
+        found = Store.open(left, opening()).recover(lambda *one: reports.append(one))
+        return found, reports, left.names("quarantine")
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(recovery, "FRAMES_A_RUN", run)
@@ -562,20 +561,20 @@ def test_log_replay_gives_same_result_with_and_without_fast_path(
 def test_replay_of_malformed_records_is_the_same_without_fast_path(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A faulty node or somebody else wrote the file. The fast path stops there."""
-    chance, disk = Random(seed), MemoryDisk()
+    """The frames have valid checksums but corrupt payloads, at which the C replay must stop."""
+    rng, disk = Random(seed), MemoryDisk()
     store = started(disk)
     store.append([record(0)])
     position, path = store.position, FIRST
     log = bytearray(disk.read(path))
     for number in range(150):
-        rows = chance.choice((1, 1, 2, 9))
+        rows = rng.choice((1, 1, 2, 9))
         payload = bytearray(encode([record(number + i) for i in range(rows)]))
-        for _ in range(chance.randint(0, 2)):
-            at = chance.randrange(len(payload)) & chance.choice((-1, -8))
-            payload[at] = chance.choice((0, 1, 255, payload[at] ^ 1 << chance.randrange(8)))
-        if chance.random() < 0.1:
-            payload = payload[: chance.randrange(len(payload))]
+        for _ in range(rng.randint(0, 2)):
+            at = rng.randrange(len(payload)) & rng.choice((-1, -8))
+            payload[at] = rng.choice((0, 1, 255, payload[at] ^ 1 << rng.randrange(8)))
+        if rng.random() < 0.1:
+            payload = payload[: rng.randrange(len(payload))]
         position += 1
         log += frame(SEED, 1, len(log), position, [0], bytes(payload))
     disk.write(path, [bytes(log)])
@@ -590,7 +589,7 @@ def test_replay_of_malformed_records_is_the_same_without_fast_path(
 
 
 def replayed_records(groups: list[list[Record]]) -> list[Record]:
-    """What a snapshot holds after these groups, without hints."""
+    """Return the records, without hints, that a snapshot would hold after appending `groups`."""
     after = replayed(one for group in groups for one in group)
     return [Record(partition, key, state, b"") for key, (partition, state) in after.items()]
 
@@ -599,15 +598,17 @@ def test_recovery_progress_is_reported_up_to_all_bytes() -> None:
     disk = MemoryDisk()
     store = started(disk, segment_bytes=2000)
     store.append([record(n) for n in range(50)])
-    taking = store.begin_snapshot()
+    writer = store.begin_snapshot()
     for partition in range(PARTITIONS):
-        taking.write(partition, [record(n) for n in range(50) if n % PARTITIONS == partition])
-    taking.finish()
+        writer.write(partition, [record(n) for n in range(50) if n % PARTITIONS == partition])
+    writer.finish()
     store.append([record(60)])
-    told: list[tuple[int, int, int]] = []
-    found = Store.open(disk.killed(), opening()).recover(on_progress=lambda *one: told.append(one))
-    assert told == sorted(told) and len(told) > PARTITIONS
-    records, size, in_all = told[-1]
+    reports: list[tuple[int, int, int]] = []
+    found = Store.open(disk.killed(), opening()).recover(
+        on_progress=lambda *one: reports.append(one)
+    )
+    assert reports == sorted(reports) and len(reports) > PARTITIONS
+    records, size, in_all = reports[-1]
     assert (records, size) == (found.records, found.bytes) == (51, in_all)
     assert in_all == sum(
         disk.size(path)
@@ -625,8 +626,8 @@ def test_recovery_progress_is_reported_within_a_long_segment(
     store = started(disk)
     for n in range(10):
         store.append([record(n)])
-    told: list[tuple[int, int, int]] = []
-    Store.open(disk.killed(), opening()).recover(on_progress=lambda *one: told.append(one))
+    reports: list[tuple[int, int, int]] = []
+    Store.open(disk.killed(), opening()).recover(on_progress=lambda *one: reports.append(one))
     by_frame = list(range(1, 11))
-    assert [records for records, _, _ in told] == ([4, 8, 10] if module() else by_frame)
-    assert told[-1][1] == told[-1][2] == disk.size(FIRST)
+    assert [records for records, _, _ in reports] == ([4, 8, 10] if module() else by_frame)
+    assert reports[-1][1] == reports[-1][2] == disk.size(FIRST)

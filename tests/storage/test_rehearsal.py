@@ -1,4 +1,4 @@
-"""A disk that only pretends behaves like one, and what is behind it stays as it is."""
+"""Tests that the dry-run disk behaves like a real one and leaves the underlying disk unchanged."""
 
 from __future__ import annotations
 
@@ -36,48 +36,48 @@ def base() -> MemoryDisk:
     return disk
 
 
-def done(disk: Any, step: tuple[Any, ...]) -> None:
+def apply_step(disk: Any, step: tuple[Any, ...]) -> None:
     verb, path, *rest = step
     if verb == "rename" and path == rest[0]:
         return
     if verb == "truncate" and (not disk.exists(path) or disk.size(path) < rest[0]):
-        return  # nobody cuts a file to more than it has
+        return  # the store never truncates a file to a greater size
     with suppress(MissingFileError, WriteFailedError):
         getattr(disk, verb)(path, *rest)
 
 
 @given(STEPS)
 def test_dry_run_disk_behaves_like_a_disk_and_changes_nothing(steps: list[tuple[Any, ...]]) -> None:
-    behind, twin = base(), base()
-    before = behind.contents()
-    shown = Rehearsal(behind)
+    underlying, twin = base(), base()
+    before = underlying.contents()
+    dry_run = Rehearsal(underlying)
     for step in steps:
-        done(shown, step)
-        done(twin, step)
+        apply_step(dry_run, step)
+        apply_step(twin, step)
         for path in ("a", "b", "sub/c", "sub/d"):
-            assert shown.exists(path) == twin.exists(path)
+            assert dry_run.exists(path) == twin.exists(path)
             if twin.exists(path):
-                assert shown.size(path) == twin.size(path)
+                assert dry_run.size(path) == twin.size(path)
                 for start, size in ((0, None), (2, None), (1, 3), (4, 100), (50, 2)):
-                    assert shown.read(path, start, size) == twin.read(path, start, size)
+                    assert dry_run.read(path, start, size) == twin.read(path, start, size)
             else:
                 with pytest.raises(MissingFileError):
-                    shown.read(path)
-        assert shown.names("") == twin.names("") and shown.names("sub") == twin.names("sub")
-    assert behind.contents() == before and behind.calls == base().calls
+                    dry_run.read(path)
+        assert dry_run.names("") == twin.names("") and dry_run.names("sub") == twin.names("sub")
+    assert underlying.contents() == before and underlying.calls == base().calls
 
 
 def test_dry_run_disk_lists_the_changes() -> None:
-    shown = Rehearsal(base())
-    shown.truncate("a", 4)
-    shown.append("a", b"xy")
-    shown.make_dir("sub")
-    shown.make_dir("new")
-    shown.write("new/e", [b"12", b"3"])
-    shown.rename("new/e", "new/f")
-    shown.remove("sub/c")
-    shown.remove("nothing")
-    assert shown.acts == [
+    dry_run = Rehearsal(base())
+    dry_run.truncate("a", 4)
+    dry_run.append("a", b"xy")
+    dry_run.make_dir("sub")
+    dry_run.make_dir("new")
+    dry_run.write("new/e", [b"12", b"3"])
+    dry_run.rename("new/e", "new/f")
+    dry_run.remove("sub/c")
+    dry_run.remove("nothing")
+    assert dry_run.acts == [
         Act("cut", "a", 4),
         Act("add", "a", 6),
         Act("make", "new"),
@@ -85,25 +85,25 @@ def test_dry_run_disk_lists_the_changes() -> None:
         Act("move", "new/e", to="new/f"),
         Act("remove", "sub/c"),
     ]
-    assert shown.names("") == ["a", "new", "sub"] and shown.names("new") == ["f"]
+    assert dry_run.names("") == ["a", "new", "sub"] and dry_run.names("new") == ["f"]
 
 
 def test_dry_run_disk_keeps_only_the_size_of_a_large_file(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rehearsals, "KEPT_BYTES", 10)
-    shown = Rehearsal(base())
-    shown.write("b", [b"12345678", b"9abc", b"d"])
-    assert shown.size("b") == 13 and shown.acts == [Act("write", "b", 13)]
+    dry_run = Rehearsal(base())
+    dry_run.write("b", [b"12345678", b"9abc", b"d"])
+    assert dry_run.size("b") == 13 and dry_run.acts == [Act("write", "b", 13)]
     with pytest.raises(ReadFailedError, match="dry run"):
-        shown.read("b")
+        dry_run.read("b")
 
 
 def test_dry_run_change_of_a_missing_file_fails() -> None:
-    shown = Rehearsal(base())
+    dry_run = Rehearsal(base())
     for change in (
-        lambda: shown.append("b", b"x"),
-        lambda: shown.truncate("b", 0),
-        lambda: shown.rename("b", "c"),
+        lambda: dry_run.append("b", b"x"),
+        lambda: dry_run.truncate("b", 0),
+        lambda: dry_run.rename("b", "c"),
     ):
         with pytest.raises(WriteFailedError):
             change()
-    assert shown.acts == []
+    assert dry_run.acts == []

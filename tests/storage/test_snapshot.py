@@ -1,4 +1,4 @@
-"""Snapshots: any Arrow reader opens them, and a damaged one is never believed."""
+"""Tests that snapshots are standard Arrow files, and that a damaged snapshot is never trusted."""
 
 from __future__ import annotations
 
@@ -49,21 +49,21 @@ RECORDS = [record(n) for n in range(30)] + [Record(3, b"copy", b"state", b"node-
 TRUTH = replayed(RECORDS)
 
 
-def taken(store: Store, records: list[Record] = RECORDS) -> None:
-    """Take a whole snapshot and cut the log."""
-    taking = store.begin_snapshot()
+def take_snapshot(store: Store, records: list[Record] = RECORDS) -> None:
+    """Write a complete snapshot of `records` and delete the log segments that it covers."""
+    new_snapshot = store.begin_snapshot()
     for partition in range(PARTITIONS):
-        taking.write(partition, [one for one in records if one.partition == partition])
-    taking.finish()
+        new_snapshot.write(partition, [one for one in records if one.partition == partition])
+    new_snapshot.finish()
     store.cut_log()
 
 
 def with_snapshot() -> MemoryDisk:
-    """A disk whose records are in a snapshot, the log that held them gone, and one more since."""
+    """Return a disk with RECORDS in a snapshot and only one later record in the log."""
     disk = MemoryDisk()
     store = started(disk)
     store.append(RECORDS)
-    taken(store)
+    take_snapshot(store)
     store.append([record(99)])
     store.cut_log()
     return disk.killed()
@@ -78,13 +78,13 @@ def arrow_file(batches: list[pa.RecordBatch], schema: pa.Schema = SCHEMA, **opti
     return content
 
 
-# ---- what is in it
+# ---- contents
 
 
 def test_snapshot_file_can_be_read_with_pyarrow(tmp_path: Path) -> None:
     store = started(RealDisk(tmp_path))
     store.append(RECORDS)
-    taken(store)
+    take_snapshot(store)
     table = pa.ipc.open_file(tmp_path / directory(1) / "p00003.arrow").read_all()
     assert table.schema.equals(SCHEMA, check_metadata=True)
     rows = {row["key"]: row for row in table.to_pylist()}
@@ -121,7 +121,7 @@ def test_a_partition_without_records_has_no_file() -> None:
     disk = MemoryDisk()
     store = started(disk)
     store.append([record(1)])
-    taken(store, [record(1)])
+    take_snapshot(store, [record(1)])
     assert disk.names(directory(1)) == [MANIFEST, "p00001.arrow"]
     assert held(looked_at(disk.killed())) == replayed([record(1)])
 
@@ -131,10 +131,10 @@ def test_a_large_partition_is_written_in_bounded_batches(monkeypatch: pytest.Mon
     monkeypatch.setattr(snapshots, "BATCH_BYTES", 1000)
     disk = MemoryDisk()
     store = started(disk)
-    taking = store.begin_snapshot()
+    new_snapshot = store.begin_snapshot()
     records = [record(8 * n, size=10 * n) for n in range(50)]
-    taking.write(0, iter(records))
-    taking.finish()
+    new_snapshot.write(0, iter(records))
+    new_snapshot.finish()
     content = disk.read(file_path(1, 0))
     assert pa.ipc.open_file(content).num_record_batches > 8
     assert read_arrow(content) == Columns(*map(list, columns_of(records)))
@@ -150,7 +150,7 @@ def test_log_is_deleted_only_after_its_snapshot_is_durable(names: str) -> None:
         store.sync()
         disk.stop_at = stop
         with suppress(Stopped):
-            taken(store, [record(n) for n in range(5)])
+            take_snapshot(store, [record(n) for n in range(5)])
         left = disk.unplugged(names, "synced")
         found = looked_at(left, boot_id="boot 2", durability="synced")
         assert held(found) == replayed(record(n) for n in range(5)), stop
@@ -160,41 +160,41 @@ def test_log_is_deleted_only_after_its_snapshot_is_durable(names: str) -> None:
 def test_a_second_snapshot_replaces_the_first_once_it_is_durable() -> None:
     disk = with_snapshot()
     store = started(disk)
-    taking = store.begin_snapshot()
+    new_snapshot = store.begin_snapshot()
     for n in range(PARTITIONS):
-        taking.write(n, [one for one in [*RECORDS, record(99)] if one.partition == n])
+        new_snapshot.write(n, [one for one in [*RECORDS, record(99)] if one.partition == n])
     assert generations_on(disk) == [1, 2]
     assert held(looked_at(disk.killed())) == {**TRUTH, **replayed([record(99)])}
-    taking.finish()
+    new_snapshot.finish()
     assert generations_on(disk) == [2]
     found = looked_at(disk.killed())
     assert held(found) == {**TRUTH, **replayed([record(99)])} and found.frames == 0
 
 
-# ---- when it cannot be finished
+# ---- snapshots that cannot be finished
 
 
 def test_full_disk_aborts_the_snapshot_but_not_the_log() -> None:
     disk = with_snapshot()
     store = started(disk)
-    taking = store.begin_snapshot()
+    new_snapshot = store.begin_snapshot()
     disk.room = 100
     with pytest.raises(SnapshotFailedError, match="take another one"):
-        taking.write(0, RECORDS)
+        new_snapshot.write(0, RECORDS)
     disk.room = None
-    taking.abandon()
+    new_snapshot.abandon()
     assert generations_on(disk) == [1]
     store.append([record(50)])
-    taken(store, [*RECORDS, record(99), record(50)])
+    take_snapshot(store, [*RECORDS, record(99), record(50)])
     assert held(looked_at(disk.killed())) == {**TRUTH, **replayed([record(99), record(50)])}
 
 
 def test_failed_fsync_of_a_snapshot_aborts_only_the_snapshot() -> None:
     disk = with_snapshot()
     store = started(disk)
-    taking = store.begin_snapshot()
+    new_snapshot = store.begin_snapshot()
     disk.refuses_to_sync = True
-    for step in (lambda: taking.write(0, RECORDS), taking.finish):
+    for step in (lambda: new_snapshot.write(0, RECORDS), new_snapshot.finish):
         with pytest.raises(SnapshotFailedError):
             step()
     disk.refuses_to_sync = False
@@ -203,19 +203,19 @@ def test_failed_fsync_of_a_snapshot_aborts_only_the_snapshot() -> None:
 
 
 def test_a_failed_append_makes_the_snapshot_void() -> None:
-    # The map changes before the log has it: a snapshot may show what was undone (rule
-    # persist-first).
+    # Memory is updated before the log, so the snapshot may contain a write that was rolled back
+    # (rule persist-first).
     disk = with_snapshot()
     store = started(disk)
     store.append([record(50)])
-    taking = store.begin_snapshot()
-    taking.write(1, [record(1)])
+    new_snapshot = store.begin_snapshot()
+    new_snapshot.write(1, [record(1)])
     disk.room = 0
     with pytest.raises(AppendFailedError):
         store.append([record(51)])
     disk.room = None
     with pytest.raises(SnapshotFailedError, match="an append failed"):
-        taking.finish()
+        new_snapshot.finish()
     assert held(looked_at(disk.killed())) == {**TRUTH, **replayed([record(99), record(50)])}
 
 
@@ -226,12 +226,12 @@ def test_append_without_an_incarnation_voids_the_snapshot() -> None:
     with pytest.raises(WriteFailedError):
         store.new_incarnation(2_000, RANDOM8)
     disk.room = None
-    taking = store.begin_snapshot()
-    taking.write(1, [record(1)])
+    new_snapshot = store.begin_snapshot()
+    new_snapshot.write(1, [record(1)])
     with pytest.raises(AppendFailedError):
         store.append([record(1)])
     with pytest.raises(SnapshotFailedError, match="an append failed"):
-        taking.finish()
+        new_snapshot.finish()
 
 
 def test_snapshot_begin_fsyncs_the_log_that_it_covers() -> None:
@@ -253,7 +253,7 @@ def test_second_snapshot_voids_an_unfinished_first_one() -> None:
 
 
 def test_unfinished_snapshot_is_removed_by_the_next_start() -> None:
-    """On a small disk no snapshot is begun without room for it, so none would ever remove it."""
+    """Otherwise its files could take up the space that the next snapshot needs to begin."""
     disk = with_snapshot()
     store = started(disk)
     store.begin_snapshot().write(0, RECORDS)
@@ -262,12 +262,12 @@ def test_unfinished_snapshot_is_removed_by_the_next_start() -> None:
     assert any("unfinished" in note for note in found.notes) and found.complete
     assert generations_on(disk) == [1]
     store.new_incarnation(5, b"5" * 8)
-    taken(store, [*RECORDS, record(99)])
+    take_snapshot(store, [*RECORDS, record(99)])
     assert generations_on(disk) == [2]
 
 
 def test_unfinished_snapshot_is_kept_if_the_directory_is_damaged() -> None:
-    """It may be the last to have what is missing, for people to look at."""
+    """The snapshot may hold the only copy of the missing data, which an operator can inspect."""
     disk = with_snapshot()
     disk.remove(f"{directory(1)}/{MANIFEST}")
     assert looked_at(disk).suspect
@@ -289,11 +289,11 @@ def test_changed_byte_of_a_partition_file_quarantines_its_partition(mask: int) -
         damaged = disk.killed()
         damaged.write(path, [bytes(changed)])
         found = looked_at(damaged)
-        # The log on top of it is read; what the file held is not.
+        # The later log is still replayed, but the damaged file's records are missing.
         assert held(found) == {**others, **replayed([record(99)])}
         assert found.quarantined == found.doubted == {3} and not found.suspect
-    aside = damaged.read(f"quarantine/{path.replace('/', '-')}")
-    assert aside == bytes(changed), "it is kept for people"
+    quarantined_file = damaged.read(f"quarantine/{path.replace('/', '-')}")
+    assert quarantined_file == bytes(changed), "the damaged file must be kept in the quarantine"
 
 
 def test_manifest_with_any_changed_byte_is_not_used() -> None:
@@ -307,16 +307,16 @@ def test_manifest_with_any_changed_byte_is_not_used() -> None:
         damaged.write(path, [bytes(changed)])
         found = looked_at(damaged)
         assert held(found) == replayed([record(99)])
-        assert found.suspect and found.notes, "the log does not begin where nothing was"
+        assert found.suspect and found.notes, "the start of the log must be reported as missing"
 
 
 def test_damaged_manifest_loses_no_data_if_the_log_is_complete() -> None:
     disk = MemoryDisk()
     store = started(disk)
     store.append(RECORDS)
-    taking = store.begin_snapshot()
-    taking.write(0, RECORDS[:1])
-    taking.finish()
+    new_snapshot = store.begin_snapshot()
+    new_snapshot.write(0, RECORDS[:1])
+    new_snapshot.finish()
     disk.write(f"{directory(1)}/{MANIFEST}", [b"?"])
     found = looked_at(disk.killed())
     assert held(found) == TRUTH and found.complete
@@ -344,7 +344,7 @@ def test_a_file_that_no_manifest_names_is_not_read() -> None:
     disk = MemoryDisk()
     store = started(disk)
     store.append([record(1)])
-    taken(store, [record(1)])
+    take_snapshot(store, [record(1)])
     disk.write(file_path(1, 2), [disk.read(file_path(1, 1))])
     assert held(looked_at(disk.killed())) == replayed([record(1)])
 
@@ -365,7 +365,7 @@ def test_manifest_with_an_invalid_file_name_is_refused(tmp_path: Path, name: str
     disk = RealDisk(tmp_path)
     store = started(disk)
     store.append(RECORDS)
-    taken(store)
+    take_snapshot(store)
     store.append([record(99)])
     store.cut_log()
     content = unseal(disk.read(f"{directory(1)}/{MANIFEST}"))
@@ -382,7 +382,7 @@ def test_links_instead_of_files_are_not_followed(tmp_path: Path) -> None:
     disk = RealDisk(node)
     store = started(disk)
     store.append(RECORDS)
-    taken(store)
+    take_snapshot(store)
     store.close()
     store = started(RealDisk(node))
     store.cut_log()
@@ -444,7 +444,7 @@ def _content(sealed: bytes) -> dict[str, object]:
     return unseal(sealed)
 
 
-# ---- Arrow from elsewhere
+# ---- Arrow files from other writers
 
 
 def test_the_fast_path_takes_a_file_only_if_it_holds_what_its_manifest_says() -> None:
@@ -455,7 +455,7 @@ def test_the_fast_path_takes_a_file_only_if_it_holds_what_its_manifest_says() ->
         assert map_in(content, rows[0].partition, len(rows)) == whole
     assert map_in(content, rows[0].partition, len(rows) + 1) is None
     assert map_in(content, rows[0].partition + 1, len(rows)) is None
-    assert map_in(arrow_file([]), 0, 0) is None, "there is no file without records"
+    assert map_in(arrow_file([]), 0, 0) is None, "a snapshot file is never empty"
 
 
 def test_only_uncompressed_files_with_the_snapshot_schema_are_read() -> None:
@@ -516,8 +516,8 @@ def test_changed_byte_of_an_arrow_file_never_crashes_the_reader() -> None:
 def test_interrupted_snapshot_is_not_used() -> None:
     disk = with_snapshot()
     store = started(disk)
-    taking = store.begin_snapshot()
+    new_snapshot = store.begin_snapshot()
     disk.stop_at = 1
     with pytest.raises(Stopped):
-        taking.write(0, RECORDS)
+        new_snapshot.write(0, RECORDS)
     assert held(looked_at(disk.killed())) == {**TRUTH, **replayed([record(99)])}

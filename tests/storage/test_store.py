@@ -1,4 +1,4 @@
-"""A node's directory over its life: what survives, and when its copies count towards R.
+"""Tests of a store across restarts: which data survives, and when it counts towards read quorums.
 
 Rule proven-copies.
 """
@@ -59,34 +59,34 @@ def disk(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Disk]:
 def test_repeated_restarts_and_snapshots_lose_no_data(disk: Disk) -> None:
     truth: dict[bytes, tuple[int, bytes]] = {}
     hints: dict[bytes, bytes] = {}
-    chance = Random(5)
-    for life in range(6):
+    rng = Random(5)
+    for run in range(6):
         store, found = recovered(disk, segment_bytes=2000)
-        assert held(found) == truth and found.hints == hints and found.complete, life
-        store.new_incarnation(life, b"r" * 8)
+        assert held(found) == truth and found.hints == hints and found.complete, run
+        store.new_incarnation(run, b"r" * 8)
         for turn in range(20):
             group = []
-            for _ in range(chance.randrange(1, 5)):
-                key = b"key %d" % chance.randrange(30)
-                state = None if chance.random() < 0.2 else b"\x01" + chance.randbytes(30)
-                kept = b"" if state is None or chance.random() < 0.7 else b"node-abc"
+            for _ in range(rng.randrange(1, 5)):
+                key = b"key %d" % rng.randrange(30)
+                state = None if rng.random() < 0.2 else b"\x01" + rng.randbytes(30)
+                kept = b"" if state is None or rng.random() < 0.7 else b"node-abc"
                 group.append(Record(key[-1] % PARTITIONS, key, state, kept))
             store.append_columns(columns_of(group))
             truth.update(replayed(one for one in group if one.state is not None))
-            for one in group:  # last wins, one by one
+            for one in group:  # the last record of a key wins
                 truth.pop(one.key, None)
                 hints.pop(one.key, None)
                 if one.state is not None:
                     truth[one.key] = one.partition, one.state
                 if one.hints:
                     hints[one.key] = one.hints
-            if turn == 10 and life % 2:
-                taking = store.begin_snapshot()
+            if turn == 10 and run % 2:
+                writer = store.begin_snapshot()
                 for partition in range(PARTITIONS):
-                    taking.write(partition, _records(partition, truth, hints))
-                taking.finish()
+                    writer.write(partition, _records(partition, truth, hints))
+                writer.finish()
                 store.cut_log()
-        if life == 3:
+        if run == 3:
             disk.close()  # as if killed
         else:
             store.close()
@@ -126,28 +126,28 @@ def test_recovery_restores_the_last_record_of_every_key(
     records = [[Record(n, b"%d" % n, state, b"") for n, state in group] for group in groups]
     for group in records:
         store.append(group)
-    told: list[tuple[bytes, bytes, bytes | None]] = []
+    reported: list[tuple[bytes, bytes, bytes | None]] = []
     expected = []
-    twin: dict[bytes, bytes] = {}
+    model: dict[bytes, bytes] = {}
     for one in (one for group in records for one in group):
-        before = twin.pop(one.key, None)
+        before = model.pop(one.key, None)
         if before is not None and before != one.state:
             expected.append((one.key, before, one.state))
         if one.state is not None:
-            twin[one.key] = one.state
+            model[one.key] = one.state
     disk = disk.killed()
-    found = told_by(disk, told)
+    found = recover_reporting(disk, reported)
     assert held(found) == replayed(one for group in records for one in group)
-    assert told == expected
+    assert reported == expected
 
 
-def told_by(disk: Disk, told: list[tuple[bytes, bytes, bytes | None]]) -> Recovery:
-    """Recover, and keep what the callback is told."""
+def recover_reporting(disk: Disk, reported: list[tuple[bytes, bytes, bytes | None]]) -> Recovery:
+    """Run recovery and append each (key, old state, new state) that it reports to `reported`."""
     store = Store.open(disk, opening())
-    return store.recover(lambda key, before, after: told.append((key, before, after)))
+    return store.recover(lambda key, before, after: reported.append((key, before, after)))
 
 
-# ---- what the snapshot covers is still told (rule known-outcomes)
+# ---- replaced states are reported even if a snapshot covers them (rule known-outcomes)
 
 
 def test_recovery_reports_replaced_states_while_their_log_is_kept() -> None:
@@ -156,22 +156,22 @@ def test_recovery_reports_replaced_states_while_their_log_is_kept() -> None:
     states = [b"one", b"two", b"three", b"four"]
     for state in states[:3]:
         store.append([Record(0, b"k", state, b"")])
-    taking = store.begin_snapshot()
-    taking.write(0, [Record(0, b"k", b"three", b"")])
-    taking.finish()
+    writer = store.begin_snapshot()
+    writer.write(0, [Record(0, b"k", b"three", b"")])
+    writer.finish()
     store.append([Record(0, b"k", b"four", b"")])
-    told: list[tuple[bytes, bytes, bytes | None]] = []
-    found = told_by(disk.killed(), told)
+    reported: list[tuple[bytes, bytes, bytes | None]] = []
+    found = recover_reporting(disk.killed(), reported)
     assert found.maps[0] == {b"k": b"four"} and found.records == 2
-    assert told == [
+    assert reported == [
         (b"k", b"one", b"two"),
         (b"k", b"two", b"three"),
         (b"k", b"three", b"four"),
     ]
     store.cut_log()
-    told.clear()
-    told_by(disk.killed(), told)
-    assert told == [(b"k", b"three", b"four")]
+    reported.clear()
+    recover_reporting(disk.killed(), reported)
+    assert reported == [(b"k", b"three", b"four")]
 
 
 def test_snapshot_ahead_of_its_log_position_adds_no_replaced_state() -> None:
@@ -180,39 +180,39 @@ def test_snapshot_ahead_of_its_log_position_adds_no_replaced_state() -> None:
     states = [b"one", b"two", b"three", b"four"]
     for state in states[:2]:
         store.append([Record(0, b"k", state, b"")])
-    taking = store.begin_snapshot()
+    writer = store.begin_snapshot()
     for state in states[2:]:
         store.append([Record(0, b"k", state, b"")])
-    taking.write(0, [Record(0, b"k", b"four", b"")])
-    taking.finish()
-    told: list[tuple[bytes, bytes, bytes | None]] = []
-    assert told_by(disk.killed(), told).maps[0] == {b"k": b"four"}
-    assert told == [(b"k", one, following) for one, following in pairwise(states)]
+    writer.write(0, [Record(0, b"k", b"four", b"")])
+    writer.finish()
+    reported: list[tuple[bytes, bytes, bytes | None]] = []
+    assert recover_reporting(disk.killed(), reported).maps[0] == {b"k": b"four"}
+    assert reported == [(b"k", one, following) for one, following in pairwise(states)]
 
 
 def test_recovery_reports_replaced_state_if_the_log_lost_its_end() -> None:
     disk = MemoryDisk()
     store = started(disk)
     store.append([Record(0, b"k", b"one", b"")])
-    taking = store.begin_snapshot()
+    writer = store.begin_snapshot()
     store.append([Record(0, b"k", b"two", b"")])
-    taking.write(0, [Record(0, b"k", b"two", b"")])
-    taking.finish()
-    told: list[tuple[bytes, bytes, bytes | None]] = []
-    found = told_by(disk.unplugged("synced", "synced"), told)
+    writer.write(0, [Record(0, b"k", b"two", b"")])
+    writer.finish()
+    reported: list[tuple[bytes, bytes, bytes | None]] = []
+    found = recover_reporting(disk.unplugged("synced", "synced"), reported)
     assert found.frames == 0 and found.maps[0] == {b"k": b"two"}
-    assert told == [(b"k", b"one", b"two")]
+    assert reported == [(b"k", b"one", b"two")]
 
 
 def test_recovery_finds_the_newest_state_if_the_snapshot_is_ahead() -> None:
     disk = MemoryDisk()
     store = started(disk)
     store.append([Record(0, b"k", b"one", b"")])
-    taking = store.begin_snapshot()
+    writer = store.begin_snapshot()
     store.append([Record(0, b"k", b"two", b""), Record(0, b"gone", b"x", b"")])
-    taking.write(0, [Record(0, b"k", b"two", b""), Record(0, b"gone", b"x", b"")])
+    writer.write(0, [Record(0, b"k", b"two", b""), Record(0, b"gone", b"x", b"")])
     store.append([Record(0, b"k", b"three", b""), Record(0, b"gone", None, b"")])
-    taking.finish()
+    writer.finish()
     store.cut_log()
     found = looked_at(disk.killed())
     assert found.maps[0] == {b"k": b"three"} and found.complete
@@ -224,9 +224,9 @@ def test_damaged_log_covered_by_a_snapshot_restores_no_old_state() -> None:
     store.append([Record(0, b"k", b"one", b"")])
     end = disk.size("log-0000000000000001.dynr")
     store.append([Record(0, b"k", b"two", b"")])
-    taking = store.begin_snapshot()
-    taking.write(0, [Record(0, b"k", b"two", b"")])
-    taking.finish()
+    writer = store.begin_snapshot()
+    writer.write(0, [Record(0, b"k", b"two", b"")])
+    writer.finish()
     for at in (end + 10, disk.size("log-0000000000000001.dynr") - 1):
         damaged = disk.killed()
         file = damaged.now["log-0000000000000001.dynr"]
@@ -236,7 +236,7 @@ def test_damaged_log_covered_by_a_snapshot_restores_no_old_state() -> None:
         assert found.maps[0] == {b"k": b"two"} and not found.quarantined
 
 
-# ---- complete, or not
+# ---- when the log counts as complete
 
 
 @pytest.mark.parametrize(
@@ -266,7 +266,7 @@ def test_log_is_complete_depending_on_durability_boot_and_clean_stop(
 
 
 def test_doubt_outlives_restarts_in_the_same_boot() -> None:
-    # The trap: the second start of boot 2 sees its own boot id and a log without a flaw.
+    # The second start in boot 2 sees its own boot id and an intact log, but must still doubt it.
     disk = MemoryDisk()
     started(disk).append([record(0)])
     disk = disk.killed()
@@ -339,7 +339,7 @@ def test_run_without_appends_keeps_the_clean_stop_record() -> None:
     for boot in ("boot 2", "boot 3"):
         started(disk, boot_id=boot).close()
         assert looked_at(disk, boot_id=boot).complete
-        assert len(disk.contents()) == size, "and leaves no file behind"
+        assert len(disk.contents()) == size, "a run without appends must create no file"
 
 
 def test_damaged_clean_stop_record_is_not_trusted() -> None:
@@ -421,7 +421,7 @@ def test_concurrent_sync_snapshot_and_append_lose_no_record(tmp_path: Path) -> N
     problems: list[BaseException] = []
     is_over = threading.Event()
 
-    def again_and_again(act: Callable[[], object]) -> None:
+    def repeat(act: Callable[[], object]) -> None:
         try:
             while not is_over.is_set():
                 act()
@@ -432,14 +432,14 @@ def test_concurrent_sync_snapshot_and_append_lose_no_record(tmp_path: Path) -> N
         store.new_incarnation(1, b"12345678")
         store.proved([1])
 
-    taking = store.begin_snapshot()
+    writer = store.begin_snapshot()
 
     def write() -> None:
         for partition in range(PARTITIONS):
-            taking.write(partition, [record(partition)])
-        taking.finish()
+            writer.write(partition, [record(partition)])
+        writer.finish()
 
-    acts = [lambda: again_and_again(store.sync), lambda: again_and_again(renew), write]
+    acts = [lambda: repeat(store.sync), lambda: repeat(renew), write]
     threads = [threading.Thread(target=act) for act in acts]
     for thread in threads:
         thread.start()
@@ -481,18 +481,18 @@ def test_killed_process_loses_no_record_that_it_reported(tmp_path: Path) -> None
     )
     assert child.stdout is not None
     with child.stdout:
-        said = [int(child.stdout.readline()) for _ in range(500)]
+        printed = [int(child.stdout.readline()) for _ in range(500)]
         child.kill()
-        said += [int(line) for line in child.stdout.read().split("\n")[:-1]]
+        printed += [int(line) for line in child.stdout.read().split("\n")[:-1]]
     child.wait()
     found = looked_at(RealDisk(tmp_path))
-    assert found.complete and found.position - 1 in (said[-1], said[-1] + 1)
+    assert found.complete and found.position - 1 in (printed[-1], printed[-1] + 1)
     assert held(found) == replayed(record(n) for n in range(found.position))
 
 
 @pytest.mark.parametrize("is_founder", [True, False])
 def test_feature_level_that_has_begun_survives_a_power_loss(is_founder: bool) -> None:
-    """Its slots would go without the votes that it has given since."""
+    """Otherwise the node could hand over its slots without the exact-key votes cast since then."""
     for seed in range(20):
         disk = SimulatedDisk("n1", Random(seed))
         if is_founder:

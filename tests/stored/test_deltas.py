@@ -1,4 +1,4 @@
-"""A log with deltas, written by the first code that had them (commit 0474d44), opens whole."""
+"""Tests that a log written by the first code with deltas (commit 0474d44) is fully recovered."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from dynamo_ray.storage.frames import DELTAS, Frame, scan
 from dynamo_ray.storage.store import Store
 from tests.storage.stores import OWNER, opening
 
-THERE = Path(__file__).parent / "deltas"
+FIXTURES = Path(__file__).parent / "deltas"
 
 
 def test_stored_log_with_deltas_is_recovered(tmp_path: Path) -> None:
-    shutil.copytree(THERE, tmp_path / "n1")
+    shutil.copytree(FIXTURES, tmp_path / "n1")
     log = (tmp_path / "n1/log-0000000000000001.dynr").read_bytes()
     assert any(one.kind == DELTAS for one in scan(log, OWNER.seed, 1) if isinstance(one, Frame))
     found = Store.open(RealDisk(tmp_path / "n1"), opening()).recover()
-    states = json.loads((THERE / "states.json").read_text("utf-8"))
+    states = json.loads((FIXTURES / "states.json").read_text("utf-8"))
     assert not found.damages
     assert {key.decode(): state.hex() for of in found.maps for key, state in of.items()} == states

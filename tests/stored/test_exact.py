@@ -1,6 +1,6 @@
-"""Ordinary and exact keys stored by release 0.5.0 (commit 4883f88) are served whole.
+"""Tests that all ordinary and exact keys stored by release 0.5.0 (commit 4883f88) are served.
 
-The files beside this one were written by its code: three nodes that were closed in order.
+That release wrote the files in `exact/`, with three nodes that were stopped gracefully.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ from dynamo_ray.cluster.directory import StartArguments, create_or_read
 from tests.server.loopback import Loopback
 from tests.server.loopback import run_for_real as run
 
-THERE = Path(__file__).parent / "exact"
+FIXTURES = Path(__file__).parent / "exact"
 ORDINARY = {f"key-{i}": b"value %d" % i for i in range(1, 20)}
 EXACT = {f"key-{i}": b"exact %d" % i for i in range(1, 20)} | {"key-2": b"second", "count": b"42"}
 
 
-async def once_they_vote(client: AsyncClient, keys: list[str]) -> dict[str, ExactFound]:
-    """Read exact keys; for some milliseconds after a start they are refused as unavailable."""
+async def get_exact_when_available(client: AsyncClient, keys: list[str]) -> dict[str, ExactFound]:
+    """Read exact keys, retrying while they are unavailable, as they are just after startup."""
     async with asyncio.timeout(60):
         while True:
             try:
@@ -33,24 +33,24 @@ async def once_they_vote(client: AsyncClient, keys: list[str]) -> dict[str, Exac
 
 
 def test_data_of_release_0_5_is_served_with_versions_and_contexts(tmp_path: Path) -> None:
-    shutil.copytree(THERE / "data", tmp_path / "data")
-    founded = create_or_read(tmp_path / "data", "old", StartArguments({}, None, (), ()))
-    told = json.loads((THERE / "told.json").read_text("utf-8"))
-    cluster = Loopback(founded.folder, nodes=3)
-    cluster.charter, cluster.secrets = founded.charter, founded.secrets
+    shutil.copytree(FIXTURES / "data", tmp_path / "data")
+    stored = create_or_read(tmp_path / "data", "old", StartArguments({}, None, (), ()))
+    recorded = json.loads((FIXTURES / "told.json").read_text("utf-8"))
+    cluster = Loopback(stored.folder, nodes=3)
+    cluster.charter, cluster.secrets = stored.charter, stored.secrets
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with cluster:
             await cluster.settled()
             assert not any(node.node.replica.in_doubt for node in cluster.nodes.values())
             client = await cluster.connect(r=3, strict=True)
             ordinary = await client.get_many(["key-0", *ORDINARY])
             assert {key: one.value for key, one in ordinary.items() if one.found} == ORDINARY
-            exact = await once_they_vote(client, ["key-0", *EXACT])
+            exact = await get_exact_when_available(client, ["key-0", *EXACT])
             assert {key: one.value for key, one in exact.items() if one.found} == EXACT
-            assert {key: exact[key].version for key in told["versions"]} == told["versions"]
+            assert {key: exact[key].version for key in recorded["versions"]} == recorded["versions"]
             assert await client.exact.add("count", 1) == 43
-            await client.put("key-1", b"replaced", bytes.fromhex(told["contexts"]["key-1"]))
+            await client.put("key-1", b"replaced", bytes.fromhex(recorded["contexts"]["key-1"]))
             assert (await client.get("key-1")).values == (b"replaced",)
 
-    run(story())
+    run(scenario())

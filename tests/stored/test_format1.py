@@ -1,7 +1,7 @@
-"""What the first release stored opens whole: data directories, backups, dumps and contexts.
+"""Tests that the first release's data directories, backups, dumps and contexts are still usable.
 
-The files beside this one were written by its code (commit 6de7724): three nodes that were closed in
-order, one of them with a snapshot. They are never written anew.
+That release (commit 6de7724) wrote the files in `format1/`, with three nodes that were stopped
+gracefully. One node has a snapshot. The files are never regenerated.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from tests.cli.conftest import Command, at_home, dr, known_as  # noqa: F401 (fix
 from tests.server.loopback import Loopback, Threaded
 from tests.server.loopback import run_for_real as run
 
-THERE = Path(__file__).parent / "format1"
+FIXTURES = Path(__file__).parent / "format1"
 NEW = {f"key-{i}": b"new %d" % i for i in range(1, 10)}
 EXPECTED = {**NEW, **{f"key-{i}": b"value %d" % i for i in range(10, 40)}, "later": b"expires"}
 ODD = b"\xff\x00"
@@ -28,15 +28,15 @@ ODD = b"\xff\x00"
 
 @pytest.fixture
 def old(tmp_path: Path) -> StoredCluster:
-    shutil.copytree(THERE / "data", tmp_path / "data")
-    founded = create_or_read(tmp_path / "data", "old", StartArguments({}, None, (), ()))
-    assert not founded.is_new
-    return founded
+    shutil.copytree(FIXTURES / "data", tmp_path / "data")
+    stored = create_or_read(tmp_path / "data", "old", StartArguments({}, None, (), ()))
+    assert not stored.is_new
+    return stored
 
 
-def served(founded: StoredCluster) -> Loopback:
-    cluster = Loopback(founded.folder, nodes=3)
-    cluster.charter, cluster.secrets = founded.charter, founded.secrets
+def served(stored: StoredCluster) -> Loopback:
+    cluster = Loopback(stored.folder, nodes=3)
+    cluster.charter, cluster.secrets = stored.charter, stored.secrets
     return cluster
 
 
@@ -49,35 +49,35 @@ async def check(client: AsyncClient) -> None:
 
 
 def test_data_directory_of_first_release_is_served_with_contexts(old: StoredCluster) -> None:
-    async def story() -> None:
+    async def scenario() -> None:
         async with served(old) as cluster:
             assert not any(node.node.replica.in_doubt for node in cluster.nodes.values())
             client = await cluster.connect(r=3, strict=True)
             await check(client)
-            contexts = json.loads((THERE / "contexts.json").read_text())
+            contexts = json.loads((FIXTURES / "contexts.json").read_text())
             for key, context in contexts.items():
                 await client.put(key, b"replaced", bytes.fromhex(context))
                 assert (await client.get(key)).values == (b"replaced",)
 
-    run(story())
+    run(scenario())
 
 
 def test_backup_of_first_release_is_restored(old: StoredCluster, tmp_path: Path) -> None:
-    async def story() -> None:
-        folder, made = opened(str(next((THERE / "backups").iterdir())))
-        assert verify(folder, made, lambda *progress: None) == {}
+    async def scenario() -> None:
+        folder, backup = opened(str(next((FIXTURES / "backups").iterdir())))
+        assert verify(folder, backup, lambda *progress: None) == {}
         async with Loopback(tmp_path / "another", nodes=3) as cluster:
             inside = Inside(cluster.charter, cluster.view(), cluster.secrets)
-            await restore(inside, folder, made, lambda *progress: None, False)
+            await restore(inside, folder, backup, lambda *progress: None, False)
             await check(await cluster.connect())
 
-    run(story())
+    run(scenario())
 
 
 @pytest.mark.parametrize("name", ["dump.ndjson", "dump.parquet"])
 def test_dump_of_first_release_is_loaded(dr: Command, name: str, tmp_path: Path) -> None:  # noqa: F811
     with Threaded(tmp_path / "served", nodes=3) as cluster:
         known_as("carts", cluster)
-        assert dr("load", str(THERE / name)).code == 0
+        assert dr("load", str(FIXTURES / name)).code == 0
         for key, value in EXPECTED.items():
             assert dr("get", key).out == value

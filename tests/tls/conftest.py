@@ -1,6 +1,6 @@
-"""What the tests of encryption share: an authority, and folders of certificates from it.
+"""Fixtures for the TLS tests: certificate authorities, and folders of certificates they issued.
 
-They are made when the tests run, so none of them ends while it is in use.
+The certificates are generated at run time, so they never expire unexpectedly.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ def write(
     trusts: trustme.CA | None = None,
     **when: Any,
 ) -> Path:
-    """A member's folder: a certificate for that address, its key, and the authority it trusts."""
+    """Write a certificate for `host`, its key and the trusted CA into `folder`, and return it."""
     folder.mkdir(exist_ok=True)
     one = authority.issue_cert(host, **when)
     (folder / "tls.crt").write_bytes(b"".join(blob.bytes() for blob in one.cert_chain_pems))

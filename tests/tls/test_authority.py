@@ -1,4 +1,4 @@
-"""A client whose user names the authority believes nobody else, whoever has the cluster's token."""
+"""Tests that a client configured with a CA file trusts only servers with a certificate from it."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.wire.conftest import SECRET as KEY
 
 @pytest.fixture
 def named(tmp_path: Path, authority: trustme.CA, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The file that the client's user names."""
+    """Write the CA file that clients are configured to require, and return its path."""
     path = tmp_path / "authority.pem"
     path.write_bytes(authority.cert_pem.bytes())
     monkeypatch.setenv(AUTHORITY, str(path))
@@ -35,13 +35,13 @@ def test_client_with_a_named_authority_connects_by_tls_at_once(
         listener = await net.listen(options=speaking(str(folder)))
         assert (await net.connect(listener, CLIENT_S)).connected
         assert listener.counts == {"admitted": 1}
-        assert (await net.connect(listener, peer_credentials(KEY))).connected, "as ever"
+        assert (await net.connect(listener, peer_credentials(KEY))).connected, "as a member"
 
 
 def test_client_refuses_servers_without_the_named_authority(
     on_net: Any, tmp_path: Path, named: Path, other_authority: trustme.CA
 ) -> None:
-    """In the clear, or with an authority of his own: both are true members for other clients."""
+    """Both servers have the cluster's secret, but one uses plaintext and the other another CA."""
 
     @on_net
     async def _(net: Any) -> None:
@@ -58,7 +58,7 @@ def test_client_refuses_servers_without_the_named_authority(
 
 
 def test_server_that_hangs_up_as_tls_begins_is_refused(on_net: Any, named: Path) -> None:
-    """As members do that are encrypted by the cluster's secret."""
+    """Members that encrypt with the cluster's secret, not with certificates, hang up like this."""
 
     @on_net
     async def _(net: Any) -> None:

@@ -1,4 +1,4 @@
-"""Certificate files: what is wrong with them is said in a sentence, and new ones are noticed."""
+"""Tests that invalid certificate files give clear errors, and that renewed files are reloaded."""
 
 from __future__ import annotations
 
@@ -105,7 +105,7 @@ def test_invalid_renewed_certificate_is_logged_once_and_not_used(
         for _ in range(3):
             assert certificates.now() is before
     assert "does not belong to the certificate" in certificates.problem
-    assert len(caplog.records) == 1, "told once"
+    assert len(caplog.records) == 1, "the problem must be logged only once"
     (folder / "tls.crt").unlink()
     assert certificates.now() is before and "cannot be read" in certificates.problem
     (folder / "tls.crt").write_bytes(later.cert_chain_pems[0].bytes())
@@ -114,7 +114,7 @@ def test_invalid_renewed_certificate_is_logged_once_and_not_used(
 
 def test_renewal_advice_appears_before_the_certificate_expires(renew: Callable[..., Path]) -> None:
     def advice(lasts: float) -> str:
-        """Of one that is valid for 100 days, so many days before its end."""
+        """Return the renewal advice for a 100-day certificate that expires in `lasts` days."""
         when = {"not_before": NOW - (100 - lasts) * DAY, "not_after": NOW + lasts * DAY}
         certificates = Certificates(str(renew(**when)))
         return "".join(certificates.advice(NOW.replace(tzinfo=UTC).timestamp()))
@@ -130,12 +130,12 @@ def test_world_readable_key_is_reported(folder: Path) -> None:
         assert certificates.advice(0) == []
     for mode in (0o644, 0o666):
         key.chmod(mode)
-        (told,) = certificates.advice(0)
-        assert f"{key} (mode {mode:o}); chmod 600 it" in told
+        (warning,) = certificates.advice(0)
+        assert f"{key} (mode {mode:o}); chmod 600 it" in warning
 
 
 def test_world_readable_key_in_a_kubernetes_secret_is_accepted(folder: Path) -> None:
-    """`tls.key -> ..data/tls.key`, and `..data -> ..2026_01_02`, all files with mode 0644."""
+    """Kubernetes mounts a secret as symlinks through `..data` to files with mode 0644."""
     written = folder / "..2026_01_02"
     written.mkdir()
     (folder / "..data").symlink_to(written.name)
@@ -149,10 +149,10 @@ def test_world_readable_key_in_a_kubernetes_secret_is_accepted(folder: Path) -> 
 
 def test_certificate_problem_ends_when_the_missing_file_returns(folder: Path) -> None:
     certificates = Certificates(str(folder))
-    away = (folder / "tls.key").rename(folder / "away")
+    moved = (folder / "tls.key").rename(folder / "away")
     certificates.now()
     assert "cannot be read" in certificates.problem
-    away.rename(folder / "tls.key")
+    moved.rename(folder / "tls.key")
     certificates.now()
     assert certificates.problem == ""
 
@@ -172,7 +172,7 @@ def test_ray_certificate_paths_come_from_environment_variables(
 def test_renewed_certificate_is_used_once_it_becomes_valid(
     folder: Path, renew: Callable[..., Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The clock of who signs it may be ahead; its files do not change again."""
+    """The issuer's system clock may be ahead, so loading is retried even if no file changes."""
     one = Certificates(str(folder))
     before = one.now()
     renew()
@@ -195,11 +195,11 @@ def test_previous_certificate_stays_if_files_vanish_during_reload(
     before = one.now()
     renew()
 
-    def look_first(path: str) -> bytes:
+    def read_then_delete_key(path: str) -> bytes:
         content = Path(path).read_bytes()
         if path.endswith("tls.key"):
             (folder / "tls.key").unlink()
         return content
 
-    monkeypatch.setattr(certificates, "_read", look_first)
+    monkeypatch.setattr(certificates, "_read", read_then_delete_key)
     assert one.now() is before and "cannot be read" in one.problem

@@ -1,4 +1,4 @@
-"""A cluster in the clear is encrypted while it serves, and no request fails."""
+"""Tests that a running plaintext cluster can switch to TLS without failing any request."""
 
 from __future__ import annotations
 
@@ -21,34 +21,34 @@ from tests.tls.conftest import write
 pytestmark = [pytest.mark.ray, pytest.mark.timeout(600)]
 
 
-def answered(cluster: dynamo_ray.Cluster) -> dynamo_ray.Status:
-    """The status in which all have answered: on a busy machine some do not in time."""
+def complete_status(cluster: dynamo_ray.Cluster) -> dynamo_ray.Status:
+    """Poll the cluster's status until every member has answered, and return that status."""
     while True:
-        known = cluster.status()
-        if all(node.pid for node in known.nodes) and all(
-            c.get("epoch") for c in known.coordinators
+        current = cluster.status()
+        if all(node.pid for node in current.nodes) and all(
+            c.get("epoch") for c in current.coordinators
         ):
-            return known
+            return current
         time.sleep(0.2)
 
 
-def change(cluster: dynamo_ray.Cluster, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Interrupted after the first member, and given again."""
-    take = upgrading._Rollout._restart
+def enable_tls(cluster: dynamo_ray.Cluster, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Switch the cluster to TLS. Interrupt the upgrade after one member, then run it again."""
+    restart = upgrading._Rollout._restart
 
-    def take_one(self: Any, *about: Any) -> float:
+    def restart_only_one(self: Any, *args: Any) -> float:
         if self._done:
             raise KeyboardInterrupt
-        return take(self, *about)
+        return restart(self, *args)
 
     with monkeypatch.context() as broken, pytest.raises(KeyboardInterrupt):
-        broken.setattr(upgrading._Rollout, "_restart", take_one)
+        broken.setattr(upgrading._Rollout, "_restart", restart_only_one)
         cluster.upgrade(encrypt=str(folder))
-    known = answered(cluster)
-    assert [bool(node.tls) for node in known.nodes] == [True, False, False, False]
-    assert not known.encrypted
-    made = cluster.upgrade(encrypt=str(folder))
-    assert made.turns == ("n2", "n3", "n4", "c1")
+    current = complete_status(cluster)
+    assert [bool(node.tls) for node in current.nodes] == [True, False, False, False]
+    assert not current.encrypted
+    result = cluster.upgrade(encrypt=str(folder))
+    assert result.turns == ("n2", "n3", "n4", "c1")
 
 
 def test_cluster_changes_to_tls_under_load_without_failed_requests(
@@ -56,27 +56,27 @@ def test_cluster_changes_to_tls_under_load_without_failed_requests(
 ) -> None:
     monkeypatch.setattr(sessions, "REFRESH_S", 0.5)
     monkeypatch.setattr(upgrading, "NOTICED_S", 1.5)
-    given: Any = {"nodes": 4, "partitions": 16, "coordinators": 1, "data_dir": tmp_path / "data"}
-    with dynamo_ray.start("changing", **given) as cluster:
+    options: Any = {"nodes": 4, "partitions": 16, "coordinators": 1, "data_dir": tmp_path / "data"}
+    with dynamo_ray.start("changing", **options) as cluster:
         elsewhere = write(tmp_path / "elsewhere", authority, "10.9.8.7")
         with pytest.raises(SettingsError, match=r"^the certificate .* is not for 127\.0\.0\.1, wh"):
             cluster.upgrade(encrypt=str(elsewhere))
 
-        async def story() -> None:
+        async def scenario() -> None:
             by_wire = await dynamo_ray.connect_async(cluster.name)
             by_itself = await dynamo_ray.connect_async(cluster.name, coordination="client")
             async with by_wire, by_itself:
                 one, other = Load(by_wire, 2, name="wire"), Load(by_itself, 2, name="itself")
                 async with one, other:
-                    await asyncio.to_thread(change, cluster, folder, monkeypatch)
+                    await asyncio.to_thread(enable_tls, cluster, folder, monkeypatch)
                     await one.more(100)
                     await other.more(100)
                 assert (one.errors, other.errors) == ([], [])
                 for load in (one, other):
                     await load.check(load.client, siblings=True)
 
-        run_for_real(story(), 500)
-        known = answered(cluster)
-        assert known.encrypted and [one["name"] for one in known.coordinators] == ["c1"]
+        run_for_real(scenario(), 500)
+        current = complete_status(cluster)
+        assert current.encrypted and [one["name"] for one in current.coordinators] == ["c1"]
         assert cluster.encrypt == str(folder) == dynamo_ray.attach("changing").encrypt
-        assert encryption_in(tmp_path / "data") == str(folder), "the next start keeps it"
+        assert encryption_in(tmp_path / "data") == str(folder), "the setting must be stored"

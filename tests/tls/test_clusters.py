@@ -1,4 +1,4 @@
-"""An encrypted cluster as its users have it: over loopback, and started in a real Ray."""
+"""End-to-end tests of encrypted clusters, both over loopback and on a real Ray cluster."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ from tests.server.loopback import Loopback, run_for_real, until
 from tests.tls.conftest import ENDED, NOW
 
 
-async def seen(client: Any, cluster: Loopback, is_so: Callable[[Status], Any]) -> Status:
-    """The status once it is so: on a busy machine a member may not answer in time."""
-    while not is_so(told := await status(client.session, cluster.credentials)):
+async def poll(client: Any, cluster: Loopback, condition: Callable[[Status], Any]) -> Status:
+    """Poll the cluster's status until it satisfies `condition`, and return that status."""
+    while not condition(info := await status(client.session, cluster.credentials)):
         await asyncio.sleep(0.05)
-    return told
+    return info
 
 
 def test_status_reports_encryption_and_certificate_expiry(
@@ -35,7 +35,7 @@ def test_status_reports_encryption_and_certificate_expiry(
 ) -> None:
     folder = renew(not_after=NOW.replace(year=NOW.year + 3))
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3) as cluster:
             client = await cluster.connect()
             plain = await status(client.session, cluster.credentials)
@@ -45,28 +45,28 @@ def test_status_reports_encryption_and_certificate_expiry(
                 await cluster.kill_node(name)
                 await cluster.start_node(name)
                 await cluster.settled()
-            half = await seen(client, cluster, lambda told: all(one.tls for one in told.nodes))
+            half = await poll(client, cluster, lambda info: all(one.tls for one in info.nodes))
             assert not half.encrypted
-            assert await client.put("k", b"v"), "nodes are encrypted, coordinators not yet"
+            assert await client.put("k", b"v"), "a put must work while only the nodes use TLS"
             for name in cluster.coordinators.copy():
                 await cluster.end_coordinator(name)
                 await cluster.start_coordinator(name)
             await cluster.settled()
-            whole = await seen(
-                client, cluster, lambda told: told.encrypted and all(n.tls for n in told.nodes)
+            whole = await poll(
+                client, cluster, lambda info: info.encrypted and all(n.tls for n in info.nodes)
             )
             ends = {node.tls["expires"] for node in whole.nodes}
             assert ends == {whole.certificates_expire}
             assert {node.tls["by"] for node in whole.nodes} == {"certificates"}
             (folder / "tls.key").write_text("half of it")
-            told = await seen(client, cluster, lambda told: told.nodes[0].tls)
-            assert "tls.key" in told.nodes[0].tls["problem"] and told.encrypted
-            assert told.nodes[0].advice[0].startswith("n1: the previous certificate stays in use")
-            assert json.loads(json.dumps(told.to_dict()))["encrypted"]
+            info = await poll(client, cluster, lambda info: info.nodes[0].tls)
+            assert "tls.key" in info.nodes[0].tls["problem"] and info.encrypted
+            assert info.nodes[0].advice[0].startswith("n1: the previous certificate stays in use")
+            assert json.loads(json.dumps(info.to_dict()))["encrypted"]
             await until(lambda: client.session.is_connected, 20)
-            assert (await client.get("k")).value == b"v", "a client from before finds its way"
+            assert (await client.get("k")).value == b"v", "an existing client must reconnect"
 
-    run_for_real(story())
+    run_for_real(scenario())
 
 
 def test_client_and_status_report_an_expired_server_certificate(
@@ -74,7 +74,7 @@ def test_client_and_status_report_an_expired_server_certificate(
 ) -> None:
     monkeypatch.setenv(ENVIRONMENT, str(folder))
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
             renew(**ENDED)
             for server in (*cluster.nodes.values(), *cluster.coordinators.values()):
@@ -85,12 +85,12 @@ def test_client_and_status_report_an_expired_server_certificate(
             session = Session(cluster.addresses, cluster.credentials)
             with pytest.raises(AuthenticationError, match=r"^the certificate of .* has expired"):
                 await session.open(5.0)
-            told = members_in(cluster.view())
-            answer = await _ask(told[0], cluster.credentials)
+            info = members_in(cluster.view())
+            answer = await _ask(info[0], cluster.credentials)
             assert answer is not None and answer["state"] == "down"
             assert "has expired" in answer["tls"]["problem"]
 
-    run_for_real(story())
+    run_for_real(scenario())
 
 
 @pytest.mark.ray
@@ -102,14 +102,14 @@ def test_encryption_can_be_changed_at_each_start(
         with pytest.raises(SettingsError, match=r"needs Python 3\.13 or newer"):
             dynamo_ray.start("sealed", data_dir=tmp_path / "data", encrypt=how)
         return
-    given = how if how == SECRET else str(folder)
+    setting = how if how == SECRET else str(folder)
     options: Any = {"nodes": 3, "partitions": 16, "data_dir": tmp_path / "data"}
     with dynamo_ray.start("sealed", **options) as cluster, cluster.connect() as client:
         client.put("k", b"1")
         assert not cluster.status().encrypted
-    with dynamo_ray.start("sealed", encrypt=given, **options) as cluster:
+    with dynamo_ray.start("sealed", encrypt=setting, **options) as cluster:
         assert cluster.status().encrypted
-        assert encryption_in(tmp_path / "data") == given
+        assert encryption_in(tmp_path / "data") == setting
         with pytest.raises(SettingsError, match=r"runs with encrypt=.*, not off; stop it"):
             dynamo_ray.start("sealed", encrypt="off", exist_ok=True, **options)
         for connect in (
@@ -125,7 +125,7 @@ def test_encryption_can_be_changed_at_each_start(
         while not (known := cluster.status()).healthy or known.nodes[0].pid == pid:
             assert time.monotonic() < deadline
             time.sleep(0.2)
-        assert known.encrypted, "a restarted member, too"
+        assert known.encrypted, "a restarted member must still use TLS"
         assert len([key for page in cluster.scan() for key in page]) == 1
     with dynamo_ray.start("sealed", encrypt="off", **options) as cluster:
         assert not cluster.status().encrypted

@@ -1,4 +1,4 @@
-"""Connections by TLS: who gets in, how who connects finds out, and what each hears who does not."""
+"""Tests of TLS connections: admission, how clients discover TLS, and the errors on refusal."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ by_secret = pytest.param(
 
 @pytest.fixture(params=["certificates", by_secret])
 def how(request: pytest.FixtureRequest, folder: Path) -> str:
-    """Each way of encryption, as `Options.encrypt` has it."""
+    """The value of `Options.encrypt` for each encryption mode: certificates, or the secret."""
     return request.param if request.param == SECRET else str(folder)
 
 
@@ -40,28 +40,28 @@ def speaking(how: str, **given: Any) -> Options:
     return replace(QUICK, encrypt=how, **given)
 
 
-class Between:
-    """Somebody in the middle, who hands on what passes, and keeps it."""
+class Proxy:
+    """A TCP proxy to a local port that records all the bytes it forwards."""
 
     def __init__(self, port: int) -> None:
         self.passed = b""
         self._port = port
 
     async def open(self, net: Any, **tls: Any) -> int:
-        server = await asyncio.start_server(self._meet, HERE, 0, **tls)
+        server = await asyncio.start_server(self._on_client, HERE, 0, **tls)
         net.closing.append(server.close)
         return int(server.sockets[0].getsockname()[1])
 
-    async def _meet(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        there = await asyncio.open_connection(HERE, self._port, **self.onwards())
-        ways = self._carry(reader, there[1]), self._carry(there[0], writer)
+    async def _on_client(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        there = await asyncio.open_connection(HERE, self._port, **self.upstream_options())
+        ways = self._forward(reader, there[1]), self._forward(there[0], writer)
         with contextlib.suppress(OSError):
             await asyncio.gather(*ways)
 
-    def onwards(self) -> dict[str, Any]:
+    def upstream_options(self) -> dict[str, Any]:
         return {}
 
-    async def _carry(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _forward(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.suppress(OSError):
             while chunk := await reader.read(1 << 16):
                 self.passed += chunk
@@ -70,7 +70,7 @@ class Between:
 
 
 async def reach(net: Any, port: int, credentials: Any = None, **options: Any) -> Any:
-    """As `net.connect`, to a port."""
+    """Open a test connection to a local port, such as a proxy's, instead of to a listener."""
 
     class There:
         pass
@@ -98,15 +98,15 @@ def test_client_uses_tls_directly_after_the_first_redirect(on_net: Any, how: str
     @on_net
     async def _(net: Any) -> None:
         listener = await net.listen(options=speaking(how))
-        middle = Between(listener.port)
-        port = await middle.open(net)
+        proxy = Proxy(listener.port)
+        port = await proxy.open(net)
         for begins in (b"DR", b"\x16"):
-            middle.passed = b""
+            proxy.passed = b""
             connection = await reach(net, port, CLIENT_S)
             await connection.request(ECHO, [b"nobody else reads this"], 8.0)
-            assert middle.passed.startswith(begins)
+            assert proxy.passed.startswith(begins)
             assert listener.counts["redirected"] == 1
-            assert b"nobody else" not in middle.passed
+            assert b"nobody else" not in proxy.passed
 
 
 def test_client_reaches_a_cluster_that_turned_encryption_off(on_net: Any, how: str) -> None:
@@ -128,9 +128,9 @@ def test_client_of_the_first_release_gets_an_upgrade_message(on_net: Any, how: s
         reader, writer = await net.raw(listener)
         hello = ConnectingHandshake(CLIENT_S, b"n" * 32).hello[:8]
         writer.write(pack(hello))
-        told = FrameReader(4096, 16).feed(await asyncio.wait_for(reader.read(), 8))
-        assert told[0][2] == "encrypted" and "install the release" in told[0][3]
-        assert len(told[0]) == 4
+        received = FrameReader(4096, 16).feed(await asyncio.wait_for(reader.read(), 8))
+        assert received[0][2] == "encrypted" and "install the release" in received[0][3]
+        assert len(received[0]) == 4
 
 
 def test_wrong_secret_is_refused_as_wrong_token(on_net: Any, how: str) -> None:
@@ -159,43 +159,43 @@ def test_secrets_can_be_rotated_with_tls(on_net: Any, how: str) -> None:
         await net.connect(listener, peer_credentials(OTHER))
 
 
-# ---- strangers
+# ---- unauthenticated connections
 
 
 def test_unauthenticated_tls_connections_are_bounded(on_net: Any, how: str) -> None:
-    """Silent from the beginning, in the midst of TLS, or when TLS is agreed on."""
+    """Idle connections count towards the limit and time out before, during and after TLS setup."""
 
     @on_net
     async def _(net: Any) -> None:
         listener = await net.listen(options=speaking(how, max_strangers=3, handshake_s=0.6))
-        mute, _ = await net.raw(listener)
+        silent, _ = await net.raw(listener)
         half, writer = await net.raw(listener)
         writer.write(b"\x16\x03\x01\x02\x00")
         remember(
             CLIENT_S,
             EncryptionInfo(how, b"" if how == SECRET else Path(how, "ca.crt").read_bytes()),
         )
-        tls = await silent_by_tls(net, listener.port)
+        tls = await open_idle_tls_connection(net, listener.port)
         await net.until(lambda: len(listener.strangers) == 3)
         with pytest.raises(RefusedError) as caught:
             await net.connect(listener, CLIENT_S)
         assert caught.value.code is RefusalCode.BUSY
-        for reader in (mute, half, tls):
+        for reader in (silent, half, tls):
             with contextlib.suppress(ConnectionError):
                 await asyncio.wait_for(reader.read(), 8)
         await net.until(lambda: not listener.strangers)
         assert (await net.connect(listener, CLIENT_S)).connected
 
 
-async def silent_by_tls(net: Any, port: int) -> asyncio.StreamReader:
-    """Agree on TLS, and say nothing more."""
+async def open_idle_tls_connection(net: Any, port: int) -> asyncio.StreamReader:
+    """Complete a TLS handshake, send nothing more, and return the connection's reader."""
     from dynamo_ray.wire.encryption import connecting_by
 
-    told = known_encryption(CLIENT_S)
-    assert told is not None
-    context = connecting_by(told, CLIENT_S)
+    received = known_encryption(CLIENT_S)
+    assert received is not None
+    context = connecting_by(received, CLIENT_S)
     reader, writer = await asyncio.open_connection(HERE, port, ssl=context)
-    net.closing.append(writer.close)  # which keeps the writer, too: without it this would end
+    net.closing.append(writer.close)  # also keeps the writer from being garbage collected
     return reader
 
 
@@ -218,7 +218,7 @@ def test_closing_listener_ends_unfinished_tls_handshakes(on_net: Any, how: str) 
 def test_renewed_certificate_is_used_for_new_connections(
     on_net: Any, folder: Path, renew: Callable[..., Path]
 ) -> None:
-    def shown(connection: Any) -> bytes:
+    def server_certificate(connection: Any) -> bytes:
         return connection._transport.get_extra_info("ssl_object").getpeercert(True)  # type: ignore[no-any-return]
 
     @on_net
@@ -227,14 +227,14 @@ def test_renewed_certificate_is_used_for_new_connections(
         before = await net.connect(listener, CLIENT_S)
         renew()
         after = await net.connect(listener, CLIENT_S)
-        assert shown(before) != shown(after)
-        assert (await before.request(ECHO, [1], 8.0))[1] == [1], "who is connected stays"
+        assert server_certificate(before) != server_certificate(after)
+        assert (await before.request(ECHO, [1], 8.0))[1] == [1], "existing connections stay open"
 
 
 def test_certificate_authority_can_be_replaced_while_listening(
     on_net: Any, tmp_path: Path, authority: trustme.CA, other_authority: trustme.CA
 ) -> None:
-    """Both are trusted first; clients learn of the new one when they have to."""
+    """Trust both CAs, switch to a certificate from the new one, then drop the old CA."""
     both = authority.cert_pem.bytes() + other_authority.cert_pem.bytes()
 
     @on_net
@@ -278,7 +278,7 @@ def test_member_certificate_of_another_authority_is_refused(
     other_authority: trustme.CA,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """By the member that connects, and by the one that accepts, which then logs why."""
+    """Both the connecting and the accepting member check this. The accepting one logs why."""
     theirs = write(tmp_path / "theirs", other_authority)
 
     @on_net
@@ -321,23 +321,23 @@ def test_client_error_says_why_a_server_certificate_is_invalid(
         listener = await net.listen(options=speaking(str(folder)))
         renew(**given)
         loaded = listener.lock._certificates.now().accepting
-        loaded.load_cert_chain(folder / "tls.crt", folder / "tls.key")  # past all checks
+        loaded.load_cert_chain(folder / "tls.crt", folder / "tls.key")  # skips validation
         with pytest.raises(RefusedError, match=why) as caught:
             await net.connect(listener, CLIENT_S)
         assert caught.value.code is RefusalCode.CERTIFICATE
 
 
-# ---- somebody in the middle
+# ---- man in the middle
 
 
 def test_man_in_the_middle_with_a_valid_certificate_is_refused(
     on_net: Any, tmp_path: Path, folder: Path, authority: trustme.CA
 ) -> None:
-    """He is a machine that the authority knows, and hands on the handshake as it is."""
+    """A proxy with a certificate from the cluster's CA relays the handshake unchanged."""
     own = write(tmp_path / "own", authority)
 
-    class ByTls(Between):
-        def onwards(self) -> dict[str, Any]:
+    class TlsProxy(Proxy):
+        def upstream_options(self) -> dict[str, Any]:
             context = ssl.create_default_context(cafile=str(own / "ca.crt"))
             context.load_cert_chain(own / "tls.crt", own / "tls.key")
             return {"ssl": context}
@@ -347,7 +347,7 @@ def test_man_in_the_middle_with_a_valid_certificate_is_refused(
         listener = await net.listen(options=speaking(str(folder)))
         context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
         context.load_cert_chain(own / "tls.crt", own / "tls.key")
-        port = await ByTls(listener.port).open(net, ssl=context)
+        port = await TlsProxy(listener.port).open(net, ssl=context)
         for credentials in (peer_credentials(KEY), CLIENT_S):
             remember(credentials, EncryptionInfo(str(folder), (folder / "ca.crt").read_bytes()))
             with pytest.raises((RefusedError, UnreachableError)):
@@ -357,16 +357,16 @@ def test_man_in_the_middle_with_a_valid_certificate_is_refused(
 
 
 def test_man_in_the_middle_cannot_remove_the_encryption(on_net: Any, folder: Path) -> None:
-    """He speaks TLS with the member, and in the clear with a client that knows nothing yet."""
+    """A proxy uses TLS to the member, and plaintext to a client that does not yet expect TLS."""
 
-    class Off(Between):
-        def onwards(self) -> dict[str, Any]:
+    class DowngradeProxy(Proxy):
+        def upstream_options(self) -> dict[str, Any]:
             return {"ssl": ssl.create_default_context(cafile=str(folder / "ca.crt"))}
 
     @on_net
     async def _(net: Any) -> None:
         listener = await net.listen(options=speaking(str(folder)))
-        port = await Off(listener.port).open(net)
+        port = await DowngradeProxy(listener.port).open(net)
         with pytest.raises(RefusedError, match="the message was altered"):
             await reach(net, port, CLIENT_S)
         assert not listener.connections
@@ -394,10 +394,10 @@ def test_tls_by_secret_fails_with_a_server_that_uses_certificates(
             )
 
 
-class Slow(Between):
-    """A way that takes some megabytes a second."""
+class SlowProxy(Proxy):
+    """A TCP proxy that forwards only a few megabytes per second."""
 
-    async def _carry(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _forward(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.suppress(OSError):
             while chunk := await reader.read(1 << 15):
                 writer.write(chunk)
@@ -406,12 +406,12 @@ class Slow(Between):
 
 
 def test_slow_connection_is_not_closed_as_stalled(on_net: Any, how: str) -> None:
-    """What waits for TLS stays as it is, while a large piece before it is on its way."""
+    """The TLS write buffer does not shrink while an earlier large message is still being sent."""
 
     @on_net
     async def _(net: Any) -> None:
         listener = await net.listen(options=speaking(how))
-        port = await Slow(listener.port).open(net)
+        port = await SlowProxy(listener.port).open(net)
         connection = await reach(net, port, CLIENT_S, stall_s=0.7)
         for _ in range(2):
             net.ends.call(connection, SILENT, bytes(12_000_000), timeout_s=2.5)

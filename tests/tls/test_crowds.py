@@ -1,4 +1,4 @@
-"""Many who come by TLS at once, and sides that have too much to do for it."""
+"""Tests of many simultaneous TLS handshakes, and of servers too busy to complete them in time."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ CROWD = 60
 def test_simultaneous_outgoing_tls_handshakes_are_limited(
     on_net: Any, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """So the first ones are done long before the last, however slow this machine is."""
+    """With the limit, early handshakes finish long before the last, even on a slow machine."""
     begun, most = 0, 0
 
     def begin(*given: Any) -> Any:
@@ -52,7 +52,7 @@ def test_simultaneous_outgoing_tls_handshakes_are_limited(
 
 
 def test_server_begins_one_tls_handshake_per_loop_iteration(on_net: Any, folder: Path) -> None:
-    """However they come: what members say to each other is heeded in between."""
+    """This lets the server handle other members' messages between the handshakes of a burst."""
 
     @on_net
     async def _(net: Any) -> None:
@@ -63,13 +63,13 @@ def test_server_begins_one_tls_handshake_per_loop_iteration(on_net: Any, folder:
             turns += 1
             asyncio.get_running_loop().call_soon(count)
 
-        def note() -> Any:
+        def record_iteration() -> Any:
             greeted.append(turns)
-            return following()
+            return original_next()
 
         listener = await net.listen(options=speaking(str(folder)))
-        following = listener.lock.next
-        vars(listener.lock)["next"] = note
+        original_next = listener.lock.next
+        vars(listener.lock)["next"] = record_iteration
         crowd = [await net.raw(listener) for _ in range(20)]
         await net.until(lambda: len(listener.strangers) == 20)
         count()
@@ -83,7 +83,7 @@ def test_closed_connection_gets_no_tls_handshake(on_net: Any, folder: Path) -> N
     @on_net
     async def _(net: Any) -> None:
         listener = await net.listen(options=speaking(str(folder)))
-        vars(listener.lock)["next"] = None  # it would raise
+        vars(listener.lock)["next"] = None  # raises if a handshake starts
         _, writer = await net.raw(listener)
         writer.write(b"\x16\x03\x01\x02\x00")
         writer.close()
@@ -103,7 +103,7 @@ def test_connection_is_released_if_its_tls_handshake_cannot_start(
         vars(listener.lock)["next"] = fail
         reader, writer = await net.raw(listener)
         writer.write(b"\x16\x03\x01\x02\x00")
-        with contextlib.suppress(ConnectionError):  # its socket is closed
+        with contextlib.suppress(ConnectionError):  # the server closes the socket
             await asyncio.wait_for(reader.read(), 8)
         assert not listener.strangers and listener.counts["refused"] == 1
 
@@ -111,11 +111,11 @@ def test_connection_is_released_if_its_tls_handshake_cannot_start(
 def test_connect_with_patience_waits_longer_and_raises_busy_error(on_net: Any) -> None:
     @on_net
     async def _(net: Any) -> None:
-        async def mute(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        async def never_answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             await reader.read()
             writer.close()
 
-        server = await asyncio.start_server(mute, HERE, 0)
+        server = await asyncio.start_server(never_answer, HERE, 0)
         net.closing.append(server.close)
         where = HERE, server.sockets[0].getsockname()[1], peer_credentials(SECRET)
         options = Options(connect_s=0.1)
@@ -129,7 +129,7 @@ def test_connect_with_patience_waits_longer_and_raises_busy_error(on_net: Any) -
 def test_handshake_timeout_doubles_after_busy_errors_up_to_a_limit(
     on_net: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Or a cluster on a machine that is slow enough would begin for ever."""
+    """Otherwise a cluster on a very slow machine would retry its handshakes forever."""
 
     @on_net
     async def _(net: Any) -> None:

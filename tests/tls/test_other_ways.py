@@ -1,4 +1,4 @@
-"""Members that are encrypted in different ways for a while: each finds every other one."""
+"""Tests that members can reach each other while they temporarily use different TLS settings."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ PEER_S = peer_credentials(KEY)
 def test_members_with_old_and_new_authorities_can_connect(
     on_net: Any, tmp_path: Path, trusts_both: bool
 ) -> None:
-    """Also where only one of the two sides trusts the other's authority."""
+    """Connecting works even if only one side's CA file includes the other side's CA."""
     old, new = trustme.CA(), trustme.CA()
     before, after = write(tmp_path / "before", old), write(tmp_path / "after", new)
     if trusts_both:

@@ -1,7 +1,7 @@
-"""What the tests of the wire share: a bounded runner on both loops, a small net of real sockets.
+"""Fixtures for the wire tests: an async test runner with a timeout, and real or fake connections.
 
-`net` checks at its end what must hold after every test: nothing raised inside the loop, and every
-call that was made through it ended exactly once.
+After each test, the runner checks that the event loop saw no unhandled exception and that every
+tracked call completed exactly once.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ from dynamo_ray.wire.peers import Hooks, Peer
 SECRET = bytes(range(32))
 IDENTITY = Identity(b"cluster-16-bytes", b"node-8-b", b"incarnation-14")
 ECHO, SILENT, LATE = 7, 8, 9
-LIMIT_S = 30.0  # for a machine that others keep busy; a test takes a second at most
+LIMIT_S = 30.0  # generous, for busy machines: a test normally takes at most a second
 QUICK = Options(interval_s=0.05, backoff_first_s=0.01, backoff_most_s=0.05, connect_s=5.0)
 
 
 def answer(connection: Connection, call: int, kind: int, fields: list[Any]) -> None:
-    """A server for tests: echoes, keeps silent, or answers late."""
+    """Handle a test request: echo ECHO at once, echo LATE after a delay, and ignore the rest."""
     if kind == ECHO:
         connection.reply(call, kind, fields)
     elif kind == LATE:
@@ -41,7 +41,7 @@ def answer(connection: Connection, call: int, kind: int, fields: list[Any]) -> N
 
 
 class Ends:
-    """Collects how calls end; each may end once."""
+    """Makes calls and records their replies or failures, to check that each completes once."""
 
     def __init__(self) -> None:
         self.made = 0
@@ -120,10 +120,10 @@ class Net:
         return reader, writer
 
     async def until(self, condition: Callable[[], Any], limit_s: float = 10.0) -> None:
-        """Wait for it, but not for ever."""
+        """Wait until `condition()` is true, and fail the test after `limit_s` seconds."""
         end = asyncio.get_running_loop().time() + limit_s
         while not condition():
-            assert asyncio.get_running_loop().time() < end, "it did not come true in time"
+            assert asyncio.get_running_loop().time() < end, "timed out waiting for the condition"
             await asyncio.sleep(0.002)
 
     async def close(self) -> None:
@@ -152,22 +152,22 @@ def _run(new_loop: Callable[[], asyncio.AbstractEventLoop], test: Callable[[Net]
 
 @pytest.fixture(params=[asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
 def on_net(request: pytest.FixtureRequest) -> Callable[[Callable[[Net], Any]], None]:
-    """Decorator that runs an async test body (net) at once, on this loop, bounded."""
+    """Return a decorator that runs an async test body at once, on asyncio or on uvloop."""
     return lambda test: _run(request.param, test)
 
 
 @pytest.fixture
 def on_one_loop() -> Callable[[Callable[[Net], Any]], None]:
-    """The same on the standard loop only: for what does not depend on sockets."""
+    """Return a decorator that runs an async test body at once, on the asyncio loop only."""
     return lambda test: _run(asyncio.new_event_loop, test)
 
 
 class Wire:
-    """A transport that keeps what is written, for tests that hold the other end by hand."""
+    """A fake asyncio transport that records writes, so that a test can deliver them manually."""
 
     def __init__(self) -> None:
         self.writes: list[bytes] = []
-        self.stuck = 0  # bytes that the network does not take
+        self.stuck = 0  # bytes in the write buffer
         self.reading = True
         self.aborted = False
         self.closed = False
@@ -198,7 +198,7 @@ class Wire:
 
 
 class Pair:
-    """Two connections without a network: what one wrote is given to the other by hand."""
+    """Two connections joined by fake transports. The test delivers their data with `carry`."""
 
     def __init__(self, handler: Any, options: Options) -> None:
         self.now = 1000.0
@@ -217,7 +217,7 @@ class Pair:
         self.far.connection_made(self.far_wire)  # type: ignore[arg-type]
 
     def carry(self) -> None:
-        """All that was written, to the other side and back, until nobody says anything more."""
+        """Deliver written data in both directions until neither side writes any more."""
         while self.near_wire.writes or self.far_wire.writes:
             for wire, other in ((self.near_wire, self.far), (self.far_wire, self.near)):
                 chunk, wire.writes = b"".join(wire.writes), []

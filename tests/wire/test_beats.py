@@ -1,4 +1,4 @@
-"""Periodic work of all processes on a machine falls on the same moments."""
+"""Tests that periodic timers of all processes on a machine fire at the same moments."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The table of calls: every call ends once, and ended calls leave nothing behind."""
+"""Tests of the table of pending calls: each call completes once and is then removed."""
 
 from __future__ import annotations
 
@@ -64,21 +64,20 @@ def test_only_lost_or_timed_out_calls_may_have_been_received() -> None:
     st.lists(st.tuples(st.sampled_from(["add", "answer", "tick"]), st.integers(1, 20)), max_size=60)
 )
 def test_call_table_behaves_like_a_simple_model(steps: list[tuple[str, int]]) -> None:
-    """The twin keeps call -> deadline and looks at all of them every time."""
-    calls, twin, now = Calls(-1), dict[int, float](), 0.0
+    calls, model, now = Calls(-1), dict[int, float](), 0.0
     for step, number in steps:
         if step == "add":
             call, alarm = add(calls, now + number)
-            assert alarm == (now + number < min(twin.values(), default=1e9))
-            twin[call] = now + number
-        elif step == "answer" and twin:
-            call = sorted(twin)[number % len(twin)]
-            del twin[call], calls.waiting[call]
+            assert alarm == (now + number < min(model.values(), default=1e9))
+            model[call] = now + number
+        elif step == "answer" and model:
+            call = sorted(model)[number % len(model)]
+            del model[call], calls.waiting[call]
         else:
             now += number / 4
-            due = [call for call, deadline in twin.items() if deadline <= now]
+            due = [call for call, deadline in model.items() if deadline <= now]
             assert len(calls.expired(now)) == len(due)
             for call in due:
-                del twin[call]
-        assert calls.waiting.keys() == twin.keys()
-        assert calls.next_deadline() == min(twin.values(), default=None)
+                del model[call]
+        assert calls.waiting.keys() == model.keys()
+        assert calls.next_deadline() == min(model.values(), default=None)

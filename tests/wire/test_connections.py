@@ -1,4 +1,4 @@
-"""Connections without a network: calls, replies, batching, bounds, clocks, each step by hand."""
+"""Tests of calls, replies, batching, limits and pings on a connection, mostly without sockets."""
 
 from __future__ import annotations
 
@@ -33,9 +33,9 @@ def test_both_sides_may_call_and_call_ids_do_not_collide(on_one_loop: Any, new_p
     async def _(net: Any) -> None:
         pair = new_pair()
         pair.near._handler = pair.far._handler
-        for speaker in (pair.near, pair.far):
+        for sender in (pair.near, pair.far):
             for n in range(5):
-                net.ends.call(speaker, ECHO, n)
+                net.ends.call(sender, ECHO, n)
         pair.near.flush()
         pair.far.flush()
         pair.carry()
@@ -45,17 +45,17 @@ def test_both_sides_may_call_and_call_ids_do_not_collide(on_one_loop: Any, new_p
 def test_one_way_message_has_no_call_id_and_gets_no_reply(on_one_loop: Any, new_pair: Any) -> None:
     @on_one_loop
     async def _(net: Any) -> None:
-        heard: list[Any] = []
+        received: list[Any] = []
 
         def handler(connection: Any, call: int, kind: int, fields: list[Any]) -> None:
-            heard.append((call, kind, fields))
+            received.append((call, kind, fields))
             connection.reply(call, kind, fields)
 
         pair = new_pair(handler)
         assert pair.near.send(3, [b"x"]) is None
         pair.near.flush()
         pair.far.data_received(pair.near_wire.writes.pop())
-        assert heard == [(0, 3, [b"x"])]
+        assert received == [(0, 3, [b"x"])]
         assert pair.far_wire.writes == []
 
 
@@ -73,7 +73,7 @@ def test_messages_of_one_loop_iteration_are_sent_in_one_write(
         assert len(pair.near_wire.writes) == 1
         pair.far.data_received(pair.near_wire.writes.pop())
         assert len(pair.far_wire.writes) == 1, (
-            "fifty replies leave when the chunk is done, in one write"
+            "all 50 replies must be sent in one write after the chunk is handled"
         )
         pair.near.data_received(pair.far_wire.writes.pop())
         assert net.ends.all() == [[n] for n in range(50)]
@@ -82,7 +82,7 @@ def test_messages_of_one_loop_iteration_are_sent_in_one_write(
 def test_received_chunk_flushes_all_connections_that_it_wrote_to(
     on_one_loop: Any, new_pair: Any
 ) -> None:
-    """A coordinator hears one client and asks three nodes: one write each, before the next turn."""
+    """A coordinator forwards a client's requests to three nodes at once, in one write per node."""
 
     @on_one_loop
     async def _(net: Any) -> None:
@@ -187,7 +187,7 @@ def test_close_sends_pending_messages_first(on_one_loop: Any, new_pair: Any) -> 
         net.ends.call(pair.near, ECHO)
         pair.near.close()
         assert b"last words" in b"".join(pair.near_wire.writes)
-        assert net.ends.all() == [Failure.LOST], "it was handed over, so it may have been received"
+        assert net.ends.all() == [Failure.LOST], "the call was sent, so it may have been received"
         assert pair.near_wire.closed and not pair.near_wire.aborted
 
 
@@ -198,7 +198,7 @@ def test_calls_in_flight_are_bounded(on_one_loop: Any, new_pair: Any) -> None:
         for n in range(5):
             net.ends.call(pair.near, ECHO, n)
         assert net.ends.all() == [Failure.OVERLOADED] * 2
-        assert pair.near.ping(), "a ping is outside the bound"
+        assert pair.near.ping(), "pings do not count towards the limit"
         pair.near.flush()
         pair.carry()
         assert pair.near.round_trip_s is not None
@@ -216,7 +216,7 @@ def test_unsent_bytes_are_bounded(on_one_loop: Any, new_pair: Any) -> None:
         pair.near_wire.stuck = 4_000
         for _ in range(3):
             net.ends.call(pair.near, ECHO, b"x" * 5_000)
-        assert net.ends.all() == [Failure.OVERLOADED] * 2, "what the transport still holds counts"
+        assert net.ends.all() == [Failure.OVERLOADED] * 2, "the transport's buffer must count too"
         assert pair.near.send(3, [b"x" * 5_000]) is Failure.OVERLOADED
         assert pair.near.ping()
         pair.near.resume_writing()
@@ -236,7 +236,7 @@ def test_byte_limit_holds_before_the_first_write(on_one_loop: Any, new_pair: Any
 
 
 def test_single_frame_over_the_byte_limit_may_be_sent(on_one_loop: Any, new_pair: Any) -> None:
-    """Any state that a merge can produce can be sent, also where the bound is set low."""
+    """A merged state of any size must be sendable, even if the send-buffer limit is low."""
 
     @on_one_loop
     async def _(net: Any) -> None:
@@ -302,7 +302,7 @@ def test_ping_overtakes_queued_messages(on_one_loop: Any, new_pair: Any) -> None
 def test_server_stops_reading_if_its_replies_are_not_accepted(
     on_one_loop: Any, new_pair: Any
 ) -> None:
-    """Replies have no bound of their own: it is the requests that must stop."""
+    """Replies are never dropped, so the server limits its buffer by not reading more requests."""
 
     @on_one_loop
     async def _(net: Any) -> None:
@@ -316,7 +316,7 @@ def test_server_stops_reading_if_its_replies_are_not_accepted(
 
 
 def test_immediate_reply_does_not_overtake_queued_replies(on_one_loop: Any, new_pair: Any) -> None:
-    """And it stops the requests like any other reply."""
+    """Replies sent with `reply_now` keep their order, and pause reading if the buffer is full."""
 
     @on_one_loop
     async def _(net: Any) -> None:
@@ -339,7 +339,7 @@ def test_immediate_reply_does_not_overtake_queued_replies(on_one_loop: Any, new_
 
 
 def test_only_the_accepting_side_stops_reading(on_one_loop: Any, new_pair: Any) -> None:
-    """If both sides did, each could wait for the other for ever."""
+    """If both sides stopped reading when their send buffers were full, they could deadlock."""
 
     @on_one_loop
     async def _(net: Any) -> None:
@@ -358,8 +358,8 @@ def test_stalled_connection_is_closed(on_one_loop: Any, new_pair: Any) -> None:
         pair.near.flush()
         pair.near_wire.stuck = 3
         pair.near.pause_writing()
-        pair.near_wire.stuck = 2  # slow is not stuck
-        pair.near._stall._run()  # its time has come
+        pair.near_wire.stuck = 2  # slow progress is not a stall
+        pair.near._stall._run()  # fire the stall timer
         assert pair.near.connected
         pair.near._stall._run()
         assert not pair.near.connected
@@ -436,10 +436,10 @@ def test_a_callback_may_call_and_close(on_one_loop: Any, new_pair: Any) -> None:
 def test_messages_after_a_close_in_a_callback_are_ignored(on_one_loop: Any, new_pair: Any) -> None:
     @on_one_loop
     async def _(net: Any) -> None:
-        heard: list[int] = []
+        received: list[int] = []
 
         def handler(connection: Any, call: int, kind: int, fields: list[Any]) -> None:
-            heard.append(fields[0])
+            received.append(fields[0])
             connection.close()
 
         pair = new_pair(handler)
@@ -447,7 +447,7 @@ def test_messages_after_a_close_in_a_callback_are_ignored(on_one_loop: Any, new_
             pair.near.send(3, [n])
         pair.near.flush()
         pair.far.data_received(pair.near_wire.writes.pop())
-        assert heard == [0]
+        assert received == [0]
 
 
 def test_remote_clock_is_estimated_from_pings(on_one_loop: Any, new_pair: Any) -> None:
@@ -457,9 +457,9 @@ def test_remote_clock_is_estimated_from_pings(on_one_loop: Any, new_pair: Any) -
         assert pair.near.reading_ms == 5_000 and pair.near.remote_expiry(300) == 5_300
         pair.now += 1.5
         assert pair.near.remote_expiry(300) == 6_800
-        heard: list[float] = []
-        assert pair.near.ping(heard.append)
-        assert not pair.near.ping(heard.append), "one at a time"
+        received: list[float] = []
+        assert pair.near.ping(received.append)
+        assert not pair.near.ping(received.append), "only one ping may be in flight"
         pair.near.flush()
         chunk = pair.near_wire.writes.pop()
         pair.now += 0.25
@@ -467,17 +467,17 @@ def test_remote_clock_is_estimated_from_pings(on_one_loop: Any, new_pair: Any) -
         answer = pair.far_wire.writes.pop()
         pair.now += 0.25
         pair.near.data_received(answer)
-        assert heard == [1002.0] == [pair.near.heard_at]
+        assert received == [1002.0] == [pair.near.heard_at]
         assert pair.near.round_trip_s == 0.5
-        assert pair.near.reading_ms == 1_001_750, "the clock of the other side when it answered"
+        assert pair.near.reading_ms == 1_001_750, "the remote time at which the pong was sent"
         assert pair.near.remote_expiry(300) == 1_002_050 <= pair.now * 1000 + 300
-        assert pair.far.reading_ms == 1_001_500, "and a ping tells the sender's"
+        assert pair.far.reading_ms == 1_001_500, "a ping carries the sender's time"
 
 
 def test_late_pong_makes_request_expiries_earlier_not_later(
     on_one_loop: Any, new_pair: Any
 ) -> None:
-    """The pong lay in a buffer for a minute. Heard late, its reading makes the estimate too low."""
+    """A pong that arrives a minute late makes the estimate of the remote time too low."""
 
     @on_one_loop
     async def _(net: Any) -> None:
@@ -553,7 +553,6 @@ def test_many_calls_in_flight_each_get_their_own_reply(on_net: Any) -> None:
 
 
 def test_server_buffers_little_for_a_client_that_does_not_read(on_net: Any) -> None:
-    """A client asks for 60 MB and reads nothing: the server keeps little, and serves others."""
 
     @on_net
     async def _(net: Any) -> None:
@@ -562,18 +561,18 @@ def test_server_buffers_little_for_a_client_that_does_not_read(on_net: Any) -> N
             lambda connection, call, kind, _: connection.reply(call, kind, [value]),
             options=Options(max_out_bytes=1_000_000),
         )
-        deaf = await net.connect(listener, max_in_flight=10_000)
-        deaf._transport.pause_reading()
+        blocked = await net.connect(listener, max_in_flight=10_000)
+        blocked._transport.pause_reading()
         for _ in range(12):
             for _ in range(50):
-                deaf.call(ECHO, [], ignore, ignore)
+                blocked.call(ECHO, [], ignore, ignore)
             await asyncio.sleep(0.002)
         [served] = listener.connections
         assert served.unsent_bytes < 1_000_000 + 2 * len(value) + (2 << 20)
-        well = await net.connect(listener)
-        assert (await well.request(ECHO, [], 8.0))[1] == [value]
-        deaf._transport.resume_reading()
-        await net.until(lambda: deaf.in_flight == 0)
+        healthy = await net.connect(listener)
+        assert (await healthy.request(ECHO, [], 8.0))[1] == [value]
+        blocked._transport.resume_reading()
+        await net.until(lambda: blocked.in_flight == 0)
 
 
 def test_calls_end_once_as_lost_when_the_other_side_aborts(on_net: Any) -> None:
@@ -604,7 +603,7 @@ def test_writes_on_real_sockets_are_batched(on_net: Any) -> None:
 
 
 def count_writes(connection: Any) -> list[int]:
-    """How often this connection writes, from now on."""
+    """Start counting the connection's writes. Return a one-element list that holds the count."""
     counted = [0]
     write = connection._write
 

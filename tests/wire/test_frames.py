@@ -1,4 +1,4 @@
-"""Frames: the same messages however the bytes arrive, and a refusal for the bytes of others."""
+"""Tests that frames decode the same however the stream is split, and that bad data is refused."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ messages = st.builds(
 
 
 def framed(payload: bytes, magic: bytes = b"DR", version: int = 1, flags: int = 0) -> bytes:
-    """A frame by the book, written independently of the code."""
+    """Build a frame from the documented format, without using the code under test."""
     return (
         struct.pack(">2sBBII", magic, version, flags, len(payload), zlib.crc32(payload)) + payload
     )
@@ -63,46 +63,46 @@ def test_bytes_stay_bytes_and_text_stays_text() -> None:
 
 @given(st.lists(messages, max_size=6), st.lists(st.integers(0, 10**6), max_size=12))
 def test_any_split_of_the_stream_gives_the_same_messages(
-    said: list[list[object]], cuts: list[int]
+    sent: list[list[object]], cuts: list[int]
 ) -> None:
     reader = FrameReader()
-    heard = [
+    received = [
         message
-        for piece in pieces(b"".join(map(pack, said)), cuts)
+        for piece in pieces(b"".join(map(pack, sent)), cuts)
         for message in reader.feed(piece)
     ]
-    assert heard == said
+    assert received == sent
     assert reader.rest() == b""
 
 
 def test_frames_are_read_byte_by_byte() -> None:
-    said = [[n, 1, b"x" * n] for n in range(40)]
+    sent = [[n, 1, b"x" * n] for n in range(40)]
     reader = FrameReader()
-    assert [m for byte in b"".join(map(pack, said)) for m in reader.feed(bytes([byte]))] == said
+    assert [m for byte in b"".join(map(pack, sent)) for m in reader.feed(bytes([byte]))] == sent
 
 
 @given(st.binary(max_size=200), st.lists(st.integers(0, 200), max_size=4))
 def test_garbage_is_refused_and_never_crashes(garbage: bytes, cuts: list[int]) -> None:
     reader = FrameReader(4096)
     try:
-        heard = [m for piece in pieces(garbage, cuts) for m in reader.feed(piece)]
+        received = [m for piece in pieces(garbage, cuts) for m in reader.feed(piece)]
     except FrameError:
         with pytest.raises(FrameError):
             reader.feed(b"")
     else:
-        assert heard == []
+        assert received == []
 
 
 @given(st.binary(max_size=200))
 def test_garbage_payload_with_valid_header_gives_no_invalid_message(payload: bytes) -> None:
-    heard: list[list[object]] = []
+    received: list[list[object]] = []
     with contextlib.suppress(FrameError):
-        heard = FrameReader(4096, 16).feed(framed(payload))
-    assert all(isinstance(m, list) and m[0] >= 0 and m[1] >= 0 for m in heard)
+        received = FrameReader(4096, 16).feed(framed(payload))
+    assert all(isinstance(m, list) and m[0] >= 0 and m[1] >= 0 for m in received)
 
 
 def test_every_flipped_bit_is_refused() -> None:
-    """Of a frame in the middle; what follows is long enough for any length that a flip claims."""
+    """Flip each bit of a frame, and follow it with enough data to satisfy a corrupted length."""
     before, middle, after = (
         pack([1, 2, b"before"]),
         pack([2, 3, b"0123456789"]),
@@ -139,23 +139,23 @@ def test_frame_error_names_the_fault(stream: bytes, fault: FrameFault) -> None:
     "payload",
     [
         b"",
-        b"\x01",  # no array
+        b"\x01",  # not an array
         b"\x90",
         b"\x91\x01",  # no kind
-        b"\x92\xff\x01",  # a negative call
-        b"\x92\xc3\x01",  # True is no call
-        b"\x92\x01\xa1k",  # text is no kind
-        b"\x92\x01\x02\x03",  # something behind the array
+        b"\x92\xff\x01",  # a negative call id
+        b"\x92\xc3\x01",  # True as the call id
+        b"\x92\x01\xa1k",  # text as the kind
+        b"\x92\x01\x02\x03",  # data after the array
         b"\x93\x01\x02\x80",  # an empty map
         b"\x93\x01\x02\x81\x01\x01",  # a map
         b"\x93\x01\x02\x91\x80",  # a map in a list
         b"\x93\x01\x02\xd4\x05\x00",  # an extension
         b"\x93\x01\x02\xc7\x00\x05",  # an empty extension
         b"\x93\x01\x02\xd6\xff\x00\x00\x00\x00",  # a timestamp
-        b"\x93\x01\x02\xa2\xff\xff",  # text that is no UTF-8
+        b"\x93\x01\x02\xa2\xff\xff",  # invalid UTF-8
         b"\x93\x01\x02\xc1",  # a byte that msgpack never uses
-        b"\x93\x01\x02\xdd\xff\xff\xff\xff",  # a list of four billion
-        b"\x93\x01\x02\xc6\xff\xff\xff\xff",  # four gigabytes of bytes
+        b"\x93\x01\x02\xdd\xff\xff\xff\xff",  # a list that claims four billion items
+        b"\x93\x01\x02\xc6\xff\xff\xff\xff",  # a byte string that claims four gigabytes
         b"\x91" * 1500 + b"\x01",  # too deep
     ],
 )
@@ -210,7 +210,7 @@ def nested(levels: int, claim: int, size: int) -> bytes:
     ],
 )
 def test_unauthenticated_sender_cannot_cause_high_memory_use(stream: bytes) -> None:
-    """Whole and in pieces. Three frames of 4 KiB may be decoded at once if one chunk has them."""
+    """Feed each stream at once and in small chunks. Frames of one chunk may be decoded together."""
     for step in (len(stream), 100):
         tracemalloc.start()
         try:
@@ -225,22 +225,22 @@ def test_unauthenticated_sender_cannot_cause_high_memory_use(stream: bytes) -> N
         assert peak < 64 * STRANGER_FRAME_BYTES + len(stream)
 
 
-WORK_S = 4  # processor time, which other programs do not take: what is right needs a tenth of it
+WORK_S = 4  # limit in CPU seconds, so other load does not count; correct code needs a tenth of it
 
 
 def test_large_frame_in_small_chunks_is_read_in_linear_time() -> None:
-    """16 MiB in chunks of 1 KiB: copying all at each would move 128 GiB."""
+    """Read 16 MiB in 1 KiB chunks. Copying the buffer for each chunk would move 128 GiB."""
     frame = pack([1, 1, b"x" * (16 << 20)])
-    reader, heard = FrameReader(), []
+    reader, received = FrameReader(), []
     began = time.process_time()
     for start in range(0, len(frame), 1024):
-        heard += reader.feed(frame[start : start + 1024])
+        received += reader.feed(frame[start : start + 1024])
     assert time.process_time() - began < WORK_S
-    assert len(heard) == 1 and len(heard[0][2]) == 16 << 20
+    assert len(received) == 1 and len(received[0][2]) == 16 << 20
 
 
 def test_many_small_frames_in_one_chunk_are_read_in_linear_time() -> None:
-    """200,000 frames, 3.4 MB: cutting each off the front would move 340 GB."""
+    """Read 200,000 frames (3.4 MB). Copying the remainder after each frame would move 340 GB."""
     stream = pack([1, 1, 1]) * 200_000
     reader = FrameReader()
     reader.feed(stream[:5])
@@ -250,7 +250,6 @@ def test_many_small_frames_in_one_chunk_are_read_in_linear_time() -> None:
 
 
 def test_reader_limited_to_one_frame_leaves_the_rest_unread() -> None:
-    """What follows may be longer than this reader allows: it is for the next one."""
     long = pack([2, 2, b"x" * 5000])
     reader = FrameReader(100)
     assert reader.feed(pack([1, 1]) + long, most=1) == [[1, 1]]

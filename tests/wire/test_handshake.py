@@ -1,4 +1,4 @@
-"""The handshake: who holds the key gets in and learns the truth; nobody else does."""
+"""Tests that the handshake admits only holders of a valid key, and that tampering is detected."""
 
 from __future__ import annotations
 
@@ -33,10 +33,10 @@ from dynamo_ray.wire.keys import (
 )
 
 SECRET, OTHER = b"s" * 32, b"o" * 32
-WHO = Identity(b"cluster-16-bytes", b"node-8-b", b"incarnation-14")
+IDENTITY = Identity(b"cluster-16-bytes", b"node-8-b", b"incarnation-14")
 NEAR_MS, FAR_MS = 111_111, 222_222
-NOW_SPOKEN = module.VERSIONS[1]
-HELLO, CHALLENGE, PROOF, WELCOME = range(4)  # the order in which they are said
+CURRENT_VERSION = module.VERSIONS[1]
+HELLO, CHALLENGE, PROOF, WELCOME = range(4)  # in the order in which they are sent
 
 
 def near(credentials: Any = None, nonce: bytes = b"n" * 32, **options: Any) -> ConnectingHandshake:
@@ -46,30 +46,30 @@ def near(credentials: Any = None, nonce: bytes = b"n" * 32, **options: Any) -> C
 def far(
     secrets: tuple[bytes, ...] = (SECRET,),
     nonce: bytes = b"f" * 32,
-    who: Identity = WHO,
+    identity: Identity = IDENTITY,
     **options: Any,
 ) -> AcceptingHandshake:
-    return AcceptingHandshake(who, honoured_keys(secrets), nonce, **options)
+    return AcceptingHandshake(identity, honoured_keys(secrets), nonce, **options)
 
 
-def converse(
+def exchange(
     one: ConnectingHandshake,
     other: AcceptingHandshake,
     tamper: Callable[[int, list[Any]], list[Any]] = lambda _, m: m,
 ) -> list[list[Any]]:
-    """Carry messages, as frames, between the two until nobody answers; what was really said."""
-    said: list[list[Any]] = []
+    """Run a handshake and return the messages sent. `tamper` may alter each one in transit."""
+    sent: list[list[Any]] = []
     message: list[Any] | None = one.hello
-    while message is not None and len(said) < 10:
-        said.append(message)
-        frame = pack(tamper(len(said) - 1, copy.deepcopy(message)))
+    while message is not None and len(sent) < 10:
+        sent.append(message)
+        frame = pack(tamper(len(sent) - 1, copy.deepcopy(message)))
         try:
-            [heard] = FrameReader(STRANGER_FRAME_BYTES, STRANGER_LIST_ITEMS).feed(frame)
+            [received] = FrameReader(STRANGER_FRAME_BYTES, STRANGER_LIST_ITEMS).feed(frame)
         except FrameError:
             break
-        speaker, now = (other, FAR_MS) if len(said) % 2 else (one, NEAR_MS)
-        message = speaker.on_message(heard, now)
-    return said
+        receiver, now = (other, FAR_MS) if len(sent) % 2 else (one, NEAR_MS)
+        message = receiver.on_message(received, now)
+    return sent
 
 
 def code(machine: ConnectingHandshake | AcceptingHandshake) -> RefusalCode:
@@ -82,51 +82,51 @@ def code(machine: ConnectingHandshake | AcceptingHandshake) -> RefusalCode:
     [
         peer_credentials(SECRET),
         client_credentials(client_token(SECRET)),
-        peer_credentials(SECRET, WHO.cluster_id),
+        peer_credentials(SECRET, IDENTITY.cluster_id),
     ],
 )
 def test_successful_handshake_gives_each_side_the_others_details(credentials: Any) -> None:
     one, other = near(credentials, max_frame_bytes=10_000), far(max_frame_bytes=20_000)
-    assert len(converse(one, other)) == 4
-    assert one.outcome == Welcome(WHO, FAR_MS, NOW_SPOKEN, 20_000)
-    assert other.outcome == Admitted(credentials.role, NEAR_MS, NOW_SPOKEN, 10_000)
+    assert len(exchange(one, other)) == 4
+    assert one.outcome == Welcome(IDENTITY, FAR_MS, CURRENT_VERSION, 20_000)
+    assert other.outcome == Admitted(credentials.role, NEAR_MS, CURRENT_VERSION, 10_000)
 
 
 def test_older_client_is_recognised_by_missing_hello_fields() -> None:
     one, other = near(peer_credentials(SECRET)), far()
     del one.hello[9:]
-    converse(one, other)
+    exchange(one, other)
     assert isinstance(other.outcome, Admitted)
     assert other.outcome.knows_tls and not other.outcome.knows_rows
 
 
 def test_wrong_secret_is_refused_as_wrong_token() -> None:
     one, other = near(peer_credentials(OTHER)), far()
-    converse(one, other)
+    exchange(one, other)
     assert code(one) is code(other) is RefusalCode.WRONG_TOKEN
     assert "token" in str(one.outcome)
 
 
 def test_key_id_without_its_key_is_refused() -> None:
-    """The id travels in the open; the proof needs the key."""
+    """The key id is sent in plaintext, so knowing it must not be enough to authenticate."""
     one, other = near(peer_credentials(OTHER)), far()
     one.hello[5] = key_id(peer_credentials(SECRET).key)
-    converse(one, other)
+    exchange(one, other)
     assert code(other) is RefusalCode.WRONG_TOKEN
 
 
 def test_client_token_is_refused_for_the_peer_role() -> None:
     key = client_credentials(client_token(SECRET)).key
     one, other = near(module.Credentials(PEER, key)), far()
-    converse(one, other)
+    exchange(one, other)
     assert code(one) is code(other) is RefusalCode.WRONG_ROLE
 
 
 def test_server_without_the_key_is_refused_as_impostor() -> None:
-    """It has heard the key id, honours everybody, and answers with a proof by another key."""
+    """A fake server accepts the client's key id, but cannot prove that it has the key."""
     one = near()
     other = AcceptingHandshake(
-        WHO, {key_id(peer_credentials(SECRET).key): (PEER, OTHER)}, b"f" * 32
+        IDENTITY, {key_id(peer_credentials(SECRET).key): (PEER, OTHER)}, b"f" * 32
     )
     other._hello = one.hello
     other._key = OTHER
@@ -138,9 +138,9 @@ def test_server_without_the_key_is_refused_as_impostor() -> None:
         0,
         module.WELCOME,
         b"m" * 32,
-        WHO.cluster_id,
-        WHO.server_id,
-        WHO.incarnation,
+        IDENTITY.cluster_id,
+        IDENTITY.server_id,
+        IDENTITY.incarnation,
         FAR_MS,
         1 << 20,
     ]
@@ -149,7 +149,7 @@ def test_server_without_the_key_is_refused_as_impostor() -> None:
 
 
 def test_replayed_client_handshake_is_refused() -> None:
-    first = converse(near(), far(nonce=b"1" * 32))
+    first = exchange(near(), far(nonce=b"1" * 32))
     again = far(nonce=b"2" * 32)
     again.on_message(first[HELLO], FAR_MS)
     again.on_message(first[PROOF], FAR_MS)
@@ -157,7 +157,7 @@ def test_replayed_client_handshake_is_refused() -> None:
 
 
 def test_replayed_server_handshake_is_refused() -> None:
-    recorded = converse(near(nonce=b"1" * 32), far())
+    recorded = exchange(near(nonce=b"1" * 32), far())
     later = near(nonce=b"2" * 32)
     assert later.on_message(recorded[CHALLENGE], NEAR_MS) is not None
     later.on_message(recorded[WELCOME], NEAR_MS)
@@ -166,22 +166,22 @@ def test_replayed_server_handshake_is_refused() -> None:
 
 def test_reflected_nonce_is_refused() -> None:
     one = near(nonce=b"n" * 32)
-    assert one.on_message([0, module.CHALLENGE, NOW_SPOKEN, b"n" * 32], NEAR_MS) is None
+    assert one.on_message([0, module.CHALLENGE, CURRENT_VERSION, b"n" * 32], NEAR_MS) is None
     assert code(one) is RefusalCode.IMPOSTOR
 
 
 def test_reflected_proof_is_refused() -> None:
-    """Without the labels of the two sides, an echo of our own mac could pass for theirs."""
+    """Each side's MAC includes its own label, so an echo of the client's MAC is not valid."""
     one = near()
-    proof = one.on_message([0, module.CHALLENGE, NOW_SPOKEN, b"f" * 32], NEAR_MS)
+    proof = one.on_message([0, module.CHALLENGE, CURRENT_VERSION, b"f" * 32], NEAR_MS)
     assert proof is not None
     echo = [
         0,
         module.WELCOME,
         proof[2],
-        WHO.cluster_id,
-        WHO.server_id,
-        WHO.incarnation,
+        IDENTITY.cluster_id,
+        IDENTITY.server_id,
+        IDENTITY.incarnation,
         FAR_MS,
         1 << 20,
     ]
@@ -197,12 +197,12 @@ def test_macs_of_the_two_sides_differ() -> None:
 
 
 def test_macs_match_the_documented_formula() -> None:
-    """Computed here from what was said, so that no release changes them unawares."""
-    hello, challenge, proof, welcome = converse(near(), far())
+    """Compute the MACs independently, so that no release can change the formula by accident."""
+    hello, challenge, proof, welcome = exchange(near(), far())
     key = hmac.digest(SECRET, b"dynamo_ray/1 peer", "sha256")
 
-    def mac(label: bytes, *said: list[Any]) -> bytes:
-        return hmac.digest(key, b"dynamo_ray/1 " + label + msgpack.packb(said), "sha256")
+    def mac(label: bytes, *sent: list[Any]) -> bytes:
+        return hmac.digest(key, b"dynamo_ray/1 " + label + msgpack.packb(sent), "sha256")
 
     assert proof[2] == mac(b"connecting", hello, challenge, proof[3:])
     assert welcome[2] == mac(b"accepting", hello, challenge, proof, welcome[3:])
@@ -219,28 +219,27 @@ def test_both_secrets_are_accepted_during_a_rotation() -> None:
     for held in (SECRET, OTHER):
         for credentials in (peer_credentials(held), client_credentials(client_token(held))):
             one, other = near(credentials), far((OTHER, SECRET))
-            converse(one, other)
+            exchange(one, other)
             assert isinstance(one.outcome, Welcome) and isinstance(other.outcome, Admitted)
             assert other.outcome.role == credentials.role
     one, other = near(peer_credentials(SECRET)), far((OTHER,))
-    converse(one, other)
+    exchange(one, other)
     assert code(one) is RefusalCode.WRONG_TOKEN
 
 
 def test_another_cluster_is_refused_by_the_server() -> None:
-    """Also when the token is of yet another one: the sentence that helps most comes first."""
+    """If the token is wrong too, the cluster mismatch is reported, as the more helpful error."""
     for held in (SECRET, OTHER):
         one, other = near(peer_credentials(held, b"expected-16-byte")), far()
-        converse(one, other)
+        exchange(one, other)
         assert code(one) is code(other) is RefusalCode.OTHER_CLUSTER
 
 
 def test_another_cluster_is_refused_by_the_client() -> None:
-    """A server that lets everybody in, and proves that it holds the key, is still the wrong one."""
     expected = near(peer_credentials(SECRET, b"expected-16-byte"))
-    liar = far(who=replace(WHO, cluster_id=b"expected-16-byte"))
+    liar = far(identity=replace(IDENTITY, cluster_id=b"expected-16-byte"))
     challenge = liar.on_message(expected.hello, FAR_MS)
-    liar._identity = WHO
+    liar._identity = IDENTITY
     welcome = liar.on_message(expected.on_message(challenge, NEAR_MS), FAR_MS)  # type: ignore[arg-type]
     expected.on_message(welcome, NEAR_MS)  # type: ignore[arg-type]
     assert code(expected) is RefusalCode.OTHER_CLUSTER
@@ -248,17 +247,17 @@ def test_another_cluster_is_refused_by_the_client() -> None:
 
 def test_handshake_selects_the_newest_common_version() -> None:
     one, other = near(versions=(1, 3)), far(versions=(2, 5))
-    converse(one, other)
+    exchange(one, other)
     assert isinstance(one.outcome, Welcome) and isinstance(other.outcome, Admitted)
     assert one.outcome.version == other.outcome.version == 3
 
 
 def test_handshake_without_a_common_version_is_refused() -> None:
     one, other = near(versions=(2, 3)), far(versions=(1, 1))
-    converse(one, other)
+    exchange(one, other)
     assert code(one) is code(other) is RefusalCode.NEWER_PROTOCOL
     one, other = near(versions=(1, 1)), far(versions=(2, 3))
-    converse(one, other)
+    exchange(one, other)
     assert code(one) is code(other) is RefusalCode.OLDER_PROTOCOL
 
 
@@ -270,7 +269,7 @@ def test_protocol_downgrade_by_a_third_party_is_refused(where: int, field: int) 
         return message
 
     one, other = near(versions=(1, 2)), far(versions=(1, 2))
-    converse(one, other, downgrade)
+    exchange(one, other, downgrade)
     assert code(other) is RefusalCode.WRONG_TOKEN
     assert not isinstance(one.outcome, Welcome)
 
@@ -283,7 +282,6 @@ def test_protocol_downgrade_by_a_third_party_is_refused(where: int, field: int) 
 def test_handshake_with_an_altered_field_gives_no_wrong_result(
     step: int, field: int, value: Any
 ) -> None:
-    """Whatever one field of one message becomes on the way: nobody believes what is not true."""
 
     def change(at: int, message: list[Any]) -> list[Any]:
         if at == step and 1 <= field < len(message):
@@ -291,14 +289,14 @@ def test_handshake_with_an_altered_field_gives_no_wrong_result(
         return message
 
     one, other = near(max_frame_bytes=10_000), far(max_frame_bytes=20_000)
-    converse(one, other, change)
+    exchange(one, other, change)
     assert isinstance(one.outcome, RefusedError) or one.outcome in (
         None,
-        Welcome(WHO, FAR_MS, NOW_SPOKEN, 20_000),
+        Welcome(IDENTITY, FAR_MS, CURRENT_VERSION, 20_000),
     )
     assert isinstance(other.outcome, RefusedError) or other.outcome in (
         None,
-        Admitted(PEER, NEAR_MS, NOW_SPOKEN, 10_000),
+        Admitted(PEER, NEAR_MS, CURRENT_VERSION, 10_000),
     )
 
 
@@ -330,37 +328,37 @@ def test_lists_too_deep_to_pack_again_are_refused() -> None:
 
 
 def test_handshake_messages_out_of_order_are_refused() -> None:
-    said = converse(near(), far())
+    sent = exchange(near(), far())
     for wrong in ([PROOF], [WELCOME], [CHALLENGE], [HELLO, HELLO]):
         other = far()
         for step in wrong:
-            other.on_message(said[step], FAR_MS)
+            other.on_message(sent[step], FAR_MS)
         assert code(other) is RefusalCode.MALFORMED
     for wrong in ([WELCOME], [CHALLENGE, CHALLENGE], [HELLO], [PROOF]):
         one = near()
         for step in wrong:
-            one.on_message(said[step], NEAR_MS)
+            one.on_message(sent[step], NEAR_MS)
         assert code(one) is RefusalCode.MALFORMED
 
 
 def test_server_identity_is_sent_only_after_the_proof() -> None:
-    said = converse(near(), far())
-    for secret in (WHO.cluster_id, WHO.server_id, WHO.incarnation):
-        assert secret not in pack(said[CHALLENGE])
-        assert secret in pack(said[WELCOME])
+    sent = exchange(near(), far())
+    for secret in (IDENTITY.cluster_id, IDENTITY.server_id, IDENTITY.incarnation):
+        assert secret not in pack(sent[CHALLENGE])
+        assert secret in pack(sent[WELCOME])
 
 
 def test_handshake_never_sends_a_key() -> None:
-    said = b"".join(map(pack, converse(near(), far())))
-    assert SECRET not in said and peer_credentials(SECRET).key not in said
+    sent = b"".join(map(pack, exchange(near(), far())))
+    assert SECRET not in sent and peer_credentials(SECRET).key not in sent
 
 
 def test_messages_after_the_handshake_are_ignored() -> None:
     one, other = near(), far()
-    said = converse(one, other)
+    sent = exchange(one, other)
     truth = one.outcome, other.outcome
     assert one.on_message([0, module.REFUSAL, "wrong token", "go away"], 0) is None
-    assert other.on_message(said[PROOF], 0) is None
+    assert other.on_message(sent[PROOF], 0) is None
     assert (one.outcome, other.outcome) == truth
 
 
@@ -376,13 +374,12 @@ def test_refusal_text_is_shown_printable_and_shortened() -> None:
 
 
 def test_unknown_extra_hello_field_is_ignored_but_authenticated() -> None:
-    """A field behind the known ones is ignored, and yet under the proof."""
     one, other = near(), far()
     one.hello.append("more")
-    converse(one, other)
+    exchange(one, other)
     assert isinstance(other.outcome, Admitted)
     one, other = near(), far()
-    converse(one, other, lambda step, message: [*message, "more"] if step == HELLO else message)
+    exchange(one, other, lambda step, message: [*message, "more"] if step == HELLO else message)
     assert code(other) is RefusalCode.WRONG_TOKEN
 
 
@@ -392,15 +389,15 @@ def test_macs_are_compared_in_constant_time(monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setattr(
         module.hmac, "compare_digest", lambda a, b: compared.append(1) or real(a, b)
     )
-    converse(near(), far())
+    exchange(near(), far())
     assert len(compared) == 2
 
 
 def test_short_nonce_is_refused() -> None:
     one, other = near(), far()
     one.hello[6] = b"short"
-    converse(one, other)
+    exchange(one, other)
     assert code(other) is RefusalCode.MALFORMED
     one = near()
-    one.on_message([0, module.CHALLENGE, NOW_SPOKEN, b"short"], 0)
+    one.on_message([0, module.CHALLENGE, CURRENT_VERSION, b"short"], 0)
     assert code(one) is RefusalCode.IMPOSTOR

@@ -1,4 +1,4 @@
-"""Keys and tokens: roles and secrets never share a key, and a damaged token says so."""
+"""Tests that keys differ by role and by secret, and that damaged client tokens are refused."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def test_keys_differ_by_role_and_by_secret(one: bytes, other: bytes) -> None:
 
 
 def test_key_derivation_does_not_change_between_releases() -> None:
-    """Nodes of two releases must understand each other; clients keep their tokens for years."""
+    """Nodes of different releases must interoperate, and clients keep their tokens for years."""
     secret = bytes(range(32))
     assert (
         peer_key(secret).hex() == "6e6055cf79abb26152f04e51379817e5780d62331f2e3a0660341250c15bc6f7"
@@ -50,7 +50,7 @@ def test_key_derivation_does_not_change_between_releases() -> None:
     assert key_id(peer_key(secret)).hex() == "dd24b858b60e3ba7"
 
 
-SAME = str.maketrans("+/", "-_")  # base64 has two alphabets, and both are read
+SAME = str.maketrans("+/", "-_")  # both base64 alphabets are accepted
 
 
 @given(secrets, st.integers(0, 100), st.characters(min_codepoint=33, max_codepoint=126))
@@ -86,7 +86,7 @@ def test_secret_of_wrong_length_is_refused(length: int) -> None:
         client_token(b"x" * length)
 
 
-def test_both_keys_of_every_secret_are_honoured() -> None:
+def test_both_keys_of_every_secret_are_accepted() -> None:
     honoured = honoured_keys([b"a" * 32, b"b" * 32])
     assert sorted(role for role, _ in honoured.values()) == [CLIENT, CLIENT, PEER, PEER]
     assert honoured[key_id(peer_key(b"b" * 32))] == (PEER, peer_key(b"b" * 32))

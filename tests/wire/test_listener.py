@@ -1,4 +1,4 @@
-"""Listening: strangers of all kinds at a real port, and what each costs."""
+"""Tests of the listener on a real port: admission, refusals, timeouts and connection limits."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def test_secrets_rotate_while_listening(on_net: Any, secret: bytes) -> None:
         listener.honour([OTHER])
         with pytest.raises(RefusedError):
             await net.connect(listener)
-        assert (await old.request(ECHO, [1], 8.0))[1] == [1], "who is connected stays"
+        assert (await old.request(ECHO, [1], 8.0))[1] == [1], "existing connections must stay open"
 
 
 def test_new_identity_is_sent_to_later_connections(on_net: Any) -> None:
@@ -94,12 +94,12 @@ def test_unfinished_handshakes_are_dropped_after_a_timeout(on_net: Any) -> None:
     @on_net
     async def _(net: Any) -> None:
         listener = await net.listen(options=Options(handshake_s=0.1))
-        mute, _ = await net.raw(listener)
+        silent, _ = await net.raw(listener)
         half, writer = await net.raw(listener)
         hello = pack(ConnectingHandshake(peer_credentials(OTHER), b"n" * 32).hello)
         writer.write(hello[:20])
         began = asyncio.get_running_loop().time()
-        assert await asyncio.wait_for(mute.read(), 8) == b""
+        assert await asyncio.wait_for(silent.read(), 8) == b""
         assert await asyncio.wait_for(half.read(), 8) == b""
         assert asyncio.get_running_loop().time() - began < 4
         assert listener.counts["gone"] == 2 and not listener.strangers
@@ -109,24 +109,24 @@ def test_unfinished_handshakes_are_dropped_after_a_timeout(on_net: Any) -> None:
 def test_handshake_is_answered_even_if_the_event_loop_was_blocked(
     on_net: Any, secret: bytes, held: str
 ) -> None:
-    """The loop is held for longer than a stranger may be silent, before the next look at it."""
+    """Block the loop past the handshake timeout. A pending HELLO must still be answered."""
 
     @on_net
     async def _(net: Any) -> None:
         listener = await net.listen(options=Options(handshake_s=0.1))
         holder = listener._entrance if held == "_on_socket" else listener
-        then = getattr(holder, held)
+        original = getattr(holder, held)
 
-        def hold(*given: Any) -> None:
-            then(*given)
+        def hold(*args: Any) -> None:
+            original(*args)
             time.sleep(0.15)
 
         setattr(holder, held, hold)
         with socket.create_connection(("127.0.0.1", listener.port)) as one:
             one.sendall(pack(ConnectingHandshake(peer_credentials(secret), b"n" * 32).hello))
             one.setblocking(False)
-            said = await asyncio.get_running_loop().sock_recv(one, 4096)
-            assert FrameReader().feed(said)[0][1] == CHALLENGE
+            response = await asyncio.get_running_loop().sock_recv(one, 4096)
+            assert FrameReader().feed(response)[0][1] == CHALLENGE
 
 
 def test_handshake_timeout_does_not_drop_admitted_connections(on_net: Any) -> None:
@@ -182,21 +182,21 @@ def test_garbage_before_the_handshake_closes_only_its_connection(
     @on_net
     async def _(net: Any) -> None:
         listener = await net.listen()
-        well = await net.connect(listener)
+        healthy = await net.connect(listener)
         with caplog.at_level(logging.DEBUG, "dynamo_ray.wire"):
             reader, writer = await net.raw(listener)
             address = writer.get_extra_info("sockname")
             writer.write(garbage)
             with contextlib.suppress(ConnectionError):
-                said = await asyncio.wait_for(reader.read(), 8)
-                assert said == (NO_TLS if garbage[0] == TLS_BYTE else b"")
+                response = await asyncio.wait_for(reader.read(), 8)
+                assert response == (NO_TLS if garbage[0] == TLS_BYTE else b"")
         assert listener.counts["garbage"] == 1 and not listener.strangers
         lines = [
             record.getMessage() for record in caplog.records if "garbage" in record.getMessage()
         ]
         assert len(lines) == 1 and str(address[1]) in lines[0]
         caplog.clear()
-        assert (await well.request(ECHO, [1], 8.0))[1] == [1]
+        assert (await healthy.request(ECHO, [1], 8.0))[1] == [1]
 
 
 def test_garbage_after_the_handshake_closes_the_connection(on_net: Any) -> None:
@@ -214,31 +214,31 @@ def test_garbage_after_the_handshake_closes_the_connection(on_net: Any) -> None:
 def test_calls_before_the_authentication_are_ignored(on_net: Any) -> None:
     @on_net
     async def _(net: Any) -> None:
-        heard: list[Any] = []
-        listener = await net.listen(lambda *message: heard.append(message))
+        received: list[Any] = []
+        listener = await net.listen(lambda *message: received.append(message))
         reader, writer = await net.raw(listener)
         hello = ConnectingHandshake(peer_credentials(bytes(range(32))), b"n" * 32).hello
         assert hello[1] == HELLO_KIND
         writer.write(pack(hello) + pack([1, ECHO, b"let me in"]))
         await asyncio.wait_for(reader.read(), 8)
         await net.until(lambda: listener.counts["refused"] == 1)
-        assert heard == []
+        assert received == []
 
 
-def test_a_large_message_right_behind_the_handshake_is_read(on_net: Any) -> None:
-    """The server speaks as soon as it admits; its words may come in one chunk with the welcome."""
+def test_large_message_right_after_the_handshake_is_read(on_net: Any) -> None:
+    """A message that the server sends on admission may arrive in the same chunk as its WELCOME."""
 
     @on_net
     async def _(net: Any) -> None:
-        heard: list[Any] = []
+        received: list[Any] = []
         listener = await net.listen(on_open=lambda connection: connection.send(3, [b"x" * 200_000]))
         for _ in range(5):
             await net.connect(
                 listener,
-                handler=lambda _, call, kind, fields: heard.append((call, kind, len(fields[0]))),
+                handler=lambda _, call, kind, fields: received.append((call, kind, len(fields[0]))),
             )
-        await net.until(lambda: len(heard) == 5)
-        assert heard == [(0, 3, 200_000)] * 5
+        await net.until(lambda: len(received) == 5)
+        assert received == [(0, 3, 200_000)] * 5
 
 
 def test_port_in_use_error_names_the_port(on_net: Any) -> None:
@@ -263,8 +263,8 @@ def test_unreachable_server_error_names_the_port(on_net: Any) -> None:
 def test_connect_times_out_if_the_server_never_answers(on_net: Any) -> None:
     @on_net
     async def _(net: Any) -> None:
-        with socket.create_server(("127.0.0.1", 0)) as mute:
-            port = mute.getsockname()[1]
+        with socket.create_server(("127.0.0.1", 0)) as silent:
+            port = silent.getsockname()[1]
             with pytest.raises(UnreachableError, match=r"did not answer|longer than"):
                 await connect(
                     "127.0.0.1", port, peer_credentials(OTHER), options=Options(connect_s=0.1)
@@ -285,7 +285,7 @@ def test_cancelled_connect_leaves_no_open_connection(on_net: Any) -> None:
 
 
 def test_connect_cancelled_at_success_leaves_no_open_connection(on_net: Any) -> None:
-    """The server has admitted, the client may have heard: cancelled on each of the next turns."""
+    """Cancel `connect` in each of the first loop iterations after the server admits the client."""
 
     @on_net
     async def _(net: Any) -> None:
@@ -300,14 +300,14 @@ def test_connect_cancelled_at_success_leaves_no_open_connection(on_net: Any) -> 
         turns = 0
         listener = await net.listen(on_open=lambda _: cancel_in(turns))
         credentials = peer_credentials(bytes(range(32)))
-        given_up = 0
+        cancelled = 0
         for turns in range(12):  # noqa: B007
             attempt = asyncio.create_task(connect("127.0.0.1", listener.port, credentials))
             try:
                 (await attempt).abort()
             except asyncio.CancelledError:
-                given_up += 1
-        assert given_up > 0
+                cancelled += 1
+        assert cancelled > 0
         await net.until(lambda: not listener.connections and not listener.strangers)
 
 

@@ -1,4 +1,4 @@
-"""Handshakes by TLS begin one by one, whoever waits with them."""
+"""Tests that queued TLS handshakes start in order, one per event loop iteration."""
 
 from __future__ import annotations
 
@@ -31,6 +31,6 @@ def test_handshakes_begin_one_per_loop_iteration_in_order(on_one_loop: Any) -> N
         await asyncio.gather(*waiting, return_exceptions=True)
         assert [one for one, _ in begun] == [0, 1, 3, 4, 5]
         first = begun[0][1]
-        assert [turn - first for _, turn in begun] == [0, 1, 2, 3, 4], "nobody's place is lost"
+        assert [turn - first for _, turn in begun] == [0, 1, 2, 3, 4], "no iteration is skipped"
         await begin(6)
-        assert begun[-1][0] == 6, "and so on after a rest"
+        assert begun[-1][0] == 6, "the queue must still work after being idle"

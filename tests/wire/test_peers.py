@@ -1,4 +1,4 @@
-"""Peers: a connection that comes back, at a measured pace, and tells of it."""
+"""Tests of Peer, the connection that reconnects with backoff and checks liveness with pings."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from dynamo_ray.wire.peers import UNTRIED, Backoff, Peer
 from tests.wire.conftest import IDENTITY
 
 ECHO, SILENT = 7, 8
-# Whose beats do not come by themselves: the test says when it is time.
-BY_HAND = Options(interval_s=10_000, missed_pings=3)
+# The ping timer never fires with these options. Tests call `beat` instead.
+MANUAL_PINGS = Options(interval_s=10_000, missed_pings=3)
 
 
 def beat(peer: Peer) -> None:
@@ -28,7 +28,7 @@ def beat(peer: Peer) -> None:
     peer._beat()
 
 
-def listening(peer_log: list[Any]) -> dict[str, Any]:
+def log_hooks(peer_log: list[Any]) -> dict[str, Any]:
     return {
         "on_up": lambda connection: peer_log.append("up"),
         "on_down": lambda reason: peer_log.append(f"down: {reason}"),
@@ -45,7 +45,7 @@ def test_backoff_doubles_up_to_its_maximum_and_can_be_reset() -> None:
 
 
 def test_backoff_differs_between_peers() -> None:
-    """A hundred peers of a restarted node must not come at the same moment."""
+    """The peers of a restarted node must not all reconnect at the same moment."""
     firsts = {Backoff(0.05, 1.0, Random(seed)).next_s() for seed in range(100)}
     assert len(firsts) == 100
 
@@ -70,7 +70,7 @@ def test_peer_reconnects_when_the_server_is_back(on_net: Any) -> None:
     async def _(net: Any) -> None:
         log: list[Any] = []
         listener = await net.listen()
-        peer = net.peer(listener.port, **listening(log))
+        peer = net.peer(listener.port, **log_hooks(log))
         peer.start()
         await net.until(lambda: peer.connected)
         net.ends.call(peer, SILENT)
@@ -95,11 +95,11 @@ def test_reconnect_attempts_back_off(on_net: Any) -> None:
         attempts: list[float] = []
         loop = asyncio.get_running_loop()
 
-        async def slam(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        async def close_at_once(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             attempts.append(loop.time())
             writer.close()
 
-        server = await asyncio.start_server(slam, "127.0.0.1", 0)
+        server = await asyncio.start_server(close_at_once, "127.0.0.1", 0)
         net.closing.append(server.close)
         options = Options(backoff_first_s=0.02, backoff_most_s=0.16)
         peer = net.peer(server.sockets[0].getsockname()[1], options)
@@ -112,7 +112,7 @@ def test_reconnect_attempts_back_off(on_net: Any) -> None:
 
 
 def test_peer_backs_off_if_the_server_drops_it_after_admission(on_net: Any) -> None:
-    """To be admitted is not yet success: the pace is kept until a connection has held a while."""
+    """The backoff is reset only after a connection has lasted a while, not on admission."""
 
     @on_net
     async def _(net: Any) -> None:
@@ -140,17 +140,16 @@ def test_pings_measure_liveness_remote_clock_and_round_trip(on_net: Any) -> None
         assert heard == sorted(heard) and peer.connection.heard_at == heard[-1]
         assert 0 < peer.round_trip_s < 1
         [served] = listener.connections
-        assert served.reading_ms > first, "the other side learns our clock by the same pings"
+        assert served.reading_ms > first, "the same pings must give the server our time"
 
 
 def test_any_received_message_counts_as_a_sign_of_life(on_net: Any) -> None:
-    """A busy server may be late to answer pings, and is heard all the same."""
 
     @on_net
     async def _(net: Any) -> None:
         listener = await net.listen()
         heard: list[float] = []
-        peer = net.peer(listener.port, BY_HAND, on_heard=heard.append)
+        peer = net.peer(listener.port, MANUAL_PINGS, on_heard=heard.append)
         peer.start()
         await net.until(lambda: peer.round_trip_s is not None)
         [served] = listener.connections
@@ -169,7 +168,7 @@ def test_peer_reconnects_after_unanswered_pings(on_net: Any) -> None:
         log: list[Any] = []
         listener = await net.listen()
         options = Options(interval_s=0.02, missed_pings=3, backoff_first_s=0.01, connect_s=5.0)
-        peer = net.peer(listener.port, options, **listening(log))
+        peer = net.peer(listener.port, options, **log_hooks(log))
         peer.start()
         await net.until(lambda: peer.connected and peer.round_trip_s is not None)
         [served] = listener.connections
@@ -186,7 +185,7 @@ def test_allowed_missed_pings_follow_from_the_ping_interval(on_net: Any) -> None
         log: list[Any] = []
         listener = await net.listen()
         options = Options(interval_s=0.01, missed_pings=20, backoff_first_s=0.01, connect_s=5.0)
-        peer = net.peer(listener.port, options, **listening(log))
+        peer = net.peer(listener.port, options, **log_hooks(log))
         peer.ping_every(0.04)
         assert await peer.wait_connected(5.0)
         await net.until(lambda: peer.round_trip_s is not None and listener.connections)
@@ -199,13 +198,13 @@ def test_allowed_missed_pings_follow_from_the_ping_interval(on_net: Any) -> None
 
 
 def test_paused_program_does_not_drop_its_connections(on_net: Any) -> None:
-    """Pings are counted, not timed: one late tick is one missed ping at most."""
+    """Missed pings are counted, not timed, so a long local pause counts as at most one miss."""
 
     @on_net
     async def _(net: Any) -> None:
         log: list[Any] = []
         listener = await net.listen()
-        peer = net.peer(listener.port, Options(interval_s=0.01, missed_pings=2), **listening(log))
+        peer = net.peer(listener.port, Options(interval_s=0.01, missed_pings=2), **log_hooks(log))
         peer.start()
         await net.until(lambda: peer.round_trip_s is not None)
         time.sleep(0.3)
@@ -220,7 +219,7 @@ def test_single_missed_pings_do_not_add_up(on_net: Any) -> None:
         heard: list[float] = []
         listener = await net.listen()
         options = Options(interval_s=0.02, missed_pings=3)
-        peer = net.peer(listener.port, options, on_heard=heard.append, **listening(log))
+        peer = net.peer(listener.port, options, on_heard=heard.append, **log_hooks(log))
         assert await peer.wait_connected(5.0)
         await net.until(lambda: listener.connections)
         [served] = listener.connections
@@ -233,17 +232,17 @@ def test_single_missed_pings_do_not_add_up(on_net: Any) -> None:
         assert log == ["up"]
 
 
-def test_connection_with_traffic_is_not_dropped_as_silent(on_net: Any) -> None:
-    """Others ping it too (`listen`), so that a ping is always out when the beat comes."""
+def test_connection_with_traffic_is_not_dropped_as_unresponsive(on_net: Any) -> None:
+    """Replies keep a connection alive even if some ping is unanswered at every liveness check."""
 
     @on_net
     async def _(net: Any) -> None:
         log: list[Any] = []
         listener = await net.listen()
-        peer = net.peer(listener.port, BY_HAND, **listening(log))
+        peer = net.peer(listener.port, MANUAL_PINGS, **log_hooks(log))
         assert await peer.wait_connected(5.0)
         await net.until(lambda: peer.round_trip_s is not None)
-        peer.connection._pings[1 << 40] = (0.0, lambda at: None)  # one that is never answered
+        peer.connection._pings[1 << 40] = (0.0, lambda at: None)  # a ping that is never answered
         for _ in range(10):
             net.ends.call(peer, ECHO)
             await net.until(net.ends.complete)
@@ -259,18 +258,18 @@ def test_liveness_check_distinguishes_a_paused_server(on_net: Any) -> None:
     async def _(net: Any) -> None:
         listener = await net.listen()
         peer = net.peer(listener.port, Options(interval_s=5.0))
-        assert peer.listen()(), "who is not connected is not silent: its loss is told otherwise"
+        assert peer.listen()(), "a disconnected peer must not be reported as unresponsive"
         assert await peer.wait_connected(5.0)
         await net.until(lambda: listener.connections and peer.round_trip_s is not None)
-        lives = peer.listen()
-        await net.until(lives)
+        is_alive = peer.listen()
+        await net.until(is_alive)
         [served] = listener.connections
         served._transport.pause_reading()
-        lives = peer.listen()
+        is_alive = peer.listen()
         await asyncio.sleep(0.05)
-        assert not lives()
+        assert not is_alive()
         served._transport.resume_reading()
-        await net.until(lives)
+        await net.until(is_alive)
 
 
 def test_starting_twice_connects_once(on_net: Any) -> None:
@@ -288,7 +287,7 @@ def test_starting_twice_connects_once(on_net: Any) -> None:
 
 
 def test_peer_rejects_another_member_at_the_same_address(on_net: Any) -> None:
-    """Ports are used again: who listens there now may be another member, with other data."""
+    """Ports are reused, so a different member with different data may now listen at the address."""
 
     @on_net
     async def _(net: Any) -> None:
@@ -302,7 +301,7 @@ def test_peer_rejects_another_member_at_the_same_address(on_net: Any) -> None:
 
 
 def test_peer_retries_a_connection_lost_right_after_the_handshake(on_net: Any) -> None:
-    """Garbage right behind the welcome: the peer is told of a connection that has ended already."""
+    """Garbage follows the WELCOME, so the connection is already closed when the peer gets it."""
 
     @on_net
     async def _(net: Any) -> None:
@@ -325,7 +324,7 @@ def test_peer_reconnects_at_once_to_a_new_address(on_net: Any) -> None:
         log: list[Any] = []
         old, new = await net.listen(), await net.listen()
         peer = net.peer(
-            old.port, Options(backoff_first_s=5.0, backoff_most_s=5.0), **listening(log)
+            old.port, Options(backoff_first_s=5.0, backoff_most_s=5.0), **log_hooks(log)
         )
         peer.start()
         await net.until(lambda: peer.connected)
@@ -343,11 +342,11 @@ def test_peer_reconnects_at_once_to_a_new_address(on_net: Any) -> None:
 def test_new_address_interrupts_a_connect_attempt_and_a_backoff(on_net: Any) -> None:
     @on_net
     async def _(net: Any) -> None:
-        async def mute(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        async def never_answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             await reader.read()
             writer.close()
 
-        server = await asyncio.start_server(mute, "127.0.0.1", 0)
+        server = await asyncio.start_server(never_answer, "127.0.0.1", 0)
         net.closing.append(server.close)
         new = await net.listen()
         for start_s in (0.02, 0.3):
@@ -376,7 +375,7 @@ def test_a_closed_peer_stays_closed(on_net: Any) -> None:
     async def _(net: Any) -> None:
         log: list[Any] = []
         listener = await net.listen()
-        peer = net.peer(listener.port, **listening(log))
+        peer = net.peer(listener.port, **log_hooks(log))
         peer.start()
         await net.until(lambda: peer.connected)
         net.ends.call(peer, SILENT)
@@ -408,8 +407,8 @@ def test_peer_closed_while_connecting_leaves_no_connection(on_net: Any) -> None:
         assert not waiting.connected
 
 
-def test_a_refused_peer_says_why_and_keeps_trying(on_net: Any, secret: bytes) -> None:
-    """The secret may be on its way to the server: rotation must not need an order."""
+def test_refused_peer_reports_the_reason_and_keeps_trying(on_net: Any, secret: bytes) -> None:
+    """The server may get the new secret later, since members can rotate secrets in any order."""
 
     @on_net
     async def _(net: Any) -> None:
@@ -422,7 +421,7 @@ def test_a_refused_peer_says_why_and_keeps_trying(on_net: Any, secret: bytes) ->
 
 
 def test_calls_made_while_the_connection_is_lost_end_as_unsent(on_net: Any) -> None:
-    """A machine above answers a lost call by another one, right inside the callback."""
+    """The failure callback of a lost call makes a new call at once, as a state machine may do."""
 
     @on_net
     async def _(net: Any) -> None:
@@ -463,11 +462,11 @@ def test_a_hook_that_raises_does_not_stop_the_peer(on_net: Any, hook: str) -> No
     @on_net
     async def _(net: Any) -> None:
         def broken(_: Any) -> None:
-            told.append(1)
-            if len(told) == 1:
+            hook_calls.append(1)
+            if len(hook_calls) == 1:
                 raise ValueError("a bug in a hook")
 
-        told: list[int] = []
+        hook_calls: list[int] = []
         listener = await net.listen()
         peer = net.peer(listener.port, **{hook: broken})
         peer.start()
@@ -479,33 +478,33 @@ def test_a_hook_that_raises_does_not_stop_the_peer(on_net: Any, hook: str) -> No
         net.faults.clear()
 
 
-# Two that watch each other.
+# ---- two members that ping each other
 
 
 class Pair:
-    """This side's peer, and the other side's own connection to us, by which it may ask."""
+    """A local Peer for a remote member, and that member's own connection back to the local side."""
 
     def __init__(self, net: Any) -> None:
         self.net = net
         self.heard: list[float] = []
 
-    async def meet(self) -> None:
+    async def connect_both(self) -> None:
         here, there = await self.net.listen(), await self.net.listen()
-        self.peer = self.net.peer(there.port, BY_HAND, on_heard=self.heard.append)
+        self.peer = self.net.peer(there.port, MANUAL_PINGS, on_heard=self.heard.append)
         self.peer.start()
         self.other = await self.net.connect(here)
         await self.net.until(lambda: self.heard and here.connections)
         [visitor] = here.connections
         self.peer.leave_pinging(visitor)
 
-    async def is_asked(self) -> None:
-        """The other side asks, and has our answer."""
+    async def receive_ping(self) -> None:
+        """Send a ping from the remote side and wait until the local side has answered it."""
         answered: list[float] = []
         self.other.ping(answered.append)
         await self.net.until(lambda: answered)
 
-    def asks(self) -> bool:
-        """A beat of ours: do we ask?"""
+    def sends_ping(self) -> bool:
+        """Fire the local peer's ping timer, and return whether it then has a ping in flight."""
         beat(self.peer)
         return bool(self.peer.connection._pings)
 
@@ -514,61 +513,61 @@ def test_peer_that_receives_pings_need_not_send_its_own(on_net: Any) -> None:
     @on_net
     async def _(net: Any) -> None:
         pair = Pair(net)
-        await pair.meet()
+        await pair.connect_both()
         before, reading_ms = len(pair.heard), pair.peer.connection.reading_ms
         await asyncio.sleep(0.002)
-        await pair.is_asked()
+        await pair.receive_ping()
         assert len(pair.heard) == before + 1
         assert pair.peer.connection.reading_ms > reading_ms
-        assert not pair.asks()
-        assert pair.asks(), "nobody has asked since"
+        assert not pair.sends_ping()
+        assert pair.sends_ping(), "no ping has arrived since the last check"
 
 
 def test_peer_still_pings_occasionally_despite_incoming_pings(on_net: Any) -> None:
-    """It may have stalled while nothing was said there, and the other side's goes on."""
+    """The outgoing connection may have stalled while idle, even though the incoming one works."""
 
     @on_net
     async def _(net: Any) -> None:
         pair = Pair(net)
-        await pair.meet()
-        asked = []
+        await pair.connect_both()
+        pinged = []
         for _ in range(2 * (UNTRIED + 1)):
-            await pair.is_asked()
-            asked.append(pair.asks())
+            await pair.receive_ping()
+            pinged.append(pair.sends_ping())
             await net.until(lambda: pair.peer.connection.is_idle)
-        assert asked == 2 * [*[False] * UNTRIED, True]
+        assert pinged == 2 * [*[False] * UNTRIED, True]
 
 
 def test_incoming_ping_does_not_count_while_a_call_is_unanswered(on_net: Any) -> None:
-    """Else whoever can be heard and does not hear us would never be suspected."""
+    """Otherwise a member that can send to us, but not receive from us, would never be suspected."""
 
     @on_net
     async def _(net: Any) -> None:
         pair = Pair(net)
-        await pair.meet()
+        await pair.connect_both()
         net.ends.call(pair.peer, SILENT)
         before = len(pair.heard)
         pings = pair.peer.connection._pings
         vars(pair.peer.connection)["_on_pong"] = lambda call, fields: None
-        await pair.is_asked()
-        assert pings, "so we ask ourselves, at once"
+        await pair.receive_ping()
+        assert pings, "the peer must send its own ping at once"
         for _ in range(5):
-            await pair.is_asked()
+            await pair.receive_ping()
         assert len(pair.heard) == before
-        for _ in range(4):  # before the first one an answer came that nobody read
+        for _ in range(4):  # the first check still sees the ignored pong as activity
             assert pair.peer.connected
-            await pair.is_asked()
+            await pair.receive_ping()
             beat(pair.peer)
-        assert not pair.peer.connected, "silent for three pings"
+        assert not pair.peer.connected, "three missed pings must close the connection"
 
 
 def test_unsupported_address_family_is_skipped_when_connecting(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """`localhost` is ::1, too, where there is no IPv6."""
+    """For example, `localhost` may resolve to ::1 on a machine without IPv6."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         there = server.getsockname()
-        kinds = (255, socket.AF_INET)  # nothing has the first one
+        kinds = (255, socket.AF_INET)  # no system supports family 255
         found = [(kind, socket.SOCK_STREAM, 0, "", there) for kind in kinds]
         monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: found)
         reached = asyncio.run(runtime.connect("localhost", there[1]))

@@ -1,4 +1,4 @@
-"""Turns: what gathers is done, then written, whatever one act does."""
+"""Tests that scheduled work runs before connections are flushed, even if some of the work fails."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ ECHO = 7
 
 
 def test_scheduled_work_runs_before_the_flush(on_one_loop: Any, new_pair: Any) -> None:
-    """A node gathers the records of a chunk, appends them once, and the answers leave together."""
+    """A node relies on this to log a chunk's records in one append and reply in one write."""
 
     @on_one_loop
     async def _(net: Any) -> None:
@@ -54,7 +54,6 @@ def test_work_scheduled_outside_a_chunk_runs_in_next_iteration(
 def test_error_in_scheduled_work_does_not_affect_other_work(
     on_one_loop: Any, new_pair: Any
 ) -> None:
-    """Neither the connection whose chunk it was, nor the other acts, nor what was said before."""
 
     @on_one_loop
     async def _(net: Any) -> None:
@@ -79,7 +78,7 @@ def test_error_in_scheduled_work_does_not_affect_other_work(
         net.faults.clear()
         net.ends.call(pair.near, ECHO, 2)
         await asyncio.sleep(0)
-        assert len(pair.near_wire.writes) == 1, "the next turn comes as ever"
+        assert len(pair.near_wire.writes) == 1, "later flushes must still work"
         pair.carry()
         net.faults.clear()
 
