@@ -1,8 +1,9 @@
-"""Random histories of one key among a few nodes, played by the real core and by a dumb twin.
+"""Builders for dots, clocks and states, and random histories of one key on a few nodes.
 
-The twin knows nothing of vectors. It gives every write an identity (its dot) and keeps, for each
-write, the plain set of events that its writer had seen. What a node knows is a growing set of
-writes; a version is still there if no known write had seen it; merging is the union of two sets.
+Each history runs on the real core and on a simple reference model (the twin) that uses no version
+vectors. The model identifies a write by its dot and stores the set of events that its writer had
+seen. A node is a growing set of writes, and a merge is the union of two such sets. A version is
+live if no write known to the node had seen it.
 """
 
 from __future__ import annotations
@@ -39,37 +40,36 @@ Seen = frozenset[Dot]
 
 
 def node_id(letter: str) -> bytes:
-    """The node id of a letter."""
     return letter.encode() * 8
 
 
 def placement(ring: Ring, settings: Settings) -> Placement:
-    """What every member knows of a cluster that was created with this very ring."""
+    """Return the initial placement of a cluster that was created with this ring."""
     return Placement(Charter(bytes(16), "carts", settings, ring.members), View(), ring, ring)
 
 
 def incarnation(number: int) -> bytes:
-    """An incarnation: the number stands for wall time and chance."""
+    """Return an incarnation id with `number` as its timestamp and zeros as its random part."""
     return number.to_bytes(6, "big") + bytes(8)
 
 
 def writer(letter: str, life: int = 1, run: int = 1) -> bytes:
-    """The writer id of a node's life in one of its runs."""
+    """Return the writer id of node `letter` in incarnation `run` and the given life."""
     return writer_id(node_id(letter), incarnation(run), life)
 
 
 def dot_bytes(one: Dot) -> bytes:
-    """A dot as 38 bytes: the writer id, then the counter."""
+    """Encode a dot as 38 bytes: the writer id, then the counter."""
     return one.writer + one.counter.to_bytes(8, "big")
 
 
 def dot(letter: str, counter: int, life: int = 1, run: int = 1) -> Dot:
-    """The dot `letter#run.life:counter`."""
+    """Return the dot `letter#run.life:counter`."""
     return Dot(writer(letter, life, run), counter)
 
 
 def seen(*dots: Dot) -> bytes:
-    """The canonical clock that covers exactly these dots."""
+    """Return the encoded clock that covers exactly these dots."""
     found = Clock()
     for one in dots:
         found = found.with_dot(one)
@@ -77,7 +77,7 @@ def seen(*dots: Dot) -> bytes:
 
 
 def body(payload: bytes | None, put_id: bytes = b"", expiry_ms: int = 0) -> Body:
-    """A value (None: a delete) with a put id of its own."""
+    """Return the body of a put, or of a delete if `payload` is None."""
     kind = Kind.TOMBSTONE if payload is None else Kind.VALUE
     return Body(
         int(kind), 1_000, expiry_ms, (put_id or payload or b"").ljust(16, b"."), payload or b""
@@ -85,12 +85,12 @@ def body(payload: bytes | None, put_id: bytes = b"", expiry_ms: int = 0) -> Body
 
 
 def version(at: Dot, payload: bytes | None) -> Version:
-    """The version that `body` makes at a dot."""
+    """Return a version with this dot and payload, or a tombstone if `payload` is None."""
     return Version(at, *body(payload))
 
 
 def state(*versions: Version, also_seen: Iterable[Dot] = ()) -> bytes:
-    """Canonical bytes of siblings, with the clock that covers them and what else was seen."""
+    """Return an encoded state with these versions, whose clock also covers `also_seen`."""
     clock = decode_clock(seen(*also_seen, *(v.dot for v in versions)))
     return encode(State(clock, tuple(sorted(versions))))
 
@@ -102,7 +102,7 @@ def shown(held: bytes | None) -> dict[Dot, bytes]:
 
 @dataclass
 class TwinNode:
-    """A node of the twin: the writes it knows. `past` is shared: what each write had seen."""
+    """A node of the reference model, represented by the set of writes that it knows."""
 
     past: dict[Dot, Seen]
     known: Seen = frozenset()
@@ -116,7 +116,7 @@ class TwinNode:
 
 @dataclass
 class History:
-    """One key at a few nodes, and everything that was ever held, read and minted."""
+    """One key on a few nodes, with a record of every state, context and mint so far."""
 
     held: dict[str, bytes | None] = field(default_factory=lambda: dict.fromkeys(NODES))
     lives: dict[str, Lives] = field(default_factory=dict)
@@ -140,7 +140,7 @@ class History:
         return self
 
     def put(self, node: str, which: int | None, payload: bytes | None) -> None:
-        """A put without a context (`which` is None) or with any context ever returned."""
+        """Mint a put at `node` with the earlier context number `which`, or with none if None."""
         held, twin = self.held[node], self.twins[node]
         context, saw = (None, twin.seen()) if which is None else self._context(which)
         at = self.lives[node].next_dot(KEY, held)
@@ -179,7 +179,7 @@ class History:
         self.lives[node].begin(incarnation(self.runs))
 
     def restore(self, node: str, which: int) -> None:
-        """The node comes back with an old copy of its disk."""
+        """Restart the node with an earlier state of the key, as if restored from a backup."""
         if self.states:
             held, twin = self.states[which % len(self.states)]
             self.held[node], self.twins[node].known = held, twin.known
@@ -193,7 +193,7 @@ class History:
         self.states.append((held, TwinNode(self.past, self.twins[node].known)))
 
     def check(self, held: bytes, twin: TwinNode) -> None:
-        """The real state shows and covers exactly what the twin says."""
+        """Assert that the real state has the same versions and events as the reference model."""
         real = decode(held)
         assert {v.dot for v in real.versions} == twin.live()
         covered = {event for event in self.past if real.clock.covers(event)}

@@ -1,7 +1,8 @@
-"""Whole nodes between which slots move: what they send arrives at once, unless it gets lost.
+"""A test harness of complete storage nodes that move slots between each other.
 
-What a node persists is fsynced at once, unless its log is stalled or its disk is slow; so is what
-it notes beside the log. What it publishes it knows at once, the others as soon as they are told.
+Messages arrive immediately unless the test drops them. Log records and metadata are fsynced
+immediately unless the node's log is stalled or its disk is slow. A node sees its own changes to the
+view immediately, and the other nodes see them when the test spreads the views.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ def transfer_request(receiver: bytes, generation: int = 0, stamp: bytes = b"1") 
 
 
 class World:
-    """The nodes, what is on their disks, and what was said."""
+    """A cluster of node state machines with their disks and a record of all sent messages."""
 
     def __init__(self, ring: Ring, held: Mapping[bytes, list[Held]], **known: Any) -> None:
         self.settings = settings_of(ring)
@@ -69,20 +70,20 @@ class World:
         self.sent: list[tuple[bytes, Any]] = []
         self.answers: list[Any] = []
         self.published: list[tuple[bytes, Mapping[int, Slot]]] = []
-        self.on_sent: Callable[[Any], object] = lambda message: None  # what a test does just then
-        self.lost: tuple[type[Any], ...] = ()  # kinds of messages that do not arrive
-        self.muted: tuple[type[Any], ...] = ()  # kinds of answers that do not arrive
-        self.stalled: set[bytes] = set()  # nodes whose log takes nothing for now
-        self.slow: set[bytes] = set()  # nodes whose disk appends, and fsyncs and notes nothing yet
-        self.full: set[bytes] = set()  # nodes whose disk takes no note
+        self.on_sent: Callable[[Any], object] = lambda message: None  # test hook, called on send
+        self.lost: tuple[type[Any], ...] = ()  # request types that are dropped
+        self.muted: tuple[type[Any], ...] = ()  # answer types that are dropped
+        self.stalled: set[bytes] = set()  # nodes whose log appends are delayed
+        self.slow: set[bytes] = set()  # nodes whose fsyncs and metadata writes are delayed
+        self.full: set[bytes] = set()  # nodes whose metadata writes fail
         self.away: frozenset[bytes] = frozenset()
         self._waiting: dict[bytes, list[Any]] = {n: [] for n in self.placements}
-        self._wakes: list[tuple[int, bytes]] = []  # when, and which node
+        self._wakes: list[tuple[int, bytes]] = []  # (due time in ms, node)
         for node in self.placements:
             self.start(node)
 
     def start(self, node: bytes) -> None:
-        """Start with what is on the disk, and what the node knew."""
+        """Start or restart a node from its disk and its last view."""
         self.runs += 1
         owned = self.placements[node].owned(node)
         maps = [dict(of) for of in self.disks[node]]
@@ -94,7 +95,7 @@ class World:
         self.nodes[node].on_incarnation(incarnation(self.runs))
 
     def tick(self, *nodes: bytes, passed_ms: int = TICK_MS) -> None:
-        """Time passes, and these nodes (or all) ask what should be true."""
+        """Advance the time and tick the given nodes, or all nodes if none is given."""
         until_ms = self.now_ms + passed_ms
         while self._wakes and min(self._wakes)[0] <= until_ms:
             due = min(self._wakes)
@@ -110,7 +111,7 @@ class World:
             self.tick()
 
     def ask(self, node: bytes, message: Any) -> Any:
-        """The node's answer to a request of a coordinator that knows what the node knows."""
+        """Send a request under the node's own epoch, and return its immediate answer or None."""
         self.answers.clear()
         epoch = self.placements[node].ring.epoch_of(0)
         expires_ms = self.now_ms + 1000 if isinstance(message, Mint) else 0
@@ -127,10 +128,10 @@ class World:
         return self.ask(node, Merge([key], [0], [held]))
 
     def tell(self, *nodes: bytes) -> None:
-        """These nodes (or all) learn what any of them knows."""
-        everybody = nodes or tuple(self.nodes)
-        for node in everybody:
-            for other in everybody:
+        """Merge the views of the given nodes, or of all nodes if none is given."""
+        group = nodes or tuple(self.nodes)
+        for node in group:
+            for other in group:
                 self.learn(node, self.placements[other].view)
 
     def learn(self, node: bytes, view: View) -> None:
@@ -140,7 +141,7 @@ class World:
             self.nodes[node].on_placement(self.placements[node])
 
     def advance(self, node: bytes) -> None:
-        """What waited for the disk of a node is done."""
+        """Unblock the node's disk and complete its pending writes."""
         self.stalled.discard(node)
         self.slow.discard(node)
         waiting, self._waiting[node] = self._waiting[node], []
@@ -156,7 +157,7 @@ class World:
         return self.nodes[node].replica.maps[partition]
 
     def owners(self, slot: int = 0) -> set[bytes]:
-        """Who takes itself for the owner of a slot."""
+        """Return the nodes that own the slot according to their own view."""
         return {n for n, known in self.placements.items() if known.ring.slots[slot] == n}
 
     @property

@@ -1,4 +1,4 @@
-"""What a coordinator does not begin, and in which words it says so."""
+"""Tests of which requests a coordinator refuses to start, and of the error messages."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ GET = ClientGet([b"k"] * 3)
 
 @pytest.mark.parametrize("message", [PUT, GET, put_of(keys=[b"k"], values=[b"12345"])])
 def test_batch_within_limits_and_single_large_value_are_admitted(message: Any) -> None:
-    """The size of a single value is judged by its key: it fails alone."""
+    """An oversized value is checked later, per key, so that only its key fails."""
     assert refusal(message, False, 1, LIMITS) is None
 
 

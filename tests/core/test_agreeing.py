@@ -1,7 +1,4 @@
-"""Whether two mean the same by a request: judged by the owners of what it is about.
-
-Rule same-ring.
-"""
+"""Tests of the epoch check: sender and receiver must agree on the owners (rule same-ring)."""
 
 from __future__ import annotations
 
@@ -84,14 +81,14 @@ def test_batch_is_refused_if_owners_of_any_partition_differ() -> None:
 
 
 def test_request_is_refused_if_owners_are_in_another_order() -> None:
-    """The first mints."""
+    """The order matters because the first owner mints."""
     one, other = Ring(1, 2, MEMBERS, (A, B)), Ring(1, 2, MEMBERS, (B, A))
     assert judge(one, ALL, NONE, mint(0), epoch_for(other, mint(0))) == OTHER_EPOCH
 
 
 @pytest.mark.parametrize("message", [CONFIRM, REAP])
 def test_confirm_and_reap_require_the_same_whole_ring(message: Any) -> None:
-    """Somebody who is not known of may hold what is reaped."""
+    """A node that the sender does not know may still hold the key that is being reaped."""
     assert judge(RING, ALL, NONE, message, epoch_for(MOVED, message)) == OTHER_EPOCH
     newcomer = Ring(3, 1, (*MEMBERS, Member(node_id("d"), "d")), RING.slots)
     assert judge(RING, ALL, NONE, message, epoch_for(newcomer, message)) == OTHER_EPOCH
@@ -125,7 +122,7 @@ def test_invalid_partition_number_passes_the_epoch_check(partition: Any) -> None
     assert judge(RING, ALL, NONE, Compare(partition, b""), b"anything") is None
 
 
-# At a whole node.
+# The epoch check in a complete node.
 
 
 def code_of(answer: Any) -> int | None:
@@ -133,7 +130,7 @@ def code_of(answer: Any) -> int | None:
 
 
 def test_former_owner_refuses_reads_and_writes_of_a_moved_slot() -> None:
-    """As a coordinator asks it that knows nothing of that yet."""
+    """The requests carry the old epoch, as from a coordinator that has not seen the move."""
     at = World(TWO, {A: [keys(3), {}]})
     before = at.placements[C].ring.epoch_of(0)
     at.learn(A, View(slots={0: Slot(1, B)}))
@@ -154,7 +151,7 @@ def test_hint_reaches_new_owner_after_nodes_exchange_views() -> None:
     at.tick(C)
     assert at.placements[C].ring.owners(0) == (B,)
     at.tick(C)
-    assert b"k" in at.disks[C][0], "B does not know yet, and the two agree now"
+    assert b"k" in at.disks[C][0], "B refused the hint, which triggers a view exchange"
     at.tick(C)
     assert b"k" in at.disks[B][0] and b"k" not in at.disks[C][0]
     assert at.sent[-1][0] == B and isinstance(at.sent[-1][1], Merge)

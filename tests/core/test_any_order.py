@@ -1,6 +1,7 @@
-"""A coordinator in any order of events: rings that change, refusals, losses, and late answers.
+"""Property test of a coordinator under ring changes, refusals, lost messages and late answers.
 
-Every request is answered once and truly, by rows in its own order, and nothing is left behind.
+In any order of events, each request gets exactly one correct answer with its keys in the requested
+order, and no request stays open.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ HERE = b"the coordinator"
 
 
 def _alike(count: int) -> list[bytes]:
-    """Keys of as many partitions that have the same owners."""
+    """Return `count` keys from different partitions that all have the same owners."""
     found: dict[int, bytes] = {}
     owners = ROUTING.ring.owners(partition_of(b"k", 16))
     for key in (b"k", *(b"%d" % i for i in range(1000))):
@@ -59,7 +60,7 @@ OTHERS = [key for key in keys_of_different_routes(3) if key not in MATES]
 
 
 def _with_move(ring: Ring, key: bytes, copy: int, which: int) -> Ring:
-    """One slot of the key's partition goes to one of the nodes that have none of it."""
+    """Return the ring with one slot of the key's partition moved to a node that is no owner."""
     partition = partition_of(key, 16)
     slots, spares = list(ring.slots), [n for n in NODES if n not in ring.owners(partition)]
     slots[partition * 3 + copy] = spares[which % len(spares)]
@@ -67,7 +68,7 @@ def _with_move(ring: Ring, key: bytes, copy: int, which: int) -> Ring:
 
 
 class Driver:
-    """Plays the clients, the nodes and the network, and remembers what was true."""
+    """Simulates clients, nodes and network around a coordinator, and checks its output."""
 
     def __init__(self) -> None:
         self.at = Coordinator(replace(ROUTING, settings=Settings(partitions=16)))
@@ -79,14 +80,14 @@ class Driver:
         self.asked: list[Any] = []
         self.expiries: list[float] = []
         self.answered: list[int] = []
-        # By put id: how many may have minted it, the dots, whether the coordinator knows of one,
-        # and who holds a copy that counts.
+        # Tracked per put id: the number of nodes that may have minted it, its dots, whether the
+        # coordinator has seen a mint, and the nodes whose copies count toward the quorum.
         self.doubts: defaultdict[bytes, int] = defaultdict(int)
         self.minted: defaultdict[bytes, set[Dot]] = defaultdict(set)
         self.known: set[bytes] = set()
         self.holders: defaultdict[bytes, set[bytes]] = defaultdict(set)
 
-    # What happens.
+    # Events.
 
     def put(self, which: int) -> None:
         number, keys = len(self.asked), _some(which)
@@ -100,17 +101,17 @@ class Driver:
         to = len(self.asked)
         self.asked.append(message)
         self.expiries.append(self.now + 2.0)
-        client = len(message.keys)  # as good as any
+        client = len(message.keys)  # an arbitrary client id
         self.take(self.at.on_request(to, message, self.now + 2.0, self.now, WALL, client))
 
     def ring(self, which: int) -> None:
-        """A slot changes hands; its giver says so, and nobody else knows it yet."""
+        """Move a slot to another node. At first only the giver knows the new ring."""
         before, key, copy = self.rings[-1], MATES[which // 3 % len(MATES)], which % 3
         self.rings.append(_with_move(before, key, copy, which))
         self.learn(before.owners(partition_of(key, 16))[copy], len(self.rings) - 1)
 
     def hear(self, which: int) -> None:
-        """Somebody hears of the latest ring."""
+        """Give the latest ring to one node or to the coordinator."""
         self.learn([HERE, *NODES][which % 7], len(self.rings) - 1)
 
     def learn(self, who: bytes, ring: int) -> None:
@@ -120,7 +121,7 @@ class Driver:
                 self.take(self.at.on_ring(self.rings[ring], self.now, WALL))
 
     def told(self, which: int) -> None:
-        """Both know the same then, or, now and then, could not tell each other."""
+        """Finish a pending view exchange between the coordinator and a node. One in seven fails."""
         if self.exchanges:
             node = self.exchanges.pop(which % len(self.exchanges))
             if which % 7:
@@ -144,18 +145,18 @@ class Driver:
         self.now += which / 20
         self.take(self.at.on_tick(self.now, WALL))
         late = {to for to, expires in enumerate(self.expiries) if expires <= self.now}
-        assert late <= set(self.answered), "a caller waits for longer than it said"
+        assert late <= set(self.answered), "a request is still unanswered after its deadline"
 
     def ok(self, which: int) -> None:
         self.reply(which, lambda call: self.answer(call, refuses=()))
 
     def all(self, which: int) -> None:
-        """Whoever was asked answers, in one order or the other."""
+        """Answer all pending calls successfully, either oldest first or newest first."""
         for _ in range(len(self.calls)):
             self.ok(-(which & 1))
 
     def some(self, which: int) -> None:
-        """The first key of a mint is refused; a fetch finds nothing."""
+        """Answer one call partially: refuse the first key of a mint, or find nothing in a fetch."""
         self.reply(which, lambda call: self.answer(call, refuses=(0,)))
 
     def refuse(self, which: int) -> None:
@@ -215,7 +216,7 @@ class Driver:
         return state(made._replace(put_id=put_id))
 
     def hold(self, put_id: bytes, call: ToNode) -> None:
-        """A copy counts; under a strict quorum only at an owner."""
+        """Record that the called node has a copy, unless it is a stand-in in a strict quorum."""
         if not (call.message.hint_for and self.asked[put_id[0]].options.strict):
             self.holders[put_id].add(call.node)
 
@@ -228,7 +229,7 @@ class Driver:
         for put_id in put_ids:
             self.doubts[put_id] -= 1
 
-    # What must be true of what comes of it.
+    # Checks of the coordinator's output.
 
     def take(self, out: list[Any]) -> None:
         for effect in out:
@@ -245,9 +246,9 @@ class Driver:
     def judge_call(self, call: ToNode) -> None:
         message = call.message
         assert call.timeout_s >= 0
-        assert self.has_one_epoch(message.partitions, call.epoch), "keys of different owners"
+        assert self.has_one_epoch(message.partitions, call.epoch), "keys have different owners"
         if isinstance(message, Mint):
-            assert self.known.isdisjoint(message.put_ids), "minted, and asked for again"
+            assert self.known.isdisjoint(message.put_ids), "a minted put was sent again"
             for put_id in message.put_ids:
                 self.doubts[put_id] += 1
         elif isinstance(message, Merge):
@@ -276,18 +277,18 @@ class Driver:
         assert (token is None) == (failure is not None)
         if token is not None:
             clock = KEYS.open(asked.keys[row], token)
-            assert clock is not None, "a context of another row"
+            assert clock is not None, "the context belongs to another key"
             seen = {Dot(*one) for one in decode_clock(clock).vector.items()}
             own = {dot for dot in seen if not is_mark(dot.writer)}
             assert seen and own <= self.minted[put_id] and len(seen - own) <= 1
             assert len(self.holders[put_id]) >= asked.options.quorum
         elif failure.code != Code.UNKNOWN:
             assert failure.code in (Code.UNAVAILABLE, Code.TOO_MANY_SIBLINGS, Code.OVERLOADED)
-            assert not self.doubts[put_id], "called a failure what may have been applied"
+            assert not self.doubts[put_id], "a put that may be applied was reported as failed"
 
 
 def _some(which: int) -> list[bytes]:
-    """Keys that share a route, and, before, behind or between them, one of another."""
+    """Return two or three keys with the same route, usually mixed with one of another route."""
     keys = MATES[: 2 + which // 2 % 2]
     if which % 4:
         keys.insert(which % 4 - 1, OTHERS[which % len(OTHERS)])
@@ -316,7 +317,7 @@ _steps = st.lists(
 def test_request_is_answered_once_and_correctly_in_any_event_order(
     steps: list[tuple[str, int]], room: int
 ) -> None:
-    """Also where the nodes have little `room`, so that most requests wait for their turn."""
+    """`room` sets the concurrency limit. If it is small, most requests have to queue."""
     with patch.multiple(concurrency_limit, QUEUED=room, ALONE=1):
         _play(Driver(), steps)
 

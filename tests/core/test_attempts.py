@@ -1,4 +1,4 @@
-"""One request, tried at one coordinator after another."""
+"""Tests of how a client retries one request at one coordinator after another."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def test_lost_put_ends_unknown_and_lost_get_unavailable() -> None:
 
 
 def test_put_is_retried_only_once_if_coordinators_are_overloaded() -> None:
-    """Once: what every coordinator is asked for again and again is more load, not less."""
+    """More retries would only add load to a cluster that is already overloaded."""
     for reachable, second in (
         (["c1"], Attempt("c1", PUT, 0.05)),
         (["c1", "c2", "c3"], Attempt("c2", PUT)),
@@ -106,10 +106,7 @@ def test_put_ends_unknown_at_the_client_timeout() -> None:
 
 @pytest.mark.parametrize("code", [Code.UNAVAILABLE, Code.TOO_MANY_SIBLINGS])
 def test_failure_at_second_coordinator_leaves_lost_put_unknown(code: Code) -> None:
-    """c1 minted and was lost. What c2 finds says nothing of that: the end is unknown.
-
-    Rule known-outcomes.
-    """
+    """The first coordinator may have minted the put before it was lost (rule known-outcomes)."""
     attempts = Attempts(PUT, ["c1", "c2"])
     attempts.start()
     attempts.on_failure(maybe_applied=True)
@@ -144,7 +141,7 @@ def test_put_goes_to_next_coordinator_if_the_first_is_silent() -> None:
     attempts = Attempts(PUT, ["c1", "c2"])
     attempts.start()
     assert attempts.on_silence("c1") == [Attempt("c2", PUT_AGAIN)]
-    assert attempts.on_silence("c2") == [], "nobody is left who is not silent"
+    assert attempts.on_silence("c2") == [], "all coordinators are unresponsive"
     assert attempts.on_reply(DONE) == [Answered(DONE)]
 
 
@@ -156,7 +153,7 @@ def test_newly_found_coordinator_is_tried_if_the_first_is_silent() -> None:
 
 
 def test_failed_put_waits_for_the_answer_of_a_silent_coordinator() -> None:
-    """c2 reaches nobody. c1, stopped for a moment, may have done it, and says so when it wakes."""
+    """c2 reaches no quorum, but c1 may only be paused and may still report success."""
     for last, end in ((DONE, DONE), ("late", None), ("lost", None)):
         attempts = Attempts(PUT, ["c1", "c2"])
         attempts.start()
@@ -184,9 +181,9 @@ def test_overloaded_coordinator_is_retried_while_another_is_silent() -> None:
     assert attempts.on_silence("c1") == [Attempt("c2", PUT_AGAIN)]
     assert attempts.on_reply(BUSY) == [Attempt("c2", PUT_AGAIN, 0.05)]
     assert attempts.on_reply(BUSY) == [Attempt("c2", PUT_AGAIN, 0.1)]
-    assert attempts.on_reply(BUSY) == [], "only the silent one is left, and it works on it already"
+    assert attempts.on_reply(BUSY) == [], "c1 is unresponsive, but already has the request"
     assert attempts.on_failure(True) == [Attempt("c1", PUT_AGAIN, 0.05)], (
-        "it was lost: perhaps it is back"
+        "c1's connection was lost, so c1 can be tried again"
     )
 
 
@@ -228,7 +225,7 @@ def test_put_that_may_have_been_applied_ends_done_or_unknown(events: list[Any], 
     for event in [*events, "late"]:
         if any(isinstance(one, Answered) for one in out):
             break
-        assert sum(isinstance(one, Attempt) for one in out) > ended, "somebody is still to answer"
+        assert sum(isinstance(one, Attempt) for one in out) > ended, "no attempt is open"
         if event == "late":
             out += attempts.on_deadline()
             maybe_applied = True
@@ -256,7 +253,7 @@ UNAVAILABLE = Failure(0, Code.UNAVAILABLE, 2, 1)
 
 
 def test_unavailable_keys_alone_are_retried_at_another_coordinator() -> None:
-    """c1 sees too few nodes: it is cut off, or suspects them wrongly. c2 need not be."""
+    """The first coordinator may be cut off from nodes that the second one can reach."""
     attempts = Attempts(THREE, ["c1", "c2", "c3"])
     attempts.start()
     siblings = Failure(0, Code.TOO_MANY_SIBLINGS, 1, 2)
@@ -291,7 +288,10 @@ def test_unavailable_put_is_not_retried_where_it_was_tried_before() -> None:
 def test_degraded_mark_of_key_comes_from_the_answer_with_its_value(
     strict: bool, again: bool
 ) -> None:
-    """Members of earlier releases mark a whole answer: of a strict one that means what failed."""
+    """Older releases flag a whole answer as degraded, rather than single keys.
+
+    In a strict answer, that flag refers only to the keys that failed.
+    """
     missing = [UNAVAILABLE._replace(index=row) for row in range(2)]
     of_one = [row for row, flag in enumerate((again, not strict)) if flag]
     for rows, is_degraded in ((2, again), (1, of_one if len(of_one) == 1 else bool(of_one))):
@@ -304,12 +304,12 @@ def test_degraded_mark_of_key_comes_from_the_answer_with_its_value(
 
 
 def test_third_coordinator_is_tried_if_one_is_silent_and_one_fails() -> None:
-    """The silent one may be dead, or have done it: whichever answer is better counts."""
+    """The unresponsive coordinator may be dead or may still succeed. The best answer wins."""
     attempts = Attempts(PUT, ["c1", "c2", "c3", "c4"])
     attempts.start()
     assert attempts.on_silence("c1") == [Attempt("c2", PUT_AGAIN)]
     assert attempts.on_reply(POOR) == [Attempt("c3", PUT_AGAIN)]
-    assert attempts.on_reply(POOR) == [], "and no fourth"
+    assert attempts.on_reply(POOR) == [], "no fourth coordinator is tried"
     assert attempts.on_reply(DONE) == [Answered(DONE)]
 
 
@@ -363,7 +363,7 @@ _turns = st.one_of(
 def test_batch_key_that_may_have_been_applied_never_ends_as_failed(
     turns: list[Any], count: int, chance: Any
 ) -> None:
-    """Whoever answers, in whichever order: each key ends as what all that happened allows."""
+    """In any order of answers, each key's result agrees with what the coordinators did."""
     attempts = Attempts(THREE, [f"c{i}" for i in range(count)])
     keys, working = list(THREE.keys), []
     stored: set[bytes] = set()
@@ -435,7 +435,7 @@ def test_maybe_applied_exact_write_is_retried_with_again_flag() -> None:
 
 
 def test_unrecorded_refusal_of_exact_write_waits_for_other_attempt() -> None:
-    """c2 may have it done after c1 found that it could not be."""
+    """c2 may still apply the write after c1 has found that its condition does not hold."""
     attempts = Attempts(EXACT, ["c1", "c2"])
     attempts.start()
     assert attempts.on_silence("c1") == [Attempt("c2", AGAIN)]
@@ -461,7 +461,7 @@ def test_exact_refusal_is_final_if_recorded_or_request_sent_once() -> None:
         attempts = Attempts(EXACT, reachable)
         attempts.start()
         if reachable == ["c1"]:
-            assert attempts.on_silence("c1") == [], "nobody else has it"
+            assert attempts.on_silence("c1") == [], "there is no other coordinator"
         assert attempts.on_reply(NOT_MET, EXACT) == [Answered(NOT_MET)]
 
 
@@ -481,7 +481,7 @@ def test_unavailable_exact_key_is_retried_at_another_coordinator() -> None:
 
 
 def test_combined_exact_answers_have_the_later_clock() -> None:
-    """Else the client's next ids may be forgotten already."""
+    """With the earlier clock, the client's next operation ids might be refused as too old."""
     away = ExactDone([0], [0], [None], [0], 7, (Failure(0, Code.UNAVAILABLE, 2, 1),))
     for clock, latest in ((5, 7), (9, 9)):
         attempts = Attempts(EXACT, ["c1", "c2"])
@@ -506,7 +506,7 @@ def test_coordinator_without_exact_keys_is_skipped() -> None:
 
 
 def test_put_is_resent_without_again_flag_to_older_coordinators() -> None:
-    """It refuses a put that says that it may have been done; those after it may be as old."""
+    """An older coordinator refuses the flag, and the remaining ones may be just as old."""
     attempts = Attempts(PUT, ["c1", "c2", "c3"])
     attempts.start()
     attempts.on_failure(maybe_applied=True)

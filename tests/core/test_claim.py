@@ -1,4 +1,4 @@
-"""The arithmetic of who gets which slot: shares, dealing, and the picture of the circle."""
+"""Tests of the arithmetic that assigns slots to nodes: shares, dealing and ring layout."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ ONE = Fraction(1)
 
 
 def nodes_in(*zones: str) -> list[Path]:
-    """Paths of nodes: one letter for the zone of each, and a digit for its machine if wanted."""
+    """Return one (zone, machine, id) path per argument, such as "a" or "a1" for zone a."""
     return sorted((zone[0], zone[1:], i) for i, zone in enumerate(zones))
 
 
@@ -46,7 +46,6 @@ def test_copies_are_on_distinct_machines_if_zones_are_few() -> None:
 
 
 def test_layout_of_three_equal_zones_has_three_owner_sets() -> None:
-    """Three zones of three nodes: borders at the same places in each, so three sets of owners."""
     rows = lay_out(nodes_in(*"aaabbbccc"), [ONE] * 9, 9, 3)
     assert [set(row) for row in rows] == 3 * [{0, 3, 6}, {1, 4, 7}, {2, 5, 8}]
     assert [row[0] for row in rows] == list(range(9))
@@ -60,7 +59,7 @@ def test_node_is_first_owner_of_one_contiguous_partition_block() -> None:
 
 @st.composite
 def members(draw: st.DrawFn) -> tuple[list[Path], list[Fraction], int, int]:
-    """Paths, weights, Q and N."""
+    """Generate the arguments of a layout: node paths, weights, Q and N."""
     zones = draw(st.integers(1, 5))
     place = st.tuples(st.integers(0, zones - 1), st.integers(0, 2))
     places = draw(st.lists(place, min_size=1, max_size=12))
@@ -72,7 +71,7 @@ def members(draw: st.DrawFn) -> tuple[list[Path], list[Fraction], int, int]:
 
 
 def grouped(paths: list[Path], level: int, among: list[int] | None = None) -> list[list[int]]:
-    """Members (all, or some) by zone, by zone and machine, …"""
+    """Group member indexes by the first `level` parts of their paths (zone, machine, node)."""
     these = range(len(paths)) if among is None else among
     return [list(group) for _, group in groupby(these, key=lambda m: paths[m][:level])]
 
@@ -82,10 +81,11 @@ def grouped(paths: list[Path], level: int, among: list[int] | None = None) -> li
 def test_shares_are_as_even_by_weight_as_copy_limits_allow(
     drawn: tuple[list[Path], list[Fraction], int, int],
 ) -> None:
-    """In a group, whoever has less for its weight than another is full, or the other is held up.
+    """Shares are proportional to weight, unless a limit on copies forces a difference.
 
-    Full is a whole copy of every partition for each zone (machine, node) there is; held up is a
-    part that is needed so that the whole does not crowd elsewhere.
+    If one group has a smaller share per weight than another, one of the two is at a limit. Either
+    the first already has a copy of every partition in each of its zones (machines, nodes), or the
+    second needs its share so that copies do not pile up elsewhere.
     """
     paths, weights, q, n = drawn
     found = shares(paths, weights, q, n)
@@ -128,7 +128,7 @@ def test_layout_has_at_most_one_owner_set_per_node(
     paths, weights, q, n = drawn
     rows = lay_out(paths, weights, q, n)
     assert len({frozenset(row) for row in rows}) <= len(paths)
-    # A route differs from another of the same owners in who is first, and is one stretch.
+    # Routes with the same owners differ in their first owner, and each route is contiguous.
     assert len(set(rows)) == len({(row[0], frozenset(row)) for row in rows})
     assert len(list(groupby(rows))) == len(set(rows))
 
@@ -144,17 +144,17 @@ arcs = st.lists(
 def test_deal_has_the_lowest_cost_of_all_possible_deals(
     given_arcs: list[tuple[int, tuple[int, ...]]], due: list[Fraction]
 ) -> None:
-    """The dumb twin tries every deal there is."""
+    """Compare the result with a brute-force search over all assignments."""
 
     def cost(deals: tuple[tuple[int, ...], ...]) -> Fraction:
         got = Counter(member for takers in deals for member in takers)
         return sum(((got[m] - share) ** 2 for m, share in enumerate(due)), Fraction(0))
 
-    ways = [combinations_with_replacement(who, units) for units, who in given_arcs]
+    ways = [combinations_with_replacement(candidates, units) for units, candidates in given_arcs]
     best = min(cost(deals) for deals in product(*ways))
     dealt = deal(given_arcs, due)
-    for (units, who), takers in zip(given_arcs, dealt, strict=True):
+    for (units, candidates), takers in zip(given_arcs, dealt, strict=True):
         assert sum(takers.values()) == units
-        assert set(takers) <= set(who)
+        assert set(takers) <= set(candidates)
         assert all(n > 0 for n in takers.values())
     assert cost(tuple(tuple(Counter(takers).elements()) for takers in dealt)) == best

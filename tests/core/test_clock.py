@@ -1,4 +1,4 @@
-"""What has been seen: examples, laws, and a comparison with plain sets of events."""
+"""Tests of clocks: examples, algebraic laws, and a comparison with plain sets of events."""
 
 from __future__ import annotations
 

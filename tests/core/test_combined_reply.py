@@ -1,4 +1,4 @@
-"""A message that went in parts: what its machine hears in the end."""
+"""Tests of combining the replies to a message that was split into parts."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ LOST = Failed(True)
 
 
 def joined(message: Any, first: Any, second: Any) -> Any:
-    """The end of a message whose second part ended before its first."""
+    """Return the combined reply to a two-part message whose second part is answered first."""
     combined = CombinedReply(Send(b"A" * 8, message))
     combined.add([FIRST, SECOND])
     assert combined.on_end(SECOND, second) is None

@@ -1,4 +1,4 @@
-"""Context tokens: what this cluster sealed for a key opens, and nothing else does."""
+"""Tests of context tokens, which are valid only for the key and cluster that sealed them."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def test_a_token_of_another_key_cluster_or_secret_does_not_open() -> None:
 
 
 def test_bytes_moved_from_clock_to_key_invalidate_the_token() -> None:
-    """The key's length is under the MAC, so bytes cannot wander from the clock into the key."""
+    """The MAC covers the key's length, which fixes the boundary between key and clock."""
     token = KEYS.seal(b"k", SEEN)
     moved = token[:CLOCK_AT] + SEEN[1:]
     assert KEYS.open(b"k" + SEEN[:1], moved) is None

@@ -1,4 +1,4 @@
-"""The coordinator: calls out, replies in, one answer per request, and an end to everything."""
+"""Tests of the coordinator state machine: each request is answered once and then cleaned up."""
 
 from __future__ import annotations
 
@@ -131,7 +131,7 @@ def test_request_over_limits_is_refused_at_once() -> None:
 
 
 def test_answered_put_does_not_count_toward_the_in_flight_limit() -> None:
-    """Found under load: each put beside a hung node waited for it, until others were refused."""
+    """Otherwise, puts that wait for one hung node would cause new requests to be refused."""
     at = coordinator(limits=Limits(in_flight=1))
     for _ in range(3):
         (mint,) = ask(at, put_of(keys=[b"k"]))
@@ -152,7 +152,7 @@ def test_put_that_was_not_minted_ends_unknown_at_its_deadline() -> None:
 
 
 def test_expired_put_is_refused_without_being_started() -> None:
-    """It waited while this process was stopped, and its client has gone elsewhere with it."""
+    """The put was queued while the coordinator was paused, and its client has moved on."""
     at = coordinator()
     for expires in (0.0, 4.9, 5.0):
         (answer,) = to_client(at.on_request("client", put_of(keys=[b"k"]), expires, 5.0, WALL))
@@ -168,7 +168,7 @@ def test_client_timeout_is_capped_at_the_configured_maximum() -> None:
 
 
 def test_replication_continues_past_client_timeout_until_linger_ends() -> None:
-    """A short time-out is the caller's: stragglers still get their linger, and then the end."""
+    """A short client timeout does not shorten the time allowed for the remaining copies."""
     at = coordinator(times=Times(linger_s=2.0))
     (mint,) = ask(at, put_of(keys=[b"k"]), timeout_s=0.05)
     second, third = reply(at, mint, MINTED, now=0.01)
@@ -190,10 +190,7 @@ def test_get_repairs_stale_owner_when_its_linger_time_ends() -> None:
 
 
 def test_coordinator_paused_past_the_linger_time_sends_nothing_more() -> None:
-    """What it knows may be forgotten elsewhere since: a tombstone that was reaped.
-
-    Rule joint-removal.
-    """
+    """A very late copy could revive a key whose tombstone was reaped (rule joint-removal)."""
     at = coordinator(times=Times(linger_s=2.0))
     first, second, _ = ask(at, GET)
     reply(at, first, Fetched([None]))
@@ -227,7 +224,7 @@ def test_timed_out_put_stays_open_until_its_linger_time_ends() -> None:
 
 
 def test_put_skips_owners_that_became_suspected_since_it_began() -> None:
-    """No new suspicion of it would come: the put would wait there until its time is up."""
+    """Such an owner is not reported as suspected again, so the put would time out there."""
     first, second, third = OWNERS
     for before, now in ((frozenset(), {first, second}), (frozenset({second}), {first})):
         at = coordinator()
@@ -249,7 +246,7 @@ def test_copies_go_to_stand_ins_if_owners_became_suspected() -> None:
 
 
 def test_copy_without_stand_in_is_sent_once_its_owner_is_back() -> None:
-    """Both others were silent for a moment, as on a machine that is busy with something else."""
+    """Both other owners are suspected briefly, as happens on a busy machine."""
     owners = frozenset(OWNERS)
     ring = claim([member for member in ROUTING.ring.members if member.node in owners], 16)
     at = Coordinator(replace(ROUTING, ring=ring))
@@ -274,8 +271,8 @@ def test_put_moves_to_the_next_owner_if_the_first_is_suspected() -> None:
     assert at.on_suspected(gone, frozenset(), 0.2, WALL) == []
     (other,) = ask(at, put_of(keys=[b"k"]))
     assert other.node == OWNERS[1]
-    merges = reply(at, mint, MINTED)  # an answer that comes after all is welcome
-    assert len(merges) == 3, "its node hears, too, that another may have minted the same"
+    merges = reply(at, mint, MINTED)  # a late answer is still used
+    assert len(merges) == 3, "the minter also learns of the possible second mint"
 
 
 BEGIN_S = 2 * UNKNOWN_S
@@ -290,7 +287,7 @@ def test_mint_has_a_short_start_timeout_if_another_owner_is_left() -> None:
     (third,) = reply(at, second, Refused(Code.EXPIRED))
     assert [second.node, third.node] == list(OWNERS[1:])
     assert second.timeout_s == BEGIN_S
-    assert third.timeout_s == pytest.approx(0.9), "all that is left"
+    assert third.timeout_s == pytest.approx(0.9), "the last owner gets the remaining time"
 
 
 def test_late_mint_is_retried_at_next_owner_which_is_then_preferred() -> None:
@@ -306,14 +303,14 @@ def test_late_mint_is_retried_at_next_owner_which_is_then_preferred() -> None:
     assert {merge.node for merge in merges} == set(OWNERS)
     assert reply(at, mint, Refused(Code.EXPIRED), now=1.0) == []
     (other,) = ask(at, put_of(keys=[b"k"]), now=LATE_S)
-    assert other.node == OWNERS[1], "it is awake, and has persisted nothing"
+    assert other.node == OWNERS[1], "the slow owner has not persisted anything yet"
     reply(at, next(m for m in merges if m.node == OWNERS[0]), Merged(), now=1.0)
     (other,) = ask(at, put_of(keys=[b"k"]), now=1.1)
     assert other.node == OWNERS[0]
 
 
 def test_late_mint_is_not_retried_if_its_node_was_heard_since() -> None:
-    """It has read the mint, so it has begun it or dropped it: a second would make two versions."""
+    """The node has already started or dropped the mint, and a retry could add a second version."""
     at = coordinator()
     ask(at, put_of(keys=[b"k"]))
     assert at.on_wake(LATE_S, WALL, lambda node: LATE_S - LEAST_S - 0.01) == []
@@ -362,7 +359,7 @@ def test_reply_to_an_unknown_call_is_ignored() -> None:
     assert at.late_replies == 1
 
 
-# Another ring (rule same-ring).
+# Ring changes (rule same-ring).
 
 PARTITION = partition_of(b"k", 16)
 SPARES = ROUTING.ring.preference(PARTITION)[3:]
@@ -370,7 +367,7 @@ OTHER = Refused(Code.OTHER_EPOCH)
 
 
 def ring_with(*owners: bytes, of: int = PARTITION, ring: Ring = ROUTING.ring) -> Ring:
-    """The ring in which a partition, the key's, has other owners."""
+    """Return a copy of `ring` in which partition `of` has the given owners."""
     slots, first = list(ring.slots), of * 3
     slots[first : first + 3] = owners
     return replace(ring, slots=tuple(slots))
@@ -387,7 +384,7 @@ TWIN = next(
 
 
 def exchanged(at: Coordinator, node: bytes, ring: Ring = GIVEN) -> list[Any]:
-    """The coordinator and a node showed each other what they know."""
+    """Finish a view exchange with `node` that gives the coordinator `ring`. Return the effects."""
     at.on_ring(ring, 0.1, WALL)
     return at.on_exchanged(node, 0.1, WALL)
 
@@ -427,7 +424,7 @@ def test_get_counts_the_present_owner_in_place_of_the_previous_owner() -> None:
 
 
 def without(node: bytes, heir: bytes) -> Ring:
-    """The ring in which a node was replaced."""
+    """Return the test ring with `node` replaced by `heir`."""
     slots = tuple(heir if owner == node else owner for owner in ROUTING.ring.slots)
     members = tuple(member for member in ROUTING.ring.members if member.node != node)
     return replace(ROUTING.ring, slots=slots, members=members)
@@ -459,7 +456,7 @@ def test_get_asks_replacement_instead_of_counting_replaced_owner() -> None:
 
 
 def test_batch_get_follows_keys_whose_owners_change_one_by_one() -> None:
-    """Found under load: each key's partition moved at another moment, and the get was given up."""
+    """The partitions of the two keys move at different times while the get is in flight."""
     both = ring_with(SPARES[0], *OWNERS[1:], of=partition_of(TWIN, 16), ring=GIVEN)
     at = coordinator()
     first, second, _ = ask(at, replace(GET, keys=[TWIN, b"k"], options=STRICT))
@@ -471,7 +468,7 @@ def test_batch_get_follows_keys_whose_owners_change_one_by_one() -> None:
     assert reply(at, of_twin, OTHER) == [Exchange(OWNERS[0])]
     (of_twin,) = exchanged(at, OWNERS[0], both)
     assert (of_twin.node, of_twin.message.keys) == (SPARES[0], [TWIN])
-    assert reply(at, of_k, OTHER) == [Exchange(SPARES[0])], "who got it does not know yet"
+    assert reply(at, of_k, OTHER) == [Exchange(SPARES[0])], "the new owner has an outdated view"
     (of_k,) = exchanged(at, SPARES[0], both)
     assert (of_k.node, of_k.epoch) == (SPARES[0], both.epoch_of(PARTITION))
     reply(at, of_k, Fetched([HELD]))
@@ -481,7 +478,7 @@ def test_batch_get_follows_keys_whose_owners_change_one_by_one() -> None:
 
 
 def fork(at: Coordinator, **columns: Any) -> list[Any]:
-    """A put of two keys, of which the minter owns one no longer."""
+    """Start a two-key put, move one key away from its minter, and return the resulting calls."""
     (mint,) = ask(at, put_of(keys=[TWIN, b"k"], **columns))
     assert (mint.node, mint.message.keys) == (OWNERS[0], [TWIN, b"k"])
     assert reply(at, mint, OTHER) == [Exchange(OWNERS[0])]
@@ -489,7 +486,6 @@ def fork(at: Coordinator, **columns: Any) -> list[Any]:
 
 
 def test_batch_put_is_split_if_its_keys_get_different_owners() -> None:
-    """Found under load: one part's partition was closed for its cut-over, and its keys failed."""
     at = coordinator()
     of_twin, of_k = fork(at)
     assert (of_twin.node, of_twin.message.keys) == (OWNERS[0], [TWIN])
@@ -507,7 +503,7 @@ def test_batch_put_is_split_if_its_keys_get_different_owners() -> None:
 
 
 def test_batch_put_is_split_if_retried_after_a_ring_change() -> None:
-    """The ring changed while the first minter was at work, and it refuses for another cause."""
+    """The ring changes during the first mint, which is then refused for an unrelated reason."""
     at = coordinator()
     (mint,) = ask(at, put_of(keys=[TWIN, b"k"]))
     at.on_ring(GIVEN, 0.1, WALL)
@@ -542,7 +538,7 @@ def test_put_in_progress_ends_unknown_if_quorum_becomes_unreachable() -> None:
 
 
 def late_and_forked(at: Coordinator) -> tuple[Any, Any]:
-    """The first minter is slow, and the second refuses since it owns one key no longer."""
+    """Return both mints of a two-key put: one is slow, the other is refused after a slot move."""
     (first,) = ask(at, put_of(keys=[TWIN, b"k"]))
     (second,) = at.on_wake(LATE_S, WALL, never_heard)
     assert second.node == OWNERS[1]
@@ -567,7 +563,10 @@ def test_batch_put_is_split_once_its_first_minter_is_lost() -> None:
 
 
 def test_batch_put_is_split_once_no_other_minter_is_left() -> None:
-    """The last one was not asked, since the owners had parted: it may be when they have."""
+    """The remaining owner was skipped because the keys' owners differ.
+
+    The split allows it again.
+    """
     at = coordinator()
     (first,) = ask(at, put_of(keys=[TWIN, b"k"], strict=True))
     (second,) = at.on_wake(LATE_S, WALL, never_heard)
@@ -595,7 +594,7 @@ def test_split_put_keeps_its_deadline_and_leaves_other_keys_alone() -> None:
 
 
 def test_split_put_reaches_a_new_owner_outside_its_first_route() -> None:
-    """All that it knows are suspected or refuse; the new owner of one key is well."""
+    """All original owners are suspected or refuse, but the new owner of one key is healthy."""
     at = coordinator(w=1)
     (mint,) = ask(at, put_of(keys=[TWIN, b"k"], strict=True))
     at.on_ring(GIVEN, 0.1, WALL)
@@ -606,7 +605,7 @@ def test_split_put_reaches_a_new_owner_outside_its_first_route() -> None:
 
 
 def test_refused_copy_is_not_resent_after_the_operation_has_ended() -> None:
-    """The coordinator was stopped while the two told each other (rule joint-removal)."""
+    """The coordinator is paused for a minute during the view exchange (rule joint-removal)."""
     at = coordinator()
     (mint,) = ask(at, put_of(keys=[b"k"]))
     second, _ = reply(at, mint, MINTED)
@@ -616,7 +615,7 @@ def test_refused_copy_is_not_resent_after_the_operation_has_ended() -> None:
 
 
 def test_speculative_mint_is_not_retried_once_the_first_succeeded() -> None:
-    """The one that was asked because the first was late refused it for another ring."""
+    """The second node refuses the speculative mint because it has another ring."""
     at = coordinator()
     (first,) = ask(at, put_of(keys=[b"k"]))
     (second,) = at.on_wake(LATE_S, WALL, never_heard)
@@ -636,7 +635,7 @@ def test_minted_batch_is_not_split_by_refusal_of_speculative_mint() -> None:
 
 
 def test_mint_is_not_resent_for_an_owner_that_was_given_up() -> None:
-    """It was suspected, so the next owner is at work on the put; then it refuses after all."""
+    """The first owner is suspected and the put moves on. Then the first owner's refusal arrives."""
     at = coordinator()
     (first,) = ask(at, put_of(keys=[b"k"]))
     gone = frozenset({OWNERS[0]})
@@ -696,11 +695,11 @@ def test_retries_at_a_node_with_another_ring_are_limited() -> None:
         assert call.node == OWNERS[0]
     reply(at, call, OTHER)
     (call,) = at.on_exchanged(OWNERS[0], 0.1, WALL)
-    assert call.node == OWNERS[1], "as if it had refused for any other cause"
+    assert call.node == OWNERS[1], "the put moves on to the next owner"
 
 
 def test_stand_in_that_becomes_an_owner_is_counted_once() -> None:
-    """The spare stands in for one owner, and is given the slot of another meanwhile."""
+    """While a node stands in for one owner, it receives the slot of another owner."""
     at = coordinator(w=3)
     (mint,) = ask(at, put_of(keys=[b"k"]))
     second, third = reply(at, mint, MINTED)
@@ -714,18 +713,18 @@ def test_stand_in_that_becomes_an_owner_is_counted_once() -> None:
 
 
 def test_new_owner_that_took_a_hint_first_is_counted_once() -> None:
-    """Asked for one owner's slot it has not heard of, it stands in for another, and hears then."""
-    at, given = coordinator(w=3), ring_with(OWNERS[0], SPARES[0], OWNERS[2])
+    """A new owner stands in for another owner before it learns of its own slot."""
+    at, new_ring = coordinator(w=3), ring_with(OWNERS[0], SPARES[0], OWNERS[2])
     (mint,) = ask(at, put_of(keys=[b"k"]))
     second, _ = reply(at, mint, MINTED)
     reply(at, second, OTHER)
-    (other,) = exchanged(at, OWNERS[1], given)
+    (other,) = exchanged(at, OWNERS[1], new_ring)
     assert reply(at, other, OTHER) == [Exchange(SPARES[0])]
     gone = frozenset({OWNERS[2]})
     (stand_in,) = at.on_suspected(gone, gone, 0.1, WALL)
     assert (stand_in.node, stand_in.epoch) == (SPARES[0], mint.epoch)
     assert to_client(reply(at, stand_in, Merged())) == []
-    (elsewhere,) = exchanged(at, SPARES[0], given)
+    (elsewhere,) = exchanged(at, SPARES[0], new_ring)
     assert elsewhere.node == SPARES[1] and elsewhere.message.hint_for == OWNERS[1]
     assert to_client(reply(at, elsewhere, Merged()))
 
@@ -766,7 +765,6 @@ def test_timed_out_put_is_not_resent_after_view_exchange() -> None:
 
 
 def test_mint_moves_to_the_next_owner_if_new_owner_is_suspected() -> None:
-    """The present owner is silent: the operation goes on as if the one before were."""
     at = coordinator()
     (mint,) = ask(at, put_of(keys=[b"k"]))
     reply(at, mint, OTHER)
@@ -777,7 +775,7 @@ def test_mint_moves_to_the_next_owner_if_new_owner_is_suspected() -> None:
 
 
 def test_copy_goes_to_next_stand_in_if_the_first_became_an_owner() -> None:
-    """It knows that it is an owner, so it refuses what is meant for a stand-in of before."""
+    """The first stand-in has become an owner, so it refuses a copy sent under the old epoch."""
     at = coordinator()
     (mint,) = ask(at, put_of(keys=[b"k"]))
     reply(at, mint, OTHER)

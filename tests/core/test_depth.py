@@ -1,4 +1,4 @@
-"""How much a coordinator has under way at the nodes, by how soon they answer."""
+"""Tests of the coordinator's concurrency limit, which adapts to the nodes' response time."""
 
 from __future__ import annotations
 
@@ -20,12 +20,13 @@ GROUP = 100 * KEY_COST
 def run(
     depth: ConcurrencyLimit, pace: float, way_s: float, seconds: float = 20.0, group: int = GROUP
 ) -> float:
-    """Nodes that do `pace` a second, always asked for as much as there is room for; what they did.
+    """Keep simulated nodes as busy as the limit allows, and return the total work done.
 
-    An answer takes as long as all that is before it, and the way there and back.
+    The nodes do `pace` units of work per second, in order. Each answer takes the queueing time plus
+    the round-trip time `way_s`.
     """
     depth.begin(1)
-    depth.on_answer(1, "way", way_s)  # somebody was there before the crowd
+    depth.on_answer(1, "way", way_s)  # a first sample, taken without load
     now, free_at, done = 0.0, 0.0, 0.0
     queue: list[tuple[float, float]] = []
     while now < seconds:
@@ -65,14 +66,14 @@ def test_single_group_may_exceed_the_concurrency_limit() -> None:
     assert not depth.has_room
     depth.begin(0)
     depth.on_answer(0, "way", 1.0)
-    assert not depth.has_room, "what weighs nothing neither takes nor makes room"
+    assert not depth.has_room, "work of weight 0 does not affect the capacity"
     depth.on_answer(10 * QUEUED, "way", 1.0)
     assert depth.has_room
 
 
 @pytest.mark.parametrize("pace", [100 * MIB, 10 * MIB, 4 * MIB, MIB // 2])
 def test_limit_for_a_single_client_follows_the_pace_of_the_nodes(pace: int) -> None:
-    """On a machine that is busy with something else that is little."""
+    """Slow nodes, as on a busy machine, get a low limit even if there is only one client."""
     depth = ConcurrencyLimit()
     depth.is_shared = False
     assert run(depth, pace, 0.0005) > 0.95 * 20 * pace

@@ -1,4 +1,4 @@
-"""Who is suspected: evidence, silence, what a line is used to, and an observer that was asleep."""
+"""Tests of the failure detector: lost connections, adaptive timeouts and observer pauses."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def watching(*nodes: bytes, now: float = 0.0) -> Detector:
 
 
 def ticks(detector: Detector, start: int, end: int, heard: bytes = b"") -> frozenset[bytes]:
-    """Tenths of a second, tick by tick; who was newly suspected."""
+    """Tick from `start` to `end` (in tenths of a second) and return the newly suspected nodes."""
     new: frozenset[bytes] = frozenset()
     for tenth in range(start, end):
         if heard:
@@ -56,7 +56,7 @@ def test_suspicion_of_a_silent_node_ends_at_its_second_heartbeat() -> None:
     detector = watching(A)
     ticks(detector, 1, 9)
     assert not detector.on_heard(A, 0.9)
-    assert not detector.on_heard(A, 0.91), "the same heartbeat"
+    assert not detector.on_heard(A, 0.91), "this still counts as the same heartbeat"
     assert ticks(detector, 10, 12) == frozenset() and detector.suspected == {A}
     assert detector.on_heard(A, 1.2)
     assert not detector.on_heard(A, 1.3)
@@ -106,7 +106,7 @@ def test_observer_suspects_no_node_because_of_its_own_pause() -> None:
 
 
 def test_observer_suspects_only_closed_connection_after_own_pause() -> None:
-    """What waits in the socket after a stall comes before the tick: only that node is down."""
+    """After a pause, socket events are handled before the tick that detects the pause."""
     detector = watching(A, B)
     assert detector.on_down(A, 5.0) == {A}
     assert detector.on_tick(5.01) == frozenset()
@@ -120,7 +120,7 @@ def test_new_view_after_a_pause_of_the_observer_adds_no_suspicion() -> None:
     assert detector.suspected == frozenset()
 
 
-# A stall of the observer once took back its suspicion of somebody whom it had still not heard.
+# Regression example: a pause of the observer must not clear the suspicion of an unheard node.
 STALLED = [("heard", A)] * 2 + [("tick", A)] + [("heard", A)] * 2 + [("tick", A)] * 2
 STALLED += [("heard", A)] * 3 + [("tick", A)]
 
@@ -128,25 +128,25 @@ STALLED += [("heard", A)] * 3 + [("tick", A)]
 @example(STALLED)
 @given(st.lists(st.tuples(st.sampled_from(["heard", "down", "tick"]), st.sampled_from([A, B]))))
 def test_new_suspects_are_reported_once(events: list[tuple[str, bytes]]) -> None:
-    detector, told, now = watching(A, B), set[bytes](), 0.0
+    detector, reported, now = watching(A, B), set[bytes](), 0.0
     for name, node in events:
         now += 0.1
         if name == "heard":
             if detector.on_heard(node, now):
-                assert node in told
-                told.discard(node)
+                assert node in reported
+                reported.discard(node)
         else:
             new = detector.on_down(node, now) if name == "down" else detector.on_tick(now)
-            assert not new & told
-            told |= new
-        assert detector.suspected == told
+            assert not new & reported
+            reported |= new
+        assert detector.suspected == reported
 
 
-# What the line is used to.
+# Adaptive timeouts.
 
 
 class FixedSilence:
-    """The detector before this one, as a baseline: silence longer than `suspect_s` is evidence."""
+    """A baseline detector that suspects a node after a fixed timeout of `suspect_s`."""
 
     def __init__(self) -> None:
         self._heard = 0.0
@@ -164,7 +164,7 @@ class FixedSilence:
 
 
 def suspicions(detector: Detector | FixedSilence, arrivals: list[float]) -> list[float]:
-    """When the node was newly suspected; ticks come each tenth of a second in between."""
+    """Feed heartbeats at the `arrivals` times, and return the times of new suspicions."""
     at, tick = [], 0
     for arrival in [*arrivals, arrivals[-1] + 5]:
         while tick * TIMES.tick_s < arrival:
@@ -180,18 +180,18 @@ def arrivals_of(intervals: list[float]) -> list[float]:
     return list(accumulate(intervals))
 
 
-def calm(chance: Random, count: int) -> list[float]:
-    return [0.1 + chance.random() * 0.01 for _ in range(count)]
+def calm(rng: Random, count: int) -> list[float]:
+    return [0.1 + rng.random() * 0.01 for _ in range(count)]
 
 
-def jittery(chance: Random, count: int) -> list[float]:
-    """Each heartbeat is answered after another 300 ms, on the average."""
-    return [0.1 + chance.expovariate(1 / 0.3) for _ in range(count)]
+def jittery(rng: Random, count: int) -> list[float]:
+    """Return heartbeat intervals of 100 ms plus a random delay that averages 300 ms."""
+    return [0.1 + rng.expovariate(1 / 0.3) for _ in range(count)]
 
 
-def stalling(chance: Random, count: int) -> list[float]:
-    """Regular, but for a stall of about a second now and then: a busy machine."""
-    return [0.1 if chance.random() > 0.02 else 0.7 + chance.random() * 0.5 for _ in range(count)]
+def stalling(rng: Random, count: int) -> list[float]:
+    """Return regular heartbeat intervals with an occasional stall of about a second."""
+    return [0.1 if rng.random() > 0.02 else 0.7 + rng.random() * 0.5 for _ in range(count)]
 
 
 @pytest.mark.parametrize("trace", [jittery, stalling])
@@ -248,7 +248,7 @@ def test_suspect_timeout_ignores_reconnects_and_pauses_of_observer() -> None:
     ticks(detector, 20, 30)
     detector.on_heard(A, 3.0)
     ticks(detector, 30, 40, heard=A)
-    detector.on_heard(A, 5.0)  # it comes before the tick that notices the stall
+    detector.on_heard(A, 5.0)  # arrives before the tick that detects the pause
     detector.on_tick(5.0)
     detector.on_heard(A, 5.1)
     assert detector.silence_of(A, 5.1).suspect_s == pytest.approx(TIMES.suspect_s)
@@ -279,14 +279,14 @@ def test_suspect_timeout_stays_within_bounds_and_agrees_with_phi(
 
 
 def test_phi_is_the_tail_of_the_normal_distribution() -> None:
-    """The values that Akka's detector gives for a mean of 1 s and a deviation of 0.1 s."""
+    """Compare with the values of Akka's detector for a mean of 1 s and a deviation of 0.1 s."""
     for deviations, phi in ((-10, 0.0), (0, 0.3), (2, 1.6), (4, 4.7), (6, 10.8), (7, 15.3)):
         assert _phi(deviations) == pytest.approx(phi, abs=0.1)
     assert _phi(DEVIATIONS) == pytest.approx(PHI, abs=1e-4)
     assert _phi(-1e6) == 0.0 and _phi(1e6) > PHI
 
 
-# Who watches many.
+# Large clusters.
 
 
 def test_heartbeat_rate_of_a_member_is_capped_in_large_clusters() -> None:
@@ -302,7 +302,7 @@ def test_heartbeat_rate_of_a_member_is_capped_in_large_clusters() -> None:
 def test_only_the_node_that_stops_answering_is_suspected(count: int, times: Times) -> None:
     nodes, detector = [bytes([node]) for node in range(count)], Detector(times)
     detector.watch(nodes, 0.0)
-    heard = [1.5 * detector.beat_s] * count  # as wire/tick_alignment.py has it at the latest
+    heard = [1.5 * detector.beat_s] * count  # worst case of wire/tick_alignment.py
     for tick in range(1, 200):
         now = tick * times.tick_s
         for at, node in enumerate(nodes):
@@ -317,8 +317,8 @@ def test_only_the_node_that_stops_answering_is_suspected(count: int, times: Time
 
 
 def test_heartbeats_of_each_pair_are_sent_by_exactly_one_member() -> None:
-    chance = Random(1)
-    nodes = [chance.randbytes(8) for _ in range(40)]
+    rng = Random(1)
+    nodes = [rng.randbytes(8) for _ in range(40)]
     for node in nodes:
         others = [other for other in nodes if other != node]
         assert all(leads(node, other) != leads(other, node) for other in others)

@@ -1,4 +1,4 @@
-"""Messages as plain fields: a round trip for each, and no harm from a client's nonsense."""
+"""Tests of message encoding: round trips, and rejection of malformed client input."""
 
 from __future__ import annotations
 
@@ -137,7 +137,7 @@ def test_message_is_unchanged_after_encoding_and_decoding(message: Any) -> None:
 
 
 def test_overloaded_key_is_encoded_as_unavailable_for_old_clients() -> None:
-    """The first releases know no such code for a key, and would give it up."""
+    """The first releases do not know OVERLOADED for a single key and would not retry it."""
     busy = Failure(1, Code.OVERLOADED, 2, 0, "busy")
     for done in (PutDone([b"c", None], (busy,)), GetDone([b"s", None], [b"", b""], False, (busy,))):
         fields = to_fields(done)
@@ -163,7 +163,7 @@ def test_too_many_fields_are_refused(message: Any) -> None:
 
 
 def test_again_flag_is_encoded_only_if_it_is_set() -> None:
-    """Members of earlier releases refuse the field, and must get all other puts as they were."""
+    """Older releases refuse the extra field, so other puts must keep their old encoding."""
     mint = next(one for one in MESSAGES if type(one) is Mint)
     put_again = replace(PUT, options=RequestOptions(0, False, again=True))
     for message, again in ((mint, replace(mint, again=True)), (PUT, put_again)):

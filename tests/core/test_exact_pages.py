@@ -1,4 +1,4 @@
-"""What an owner tells of its exact keys: nothing that a power loss could take back."""
+"""Tests of the pages in which an owner lists its exact keys. They show only fsynced data."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ PROMISED = Register(BALLOT).to_bytes()
 
 
 def owner(unsure: tuple[int, ...] = ()) -> Owner:
-    """One that was created, and starts for the second time."""
+    """Return an owner after its first restart, with the partitions in `unsure` doubted."""
     maps: list[dict[bytes, bytes]] = [{}]
     first = Owner(A, SETTINGS, placement(RING, SETTINGS), maps)
     first.begin(placement(RING, SETTINGS), is_new=True)
@@ -38,7 +38,7 @@ def owner(unsure: tuple[int, ...] = ()) -> Owner:
     return again
 
 
-def told(replies: list[Reply]) -> Copied:
+def reply_of(replies: list[Reply]) -> Copied:
     (reply,) = replies
     message: Any = reply.message
     assert isinstance(message, Copied)
@@ -51,14 +51,14 @@ def test_page_is_sent_only_after_its_registers_are_fsynced() -> None:
     assert page(one, "caller", Copy(0, b"")) == []
     (reply,) = one.on_synced(record.position)
     assert isinstance(reply, Reply) and reply.to == "caller"
-    assert told([reply]).keys == [b"k"]
+    assert reply_of([reply]).keys == [b"k"]
 
 
 def test_page_has_version_and_size_of_registers_but_no_values() -> None:
     one = owner()
     rows = [(0, b"a", HELD), (0, b"b", DELETED), (0, b"c", PROMISED)]
     one.on_synced(one.registers.put(rows).position)
-    shown = told(page(one, None, Copy(0, b"")))
+    shown = reply_of(page(one, None, Copy(0, b"")))
     assert shown.complete
     assert [mark_from(mark) for mark in shown.states] == [
         Mark(BALLOT, 7, 5),
@@ -68,13 +68,13 @@ def test_page_has_version_and_size_of_registers_but_no_values() -> None:
 
 
 def test_page_of_an_owner_that_may_lack_votes_is_not_complete() -> None:
-    assert not told(page(owner(unsure=(0,)), None, Copy(0, b""))).complete
+    assert not reply_of(page(owner(unsure=(0,)), None, Copy(0, b""))).complete
 
 
 def test_next_page_continues_after_the_last_key(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(exact_pages, "PAGE_KEYS", 2)
     one = owner()
     one.on_synced(one.registers.put([(0, key, HELD) for key in (b"c", b"a", b"b")]).position)
-    first = told(page(one, None, Copy(0, b"")))
+    first = reply_of(page(one, None, Copy(0, b"")))
     assert (first.keys, first.size) == ([b"a", b"b"], 2)
-    assert told(page(one, None, Copy(0, b"b"))).keys == [b"c"]
+    assert reply_of(page(one, None, Copy(0, b"b"))).keys == [b"c"]

@@ -1,4 +1,4 @@
-"""Requests for exact keys at a coordinator: whom it asks, and which answers count."""
+"""Tests of how a coordinator routes requests for exact keys and evaluates the answers."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ CLOSED = Refused(Code.NOT_READY, "the partition is about to change hands")
 ELSEWHERE = Refused(Code.OTHER_EPOCH, "")
 
 
-def failed(code: Code, *told: Any) -> ExactDone:
-    """An owner's answer to one row that has no end."""
-    return ExactDone([0], [0], [None], [0], 7, [Failure(0, code, *(told or (2, 1)))])
+def failed(code: Code, *details: Any) -> ExactDone:
+    """Return an owner's answer in which the only key failed with `code`."""
+    return ExactDone([0], [0], [None], [0], 7, [Failure(0, code, *(details or (2, 1)))])
 
 
 def put_of(*keys: bytes, kind: Kind = Kind.PUT, again: bool = False) -> ClientExact:
@@ -50,7 +50,7 @@ def operate(message: ClientExact = PUT, again: bool = False) -> Operate:
 
 
 class Coordinating:
-    """A machine at time 0 that was asked for something, with 1 s to do it in."""
+    """A coordinator that received one exact request at time 0, with a timeout of 1 s."""
 
     def __init__(self, message: ClientExact = PUT, **limits: int) -> None:
         settings = replace(ROUTING.settings, limits=replace(ROUTING.settings.limits, **limits))
@@ -62,7 +62,7 @@ class Coordinating:
 
 
 def to_node(node: bytes, call: int, again: bool, at: float = 0.1, message: Any = PUT) -> ToNode:
-    """What is asked of an owner at that time: 0.2 s are kept for its answer."""
+    """Return the call expected at time `at`, whose timeout reserves 0.2 s for the answer."""
     return ToNode(node, call, operate(message, again), pytest.approx(0.8 - at), EPOCH)
 
 
@@ -81,8 +81,8 @@ def test_exact_write_is_answered_by_its_first_owner() -> None:
 
 def test_refused_condition_is_final_if_request_was_sent_once() -> None:
     at = Coordinating()
-    told = to_client(ends=[End.REFUSED], versions=[4], values=[b"there"], clock=7)
-    assert at.reply(1, REFUSED) == told
+    expected = to_client(ends=[End.REFUSED], versions=[4], values=[b"there"], clock=7)
+    assert at.reply(1, REFUSED) == expected
 
 
 @pytest.mark.parametrize("reply", [CLOSED, Refused(Code.OVERLOADED, ""), failed(Code.UNAVAILABLE)])
@@ -101,7 +101,7 @@ def test_exact_write_is_retried_with_again_flag_after_lost_owner() -> None:
 
 
 def test_unrecorded_refusal_waits_for_the_answer_of_the_other_owner() -> None:
-    """B may do it yet: it was asked with `again`, so what it refuses is recorded."""
+    """A's refusal is not final, because the retry at B may still apply the write."""
     at = Coordinating()
     asked = at.requests.on_suspected(frozenset([A]), frozenset([A]), 0.1, WALL)
     assert asked == [to_node(B, 2, again=True)]
@@ -119,17 +119,17 @@ def test_success_is_final_even_if_reported_by_a_suspected_owner() -> None:
 def test_recorded_refusal_is_final() -> None:
     at = Coordinating()
     at.requests.on_failure(1, True, 0.1, WALL)
-    told = to_client(ends=[End.REFUSED], versions=[4], values=[b"there"], clock=7)
-    assert at.reply(2, REFUSED) == told
+    expected = to_client(ends=[End.REFUSED], versions=[4], values=[b"there"], clock=7)
+    assert at.reply(2, REFUSED) == expected
 
 
 def test_unrecorded_refusal_is_final_once_no_other_attempt_is_open() -> None:
     at = Coordinating()
     at.requests.on_suspected(frozenset([A]), frozenset([A]), 0.1, WALL)
     assert at.reply(2, CLOSED) == [to_node(C, 3, again=True)]
-    at.reply(3, CLOSED)  # and now only A has it
-    told = to_client(ends=[End.REFUSED], versions=[4], values=[b"there"], clock=7)
-    assert at.reply(1, REFUSED) == told
+    at.reply(3, CLOSED)  # only the attempt at A is still open
+    expected = to_client(ends=[End.REFUSED], versions=[4], values=[b"there"], clock=7)
+    assert at.reply(1, REFUSED) == expected
 
 
 def test_again_flag_of_the_client_is_passed_on_to_the_owner() -> None:
@@ -171,13 +171,13 @@ def test_exact_write_without_a_majority_is_unavailable_at_once() -> None:
     at = Coordinating()
     at.reply(1, failed(Code.UNAVAILABLE, 2, 1))
     at.reply(2, failed(Code.UNAVAILABLE, 2, 0))
-    told = to_client(clock=7, failures=(Failure(0, Code.UNAVAILABLE, 2, 1),))
-    assert at.requests.on_failure(3, False, 0.1, WALL) == told
+    expected = to_client(clock=7, failures=(Failure(0, Code.UNAVAILABLE, 2, 1),))
+    assert at.requests.on_failure(3, False, 0.1, WALL) == expected
     at = Coordinating()
-    everybody = frozenset([A, B, C])
-    at.requests.on_suspected(everybody, frozenset(), 0.1, WALL)
-    told = to_client(failures=(Failure(0, Code.UNAVAILABLE, 2, 0),))
-    assert at.requests.on_request("client", PUT, 1.0, 0.0, WALL) == told
+    all_owners = frozenset([A, B, C])
+    at.requests.on_suspected(all_owners, frozenset(), 0.1, WALL)
+    expected = to_client(failures=(Failure(0, Code.UNAVAILABLE, 2, 0),))
+    assert at.requests.on_request("client", PUT, 1.0, 0.0, WALL) == expected
 
 
 def test_maybe_applied_exact_write_ends_unknown_not_unavailable() -> None:
@@ -187,8 +187,8 @@ def test_maybe_applied_exact_write_ends_unknown_not_unavailable() -> None:
         out = at.reply(call, failed(Code.UNAVAILABLE))
         assert not any(isinstance(effect, ToClient) for effect in out)
     assert at.requests.in_flight == 1
-    told = to_client(clock=7, failures=(Failure(0, Code.UNKNOWN, 2, 0),))
-    assert at.requests.on_tick(1.0, WALL) == told
+    expected = to_client(clock=7, failures=(Failure(0, Code.UNKNOWN, 2, 0),))
+    assert at.requests.on_tick(1.0, WALL) == expected
     assert at.requests.in_flight == 0 and at.requests.wakes_at() is None
 
 
@@ -204,7 +204,7 @@ def test_exact_write_at_deadline_is_unknown_only_if_maybe_started() -> None:
 
 
 def test_exact_write_is_not_retried_near_its_deadline() -> None:
-    """He would only make the end unknown."""
+    """A retry would probably time out and turn a definite failure into an unknown outcome."""
     at = Coordinating()
     (answer,) = at.reply(1, CLOSED, now=0.85)
     assert answer.message.failures == (Failure(0, Code.NOT_READY, 0, 0, CLOSED.text),)

@@ -1,4 +1,4 @@
-"""Clients take turns for exact keys, as for all others, where the owners have no room."""
+"""Tests of fair queueing between clients for exact keys when the owners are at capacity."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from tests.core.test_requests import ROUTING, keys_of_different_routes
 
 KEYS = keys_of_different_routes(6)
 WALL = 1_000
-MANY = 20  # keys of the same owners, which are no light request
+MANY = 20  # a batch of this many keys is not a light request
 
 
 @pytest.fixture(autouse=True)
 def _little_room() -> Iterator[None]:
-    """The owners have room for two keys, or one heavier group."""
+    """Lower the concurrency limit to two keys, or one heavier group."""
     with patch.multiple(concurrency_limit, QUEUED=2 * KEY_COST, ALONE=1):
         yield
 
@@ -42,7 +42,7 @@ def ask(
 
 
 def done(at: ExactRequests, call: ToNode, now: float = 0.0) -> list[Any]:
-    """An owner has done what it was asked."""
+    """Answer an owner's call successfully and return the coordinator's effects."""
     count = len(call.message.keys)
     ends = [End.DONE] * count, [7] * count, [None] * count, [0] * count
     return at.on_reply(call.call, ExactDone(*ends), now, WALL)
@@ -110,7 +110,7 @@ def test_unstarted_keys_of_long_request_end_overloaded_at_deadline() -> None:
     codes = {failure.index: failure.code for failure in answer.message.failures}
     assert codes == {1: Code.UNKNOWN, 2: Code.UNKNOWN} | dict.fromkeys((3, 4, 5), Code.OVERLOADED)
     assert at.on_tick(10.0, WALL) == [] and at.in_flight == 0
-    assert ask(at, "long", KEYS[0], now=11.0), "there is room again"
+    assert ask(at, "long", KEYS[0], now=11.0), "the capacity was released"
 
 
 def test_unstarted_keys_of_retried_request_end_unknown_at_deadline() -> None:

@@ -1,4 +1,4 @@
-"""Whose request is begun next: in turns by weight, in order for each, and nobody waits for ever."""
+"""Tests of the fair queue: clients share by weight, keep their order, and never starve."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def ask(at: Fairness, client: str, name: Any = "", deadline: float = 9.0) -> Que
 
 
 def turns(at: Fairness, weight: int, most: int = 10_000) -> list[Any]:
-    """Who has a turn after whom, when each request is so heavy."""
+    """Drain the queue, charging `weight` per request, and return the reply addresses in order."""
     found = []
     while at.waiting and len(found) < most:
         found.append(at.next().to)
@@ -103,7 +103,7 @@ def test_small_request_of_client_with_little_in_flight_is_light() -> None:
     at.on_begun("a")
     assert not at.is_light(QueuedRequest("a", "", GET, 9.0))
     ask(at, "b")
-    assert not at.is_light(QueuedRequest("b", "", GET, 9.0)), "it would overtake its own"
+    assert not at.is_light(QueuedRequest("b", "", GET, 9.0)), "b already has a queued request"
 
 
 def test_expired_requests_leave_the_queue_and_the_rest_keeps_order() -> None:
@@ -140,7 +140,7 @@ def test_weight_of_a_get_includes_the_size_of_recent_results() -> None:
     assert at.weight("a", KEY_COST, 1) == KEY_COST
     at.on_found("a", LIGHT * 2, 1)
     at.on_answer("a")
-    assert at.weight("a", KEY_COST, 1) == KEY_COST, "what it found is forgotten when it has gone"
+    assert at.weight("a", KEY_COST, 1) == KEY_COST, "the sizes are forgotten once a is idle"
 
 
 @given(st.lists(st.tuples(st.integers(0, 4), st.integers(0, 40)), min_size=1, max_size=200))

@@ -1,4 +1,4 @@
-"""Who is refused asks again at once, then with rests, and not for ever."""
+"""Tests of retries after an epoch mismatch: first immediate, then with pauses, then given up."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Trees that are kept up to date: what a mark costs, how much is hashed at a time, and when."""
+"""Tests of how Merkle trees are kept up to date within a hashing budget."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ def test_marks_of_changed_keys_are_processed_at_their_limit() -> None:
 def test_hashing_is_limited_per_call_and_per_tick() -> None:
     held = {b"%d" % i: STATE for i in range(MANY)}
     forest = Forest([held, *({**held} for _ in range(9))])
-    assert not forest.is_ready(0)  # one call holds the loop for so long and no longer
+    assert not forest.is_ready(0)  # one call hashes only a limited amount
     assert forest.is_ready(0)
     ready = sum(forest.is_ready(p) or forest.is_ready(p) for p in range(1, 10))
     assert 0 < ready <= EFFORT_A_TICK // EFFORT_AT_ONCE - 1
@@ -100,7 +100,7 @@ def test_key_that_changes_during_hashing_is_hashed_again() -> None:
         forest.mark([0], [key])
     del held[b"7"]
     forest.mark([0], [b"7"])
-    root(forest)  # what had begun before comes to its end
+    root(forest)  # finishes the pass that was in progress
     assert root(forest) == from_scratch(held)
 
 
@@ -138,9 +138,9 @@ def test_all_buckets_of_a_new_merkle_tree_are_stale() -> None:
 
 
 def test_exact_merkle_tree_covers_keys_that_arrived_during_hashing() -> None:
-    """A pass that ends shows what was there when it began, and that is enough for comparisons."""
+    """A normal pass covers only the keys present at its start. An exact tree covers all keys."""
     at = replica(**{f"k{i}": STATE for i in range(10)})
-    at.forest._effort = 1  # a pass begins, and comes no further
+    at.forest._effort = 1  # start a pass, but do not finish it
     assert not at.forest.is_ready(0)
     at.on_merge("to", Merge([b"late"], [0], [LATER]))
     at.forest.on_tick()
@@ -151,7 +151,7 @@ def test_exact_merkle_tree_covers_keys_that_arrived_during_hashing() -> None:
 
 def test_merkle_tree_is_not_exact_if_a_key_changed_during_hashing() -> None:
     at = replica(**{f"k{i}": STATE for i in range(10)})
-    at.forest._effort = 1  # a pass begins, and comes no further
+    at.forest._effort = 1  # start a pass, but do not finish it
     assert not at.forest.is_exact(0)
     at.on_merge("to", Merge([b"late"], [0], [LATER]))
     at.forest._effort = EFFORT_A_TICK

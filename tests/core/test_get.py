@@ -1,4 +1,4 @@
-"""A get in flight: who counts, what is merged, and who is repaired afterwards."""
+"""Tests of the get state machine: quorum counting, merging and read repair."""
 
 from __future__ import annotations
 
@@ -55,11 +55,11 @@ def ask(*nodes: bytes) -> list[Send]:
     return [Send(node, FETCH) for node in nodes]
 
 
-def mend(node: bytes, held: bytes) -> Send:
+def repair(node: bytes, held: bytes) -> Send:
     return Send(node, Merge([b"k"], [7], [held]))
 
 
-# The healthy get.
+# Gets without failures.
 
 
 def test_get_is_answered_by_the_first_r_owners() -> None:
@@ -78,7 +78,7 @@ def test_get_merges_different_answers_and_repairs_stale_owners() -> None:
     get.on_fetched(A, Fetched([OLD]))
     assert get.on_fetched(B, Fetched([BESIDE])) == [found(merge(OLD, BESIDE))]
     newest = merge(NEW, BESIDE)
-    assert get.on_fetched(C, Fetched([NEW])) == [mend(n, newest) for n in (A, B, C)]
+    assert get.on_fetched(C, Fetched([NEW])) == [repair(n, newest) for n in (A, B, C)]
 
 
 def test_an_owner_without_the_key_is_repaired_too() -> None:
@@ -86,7 +86,7 @@ def test_an_owner_without_the_key_is_repaired_too() -> None:
     get.start()
     get.on_fetched(A, NOTHING)
     assert get.on_fetched(B, Fetched([NEW])) == [found(NEW)]
-    assert get.on_failure(C) == [mend(A, NEW)]
+    assert get.on_failure(C) == [repair(A, NEW)]
 
 
 def test_late_answer_leads_to_repair_but_not_to_a_second_reply() -> None:
@@ -94,7 +94,7 @@ def test_late_answer_leads_to_repair_but_not_to_a_second_reply() -> None:
     get.start()
     get.on_fetched(A, Fetched([OLD]))
     get.on_fetched(B, Fetched([OLD]))
-    assert get.on_fetched(C, Fetched([NEW])) == [mend(A, NEW), mend(B, NEW)]
+    assert get.on_fetched(C, Fetched([NEW])) == [repair(A, NEW), repair(B, NEW)]
 
 
 def test_missing_key_is_reported_only_after_r_owners_answered() -> None:
@@ -136,9 +136,9 @@ def test_get_is_degraded_if_stand_ins_answer_instead_of_owners() -> None:
     get.on_fetched(D, Fetched([NEW], complete=False))
     get.on_fetched(E, Fetched([None], complete=False))
     assert get.on_fetched(F, Fetched([None], complete=False)) == [found(NEW, degraded=True)]
-    assert not get.closed  # A and B may answer after all
+    assert not get.closed  # A and B may still answer
     get.on_failure(A)
-    assert get.on_failure(B) == [mend(C, NEW)]
+    assert get.on_failure(B) == [repair(C, NEW)]
 
 
 def test_answer_of_a_suspected_owner_counts_toward_the_quorum() -> None:
@@ -152,7 +152,7 @@ def test_missing_key_at_a_stand_in_never_counts_toward_the_quorum() -> None:
     get = new_get(A, B, C)
     get.start()
     get.on_fetched(D, Fetched([None], complete=False))
-    get.on_fetched(E, Fetched([None], complete=True))  # whatever it says of itself
+    get.on_fetched(E, Fetched([None], complete=True))  # even if it claims to be complete
     assert get.on_fetched(F, Fetched([None], complete=False)) == [unavailable(0)]
 
 
@@ -198,16 +198,16 @@ def test_strict_get_without_a_quorum_of_owners_is_unavailable() -> None:
 
 
 def test_an_owner_that_cannot_prove_its_log_complete_does_not_count() -> None:
-    """What it holds is welcome; that it holds nothing else is not believed (rule proven-copies)."""
+    """Its versions are merged, but it may lack acknowledged ones (rule proven-copies)."""
     get = new_get()
     get.start()
     assert get.on_fetched(A, Fetched([NEW], complete=False)) == []
     assert get.on_fetched(B, NOTHING) == []
-    assert get.on_fetched(C, NOTHING) == [found(NEW), mend(B, NEW), mend(C, NEW)]
+    assert get.on_fetched(C, NOTHING) == [found(NEW), repair(B, NEW), repair(C, NEW)]
 
 
 def test_stand_ins_are_asked_if_owners_may_have_incomplete_logs() -> None:
-    """Two of three lost their log: a stand-in may hold what they acknowledged and cannot show."""
+    """Two of three owners lost their logs, and a stand-in may hold a write that they lack."""
     get = new_get()
     get.start()
     get.on_fetched(A, Fetched([None], complete=False))
@@ -215,7 +215,7 @@ def test_stand_ins_are_asked_if_owners_may_have_incomplete_logs() -> None:
     get.on_fetched(C, Fetched([OLD]))
     get.on_fetched(D, Fetched([NEW], complete=False))
     get.on_failure(E)
-    assert get.on_failure(F) == [found(NEW, degraded=True)] + [mend(n, NEW) for n in (A, B, C)]
+    assert get.on_failure(F) == [found(NEW, degraded=True)] + [repair(n, NEW) for n in (A, B, C)]
 
 
 # Deadlines.
@@ -227,19 +227,19 @@ def test_get_without_a_quorum_at_its_deadline_is_degraded() -> None:
     get.on_fetched(A, Fetched([NEW]))
     assert get.on_deadline() == [found(NEW, degraded=True)]
     assert get.on_fetched(B, Fetched([OLD])) == []
-    assert get.on_deadline() == [mend(B, NEW)]
+    assert get.on_deadline() == [repair(B, NEW)]
     assert get.closed and get.on_fetched(C, Fetched([OLD])) == []
 
 
 def test_get_without_any_answer_at_its_deadline_is_unknown() -> None:
-    """They are not held to be away, so it is the time that was too short."""
+    """No owner is suspected, so the get has timed out rather than found them unavailable."""
     get = new_get()
     get.start()
     late = Failure(0, Code.UNKNOWN, 2, 0)
     assert get.on_deadline() == [Done(GetOutcome([None], True, (late,)))]
 
 
-# Load.
+# Overload.
 
 
 @pytest.mark.parametrize("code", [Code.OVERLOADED, Code.EXPIRED])
@@ -286,7 +286,7 @@ HOLDINGS = [None, OLD, NEW, BESIDE, merge(NEW, BESIDE)]
 
 
 class Driver:
-    """Feeds a get with whatever its messages may meet, and remembers who held what."""
+    """Feeds a get with answers and failures, and records the state that each node returned."""
 
     def __init__(self, get: Get, r: int, strict: bool, holds: list[bytes | None]) -> None:
         self.machine, self.r, self.strict = get, r, strict
@@ -303,7 +303,7 @@ class Driver:
     def take(self, event: Callable[[], list[Any]]) -> None:
         was_closed = self.machine.closed
         effects = event()
-        assert not (was_closed and effects), "a closed get did something"
+        assert not (was_closed and effects), "a closed get returned effects"
         for effect in effects:
             if isinstance(effect, Done):
                 self.done.append(effect.outcome)
@@ -343,7 +343,7 @@ class Driver:
         if what == "deadline":
             self.is_late = True
             self.take(get.on_deadline)
-        elif self.open and what == "suspect":  # its call stays open
+        elif self.open and what == "suspect":  # the call stays open
             node = self.open[which % len(self.open)]
             self.take(lambda: get.on_suspected(node))
         elif self.open:
@@ -399,11 +399,11 @@ def test_get_is_answered_once_and_correctly_in_any_event_order(
 
 
 def test_get_asks_again_if_an_owner_that_answered_was_replaced() -> None:
-    """It knew nothing of what the others count with the heir."""
+    """The replaced owner may lack writes that were acknowledged by its replacement."""
     get = new_get()
     get.start()
     get.on_fetched(A, Fetched([OLD]))
     assert get.on_removed(frozenset({A, B})) == ask(A)
     assert get.on_fetched(B, Fetched([OLD])) == []
     assert get.on_fetched(A, Fetched([NEW])) == [found(merge(OLD, NEW))]
-    assert get.on_removed(frozenset({A})) == [], "it is answered"
+    assert get.on_removed(frozenset({A})) == [], "the get is already answered"

@@ -1,4 +1,4 @@
-"""What one member knows comes to all, by rumour and by digest, and little travels for it."""
+"""Tests of gossip: views converge through news and digests, and little data is transferred."""
 
 from __future__ import annotations
 
@@ -61,10 +61,10 @@ def test_digests_depend_on_the_view_and_not_on_the_update_order(learnt: list[Vie
 
 
 def test_digests_of_a_decoded_view_equal_those_of_the_original() -> None:
-    """A founder has its weight as it was given, and all others as a number of the wire."""
+    """A weight of 1 must hash the same whether it is the original int or was decoded."""
     written = replace(record("a"), weight=1)
     view = View().with_records([written])
-    assert type(next(iter(view.records.values())).weight) is int, "or this shows nothing"
+    assert type(next(iter(view.records.values())).weight) is int, "the test needs an int weight"
     assert Gossip(view).digests == Gossip(view_from(view.to_rows())).digests
 
 
@@ -96,7 +96,7 @@ def test_single_change_transfers_few_buckets_and_not_the_whole_view(change: View
 
 def test_news_has_only_the_latest_changes_and_each_only_once() -> None:
     talker = Talker(MANY)
-    assert talker.gossip.take_news() is None, "what it begins with"
+    assert talker.gossip.take_news() is None, "the initial view is not news"
     talker.learn(View(slots={7: Slot(2, B)}))
     talker.learn(View(slots={7: Slot(3, C), 8: Slot(2, B)}))
     talker.learn(View(slots={7: Slot(1, A)}))
@@ -112,23 +112,23 @@ def test_malformed_digests_are_answered_with_the_whole_view() -> None:
 
 
 def rounds_until_all_know(count: int, seed: int) -> int:
-    """One of so many learns something; in each round each exchanges with one, and tells news."""
-    chance = random.Random(seed)
-    everybody = [Talker(FOUNDED) for _ in range(count)]
-    everybody[0].learn(View(slots={0: Slot(1, B)}))
+    """Return the number of gossip rounds until one change has reached all `count` members."""
+    rng = random.Random(seed)
+    members = [Talker(FOUNDED) for _ in range(count)]
+    members[0].learn(View(slots={0: Slot(1, B)}))
     for number in range(1, 40):
-        for one in chance.sample(everybody, count):
+        for one in rng.sample(members, count):
             news = one.gossip.take_news()
-            told = chance.sample(everybody, FAN_OUT) if news is not None else []
-            for other in told:
+            targets = rng.sample(members, FAN_OUT) if news is not None else []
+            for other in targets:
                 other.learn(news.view)
-            one.exchange(chance.choice(everybody))
-        if all(one.view == everybody[0].view for one in everybody):
+            one.exchange(rng.choice(members))
+        if all(one.view == members[0].view for one in members):
             return number
-    raise AssertionError("not within 40 rounds")
+    raise AssertionError("the views did not converge within 40 rounds")
 
 
 @pytest.mark.parametrize("count", [10, 100, 400])
 def test_change_reaches_all_members_in_logarithmic_rounds(count: int) -> None:
-    """As many as the logarithm of their number, at most; benchmarks/gossip.py has the curve."""
+    """benchmarks/gossip.py measures the same growth in more detail."""
     assert max(rounds_until_all_know(count, seed) for seed in range(5)) <= count.bit_length()

@@ -1,6 +1,6 @@
-"""A slot on its way: what may be asked of whom, what is given, what is taken.
+"""Tests of rare cases in slot moves, at the giver and at the receiver.
 
-What a storm shows soon is in tests/sim/test_guards.py; here is what it shows too seldom.
+Cases that random simulation finds quickly are in tests/sim/test_guards.py.
 
 Rules proven-copies, joint-removal, same-ring and sealed-handover.
 """
@@ -27,7 +27,7 @@ from tests.core.histories import dot, incarnation, node_id, placement, state, ve
 A, B, C, D = map(node_id, "abcd")
 SETTINGS = Settings(n=2, partitions=2)
 RING = Ring(2, 2, tuple(Member(node_id(one), one) for one in "abcd"), (A, B, C, B))
-FIRST = 0  # the slot of partition 0 that A has
+FIRST = 0  # A's slot in partition 0
 STAMP = b"1"
 HELD = state(version(dot("b", 1), b"v"))
 
@@ -37,7 +37,7 @@ def known() -> Placement:
 
 
 def requested(receiver: bytes = D) -> Placement:
-    """A's slot should go to D."""
+    """Return a placement with a transfer request that moves A's slot to `receiver`."""
     return known().learn(known().with_transfer_requests([(FIRST, receiver)], STAMP))
 
 
@@ -58,12 +58,12 @@ def receiver(at: Placement, node: bytes = D) -> Receiver:
     return taker
 
 
-# Who may be asked what.
+# Which requests a node accepts.
 
 
 @pytest.mark.parametrize("kind", [Confirm, Reap])
 def test_reap_is_refused_if_its_sender_does_not_know_a_new_node(kind: Any) -> None:
-    """It may keep a copy for an owner; the partition's owners are the same for both."""
+    """The new node may hold a hinted copy, even though the partition's owners are unchanged."""
     newcomer = MemberRecord(incarnation(1), 0, node_id("e"), NODE_ROLE, "e", "h", 1)
     before, after = known().ring, known().learn(View().with_records([newcomer])).ring
     assert before.epoch_of(0) == after.epoch_of(0)
@@ -76,7 +76,7 @@ def test_reap_is_refused_if_its_sender_does_not_know_a_new_node(kind: Any) -> No
 def test_own_repair_is_refused_for_a_closed_or_foreign_partition(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The receiver would not have it: it has been compared for the last time."""
+    """After the last comparison, a repaired key would never reach the slot's receiver."""
     at = Node(replica(A, known()), SETTINGS, known())
     merge = Merge([b"k"], [0], [HELD])
     at.handover.closed = frozenset({0})
@@ -92,11 +92,11 @@ def test_own_repair_is_refused_for_a_closed_or_foreign_partition(
     assert at._waiting[0].to == LocalCaller(merge)
 
 
-# Giving.
+# The giver.
 
 
 def test_doubted_partition_is_not_offered_to_its_receiver() -> None:
-    """Its receiver counts at once, and would vouch for what the giver has forgotten."""
+    """The receiver would count as complete, although the giver may have lost writes."""
     handover = giver(requested())
     handover._replica.doubted = frozenset({0})
     assert handover.on_tick(1000, frozenset()) == []
@@ -106,32 +106,32 @@ def test_doubted_partition_is_not_offered_to_its_receiver() -> None:
 
 
 def test_inherited_slot_is_closed_until_other_owners_know_its_owner() -> None:
-    """Somebody who does not know yet would count the one that is gone, for the same slot."""
+    """An owner with an old view would still count the replaced node for the same slot."""
     end = View(ends={A: D})
     handover = Handover(replica(D, known()), SETTINGS)
     handover.on_placement(known().learn(end))
-    show = [Exchange(B)]  # until it is known to know; C owns nothing of it
+    show = [Exchange(B)]  # repeated until B confirms; C is no owner here
     assert handover.closed == frozenset({0}) and handover.on_tick(1000, frozenset()) == show
     handover.on_peer_view(C, end)
     handover.on_peer_view(B, View())
     assert handover.on_tick(2000, frozenset()) == show
-    assert handover.on_tick(2500, frozenset({B})) == [], "it cannot be reached"
+    assert handover.on_tick(2500, frozenset({B})) == [], "B is unreachable"
     handover.on_peer_view(B, end)
     assert handover.on_tick(3000, frozenset()) == [
         Publish({FIRST: Slot(LINE, D)}, frozenset({0}))
-    ], "and what it may lack is noted before"
-    said = known().learn(end).learn(View(slots={FIRST: Slot(LINE, D)}))
-    handover.on_placement(said)
+    ], "the partition is recorded as doubted first"
+    published = known().learn(end).learn(View(slots={FIRST: Slot(LINE, D)}))
+    handover.on_placement(published)
     handover.on_published(True)
     assert handover.closed == frozenset({0}) and handover.on_tick(4000, frozenset()) == show
     handover.on_peer_view(B, end)
-    assert handover.closed == frozenset({0}), "it knows of the end, and not that it is published"
-    handover.on_peer_view(B, said.view)
+    assert handover.closed == frozenset({0}), "B has not seen the published slot yet"
+    handover.on_peer_view(B, published.view)
     assert handover.closed == frozenset() and handover.is_idle
 
 
 def test_inherited_partition_is_doubted() -> None:
-    """Who promised to keep a slot may inherit it: its giver may have gone on after the seal."""
+    """Even after a sealed move of that slot, the giver may have accepted more writes."""
     at = Node(replica(D, known()), SETTINGS, known(), {0: (FIRST, 1)})
     assert at.receiver.promised == {0} and 0 not in at.replica.doubted
     at.on_placement(known().learn(View(ends={A: D})))
@@ -146,7 +146,7 @@ def test_transfer_promise_is_void_once_the_slot_is_inherited() -> None:
     assert taker.stands(grant)
     taker.on_placement(requested().learn(View(ends={A: D})))
     assert not taker.stands(grant) and taker.promised == frozenset()
-    taker._replica.doubted = frozenset({0})  # as whoever inherits doubts it
+    taker._replica.doubted = frozenset({0})  # as for any inherited slot
     assert taker.on_granted(grant, True) == [Reply("a", FORGOTTEN)]
     assert taker._replica.doubted == {0}
 
@@ -163,17 +163,17 @@ def test_partition_is_not_doubted_once_its_promise_is_on_disk() -> None:
 
 
 def answer_of(question: Any) -> Any:
-    """What a receiver says that has all there is already."""
+    """Return the answer of a receiver that already has all of the giver's data."""
     if isinstance(question, Offer):
         return Offered(b"token")
     return Sealed() if isinstance(question, Seal) else Compared(b"", False)
 
 
 def test_slot_sealed_during_another_publication_is_published_next() -> None:
-    """It counts as given, and is kept by nobody, if the end of the other is taken for its own."""
+    """The end of one publication must not mark a slot as given away that it did not include."""
     handover = giver(requested())
     asked = handover.on_tick(1000, frozenset())
-    handover._publishing = {5: Slot(LINE, A)}  # what it has inherited
+    handover._publishing = {5: Slot(LINE, A)}  # an inherited slot is being published
     while asked:
         (question,) = asked
         assert isinstance(question, Send)
@@ -191,21 +191,21 @@ def test_partition_held_in_place_of_an_unknown_owner_is_closed() -> None:
     handover = Handover(replica(instead, known()), SETTINGS)
     handover.on_placement(at)
     assert handover.closed == {0} == handover.inheriting == handover._replica.doubted
-    assert handover.on_tick(1000, frozenset()) == [], "and nothing of it is said"
+    assert handover.on_tick(1000, frozenset()) == [], "the slot is not published"
 
 
-# Taking.
+# The receiver.
 
 
 def test_second_offer_of_a_partition_is_refused_after_a_promise() -> None:
-    """Two copies of one partition at one node are one."""
+    """Two slots of one partition on the same node would be only one copy."""
     taker = receiver(requested())
     (offered,) = taker.on_offer("a", Offer(0, FIRST, 1), 0)
     assert isinstance(offered, Reply) and isinstance(offered.message, Offered)
     grant = taker.on_seal("a", Seal(0, FIRST, 1, offered.message.token))
     assert grant == [Grant("a", 0, FIRST, 1)]
     assert taker.on_offer("b", Offer(0, 1, 1), 0) == [Reply("b", PROMISED)]
-    assert taker.on_offer("b", Offer(1, 2, 1), 0) != [Reply("b", PROMISED)], "of another"
+    assert taker.on_offer("b", Offer(1, 2, 1), 0) != [Reply("b", PROMISED)], "another partition"
 
 
 def test_an_owner_takes_no_second_slot_of_the_same_partition() -> None:
@@ -214,7 +214,7 @@ def test_an_owner_takes_no_second_slot_of_the_same_partition() -> None:
 
 
 def test_seal_is_refused_if_another_offer_followed() -> None:
-    """What the later giver has sent is not what the earlier one holds."""
+    """The receiver now has the second giver's data, which may differ from the first giver's."""
     taker = receiver(requested())
     (first,) = taker.on_offer("a", Offer(0, FIRST, 1), 0)
     taker.on_offer("b", Offer(0, 1, 1), 0)
@@ -225,10 +225,7 @@ def test_seal_is_refused_if_another_offer_followed() -> None:
 
 @pytest.mark.parametrize("is_over", [False, True])
 def test_replaced_node_takes_no_copies_and_keeps_its_data(is_over: bool) -> None:
-    """What it would keep for others now nobody would ever get; the rest stays aside.
-
-    Rule single-writer.
-    """
+    """A replaced node would never deliver new hinted copies (rule single-writer)."""
     here = known().learn(View(slots={FIRST: Slot(1, D)}, ends={A: D} if is_over else {}))
     at = Node(replica(A, here), SETTINGS, here)
     at.replica.maps[0][b"old"] = HELD

@@ -1,4 +1,4 @@
-"""Giving slots away, step by step and whole: until all is there the giver alone is the owner."""
+"""Tests of giving slots away. The giver stays the only owner until the receiver has all data."""
 
 from __future__ import annotations
 
@@ -53,12 +53,12 @@ MANY = keys(3 * PAGE_KEYS)
 
 
 def world(count: int = 20, **known: Any) -> World:
-    """A is to give its only slot to B."""
+    """Return a cluster in which A has `count` keys and a request to move its only slot to B."""
     return World(ALONE, {A: [keys(count)]}, **{"transfer_requests": TO_B, **known})
 
 
 def closed(world: World) -> World:
-    """A has closed and waits for the answer to its Seal: the receiver's disk is slow."""
+    """Run the move until A has closed the partition and waits for the answer to its Seal."""
     world.slow = {B}
     while "Seal" not in world.kinds:
         world.tick(A)
@@ -75,10 +75,10 @@ def code_of(answer: Any) -> int | None:
     return answer.code if isinstance(answer, Refused) else None
 
 
-# Whole moves.
+# Complete moves.
 
 
-def test_a_slot_moves_with_all_that_it_holds() -> None:
+def test_slot_moves_with_all_its_keys() -> None:
     at = world(20)
     at.run(10)
     assert at.published == [(A, {0: Slot(1, B)})]
@@ -98,11 +98,11 @@ def test_empty_partition_moves() -> None:
 
 
 def test_large_partition_is_compared_again_before_it_closes() -> None:
-    """Writes are refused for the last of it only, not while all of it is sent."""
+    """Writes are refused only during the last comparison, not during the bulk of the copy."""
     at = World(ALONE, {A: [dict(MANY)]}, transfer_requests=TO_B)
     seen: list[tuple[int, bool]] = []
 
-    def look(message: Any) -> None:
+    def observe(message: Any) -> None:
         status = at.nodes[A].handover.status(repr)
         if isinstance(message, Compare) and (int(status["keys"]), is_closed()) not in seen:
             seen.append((int(status["keys"]), is_closed()))
@@ -110,7 +110,7 @@ def test_large_partition_is_compared_again_before_it_closes() -> None:
     def is_closed() -> bool:
         return bool(at.nodes[A].handover.closed)
 
-    at.on_sent = look
+    at.on_sent = observe
     at.run()
     assert seen == [(0, False), (len(MANY), False), (len(MANY), True)]
     assert at.disks[B][0] == MANY
@@ -138,18 +138,18 @@ def test_partition_with_many_writes_is_compared_again_before_closing() -> None:
 def test_receiver_that_is_still_hashing_is_asked_once_per_tick(
     monkeypatch: pytest.MonkeyPatch, is_closed: bool
 ) -> None:
-    """Not again as soon as it says "later": both would do nothing else."""
+    """Asking again immediately would keep both nodes in a busy loop."""
     at = world(20)
     asked: list[int] = []
 
-    def look(message: Any) -> None:
+    def observe(message: Any) -> None:
         if isinstance(message, Compare) and bool(at.nodes[A].handover.closed) is is_closed:
             patch.setattr(at.nodes[B].replica.forest, "is_ready", lambda partition: False)
             asked.append(at.now_ms)
             assert len(asked) == len(set(asked))
 
     with monkeypatch.context() as patch:
-        at.on_sent = look
+        at.on_sent = observe
         at.run(5)
         assert len(asked) == 5 and not at.published
     at.on_sent = lambda message: None
@@ -158,7 +158,7 @@ def test_receiver_that_is_still_hashing_is_asked_once_per_tick(
 
 
 def questions_of(giver: World, others: int, asks: bool) -> dict[bool, list[int]]:
-    """When the giver asks while it is open, and closed; each answer takes 100 ms."""
+    """Run a move with 100 ms per answer, and return its send times while open and while closed."""
     sent: dict[bool, list[int]] = {False: [], True: []}
 
     def busy(message: Any) -> None:
@@ -180,7 +180,7 @@ def spans(of: list[int]) -> float:
 
 
 def test_transfer_pauses_for_clients_unless_partition_is_closed() -> None:
-    """Clients come first, but for what keeps them from writing."""
+    """Clients have priority, except that a closed partition blocks their writes and must hurry."""
     at = World(ALONE, {A: [keys(8 * PAGE_KEYS)]}, transfer_requests=TO_B)
     sent = questions_of(at, others=4, asks=True)
     assert spans(sent[False]) > 0.8 * 5 * 100 / TRANSFER_SHARE
@@ -188,7 +188,7 @@ def test_transfer_pauses_for_clients_unless_partition_is_closed() -> None:
 
 
 def test_each_page_of_a_transfer_is_followed_by_the_same_pause() -> None:
-    """However coarse ticks are: what comes in bursts is felt by whoever asks meanwhile."""
+    """Pauses must not be rounded to ticks, because bursts of pages would delay clients."""
     at = World(ALONE, {A: [keys(40 * PAGE_KEYS)]}, transfer_requests=TO_B)
     sent = []
 
@@ -202,8 +202,8 @@ def test_each_page_of_a_transfer_is_followed_by_the_same_pause() -> None:
     while not at.published:
         at.ask(A, Fetch([b"k0000"], [0]))
         at.tick()
-    rests = {later - earlier for earlier, later in pairwise(sent)}
-    assert rests == {round(5 * 5 / TRANSFER_SHARE)}
+    pauses = {later - earlier for earlier, later in pairwise(sent)}
+    assert pauses == {round(5 * 5 / TRANSFER_SHARE)}
 
 
 @pytest.mark.parametrize(("others", "asks"), [(4, False), (0, True)])
@@ -221,7 +221,7 @@ def test_handover_counts_the_nodes_that_give_slots() -> None:
 def test_partition_written_faster_than_sent_moves_without_pauses(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Else it is closed with so much left that it must be opened again, for ever."""
+    """With pauses, too many changes would remain at closing, and the move would never finish."""
     monkeypatch.setattr("dynamo_ray.core.repair.handover.CLOSED_MS_MAX", 300)
     names = sorted(keys(1000))
     at = World(ALONE, {A: [keys(1000)]}, transfer_requests=TO_B)
@@ -239,9 +239,9 @@ def test_partition_written_faster_than_sent_moves_without_pauses(
             at.ask(A, Mint([key], [0], [b"%d" % written], [None], [put_id], [0], b""))
         at.tick()
         assert at.now_ms < 60_000
-    assert at.kinds.count("Seal") == 1, "and is closed once"
-    given, left = at.disks[B][0], at.disks[A][0]  # which A has begun to let go of
-    assert given.keys() == keys(1000).keys() and given.items() >= left.items()
+    assert at.kinds.count("Seal") == 1, "the partition is closed only once"
+    received, left = at.disks[B][0], at.disks[A][0]  # A has started to delete its copy
+    assert received.keys() == keys(1000).keys() and received.items() >= left.items()
 
 
 def test_write_acknowledged_during_a_transfer_reaches_the_receiver() -> None:
@@ -257,7 +257,6 @@ def test_write_acknowledged_during_a_transfer_reaches_the_receiver() -> None:
 
 
 def test_key_overwritten_during_a_transfer_is_sent_again() -> None:
-    """The receiver has an older state of it, which a closed partition does not take in."""
     at = world(20)
 
     def write(message: Any) -> None:
@@ -272,7 +271,7 @@ def test_key_overwritten_during_a_transfer_is_sent_again() -> None:
 
 
 def test_slots_for_different_receivers_are_published_together() -> None:
-    """For all who learn of it a change of many slots is hardly more than one of one."""
+    """One view change for many slots costs the cluster little more than one for a single slot."""
     at = World(
         TWO,
         {A: [keys(5), keys(7, "l")]},
@@ -287,7 +286,7 @@ def test_slots_for_different_receivers_are_published_together() -> None:
 
 
 def many(count: int, held: int = 3) -> World:
-    """A is to give so many slots to B, each of another partition."""
+    """Return a cluster in which A must give B `count` slots, each of a different partition."""
     ring = Ring(count, 1, MEMBERS, (A,) * count)
     transfer_requests = {slot: transfer_request(B) for slot in range(count)}
     return World(
@@ -303,7 +302,7 @@ def test_number_of_slots_published_together_is_limited() -> None:
 
 
 def while_another_is_copied() -> World:
-    """A has a slot for B that is ready, and copies one to C, whose log takes its time."""
+    """Return a cluster in which A has copied one slot to B and is stalled copying another to C."""
     at = World(
         TWO,
         {A: [keys(5), keys(5)]},
@@ -324,7 +323,7 @@ def test_ready_partition_takes_writes_while_another_is_copied() -> None:
 
 
 def test_ready_partition_moves_alone_once_many_keys_have_changed() -> None:
-    """All of that is to be sent while it is closed."""
+    """Waiting longer would leave more keys to send while the partition is closed."""
     at = while_another_is_copied()
     for number in range(2 * CHANGED_KEYS):
         at.put(A, b"new%d" % number)
@@ -334,7 +333,7 @@ def test_ready_partition_moves_alone_once_many_keys_have_changed() -> None:
 
 
 def test_restarted_receiver_is_offered_a_ready_partition_again() -> None:
-    """Nothing was asked of it meanwhile, so nobody noticed; its promise would be refused."""
+    """The receiver restarts unnoticed while the slot waits, which invalidates the first offer."""
     at = while_another_is_copied()
     at.start(B)
     at.run(SILENCE_MS // TICK_MS)
@@ -353,7 +352,7 @@ def test_ready_partition_moves_even_after_its_session_has_expired() -> None:
 
 
 def test_sealed_slot_is_published_without_a_slow_one_after_timeout() -> None:
-    """One receiver's disk is slow: the other's partition takes no writes meanwhile."""
+    """One receiver's slow disk must not keep the other receiver's partition closed."""
     at = World(
         TWO,
         {A: [keys(5), keys(5)]},
@@ -384,14 +383,14 @@ def test_failed_transfer_does_not_keep_other_partitions_closed() -> None:
 
 
 def test_transfer_keeps_other_keys_of_the_receiver() -> None:
-    """The receiver must hold all that is here, not the same."""
+    """The receiver must have all of the giver's keys, but may have others too."""
     at = World(ALONE, {A: [keys(3)], B: [{b"other": value_of(9)}]}, transfer_requests=TO_B)
     at.run(10)
     assert at.published and at.disks[B][0] == {**keys(3), b"other": value_of(9)}
     assert "Fetch" not in at.kinds
 
 
-# Nobody is on the new ring before the receiver has it all.
+# A slot is published only after the receiver has all its data.
 
 
 def test_slot_is_published_only_after_its_receiver_has_fsynced_it() -> None:
@@ -428,7 +427,7 @@ def test_only_the_partition_that_moves_is_closed() -> None:
 
 
 def written_late(at: World) -> World:
-    """A key is written while the first comparison says that nothing differs; A's log is slow."""
+    """Write a key during the first comparison, and stall A's log so that the write is pending."""
 
     def write(message: Any) -> None:
         if isinstance(message, Compare) and not at.held(A):
@@ -472,7 +471,7 @@ def test_partition_is_not_sealed_if_its_last_keys_are_lost() -> None:
     assert b"late" in at.disks[B][0] and at.published
 
 
-# What fails is tried again later.
+# Failed moves are retried.
 
 
 def test_closed_partition_reopens_if_its_seal_is_not_answered() -> None:
@@ -485,7 +484,7 @@ def test_closed_partition_reopens_if_its_seal_is_not_answered() -> None:
 
 
 def test_answer_to_a_seal_is_ignored_after_the_partition_reopened() -> None:
-    """What was written since is not there: to publish now would lose it."""
+    """The receiver lacks the writes since the reopening, so publishing would lose them."""
     at = closed(world())
     at.tick(A, passed_ms=CLOSED_MS_MAX + 1)
     assert isinstance(at.put(A, b"new"), Minted)
@@ -501,7 +500,7 @@ def test_lost_request_reopens_partition_and_transfer_retries_later(kind: type[An
     at.lost = (kind,)
     at.run(AGAIN_MS // 100)
     assert not at.published and not at.nodes[A].handover.closed
-    assert at.kinds.count(kind.__name__) == 1, "not in a circle"
+    assert at.kinds.count(kind.__name__) == 1, "no immediate retry"
     at.lost = ()
     at.run(30)
     assert at.published and at.disks[B] == [keys(20)]
@@ -565,7 +564,7 @@ def test_slot_is_not_published_if_the_disk_of_its_giver_is_full() -> None:
 
 
 def test_doubted_partition_is_not_transferred() -> None:
-    """It may lack what it acknowledged, and the receiver would be believed to hold it all."""
+    """The giver may lack acknowledged writes, but the receiver would count as complete."""
     at = world()
     at.nodes[A].replica.doubted = frozenset({0})
     at.run(40)
@@ -583,20 +582,20 @@ def test_restarted_giver_does_not_resend_keys_the_receiver_has() -> None:
     assert not at.published
     sent = at.kinds.count("Merge")
     at.run(30)
-    assert at.published and at.kinds.count("Merge") == sent, "what is there is not sent again"
+    assert at.published and at.kinds.count("Merge") == sent, "no key is sent twice"
 
 
 def test_restarted_receiver_gets_the_keys_that_it_lost() -> None:
-    """The token of an earlier run seals nothing: what that held may be gone."""
+    """An offer token from before the restart is invalid, because copied data may be lost."""
     at = closed(world())
     at.start(B)
     at.slow = set()
-    at.run(60)  # nothing is heard of the Seal, which is over with the run that was asked
+    at.run(60)  # the Seal was lost in the restart and is never answered
     assert at.disks[B] == [keys(20)]
     assert at.published == [(A, {0: Slot(1, B)})]
 
 
-# What is wished may change.
+# Transfer requests that change during a move.
 
 
 def test_cancelled_transfer_request_reopens_the_partition() -> None:
@@ -609,7 +608,7 @@ def test_cancelled_transfer_request_reopens_the_partition() -> None:
     at.tell()
     assert at.owners() == {A}
     at.run(5)
-    assert at.disks[B] == [{}], "what came is let go of"
+    assert at.disks[B] == [{}], "the receiver deletes its partial copy"
 
 
 def test_later_transfer_request_for_another_receiver_wins() -> None:
@@ -655,7 +654,7 @@ def test_slot_is_published_only_once_while_the_disk_is_slow() -> None:
     assert at.published == [(A, {0: Slot(1, A)})]
 
 
-# What nobody gave.
+# Inherited slots.
 
 
 def test_replacement_takes_no_writes_until_other_owners_know_it() -> None:
@@ -669,22 +668,22 @@ def test_replacement_takes_no_writes_until_other_owners_know_it() -> None:
         at.learn(node, at.placements[C].view)
     at.nodes[C].on_peer_view(D, at.placements[D].view)
     at.tick(C)
-    assert not at.published, "another node knows, and not the other owner"
+    assert not at.published, "D knows the replacement, but owner B does not"
     at.nodes[C].on_peer_view(B, View())
     at.tick(C)
-    assert not at.published, "it spoke, and did not know"
+    assert not at.published, "B's view lacks the replacement"
     at.nodes[C].on_peer_view(B, at.placements[B].view)
     at.tick(C)
     assert at.published == [(C, {0: Slot(LINE, C)})]
     at.nodes[C].on_peer_view(B, View(ends={A: C}))
-    assert code_of(at.put(C, b"k")) == Code.NOT_READY, "that it is published B does not know"
+    assert code_of(at.put(C, b"k")) == Code.NOT_READY, "B has not seen the published slot"
     at.tell(B, C)
     at.nodes[C].on_peer_view(B, at.placements[B].view)
     assert not at.nodes[C].handover.closed and isinstance(at.put(C, b"k"), Minted)
 
 
 def test_replacement_is_not_rebuilt_until_other_owners_know_it() -> None:
-    """Until then others may count under whom it takes the place of, at owners it has asked."""
+    """Until then, the other owners may accept writes whose quorum counts the replaced node."""
     at = World(SHARED, {B: [keys(3)]})
     at.learn(C, View(ends={A: C}))
     node = at.nodes[C]
@@ -703,10 +702,10 @@ def test_restarted_replacement_is_closed_only_while_it_is_doubted() -> None:
     at.learn(C, View(ends={A: C}, slots={0: Slot(LINE, C)}))
     at.start(C)
     node = at.nodes[C]
-    for doubted in (frozenset({0}), frozenset[int]()):  # as its disk says
+    for doubted in (frozenset({0}), frozenset[int]()):  # as recovery would report it
         node.replica.doubted = doubted
         node.on_placement(at.placements[C])
-        assert node.handover.closed == doubted, "it was open, or it would be in doubt"
+        assert node.handover.closed == doubted, "only a doubted partition is closed"
 
 
 def test_replacement_waits_until_the_present_owners_know_it() -> None:
@@ -716,7 +715,7 @@ def test_replacement_waits_until_the_present_owners_know_it() -> None:
     at.learn(C, View(slots={1: Slot(1, D)}))
     assert at.placements[C].ring.owners(0) == (C, D)
     at.tick(C)
-    assert not at.published, "D has not heard of it"
+    assert not at.published, "the new owner D does not know the replacement"
 
 
 def test_inherited_slot_is_not_offered_before_it_is_published() -> None:
@@ -728,4 +727,4 @@ def test_inherited_slot_is_not_offered_before_it_is_published() -> None:
     at.tell()
     at.nodes[C].on_peer_view(B, at.placements[B].view)
     at.run(10)
-    assert at.published == [(C, {0: Slot(LINE, C)})], "and by then it is another generation"
+    assert at.published == [(C, {0: Slot(LINE, C)})], "the transfer request is outdated by then"

@@ -1,4 +1,4 @@
-"""For whom a copy is kept, and what goes home next."""
+"""Tests of a stand-in's hints: bookkeeping, size limit and delivery order."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def test_hints_have_no_room_above_their_size_limit() -> None:
     hints.add(A, b"x", 7, 60)
     assert hints.has_room(40)
     assert not hints.has_room(41)
-    hints.add(A, b"x", 7, 30)  # the same key, smaller now
+    hints.add(A, b"x", 7, 30)  # the same key with a smaller size
     assert hints.has_room(70)
     hints.remove(A, b"x")
     assert hints.has_room(100)
@@ -64,7 +64,7 @@ _steps = st.lists(
 def test_hints_behave_like_a_set_of_owner_and_key_pairs(
     steps: list[tuple[bool, bytes, bytes, int]],
 ) -> None:
-    """The dumb twin: one set of pairs and one size per key."""
+    """Compare with a reference model: a set of (owner, key) pairs and one size per key."""
     hints, pairs, sizes = Hints(bytes_max=10_000), set(), dict[bytes, int]()
     for is_add, owner, key, size in steps:
         if is_add:

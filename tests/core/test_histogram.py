@@ -1,4 +1,4 @@
-"""Histograms of durations: what is told of them, and what follows from two readings."""
+"""Tests of latency histograms: quantiles, and the difference between two readings."""
 
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,4 +1,4 @@
-"""Ids of operations on exact keys: above what was met, none twice, and told when they are over."""
+"""Tests of operation ids for exact keys: ordering, uniqueness, and tracking of finished ones."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Quantiles of a histogram that forgets."""
+"""Tests of the quantiles of a latency histogram in which old samples decay."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Feature levels of members, and when a new feature may begin."""
+"""Tests of the members' feature levels, and of when a new feature may be enabled."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_revised_membership_record_keeps_its_feature_level() -> None:
 
 
 def test_feature_level_fits_the_record_format_of_older_releases() -> None:
-    # Their rows have ten fields, of which the second is any number that is not negative.
+    # Older releases expect ten fields and accept any non-negative number as the second.
     (row,) = view(record(A, FIRST_REVISION)).to_rows()[0]
     assert len(row) == 10 and row[1] == FIRST_REVISION < 1 << 63
     assert view_from(view(record(A, FIRST_REVISION)).to_rows()) == view(record(A, FIRST_REVISION))
@@ -60,7 +60,7 @@ def test_feature_begins_only_once_all_nodes_have_its_level() -> None:
     levels, known = Levels(), view(record(A, FIRST_REVISION), record(B, 0))
     assert levels.without_level(known) == [record(B, 0)]
     assert not levels.all_support(Level.EXACT, known, [A, B])
-    assert levels.members_below(Level.EXACT, known) == []  # that is not known either
+    assert levels.members_below(Level.EXACT, known) == []  # B's level is still unknown
     levels.on_status(record(B, 0), {})
     assert levels.without_level(known) == [] and levels.members_below(Level.EXACT, known) == ["b"]
     assert not levels.all_support(Level.EXACT, known, [A, B])

@@ -1,4 +1,4 @@
-"""Which exact keys a partition has, from pages of its owners: none that was acknowledged misses."""
+"""Tests of listing a partition's exact keys from its owners without missing an accepted key."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_listing_fails_with_only_one_of_three_owners() -> None:
 
 
 def test_owner_that_lacks_votes_never_counts_toward_the_majority() -> None:
-    """Else a key whose majority was the lost disk and the node that is away would be missing."""
+    """Otherwise, a key stored only on the lost disk and the unreachable owner would be missed."""
     listing = Listing(OWNERS, b"e")
     pages = {A: page(b"k"), B: page(complete=False), C: None}
     waits = [listing.on_pages(pages) for _ in range(TRIES)]

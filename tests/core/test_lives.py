@@ -1,4 +1,4 @@
-"""Which dot comes next: never one that was used before, whatever was forgotten in between."""
+"""Tests that a node never reuses a dot, even after it has deleted a key or restarted."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def test_lives_are_begun_only_during_an_incarnation() -> None:
 
 
 def test_life_that_returns_from_another_node_is_not_continued() -> None:
-    """The key went home with a:1 and a:2, and only a:1 comes back: a:2 is never numbered again."""
+    """The node hands off a:1 and a:2 and gets only a:1 back. It must not mint a:2 again."""
     lives = lives_of_a()
     first = mint(None, lives.next_dot(KEY, None), None, body(b"v1")).state
     second = mint(first, lives.next_dot(KEY, first), None, body(b"v2")).state
@@ -79,7 +79,7 @@ def test_life_that_returns_from_another_node_is_not_continued() -> None:
 
 
 def test_life_ends_if_a_context_brings_a_newer_life_of_its_node() -> None:
-    """A reader elsewhere saw a.2, which this node let go of; its own life here is a.1."""
+    """The node holds the key in life 1, but a reader's context has a dot of its life 2."""
     lives = lives_of_a()
     held = mint(None, lives.next_dot(KEY, None), None, body(b"v1")).state
     context = seen(A1, dot("a", 1, life=2))
@@ -98,7 +98,7 @@ def test_merge_without_dots_of_this_node_continues_its_life() -> None:
 
 @given(histories)
 def test_no_dot_is_ever_minted_twice(history: History) -> None:
-    """`History.put` asserts it at each mint: here are forgotten keys, restarts, old disks."""
+    """`History.put` checks each mint, across dropped keys, restarts and restored backups."""
     assert len(history.past) == len(history.mints)
 
 
@@ -123,7 +123,7 @@ _forgetful = st.lists(
 def test_a_node_that_forgets_a_key_again_and_again_reuses_no_dot(
     steps: list[tuple[Any, ...]],
 ) -> None:
-    """b gets a's copies, a forgets, b gives them back: what the hand-over of hints does to a."""
+    """Node a repeatedly gives its copy to b, deletes it and gets it back, as in hinted handoff."""
     history = History().play(steps)
     assert len(history.past) == len(history.mints)
 

@@ -1,4 +1,4 @@
-"""Machines by the labels of their Ray nodes: what is read, in which order, and what cannot be."""
+"""Tests of reading machines from Ray node labels, and of placing storage nodes on them."""
 
 from __future__ import annotations
 

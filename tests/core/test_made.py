@@ -1,4 +1,4 @@
-"""What came of the keys of a put: states for the others, contexts for the caller, and failures."""
+"""Tests of a put's mint results: states to replicate, contexts to return, and failed keys."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def test_refused_key_fails_alone_and_is_unknown_if_maybe_applied(
     it = made(Minted(states, clocks, [0, code, 0]), doubtful)
     assert it.live == [0, 2]
     kept = [STATES[0], STATES[2]]
-    if doubtful:  # they say that somebody else may have minted the same
+    if doubtful:  # the states get a mark because another node may have minted them too
         kept = [with_mark(one, MARK) for one in kept]
         clocks = [clock_of(kept[0]), None, clock_of(kept[1])]
     assert it.merge_for(None) == Merge([b"a", b"c"], [0, 0], kept)
@@ -62,7 +62,7 @@ def test_refused_key_fails_alone_and_is_unknown_if_maybe_applied(
 
 def test_late_results_of_the_same_puts_are_merged_with_the_first() -> None:
     it = made(Minted(STATES, CLOCKS))
-    assert not it.on_late(Minted(STATES, CLOCKS)), "nothing new"
+    assert not it.on_late(Minted(STATES, CLOCKS)), "the same result adds nothing"
     late = state(version(dot("b", 1), b"v"))
     assert it.on_late(Minted([late, None, None], [clock_of(late), None, None]))
     both = merge(STATES[0], late)

@@ -1,4 +1,4 @@
-"""Views: of everything the greater counts, whoever meets whom, and an end is final."""
+"""Tests of merging views: the newer entry wins in any order, and a removal is permanent."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def test_membership_record_of_the_later_incarnation_wins() -> None:
         View().with_records([record("n1", 2, port=9)]),
     )
     assert merge_views(old, new) == merge_views(new, old) == new
-    assert merge_views(new, old) is new  # nothing learnt, nothing made
+    assert merge_views(new, old) is new  # no copy is made if nothing is new
 
 
 def test_view_separates_nodes_from_coordinators() -> None:
@@ -70,7 +70,7 @@ def test_renamed_node_keeps_its_identity_but_a_coordinator_does_not() -> None:
         assert len(View().with_records([record("a", 1, role), renamed]).records) == count
 
 
-# Slots, wishes, ends.
+# Slots, transfer requests and ends.
 
 
 def test_slot_owner_of_the_later_generation_wins() -> None:
@@ -103,14 +103,14 @@ def test_removal_of_a_node_wins_over_its_replacement() -> None:
 
 
 def test_membership_record_of_a_replaced_node_is_dropped() -> None:
-    """Whatever it starts as, and wherever that is heard of first. A coordinator is no node."""
+    """This holds for any incarnation and merge order. A coordinator of the same name stays."""
     there = View().with_records([record("a", 9), record("b"), record("a", role=COORDINATOR_ROLE)])
     for view in (merge_views(there, View(ends={A: B})), merge_views(View(ends={A: B}), there)):
         assert view.nodes().keys() == {B}
         assert len(view.coordinators()) == 1
 
 
-# Written down.
+# Encoding.
 
 
 def test_view_is_unchanged_after_encoding_and_decoding() -> None:
@@ -127,7 +127,7 @@ def test_view_is_unchanged_after_encoding_and_decoding() -> None:
 
 
 def row(**changed: Any) -> list[Any]:
-    """A fact as it is written down, with something else in a place or two."""
+    """Return the encoded row of a membership record with some fields replaced."""
     names = "incarnation revision member role name host port zone weight machine".split()
     return list({**dict(zip(names, record("a").to_row(), strict=True)), **changed}.values())
 
@@ -202,7 +202,7 @@ def test_view_without_exactly_four_parts_is_refused(rows: Any) -> None:
         view_from(rows)
 
 
-# Laws.
+# Algebraic laws.
 
 ids = st.sampled_from([A, B, C])
 numbers = st.integers(0, 3)

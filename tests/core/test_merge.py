@@ -1,4 +1,4 @@
-"""The one merge: examples, laws on states that real histories reach, and a dumb twin."""
+"""Tests of merging states: examples, algebraic laws, and a comparison with a reference model."""
 
 from __future__ import annotations
 
@@ -41,13 +41,13 @@ def test_later_version_of_a_writer_replaces_its_earlier_version() -> None:
 
 
 def test_concurrent_versions_stay_siblings() -> None:
-    """dvvset: {[{a,1,[v1]}],[]} with {[{b,1,[v2]}],[]}."""
+    """Example from dvvset.erl: merge {[{a,1,[v1]}],[]} with {[{b,1,[v2]}],[]}."""
     both = merge(state(version(dot("a", 1), b"v1")), state(version(dot("b", 1), b"v2")))
     assert shown(both) == {dot("a", 1): b"v1", dot("b", 1): b"v2"}
 
 
 def test_version_that_one_side_saw_and_dropped_is_dropped_by_merge() -> None:
-    """dvvset: W={[{a,1,[]}],[]}, Z={[{a,2,[v2,v1]}],[]} gives {[{a,2,[v2]}],[]}."""
+    """Example from dvvset.erl: {[{a,1,[]}],[]} and {[{a,2,[v2,v1]}],[]} give {[{a,2,[v2]}],[]}."""
     w = state(also_seen=[dot("a", 1)])
     z = state(version(dot("a", 1), b"v1"), version(dot("a", 2), b"v2"))
     assert merge(w, z) == merge(z, w)
@@ -56,13 +56,13 @@ def test_version_that_one_side_saw_and_dropped_is_dropped_by_merge() -> None:
 
 
 def test_clock_of_a_state_without_versions_is_merged() -> None:
-    """dvvset: {[{x,1,[]}],[]} with {[{a,1,[v1]}],[]}."""
+    """Example from dvvset.erl: merge {[{x,1,[]}],[]} with {[{a,1,[v1]}],[]}."""
     both = merge(state(also_seen=[dot("x", 1)]), state(version(dot("a", 1), b"v1")))
     assert both == state(version(dot("a", 1), b"v1"), also_seen=[dot("x", 1)])
 
 
 def test_equal_values_of_two_writers_stay_two_versions() -> None:
-    """dvvset: {a,2,[]}+{b,1,[v3]} with {a,2,[]}+{c,1,[v3]}."""
+    """Example from dvvset.erl: merge {a,2,[]}+{b,1,[v3]} with {a,2,[]}+{c,1,[v3]}."""
     base = [dot("a", 1), dot("a", 2)]
     left = state(version(dot("b", 1), b"v3"), also_seen=base)
     right = state(version(dot("c", 1), b"v3"), also_seen=base)
@@ -70,17 +70,17 @@ def test_equal_values_of_two_writers_stay_two_versions() -> None:
 
 
 def test_write_after_a_lost_clock_survives_only_with_new_writer_id() -> None:
-    """a holds (a,3), loses its disk and mints again: as (a,1) it would be swallowed, acked."""
+    """If a node loses its disk and reuses the dot (a,1), the merge drops that new write."""
     everywhere = state(version(dot("a", 3), b"v3"), also_seen=[dot("a", 1), dot("a", 2)])
     reused = state(version(dot("a", 1), b"v4"))
-    assert shown(merge(everywhere, reused)) == {dot("a", 3): b"v3"}  # v4 is lost: never do this
+    assert shown(merge(everywhere, reused)) == {dot("a", 3): b"v3"}  # v4 is lost
     for fresh in (dot("a", 1, run=2), dot("a", 1, life=2)):
         kept = merge(everywhere, state(version(fresh, b"v4")))
         assert shown(kept) == {dot("a", 3): b"v3", fresh: b"v4"}
 
 
 def test_recreated_key_survives_a_late_tombstone() -> None:
-    """A tombstone was reaped, the key came back, and a stand-in hands the tombstone home."""
+    """A key is reaped and written again. Then a stand-in delivers the old tombstone."""
     tombstone = state(version(dot("a", 4), None), also_seen=[dot("a", n) for n in (1, 2, 3)])
     recreated = state(version(dot("a", 1, life=2), b"new"))
     assert shown(merge(recreated, tombstone)) == {dot("a", 4): b"", dot("a", 1, life=2): b"new"}
@@ -122,7 +122,7 @@ def test_merge_is_the_union_of_what_two_copies_know(history: History) -> None:
 
 
 @given(histories)
-def test_the_fast_path_gives_what_the_general_path_gives(history: History) -> None:
+def test_fast_path_and_general_path_give_the_same_merge(history: History) -> None:
     states = [held for held, _ in history.states]
     for a, b in product(states[-6:], repeat=2):
         merged, gone = merge_into(a, b)
@@ -131,7 +131,7 @@ def test_the_fast_path_gives_what_the_general_path_gives(history: History) -> No
 
 
 def _merged(a: State, b: State) -> State:
-    """The merge as its definition says it, version by version."""
+    """Merge two states version by version, as a reference for the optimised merge."""
     left = {version.dot: version for version in a.versions}
     right = {version.dot: version for version in b.versions}
     both = [max(left[dot], right[dot]) for dot in left.keys() & right.keys()]
@@ -147,7 +147,7 @@ def _gone(before: State, after: State) -> list[tuple[bytes, bytes]]:
 
 @given(histories)
 def test_purging_commutes_with_merge(history: History) -> None:
-    """Whoever purges first, the copies come out with one digest, and purged where one was."""
+    """Purging expired values before or after a merge gives the same digest."""
     for (a, _), (b, _) in product(history.states[-4:], repeat=2):
         gone = _purge(a)
         assert merge(gone, b) == merge(b, gone)
@@ -184,7 +184,6 @@ def test_replaced_finds_the_dropped_version_of_a_simple_state(
 
 
 def test_replaced_ignores_a_clock_that_is_ahead_of_the_version() -> None:
-    """One writer whose clock has run ahead of the version that is left."""
     both = state(version(dot("a", 1), b"v1"), also_seen=[dot("a", 2)])
     after = state(version(dot("a", 1), b"v1"), also_seen=[dot("a", 2), dot("a", 3)])
     assert replaced(both, after) == []

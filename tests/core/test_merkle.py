@@ -1,4 +1,4 @@
-"""The laws of the tree: roots say whether contents are the same, however they came about."""
+"""Tests of Merkle trees: roots are equal exactly if the contents are, in any update order."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ CHANGES = st.lists(st.tuples(st.sampled_from(KEYS), st.sampled_from([*STATES, No
 
 
 def root(forest: Forest, partition: int = 0) -> bytes:
-    """The root once the tree is up to date."""
+    """Finish hashing the partition and return the root of its Merkle tree."""
     while not forest.is_ready(partition):
         forest.on_tick()
     return root_of(forest.branches(partition))
 
 
 def from_scratch(held: Mapping[bytes, bytes]) -> bytes:
-    """The dumb twin: the same tree, written down at once as the docstring says."""
+    """Compute the Merkle root of `held` in one pass, as a reference for the incremental tree."""
 
     def over(row: bytes) -> bytes:
         return blake2b(row, digest_size=16).digest() if any(row) else NOTHING
@@ -108,7 +108,7 @@ def test_empty_partition_has_a_root_of_zeros() -> None:
 
 
 def test_rehashed_bucket_that_became_empty_has_no_digest() -> None:
-    """Whether all buckets of its branch were taken, or it alone."""
+    """Covers both rehashing all buckets and rehashing only the empty one."""
     for taken in (bytearray(b"\1") * BUCKETS, bytearray(5) + b"\1" + bytearray(BUCKETS - 6)):
         tree = Tree()
         tree.on_hashed(bytearray(b"\1") * BUCKETS, {5: b"x" * 16, 6: b"y" * 16})

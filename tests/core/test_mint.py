@@ -1,4 +1,4 @@
-"""One new dot and what it replaces: the vectors of the literature, laws, and the dumb twin."""
+"""Tests of which versions a mint replaces: published examples, laws and a reference model."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def put(held: bytes | None, at: Dot, context: bytes | None, value: bytes) -> byt
     return mint(held, at, context, body(value)).state
 
 
-# The vectors of dvvset.erl, with our dots.
+# Test vectors from dvvset.erl, adapted to our dots.
 
 
 def test_put_with_the_current_context_replaces_the_held_version() -> None:
@@ -76,7 +76,7 @@ def test_put_with_a_context_replaces_only_versions_that_were_read() -> None:
 
 
 def test_version_history_matches_figure_3_of_the_dynamo_paper() -> None:
-    """D1, D2 at Sx; D3 at Sy and D4 at Sz from D2; D5 at Sx reconciles both."""
+    """Sx writes D1 and D2. Sy and Sz concurrently write D3 and D4. Sx reconciles both as D5."""
     sx1, sx2, sx3, sy1, sz1 = dot("x", 1), dot("x", 2), dot("x", 3), dot("y", 1), dot("z", 1)
     d1 = put(None, sx1, None, b"D1")
     d2 = put(d1, sx2, clock_of(d1), b"D2")
@@ -94,7 +94,7 @@ def test_version_history_matches_figure_3_of_the_dynamo_paper() -> None:
 
 
 def test_clocks_are_ordered_correctly_in_a_branching_history() -> None:
-    """A put at r, then at a, b or z from it; c on top of a's; d on top of c's over b's."""
+    """Three puts branch from one base version. One branch is extended and merged with another."""
     base = put(None, dot("r", 1), None, b"A")
     b, b2, b3 = (put(base, dot(n, 1), clock_of(base), n.encode()) for n in "abz")
     c = put(b, dot("c", 1), clock_of(b), b"C")
@@ -107,7 +107,7 @@ def test_clocks_are_ordered_correctly_in_a_branching_history() -> None:
     assert not any(less(*p) for p in [(b2, c), (b, b2), (b2, b), (base, base), (d, b2), (b3, d)])
 
 
-# The three manners of a put (rule put-modes), and what it returns (rule minimal-contexts).
+# The three modes of a put (rule put-modes), and the returned context (rule minimal-contexts).
 
 
 def test_put_without_a_context_replaces_all_versions_at_its_node() -> None:
@@ -125,16 +125,15 @@ def test_put_with_the_empty_context_adds_a_sibling() -> None:
 
 
 def test_context_returned_by_a_put_covers_no_unseen_versions() -> None:
-    """v1 and v2 are blind siblings; the writer of v2 must not delete v1 with its answer."""
+    """v1 and v2 are siblings. A put with the context returned for v2 must not replace v1."""
     first = put(None, A1, CONCURRENT, b"v1")
     second = mint(first, A2, CONCURRENT, body(b"v2"))
-    assert second.context == seen(A2)  # a dot beyond the vector: A1 was not seen
+    assert second.context == seen(A2)  # does not cover A1
     third = put(second.state, A3, second.context, b"v3")
     assert shown(third) == {A1: b"v1", A3: b"v3"}
 
 
 def test_context_may_cover_versions_that_arrive_later() -> None:
-    """The version that it replaces arrives later, and is gone already."""
     ahead = put(None, A1, seen(B1), b"new")
     late = state(version(B1, b"old"))
     assert shown(merge(ahead, late)) == {A1: b"new"}
@@ -148,7 +147,7 @@ def test_malformed_context_is_refused() -> None:
 
 @pytest.mark.parametrize("rounds", [50])
 def test_siblings_stay_bounded_with_a_reader_and_a_blind_writer(rounds: int) -> None:
-    """With one vector for all siblings this grows by one each round."""
+    """With a single version vector for all siblings, each round would add a sibling."""
     held, mine = put(None, A1, CONCURRENT, b"0"), clock_of(put(None, A1, CONCURRENT, b"0"))
     for i in range(rounds):
         at = own_dot(held, writer("a")[:22])
@@ -211,7 +210,7 @@ def test_own_dot_is_the_last_of_the_newest_life() -> None:
     assert own_dot(None, prefix) is None
 
 
-# Laws.
+# Algebraic laws.
 
 
 @given(histories)
@@ -221,7 +220,7 @@ def test_versions_match_the_reference_model_in_random_histories(history: History
 
 
 @given(histories)
-def test_the_fast_path_gives_what_the_general_path_gives(history: History) -> None:
+def test_fast_path_and_general_path_give_the_same_mint(history: History) -> None:
     for held, at, context, content in history.mints:
         assert mint(held, at, context, content) == _merged(held, at, context, content)
 
@@ -241,7 +240,7 @@ def test_new_clock_covers_the_old_clock_the_context_and_the_new_dot(history: His
 
 @given(histories)
 def test_merge_of_all_deltas_contains_all_states(history: History) -> None:
-    """In whatever order: so a put travels as its delta, and not as the key's whole state."""
+    """This holds in any order, so a put can replicate its delta instead of the whole state."""
     states = [held for held, _ in history.states]
     deltas = [mint(*one).delta for one in history.mints]
     if deltas:

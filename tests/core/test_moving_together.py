@@ -1,6 +1,6 @@
-"""Slots on their way to others, by chance, while whatever can fail fails.
+"""Randomised test of slot moves under message loss, disk faults and restarts.
 
-Of each there is one copy, so that nobody makes up for what a node loses.
+Each partition has a single copy, so no other owner can hide a lost write.
 """
 
 from __future__ import annotations
@@ -31,42 +31,42 @@ KEYS = 20
 
 
 class Moving:
-    """A cluster whose slots somebody wants elsewhere again and again, and a client that writes."""
+    """A cluster with random transfer requests and faults, and a client that keeps writing."""
 
     def __init__(self, seed: int) -> None:
-        self.chance = Random(seed)
-        self.partitions = self.chance.choice((2, 5, 20))
-        owners = tuple(self.chance.choices(NODES[:2], k=self.partitions))
+        self.rng = Random(seed)
+        self.partitions = self.rng.choice((2, 5, 20))
+        owners = tuple(self.rng.choices(NODES[:2], k=self.partitions))
         ring = Ring(self.partitions, 1, MEMBERS, owners)
         self.world = World(ring, {node: [{} for _ in owners] for node in NODES})
         self.writes = 0
         self.acknowledged: dict[tuple[int, bytes], bytes] = {}
 
     def write(self) -> None:
-        """Put the next number at whoever takes itself for the owner of some partition."""
-        world, partition = self.world, self.chance.randrange(self.partitions)
+        """Write the next number to a random partition, at each node that claims to own it."""
+        world, partition = self.world, self.rng.randrange(self.partitions)
         self.writes += 1
-        key, value = b"%d" % self.chance.randrange(KEYS), b"%08d" % self.writes
+        key, value = b"%d" % self.rng.randrange(KEYS), b"%08d" % self.writes
         put = Mint([key], [partition], [value], [None], [value * 2], [0], b"")
         for node in world.owners(partition):
             epoch = world.placements[node].ring.epoch_of(partition)
             world.answers.clear()
-            asked = CLIENT, put, world.now_ms + 1000, world.now_ms, 0, epoch
-            world.perform(node, world.nodes[node].on_request(*asked))
+            request = CLIENT, put, world.now_ms + 1000, world.now_ms, 0, epoch
+            world.perform(node, world.nodes[node].on_request(*request))
             if world.answers and isinstance(world.answers[0], Minted):
                 self.acknowledged[partition, key] = value
 
     def happen(self) -> None:
-        """One of all that a cluster may meet."""
-        world, chance, node = self.world, self.chance, self.chance.choice(NODES)
+        """Apply one random event: a transfer request, a view exchange, a fault or a restart."""
+        world, rng, node = self.world, self.rng, self.rng.choice(NODES)
 
         def some(of: tuple[Any, ...]) -> tuple[Any, ...]:
-            return tuple(chance.sample(of, chance.choice((0, 0, 1, 2))))
+            return tuple(rng.sample(of, rng.choice((0, 0, 1, 2))))
 
-        match chance.randrange(7):
+        match rng.randrange(7):
             case 0:
-                slots = chance.sample(range(self.partitions), chance.randint(1, self.partitions))
-                moves = [(slot, chance.choice(NODES)) for slot in slots]
+                slots = rng.sample(range(self.partitions), rng.randint(1, self.partitions))
+                moves = [(slot, rng.choice(NODES)) for slot in slots]
                 stamp = b"%d" % self.writes
                 world.learn(node, world.placements[node].with_transfer_requests(moves, stamp))
             case 1:
@@ -79,12 +79,12 @@ class Moving:
                 world.slow.add(node)
             case 5:
                 world.advance(node)
-            case _:  # it is killed, and starts again; what it has acknowledged is in its log
+            case _:  # kill and restart; the acknowledged writes are in the log
                 world.advance(node)
                 world.start(node)
 
     def calm(self) -> None:
-        """Nothing fails any more, until all is where it should be."""
+        """End all faults and run the cluster until no move is pending."""
         world = self.world
         world.lost = world.muted = ()
         world.full, world.away = set(), frozenset()
@@ -102,9 +102,9 @@ def test_owner_has_every_acknowledged_write_after_moves_and_faults(seed: int) ->
     at = Moving(seed)
     for _ in range(80):
         at.happen()
-        for _ in range(at.chance.choice((0, 3, 30))):
+        for _ in range(at.rng.choice((0, 3, 30))):
             at.write()
-        at.world.tick(passed_ms=at.chance.choice((100, 100, 400, 3500)))
+        at.world.tick(passed_ms=at.rng.choice((100, 100, 400, 3500)))
     at.calm()
     placed = at.world.placements[NODES[0]]
     assert not placed.under_way and at.world.published and at.acknowledged

@@ -1,4 +1,4 @@
-"""A node around its replica: what comes too late is dropped, and answers wait for the log."""
+"""Tests of the node state machine: request deadlines, and answers that wait for the log."""
 
 from __future__ import annotations
 
@@ -43,9 +43,9 @@ def node(durability: str = "written") -> Node:
     settings = Settings(partitions=2, durability=durability)
     ring = Ring(2, 1, (Member(A, "a"), Member(B, "b")), (A, B))
     replica = Replica(A, settings, [{}, {}], frozenset({OWNED}))
-    made = Node(replica, settings, placement(ring, settings))
-    made.on_incarnation(incarnation(1))
-    return made
+    messages = Node(replica, settings, placement(ring, settings))
+    messages.on_incarnation(incarnation(1))
+    return messages
 
 
 def ask(at: Node, message: Any, expires_ms: int = LATER, epoch: bytes | None = None) -> list[Any]:
@@ -78,7 +78,7 @@ def test_mint_without_a_plausible_expiry_time_is_refused(expires_ms: int) -> Non
     at = node()
     assert code_of(ask(at, mint(b"k", b"v"), expires_ms)) == Code.EXPIRED
     assert at.replica.maps == [{}, {}]
-    assert ask(at, merge_of(b"k", HELD), expires_ms)  # a merge is harmless whenever it comes
+    assert ask(at, merge_of(b"k", HELD), expires_ms)  # a late merge is harmless
 
 
 def test_message_that_is_not_a_request_is_refused() -> None:
@@ -118,7 +118,7 @@ READ = FastResults(b"read ", [(1, 5, [b"l"])], b"", [], None)
 
 
 def mixed(key: bytes = b"k") -> FastResults:
-    """Results of the fast path: one key is new, and another was read."""
+    """Return fast-path results with one read and one write of a new key."""
     changes = Changes()
     changes.add(OWNED, key, None, HELD, b"")
     return FastResults(b"read ", [(1, 5, [b"other"])], b"written", [3], changes)
@@ -145,7 +145,7 @@ def test_fast_path_result_is_the_same_if_the_log_is_written_first(durability: st
 def test_fast_reads_are_answered_at_once_if_the_log_has_everything(durability: str) -> None:
     at = node(durability)
     assert at.reads_now(READ) == b"read "
-    assert at.reads_now(mixed()) == b"", "it also has changes"
+    assert at.reads_now(mixed()) == b"", "the results also include a write"
     ask(at, mint(b"l", b"v"))
     assert at.reads_now(READ) == b"" and answers(at.on_fast_path("co", READ)) == []
     at.on_appended(1)
@@ -158,7 +158,7 @@ def test_fast_path_writes_the_log_first_only_if_no_answer_waits() -> None:
     assert node().record_ahead(READ) is None
     for at in (node("written"), node("memory")):
         ask(at, mint(b"l", b"v"))
-        assert at.record_ahead(mixed()) is None, "a record is not yet appended"
+        assert at.record_ahead(mixed()) is None, "an earlier record is not appended yet"
         at.on_appended(1)
         assert at.record_ahead(mixed()) is not None
         ask(at, merge_of(b"m", HELD, durable=True))
@@ -192,15 +192,17 @@ def test_fast_path_writes_the_log_first_only_if_no_answer_waits() -> None:
 def test_transfers_yield_to_requests_for_data(
     monkeypatch: pytest.MonkeyPatch, is_quiet: bool, ask_it: Callable[[Node], object]
 ) -> None:
-    """In whatever way that is answered."""
-    at, told = node("written"), list[bool]()
-    monkeypatch.setattr(at.handover, "on_tick", lambda now, away, quiet: told.append(quiet) or [])
+    """This holds whether the fast path or the slow path answers the request."""
+    at, quiet_flags = node("written"), list[bool]()
+    monkeypatch.setattr(
+        at.handover, "on_tick", lambda now, away, quiet: quiet_flags.append(quiet) or []
+    )
     at.on_tick(100, 0, frozenset())
     ask_it(at)
     at.on_tick(200, 0, frozenset())
     assert at.was_quiet == is_quiet
     at.on_tick(300, 0, frozenset())
-    assert told == [True, is_quiet, True]
+    assert quiet_flags == [True, is_quiet, True]
 
 
 def test_answer_at_level_memory_does_not_wait_for_the_log() -> None:
@@ -213,16 +215,16 @@ def test_answer_at_level_memory_does_not_wait_for_the_log() -> None:
 def test_answer_at_level_memory_waits_if_the_log_is_far_behind(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """What waits for a slow disk is bounded, so an orderly stop can write it in time."""
+    """The backlog is limited so that a graceful stop can write it to disk in time."""
     monkeypatch.setattr(unlogged, "MOST_BYTES", 1000)
     at = node("memory")
     assert answers(ask(at, mint(b"a", bytes(900))))
     assert not answers(ask(at, mint(b"b", bytes(900))))
     assert answers(ask(at, FETCH)), "reads do not wait"
-    assert len(answers(at.on_appended(1))) == 1, "the rest is short again"
+    assert len(answers(at.on_appended(1))) == 1, "the backlog is below the limit again"
     assert not answers(ask(at, mint(b"c", bytes(900))))
-    (told,) = answers(at.on_append_failed())
-    assert isinstance(told, Minted), "a full disk undoes nothing at this level"
+    (answer,) = answers(at.on_append_failed())
+    assert isinstance(answer, Minted), "a full disk rolls nothing back at this level"
     assert at.has_unlogged
     (record,) = at.on_stop()
     assert sorted(record.keys) == [b"b", b"c"] and not at.has_unlogged
@@ -230,7 +232,7 @@ def test_answer_at_level_memory_waits_if_the_log_is_far_behind(
 
 @pytest.mark.parametrize("durability", ["memory", "written", "synced"])
 def test_a_durable_answer_waits_for_the_fsync_at_every_level(durability: str) -> None:
-    """Somebody gives up a copy for it (rule durable-release)."""
+    """The sender deletes its own copy when it gets this answer (rule durable-release)."""
     at = node(durability)
     assert answers(ask(at, merge_of(b"k", HELD, durable=True))) == []
     assert at.on_appended(1) == [Fsync()]
@@ -239,14 +241,14 @@ def test_a_durable_answer_waits_for_the_fsync_at_every_level(durability: str) ->
 
 @pytest.mark.parametrize("durability", ["written", "synced"])
 def test_fsync_is_requested_at_once_if_no_append_is_pending(durability: str) -> None:
-    """Nothing is to be appended after which it would be asked for: a seal, and a proof."""
+    """No later append would trigger the fsync. Seals and rebuilds depend on this case."""
     at = node(durability)
     ask(at, merge_of(b"k", HELD))
     at.on_appended(1)
     assert ask(at, Merge([], [], [], durable=True)) == [Fsync()]
     ask(at, merge_of(b"l", HELD))
     waits = ask(at, merge_of(b"l", HELD, durable=True))
-    assert waits == [], "its own record is to be appended before"
+    assert waits == [], "its own record must be appended first"
     assert Fsync() in at.on_appended(2)
 
 
@@ -271,7 +273,7 @@ def test_answers_leave_in_the_order_of_the_requests() -> None:
     assert at.on_appended(2) == []
 
 
-# A log that fails.
+# Log failures.
 
 
 def test_failed_append_refuses_its_request_and_later_requests() -> None:
@@ -307,13 +309,13 @@ def test_mint_after_a_failed_append_requires_a_new_incarnation() -> None:
     at = node()
     ask(at, mint(b"k", b"v"))
     at.on_append_failed()
-    assert code_of(ask(at, mint(b"k", b"v"))) == Code.READ_ONLY, "so that callers hear of the disk"
+    assert code_of(ask(at, mint(b"k", b"v"))) == Code.READ_ONLY, "callers learn of the disk failure"
     at.on_incarnation(incarnation(2))
     ask(at, mint(b"k", b"v"))
     assert shown(at.replica.maps[OWNED][b"k"]) == {dot("a", 1, run=2): b"v"}
 
 
-# Hints go home.
+# Hinted handoff.
 
 
 def test_hint_is_delivered_again_until_its_owner_has_stored_it() -> None:
@@ -330,7 +332,7 @@ def test_hint_is_delivered_again_until_its_owner_has_stored_it() -> None:
     assert at.on_peer(B, home.message, Merged()) == [Persist(2, [FOREIGN], [b"k"], [None], ())]
 
 
-# Whatever the order of events: nobody is answered twice, and nothing is shown before it is logged.
+# In any event order, no request is answered twice and no unlogged state is returned.
 
 _events = st.lists(
     st.sampled_from(["mint", "merge", "fetch", "append", "sync", "fail"]), max_size=30
@@ -351,7 +353,7 @@ def test_every_request_is_answered_once_and_only_after_the_log(
                 answered.add(effect.to)
                 if isinstance(effect.message, Fetched | Minted):
                     for held in effect.message.states:
-                        assert held is None or held in safe, "shown before it was persisted"
+                        assert held is None or held in safe, "returned before it was persisted"
 
     records: list[Persist] = []
     for event in events:
@@ -360,8 +362,8 @@ def test_every_request_is_answered_once_and_only_after_the_log(
             asked += 1
             name = b"%d" % asked
             held = state(version(dot("b", asked), name), also_seen=[dot("b", 1)])
-            made = {"mint": mint(b"k", name, put_id=name), "merge": merge_of(b"k", held)}
-            out = at.on_request(asked, made.get(event, FETCH), LATER, NOW, WALL)
+            messages = {"mint": mint(b"k", name, put_id=name), "merge": merge_of(b"k", held)}
+            out = at.on_request(asked, messages.get(event, FETCH), LATER, NOW, WALL)
             records += [effect for effect in out if isinstance(effect, Persist)]
         elif event == "append" and logged < len(records):
             logged += 1
@@ -385,7 +387,7 @@ def test_every_request_is_answered_once_and_only_after_the_log(
     assert answered == set(range(1, asked + 1))
 
 
-# Pages of a partition, for a node that rebuilds its own.
+# Pages of a partition, read by a node that rebuilds its copy.
 
 
 def copy_of(at: Node, after: bytes = b"") -> list[Any]:
@@ -401,7 +403,7 @@ def test_page_is_sent_only_after_its_keys_are_logged() -> None:
 
 
 def test_page_request_under_another_epoch_is_refused() -> None:
-    """Who has given the partition away holds less of it than it once acknowledged."""
+    """A node that has given the partition away no longer has all that it acknowledged."""
     at, asked = node(), Copy(OWNED, b"")
     mine = at.on_request("co", asked, 0, NOW, WALL, at._ring.epoch_of(OWNED))
     assert answers(mine) == [Copied([], [], COPY_KEYS, True)]
@@ -432,13 +434,13 @@ def test_page_is_complete_only_if_its_partition_is_not_doubted() -> None:
     at = node("memory")
     assert answers(copy_of(at))[0].complete
     (foreign,) = answers(ask(at, Copy(FOREIGN, b""), 0))
-    assert foreign.complete  # nothing that it acknowledged is missing
+    assert foreign.complete  # no acknowledged write is missing
     at.replica.doubted = frozenset({OWNED})
     assert not answers(copy_of(at))[0].complete
 
 
 def test_answer_to_an_old_repair_does_not_complete_a_hint_delivery() -> None:
-    """A ring may change, or a transfer end, while a push is under way: nobody waits for it then."""
+    """A ring change or the end of a move can leave an unrelated merge in flight."""
     at = node("memory")
     ask(at, merge_of(b"k", HELD, hint_for=B, partition=FOREIGN))
     (delivery,) = [out for out in at.on_tick(NOW, WALL, frozenset()) if isinstance(out, ToPeer)]

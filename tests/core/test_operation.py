@@ -1,4 +1,4 @@
-"""Where an operation's messages go when the ring has changed since it began, each copy once."""
+"""Tests of where an operation sends its messages if the ring has changed since it began."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ MEMBERS = tuple(Member(node_id(letter), letter) for letter in "abcd")
 
 
 def ring(*owners: bytes) -> Ring:
-    """Two copies of each partition, owners in a row."""
+    """Return a ring with two copies per partition, whose owners are listed slot by slot."""
     return Ring(len(owners) // 2, 2, MEMBERS, owners)
 
 
@@ -43,10 +43,12 @@ def operation(before: Ring, *reached: bytes) -> Operation:
 
 
 def test_new_owner_that_already_has_a_copy_is_not_counted_twice() -> None:
-    """D stood in for A and has become B's successor: neither its own copy nor one kept for it."""
+    """D stood in for A and now owns B's slot, so B's copy is neither sent to D nor kept for D."""
     before, now = ring(A, B, A, B), ring(A, D, A, D)
     for send in (Send(B, merge_for()), Send(C, merge_for(B))):
         (free,) = operation(before, C).parts(send, now)
         assert free.epoch == now.epoch_of(0)
         (taken,) = operation(before, C, D).parts(send, now)
-        assert taken == Part(None, send.node, send.message, before.epoch_of(0)), "it is refused"
+        assert taken == Part(None, send.node, send.message, before.epoch_of(0)), (
+            "it keeps the old epoch and will be refused"
+        )

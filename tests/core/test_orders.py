@@ -1,4 +1,4 @@
-"""The order of what is held: always as if all of it were sorted anew, however it came about."""
+"""Tests of the sorted key index, which must match a full sort after any sequence of changes."""
 
 from __future__ import annotations
 
@@ -17,7 +17,8 @@ from dynamo_ray.native import new_map
 
 Maps = list[dict[bytes, bytes]]
 
-# Of few letters, so that many begin alike; with zeros, and longer than what is compared at once.
+# A small alphabet gives many common prefixes. Keys may contain zero bytes, and may be longer than
+# the prefix that is compared in one step.
 _key = st.lists(st.sampled_from((b"\0", b"a", b"b", b"\xff", b"12345678")), max_size=4).map(
     b"".join
 )
@@ -63,24 +64,24 @@ def test_range_matches_a_full_sort_after_any_changes(
 def test_range_matches_a_full_sort_while_thousands_of_keys_change(
     kind: Callable[[], dict[bytes, bytes]], in_turn: bool
 ) -> None:
-    """By chance, or each behind all others and the oldest first, as where keys are times."""
-    chance, maps, made, new = random.Random(5), [kind()], 0, list[bytes]()
+    """Keys are either random, or appended in order and deleted oldest first, like timestamps."""
+    rng, maps, created, new = random.Random(5), [kind()], 0, list[bytes]()
     orders, held = Orders(maps), list[bytes]()
-    for share in (1.0, 0.6, 0.4, 0.0, 0.9, 0.1):  # of keys that come, not go
+    for share in (1.0, 0.6, 0.4, 0.0, 0.9, 0.1):  # share of inserts among the changes
         for _ in range(8):
             for _ in range(500):
-                if chance.random() < share or not held:
-                    made += 1
-                    key = b"%09d" % (made if in_turn else chance.randrange(10**9))
+                if rng.random() < share or not held:
+                    created += 1
+                    key = b"%09d" % (created if in_turn else rng.randrange(10**9))
                     held += [key] if key not in maps[0] else []
                     maps[0][key] = b""
                 else:
-                    key = held.pop(0 if in_turn else chance.randrange(len(held)))
+                    key = held.pop(0 if in_turn else rng.randrange(len(held)))
                     del maps[0][key]
                 new.append(key)
             orders.mark([0] * len(new), new)
             new.clear()
-            prefix, after = b"%d" % chance.randrange(10), b"%09d" % chance.randrange(10**9)
+            prefix, after = b"%d" % rng.randrange(10), b"%09d" % rng.randrange(10**9)
             wanted = sorted_anew(maps, b"", after, 700)
             assert orders.ranged(b"", after, 700) == wanted
             assert orders.ranged(prefix, b"", 9000) == sorted_anew(maps, prefix, b"", 9000)
@@ -88,7 +89,7 @@ def test_range_matches_a_full_sort_while_thousands_of_keys_change(
 
 @native
 def test_remaining_keys_stay_sorted_after_deletions() -> None:
-    """Though keys have gone, and the others were moved to where those had been."""
+    """Deletions move other keys within the native table, which must not affect the order."""
     table: Any = new_map()
     table.update({b"%05d" % number: b"" for number in range(9000)})
     assert table.arrange(9000) == 0
@@ -102,7 +103,7 @@ def test_remaining_keys_stay_sorted_after_deletions() -> None:
 @native
 @pytest.mark.parametrize("new", [200, 900])
 def test_range_is_correct_after_a_failed_allocation_during_a_sort(new: int) -> None:
-    """Each allocation fails once, where new keys are merged and where all are sorted anew."""
+    """Fail each allocation in turn, both when merging new keys and when sorting all keys."""
     memory, failed = pytest.importorskip("_testcapi"), 0
     for failing in range(30):
         table: Any = new_map()

@@ -1,4 +1,4 @@
-"""What background work may use: bytes and a share of the time, and less where all is busy."""
+"""Tests of the byte and time budgets that throttle background work."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dynamo_ray.core.repair.pace import LONGEST_S, Allowance
 
 
 def asked_in_ten_seconds(took_ms: int, share: float = 0.25, is_waited_for: bool = False) -> int:
-    """How many questions are asked whose answers take so long; ticks are 100 ms apart."""
+    """Return how many requests the allowance permits in 10 s if each takes `took_ms`."""
     allowance = Allowance(1 << 40, share)
     asked, free_at = 0, 0.0
     for now in range(0, 10_000, 100):
@@ -67,7 +67,7 @@ def test_answer_is_followed_by_a_pause_if_no_time_is_saved() -> None:
     assert not allowance.is_enough(False) and allowance.is_enough(True)
     assert allowance.rest_ms == 30
     allowance.on_tick(60_020, 0.5)
-    assert allowance.rest_ms == 10, "of what is left it needs half as long with twice the share"
+    assert allowance.rest_ms == 10, "doubling the share halves the remaining pause"
     allowance.on_tick(60_030)
     assert allowance.is_enough(False)
 

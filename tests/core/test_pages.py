@@ -1,4 +1,4 @@
-"""Pages lead through a whole partition, whatever comes and goes meanwhile, and sort it once."""
+"""Tests of reading a partition page by page while its keys change."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def test_keys_present_throughout_a_paged_read_are_read_once(
             for key in go:
                 of_partition.pop(key, None)
             reading.orders.mark([0] * (len(come) + len(go)), [*come, *go])
-            # What came behind this page is on one that follows: nobody else may have it by then.
+            # Keys added after this page must appear on a later one, as this may be their only copy.
             due |= {key for key in come - go if key > after}
     assert len(set(read)) == len(read)
     assert due | (held - go) <= set(read) <= held | come

@@ -1,4 +1,4 @@
-"""Cutting a state into its siblings' bytes and back, and that it saves what it is for."""
+"""Tests of splitting a state into per-sibling pieces, and of the work that this saves."""
 
 from __future__ import annotations
 
@@ -53,15 +53,15 @@ def test_sibling_is_added_only_if_new_and_replacing_nothing() -> None:
 
 
 def _calls(act: Callable[[], object]) -> int:
-    """How many Python functions it calls: a measure of work that no busy machine changes."""
+    """Count the Python calls that `act` makes, as a cost measure independent of machine load."""
     count = 0
 
-    def look(frame: Any, event: str, argument: Any) -> None:
+    def on_event(frame: Any, event: str, argument: Any) -> None:
         nonlocal count
         count += event == "call"
 
-    gc.disable()  # others hear of its rounds by functions of their own
-    sys.setprofile(look)
+    gc.disable()  # garbage-collector callbacks would be counted too
+    sys.setprofile(on_event)
     try:
         act()
     finally:
@@ -71,7 +71,6 @@ def _calls(act: Callable[[], object]) -> int:
 
 
 def test_cost_of_put_and_merge_is_independent_of_sibling_count() -> None:
-    """A put beside a thousand of them calls as much as one beside four."""
     costs = []
     for many in (4, 1_000):
         siblings = [version(dot("a", n), b"%d" % n) for n in range(1, many + 1)]

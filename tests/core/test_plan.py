@@ -1,4 +1,4 @@
-"""A plan moves what the new ring asks for and nothing else, and tells what is too weak to move."""
+"""Tests of rebalancing plans: minimal moves, and warnings about partitions with few copies."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def ring(nodes: int = 5, zones: int = 1) -> Ring:
 
 
 def check(made: Plan) -> None:
-    """The laws: the moves are the whole difference, and give nobody a partition twice."""
+    """Assert that the plan's moves turn the old ring into the new one and lose no slot."""
     slots = list(made.before.slots)
     for move in made.moves:
         at = move.partition * N + move.copy
@@ -67,7 +67,7 @@ def test_added_node_gets_its_share_and_nothing_else_moves() -> None:
 
 @given(st.integers(3, 9), st.integers(1, 3))
 def test_rebalancing_after_a_join_makes_exactly_the_planned_moves(n: int, zones: int) -> None:
-    """If it has the id with which it was planned: of equals the ids decide."""
+    """The node must join with the id used in the plan, because ids break ties."""
     before, new = ring(n, zones), member(99, "z0" if zones > 1 else "")
     shown = plan(before, add=[new])
     joined = replace(before, members=(*before.members, new))
@@ -80,7 +80,7 @@ def test_removed_node_gives_away_all_slots_and_little_else_moves(nodes: int) -> 
     due, left = made.copies()[member(2).node]
     given = sum(move.giver == member(2).node for move in made.moves)
     assert (given, left) == (due, 0)
-    # More than its own moves only for balance, where those who lack a copy hold the partition.
+    # Extra moves are needed only if the nodes that are short of slots already own the partition.
     assert len(made.moves) <= due * 1.4
 
 
@@ -102,12 +102,12 @@ def test_plan_without_changes_moves_nothing() -> None:
 def test_plan_reports_partitions_with_too_few_live_copies() -> None:
     before = ring(5)
     made = plan(before, replaced={"n3": member(9)})
-    everybody = {m.node for m in before.members}
-    assert made.weak(everybody, 2) == ()  # two of three live, as many as W
-    weak = made.weak(everybody - {member(1).node}, 2)
+    all_nodes = {m.node for m in before.members}
+    assert made.weak(all_nodes, 2) == ()  # two of three copies are live, which equals W
+    weak = made.weak(all_nodes - {member(1).node}, 2)
     both = {member(1).node, member(3).node}
     assert weak and all(both <= set(before.owners(p)) for p in weak)
-    assert made.weak(everybody, 3) == tuple(dict.fromkeys(m.partition for m in made.moves))
+    assert made.weak(all_nodes, 3) == tuple(dict.fromkeys(m.partition for m in made.moves))
 
 
 @pytest.mark.parametrize(

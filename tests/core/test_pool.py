@@ -1,4 +1,4 @@
-"""Who belongs to the pool of coordinators, who has left it, and whom a client asks first."""
+"""Tests of the coordinator pool: its size, departures, and the order in which clients use it."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def names(view: View) -> list[str]:
     return [one.name for one in serving(view)]
 
 
-# ---- how large it is
+# ---- pool size
 
 
 @pytest.mark.parametrize("count", [0, -1, MOST + 1, True, "2", 2.0])
@@ -74,7 +74,7 @@ def test_scaling_names_the_coordinators_to_start_and_to_end(
     assert made.wanted == pool_of(count)
 
 
-# ---- who has left
+# ---- departures
 
 
 @given(st.integers(NOW_MS - 9, NOW_MS + 9), st.binary(min_size=8, max_size=8))
@@ -106,13 +106,13 @@ def test_coordinators_that_do_not_stay_are_marked_as_departed() -> None:
     view = View().with_records(map(record, ("c1", "c2", "c3")))
     left = last_words(view, ("c1", "c9"), NOW_MS)
     assert names(left) == ["c1"]
-    assert last_words(left, ("c1",), NOW_MS + 9) is left, "and it is said once"
+    assert last_words(left, ("c1",), NOW_MS + 9) is left, "a departure is recorded only once"
     assert names(left.with_records(view.records.values())) == ["c1"], (
-        "an older view brings nobody back"
+        "an older view does not undo a departure"
     )
 
 
-# ---- whom to ask
+# ---- choice of coordinator
 
 
 @given(st.lists(st.integers(0, 9), max_size=7), st.integers(0, 10_000))
@@ -124,13 +124,13 @@ def test_asking_order_contains_each_coordinator_once(outstanding: list[int], tur
 def test_less_loaded_of_two_coordinators_is_first_and_pairs_rotate(count: int) -> None:
     turns = range(7, 7 + count * (count - 1))
     firsts = Counter(asking_order([0] * count, turn)[0] for turn in turns)
-    assert firsts == dict.fromkeys(range(count), count - 1), "idle ones take turns"
+    assert firsts == dict.fromkeys(range(count), count - 1), "idle coordinators take turns"
     pairs = Counter(frozenset(asking_order([0] * count, turn)[:2]) for turn in turns)
     assert set(pairs.values()) == {2} and len(pairs) == count * (count - 1) // 2
-    laden = list(range(count))
+    loads = list(range(count))
     for turn in turns:
-        one, other = asking_order(laden, turn)[:2]
-        assert laden[one] < laden[other]
+        one, other = asking_order(loads, turn)[:2]
+        assert loads[one] < loads[other]
 
 
 def test_coordinator_with_most_outstanding_work_is_never_first() -> None:

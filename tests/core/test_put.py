@@ -1,4 +1,4 @@
-"""A put in flight, as events and effects: who is asked, and when the caller hears what."""
+"""Tests of the put state machine: which nodes it contacts, and when and how it answers."""
 
 from __future__ import annotations
 
@@ -35,12 +35,12 @@ HELD = state(version(dot("a", 1), b"v"))
 MINTED = Minted([HELD], [clock_of(HELD)])
 MERGE = Merge([b"k"], [7], [HELD])
 OK = Done(PutOutcome([clock_of(HELD)]))
-# The same put, where another node may have minted it: with a mark that is made from its put id.
+# A mint that another node may have done too. Its state gets a mark derived from the put id.
 AGAIN = replace(MINT, again=True)
 MARK = mark_of(b"i" * 16, stored_put_id(b"i" * 16, b"v", None, 0))
 SECOND = with_mark(state(version(dot("b", 1), b"v")), MARK)
 SECOND_MINTED = Minted([SECOND], [clock_of(SECOND)])
-# What an ordinary mint made, once it is known that there may be a second one.
+# The state of an ordinary mint, marked later because a second mint may exist.
 MARKED = with_mark(HELD, MARK)
 MARKED_MERGE = Merge([b"k"], [7], [MARKED])
 MARKED_OK = Done(PutOutcome([clock_of(MARKED)]))
@@ -63,7 +63,7 @@ def ended(code: Code, received: int = 0, w: int = 2, text: str = "") -> Done:
     return Done(PutOutcome([None], (Failure(0, code, w, received, text),)))
 
 
-# The healthy put.
+# Puts without failures.
 
 
 def test_put_mints_at_one_owner_and_succeeds_with_w_copies() -> None:
@@ -88,7 +88,7 @@ def test_put_with_w_equal_to_n_waits_for_all_owners() -> None:
     put.start()
     put.on_minted(A, MINTED)
     assert put.on_merged(B) == []
-    assert put.on_merged(B) == []  # twice is once
+    assert put.on_merged(B) == []  # a duplicate answer counts once
     assert put.on_merged(C) == [OK]
 
 
@@ -116,14 +116,14 @@ def test_stand_in_mints_with_a_hint_if_all_owners_are_suspected() -> None:
 
 
 def test_late_mint_is_merged_with_the_second_mint_of_the_put() -> None:
-    """A was given up, B minted: two dots of one operation. Their merge goes to who acknowledged."""
+    """A fails over to B, but both mint. The merge of both versions is sent to all owners."""
     put = new_put()
     put.start()
     assert put.on_failure(A) == [Send(B, AGAIN)]
     put.on_minted(B, SECOND_MINTED)
     both = Merge([b"k"], [7], [merge(HELD, SECOND)])
     assert put.on_minted(A, MINTED) == [Send(A, both), Send(B, both), Send(C, both)]
-    assert put.on_minted(A, MINTED) == []  # twice is once
+    assert put.on_minted(A, MINTED) == []  # a duplicate answer is ignored
 
 
 def test_late_mint_reaches_the_stand_in_and_the_returned_context() -> None:
@@ -147,12 +147,12 @@ def test_late_mint_is_also_sent_to_the_next_owner_and_still_counts() -> None:
     put.start()
     assert put.has_another
     assert put.on_late(A) == [Send(B, AGAIN)]
-    assert put.on_late(A) == [], "B is at work"
+    assert put.on_late(A) == [], "B is already minting"
     assert put.on_late(B) == [Send(C, AGAIN)]
     assert not put.has_another
-    assert put.on_late(C) == [], "a spare is no better than a slow owner"
+    assert put.on_late(C) == [], "a stand-in is no better than a slow owner"
     spread = [Send(node, MARKED_MERGE) for node in (A, B, C)]
-    assert put.on_minted(A, MINTED) == spread, "A does not know of the second mint either"
+    assert put.on_minted(A, MINTED) == spread, "A needs the mark too"
     assert put.on_late(B) == []
 
 
@@ -200,7 +200,7 @@ def test_first_answer_of_two_minters_is_sent_to_all_owners() -> None:
 
 
 def test_late_mint_after_the_answer_is_still_sent_to_all_owners() -> None:
-    """What it makes must be known to all, or whoever replaces the put would miss it."""
+    """All owners need both versions, or a later put could replace only one of them."""
     put = new_put()
     put.start()
     put.on_late(A)
@@ -231,10 +231,12 @@ def test_mint_refused_by_an_old_release_is_resent_without_again_flag() -> None:
     put.start()
     put.on_failure(A)
     assert put.on_refused(B, Code.BAD_REQUEST, AGAIN) == [Send(B, MINT)]
-    assert put.on_refused(B, Code.BAD_REQUEST, MINT) == [Send(C, AGAIN)], "another reason"
+    assert put.on_refused(B, Code.BAD_REQUEST, MINT) == [Send(C, AGAIN)], (
+        "refused for another reason"
+    )
 
 
-# How it ends where it cannot go well (rule known-outcomes).
+# Outcomes of failed puts (rule known-outcomes).
 
 
 def test_put_with_fewer_than_w_reachable_nodes_sends_nothing() -> None:
@@ -284,7 +286,7 @@ def test_stand_in_takes_a_put_that_owners_refuse_for_memory() -> None:
 def test_put_refused_for_load_by_any_owner_ends_as_overloaded(
     code: Code, text: str, told: str
 ) -> None:
-    """Whatever the others lack. Nothing was applied, so the same may be asked again."""
+    """Overload takes precedence over other refusals. Nothing was applied, so a retry is safe."""
     for at in range(3):
         refusals = [(Code.READ_ONLY, ""), (Code.NO_MEMORY, "9 of 8 MB")]
         refusals.insert(at, (code, text))
@@ -353,7 +355,7 @@ def test_quorum_lost_after_a_mint_ends_as_unknown_at_once() -> None:
     ]
 
 
-# Who is silent, or has too much to do, need not be away.
+# Unresponsive or overloaded owners may still be alive.
 
 
 def test_put_waits_for_a_silent_owner_if_no_stand_in_is_left() -> None:
@@ -480,7 +482,7 @@ def test_stand_in_gets_a_copy_but_does_not_count_in_a_strict_quorum() -> None:
     assert effects == [Send(D, hinted(MERGE, C)), ended(Code.UNKNOWN, 2, w=3)]
 
 
-# A batch.
+# Batches.
 
 
 def test_refused_key_in_a_batch_fails_alone() -> None:
@@ -499,7 +501,7 @@ def test_refused_key_in_a_batch_fails_alone() -> None:
 
 
 class Driver:
-    """Feeds a machine with whatever its messages may meet, and remembers what was true."""
+    """Feeds a put with answers and failures, and checks its outcome against what happened."""
 
     def __init__(self, put: Put, w: int, strict: bool) -> None:
         self.machine, self.w, self.strict = put, w, strict
@@ -514,7 +516,7 @@ class Driver:
     def take(self, event: Callable[[], list[Any]]) -> None:
         was_closed = self.machine.closed
         effects = event()
-        assert not (was_closed and effects), "a closed put did something"
+        assert not (was_closed and effects), "a closed put returned effects"
         for effect in effects:
             if isinstance(effect, Done):
                 self.done.append(effect.outcome)
@@ -522,7 +524,7 @@ class Driver:
             else:
                 self.open.append((effect.node, effect.message))
                 if effect.node in (D, E):
-                    # A mint that comes late may bring it more of the same copy.
+                    # A late mint may cause a second merge for the same owner.
                     self.spares.setdefault(effect.node, set()).add(effect.message.hint_for)
                     assert effect.message.hint_for in (A, B, C)
 
@@ -533,7 +535,7 @@ class Driver:
         if not codes:
             assert len(counted) >= self.w, "acknowledged without W copies"
         if codes & {Code.UNAVAILABLE, Code.OVERLOADED}:
-            assert not self.maybe_applied, "called a failure what may have been applied"
+            assert not self.maybe_applied, "a put that may be applied was reported as failed"
             assert not any(isinstance(message, Mint) for _, message in self.open)
 
     def step(self, what: str, which: int) -> None:
@@ -543,7 +545,7 @@ class Driver:
         elif what == "again" and self.over:
             node, message = self.over[which % len(self.over)]
             self.answer(node, message)
-        elif self.open and what == "suspect":  # its call stays open: it may answer after all
+        elif self.open and what == "suspect":  # the call stays open and may still be answered
             node, message = self.open[which % len(self.open)]
             self.take(lambda: put.on_suspected(node))
         elif what == "pause":
@@ -621,15 +623,15 @@ def test_put_without_failures_succeeds_in_any_event_order(
     assert driver.acked == {A, B, C}
 
 
-# Who came to its end meanwhile.
+# Owners that are replaced during the put.
 
 
 def test_copy_at_a_replaced_owner_counts_once_its_replacement_has_it() -> None:
-    """Its heir copied what the others held, perhaps before they had this."""
+    """The replacement may have copied the other owners' data before they received this put."""
     put = new_put()
     put.start()
     put.on_minted(A, MINTED)
-    assert put.on_removed(frozenset({A, E})) == [Send(A, MERGE)], "who has its place gets it"
+    assert put.on_removed(frozenset({A, E})) == [Send(A, MERGE)], "the copy is sent again"
     assert put.on_merged(B) == []
     assert put.on_merged(A) == [OK]
 

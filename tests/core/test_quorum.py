@@ -1,4 +1,4 @@
-"""Quorums: the three verdicts."""
+"""Tests of deciding whether a quorum is reached, still possible, or impossible."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a node tells who asks for keys that begin alike: in slices, in order, and after the log."""
+"""Tests of how a node answers prefix queries: in key order, and only with logged keys."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.core.test_replica import mint
 SETTINGS = Settings(partitions=2)
 
 
-def told(out: list[Any]) -> Ranged:
+def reply_of(out: list[Any]) -> Ranged:
     (message,) = answers(out)
     assert isinstance(message, Ranged)
     return message
@@ -38,7 +38,7 @@ def test_key_is_listed_only_after_it_is_in_the_log() -> None:
     (record,) = ask(at, mint(b"user:1", b"a long value"))
     assert isinstance(record, Persist)
     assert ask(at, Range(b"user:", b"", 9)) == []
-    assert told(ask(at, Range(b"other:", b"", 9))) == Ranged([], [], True, [])
+    assert reply_of(ask(at, Range(b"other:", b"", 9))) == Ranged([], [], True, [])
     _, page = answers(at.on_appended(record.position))
     assert (page.keys, page.last) == ([b"user:1"], True)
     assert has_value(page.states[0], 0) and b"a long value" not in page.states[0]
@@ -49,24 +49,24 @@ def test_page_is_bounded_in_bytes_but_has_at_least_one_key(monkeypatch: pytest.M
     at.replica.maps[0].update(dict.fromkeys((b"a", b"b", b"c"), STATE))
     for size, keys in ((250, [b"a", b"b"]), (1, [b"a"]), (300, [b"a", b"b", b"c"])):
         monkeypatch.setattr(ranges, "BYTES_A_PAGE", size)
-        page = told(ask(at, Range(b"", b"", 9)))
+        page = reply_of(ask(at, Range(b"", b"", 9)))
         assert (page.keys, page.last) == (keys, len(keys) == 3)
 
 
 def test_range_request_needs_the_epoch_of_the_whole_ring() -> None:
     at = node()
     assert code_of(ask(at, Range(b"", b"", 9), epoch=bytes(8))) == Code.OTHER_EPOCH
-    assert told(ask(at, Range(b"", b"", 9), epoch=at._ring.epoch)).last
+    assert reply_of(ask(at, Range(b"", b"", 9), epoch=at._ring.epoch)).last
 
 
 def test_range_page_names_the_doubted_partitions() -> None:
     at = node()
     at.replica.doubted = frozenset({0, 1})
-    assert told(ask(at, Range(b"", b"", 9))).doubted == sorted(at.replica.owned)
+    assert reply_of(ask(at, Range(b"", b"", 9))).doubted == sorted(at.replica.owned)
 
 
 class Counted(dict[bytes, bytes]):
-    """Counts the keys that somebody looked at to find some."""
+    """A dict that counts how many of its keys are scanned."""
 
     seen = 0
 
@@ -77,7 +77,7 @@ class Counted(dict[bytes, bytes]):
 
 
 def holding(kind: Any, partitions: int, count: int) -> Node:
-    """A node that has so many keys of three digits in all, and no order of them."""
+    """Return a node with `count` three-digit keys that have not been sorted yet."""
     at = node()
     at.replica.maps[:] = [kind() for _ in range(partitions)]
     for number in range(count):
@@ -88,14 +88,14 @@ def holding(kind: Any, partitions: int, count: int) -> Node:
 
 
 def woken(at: Node, now_ms: int) -> Iterator[list[Any]]:
-    """What it says each time it is woken when it asked for that."""
+    """Wake the node as often as it requests, and yield the effects of each wake-up."""
     while out := at.on_wake(now_ms):
         yield out
         now_ms += max([effect.after_ms for effect in out if isinstance(effect, Wake)], default=0)
 
 
 def test_concurrent_range_requests_read_each_key_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Those who ask meanwhile are answered by the same order, and those who ask later, too."""
+    """Concurrent and later requests all reuse the result of a single sort."""
     monkeypatch.setattr(orders, "KEYS_A_SLICE", 20)
     at = holding(Counted, 20, 400)
     Counted.seen = 0
@@ -105,7 +105,7 @@ def test_concurrent_range_requests_read_each_key_once(monkeypatch: pytest.Monkey
     pages = [page for out in woken(at, NOW + 9) for page in answers(out)]
     assert [page.keys[0] for page in pages] == [prefix + b"0" for prefix in prefixes]
     assert Counted.seen == 400
-    assert told(ask(at, Range(b"3", b"", 9))).keys[0] == b"300"
+    assert reply_of(ask(at, Range(b"3", b"", 9))).keys[0] == b"300"
     assert Counted.seen == 400
 
 
@@ -113,7 +113,6 @@ def test_concurrent_range_requests_read_each_key_once(monkeypatch: pytest.Monkey
 def test_native_table_is_sorted_in_slices_without_starting_over(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Each slice goes on where the last one ended; the first answer comes with the last slice."""
     monkeypatch.setattr(orders, "KEYS_A_SLICE", 40)
     at = holding(new_map, 20, 400)
     left = [400]
@@ -148,7 +147,7 @@ def test_first_range_request_yields_to_others_while_keys_are_sorted(
 def test_range_page_shows_the_keys_present_when_it_is_answered(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """And names the partitions that were in doubt by then."""
+    """The page also lists the partitions that are doubted at that time."""
     monkeypatch.setattr(orders, "KEYS_A_SLICE", 1)
     at = holding(dict, 2, 6)
     ask(at, Range(b"", b"", 9))
@@ -176,7 +175,7 @@ def test_extra_series_of_sort_slices_end_at_the_next_tick(
 def test_node_that_gives_slots_away_refuses_waiting_range_requests(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """It may have let go of it before it looked there, and would count as an owner without keys."""
+    """It may have deleted the keys already, and would count as an owner that has none."""
     monkeypatch.setattr(orders, "KEYS_A_SLICE", 1)
     at = node()
     for of in at.replica.maps:
@@ -221,10 +220,10 @@ def test_range_request_made_before_votes_begin_is_answered(monkeypatch: pytest.M
         of.update({b"a": STATE, b"b": STATE})
     assert ask(at, Range(b"", b"", 9)) == [Wake(0)]
     at.begin_exact(owner())
-    assert told(at.on_wake(NOW + 9)).keys == [b"a", b"a", b"b", b"b"]
+    assert reply_of(at.on_wake(NOW + 9)).keys == [b"a", b"a", b"b", b"b"]
 
 
 def test_node_without_exact_keys_reports_its_partitions_as_doubted() -> None:
     at = node()
-    page = told(ask(at, Range(b"", b"", 9, exact=True)))
+    page = reply_of(ask(at, Range(b"", b"", 9, exact=True)))
     assert page.keys == [] and page.doubted == sorted(at.replica.owned)

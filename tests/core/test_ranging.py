@@ -1,4 +1,4 @@
-"""Keys that begin alike, from all nodes: none that enough owners have is missed, or there twice."""
+"""Tests of prefix search across all nodes: each acknowledged key is found exactly once."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def page(of: dict[bytes, bytes], asked: Range, doubted: Iterable[int] = ()) -> R
 def span(
     asked: Range, answer: Answer, ring: Ring = RING, learn: Callable[[], Ring] = lambda: RING
 ) -> Span:
-    """Run the machine to its end."""
+    """Run one step of a prefix search against `answer`, and return the resulting span of keys."""
     ranging = Ranging(asked, NEEDED, NOW_MS, ring, ())
     effects = ranging.start()
     while not isinstance(effects[0], Span):
@@ -57,25 +57,25 @@ def span(
 @settings(max_examples=300)
 @given(st.integers(0, 2**32), st.integers(1, 12))
 def test_search_finds_each_acknowledged_key_once_if_r_owners_answer(seed: int, most: int) -> None:
-    chance, held, alive = Random(seed), Held({node: {} for node in NODES}), set[bytes]()
-    for number in range(chance.randrange(40)):
-        key = b"%s%d" % (chance.choice((b"a:", b"b:")), number)
+    rng, held, alive = Random(seed), Held({node: {} for node in NODES}), set[bytes]()
+    for number in range(rng.randrange(40)):
+        key = b"%s%d" % (rng.choice((b"a:", b"b:")), number)
         owners = list(RING.owners(partition_of(key, RING.partitions)))
-        chance.shuffle(owners)
-        is_deleted = chance.random() < 0.3
+        rng.shuffle(owners)
+        is_deleted = rng.random() < 0.3
         latest = state(2, Kind.TOMBSTONE if is_deleted else Kind.VALUE)
         for node in owners[:2]:
             held[node][key] = latest
-        if chance.random() < 0.5:  # the third one missed it, and has what was before
-            held[owners[2]][key] = state(1, chance.choice((Kind.VALUE, Kind.TOMBSTONE)))
+        if rng.random() < 0.5:  # the third owner still has an older state
+            held[owners[2]][key] = state(1, rng.choice((Kind.VALUE, Kind.TOMBSTONE)))
         if not is_deleted and key.startswith(b"a:"):
             alive.add(key)
     found, after, is_last, tries = list[bytes](), b"", False, 0
     while not is_last:
         asked = Range(b"a:", after, most)
         tries += 1
-        silent = set(chance.sample(NODES, chance.choice((0, 0, 1, 2)) if tries < 20 else 0))
-        doubted = chance.sample(range(16), 3) if chance.random() < 0.3 and tries < 20 else ()
+        silent = set(rng.sample(NODES, rng.choice((0, 0, 1, 2)) if tries < 20 else 0))
+        doubted = rng.sample(range(16), 3) if rng.random() < 0.3 and tries < 20 else ()
         one = span(
             asked,
             lambda ask, asked=asked, silent=silent, doubted=doubted: (  # type: ignore[misc]
@@ -94,15 +94,13 @@ def test_search_finds_each_acknowledged_key_once_if_r_owners_answer(seed: int, m
 
 
 def test_search_counts_partitions_with_too_few_answers() -> None:
-    """Two of five nodes are away: of some partitions they are two of three owners."""
+    """Two of five nodes are down, which leaves some partitions with a single owner."""
     away = NODES[:2]
     with_one = sum(len({*RING.owners(p)} - {*away}) < 2 for p in range(16))
     one = span(Range(b"", b"", 9), lambda ask: None if ask.node in away else page({}, RANGE))
     assert with_one and (one.received, one.incomplete) == (1, with_one)
     whole = span(RANGE, lambda ask: page({}, RANGE, [3] if ask.node in RING.owners(3) else ()))
-    assert (whole.received, whole.incomplete) == (0, 1), (
-        "nobody can prove what it has of one partition"
-    )
+    assert (whole.received, whole.incomplete) == (0, 1), "all owners of one partition are in doubt"
     assert span(RANGE, lambda ask: page({}, RANGE)) == Span([], b"", True, 3, 0)
 
 
@@ -110,7 +108,7 @@ RANGE = Range(b"", b"", 9)
 
 
 def test_search_asks_all_nodes_again_after_owners_change() -> None:
-    """Else who gave a slot away and who got it could count as two owners of one partition."""
+    """Otherwise, the giver and the receiver of one slot could count as two owners."""
     new = reclaim(RING, [*MEMBERS, Member(b"newcomer", "new")])
     asked: list[tuple[bytes, bytes | None]] = []
 
@@ -138,7 +136,7 @@ def test_outdated_node_is_asked_again_alone_and_finally_given_up() -> None:
     assert asked == [*NODES, *behind * TRIES]
     asked, behind = [], NODES[:1]
     assert span(RANGE, answer).received == 2
-    assert asked == [*NODES, *behind], "he might know better; and then the others suffice"
+    assert asked == [*NODES, *behind], "after one retry, the other nodes suffice"
 
 
 def test_search_ends_with_the_received_pages_on_timeout() -> None:
@@ -179,7 +177,7 @@ def test_greatest_ballot_decides_whether_an_exact_key_exists() -> None:
 
 @pytest.mark.parametrize("is_owner", [False, True])
 def test_exact_key_is_not_shown_if_only_nodes_without_votes_have_it(is_owner: bool) -> None:
-    """The owners have deleted it since, and do not even keep a tombstone."""
+    """The voting owners have deleted the key and have already dropped its tombstone."""
     partition = partition_of(b"gone", RING.partitions)
     owners = RING.owners(partition)
     holder = owners[2] if is_owner else next(one for one in NODES if one not in owners)

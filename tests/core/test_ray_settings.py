@@ -1,4 +1,4 @@
-"""What is said of a Ray in which members run."""
+"""Tests of the warnings about the settings of the Ray cluster that runs the members."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""The reaper, step by step: who is asked, how often, and what makes it stop.
-
-Rule joint-removal.
-"""
+"""Tests of the reaper, which removes tombstones once all nodes confirm (rule joint-removal)."""
 
 from __future__ import annotations
 
@@ -35,24 +32,24 @@ NOBODY: frozenset[bytes] = frozenset()
 
 
 def node(me: bytes = A, **held: bytes) -> Node:
-    """A node that holds these keys; what it did before is fsynced."""
+    """Return a node that holds the given keys and states, all of them fsynced."""
     maps = [{key.encode(): value for key, value in held.items()}]
     owned = frozenset({0}) if me in RING.owners(0) else frozenset[int]()
-    made = Node(Replica(me, SETTINGS, maps, owned), SETTINGS, placement(RING, SETTINGS))
+    result = Node(Replica(me, SETTINGS, maps, owned), SETTINGS, placement(RING, SETTINGS))
     alone = Ring(1, 1, (Member(me, "me"),), (me,))
-    nobody = Rounds(me, alone, TIMES.repair_s)
-    made.sync = Sync(made.replica, nobody, Allowance(1, 1.0))
-    made.on_incarnation(incarnation(1))
-    return made
+    no_rounds = Rounds(me, alone, TIMES.repair_s)
+    result.sync = Sync(result.replica, no_rounds, Allowance(1, 1.0))
+    result.on_incarnation(incarnation(1))
+    return result
 
 
 def questions(out: list[Any]) -> dict[bytes, Any]:
-    """What other nodes are asked."""
+    """Return the requests to other nodes among the effects, by target node."""
     return {effect.node: effect.message for effect in out if isinstance(effect, ToPeer)}
 
 
 def answered(at: Node, asked: dict[bytes, Any], same: bool = True) -> list[Any]:
-    """Every other node says yes (or no) to all; what the last answer led to."""
+    """Answer each confirmation request with `same`, and return the effects of the last answer."""
     out: list[Any] = []
     for other, message in asked.items():
         out = at.on_peer(other, message, Confirmed([same] * len(message.keys)))
@@ -60,7 +57,7 @@ def answered(at: Node, asked: dict[bytes, Any], same: bool = True) -> list[Any]:
 
 
 def reaped(at: Node, now_ms: int = 0, wall_ms: int = LATE) -> list[Any]:
-    """Both rounds of questions, all answered with yes; the effects of the last answer."""
+    """Confirm both rounds of a reap at all nodes, and return the effects of the last answer."""
     first = questions(at.on_tick(now_ms, wall_ms, NOBODY))
     assert set(first) == {B, C, D}
     assert answered(at, first) == []
@@ -73,8 +70,8 @@ def reaped(at: Node, now_ms: int = 0, wall_ms: int = LATE) -> list[Any]:
 def test_tombstone_is_removed_at_all_owners_after_two_confirmations() -> None:
     at = node(k=TOMBSTONE)
     out = reaped(at)
-    told = Reap([b"k"], [0], [digest(TOMBSTONE)], [None])
-    assert questions(out) == {B: told, C: told}
+    reap = Reap([b"k"], [0], [digest(TOMBSTONE)], [None])
+    assert questions(out) == {B: reap, C: reap}
     assert [e for e in out if isinstance(e, Persist)] == [Persist(1, [0], [b"k"], [None], ())]
     assert at.replica.maps[0] == {}
 
@@ -82,7 +79,7 @@ def test_tombstone_is_removed_at_all_owners_after_two_confirmations() -> None:
 def test_second_confirmation_waits_until_older_messages_have_expired() -> None:
     at = node(k=TOMBSTONE)
     answered(at, questions(at.on_tick(0, LATE, NOBODY)))
-    assert at.on_tick(50, LATE, NOBODY) == []  # the wait begins with the tick after the answers
+    assert at.on_tick(50, LATE, NOBODY) == []  # the wait starts at the tick after the answers
     assert at.on_tick(50 + MESSAGE_MS - 1, LATE, NOBODY) == []
     assert questions(at.on_tick(50 + MESSAGE_MS, LATE, NOBODY))
 
@@ -107,7 +104,7 @@ def test_tombstone_is_not_reaped_while_any_member_is_away(away: bytes) -> None:
     first = questions(at.on_tick(1, LATE, NOBODY))
     at.on_tick(2, LATE, frozenset({away}))
     assert answered(at, first) == []
-    assert questions(at.on_tick(3, LATE, NOBODY))  # from the beginning
+    assert questions(at.on_tick(3, LATE, NOBODY))  # the reap starts over
     assert at.on_tick(4 + MESSAGE_MS, LATE, NOBODY) == []
 
 
@@ -120,7 +117,7 @@ def test_tombstone_stays_if_a_member_denies_or_does_not_answer(who: bytes, end: 
     for other in {B, C, D} - {who}:
         assert at.on_peer(other, first[other], Confirmed([True])) == []
     again = questions(at.on_tick(1, LATE, NOBODY))
-    assert set(again) == {B, C, D} and answered(at, again) == [], "from the beginning"
+    assert set(again) == {B, C, D} and answered(at, again) == [], "the reap starts over"
     assert at.replica.maps[0] == {b"k": TOMBSTONE}
 
 
@@ -141,10 +138,10 @@ def test_answer_to_an_abandoned_confirm_does_not_count_for_the_next() -> None:
     assert first[B] == second[B]
     assert answered(at, first) == []
     at.on_tick(3, LATE, NOBODY)
-    assert at.on_tick(3 + MESSAGE_MS, LATE, NOBODY) == []  # the newer one is still open
+    assert at.on_tick(3 + MESSAGE_MS, LATE, NOBODY) == []  # the second request is still open
 
 
-# What a node answers.
+# Answers to confirmation requests.
 
 
 def confirm(at: Node, held: bytes, key: bytes = b"k") -> Any:
@@ -184,7 +181,7 @@ def test_owner_does_not_confirm_a_tombstone_too_young_by_its_clock() -> None:
 
 
 def test_key_that_changes_during_the_last_confirmation_is_not_reaped() -> None:
-    """Here at the one who asks: the others still hold what they confirmed, and may lose nothing."""
+    """The key changes at the reaping node, while the others still hold the confirmed state."""
     live = version(dot("a", 5), b"v")
     held = state(live, also_seen=[dot("b", 1)])
     at = node(k=held)
@@ -209,8 +206,8 @@ def test_confirmation_waits_until_the_tombstone_is_fsynced() -> None:
     at.on_request("co", Merge([b"k"], [0], [TOMBSTONE]), 0, 0, 0)
     request = Confirm([b"k"], [0], [digest(TOMBSTONE)])
     assert at.on_request("a", request, 0, 0, 0) == []
-    (told, fsync) = at.on_appended(1)
-    assert told.to == "co" and fsync == Fsync()
+    (reap, fsync) = at.on_appended(1)
+    assert reap.to == "co" and fsync == Fsync()
     assert at.on_synced(1) == [Answer("a", Confirmed([True]))]
 
 
@@ -218,20 +215,20 @@ def test_key_changed_since_its_confirmation_is_not_removed() -> None:
     at = node(B, k=TOMBSTONE)
     newer = state(version(dot("b", 1), b"v"), also_seen=[dot("a", 2)])
     at.on_request("co", Merge([b"k"], [0], [newer]), 0, 0, 0)
-    told = Reap([b"k"], [0], [digest(TOMBSTONE)], [None])
-    assert at.on_request("a", told, 0, 0, 0) == [Answer("a", Merged())]
+    reap = Reap([b"k"], [0], [digest(TOMBSTONE)], [None])
+    assert at.on_request("a", reap, 0, 0, 0) == [Answer("a", Merged())]
     assert at.replica.maps[0] == {b"k": newer}
 
 
 def test_reap_is_logged_before_its_answer_and_undone_on_failure() -> None:
     at = node(B, k=TOMBSTONE)
-    told = Reap([b"k"], [0], [digest(TOMBSTONE)], [None])
-    assert at.on_request("a", told, 0, 0, 0) == [Persist(1, [0], [b"k"], [None], ())]
+    reap = Reap([b"k"], [0], [digest(TOMBSTONE)], [None])
+    assert at.on_request("a", reap, 0, 0, 0) == [Persist(1, [0], [b"k"], [None], ())]
     at.on_append_failed()
     assert at.replica.maps[0] == {b"k": TOMBSTONE}
 
 
-# Clock entries (rule bounded-clocks), and expired bytes (rule dated-versions).
+# Removal of clock entries (rule bounded-clocks) and of expired values (rule dated-versions).
 
 
 def test_writer_without_versions_is_removed_from_a_live_keys_clock() -> None:
@@ -239,8 +236,8 @@ def test_writer_without_versions_is_removed_from_a_live_keys_clock() -> None:
     held = state(live, also_seen=[dot("b", 1), dot("c", 7)])
     at = node(k=held)
     out = reaped(at)
-    told = Reap([b"k"], [0], [digest(held)], [writer("b") + writer("c")])
-    assert questions(out) == {B: told, C: told}
+    reap = Reap([b"k"], [0], [digest(held)], [writer("b") + writer("c")])
+    assert questions(out) == {B: reap, C: reap}
     assert at.replica.maps[0] == {b"k": state(live)}
 
 
@@ -288,7 +285,7 @@ def test_purge_is_spread_over_ticks_in_bounded_parts() -> None:
 
 
 def test_large_live_values_do_not_block_the_purge_of_later_keys() -> None:
-    """Large values that live long come first in each round, and must not hide what is behind."""
+    """Large live values come first in each scan, and must not use up every tick's budget."""
     lives = version(dot("a", 1), b"v" * (EFFORT_A_TICK // 16))._replace(expiry_ms=1 << 50)
     held = {f"a{i:02}": state(lives) for i in range(20)}
     expired = state(version(dot("b", 1), b"v" * 100)._replace(expiry_ms=5_000))
@@ -312,7 +309,7 @@ def test_scattered_tombstones_are_confirmed_in_one_batch() -> None:
 
 
 def test_reaper_scans_all_keys_within_a_tenth_of_the_grace_time() -> None:
-    """The more keys there are the more at a tick: at 100 s and ten ticks a second all in 100."""
+    """The keys per tick grow with the key count, so that a scan takes at most about 100 ticks."""
     alive = state(version(dot("a", 1), b"v"))
     for count, ticks in ((30_000, range(95, 106)), (300, range(25, 35))):
         at = node(**{f"k{i:05}": alive for i in range(count)}, last=TOMBSTONE)
@@ -321,14 +318,15 @@ def test_reaper_scans_all_keys_within_a_tenth_of_the_grace_time() -> None:
 
 
 def test_old_life_of_a_key_is_not_resumed_after_a_reap() -> None:
-    """An old backup brought life 1 back; life 2 leaves the clock; (life 1, 2) was used long ago."""
+    """A backup restores life 1, and life 2 is reaped from the clock. Neither may mint again."""
     live = version(dot("b", 1), b"v")
     held = state(live, also_seen=[dot("a", 1, life=1), dot("a", 1, life=2)])
     at = node(k=held)
-    assert [at.replica.lives.next_life()[-1] for _ in range(2)] == [1, 2]  # both were begun here
+    # This node began both lives.
+    assert [at.replica.lives.next_life()[-1] for _ in range(2)] == [1, 2]
     writers = writer("a", life=2)
-    told = Reap([b"k"], [0], [digest(held)], [writers])
-    at.on_request("a", told, 0, 0, 0)
+    reap = Reap([b"k"], [0], [digest(held)], [writers])
+    at.on_request("a", reap, 0, 0, 0)
     left = at.replica.maps[0][b"k"]
     assert at.replica.lives.next_dot(b"k", left).writer not in (writer("a"), writers)
 
@@ -344,5 +342,5 @@ def test_many_tombstones_are_all_removed() -> None:
         at.on_synced(at.replica.queue.last)
         for other, message in questions(at.on_tick(now, LATE, NOBODY)).items():
             reply = Confirmed([True] * len(message.keys))
-            for owner, told in questions(at.on_peer(other, message, reply)).items():
-                at.on_peer(owner, told, Merged())
+            for owner, reap in questions(at.on_peer(other, message, reply)).items():
+                at.on_peer(owner, reap, Merged())

@@ -1,4 +1,4 @@
-"""Partitions in doubt: compared with enough owners that can be sure, or with all there are."""
+"""Tests of rebuilding doubted partitions from enough complete owners, or from all owners."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def ring_of(n: int) -> Ring:
 
 
 class World:
-    """A node in doubt about `doubted`, among owners of which everything is known here."""
+    """A node that rebuilds its doubted partitions from simulated owners."""
 
     def __init__(self, n: int = 3, w: int = 2, doubted: frozenset[int] = ONE) -> None:
         self.ring = ring_of(n)
@@ -45,7 +45,7 @@ class World:
         self.now = 0.0
 
     def tick(self, unreachable: frozenset[bytes] = NOBODY, seconds: float = PAUSE_S) -> None:
-        """One tick, and all that comes of it."""
+        """Tick once, and perform the resulting effects until none is left."""
         self.now += seconds
         out = self.rebuild.on_tick(self.doubted, self.owned, unreachable, self.now)
         while out:
@@ -77,7 +77,7 @@ def test_doubted_partition_is_proved_after_merging_enough_owners() -> None:
     world.held[world.others[1]] = {b"other": b"v"}
     world.tick()
     assert world.taken.keys() == {b"k0", b"k1", b"k2", b"k3", b"k4", b"other"}
-    assert world.doubted == ONE, "not before a tick: many partitions share one proof"
+    assert world.doubted == ONE, "the proof waits for the next tick"
     world.tick()
     assert world.doubted == NOBODY
 
@@ -102,7 +102,7 @@ def test_single_sure_owner_is_enough_if_w_equals_n() -> None:
 
 
 def test_owner_in_doubt_does_not_prove_a_partition_complete() -> None:
-    """Both of two lost their disks; the third, that has it all, is out of reach."""
+    """Two owners lost their disks, and the only complete owner is unreachable."""
     world = World(n=3, w=3)
     unsure, sure = world.others
     world.unsure.add(unsure)
@@ -132,7 +132,7 @@ def test_owners_all_in_doubt_prove_a_partition_once_all_are_reachable() -> None:
 def test_owner_that_becomes_sure_is_read_again(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """What it got while it was read the first time may stand before the page that was read."""
+    """During the first read, the owner may have received keys that belong on earlier pages."""
     world = World(n=4, w=4)
     first, *away = world.others
     world.unsure.add(first)
@@ -194,7 +194,7 @@ def test_an_owner_that_was_compared_is_not_compared_again() -> None:
 
 
 def test_partition_not_owned_stays_in_doubt_without_requests() -> None:
-    """It may be given to this node, or taken over by it, and then counts as what it is."""
+    """The doubt must be kept in case the node later receives or inherits the partition."""
     world = World()
     world.owned = frozenset()
     before = world.doubted
@@ -219,7 +219,7 @@ def test_rebuild_reads_a_bounded_number_of_partitions_at_once() -> None:
 
 
 def test_rebuild_reads_one_page_at_a_time_while_clients_are_active() -> None:
-    """Pages that come together keep whoever else asks waiting for all of them."""
+    """Several pages at once would make client requests wait for all of them."""
     world = World(doubted=frozenset(range(PARTITIONS)))
     world.held = {node: {b"k%d" % i: b"v" for i in range(5)} for node in world.others}
     ticks = world.doubted, world.owned, NOBODY
@@ -228,7 +228,7 @@ def test_rebuild_reads_one_page_at_a_time_while_clients_are_active() -> None:
         (effect,) = out
         out = world.perform(effect)
     world.rebuild.on_tick(*ticks, 1.0, True)
-    assert world.rebuild._in_flight == AT_ONCE, "and many once nobody does"
+    assert world.rebuild._in_flight == AT_ONCE, "without clients, pages are read in parallel"
 
 
 def test_owner_is_compared_again_if_its_merge_was_not_logged() -> None:
@@ -248,10 +248,10 @@ def test_partition_is_not_proved_before_merged_data_is_fsynced() -> None:
     (barrier,) = world.rebuild.on_tick(ONE, world.owned, NOBODY, 0.0)
     assert barrier == MergeHere(FSYNC_PROBE, Merge([], [], [], durable=True))
     assert world.rebuild.on_tick(ONE, world.owned, NOBODY, 1.0) == []
-    assert world.rebuild.on_merged(FSYNC_PROBE, False) == [], "the log failed"
+    assert world.rebuild.on_merged(FSYNC_PROBE, False) == [], "the append failed"
     assert world.rebuild.on_tick(ONE, world.owned, NOBODY, 2.0) == [barrier]
     assert world.rebuild.on_merged(FSYNC_PROBE, True) == [MarkComplete(ONE)]
-    world.rebuild.on_marked()  # and could not be noted: the disk is full
+    world.rebuild.on_marked()  # the proof was not stored, as on a full disk
     assert world.rebuild.on_tick(ONE, world.owned, NOBODY, 3.0) == [barrier]
 
 

@@ -1,4 +1,4 @@
-"""Taking slots: what is promised stays, and what is held for nobody is let go of."""
+"""Tests of receiving slots: promises to keep a slot, and deletion of leftover copies."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ FIRST, SECOND = Offer(0, 0, 1), Offer(0, 1, 1)
 
 
 def offered(at: World, node: bytes, offer: Offer = FIRST) -> bytes:
-    """The token of an offer that is taken."""
+    """Send an offer to the node, assert that it is accepted, and return its token."""
     answer = at.ask(node, offer)
     assert isinstance(answer, Offered)
     return answer.token
@@ -44,7 +44,7 @@ def code_of(answer: Any) -> int | None:
 
 
 def moved(held_by: bytes = A) -> World:
-    """A's only slot has gone to B, and everybody knows."""
+    """Return a cluster in which all nodes know that A's only slot has moved to B."""
     at = World(ALONE, {held_by: [keys(3)]})
     at.learn(A, View(slots={0: Slot(1, B)}))
     at.nodes[A].replica.handed_over[0] = B
@@ -70,7 +70,6 @@ def test_slot_is_sealed_only_with_the_token_of_its_offer() -> None:
 
 
 def test_a_later_offer_makes_the_earlier_one_void() -> None:
-    """Two givers of a partition: who is sealed first is the one that gives."""
     at = World(SHARED, {})
     first, second = offered(at, C, FIRST), offered(at, C, SECOND)
     assert code_of(at.ask(C, seal(FIRST, first))) == Code.NOT_READY
@@ -82,12 +81,12 @@ def test_partition_promised_to_one_giver_is_refused_to_another() -> None:
     at.ask(C, seal(FIRST, offered(at, C, FIRST)))
     assert code_of(at.ask(C, SECOND)) == Code.NOT_READY
     later = Offer(0, 0, 2)
-    assert code_of(at.ask(C, later)) == Code.NOT_READY, "of another generation"
-    assert at.ask(C, seal(FIRST, offered(at, C, FIRST))) == Sealed(), "to the same one, again"
+    assert code_of(at.ask(C, later)) == Code.NOT_READY, "another generation of the slot"
+    assert at.ask(C, seal(FIRST, offered(at, C, FIRST))) == Sealed(), "the same giver may retry"
 
 
 def test_receiver_takes_a_partition_from_only_one_of_two_givers() -> None:
-    """One gives it; the other one's wish is void then, for it would be a second copy there."""
+    """The second transfer request is cancelled, because C would get two copies of the partition."""
     at = World(
         SHARED,
         {A: [keys(5)], B: [keys(5)]},
@@ -104,14 +103,14 @@ def test_receiver_takes_a_partition_from_only_one_of_two_givers() -> None:
 
 
 def test_seal_is_acknowledged_only_after_the_copies_are_fsynced() -> None:
-    """At every level of durability: somebody gives up a copy for it (rule durable-release)."""
+    """This holds at any durability level, as the giver deletes its copy (rule durable-release)."""
     at = World(ALONE, {})
     token, node, epoch = offered(at, B), at.nodes[B], at.placements[B].ring.epoch_of(0)
     (record, *_) = node.on_request(CLIENT, Merge([b"k"], [0], [value_of(1)]), 0, 0, 0, epoch)
     assert isinstance(record, Persist) and node.on_appended(record.position)
     (grant,) = node.on_request(CLIENT, seal(FIRST, token), 0, 0, 0, epoch)
     assert grant == Grant(CLIENT, 0, 0, 1)
-    assert node.on_granted(grant, True) == [Fsync()], "and at once, for nothing else comes"
+    assert node.on_granted(grant, True) == [Fsync()], "the fsync is requested immediately"
     assert node.on_synced(record.position) == [Answer(CLIENT, Sealed())]
 
 
@@ -135,17 +134,17 @@ def test_a_promise_outlives_a_restart() -> None:
     at.start(C)
     at.run(5)
     assert code_of(at.ask(C, SECOND)) == Code.NOT_READY
-    assert at.held(C) == keys(3), "it may be the owner already"
+    assert at.held(C) == keys(3), "C may already be the owner"
     assert at.nodes[C].receiver.expects(0)
 
 
 def test_promise_ends_when_its_slot_reaches_the_promised_generation() -> None:
-    """Whoever has it then."""
+    """The promise ends no matter which node owns the slot in that generation."""
     at = World(SHARED, {C: [keys(3)]})
     at.ask(C, seal(FIRST, offered(at, C)))
     at.learn(C, View(slots={1: Slot(5, D)}))
     at.tick(C)
-    assert at.held(C) == keys(3), "of another slot"
+    assert at.held(C) == keys(3), "a change to another slot has no effect"
     at.learn(C, View(slots={0: Slot(1, A)}))
     at.run(5)
     assert at.held(C) == {} == at.disks[C][0]
@@ -168,14 +167,14 @@ def test_offer_tokens_are_unique_across_offers_and_restarts() -> None:
 
 
 def test_node_without_an_incarnation_refuses_offers() -> None:
-    """The token would be that of another run, and what that held may be gone."""
+    """It could only issue a token of an earlier incarnation, whose data may be lost."""
     at = World(ALONE, {})
     at.nodes[B].replica.lives.end()
     assert code_of(at.ask(B, FIRST)) == Code.NOT_READY
 
 
 def test_offer_made_before_the_first_tick_survives_it() -> None:
-    """Found by the simulator (seed 911414): it was taken to have been offered at the time 0."""
+    """The offer must not be dated to time 0, or it would expire at the first tick."""
     at = World(ALONE, {B: [keys(3)]})
     at.now_ms = 2 * SESSION_MS
     token = offered(at, B)
@@ -183,7 +182,7 @@ def test_offer_made_before_the_first_tick_survives_it() -> None:
     assert at.held(B) == keys(3) and at.ask(B, seal(FIRST, token)) == Sealed()
 
 
-# Leftovers.
+# Leftover copies.
 
 
 def test_giver_deletes_its_copies_after_the_slot_has_moved() -> None:
@@ -209,7 +208,7 @@ def test_leftover_copies_are_deleted_in_parts_at_each_tick() -> None:
 
 
 def test_stray_copies_are_deleted_only_once_all_owners_have_them() -> None:
-    """A transfer came to nothing, or the slot fell to an heir: perhaps nobody else has it."""
+    """After a failed move or a replacement, the stray copies may be the only ones."""
     at = World(SHARED, {C: [keys(3)]})
     at.away = frozenset({B})
     at.run(3)
@@ -220,7 +219,6 @@ def test_stray_copies_are_deleted_only_once_all_owners_have_them() -> None:
 
 
 def test_copies_of_a_slot_lost_without_handover_count_as_strays() -> None:
-    """It lost a slot that it did not give away, and its copies have no hints yet."""
     at = World(ALONE, {A: [keys(3)]})
     receiver = at.nodes[A].receiver
     assert receiver.strays == 0
@@ -238,11 +236,11 @@ def test_handed_over_copies_are_deleted_without_being_sent_again() -> None:
     at.run(3)
     assert at.held(A) == {} and "Merge" not in at.kinds
     at.learn(A, View(slots={0: Slot(2, A)}))
-    assert not at.nodes[A].replica.handed_over, "it is given back"
+    assert not at.nodes[A].replica.handed_over, "the slot is back at A"
 
 
 def test_copies_given_to_a_replaced_node_go_to_its_replacement() -> None:
-    """Found by the simulator: with one copy, the giver's was the last, and it let go of it."""
+    """With N = 1, the giver's leftover copy is the last one and must not be deleted."""
     at = moved()
     at.away = frozenset({B})
     at.learn(A, View(ends={B: C}))
@@ -252,7 +250,7 @@ def test_copies_given_to_a_replaced_node_go_to_its_replacement() -> None:
 
 
 def test_copies_of_an_offered_partition_outlast_their_hints() -> None:
-    """The giver counts on what is here, though it was kept for another owner at first."""
+    """The giver relies on these copies, although they first arrived as hints for another owner."""
     at = World(SHARED, {A: [keys(3)], C: [keys(3)]})
     for key in keys(3):
         at.nodes[C].replica.hints.add(B, key, 0, 10)
@@ -289,14 +287,14 @@ def test_copies_are_kept_while_their_slot_is_offered() -> None:
         for _ in range(3):
             at.tick(B, passed_ms=0)
         assert at.held(B) == keys(3)
-        at.ask(B, Compare(0, b""))  # somebody works on it
+        at.ask(B, Compare(0, b""))  # activity renews the offer
     at.tick(B, passed_ms=SESSION_MS)
     at.run(3)
     assert at.held(B) == {} and at.held(A) == keys(3)
 
 
 def test_copies_are_kept_while_a_transfer_request_names_their_node() -> None:
-    """A giver that starts again begins with what came before."""
+    """A restarted giver can then reuse the keys that it had already sent."""
     at = World(ALONE, {B: [keys(3)], C: [keys(3)]})
     at.learn(B, View(transfer_requests={0: transfer_request(B)}))
     at.run(3)
@@ -307,10 +305,7 @@ def test_copies_are_kept_while_a_transfer_request_names_their_node() -> None:
 
 
 def test_retry_of_a_put_whose_copies_were_deleted_is_unknown() -> None:
-    """A mint that finds nothing begins a new life, and a retry is known (rule known-outcomes).
-
-    Rule new-lives.
-    """
+    """The put id is remembered, so the retry is not minted (rules known-outcomes, new-lives)."""
     at = World(ALONE, {})
     before = at.put(A, b"k")
     assert isinstance(before, Minted)

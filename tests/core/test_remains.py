@@ -1,4 +1,4 @@
-"""What a state says of its end, and that a clock without some writers is the clock it should be."""
+"""Tests of detecting dead states, and of removing idle writers from a clock."""
 
 from __future__ import annotations
 
@@ -37,7 +37,9 @@ EXPIRING = VALUE._replace(expiry_ms=900)
         ([], 0),
     ],
 )
-def test_a_state_is_dead_once_its_last_version_is(versions: list[object], since_ms: int) -> None:
+def test_state_is_dead_once_all_its_versions_are_dead(
+    versions: list[object], since_ms: int
+) -> None:
     held = decode(state(*versions))  # type: ignore[arg-type]
     assert dead_since_ms(held) == since_ms
 

@@ -1,4 +1,4 @@
-"""Put ids outlive their versions: for long enough, and in bounded room."""
+"""Tests of remembering the put ids of replaced versions, within limits on time and count."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def test_put_id_is_remembered_until_it_expires() -> None:
     puts.remember([(put_id(1), dot_bytes(7))])
     puts.on_tick(1_099)
     assert puts.get(put_id(1)) == dot_bytes(7)
-    puts.on_tick(1_100)  # one generation older, still known
+    puts.on_tick(1_100)  # moved to the older generation
     assert puts.get(put_id(1)) == dot_bytes(7)
     puts.on_tick(1_200)
     assert puts.get(put_id(1)) is None
@@ -54,7 +54,7 @@ def test_oldest_put_ids_are_dropped_first_over_the_limit() -> None:
     st.lists(st.tuples(st.integers(0, 60), st.booleans()), max_size=40),
 )
 def test_put_ids_are_never_lost_within_their_retention_time(steps: list[tuple[int, bool]]) -> None:
-    """The dumb twin: a plain list of (when, id)."""
+    """Compare with a reference model: a plain list of (time, put id)."""
     puts, now, twin = RememberedPuts(keep_ms=100, most=1_000), 0, []
     puts.on_tick(0)
     for number, (later, is_put) in enumerate(steps):
@@ -69,7 +69,7 @@ def test_put_ids_are_never_lost_within_their_retention_time(steps: list[tuple[in
 
 
 def state(vector: dict[bytes, int], *dots: tuple[bytes, int]) -> bytes:
-    """Of these writers' events, the versions with these dots; the put id of each is its counter."""
+    """Return a state with this vector and one version per dot, whose put id is its counter."""
     versions = [Version(Dot(*dot), Kind.VALUE, 0, 0, put_id(dot[1]), b"") for dot in dots]
     return encode(State(clock(vector), tuple(versions)))
 
@@ -83,9 +83,9 @@ A, B = b"a" * 30, b"b" * 30
         (state({A: 1}, (A, 1)), state({A: 2}, (A, 2)), [1]),
         (state({A: 1}, (A, 1)), state({A: 1, B: 2}, (B, 2)), [1]),
         (state({A: 1}, (A, 1)), None, [1]),
-        # Born again as another writer, after it had been forgotten.
+        # The key was deleted and then written again by another writer.
         (state({A: 1}, (A, 1)), state({B: 2}, (B, 2)), [1]),
-        # What a snapshot saw is newer than the record.
+        # The snapshot is newer than the log record.
         (state({A: 2}, (A, 2)), state({A: 1}, (A, 1)), []),
         (state({A: 1, B: 2}, (B, 2)), state({A: 1}, (A, 1)), []),
         (state({A: 3}, (A, 1), (A, 3)), state({A: 2}, (A, 1), (A, 2)), []),

@@ -1,4 +1,4 @@
-"""A put that was minted at several nodes is one event: whoever has seen one has seen the others."""
+"""Tests of puts minted at several nodes: replacing one of the versions replaces all of them."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ MARK = mark_of(PUT, STORED)
 
 
 class Owners:
-    """A ring of which all partitions have the same owners."""
+    """A stub ring in which all partitions have the same owners."""
 
     def owners(self, partition: int) -> tuple[bytes, ...]:
         return A, B, C
@@ -50,22 +50,22 @@ SECOND = with_mark(state(SAME), MARK)
 
 
 def replaced_by(seen: bytes, value: bytes | None = b"new") -> bytes:
-    """What a put makes that has seen a state, at a node that holds nothing."""
+    """Return the state that an empty node mints for a put whose context covers `seen`."""
     return mint(None, dot("c", 1), clock_of(seen), body(value)).state
 
 
 def read(held: bytes) -> dict[Dot, bytes]:
-    """The values that a reader is shown."""
+    """Return the values that a reader of this state sees, by dot."""
     versions = decode(shown(held, NOW_MS)).versions
     return {one.dot: one.payload for one in versions if one.kind == Kind.VALUE}
 
 
-# What a merge does.
+# Merging states.
 
 
 @pytest.mark.parametrize("order", list(permutations(range(3))))
 def test_put_that_replaced_the_second_mint_also_replaces_the_first(order: tuple[int, ...]) -> None:
-    """So it is for a node that was away, and brings the first one back after any time."""
+    """This holds in any merge order, as when a node brings the first mint back after an outage."""
     states = [FIRST, SECOND, replaced_by(SECOND)]
     one, two, three = (states[i] for i in order)
     assert read(merge(merge(one, two), three)) == {dot("c", 1): b"new"}
@@ -76,7 +76,7 @@ def test_mark_hides_the_first_mint_after_the_second_was_replaced() -> None:
     assert marked_puts(decode(after).clock) == {STORED}
     assert read(merge(after, FIRST)) == read(merge(FIRST, after)) == {dot("c", 1): b"new"}
     unmarked = replaced_by(state(SAME))
-    assert len(read(merge(unmarked, FIRST))) == 2, "nothing else tells it"
+    assert len(read(merge(unmarked, FIRST))) == 2, "without the mark, both values are visible"
 
 
 def test_put_that_replaced_the_first_mint_also_replaces_a_held_second() -> None:
@@ -86,14 +86,14 @@ def test_put_that_replaced_the_first_mint_also_replaces_a_held_second() -> None:
 
 
 def test_puts_that_each_replaced_the_other_are_not_both_lost() -> None:
-    """A put was replaced at one node, minted again at another, and replaced its successor there."""
+    """A replaced put is minted again at another node, where it replaces its own successor."""
     between = state(version(dot("a", 2), b"between"), also_seen=[dot("a", 1)])
     again = state(version(dot("b", 1), b"old", STORED), also_seen=[dot("a", 1), dot("a", 2)])
     between, again = with_mark(between, MARK), with_mark(again, MARK)
     left = merge(between, again)
     assert read(left) == read(merge(again, between)) == {dot("b", 1): b"old"}
     beside = state(version(dot("c", 1), b"beside"))
-    assert set(read(merge(left, beside)).values()) == {b"old", b"beside"}, "and it stays in sight"
+    assert set(read(merge(left, beside)).values()) == {b"old", b"beside"}, "the value stays visible"
 
 
 def test_puts_that_are_no_repeats_stay_siblings() -> None:
@@ -103,7 +103,7 @@ def test_puts_that_are_no_repeats_stay_siblings() -> None:
 
 
 def test_other_mint_of_a_deleted_put_shows_no_value() -> None:
-    """The key can be forgotten, and no sweep of its clock until then brings the value back."""
+    """The key counts as dead, and pruning its clock does not bring the value back."""
     deleted = mint(None, dot("c", 1), clock_of(SECOND), body(None)).state
     held = merge(deleted, FIRST)
     assert len(decode(held).versions) == 2 and read(held) == {}
@@ -113,7 +113,7 @@ def test_other_mint_of_a_deleted_put_shows_no_value() -> None:
     assert read(swept) == {} and decode(swept).clock != decode(held).clock
 
 
-def test_a_clock_keeps_the_newest_marks_of_puts_that_are_gone() -> None:
+def test_clock_keeps_only_the_newest_marks_of_absent_puts() -> None:
     held = SECOND
     for number in range(MOST + 10):
         late = (NOW_MS + 1 + number).to_bytes(6, "big") + b"chance...."
@@ -121,12 +121,12 @@ def test_a_clock_keeps_the_newest_marks_of_puts_that_are_gone() -> None:
             held, mark_of(late, b"%d" % number + bytes(15)[: 16 - len(b"%d" % number)])
         )
     kept = marked_puts(decode(merge(held, state(version(dot("c", 1), b"beside")))).clock)
-    assert len(kept) == MOST + 1 and STORED in kept, "and that of a put that is held"
-    assert not any(one.startswith(b"0\x00") for one in kept), "the oldest is gone"
+    assert len(kept) == MOST + 1 and STORED in kept, "the mark of a held put is kept too"
+    assert not any(one.startswith(b"0\x00") for one in kept), "the oldest mark is dropped"
 
 
 def test_put_id_with_an_implausible_time_counts_as_old() -> None:
-    """Clients of earlier releases draw it by chance."""
+    """Clients of older releases generate fully random put ids, without a timestamp."""
     assert mark_of(b"\xff" * 16, STORED).counter == 1 < mark_of(PUT, STORED).counter
 
 
@@ -137,7 +137,7 @@ _marks = st.lists(st.integers(0, 3), max_size=3)
     st.lists(st.tuples(st.sampled_from("abc"), st.integers(0, 3), _marks), min_size=2, max_size=6)
 )
 def test_copies_with_marks_converge_when_merged_repeatedly(told: list) -> None:
-    """Whatever was minted how often, and whoever has seen which mark."""
+    """This holds for any number of mints per put and any distribution of the marks."""
     copies, counts = [], dict.fromkeys("abc", 0)
     for node, number, marks in told:
         counts[node] += 1
@@ -153,7 +153,7 @@ def test_copies_with_marks_converge_when_merged_repeatedly(told: list) -> None:
     assert len(set(copies)) == 1 and read(copies[0])
 
 
-# What a storage node does.
+# Storage nodes.
 
 
 def again(value: bytes = b"old", put_id: bytes = PUT) -> Mint:
@@ -176,15 +176,15 @@ def test_put_recognised_by_its_mark_is_not_minted_again() -> None:
     node = replica(C)
     node.on_merge("co", merge_of(b"k", replaced_by(SECOND)))
     before = node.maps[OWNED][b"k"]
-    told = minted(node.on_mint("co", again(), NOW_MS))
-    assert node.maps[OWNED][b"k"] == before and told.codes in ([], [Code.OK])
+    reply = minted(node.on_mint("co", again(), NOW_MS))
+    assert node.maps[OWNED][b"k"] == before and reply.codes in ([], [Code.OK])
     assert node.recognised == 1
-    beside = mint(None, dot("b", 2), told.clocks[0], body(b"newest")).state
-    assert read(merge(FIRST, beside)) == {dot("b", 2): b"newest"}, "its context has seen the put"
+    beside = mint(None, dot("b", 2), reply.clocks[0], body(b"newest")).state
+    assert read(merge(FIRST, beside)) == {dot("b", 2): b"newest"}, "the context covers the put"
 
 
 def test_second_mint_of_an_already_replaced_put_stays_hidden() -> None:
-    """It held the first, a reader replaced that, and now the second comes. Nobody else knows."""
+    """The node's first mint was already replaced when the second mint arrives with its mark."""
     node = replica(A)
     node.on_merge("co", merge_of(b"k", FIRST))
     node.on_merge("co", merge_of(b"k", replaced_by(FIRST)))
@@ -204,7 +204,7 @@ def test_correction_is_sent_once_to_reachable_owners_when_logged() -> None:
     node.on_persisted(node.queue.last)
     held = node.maps[OWNED][b"k"]
     assert node.corrections(owners, frozenset({B})) == [Send(C, Merge([b"k"], [OWNED], [held]))]
-    assert node.corrections(owners, frozenset()) == [], "once"
+    assert node.corrections(owners, frozenset()) == [], "it is sent only once"
 
 
 def test_put_with_the_context_of_a_marked_put_replaces_both_mints() -> None:

@@ -1,4 +1,4 @@
-"""One storage node's decisions, as lists of effects: what is persisted before what is answered."""
+"""Tests of a storage node's replica: mints, merges, hints, and what is persisted before answers."""
 
 from __future__ import annotations
 
@@ -40,16 +40,16 @@ SETTINGS = Settings(partitions=2)
 
 
 def delivered(node: Replica, owner: bytes) -> list[Effect]:
-    """The owner has what was sent; nothing is to come here."""
+    """Report a successful hint delivery to `owner`, and return the replica's effects."""
     return node.on_delivered(owner, node.owned.__contains__)
 
 
 def replica(
     node: bytes = A, settings: Settings = SETTINGS, owned: tuple[int, ...] = (OWNED,)
 ) -> Replica:
-    made = Replica(node, settings, [{}, {}], frozenset(owned))
-    made.on_incarnation(incarnation(1))
-    return made
+    minted_keys = Replica(node, settings, [{}, {}], frozenset(owned))
+    minted_keys.on_incarnation(incarnation(1))
+    return minted_keys
 
 
 def mint(
@@ -72,7 +72,7 @@ def merge_of(
 
 
 def minted(effects: list[Any]) -> Minted:
-    """The answer of a mint, its contexts in full."""
+    """Return the Minted answer among the effects, with any omitted contexts filled in."""
     message = effects[-1].message
     assert isinstance(message, Minted), message
     contexts = message.contexts or [clock_of(state) for state in message.states]
@@ -80,7 +80,7 @@ def minted(effects: list[Any]) -> Minted:
 
 
 def put(node: Replica, *args: Any, **options: Any) -> bytes:
-    """A mint that is persisted at once; the resulting state."""
+    """Mint a put, persist it immediately, and return the key's new state."""
     message = mint(*args, **options)
     effects = node.on_mint("put", message, NOW)
     node.on_persisted(node.queue.last)
@@ -130,14 +130,14 @@ def test_durable_merge_waits_for_the_log_even_if_nothing_changes() -> None:
 
 
 def test_durable_merge_does_not_wait_for_an_undone_log_position() -> None:
-    """Nobody will ever say that position 2 is in the log: a durable answer cannot wait for it."""
+    """Log position 2 was rolled back, so an answer that waited for it would never be sent."""
     node = replica()
     held = put(node, b"k", b"v")
     node.on_mint("co", mint(b"k", b"w", put_id=b"2"), NOW)
     node.on_append_failed(1)
     (reply,) = node.on_merge("peer", merge_of(b"k", held, durable=True))
     assert isinstance(reply, Reply) and reply.after == 1
-    assert node.on_merge("peer", merge_of(b"x", held))[-1].after == 3  # and none is used twice
+    assert node.on_merge("peer", merge_of(b"x", held))[-1].after == 3  # positions are not reused
 
 
 def test_fetch_is_complete_only_for_owned_partitions_not_in_doubt() -> None:
@@ -156,7 +156,7 @@ def test_node_without_an_incarnation_merges_but_does_not_mint() -> None:
     assert node.on_merge("co", merge_of(b"k", state(version(dot("b", 1), b"v"))))[-1].after == 1
 
 
-# A key that must be refused fails alone.
+# A refused key does not fail the rest of its batch.
 
 
 def test_invalid_context_in_a_batch_fails_alone() -> None:
@@ -194,23 +194,23 @@ def test_put_over_sibling_count_is_refused_unless_it_replaces_some() -> None:
 
 
 def test_siblings_added_by_one_message_are_persisted_together() -> None:
-    """A hundred at once would be a hundred states, each with all that came before it."""
+    """Otherwise, n new siblings would log n states, each containing all earlier siblings."""
     node, other, third = replica(), replica(B), replica(C)
     put(node, b"k", b"0", CONCURRENT, b"0")
     ids = [bytes([i]) * 16 for i in range(1, 6)]
-    manners = [CONCURRENT, CONCURRENT, None, CONCURRENT, CONCURRENT]
-    batch = Mint([b"k"] * 5, [OWNED] * 5, [b"v"] * 5, manners, ids, [0] * 5)
+    contexts = [CONCURRENT, CONCURRENT, None, CONCURRENT, CONCURRENT]
+    batch = Mint([b"k"] * 5, [OWNED] * 5, [b"v"] * 5, contexts, ids, [0] * 5)
     persist, reply = node.on_mint("co", batch, NOW)
     assert [len(shown(state)) for state in reply.message.states] == [1] * 5
     assert [len(shown(state)) for state in persist.states] == [3, 3]
     assert persist.keys == [b"k", b"k"] and persist.states[1] == node.maps[OWNED][b"k"]
     assert all(reply.message.contexts)
-    made = MintedKeys(batch)
-    made.on_minted(reply.message, 1, False)
-    merge = made.merge_for(None)
+    minted_keys = MintedKeys(batch)
+    minted_keys.on_minted(reply.message, 1, False)
+    merge = minted_keys.merge_for(None)
     assert [len(shown(state)) for state in merge.states] == [2, 1, 2]
     other.on_merge("co", merge)
-    # As coordinators of the first releases send it: each state of the answer, as it is.
+    # Coordinators of the first releases forward each minted state unchanged.
     third.on_merge("co", Merge(batch.keys, batch.partitions, reply.message.states))
     assert other.maps == third.maps == node.maps
     assert all(other.puts.get(put_id) == node.puts.get(put_id) for put_id in ids)
@@ -221,16 +221,16 @@ def test_siblings_added_by_one_message_are_persisted_together() -> None:
 
 @pytest.mark.parametrize("whole_bytes", [0, 1 << 20])
 def test_new_sibling_is_sent_and_logged_without_the_others(whole_bytes: int) -> None:
-    """A key with many long values would else be sent and written whole at each put."""
+    """Otherwise, each put would send and log all the large siblings of its key."""
     node, other = replica(), replica(B)
     node.whole_bytes = other.whole_bytes = whole_bytes
     logged: dict[bytes, bytes] = {}
     for number in range(9):
         batch = mint(b"k", bytes(1_000), CONCURRENT, b"%d" % number)
         persist, reply = node.on_mint("co", batch, NOW)
-        (told,) = reply.message.states
-        assert len(told) < 1_200 and reply.message.contexts == (), "it is the clock of the state"
-        merged, _ = other.on_merge("co", merge_of(b"k", told))
+        (delta,) = reply.message.states
+        assert len(delta) < 1_200 and reply.message.contexts == (), "no separate context is sent"
+        merged, _ = other.on_merge("co", merge_of(b"k", delta))
         for record in (persist.states[0], merged.states[0]):
             assert is_delta(record) == (number > 1 and not whole_bytes)
         logged[b"k"] = taken(logged.get(b"k"), persist.states[0])
@@ -239,7 +239,7 @@ def test_new_sibling_is_sent_and_logged_without_the_others(whole_bytes: int) -> 
 
 
 def test_put_that_shrinks_the_siblings_is_accepted_over_the_bound() -> None:
-    """A merge may have passed the bound: whoever resolves a part of it must not be refused."""
+    """Merges can exceed the limit, and a client must still be able to resolve some siblings."""
     node = replica(settings=Settings(partitions=2, limits=Limits(sibling_bytes=1_000)))
     versions = [version(dot("b", n), bytes((n,)) * 600) for n in (1, 2, 3, 4)]
     node.on_merge("co", merge_of(b"k", state(*versions)))
@@ -295,10 +295,7 @@ def test_changes_logged_before_a_failed_append_are_kept() -> None:
 
 
 def test_failed_append_undoes_hints_together_with_their_copies() -> None:
-    """Copy and hint are one record: where the copy is undone, so is its hint.
-
-    Rule copy-with-hint.
-    """
+    """A copy and its hint share one log record (rule copy-with-hint)."""
     node = replica()
     node.on_mint("co", mint(b"k", b"v", hint_for=B, partition=FOREIGN), NOW)
     assert node.hints.owners() == [B]
@@ -307,7 +304,7 @@ def test_failed_append_undoes_hints_together_with_their_copies() -> None:
 
 
 def test_failed_append_restores_the_hint_of_a_deleted_copy() -> None:
-    """Else it would be a copy for nobody, to be let go of without anybody's word."""
+    """A restored copy without its hint could be deleted without confirmation by its owner."""
     node = replica()
     held = put(node, b"k", b"v", hint_for=B, partition=FOREIGN)
     node.on_tick(NOW, frozenset())
@@ -356,7 +353,7 @@ def test_the_same_put_id_with_another_value_is_another_put() -> None:
 
 
 def test_retry_at_a_stand_in_that_delivered_the_put_is_unknown() -> None:
-    """The stand-in minted it, handed it home and forgot the key: where it is now it cannot say."""
+    """The stand-in has delivered and deleted the key, so it no longer knows the put's result."""
     node = replica()
     put(node, b"k", b"v", hint_for=B, partition=FOREIGN)
     node.on_tick(NOW, frozenset())
@@ -385,7 +382,7 @@ def test_copy_and_hint_are_one_record() -> None:
     assert (persist.keys[-1], persist.hints[-1]) == (b"k", B)
     assert reply.after == persist.position
     persist, _ = node.on_merge("co", merge_of(b"k", persist.states[-1], C, FOREIGN))
-    assert persist.hints == [B + C]  # the copy was there; the hint alone needs a record
+    assert persist.hints == [B + C]  # a new hint is logged even if the copy is unchanged
 
 
 def test_hinted_copy_over_the_bound_is_refused_and_not_applied() -> None:
@@ -397,7 +394,7 @@ def test_hinted_copy_over_the_bound_is_refused_and_not_applied() -> None:
     ):
         assert effects[0].message.code == Code.HINTS_FULL and len(effects) == 1
     assert list(node.maps[FOREIGN]) == [b"k"]
-    put(node, b"mine", bytes(1_000), put_id=b"2")  # what is no hint is not bound
+    put(node, b"mine", bytes(1_000), put_id=b"2")  # the limit applies only to hinted copies
 
 
 def test_hinted_copy_is_delivered_to_its_owner_and_then_deleted() -> None:
@@ -455,7 +452,7 @@ def test_hint_is_not_delivered_before_it_is_persisted() -> None:
 
 
 def test_hint_delivery_is_bounded_and_a_large_state_goes_alone() -> None:
-    """512 keys of a megabyte would be no frame that anybody takes, tick after tick."""
+    """Without a byte limit, 512 keys of 1 MB would exceed the frame size on every attempt."""
     node = replica(settings=Settings(partitions=2, limits=Limits(batch_bytes=1_000)))
     for number, size in enumerate((2_000, 300, 300, 300)):
         put_id = bytes([number])
@@ -485,7 +482,7 @@ def test_key_put_again_after_hint_delivery_begins_a_new_life() -> None:
     assert shown(merge(home, again)) == {dot("a", 2): b"v2", dot("a", 1, life=2): b"v3"}
 
 
-# A random life of three nodes: no acknowledged write is lost, no dot is minted twice.
+# Random events at three nodes: no acknowledged write is lost, and no dot is minted twice.
 
 _node = st.sampled_from("abc")
 _steps = st.lists(
@@ -502,7 +499,7 @@ _steps = st.lists(
 
 
 class Three:
-    """Nodes a, b and c; a and b own the key's partition. Answers wait for their position."""
+    """Three replicas, of which a and b own the key. Answers are held until they are logged."""
 
     def __init__(self) -> None:
         self.nodes: dict[str, Replica] = {}
@@ -522,8 +519,8 @@ class Three:
         put_id = b"%d" % len(self.minted)
         effects = node.on_mint("co", mint(b"k", put_id, context, put_id, hint), NOW)
         answer, held = minted(effects), node.maps[OWNED][b"k"]
-        told = answer.states[0]
-        assert told is not None and held == (merge(before, told) if before else told)
+        delta = answer.states[0]
+        assert delta is not None and held == (merge(before, delta) if before else delta)
         (new,) = shown(held).keys() - shown(before).keys()
         assert new not in self.minted, "a dot was minted twice"
         self.minted.add(new)
@@ -576,5 +573,5 @@ def test_acknowledged_writes_survive_any_sequence_of_events(steps: list[tuple[An
         together = merge(together, one)
     clock = decode(together).clock
     for at in three.acked:
-        assert clock.covers(at), f"{at} was acknowledged, and nobody has heard of it"
+        assert clock.covers(at), f"{at} was acknowledged, but no node has it"
     assert digest(together) == digest(merge(together, together))

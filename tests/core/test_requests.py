@@ -1,4 +1,4 @@
-"""A client's request at a coordinator: checked by key, cut by route, gathered into one reply."""
+"""Tests of how a coordinator validates a request, splits it by route and combines the results."""
 
 from __future__ import annotations
 
@@ -33,15 +33,15 @@ NOW = 1_000
 
 
 def put_of(w: int = 0, strict: bool = False, **columns: Any) -> ClientPut:
-    """A put of `keys`, whose other columns may be given."""
+    """Return a put of `keys`, with defaults for the columns that are not passed."""
     count = len(columns["keys"])
-    given: dict[str, Any] = {
+    defaults: dict[str, Any] = {
         "values": [b"v"] * count,
         "contexts": [None] * count,
         "put_ids": [bytes([i]) * 16 for i in range(count)],
         "ttls_ms": [0] * count,
     }
-    return ClientPut(**{**given, **columns}, options=RequestOptions(w, strict))
+    return ClientPut(**{**defaults, **columns}, options=RequestOptions(w, strict))
 
 
 def keys_of_different_routes(count: int) -> list[bytes]:
@@ -55,7 +55,7 @@ def keys_of_different_routes(count: int) -> list[bytes]:
 
 
 def answer(request: PutRequest | GetRequest, now_ms: int = NOW) -> Any:
-    """The answer to the client, when there is one."""
+    """Assert that all groups of the request have finished, and return the reply to the client."""
     assert not request.left
     return request.reply(now_ms)
 
@@ -119,7 +119,7 @@ def test_request_with_only_refused_keys_is_answered_at_once() -> None:
 
 
 def test_context_tokens_are_opened_before_they_reach_nodes() -> None:
-    """None replaces, the empty bytes are CONCURRENT, and nodes see clocks, never tokens."""
+    """Nodes receive None unchanged, empty bytes as CONCURRENT, and a token as its clock."""
     clock = seen(dot("a", 1))
     token = KEYS.seal(b"k", clock)
     message = put_of(keys=[b"k"] * 3, contexts=[None, b"", token])
@@ -192,7 +192,7 @@ def test_only_keys_with_too_few_answers_are_marked_degraded() -> None:
 
 
 def test_request_is_refused_whole_if_all_groups_are_overloaded() -> None:
-    """As by a coordinator with too much to do: every client sends that again by itself."""
+    """The reply is that of an overloaded coordinator, which every client retries automatically."""
     x, y = keys_of_different_routes(2)
     busy, done = Failure(0, Code.OVERLOADED, 2, 0, "busy"), seen(dot("a", 1))
     for last, code in ((busy, Code.OVERLOADED), (busy._replace(code=Code.UNKNOWN), None)):

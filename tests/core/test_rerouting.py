@@ -1,4 +1,4 @@
-"""Where a message goes that was refused for another ring, and in whose place it counts."""
+"""Tests of rerouting a message that a node refused because the ring has changed."""
 
 from __future__ import annotations
 
@@ -46,10 +46,7 @@ def test_node_that_is_still_an_owner_is_asked_again() -> None:
 
 
 def test_new_owner_that_already_got_the_message_gets_no_second() -> None:
-    """One copy must not count for two: C owns B's slot now, and was asked as the owner of its own.
-
-    Whichever of its slots it has.
-    """
+    """C now owns B's slot, but was already contacted for its own. Its copy must not count twice."""
     assert rerouted(ring((A, C, D)), BEFORE, B, merge(0)) is None
     assert rerouted(ring((A, C, B)), BEFORE, B, merge(0)) is None
 

@@ -1,4 +1,4 @@
-"""The ring: where keys fall, who owns them, and what stays where it is when members change."""
+"""Tests of the ring: partitioning of keys, ownership, and rebalancing when members change."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from tests.core.costly import costly
 
 
 def member(n: int, zone: str = "", weight: float = 1, machine: str = "") -> Member:
-    """The n-th node. Ids are as good as random, and the same in every run."""
+    """Return test node number `n`, with a pseudo-random id that is the same in every run."""
     return Member(hashlib.sha256(b"%d" % n).digest()[:8], f"n{n}", zone, weight, machine)
 
 
@@ -39,7 +39,7 @@ def by_definition(digest: bytes, q: int) -> int:
     return (int.from_bytes(digest, "big") * q) >> 128
 
 
-# Where keys fall
+# Partitioning of keys
 
 
 @pytest.mark.parametrize(
@@ -80,7 +80,7 @@ def test_first_digest_byte_decides_the_partition_if_q_divides_256(key: bytes, q:
 def test_eight_digest_bytes_do_not_decide_the_partition_for_every_q(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Why there is no such short cut: the other eight may carry. No hash of a key is known to."""
+    """The last eight bytes can carry into the result. No such key is known, so MD5 is mocked."""
     digest = b"\x55" * 8 + b"\xff" * 8
     assert int.from_bytes(digest[:8], "big") * 3 >> 64 == 0
     md5 = Mock(return_value=Mock(digest=lambda: digest))
@@ -93,7 +93,7 @@ def test_partitions_of_a_batch_match_those_of_single_keys(keys: list[bytes], q: 
     assert partitions_of(keys, q) == [partition_of(key, q) for key in keys]
 
 
-# A ring as a value
+# Ring objects
 
 A, B, C, D = (Member(bytes([i]) * 8, f"n{i}") for i in (1, 2, 3, 4))
 SMALL = Ring(3, 2, (A, B, C), (A.node, B.node, B.node, C.node, A.node, B.node))
@@ -207,7 +207,7 @@ print(ring.epoch.hex(), [ring.preference(p)[-1].hex() for p in range(0, 256, 50)
 
 
 def test_every_process_finds_the_same_ring() -> None:
-    """Two processes in which sets and hashes are ordered otherwise."""
+    """The two processes use different hash seeds, which changes the iteration order of sets."""
     root = str(Path(__file__).parents[2])
     printed = [
         subprocess.run(
@@ -222,7 +222,7 @@ def test_every_process_finds_the_same_ring() -> None:
     assert printed[0] == printed[1] != ""
 
 
-# The claim of a new cluster
+# The ring of a new cluster
 
 
 def slots_of(ring: Ring) -> Counter[bytes]:
@@ -238,12 +238,12 @@ def test_equal_nodes_get_equal_shares_with_few_routes(size: int) -> None:
     ring = claim([member(n) for n in range(size)])
     assert {abs(n - Fraction(768, size)) < 1 for n in slots_of(ring).values()} == {True}
     assert {abs(n - Fraction(256, size)) < 1 for n in firsts_of(ring).values()} == {True}
-    # Everybody is first somewhere, so fewer routes than nodes cannot be.
+    # Each node is first owner of some partition, so there is at least one route per node.
     assert size <= len(ring.preferences) <= size + 2
 
 
 def test_load_is_balanced_better_than_in_figure_8_of_the_paper() -> None:
-    """Dynamo §6.2, strategy 3: mean load over greatest load, 30 nodes, N = 3; .90 at Q = 240."""
+    """Dynamo §6.2 reports a mean-to-maximum load of 0.90 for 30 nodes, N = 3 and Q = 240."""
     ring = claim([member(n) for n in range(30)], partitions=240)
     assert 720 / 30 / max(slots_of(ring).values()) == 1
 
@@ -272,7 +272,7 @@ def test_a_node_of_weight_0_owns_nothing_and_may_stand_in() -> None:
 
 @st.composite
 def clusters(draw: st.DrawFn, zoned: bool = True) -> list[Member]:
-    """Members of any sizes and places, at least five of them with a weight."""
+    """Generate 5 to 14 members with random weights, zones and machines."""
     size = draw(st.integers(5, 14))
     zones = draw(st.integers(1, 5)) if zoned else 1
     weights = st.sampled_from([1, 1, 1, 2, 0.5, 3.7])
@@ -307,7 +307,7 @@ def test_claim_spreads_owners_and_lists_each_node_once_per_partition(
 
 
 def check_spread(ring: Ring) -> None:
-    """Owners are distinct, and in as many zones and on as many machines as there can be."""
+    """Assert that each partition's owners are distinct and spread over zones and machines."""
     place = {m.node: m.place for m in ring.members}
     zones = min(ring.copies, len({zone for zone, _ in place.values()}))
     machines = min(ring.copies, len(set(place.values())))
@@ -326,7 +326,7 @@ def test_slots_and_first_copies_follow_the_weights_without_zones(
     ring = claim(cluster, *size)
     weights = {m.node: Fraction(m.weight) for m in cluster}
     total = sum(weights.values())
-    if max(weights.values()) * ring.copies <= total:  # else a node would have a partition twice
+    if max(weights.values()) * ring.copies <= total:  # or one node's share would exceed Q
         for node, weight in weights.items():
             share = ring.partitions * weight / total
             assert abs(slots_of(ring)[node] - ring.copies * share) < 1
@@ -343,7 +343,7 @@ def test_claim_does_not_depend_on_the_order_of_members(
     assert claim(shuffled).epoch == claim(cluster).epoch
 
 
-# Members that come and go
+# Membership changes
 
 
 def moves(before: Ring, after: Ring) -> list[tuple[bytes, bytes]]:
@@ -360,7 +360,7 @@ def test_reclaim_with_unchanged_members_moves_nothing(cluster: list[Member]) -> 
 
 @pytest.mark.parametrize("size", [3, 4, 5, 7, 9, 12, 20])
 def test_joining_node_takes_its_share_and_little_else_moves(size: int) -> None:
-    """Dynamo §6.2: a joiner steals from all in a way that keeps the property, Q/S tokens each."""
+    """As in Dynamo §6.2, the new node takes slots from the others until all have equal shares."""
     before = claim([member(n) for n in range(size)])
     after = reclaim(before, [*before.members, member(size)])
     share = 768 / (size + 1)
@@ -411,16 +411,16 @@ def test_any_change_keeps_owners_distinct_and_spread(
 
 @pytest.mark.parametrize("seed", range(30))
 def test_any_change_leaves_each_node_within_one_slot_of_its_share(seed: int) -> None:
-    """Seeded, not hypothesis: where zones are odd enough no moves may lead to a perfect balance."""
-    chance = random.Random(seed)
-    zones, weights = chance.choice([1, 1, 2, 3, 4]), chance.choice([[1], [1, 1, 1, 2, 0.5, 3.7]])
+    """Uses fixed seeds, not Hypothesis, because some zone layouts allow no perfect balance."""
+    rng = random.Random(seed)
+    zones, weights = rng.choice([1, 1, 2, 3, 4]), rng.choice([[1], [1, 1, 1, 2, 0.5, 3.7]])
 
-    def drawn() -> Member:
-        zone = f"z{chance.randrange(zones)}"
-        return Member(chance.randbytes(8), "", zone, chance.choice(weights))
+    def random_member() -> Member:
+        zone = f"z{rng.randrange(zones)}"
+        return Member(rng.randbytes(8), "", zone, rng.choice(weights))
 
-    before = [drawn() for _ in range(chance.randint(5, 14))]
-    after = before[chance.randint(0, 2) :] + [drawn() for _ in range(chance.randint(0, 3))]
+    before = [random_member() for _ in range(rng.randint(5, 14))]
+    after = before[rng.randint(0, 2) :] + [random_member() for _ in range(rng.randint(0, 3))]
     ring = reclaim(claim(before, 64), after)
     check_spread(ring)
     paths = sorted((m.zone, "", int.from_bytes(m.node, "big")) for m in after)
@@ -449,6 +449,6 @@ except ImportError as error:
 
 
 def test_import_fails_if_blake2b_accepts_no_digest_size() -> None:
-    """As that of some systems in FIPS mode, where BLAKE2b takes no digest size."""
+    """On some systems in FIPS mode, BLAKE2b does not accept a digest size."""
     done = subprocess.run([sys.executable, "-c", FIPS], capture_output=True, text=True, check=True)
     assert "does not allow" in done.stdout and "use another build of Python" in done.stdout

@@ -1,4 +1,4 @@
-"""Whose turn it is to start again, and what speaks against it."""
+"""Tests of rolling restarts: which member is next, and which conditions block a restart."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ FAILED = {"state": "failed", "problem": "a certificate"}
     [
         ({"n1": FAILED, "n2": UP}, 0, "n1"),
         ({"n1": UP, "n2": DEAF, "n3": DEAF}, 0, "n1"),
-        ({"n1": {"state": "down"}, "n2": UP}, 0, ""),  # it comes by itself
+        ({"n1": {"state": "down"}, "n2": UP}, 0, ""),  # Ray restarts it automatically
         ({"n1": {"state": "recovering"}, "n2": DEAF}, 0, ""),
         ({"n1": FAILED, "n2": UP}, 3, ""),
         ({"n1": FAILED, "n2": {"state": "down"}, "n3": UP}, 0, ""),

@@ -1,4 +1,4 @@
-"""What a node takes while its memory is full or its disk short, and what goes on all the same."""
+"""Tests of which requests a node accepts while it is short of memory or disk space."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ SHORT, NONE = Space(10, 1000, 100, 0, 0), Space(200, 1000, 100, 0, 0)
 
 
 def settled(at: Node, out: list[Any]) -> Any:
-    """The one answer, once all is in the log."""
+    """Complete the log appends among the effects, and return the single answer."""
     for record in out:
         if isinstance(record, Persist):
             out = out + at.on_appended(record.position)
@@ -43,7 +43,7 @@ def settled(at: Node, out: list[Any]) -> Any:
 
 
 def holding(memory: float = 0.0, space: Space | None = None) -> Node:
-    """A node with a key, and so much of its memory in use."""
+    """Return a node that holds one key and uses the fraction `memory` of its memory limit."""
     at = node()
     assert isinstance(settled(at, ask(at, mint(b"held", LONG))), Minted)
     at.room.memory.on_look(int(memory * 1_000_000), 0, 1_000_000)
@@ -55,7 +55,7 @@ def copy_of(key: bytes, value: bytes | None, **options: Any) -> Merge:
     return merge_of(key, state(version(dot("b", 7), value)), **options)
 
 
-# A full memory.
+# Full memory.
 
 
 def test_new_data_is_refused_with_numbers_if_memory_is_full() -> None:
@@ -79,7 +79,7 @@ def test_reads_and_puts_that_need_no_memory_work_at_full_memory() -> None:
 
 
 def test_delete_in_a_batch_succeeds_although_new_data_is_refused() -> None:
-    """Many callers' keys travel in one message."""
+    """One message can combine keys from many clients, so it must not be refused as a whole."""
     at = holding(1.0)
     keys, values = [b"new", b"held", b"other"], [b"v", None, LONG]
     ids = [b"%016d" % i for i in range(3)]
@@ -92,7 +92,7 @@ def test_delete_in_a_batch_succeeds_although_new_data_is_refused() -> None:
 
 
 def test_copies_from_other_nodes_are_taken_up_to_a_higher_bound() -> None:
-    """Repairs, copies that move and hints that go home; but no new copy for somebody else."""
+    """Repairs, moved copies and delivered hints are accepted, but new hinted copies are not."""
     at = holding(1.0)
     for durable in (True, False):
         sent = copy_of(b"%d" % durable, LONG, durable=durable)
@@ -112,24 +112,24 @@ def test_memory_counts_as_full_until_a_little_room_is_free() -> None:
         seen.append(memory.is_full)
     assert seen == [False, True, True, True, False, False]
     memory.on_look(10**12, 10**12, 0)
-    assert not memory.is_full and not memory.is_over, "without a bound there is none"
+    assert not memory.is_full and not memory.is_over, "a limit of 0 means no limit"
 
 
 def test_memory_use_includes_the_process_but_not_reusable_memory() -> None:
     memory = Memory()
     memory.on_look(100, 100, 1000)
     memory.on_look(100, 300, 1000)
-    assert memory.used == 300, "somebody took 200 that nobody counts"
+    assert memory.used == 300, "the process grew by 200 untracked bytes"
     memory.on_look(800, 1000, 1000)
     assert memory.is_full
-    memory.on_look(200, 1000, 1000)  # deleted: the system has not got it back
+    memory.on_look(200, 1000, 1000)  # data is deleted, but the process does not shrink
     assert memory.used == 400 and not memory.is_full
     memory.on_look(200, 100, 1000)
-    assert memory.used == 200, "it has it back"
+    assert memory.used == 200, "the process has returned the memory"
 
 
 def test_memory_that_only_the_start_needed_does_not_count() -> None:
-    """It made a node full that was not: until the next start."""
+    """Otherwise, memory used only during recovery could make the node count as full."""
     memory = Memory()
     memory.on_look(700, 1500, 1000)
     assert memory.used == 700 and not memory.is_full
@@ -139,7 +139,7 @@ def test_memory_that_only_the_start_needed_does_not_count() -> None:
     assert memory.used == 1100 and memory.is_full
 
 
-# A short disk.
+# Low disk space.
 
 
 def test_node_short_of_disk_space_serves_only_reads_and_deletes() -> None:
@@ -168,12 +168,12 @@ def test_put_is_overloaded_while_a_snapshot_will_free_disk_space() -> None:
     passing = Space(100 * MIB, 10**9, 95 * MIB, 500 * MIB, 500 * MIB)
     assert passing.wants_snapshot
     at = holding(space=passing)
-    assert at.room.shortage == "", "nobody has to do anything about it"
+    assert at.room.shortage == "", "no operator action is needed"
     assert code_of(ask(at, mint(b"x", b"v"))) == Code.OVERLOADED
     assert isinstance(settled(at, ask(at, mint(b"held", None))), Minted)
     assert isinstance(settled(at, ask(at, copy_of(b"x", LONG))), Merged)
     for space, lack in (
-        (Space(100 * MIB, 10**9, 95 * MIB, 500 * MIB, 0), ""),  # a snapshot holds all of it
+        (Space(100 * MIB, 10**9, 95 * MIB, 500 * MIB, 0), ""),  # a snapshot covers the whole log
         (Space(100 * MIB, 10**9, 95 * MIB, 50 * MIB, 50 * MIB), "disk"),
         (Space(90 * MIB, 10**9, 95 * MIB, 500 * MIB, 500 * MIB), "disk"),
         (Space(90 * MIB, 10**9, 95 * MIB, 500 * MIB, 500 * MIB, 1, True), ""),
@@ -197,12 +197,12 @@ def test_room_is_checked_more_often_the_less_is_left() -> None:
 
 
 def test_snapshot_is_taken_while_those_of_all_nodes_still_fit() -> None:
-    """Three nodes overwrite 10 MB each on a disk of 250 MB, as fast as they can."""
+    """Three nodes on one disk of 250 MB each keep overwriting 10 MB of data."""
     held, log, snapshots = 10 * MIB, 0, 0
     for _ in range(1000):
         free = 250 * MIB - 3 * (log + snapshots * held)
         space = Space(free, 250 * MIB, held, log, log, 3)
-        assert free >= space.reserve + 3 * held, "what they write meanwhile fits, too"
+        assert free >= space.reserve + 3 * held, "the snapshots must fit beside the reserve"
         if space.wants_snapshot:
             assert free > 3 * held
             log, snapshots = 0, 1
@@ -221,14 +221,14 @@ def test_early_snapshot_is_wanted_only_if_it_fits_and_frees_enough() -> None:
 @pytest.mark.parametrize("nodes", [1, 3])
 @pytest.mark.parametrize("log", [4 * MIB, 70 * MIB])
 def test_full_disk_reports_how_much_must_be_freed(nodes: int, log: int) -> None:
-    """Filled by a version that kept no room, or by something else: the rest goes by itself."""
+    """Once the reported amount is freed, the node can recover without further help."""
 
     def left(free: int) -> Space:
         return Space(free, 250 * MIB, 10 * MIB, log, log, nodes)
 
     full = left(0)
     assert not full.wants_snapshot and not full.will_have_room
-    freed = left(full.missing - full.missing // 20)  # as people read it
+    freed = left(full.missing - full.missing // 20)  # the amount may be rounded for display
     assert freed.missing == 0 and full.missing < 1.2 * full.reserve
     at = Disk()
     at.on_look(full)
@@ -237,7 +237,7 @@ def test_full_disk_reports_how_much_must_be_freed(nodes: int, log: int) -> None:
     assert left(2 * full.reserve).missing == 0
 
 
-# What is counted.
+# Memory accounting.
 
 
 @given(st.lists(st.tuples(st.integers(0, 3), st.integers(0, 300), st.sampled_from("pmdfa"))))

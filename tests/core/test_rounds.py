@@ -1,4 +1,4 @@
-"""Whose turn it is: by time, soon after an owner came back, and at once by command."""
+"""Tests of scheduling Merkle comparisons: periodically, after an outage, and on demand."""
 
 from __future__ import annotations
 
@@ -14,7 +14,8 @@ from tests.core.histories import node_id
 
 A, B, C = map(node_id, "abc")
 MEMBERS = tuple(Member(n, n.decode()[:1]) for n in (A, B, C))
-RING = Ring(4, 3, MEMBERS, (A, B, C, A, B, C, C, B, A, B, A, C))  # A leads four times to C and B
+# A is the first owner of partitions 0 and 1.
+RING = Ring(4, 3, MEMBERS, (A, B, C, A, B, C, C, B, A, B, A, C))
 NOBODY: frozenset[bytes] = frozenset()
 REPAIR_S, QUIET_MS, AGAIN_MS = 100.0, 2_000, 10_000
 
@@ -28,7 +29,7 @@ def rounds(me: bytes = A, now_ms: int = 0) -> Rounds:
 def taken(
     of: Rounds, now_ms: int, away: frozenset[bytes] = NOBODY, done: bool = True
 ) -> list[ComparisonTask]:
-    """All turns that are due now, each of which succeeds (or not)."""
+    """Run all comparisons that are due, ending each with the result `done`, and return them."""
     of.on_tick(now_ms, away)
     schedule = []
     while (task := of.next()) is not None:
@@ -46,7 +47,7 @@ LED = {(0, B), (0, C), (1, B), (1, C), (3, C)}
 
 def test_first_of_two_owners_starts_a_comparison_every_repair_s() -> None:
     of = rounds()
-    assert taken(of, QUIET_MS - 2) == []  # what was kept for whom was away goes home first
+    assert taken(of, QUIET_MS - 2) == []  # hints get time to be delivered first
     assert of.oldest_ms == NEVER
     assert pairs(taken(of, QUIET_MS)) == LED
     assert of.oldest_ms == QUIET_MS
@@ -54,7 +55,7 @@ def test_first_of_two_owners_starts_a_comparison_every_repair_s() -> None:
     assert pairs(taken(of, QUIET_MS + 100_000)) == LED
     led = [pairs(taken(rounds(me), QUIET_MS)) for me in (A, B, C)]
     whole = [(p, frozenset({me, n})) for me, of in zip((A, B, C), led, strict=True) for p, n in of]
-    assert len(whole) == len(set(whole)) == 4 * 3  # each two owners of a partition once
+    assert len(whole) == len(set(whole)) == 4 * 3  # each pair of owners is compared once
 
 
 def test_returning_owner_is_compared_soon_by_all_other_owners() -> None:
@@ -112,7 +113,7 @@ def test_demanded_comparison_starts_at_once_with_reachable_owners() -> None:
     assert (of.demanded, of.failed) == (0, 0)
     of.on_tick(3_002, NOBODY)
     of.on_demand([0], NOBODY)
-    of.on_tick(3_003, frozenset({B, C}))  # both went away before their turn
+    of.on_tick(3_003, frozenset({B, C}))  # both become unreachable before their turn
     assert (of.demanded, of.failed) == (0, 2)
 
 
@@ -120,7 +121,7 @@ def test_demanded_comparison_counts_as_awaited_until_it_has_ended() -> None:
     of = rounds()
     assert not of.is_waited_for
     of.on_demand([3], NOBODY)
-    assert of.is_waited_for, "also while another comparison is under way"
+    assert of.is_waited_for, "even before the comparison starts"
     schedule = []
     while (task := of.next()) is not None:
         schedule.append(task)
@@ -146,7 +147,7 @@ def test_demanded_comparisons_continue_after_the_ring_changes() -> None:
     assert under_way is not None and of.status()["demanded"] == 5
     d = node_id("d")
     members = (*MEMBERS, Member(d, "d"))
-    # 0 as before; B's slot of 1 went to another node, and C leads 3 by now.
+    # Partition 0 is unchanged, B's slot in partition 1 has moved, and C now leads partition 3.
     of.on_ring(Ring(4, 3, members, (A, B, C, A, d, C, C, B, A, C, A, B)))
     of.on_end(under_way, 0, False)
     assert of.status()["demanded"] == 3 and of.failed == 0
@@ -169,7 +170,7 @@ _rings = st.lists(st.lists(_owners, min_size=4, max_size=4), min_size=2, max_siz
 def test_ring_changes_keep_one_turn_and_its_time_per_owner_pair(
     changes: list[list[tuple[bytes, ...]]], chance: Any
 ) -> None:
-    """As if all were made anew from what is known of the pairs that stay."""
+    """After each ring change, the queues match ones rebuilt from the remaining owner pairs."""
     rings = [Ring(4, 3, FIVE, sum(rows, ())) for rows in changes for _ in range(2)]
     of = Rounds(A, rings[0], REPAIR_S)
     compared: dict[tuple[int, bytes], int] = {}

@@ -1,4 +1,4 @@
-"""Routes: whom to ask first, and who stands in for whom."""
+"""Tests of routes: the order of minters, and the choice of stand-ins."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def suspecting(*nodes: bytes) -> Route:
 
 
 def pair_stand_ins(route: Route, missing: tuple[bytes, ...] | None = None) -> tuple[Any, ...]:
-    """Which spare stands in for which missing owner, the suspected ones if none are named."""
+    """Return (owner, stand-in) pairs for the `missing` owners, by default the suspected ones."""
     stand_ins, gone = StandIns(route), route.suspected if missing is None else missing
     pairs = [(owner, stand_ins.next_for(owner)) for owner in route.owners if owner in gone]
     return tuple(pair for pair in pairs if pair[1] is not None)
@@ -58,7 +58,7 @@ def test_a_slow_owner_mints_after_the_other_healthy_owners() -> None:
 
 
 def test_a_sloppy_quorum_asks_the_first_n_healthy_nodes() -> None:
-    """Dynamo §4.6: operations are done on the first N healthy nodes of the preference list."""
+    """As in Dynamo §4.6, operations use the first N healthy nodes of the preference list."""
     down = suspecting(B, D)
     pairs = pair_stand_ins(down)
     assert pairs == ((B, E),)

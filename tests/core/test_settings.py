@@ -1,4 +1,4 @@
-"""What a cluster promises and bounds, and the nonsense that is refused by name."""
+"""Tests of the cluster settings: defaults, serialisation and validation errors."""
 
 from __future__ import annotations
 

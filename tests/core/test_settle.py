@@ -1,4 +1,4 @@
-"""Layouts in use, fitted to other members: what moves, and that nothing else does."""
+"""Tests of adapting an existing slot layout to changed members with few moves."""
 
 from __future__ import annotations
 
@@ -52,9 +52,7 @@ def test_new_node_gets_first_second_and_third_copies_evenly() -> None:
 
 
 def test_chain_of_moves_balances_slots_if_no_single_move_can() -> None:
-    """A node doubles its weight and should be in all partitions. Those that it is not in are owned
-    by nodes that have no more than their share: those that have more must give to these first.
-    """
+    """A node doubles its weight, but no node with spare slots owns a partition that it lacks."""
     paths = nodes_in("aaaaa")
     before = lay_out(paths, [ONE] * 5, 64, 3)
     after = settle(before, paths, [ONE, ONE, 2 * ONE, ONE, ONE])
@@ -63,7 +61,7 @@ def test_chain_of_moves_balances_slots_if_no_single_move_can() -> None:
 
 
 def test_chain_of_moves_is_used_if_two_nodes_share_all_partitions() -> None:
-    """0 has one too many, 3 one too few, and 3 is wherever 0 is: 0 gives to 1 or 2, that to 3."""
+    """Node 0 has a surplus and node 3 a deficit, so a slot must pass through node 1 or 2."""
     before = [(0, 3), (0, 3), (0, 3), (1, 2), (1, 2), (1, 2)]
     weights = [Fraction(2), Fraction(3), Fraction(3), Fraction(4)]
     after = settle(before, nodes_in("aaaa"), weights)

@@ -1,4 +1,4 @@
-"""The ring as it follows from what is known: alike for all, and always one that can be."""
+"""Tests of deriving the ring from a view: equal views give equal rings, which are always valid."""
 
 from __future__ import annotations
 
@@ -45,11 +45,10 @@ def joined(letters: str = "e") -> View:
 
 
 def slot_of(node: bytes) -> int:
-    """The first slot of a node."""
     return RING.slots.index(node)
 
 
-# Who is there.
+# Members.
 
 
 def test_ring_of_an_empty_view_is_the_charters_ring() -> None:
@@ -68,7 +67,7 @@ def test_coordinator_is_not_in_the_ring() -> None:
 
 
 def test_transfer_request_alone_keeps_the_same_ring_object() -> None:
-    """So that nobody takes it for another."""
+    """A new ring object could be mistaken for a ring change."""
     slot = slot_of(A)
     requested = knowing(View(transfer_requests={slot: TransferRequest(0, b"1", B)}))
     assert requested is not FOUNDED and requested.ring is RING
@@ -79,7 +78,7 @@ def test_zone_and_weight_of_a_founder_come_from_its_own_record() -> None:
     assert Member(A, "a", "z", 0.0) in ring.members and ring.slots == RING.slots
 
 
-# Who owns what.
+# Ownership.
 
 
 def test_slot_belongs_to_the_node_that_it_was_given_to() -> None:
@@ -112,7 +111,7 @@ def test_only_slots_of_a_removed_node_get_another_owner() -> None:
     ring = knowing(merge_views(joined("ef"), View(ends={C: NOBODY}))).ring
     for slot, (before, after) in enumerate(zip(RING.slots, ring.slots, strict=True)):
         others = RING.owners(slot // RING.copies)
-        heir = D if D not in others else E  # in the order of their ids, and no owner already
+        heir = D if D not in others else E  # the lowest id that is not an owner yet
         assert after == (heir if before == C else before)
 
 
@@ -147,7 +146,6 @@ views = st.builds(
 
 @given(st.lists(views, max_size=4))
 def test_equal_views_give_equal_and_valid_rings(known: list[View]) -> None:
-    """In whatever order it was learnt. A ring refuses an owner twice, and one that is no member."""
     one = other = FOUNDED
     for view in known:
         one = one.learn(view)
@@ -161,7 +159,7 @@ def test_equal_views_give_equal_and_valid_rings(known: list[View]) -> None:
         assert {member.node for member in one.ring.members} == alive
 
 
-# What is wished.
+# Transfer requests.
 
 
 def test_transfer_request_is_listed_for_the_slots_owner() -> None:
@@ -175,7 +173,7 @@ def test_transfer_request_is_listed_for_the_slots_owner() -> None:
 
 
 def test_transfer_request_is_void_once_the_slot_has_changed_hands() -> None:
-    """To whomever: what was planned knew nothing of that."""
+    """The request was planned for the old owner, so any change of owner invalidates it."""
     slot = slot_of(A)
     requested = knowing(
         merge_views(joined("ef"), View(transfer_requests={slot: TransferRequest(0, b"1", E)}))
@@ -192,14 +190,14 @@ def test_transfer_request_for_a_later_generation_waits() -> None:
         merge_views(joined(), View(transfer_requests={slot: TransferRequest(1, b"1", E)}))
     )
     assert early.requested(A) == {} == early.under_way
-    assert early.is_requested(slot // 3, E), "its copies may be on their way already"
+    assert early.is_requested(slot // 3, E), "copies may be in transit already"
     assert early.learn(View(slots={slot: Slot(1, B)})).view.transfer_requests
 
 
 def test_transfer_to_an_absent_node_or_present_owner_is_not_begun() -> None:
     slot = slot_of(A)
     transfer_requests = View(transfer_requests={slot: TransferRequest(0, b"1", E)})
-    assert knowing(transfer_requests).under_way == {}, "nobody knows where it is"
+    assert knowing(transfer_requests).under_way == {}, "the receiver is not a known member"
     gone = merge_views(merge_views(joined(), transfer_requests), View(ends={E: NOBODY}))
     assert knowing(gone).under_way == {}
     neighbour = next(node for node in RING.owners(slot // 3) if node != A)
@@ -232,14 +230,14 @@ def test_transfer_request_to_the_owner_itself_cancels_the_earlier_one() -> None:
     assert found.taken_back(A) == {}
     back = found.learn(View(transfer_requests={slot: TransferRequest(0, b"2", A)}))
     assert back.requested(A) == {}
-    assert back.taken_back(A) == {slot: Slot(1, A)}, "a promise of generation 1 is settled by it"
+    assert back.taken_back(A) == {slot: Slot(1, A)}, "this ends any promise for generation 1"
     assert back.taken_back(B) == {}
     done = back.learn(View(slots=back.taken_back(A)))
     assert done.taken_back(A) == {} and done.ring is back.ring
 
 
 def test_transfer_request_to_an_impossible_node_cancels_the_earlier() -> None:
-    """Nobody is to have the slot, and a promise of the earlier wish would stand in others' way."""
+    """Otherwise, the first receiver's promise to keep the slot would block other moves."""
     slot = slot_of(A)
     neighbour = next(node for node in RING.owners(slot // 3) if node != A)
     for receiver, ends in ((neighbour, {}), (E, {E: NOBODY})):
@@ -251,10 +249,10 @@ def test_transfer_request_to_an_impossible_node_cancels_the_earlier() -> None:
         )
         assert found.under_way == {} and found.taken_back(A) == {slot: Slot(1, A)}
     unknown = knowing(View(transfer_requests={slot: TransferRequest(0, b"1", F)}))
-    assert unknown.taken_back(A) == {}, "it may come yet"
+    assert unknown.taken_back(A) == {}, "the receiver may still join"
 
 
-# What nobody gave.
+# Inherited slots.
 
 
 def test_replacement_claims_its_slots_with_a_higher_generation() -> None:
@@ -264,11 +262,11 @@ def test_replacement_claims_its_slots_with_a_higher_generation() -> None:
     due = found.inherited(E)
     assert due == {at: Slot(LINE, E) for at, owner in enumerate(RING.slots) if owner == A}
     assert found.inherited(B) == {}
-    said = found.learn(View(slots=due))
-    assert said.inherited(E) == due, "until nobody need be told"
-    given_on = said.learn(View(slots={slot: Slot(LINE + 1, F)}))
+    published = found.learn(View(slots=due))
+    assert published.inherited(E) == due, "publishing does not change the result"
+    given_on = published.learn(View(slots={slot: Slot(LINE + 1, F)}))
     assert slot not in given_on.inherited(E) and slot not in given_on.inherited(F)
-    second = said.learn(View(ends={E: F})).inherited(F)
+    second = published.learn(View(ends={E: F})).inherited(F)
     assert second == {at: Slot(2 * LINE, F) for at in due}
 
 
@@ -280,14 +278,14 @@ def test_slot_given_away_before_a_replacement_is_not_inherited() -> None:
 
 
 def test_interim_holder_does_not_inherit_a_slot_of_an_unknown_node() -> None:
-    """Found by the simulator: that its fact was on its way made another node the owner."""
+    """A membership record that is merely delayed must not make another node the owner."""
     slot = slot_of(A)
     found = knowing(merge_views(joined("e"), View(ends={B: E}, slots={slot: Slot(1, F)})))
     instead = found.ring.slots[slot]
     assert instead != F and slot not in found.inherited(instead)
     assert found.unclaimed(instead) == {slot // SETTINGS.n}
     assert not any(found.unclaimed(other) for other in {A, C, D, E, F} - {instead})
-    assert not found.learn(joined("f")).unclaimed(instead), "now it is known who that is"
+    assert not found.learn(joined("f")).unclaimed(instead), "the owner is known now"
     gone = found.learn(View(ends={F: NOBODY}))
     assert not gone.unclaimed(instead) and slot in gone.inherited(gone.ring.slots[slot])
 
@@ -296,7 +294,7 @@ def test_interim_holder_does_not_inherit_a_slot_of_an_unknown_node() -> None:
 def test_conflicting_claims_to_a_slot_resolve_alike_in_any_order(
     said: list[tuple[int, bytes]],
 ) -> None:
-    """Whoever was given it, by a giver of whom nobody heard it, and two heirs of that giver."""
+    """Several nodes claim one slot, for example two heirs of the same replaced node."""
     slot = slot_of(A)
     found = knowing(merge_views(joined("ef"), View(ends={A: E})))
     for generation, owner in said:

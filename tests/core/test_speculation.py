@@ -1,4 +1,4 @@
-"""When another owner is asked as well, how often, and when nothing is concluded."""
+"""Tests of speculative mints: when a node counts as slow, and how often another is tried."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from dynamo_ray.core.coordination.speculation import (
 )
 
 A, B = b"a", b"b"
-LATE_S = 2 * UNKNOWN_S + ANSWER_S + 0.001  # at a node of which nothing is known
+LATE_S = 2 * UNKNOWN_S + ANSWER_S + 0.001  # for a node without latency samples
 
 
 def used_to(seconds: float, node: bytes = A) -> Speculation:
@@ -89,7 +89,9 @@ def test_late_wake_of_the_coordinator_makes_no_node_slow() -> None:
     speculation.on_mint(1, A, 0.0)
     assert speculation.late(5.0, never_heard) == [] and speculation.slow == frozenset()
     assert speculation.wakes_at() == pytest.approx(5.0 + LEAST_S)
-    assert speculation.late(5.001 + LEAST_S, never_heard) == [1], "it had time to read the answer"
+    assert speculation.late(5.001 + LEAST_S, never_heard) == [1], (
+        "the node is late after a grace period"
+    )
 
 
 @given(st.lists(st.booleans(), max_size=400))

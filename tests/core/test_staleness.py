@@ -1,4 +1,4 @@
-"""How likely a read is to miss a write: the laws of the prediction, and what is counted."""
+"""Tests of predicting and counting stale reads."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ PROBES = st.lists(st.builds(probe, st.permutations(NODES), TOOK), min_size=1, ma
 def test_predicted_staleness_falls_with_r_w_and_age(
     probes: list[Probe], known: dict[str, Lag]
 ) -> None:
-    """Zero where R and W overlap; and it falls with R, with W, and with the age."""
+    """The predicted staleness is also zero whenever R + W > N."""
     found = misses(probes, known)
     assert len(found) == 9
     for (w, r), ages in found.items():
@@ -60,7 +60,7 @@ def test_predicted_staleness_falls_with_r_w_and_age(
 
 
 def test_late_copy_is_missed_by_reads_until_it_arrives() -> None:
-    """One owner has copies 100 ms late, and answers reads first: R=1 asks whoever is quickest."""
+    """One owner gets its copies 100 ms late but answers reads fastest, so R = 1 reads from it."""
     never = lags([(1.0, False)])
     late = lags([(float(sent), sent < 100) for sent in range(0, 200, 2)])
     assert never == [-inf] * QUANTILES and late == [99.0] * QUANTILES
@@ -68,15 +68,15 @@ def test_late_copy_is_missed_by_reads_until_it_arrives() -> None:
     one = Probe("a", 2.0, {"b": 2.0, "c": 102.0}, {"a": 2.0, "b": 2.0, "c": 1.0})
     found = misses([one], known)
     assert found[1, 1] == [99.0]
-    assert found[2, 1] == [97.0]  # acknowledged 2 ms later
+    assert found[2, 1] == [97.0]  # W = 2 is acknowledged 2 ms later
     assert all(age < 0 for age in (*found[1, 2], *found[3, 1]))
 
 
 def test_lags_fall_as_fewer_reads_miss_the_copy() -> None:
-    """Of ten questions at each moment so many missed it; what rises again is taken together."""
+    """Ten reads are sampled at each delay. A miss rate that rises again is averaged out."""
     missed = {10.0: 10, 20.0: 4, 30.0: 6, 40.0: 0}
-    asked = [(at, turn < count) for at, count in missed.items() for turn in range(10)]
-    found = lags(asked)
+    samples = [(at, turn < count) for at, count in missed.items() for turn in range(10)]
+    found = lags(samples)
     assert found == sorted(found)
     shares = [share_above(found, at) for at in (5.0, 20.0, 30.0, 40.0)]
     assert shares == [1.0, 0.5, 0.5, 0.0]
@@ -107,7 +107,7 @@ def test_a_get_that_missed_a_write_is_counted_by_its_age() -> None:
     reply(at, first, Fetched([None]), 0.010)
     reply(at, second, Fetched([None]), 0.010)
     assert at.missed.to_dict() == {"reads": 1, "missed_by_age_ms": {}}
-    reply(at, third, Fetched([minted_at(WALL - 7)]), 0.100)  # it began at WALL
+    reply(at, third, Fetched([minted_at(WALL - 7)]), 0.100)  # the get began at WALL
     assert at.missed.to_dict() == {"reads": 1, "missed_by_age_ms": {"10": 1}}
 
 
@@ -120,18 +120,18 @@ def test_write_after_the_start_of_a_get_does_not_count_as_missed() -> None:
     assert at.missed.to_dict()["missed_by_age_ms"] == {}
 
 
-def test_what_the_fast_path_has_answered_is_counted_once_and_in_its_order() -> None:
-    """The fast path's answer was that of the two who came first, and lacked what the third had."""
+def test_get_answered_by_fast_path_is_counted_once_in_reply_order() -> None:
+    """The fast path answered from the two fastest owners, which lacked the third one's version."""
     at, message = coordinator(), ClientGet([b"k"])
     begun = FastPathRequest("client", message, False, "client", 1.0, 0.0, WALL, 1024)
     at.on_begun(begun)
     assert at.on_answered(begun, 0, 1, 0.02) == []
     newest = minted_at(WALL - 5)
     replies = {OWNERS[0]: (0.09, newest), OWNERS[1]: (0.01, None), OWNERS[2]: (0.02, None)}
-    told: dict[Any, SentCall] = {
+    calls: dict[Any, SentCall] = {
         (node, Fetch.KIND, b"k"): SentCall(7, came_at, Fetched([state]))
         for node, (came_at, state) in replies.items()
     }
-    out, awaited = at.take_over(begun, True, told, 0.1, WALL + 100)
+    out, awaited = at.take_over(begun, True, calls, 0.1, WALL + 100)
     assert awaited == [] and {one.node for one in out if isinstance(one, ToNode)} == {*OWNERS[1:]}
     assert at.missed.to_dict() == {"reads": 1, "missed_by_age_ms": {"5": 1}}

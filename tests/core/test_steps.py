@@ -1,4 +1,4 @@
-"""The steps of a request are what the coordinator did for it, and are told once all has ended."""
+"""Tests of request traces, which list a coordinator's calls and are sent after the last one."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def begin(at: Coordinator, message: Any, now: float = 0.0) -> tuple[Steps, list[
     return steps, at.on_request("client", message, now + 1.0, now, WALL, None, steps)
 
 
-def told(steps: Steps, now: float = 1.0) -> dict[str, Any]:
+def trace_of(steps: Steps, now: float = 1.0) -> dict[str, Any]:
     names = {node: f"n{i}" for i, node in enumerate(OWNERS)}
     return steps.to_dict(lambda node: names.get(node, "stand-in"), now)
 
@@ -37,7 +37,7 @@ def test_trace_of_a_put_is_sent_after_all_owners_have_the_value() -> None:
     (done,) = given(reply(at, third, Merged(), 0.020))
     assert done.failures == () and not steps.is_over
     assert given(reply(at, second, Merged(), 0.050)) == [steps] and steps.is_over
-    known = told(steps)
+    known = trace_of(steps)
     assert known["answered_ms"] == 20
     calls = [(one["node"], one["asks"], one["from_ms"], one["until_ms"]) for one in known["calls"]]
     assert calls == [("n0", "mint", 0, 10), ("n1", "merge", 10, 50), ("n2", "merge", 10, 20)]
@@ -51,18 +51,18 @@ def test_trace_shows_an_outdated_owner_and_its_repair() -> None:
     (done,) = given(reply(at, second, Fetched([HELD]), 0.002))
     assert isinstance(done, GetDone)
     reply(at, third, Fetched([None]), 0.003)
-    calls = told(steps)["calls"]
+    calls = trace_of(steps)["calls"]
     assert [one.get("behind") for one in calls] == [0, 0, 1, None]
     assert (calls[3]["node"], calls[3]["asks"], calls[3]["said"]) == ("n2", "repair", "sent")
 
 
 def test_trace_shows_owners_with_different_versions_as_behind() -> None:
-    """Neither knew the other's, so both are: what is newest is the two together."""
+    """The versions are concurrent, so each owner lacks part of the merged state."""
     at = coordinator()
     steps, (first, second, _) = begin(at, ClientGet([b"k"]))
     reply(at, first, Fetched([HELD]))
     reply(at, second, Fetched([OLDER]))
-    assert [one.get("behind") for one in told(steps)["calls"]] == [1, 1, None]
+    assert [one.get("behind") for one in trace_of(steps)["calls"]] == [1, 1, None]
 
 
 def test_trace_shows_a_skipped_owner_and_the_hint_of_its_stand_in() -> None:
@@ -71,7 +71,7 @@ def test_trace_shows_a_skipped_owner_and_the_hint_of_its_stand_in() -> None:
     at.on_suspected(suspected, suspected, 0.0, WALL)
     steps, (mint,) = begin(at, put_of(keys=[b"k"]))
     reply(at, mint, MINTED)
-    known = told(steps)
+    known = trace_of(steps)
     assert known["passed_by"] == ["n2"]
     hints = {one["node"]: one.get("hint_for") for one in known["calls"]}
     assert hints == {"n0": None, "n1": None, "stand-in": "n2"}
@@ -81,7 +81,7 @@ def test_trace_shows_when_a_node_was_suspected() -> None:
     at = coordinator()
     steps, _ = begin(at, ClientGet([b"k"]))
     at.on_suspected(frozenset({OWNERS[1]}), frozenset({OWNERS[1]}), 0.6, WALL)
-    calls = {one["node"]: one for one in told(steps)["calls"]}
+    calls = {one["node"]: one for one in trace_of(steps)["calls"]}
     assert calls["n1"]["suspected_ms"] == 600 and calls["n1"]["said"] == "silent"
     assert "suspected_ms" not in calls["n0"]
 
@@ -91,16 +91,16 @@ def test_trace_distinguishes_stand_ins_from_owners_in_a_get() -> None:
     steps, (first, second, _) = begin(at, ClientGet([b"k"]))
     for call in (first, second):
         at.on_failure(call.call, True, 0.1, WALL)
-    stand_ins = [one.get("stands_in", False) for one in told(steps)["calls"]]
+    stand_ins = [one.get("stands_in", False) for one in trace_of(steps)["calls"]]
     assert stand_ins[:3] == [False] * 3 and stand_ins[3:] and all(stand_ins[3:])
-    assert [one["said"] for one in told(steps)["calls"][:3]] == ["lost", "lost", "silent"]
+    assert [one["said"] for one in trace_of(steps)["calls"][:3]] == ["lost", "lost", "silent"]
 
 
 def test_trace_shows_the_reason_of_a_refusal() -> None:
     at = coordinator()
     steps, (mint,) = begin(at, put_of(keys=[b"k"]))
     reply(at, mint, Refused(Code.OVERLOADED, "too much to do"))
-    first, second = told(steps)["calls"]
+    first, second = trace_of(steps)["calls"]
     assert (first["said"], first["why"]) == ("refused", "too much to do")
     assert second["node"] == "n1" and second["asks"] == "mint"
 
@@ -114,11 +114,11 @@ def test_trace_of_an_exact_operation_shows_each_owner_it_tried() -> None:
     done = ExactDone([0], [7], [b"v"], [0], 0)
     (answer,) = given(at.on_reply(call.call + 1, done, 0.004, WALL))
     assert answer.versions == [7] and steps.is_over
-    assert [one["said"] for one in told(steps)["calls"]] == ["unreached", "exactdone"]
+    assert [one["said"] for one in trace_of(steps)["calls"]] == ["unreached", "exactdone"]
 
 
 def test_trace_does_not_change_the_effects_of_a_put() -> None:
-    """The same effects, but for the last word."""
+    """The only additional effect is the message with the trace itself."""
     ends = []
     for steps in (None, Steps(0.0)):
         at = coordinator()

@@ -1,4 +1,4 @@
-"""A whole partition is read from all its nodes: nothing acknowledged is missed, in small pages."""
+"""Tests of reading a whole partition in pages from all its nodes without missing a key."""
 
 from __future__ import annotations
 
@@ -45,10 +45,10 @@ def sweep(
     stand_ins: list[bytes],
     owners: list[bytes],
     answer: Callable[[RequestPage], Page | OtherOwners | None],
-    learn: Callable[[FetchView], Placed] = lambda learn: pytest.fail("nobody refused"),
+    learn: Callable[[FetchView], Placed] = lambda learn: pytest.fail("no node refused"),
     epoch: bytes = b"",
 ) -> tuple[Held, Swept]:
-    """Run the machine to its end; what it found, each key once and in order."""
+    """Run a sweep to completion, and return the states found and the final Swept effect."""
     current, found, keys = Sweep(stand_ins, owners, epoch), {}, [b""]
     effects = current.start()
     while True:
@@ -97,7 +97,7 @@ def test_node_with_partial_answers_is_missing_but_its_keys_count() -> None:
     found, swept = sweep([b"s"], [b"a", b"b", b"c"], answer)
     assert found == nodes[b"c"]
     assert swept == Swept(frozenset({b"a", b"b", b"c"}))
-    assert sum(ask.node == b"a" for ask in asked) == 1, "who is silent is not asked again"
+    assert sum(ask.node == b"a" for ask in asked) == 1, "an unresponsive node is asked only once"
 
 
 def test_node_with_any_incomplete_page_is_reported_missing() -> None:
@@ -118,7 +118,7 @@ KEYS = st.binary(min_size=1, max_size=2)
 @settings(deadline=None)
 @given(st.dictionaries(KEYS, st.integers(1, 9), max_size=12), st.data())
 def test_key_delivered_to_its_owner_during_a_sweep_is_found(kept: dict[bytes, int], data) -> None:
-    """A stand-in forgets a key only once the owner has it; that may be between any two pages."""
+    """A stand-in may deliver a key to its owner and delete it between any two pages."""
     nodes: dict[bytes, Held] = {
         b"s": {key: state(writer) for key, writer in kept.items()},
         b"t": {key: state(writer + 10) for key, writer in kept.items() if writer % 2},
@@ -149,20 +149,21 @@ def test_merged_pages_end_at_the_given_key() -> None:
 
 
 class Moving:
-    """Nodes whose slots go from one to another between any two answers, while hints go home.
+    """Simulated nodes that move slots and deliver hints between the pages of a sweep.
 
-    What a node acknowledged nobody else holds. `told`: up to which ring a node knows of all.
+    Each acknowledged write is on only one node. `told` maps each node to the latest ring that it
+    knows.
     """
 
-    def __init__(self, chance: Random) -> None:
-        self.chance = chance
+    def __init__(self, rng: Random) -> None:
+        self.rng = rng
         self.rings = [[b"a", b"b"]]
         self.nodes: dict[bytes, Held] = {name: {} for name in (b"a", b"b", b"c", b"d")}
         self.told = dict.fromkeys(self.nodes, 0)
-        self.hints: list[tuple[bytes, bytes, int]] = []  # key, who keeps it, for which slot
-        for number in range(chance.randint(1, 16)):
-            key, slot = b"%d" % chance.randint(0, 20), chance.randint(0, 1)
-            keeper = chance.choice([b"c", b"d", self.rings[0][slot]])
+        self.hints: list[tuple[bytes, bytes, int]] = []  # (key, stand-in, slot)
+        for number in range(rng.randint(1, 16)):
+            key, slot = b"%d" % rng.randint(0, 20), rng.randint(0, 1)
+            keeper = rng.choice([b"c", b"d", self.rings[0][slot]])
             self.nodes[keeper][key] = merge(self.nodes[keeper].get(key, state(0)), state(number))
             self.hints += [(key, keeper, slot)] if keeper in (b"c", b"d") else []
 
@@ -177,11 +178,11 @@ class Moving:
         return found
 
     def step(self) -> None:
-        """Something happens: a slot moves, a key goes home, a node hears of it, or lets go."""
-        what, owners = self.chance.randint(0, 5), self.rings[-1]
+        """Apply one random event: move a slot, deliver a hint, update a view or delete copies."""
+        what, owners = self.rng.randint(0, 5), self.rings[-1]
         if what == 0 and len(self.rings) < 5:
-            slot = self.chance.randint(0, 1)
-            receiver = self.chance.choice([node for node in self.nodes if node not in owners])
+            slot = self.rng.randint(0, 1)
+            receiver = self.rng.choice([node for node in self.nodes if node not in owners])
             self.give(owners[slot], receiver)
             moved = [receiver if at == slot else node for at, node in enumerate(owners)]
             self.rings.append(moved)
@@ -190,7 +191,7 @@ class Moving:
             key, keeper, slot = self.hints.pop()
             self.give(keeper, owners[slot], [key])
         elif what == 2:
-            self.told[self.chance.choice(sorted(self.nodes))] = len(self.rings) - 1
+            self.told[self.rng.choice(sorted(self.nodes))] = len(self.rings) - 1
         elif what == 3:
             for node, held in self.nodes.items():
                 if node not in owners and self.told[node] == len(self.rings) - 1:
@@ -209,10 +210,10 @@ class Moving:
         self.step()
         if ask.epoch not in (None, b"".join(self.rings[self.told[ask.node]])):
             return OtherOwners()
-        return page(self.nodes[ask.node], ask.after, self.chance.randint(1, 3))
+        return page(self.nodes[ask.node], ask.after, self.rng.randint(1, 3))
 
     def learn(self, learn: FetchView) -> Placed:
-        """A refusal shows what the node knows; one that is behind hears of it in the end."""
+        """Return the newest placement known to the refusing nodes. After a pause, all learn it."""
         self.step()
         self.seen = max([self.seen, *(self.told[node] for node in learn.nodes)])
         if learn.after_s:
@@ -249,7 +250,7 @@ def test_sweep_resumes_after_the_last_found_key_if_owners_change() -> None:
         RequestPage(b"d", b"2", b"new"),
         RequestPage(b"d", b"5", b"new"),
     ]
-    assert swept.missing == {b"e"}, "of the window that was given up nobody is missing"
+    assert swept.missing == {b"e"}, "nodes of the abandoned page do not count as missing"
 
 
 def test_node_that_keeps_refusing_the_epoch_is_reported_missing() -> None:
@@ -270,7 +271,7 @@ def test_node_that_keeps_refusing_the_epoch_is_reported_missing() -> None:
     assert found == held and swept.missing == {b"b"}
     assert pauses == [0.0] + [PAUSE_S] * (TRIES - 1)
     assert [ask.node for ask in asked[:3]] == [b"s", b"a", b"b"]
-    assert {ask.node for ask in asked[3:]} == {b"b"}, "who has answered is not asked again"
+    assert {ask.node for ask in asked[3:]} == {b"b"}, "only the refusing node is asked again"
 
 
 def test_stand_in_that_refuses_once_is_asked_again() -> None:

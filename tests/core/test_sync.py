@@ -1,4 +1,4 @@
-"""Comparisons of two owners, step by step and whole: what is asked, and what ends it."""
+"""Tests of the Merkle comparison between two owners: its messages, limits and failures."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ Held = dict[bytes, bytes]
 
 
 class World:
-    """A few whole nodes; what they send arrives at once, what they persist is logged at once."""
+    """A few complete nodes whose messages arrive and whose records are logged immediately."""
 
     def __init__(self, ring: Ring, held: dict[bytes, Held], settings: Settings = SETTINGS) -> None:
         self.nodes: dict[bytes, Node] = {}
@@ -97,7 +97,7 @@ class World:
 
 
 def pair(a: Held, b: Held, settings: Settings = SETTINGS) -> World:
-    """A and B, which A compares with; the first tick only says what time it is."""
+    """Return two owners A and B with the given data, after a first tick that sets A's time."""
     world = World(TWO, {A: a, B: b}, settings)
     world.tick(A)
     assert world.sent == []
@@ -144,7 +144,6 @@ def test_both_owners_hold_the_merged_state_after_a_comparison(
 
 
 def test_comparison_detects_different_values_with_equal_clocks() -> None:
-    """Digests are of values: two copies whose clocks are equal may differ all the same."""
     one = {b"k": state(version(dot("a", 1), b"one"))}
     other = {b"k": state(version(dot("a", 1), b"two"))}
     world = pair(one, other)
@@ -167,7 +166,7 @@ def test_all_owners_hold_the_merged_state_after_their_comparisons(
             wanted[key] = merge(wanted[key], held) if key in wanted else held
     settings = Settings(partitions=1, times=Times(repair_s=10.0))
     world = World(RING, {A: dict(a), B: dict(b), C: dict(c)}, settings)
-    for node in (B, A, C) * 2:  # in whatever order they have their turns
+    for node in (B, A, C) * 2:  # an arbitrary order
         world.tick(node)
     assert world.held(A) == world.held(B) == world.held(C) == wanted
 
@@ -192,7 +191,7 @@ def test_pages_are_bounded_in_keys_and_bytes(monkeypatch: pytest.MonkeyPatch) ->
             assert len(message.keys) == 1 or size <= syncs.PAGE_BYTES
         if isinstance(message, Merge):
             pushed += message.keys
-    assert sorted(pushed) == sorted(a)  # each once, though a page shows only some of theirs
+    assert sorted(pushed) == sorted(a)  # each key is pushed once, despite the paging
 
 
 def test_page_hashes_a_bounded_number_of_bytes() -> None:
@@ -291,7 +290,7 @@ def test_malformed_page_ends_the_comparison(page: Enumerated) -> None:
 
 def test_unhashed_tree_is_requested_again_at_the_next_tick() -> None:
     world = pair({}, {b"k": OLD})
-    world.nodes[B].replica.forest._effort = 0  # all that this tick may hash is hashed
+    world.nodes[B].replica.forest._effort = 0  # this tick's hashing budget is used up
     world.tick(A)
     assert world.kinds == ["Compare"]
     world.nodes[B].replica.forest.on_tick()
@@ -318,7 +317,7 @@ def test_owner_in_doubt_starts_no_comparison() -> None:
 
 
 def test_key_deleted_during_a_comparison_is_not_sent() -> None:
-    """No state waits in the machine: what was let go of meanwhile is not sent, and not undone."""
+    """The comparison buffers no states, so it cannot send a key that was deleted meanwhile."""
     world = pair({b"k": OLD}, {})
     node = world.nodes[A]
     world.now_ms += 1100
@@ -334,10 +333,7 @@ def test_key_deleted_during_a_comparison_is_not_sent() -> None:
 
 
 def test_unlogged_key_is_sent_only_after_it_is_logged() -> None:
-    """Nobody else may see it before, and the comparison is complete all the same.
-
-    Rule persist-first.
-    """
+    """The comparison waits for the log and then completes with that key (rule persist-first)."""
     world = pair({b"k": OLD}, {})
     node = world.nodes[A]
     [record] = node.on_request("to", Merge([b"l"], [0], [OLD]), 0, 0, 0)

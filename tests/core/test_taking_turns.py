@@ -1,4 +1,4 @@
-"""Clients at a coordinator whose nodes have no room: they take turns, and nothing begins late."""
+"""Tests of fair queueing between clients at a coordinator whose nodes are at capacity."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ WALL = 1_000
 HELD = state(version(dot("a", 1), b"v"))
 KEYS = keys_of_different_routes(6)
 LONG = put_of(keys=KEYS, w=1)
-MANY = 20  # keys of one route, which are no light request
+MANY = 20  # a batch of this many keys is not a light request
 
 
 @pytest.fixture(autouse=True)
 def _little_room() -> Iterator[None]:
-    """The nodes have room for two keys, or one heavier group."""
+    """Lower the concurrency limit to two keys, or one heavier group."""
     with patch.multiple(concurrency_limit, QUEUED=2 * KEY_COST, ALONE=1):
         yield
 
@@ -46,9 +46,9 @@ def ask(
 
 
 def minted(at: Coordinator, call: ToNode, now: float = 0.0) -> list[Any]:
-    """A node answers a Mint; what is told to clients, and the mints that begin because of it.
+    """Answer a Mint call, and return the resulting client replies and new Mint calls.
 
-    It answers at once, so that nothing is concluded from how long it took
+    By default the answer takes no time, so that it does not change the concurrency limit
     (core/coordination/concurrency_limit.py).
     """
     keys = len(call.message.keys)
@@ -148,7 +148,7 @@ def test_a_busy_client_does_not_use_up_the_others_share() -> None:
 
 
 def test_waiting_requests_count_as_in_flight() -> None:
-    """So a coordinator that leaves finishes it first."""
+    """A coordinator that is shutting down therefore finishes its queued requests first."""
     at = coordinator()
     for _ in range(3):
         ask(at, "busy", many(KEYS[0]))
@@ -179,7 +179,7 @@ def test_waiting_put_goes_to_the_owner_at_the_time_it_begins() -> None:
 
 
 def test_heavy_request_is_not_starved_by_many_light_ones() -> None:
-    """Each of them is let in at once, and there are always more than there is room for."""
+    """Light requests bypass the queue, and here they always exceed the concurrency limit."""
     at = coordinator()
     begun = [one for n in range(10) for one in ask(at, f"light {n}", put_of(keys=[b"k"], w=1))]
     assert len(begun) == 10 and ask(at, "busy", many(KEYS[0])) == []
@@ -194,13 +194,13 @@ def test_single_client_may_have_more_in_flight_until_another_comes() -> None:
         at = coordinator()
         first, second = ask(at, "busy", LONG)
         more = minted(at, first, now=0.001)
-        assert len(more) == 4, "as much as was seen to be done soon"
+        assert len(more) == 4, "the limit grows after a fast answer"
         assert len(ask(at, "other", put_of(keys=[b"k"]))) == 1
         assert minted(at, second, 0.002) == []
 
 
 def test_request_that_can_hardly_finish_before_timeout_is_not_begun() -> None:
-    """Its client sends again what was not begun, and not what was begun and not done."""
+    """A client can safely retry a request that never began, unlike one that timed out."""
     at = coordinator()
     for turn in range(100):
         (mint,) = ask(at, "busy", many(KEYS[0]), now=float(turn))
@@ -209,7 +209,7 @@ def test_request_that_can_hardly_finish_before_timeout_is_not_begun() -> None:
     while ask(at, "busy", many(KEYS[0]), 100.0):
         begun += 1
     assert begun and ask(at, "busy", many(KEYS[1]), 100.0, timeout_s=0.5) == []
-    assert at.on_tick(100.2, WALL) == [], "nobody is refused in the first half of his time"
+    assert at.on_tick(100.2, WALL) == [], "no refusal in the first half of the timeout"
     (refused,) = at.on_tick(100.3, WALL)
     assert refused.message.code == Code.EXPIRED
     assert at.on_tick(100.55, WALL) == []

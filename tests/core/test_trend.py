@@ -1,4 +1,4 @@
-"""How long something lasts at the pace of the last day."""
+"""Tests of predicting when a resource runs out from its growth over the last day."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ def test_remaining_time_is_predicted_from_the_growth_so_far() -> None:
     trend = Trend()
     assert trend.lasts_s(0, 10, 100) is None
     trend.on_look(0, 10)
-    assert trend.lasts_s(EVERY_S / 2, 50, 100) is None, "too new to say"
+    assert trend.lasts_s(EVERY_S / 2, 50, 100) is None, "too little history"
     assert trend.lasts_s(100, 60, 110) == 100
     assert trend.lasts_s(100, 120, 110) == 0
     assert trend.lasts_s(100, 10, 110) is None and trend.lasts_s(100, 5, 110) is None

@@ -1,4 +1,4 @@
-"""Values are compared by kind and fields, and nobody may change one: mypy says so, not Python."""
+"""Tests of value classes: equality by type and fields, and immutability enforced by mypy."""
 
 from __future__ import annotations
 
@@ -40,10 +40,10 @@ def test_value_refuses_new_attributes() -> None:
 
 
 def test_type_checker_refuses_to_change_a_value(tmp_path: Path) -> None:
-    """Run where, and with the options with which, `make lint` is: what that knows is not redone."""
+    """Run mypy with the directory and options of `make lint`, so that its cache is reused."""
     changed = tmp_path / "changed.py"
     changed.write_text(CHANGED)
-    told = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-m", "mypy", str(changed)],
         cwd=ROOT,
         env={"PATH": ""},
@@ -51,5 +51,5 @@ def test_type_checker_refuses_to_change_a_value(tmp_path: Path) -> None:
         text=True,
         timeout=120,
     )
-    assert told.returncode == 1, told.stdout + told.stderr
-    assert 'Property "code" defined in "Refused" is read-only' in told.stdout
+    assert result.returncode == 1, result.stdout + result.stderr
+    assert 'Property "code" defined in "Refused" is read-only' in result.stdout

@@ -1,4 +1,4 @@
-"""Canonical bytes: one form per state, and nothing else is read as one."""
+"""Tests of the state encoding: each state has one canonical form, and other bytes are refused."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def test_state_with_a_clock_ahead_of_its_version_is_not_simple() -> None:
 
 
 def test_byte_layout_of_a_state_is_fixed() -> None:
-    """These bytes are on disks: a change of the form needs a new form number."""
+    """This layout is stored on disk, so changing it requires a new format number."""
     held = state(version(dot("a", 1), b"hi"))
     expected = (
         HEAD.pack(FORM, 1, 0, 1)

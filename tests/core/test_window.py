@@ -1,4 +1,4 @@
-"""How much may be under way, by what the answers were like."""
+"""Tests of the client's window, which adapts the bytes in flight to response times."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ MIB = 1024 * 1024
 
 
 def run(window: Window, pace: float, seconds: float = 20.0, least_s: float = 0.002) -> float:
-    """A cluster that does `pace` bytes a second, always asked for as much as may be; what it did.
+    """Keep a simulated cluster as busy as the window allows, and return the bytes processed.
 
-    It works on one request after another, so an answer takes as long as all that is before it.
+    The cluster processes `pace` bytes per second, one request after another.
     """
     now, free_at, done = 0.0, 0.0, 0.0
     queue: list[tuple[float, int, float]] = []
@@ -34,7 +34,7 @@ def test_a_quick_cluster_is_kept_busy() -> None:
 
 
 def test_slow_cluster_is_kept_busy_without_long_waits() -> None:
-    """Whatever its pace, all of it is used, and an answer takes about as long as is called late."""
+    """At any pace, the cluster is saturated and answers take about the window's target time."""
     for pace in (1 * MIB, 3 * MIB, 10 * MIB):
         window = Window(0.5)
         assert run(window, pace) > 0.9 * 20 * pace
@@ -51,9 +51,7 @@ def test_patience_follows_the_duration_of_recent_answers() -> None:
     window = Window(0.5)
     window.on_answer(0, 0.0, 1.5)
     window.on_answer(0, 0.0, 9.0, is_load=True)
-    assert window.patience_s(1.5) == 6.0, (
-        "an end without an answer says nothing of how long one takes"
-    )
+    assert window.patience_s(1.5) == 6.0, "a request without an answer is no latency sample"
     for _ in range(100):
         window.on_answer(0, 10.0, 10.1)
     assert window.patience_s(10.1) < 0.41

@@ -1,6 +1,7 @@
-"""The rules that keep exact keys right, each as a way to break it in the machines that ship.
+"""Deliberate bugs, each of which disables one safety rule of the exact-key state machines.
 
-A break is a function of pytest's monkeypatch. test_stories.py and test_world.py show what happens.
+Each bug is a function that takes pytest's monkeypatch. test_stories.py and test_world.py show what
+goes wrong with it.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ BREAKS: dict[str, Callable[[Any], None]] = {}
 
 
 def breaks(rule: str) -> Callable[[Callable[[Any], None]], Callable[[Any], None]]:
-    """Enter a break under the rule that it breaks."""
+    """Return a decorator that registers a function in BREAKS as the way to disable `rule`."""
 
     def enter(how: Callable[[Any], None]) -> Callable[[Any], None]:
         BREAKS[rule] = how
@@ -34,9 +35,9 @@ def breaks(rule: str) -> Callable[[Callable[[Any], None]], Callable[[Any], None]
 
 
 def around(patch: Any, where: Any, name: str, how: Callable[..., Any]) -> None:
-    """Call `how` with what was there, and then its arguments."""
+    """Replace `where.name` with `how`, which gets the original function as its first argument."""
     before = getattr(where, name)
-    patch.setattr(where, name, lambda *given, **more: how(before, *given, **more))
+    patch.setattr(where, name, lambda *args, **more: how(before, *args, **more))
 
 
 @breaks("an acceptor accepts nothing below what it promised")

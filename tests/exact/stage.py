@@ -1,6 +1,7 @@
-"""A stage for short stories about exact keys: the same nodes as in world.py, and no chance.
+"""A harness for scripted scenarios on exact keys, with the nodes of world.py but no random faults.
 
-Each step says who hears whom. What was asked meanwhile, and how it ended, is judged in the end.
+A scenario controls which nodes can reach each other. At the end, the history of its operations is
+checked for linearizability.
 """
 
 from __future__ import annotations
@@ -15,12 +16,10 @@ from dynamo_ray.core.messages.messages import Code
 from dynamo_ray.sim.linearizable import NoEnd
 from tests.exact.world import Node, Process, World, founded
 
-STEP_MS = 390  # less than a question to another node is waited for
+STEP_MS = 390  # shorter than the timeout of a request between nodes
 
 
 class Caller(Process):
-    """Who asks on the stage."""
-
     def __init__(self, world: World) -> None:
         super().__init__(world, "caller")
         self.placement = world.founded
@@ -28,7 +27,7 @@ class Caller(Process):
 
 
 class Stage(World):
-    """N owners of one partition, n0 and so on, and two spare nodes."""
+    """A scripted cluster with N owners of one partition (n0, n1, ...) and two spare nodes."""
 
     slow_disks: Set[int] = frozenset()
     is_quiet = False
@@ -57,10 +56,10 @@ class Stage(World):
     def disk_delay(self, node: Node) -> float:
         return 1e6 if int(node.node[4:]) in self.slow_disks else 0.1
 
-    # ---- who hears whom, and when
+    # ---- network and time
 
     def only(self, *numbers: int) -> None:
-        """From now on only these nodes hear each other; without any: all."""
+        """Let only these nodes communicate from now on, or all nodes if none is given."""
         self.heard = {self.nodes[number] for number in numbers} or None
 
     def carry(self, source: Any, target: Any, what: Any, *args: Any) -> None:
@@ -78,7 +77,7 @@ class Stage(World):
             super().gossip(node, other)
 
     def release(self) -> None:
-        """What was held up arrives."""
+        """Deliver the messages that were held back, and stop holding messages."""
         held, self.held = self.held, []
         self.holds = lambda source, target, message: False
         for target, what, args in held:
@@ -86,7 +85,7 @@ class Stage(World):
         self.go(50)
 
     def go(self, for_ms: float = STEP_MS) -> None:
-        """Time goes on."""
+        """Run events for `for_ms` of virtual time, or until the current operation is answered."""
         until = self.now + for_ms
         while self.events and self.events[0][0] <= until and not self.caller.is_done:
             self.now, _, process, life, what, args = heapq.heappop(self.events)
@@ -95,7 +94,7 @@ class Stage(World):
         if not self.caller.is_done:
             self.now = until
 
-    # ---- what is asked
+    # ---- operations
 
     def do(
         self,
@@ -108,56 +107,57 @@ class Stage(World):
         again: bool = False,
         ttl_ms: int = 0,
     ) -> tuple[Any, bytes | None]:
-        """Ask one node for an operation, and go on until it ends: how, and what was shown.
+        """Run one operation at node `by`, and return its outcome and the value that it returned.
 
-        One with an id that was asked before is a late copy: nobody waits for its answer.
+        An operation with an id that was used before is a late duplicate, and is not added to the
+        history.
         """
         self.go(1)
         is_late = id_ in self.ids
         if kind is not Kind.GET:
             id_ = id_ or self.new_id()
             self.ids.append(id_)
-        told: list[Any] = [self.now, None, NoEnd.UNKNOWN, None, None]
+        record: list[Any] = [self.now, None, NoEnd.UNKNOWN, None, None]
         if not is_late:
-            self.history[b"k"].append((self.caller, (b"k", kind, value, condition, ttl_ms), told))
+            self.history[b"k"].append((self.caller, (b"k", kind, value, condition, ttl_ms), record))
         row = [b"k"], [0], [kind], [value], [condition], [ttl_ms], [id_]
         asked = Operate(*row, settled_ms, again)
 
         def on_reply(node: bytes, request: Any, reply: Any) -> None:
-            self.caller.is_done = self.waits_for is told
+            self.caller.is_done = self.waits_for is record
             if isinstance(reply, ExactDone) and not reply.failures:
-                told[1:] = self.now, End(reply.ends[0]), reply.versions[0], reply.values[0]
+                record[1:] = self.now, End(reply.ends[0]), reply.versions[0], reply.values[0]
             elif isinstance(reply, ExactDone) and reply.failures[0].code != Code.UNKNOWN:
-                told[1:3] = self.now, NoEnd.NOT_DONE
+                record[1:3] = self.now, NoEnd.NOT_DONE
 
         self.ask(self.caller, self.nodes[by].node, asked, on_reply, 10_000, STEP_MS)
-        self.waits_for = told
+        self.waits_for = record
         self.go()
         self.waits_for, self.caller.is_done = None, False
-        return told[2], told[4]
+        return record[2], record[4]
 
     def new_id(self) -> bytes:
         return self.wall_ms.to_bytes(8, "big") + b"calls" + self.unique(3)
 
     def put(self, by: int, value: bytes, condition: int | None = None) -> Any:
-        """How a put ended."""
+        """Run a put at node `by` and return its outcome."""
         return self.do(by, Kind.PUT, value, condition)[0]
 
     def get(self, by: int) -> Any:
-        """What is shown, or that nothing is known."""
+        """Run a get at node `by` and return the value, or a NoEnd if the get failed."""
         end, shown = self.do(by, Kind.GET)
         return end if isinstance(end, NoEnd) else shown
 
-    # ---- what happens to nodes
+    # ---- faults and operator actions
 
     def lose_power(self, *numbers: int) -> None:
-        """What was not fsynced is lost."""
+        """Restart these nodes without the records that they had not fsynced."""
         for number in numbers:
             self.nodes[number].stop(0)
             self.nodes[number].start()
 
     def lose_disk(self, *numbers: int) -> None:
-        """All is lost, and the node knows that."""
+        """Restart these nodes with empty disks."""
         for number in numbers:
             node = self.nodes[number]
             node.stop(0)
@@ -165,7 +165,7 @@ class Stage(World):
             node.start()
 
     def damage(self, number: int) -> None:
-        """It comes back without its registers, and knows of which partition."""
+        """Restart a node without its registers, and with the partition marked as doubted."""
         node = self.nodes[number]
         node.stop(0)
         node.disk[0] = {key: row for key, row in node.disk[0].items() if not key}
@@ -173,13 +173,13 @@ class Stage(World):
         node.start()
 
     def replace(self, old: int, heir: int, tells: Sequence[int] = ()) -> None:
-        """An operator names an heir; these nodes hear it from him, too."""
+        """Replace node `old` with `heir`. Only the heir and the nodes in `tells` learn of it."""
         end = View(ends={self.nodes[old].node: self.nodes[heir].node})
         for number in (heir, *tells):
             self.nodes[number].learn(end)
 
     def move(self, slot: int, to: int, by: int) -> None:
-        """An operator wishes a slot elsewhere, and tells its owner."""
+        """Give node `by` a transfer request that moves `slot` to node `to`."""
         placement = self.nodes[by].placement
         self.nodes[by].learn(
             placement.with_transfer_requests([(slot, self.nodes[to].node)], self.unique(8))
@@ -187,10 +187,10 @@ class Stage(World):
 
 
 def is_accept(source: Any, target: Any, message: Any) -> bool:
-    """True for a question that asks to accept something."""
+    """Return whether the message is a Paxos accept request."""
     return isinstance(message, Vote) and message.contents[0] is not None
 
 
 def is_last_page(source: Any, target: Any, message: Any) -> bool:
-    """True for the last votes of a slot that is handed over."""
+    """Return whether the message is the last page of votes in a slot move."""
     return isinstance(message, Entrust) and bool(message.memory)

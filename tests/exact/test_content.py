@@ -1,4 +1,4 @@
-"""What an operation makes of an exact key's content, and what the content remembers of it."""
+"""Tests of applying operations to an exact key's content, and of recognising retries."""
 
 from __future__ import annotations
 
@@ -157,7 +157,7 @@ def test_refused_operation_stays_refused_when_it_is_retried() -> None:
 def test_operation_whose_id_may_be_forgotten_is_not_done() -> None:
     other = b"bobby"
     content, _ = apply(Content(), put(1, b"old"))
-    for number in range(2):  # one alone might have a wrong clock
+    for number in range(2):  # a single client might have a wrong clock
         far = Operation(Kind.PUT, b"new", id=id_of(REMEMBERED_MS + 2, number, client=other))
         content, _ = apply(content, far)
     content = pruned(content)
@@ -169,7 +169,7 @@ def test_operation_whose_id_may_be_forgotten_is_not_done() -> None:
 
 
 def test_operation_that_would_be_forgotten_at_once_is_not_done() -> None:
-    """A retry of it would not be known: whoever has a slow clock hears what time it is instead."""
+    """Its retry could not be recognised, so a client with a slow clock must use a newer id."""
     content = Content()
     for client in (b"alice", b"bobby"):
         ahead = Operation(Kind.PUT, b"new", id=id_of(2 * REMEMBERED_MS, client=client))
@@ -182,7 +182,7 @@ def test_operation_that_would_be_forgotten_at_once_is_not_done() -> None:
 
 
 def test_number_of_remembered_operations_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert REMEMBERED >= 256  # as many as one ballot may bring
+    assert REMEMBERED >= 256  # one ballot can carry this many operations
     monkeypatch.setattr(contents, "REMEMBERED", 3)
     content = Content()
     for number in range(5):
@@ -206,14 +206,14 @@ def test_operation_id_far_in_the_future_is_detected() -> None:
     assert is_ahead(id_of(AHEAD_MS + 11), 10)
     assert not is_ahead(id_of(AHEAD_MS + 10), 10)
     assert not is_ahead(b"", 10)
-    assert not is_ahead(id_of(10**15), 0), "the time is not known yet"
+    assert not is_ahead(id_of(10**15), 0), "the node does not know the time yet"
 
 
 @pytest.mark.parametrize(
     ("before", "version", "is_done"),
     [(Content(), 4, True), (Content(version=9), 4, True), (HELD, 4, True), (HELD, 1, False)],
 )
-def test_a_backup_is_restored_unless_something_newer_is_there(
+def test_backup_is_restored_unless_the_key_has_newer_content(
     before: Content, version: int, is_done: bool
 ) -> None:
     after, answer = apply(before, Operation(Kind.RESTORE, b"saved", version, id=id_of(9)))

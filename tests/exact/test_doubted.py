@@ -1,4 +1,4 @@
-"""Votes that may be missing stay so, whatever becomes of the record that says it."""
+"""Test that an owner's doubted votes stay invalid even if the log record of the doubt fails."""
 
 from __future__ import annotations
 

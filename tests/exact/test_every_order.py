@@ -1,15 +1,15 @@
-"""Exact keys in every order in which messages, fsyncs, ticks and news of members can arrive.
+"""Exhaustive search over the orders of messages, fsyncs, ticks and view changes for exact keys.
 
-Four short cases with three owners, one key, and one read by one of them, each followed to its end.
-That are more than 10^17 orders, which share some 300,000 states.
+There are four short cases, each with three owners, one key and one final read. Together they have
+more than 10^17 orders, which share about 300,000 states.
 
-What was acknowledged is what a later read shows, and never do two nodes vote in one memory of a
-slot. Without a rule the search finds an order that goes wrong.
+The search checks that a read returns every acknowledged write, and that two nodes never vote in the
+same line of a slot. If a safety rule is disabled, it finds an order that violates this.
 
-An event concerns one node, and what becomes of it follows from that node alone. So each pair of
-the two is played once, on a copy of the machines that ship, and the search itself goes over
-numbers. Messages overtake each other, and each may be late for ever. Nobody repeats what was
-refused: test_world.py does that, by chance.
+An event affects one node, and its result depends only on that node's state. So each pair of state
+and event runs once, on a copy of the real state machines, and the search itself works on their
+indexes. Messages can be reordered or delayed forever. Refused requests are not retried here;
+test_world.py covers retries with random runs.
 """
 
 from __future__ import annotations
@@ -51,15 +51,15 @@ FOUNDED = founded(3, 1, 1, 10_000)
 NODES = [member.node for member in FOUNDED.charter.members]
 SPARE = 3  # owns nothing at first; 0, 1 and 2 are the owners
 CLIENT = -1
-FIRST, WRITE, READ = 0, 1, 2  # what the client asks, one after the other
+FIRST, WRITE, READ = 0, 1, 2  # the client's operations, in order
 ID = bytes(7) + b"\1" + b"calls"
 NEVER_MS = 1 << 40
-LATER_MS = 1 << 30  # when a tombstone may go
-Event = tuple[Any, ...]  # whose it is, its name, and what comes with it
+LATER_MS = 1 << 30  # a time at which tombstones may be removed
+Event = tuple[Any, ...]  # (node number, method name, *arguments)
 
 
 class Node:
-    """One node: its machine, its disk and its view; `out` are the events that it causes."""
+    """One node with its state machine, disk and view. `out` collects the events that it causes."""
 
     def __init__(self, number: int) -> None:
         self.number, self.me, self.placement = number, NODES[number], FOUNDED
@@ -102,11 +102,11 @@ class Node:
     # ---- events
 
     def operate(self, which: int, kind: Kind, value: bytes | None = None) -> None:
-        """A client asks. Ballots are above those of what it asked before, as after a refusal."""
+        """Start a client operation with a higher ballot than the earlier operations had."""
         self.owner._proposer._number = 10 * which
         id_ = b"" if kind is Kind.GET else ID + (value or b"-").ljust(3)
-        asked = Operate([b"k"], [0], [kind], [value], [None], [0], [id_])
-        self.do(self.owner.on_request((CLIENT, which), asked, NEVER_MS, 0))
+        request = Operate([b"k"], [0], [kind], [value], [None], [0], [id_])
+        self.do(self.owner.on_request((CLIENT, which), request, NEVER_MS, 0))
 
     def on_question(self, to: Any, message: Any, epoch: bytes) -> None:
         if isinstance(message, Entrust):
@@ -122,7 +122,7 @@ class Node:
             self.do(self.owner.on_peer(node, request, reply, 0))
 
     def sync(self) -> None:
-        """What was logged is on the disk."""
+        """Fsync all logged records and report that to the state machine."""
         for record in self.log:
             for key, register in zip(record.keys, record.states, strict=True):
                 if register is None:
@@ -147,13 +147,13 @@ class Node:
         self.do(self.owner.on_placement(self.placement))
 
     def replace(self, before: int) -> None:
-        """An operator names it the heir of a node that lives, and does not know it."""
+        """Make this node the heir of node `before`, which keeps running and is not informed."""
         self.learn(View(ends={NODES[before]: self.me}))
         self.learn(View(slots=self.placement.inherited(self.me)))
         self.tell(*{0, 1, 2} - {before})
 
     def give(self) -> None:
-        """Its slot goes to the spare node."""
+        """Start moving this node's slot to the spare node."""
         self.gift = VoteTransfer(self.owner.acceptor, 0, 10_000)
         self.ask(NODES[SPARE], self.gift.next(b"token", False))
 
@@ -169,11 +169,11 @@ class Node:
             self.owner.acceptor.closed = frozenset([0])
             self.ask(NODES[SPARE], self.gift.next(b"token", True))
 
-    # ---- what the search must know of it
+    # ---- properties that the search uses
 
     @property
     def due(self) -> Iterator[str]:
-        """What happens to it by itself."""
+        """Yield the names of the local events that can happen next: an fsync or a tick."""
         if self.log:
             yield "sync"
         if self.owner.acceptor.without_votes - self.owner._heirs._heirs.keys():
@@ -181,13 +181,16 @@ class Node:
 
     @property
     def head(self) -> Any:
-        """The memory of a slot in which it votes."""
+        """Return the (slot, line) in which this node votes, or None if it cannot vote."""
         acceptor = self.owner.acceptor
         slot, _ = acceptor.slot_of(0) or (0, 0)
         return (slot, line_of(acceptor.memory(0).lines, slot)) if acceptor.votes_for(0) else None
 
     def shown(self) -> Any:
-        """What the read will show if it ends, once that is sure; () if it cannot end any more."""
+        """Return the value that the pending read will return, once that is determined.
+
+        Return () if the read can no longer finish, and Ellipsis if the value is still open.
+        """
         proposer = self.owner._proposer
         for place, current in proposer._rounds.items():
             if [one.request.to for one in current.waiting] != [(CLIENT, READ)]:
@@ -197,13 +200,13 @@ class Node:
             if current.step is Step.ACCEPTING:
                 return current.content.value
             accepted = [one for one in current.votes.values() if one.accepted]
-            if current.step is Step.PREPARING and accepted:  # nobody else proposes by now
+            if current.step is Step.PREPARING and accepted:  # no other proposer is left
                 latest = max(accepted, key=lambda vote: vote.accepted)
                 return content_from(latest.content).value
         return ...
 
     def tidy(self) -> None:
-        """Let go of questions whose answers do not count any more."""
+        """Drop the open requests whose answers no longer matter, so that more states are equal."""
         for call, (node, request) in list(self.calls.items()):
             if not self.waits_for(node, request):
                 del self.calls[call]
@@ -227,12 +230,12 @@ class Node:
 
 
 def is_refusal(reply: Any) -> bool:
-    """True for one that says nothing else: it is as good as no answer."""
+    """Return whether the reply is a refusal without new information, equivalent to no answer."""
     is_vote = isinstance(reply, Voted) and not reply.done[0]
     return isinstance(reply, Refused) or (is_vote and not reply.lines[0])
 
 
-# ---- nodes are copied, and compared
+# ---- copying and comparing nodes
 
 
 PLACEMENTS: list[Placement] = []
@@ -240,7 +243,7 @@ SHARED: dict[int, Any] = {}
 
 
 def placement_of(placement: Placement) -> Placement:
-    """The one that all share who know the same."""
+    """Return the one shared Placement object for this placement's view."""
     for known in PLACEMENTS:
         if known.view == placement.view:
             return known
@@ -254,7 +257,7 @@ placement_of(FOUNDED)
 
 
 class Packer(pickle.Pickler):
-    """Members are not copied; a walk through the registers begins anew."""
+    """Pickles a node for copying. Placements are shared, and the register sweep is reset."""
 
     dispatch_table: ClassVar[Any] = {
         Sweep: lambda one: (Sweep, (one._me, one._acceptor), {"ring": one.ring})
@@ -287,7 +290,7 @@ ELSEWHERE = Acceptor, Registers, Sweep, Ring, Placement
 
 
 def frozen(one: Any) -> Any:
-    """Equal for what is equal, in whatever order it was made."""
+    """Return a hashable form of an object that ignores the order of its dicts and sets."""
     kind = type(one)
     if one is None or kind in (bytes, int, str, bool) or isinstance(one, Enum):
         return one
@@ -303,7 +306,7 @@ def frozen(one: Any) -> Any:
 
 
 def digest(node: Node) -> Any:
-    """Equal for two nodes that will do the same."""
+    """Return a hashable key that is equal for two nodes that will behave identically."""
     owner, view = node.owner, PLACEMENTS.index(node.placement)
     machines = owner.registers, owner.acceptor, owner._proposer, owner._heirs
     around = node.disk, node.log, node.calls, node.gift
@@ -314,11 +317,11 @@ def digest(node: Node) -> Any:
 
 
 class Wrong(Exception):
-    """An order that breaks what was promised."""
+    """Raised when an order of events violates a guarantee of exact keys."""
 
 
 class State(NamedTuple):
-    """One node as it may be, and what the search must know of it."""
+    """One possible state of a node, with the properties that the search needs."""
 
     node: bytes
     calls: frozenset[int]
@@ -332,7 +335,7 @@ class State(NamedTuple):
 
 
 class Known(NamedTuple):
-    """One event, and what the search must know of it."""
+    """An event, with the call that it belongs to and the epoch that it requires."""
 
     event: Event
     call: tuple[int, int] | None
@@ -342,10 +345,10 @@ class Known(NamedTuple):
 
 
 class Search:
-    """All orders of a case, in which the key holds these values one after the other.
+    """Explores all event orders of a case in which the key takes `values` in sequence.
 
-    Clients know at first that it has had the one of number `told`. They read once they know the
-    last one.
+    Initially, clients know that the value with index `told` was written. The read starts once they
+    know that the last value was written.
     """
 
     def __init__(self, values: list[Any], told: int = 0, readers: Collection[int] = ()) -> None:
@@ -358,16 +361,19 @@ class Search:
         self._steps: dict[tuple[int, int], Any] = {}
 
     def run(self, nodes: list[Node], *events: Event) -> int:
-        """How many orders there are. Raises Wrong."""
+        """Return the number of event orders, or raise Wrong if one violates a guarantee."""
         net = tuple(sorted([self.event(*one) for one in events]))
         try:
             return self.orders(tuple([self.state(node) for node in nodes]), net, self.told, -1)
         except Wrong as wrong:
-            story = "\n".join([str(self.events[one].event) for one in self.path])
-            raise Wrong(f"{wrong} after\n{story}") from None
+            trace = "\n".join([str(self.events[one].event) for one in self.path])
+            raise Wrong(f"{wrong} after\n{trace}") from None
 
     def orders(self, nodes: tuple[int, ...], net: tuple[int, ...], told: int, least: int) -> int:
-        """How many there are from here; `least` is what the read must show, -1 before it begins."""
+        """Count the event orders from this state of the nodes and the network.
+
+        `least` is the index of the oldest value that the read may return, or -1 before the read.
+        """
         key = nodes, net, told, least
         count = self.counts.get(key, 0)
         if count:
@@ -388,7 +394,7 @@ class Search:
         return count
 
     def go(self, nodes: Any, net: Any, client: tuple[int, int], next_: tuple[int, int]) -> int:
-        """How many orders go on with this event at this node."""
+        """Apply one event at one node, check the result, and count the orders that follow."""
         (told, least), (number, event) = client, next_
         self.path.append(event)
         step = self._steps.get((nodes[number], event))
@@ -417,12 +423,15 @@ class Search:
         return count
 
     def matters(self, nodes: tuple[int, ...], event: int) -> bool:
-        """False for an answer that nobody waits for, and for a question that would only get one."""
+        """Return whether the event matters, which it does not once its caller stops waiting."""
         call = self.events[event].call
         return call is None or call[1] in self.states[nodes[call[0]]].calls
 
     def play(self, state: int, event: int) -> tuple[int, list[int], list[Any]]:
-        """What becomes of a node, what it sends, and how what a client asked has ended."""
+        """Run an event on a node state.
+
+        Return the new state, sent events and finished operations.
+        """
         node = unpacked(self.states[state].node)
         _, what, *args = self.events[event].event
         getattr(node, what)(*args)
@@ -431,7 +440,7 @@ class Search:
             ends.append((which, ... if reply.failures else reply.values[0]))
         return self.state(node), [self.event(*one) for one in out if one[0] != CLIENT], ends
 
-    # ---- numbers for all that is met
+    # ---- indexes of states and events
 
     def number(self, value: Any) -> int:
         return self.values.index(value) if value in self.values else -1
@@ -468,7 +477,7 @@ class Search:
 
 
 def four(*events: Event, heard: Collection[int] = (0, 1, 2)) -> tuple[list[Node], list[Event]]:
-    """Four nodes after these events, one after the other, and what the others did not hear."""
+    """Create four nodes and run these events. Return the nodes and the undelivered events."""
     nodes, late = [Node(number) for number in range(4)], list[Event]()
     for event in events:
         late += settle(nodes, event, heard)
@@ -476,7 +485,7 @@ def four(*events: Event, heard: Collection[int] = (0, 1, 2)) -> tuple[list[Node]
 
 
 def settle(nodes: list[Node], event: Event, heard: Collection[int] = (0, 1, 2)) -> list[Event]:
-    """What follows from an event among those who hear each other; what is not heard is left."""
+    """Run an event and its consequences on the nodes in `heard`. Return the undelivered events."""
     waiting, late = deque([event]), list[Event]()
     while waiting:
         target, what, *args = event = waiting.popleft()
@@ -496,14 +505,14 @@ def settle(nodes: list[Node], event: Event, heard: Collection[int] = (0, 1, 2)) 
 
 
 def handover() -> int:
-    """An owner gives its slot away while it writes. The third owner is as good as the second."""
+    """Search the case in which an owner gives its slot away during its own write."""
     nodes, _ = four()
     write = 0, "operate", WRITE, Kind.PUT, b"x"
     return Search([None, b"x"], readers=(0, 1, SPARE)).run(nodes, write, (0, "give"))
 
 
 def lost_disk() -> int:
-    """An owner copies what it has lost while another writes, and the third loses its power."""
+    """Search the case in which one owner recovers a lost disk, one writes, and one loses power."""
     nodes, _ = four((0, "operate", FIRST, Kind.PUT, b"old"), heard=(0, 1))
     nodes[0].lose_disk()
     write = 2, "operate", WRITE, Kind.PUT, b"x"
@@ -511,16 +520,16 @@ def lost_disk() -> int:
 
 
 def living_owner() -> int:
-    """An owner writes while an heir takes its place, of which it does not hear."""
+    """Search the case in which an owner writes without knowing that it is being replaced."""
     nodes, _ = four()
     write = 0, "operate", WRITE, Kind.PUT, b"x"
     return Search([None, b"x"], readers=(0, SPARE)).run(nodes, write, (SPARE, "replace", 0))
 
 
 def tombstone() -> int:
-    """Two owners forget a tombstone while the third copies what it has lost.
+    """Search the case in which two owners drop a tombstone while the third recovers a lost disk.
 
-    One of them hears only now what it should have accepted long ago.
+    One of the two also receives a long-delayed accept request for the deleted value.
     """
     nodes, late = four((0, "operate", FIRST, Kind.PUT, b"old"), heard=(0, 1))
     settle(nodes, (0, "operate", WRITE, Kind.DELETE))

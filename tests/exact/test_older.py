@@ -1,4 +1,4 @@
-"""Only a slot for which no vote was ever given may go to a node that knows no exact keys."""
+"""Tests that a slot moves to a node without exact-key support only if the slot has no votes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Ballots, lines, memories and registers: their bytes, their order, and what waits for the disk."""
+"""Tests of ballots, lines and registers: encoding, ordering, and answers that wait for fsync."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ def test_a_register_is_read_as_it_was_written(
     assert accepted_in(written) == accepted
 
 
-# ---- what is remembered of a partition
+# ---- the vote memory of a partition
 
 
 @given(BALLOTS, st.binary(min_size=16, max_size=16), st.integers(0, (1 << 64) - 1), BALLOTS)
@@ -111,12 +111,12 @@ def memory(generation: int, how: int = 1, line: bytes = bytes(LINE_BYTES)) -> Me
     ("before", "generation", "is_kept"),
     [
         (memory(2), 2, True),
-        (memory(2), 3, True),  # this node has said so itself
-        (memory(2), 4, False),  # another had the slot meanwhile
-        (memory(2), LINE, False),  # it was inherited
+        (memory(2), 3, True),  # this node advanced the generation itself
+        (memory(2), 4, False),  # another node had the slot in between
+        (memory(2), LINE, False),  # the slot was inherited
         (memory(3, SEALED), 3, True),
-        (memory(3, SEALED), 2, False),  # it has not come yet
-        (memory(3, SEALED), 4, False),  # it never came: the giver went on
+        (memory(3, SEALED), 2, False),  # the slot has not arrived yet
+        (memory(3, SEALED), 4, False),  # the move failed, and the giver kept voting
         (memory(2, line=b"x" * LINE_BYTES), 2, False),
         (Memory(LINES), 0, False),
     ],
@@ -138,7 +138,7 @@ def test_votes_are_dropped_once_another_node_owns_the_slot() -> None:
 
 
 def test_transferred_votes_count_only_in_the_line_of_the_giver() -> None:
-    """Not in that of an heir of which the giver has heard: it would have two heads."""
+    """If the giver knows an heir's newer line, the receiver must not vote in that line too."""
     held = held_of(0, 0, line_of(LINES, 0))
     sealed = held_of(0, 1, line_of(LINES, 0), SEALED)
     for lines, taken in ((LINES, sealed), (with_new_line(LINES, 0, b"an heir."), b"")):
@@ -150,7 +150,7 @@ def test_transferred_votes_count_only_in_the_line_of_the_giver() -> None:
         assert receiver.memory(0).held == taken
 
 
-# ---- what waits for the disk
+# ---- waiting for fsync
 
 
 def test_answer_waits_only_for_the_fsync_of_the_data_that_it_shows() -> None:
@@ -177,7 +177,7 @@ def test_changes_of_a_failed_append_are_undone() -> None:
     assert registers.maps == [{b"a": b"1"}, {}]
     assert sorted(touched) == [0, 1]
     assert waited == [Reply("to", "done")]
-    assert list(watched) == [b"a"]  # whoever has a copy is to be told
+    assert list(watched) == [b"a"]  # watchers learn of the rollback
     assert registers.reply("to", "held", [(0, b"a")]) == [Reply("to", "held")]
 
 
@@ -195,7 +195,7 @@ def test_unlogged_promise_is_refused_while_the_log_is_uncertain() -> None:
 
 
 def voted(acceptor: Acceptor, ballot: bytes, content: bytes | None = None) -> Voted:
-    """The answer to one question about one key, under the acceptor's own lines."""
+    """Send one prepare or accept under the acceptor's own lines, and return its answer."""
     lines = acceptor.memory(0).lines
     vote = Vote([b"k"], [0], [lines], [ballot], [content], [b""], [b""])
     effects: list[Any] = acceptor.on_vote("proposer", vote, 0)
@@ -206,7 +206,7 @@ def voted(acceptor: Acceptor, ballot: bytes, content: bytes | None = None) -> Vo
 
 
 def test_ballot_made_under_earlier_lines_is_refused() -> None:
-    """Whoever heads a new line does not know what was promised under the old one."""
+    """The heir that begins a new line does not know the promises made under the old line."""
     acceptor = Acceptor(ME, Registers([{}]), 3)
     acceptor.on_placement(founded(3, 2, 1, 100))
     acceptor.record_founding([0])
@@ -224,7 +224,7 @@ def test_ballot_made_under_earlier_lines_is_refused() -> None:
 
 
 def test_late_page_of_an_earlier_copy_does_not_count_for_the_new_one() -> None:
-    """It may be the last one of an owner of which the new copying has no other yet."""
+    """A stale last page must not make an owner count as fully copied in the new attempt."""
     known = founded(3, 2, 1, 100)
     acceptor = Acceptor(ME, Registers([{}]), 3)
     acceptor.on_placement(known)
@@ -234,9 +234,9 @@ def test_late_page_of_an_earlier_copy_does_not_count_for_the_new_one() -> None:
     heirs.on_ring(known.learn(View(ends={early[-1].node: b"node0003"})).ring)
     again = [effect for effect in heirs.on_tick(100, frozenset()) if isinstance(effect, Send)]
     page = Inherited([], [], Memory(acceptor.memory(0).lines).to_bytes(), b"", True)
-    for asked in early:
-        heirs.on_peer(asked.node, asked.message, page, 200)
+    for send in early:
+        heirs.on_peer(send.node, send.message, page, 200)
     assert not acceptor.votes_for(0)
-    for asked in again:
-        heirs.on_peer(asked.node, asked.message, page, 200)
+    for send in again:
+        heirs.on_peer(send.node, send.message, page, 200)
     assert acceptor.votes_for(0)

@@ -1,4 +1,4 @@
-"""Promises without a record of their own: after a start, and at the next owner, all are kept."""
+"""Tests that promises without their own log record survive restarts and slot moves."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ LINES = first_lines(3)
 
 
 class Disk:
-    """An owner and what of it is fsynced."""
+    """An owner of exact keys together with its fsynced data."""
 
     def __init__(self, me: bytes = A) -> None:
         self.me = me
@@ -68,7 +68,7 @@ def test_ballot_below_a_promise_is_refused_after_a_power_loss() -> None:
 def test_promise_is_kept_by_the_next_owner_of_the_slot() -> None:
     giver, receiver = Disk(), Disk(D)
     assert giver.ask(1) and giver.ask(7)
-    giver.start()  # it has forgotten the 7 itself, and only knows what was reserved
+    giver.start()  # ballot 7 is forgotten; only the reserved range is on disk
     page = VoteTransfer(giver.owner.acceptor, 0, 1000).next(b"token", is_closed=True)
     receiver.do(on_entrust(receiver.owner.acceptor, "g", page, 0, 1, 3))
     promised = receiver.owner.acceptor.register(0, b"k").promised

@@ -1,4 +1,4 @@
-"""A full node takes nothing that makes its exact keys longer, and all else."""
+"""Test that a node with full memory refuses only the exact operations that add data."""
 
 from __future__ import annotations
 

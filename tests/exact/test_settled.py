@@ -1,4 +1,4 @@
-"""What a content remembers of operations: until their clients have ended them, and no longer."""
+"""Tests that an exact key remembers an operation's id only until its client has finished it."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def test_late_copy_of_an_ended_operation_is_not_done_again() -> None:
     clock.end(early)
     late = clock.begin(9, 1)
     content, _ = apply(content, add(late[0], clock.settled_ms))
-    content, _ = apply(content, add(other.begin(1, 1)[0], 1))  # others have their own time
+    content, _ = apply(content, add(other.begin(1, 1)[0], 1))  # each client has its own clock
     content = pruned(content)
     assert len(content.done) == 2 * ENTRY.size
     assert apply(content, add(early[0], 5)) == (content, Result(None))

@@ -1,4 +1,4 @@
-"""The shortest stories that need a rule of exact keys: right as it is, wrong without the rule."""
+"""Minimal scenarios for the safety rules of exact keys. Each one fails if its rule is disabled."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from tests.exact.stage import Stage, is_accept, is_last_page
 from tests.exact.world import World
 
 STORIES: dict[str, Any] = {}
-LONG = 3000  # enough for gossip, heirs and handovers
+LONG = 3000  # long enough for gossip, replacements and moves
 REMEMBERED_MS = 1000
 
 
 def story(*rules: str) -> Any:
-    """Tell it for these rules."""
+    """Return a decorator that registers a function in STORIES as the scenario for these rules."""
 
     def enter(how: Any) -> Any:
         STORIES.update(dict.fromkeys(rules, how))
@@ -58,11 +58,11 @@ def two_under_one_ballot(s: Stage) -> None:
     s.holds = accept_is_slow
     s.put(0, b"first")
     s.slow_disks = set()
-    s.lose_power(0)  # and counts its ballots from the start
+    s.lose_power(0)  # resets its ballot counter
     s.only()
     s.holds = accept_is_its_last
     s.put(0, b"x")
-    s.release()  # n1 first hears what was asked first
+    s.release()  # n1 receives the earlier accept first
     s.get(1)
     s.get(2)
     s.get(1)
@@ -126,7 +126,7 @@ def replaced_but_alive(s: Stage) -> None:
 def two_heirs(s: Stage) -> None:
     s.only(4)
     s.replace(0, 4)
-    s.go(LONG)  # it says that the slot is its own, and nobody hears it
+    s.go(LONG)  # n4 claims the slot, but no other node learns of that
     s.only(3, 1, 2)
     s.replace(0, 3)
     s.go(LONG)
@@ -149,7 +149,7 @@ def heir_again(s: Stage) -> None:
     s.replace(4, 3)
     s.go(LONG)
     s.only(4, 1)
-    s.put(4, b"x")  # it was replaced, and does not know
+    s.put(4, b"x")  # n4 does not know that it was replaced
     s.only(3, 2)
     s.get(3)
 
@@ -171,7 +171,7 @@ def forgotten_heir(s: Stage) -> None:
 @story("what a giver knows of lines goes with the slot")
 def lines_travel(s: Stage) -> None:
     s.only(3, 1, 2)
-    s.is_quiet = True  # the others know the heir by its line alone
+    s.is_quiet = True  # the others learn of the heir only through its line
     s.replace(0, 3)
     s.go(LONG)
     s.only(3, 1)
@@ -220,7 +220,7 @@ def old_copy(s: Stage) -> None:
     s.move(0, to=3, by=0)
     s.go(LONG)
     s.do(3, Kind.DELETE)
-    s.go(2 * LONG)  # forgotten by all owners
+    s.go(2 * LONG)  # all owners drop the tombstone
     s.move(1, to=0, by=1)
     s.go(LONG)
     s.only(0, 2)
@@ -247,7 +247,7 @@ def lost_view(s: Stage) -> None:
     s.go(LONG)
     s.only(3, 1)
     s.put(3, b"x")
-    s.nodes[0].saved = s.founded  # the file that says who has the slot is lost
+    s.nodes[0].saved = s.founded  # the stored view is lost
     s.lose_power(0)
     s.only(0, 2)
     s.get(0)
@@ -276,7 +276,7 @@ def counted_late(s: Stage) -> None:
     id_ = s.new_id()
     s.do(0, Kind.ADD, b"1", id_=id_)
     s.go(2 * REMEMBERED_MS)
-    for _ in range(2):  # one alone might have a wrong clock
+    for _ in range(2):  # a single operation might come from a wrong clock
         s.do(0, Kind.ADD, b"1")
     s.do(1, Kind.ADD, b"1", id_=id_, again=True)
     s.get(0)
@@ -344,20 +344,20 @@ def version_again(s: Stage) -> None:
 @story("a lifetime is known by the operation that began it")
 def lease_after_another(s: Stage) -> None:
     s.holds = is_accept
-    s.do(0, Kind.PUT, b"mine", 0, ttl_ms=LONG)  # only this node has it, as version 1
+    s.do(0, Kind.PUT, b"mine", 0, ttl_ms=LONG)  # version 1, stored only at n0
     s.go(LONG - 1000)
     s.holds = lambda *_: False
     s.only(1, 2)
-    s.do(1, Kind.PUT, b"x", ttl_ms=LONG)  # that is version 1, too
+    s.do(1, Kind.PUT, b"x", ttl_ms=LONG)  # also version 1
     s.only(0, 1)
     s.get(1)
-    # By now the first has it as well.
+    # Now n0 has the second value too.
     s.go(1500)
     s.get(0)
 
 
-def told(rule: str, patch: pytest.MonkeyPatch) -> str:
-    """What is wrong with the rule's story, or nothing."""
+def violation_of(rule: str, patch: pytest.MonkeyPatch) -> str:
+    """Run the scenario for `rule`, and return the violation found, or "" if there is none."""
     patch.setattr(content, "REMEMBERED_MS", REMEMBERED_MS)
     patch.setattr(sweep, "REMEMBERED_MS", REMEMBERED_MS)
     stage = Stage()
@@ -369,9 +369,9 @@ def told(rule: str, patch: pytest.MonkeyPatch) -> str:
 def test_scenario_is_linearizable_with_its_rule_and_not_without(
     rule: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert told(rule, monkeypatch) == ""
+    assert violation_of(rule, monkeypatch) == ""
     BREAKS[rule](monkeypatch)
-    assert "no order explains" in told(rule, monkeypatch)
+    assert "no order explains" in violation_of(rule, monkeypatch)
 
 
 def ends_of(stage: Stage, by: int, ttl_ms: int) -> list[Any]:
@@ -389,7 +389,7 @@ def test_a_value_ends_with_its_lifetime_and_not_before() -> None:
 
 
 def test_expired_exact_key_is_removed_without_any_request(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Also what one owner did not let go of, as it was not asked to."""
+    """The key is also removed at an owner that missed the Forget message."""
     monkeypatch.setattr(sweep, "REMEMBERED_MS", REMEMBERED_MS)
     stage = Stage()
     stage.do(0, Kind.PUT, b"lease", ttl_ms=100)

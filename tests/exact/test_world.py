@@ -1,8 +1,7 @@
-"""A thousand stories of exact keys, drawn by chance: each history is linearizable, and none hangs.
+"""A thousand random runs on exact keys, each of which must be linearizable and must not hang.
 
-python -m tests.exact.world SEED [N]     tells the story of a seed that fails
-
-`make soak` tells 50,000, with more than a million operations.
+To print the events of a failing seed, run `python -m tests.exact.world SEED [N]`. `make soak` does
+50,000 runs, with more than a million operations.
 """
 
 from __future__ import annotations

@@ -1,13 +1,13 @@
-"""A small world around the machines of exact keys: a network, disks, clients, and what goes wrong.
+"""A small simulator for the exact-key state machines, with a network, disks, clients and faults.
 
-    python -m tests.exact.world SEED [N]     tells the story of a seed
+To print the events of a run, use `python -m tests.exact.world SEED [N]`.
 
-Everything is drawn from one generator, so a seed is a story that can be told again. Time is virtual
-and in ms. The machines are those that ship (core/exact/); what is around them does as little as it
-can: nodes that serve them, clients that ask owners as a coordinator would, and members that gossip.
+All randomness comes from one generator, so a seed reproduces its run. Time is virtual and in ms.
+The state machines are the real ones (core/exact/). The rest is minimal: nodes that host them,
+clients that contact owners as a coordinator would, and gossip.
 
-A kill leaves what was logged, a power loss what was fsynced, and either may leave some more of what
-was about to be. Messages keep their order on a connection, and a lost one ends the connection.
+Logged records survive a kill, and fsynced records survive a power loss. In both cases some pending
+records may survive too. A connection delivers messages in order, and a lost message ends it.
 """
 
 from __future__ import annotations
@@ -46,17 +46,17 @@ from dynamo_ray.core.settings import Limits, Settings
 from dynamo_ray.sim.linearizable import Finding, NoEnd, Operation, judge
 
 TICK_MS = 200
-PEER_MS = 400  # for so long an answer is waited for
-TIMEOUT_MS = 1000  # a client's
-REMEMBERED_MS = 400  # instead of a minute: ids and tombstones
-EPOCH_MS = 1_000_000  # what clocks on the wall show when a story begins
+PEER_MS = 400  # timeout of a request between nodes
+TIMEOUT_MS = 1000  # timeout of a client operation
+REMEMBERED_MS = 400  # retention of ids and tombstones (a minute in production)
+EPOCH_MS = 1_000_000  # wall time at the start of a run
 OTHER = Refused(Code.OTHER_EPOCH, "other owners are known here")
 NO_OFFER = Refused(Code.NOT_READY, "no such offer")
 
 
 @cache
 def founded(n: int, spares: int, partitions: int, page_bytes: int) -> Placement:
-    """A cluster of n nodes that own everything, and of spares that own nothing."""
+    """Return the placement of a new cluster with `n` owners and `spares` nodes without slots."""
     settings = Settings(n, 1, 1, partitions, limits=Limits(batch_bytes=4 * page_bytes))
     nodes = [(b"node%04d" % i, f"n{i}", float(i < n)) for i in range(n + spares)]
     members = tuple(Member(node, name, weight=weight) for node, name, weight in nodes)
@@ -64,25 +64,25 @@ def founded(n: int, spares: int, partitions: int, page_bytes: int) -> Placement:
 
 
 class Process:
-    """Something that runs, stands still, stops, and hears messages."""
+    """A simulated process that receives messages and can be paused or stopped."""
 
     def __init__(self, world: World, name: str) -> None:
         self.world, self.name = world, name
         self.life, self.is_up, self.paused_until = 0, True, 0.0
 
     def later(self, delay: float, what: Any, *args: Any) -> None:
-        """Do it then, unless this run of the process has ended."""
+        """Call `what` after `delay` ms, unless the process has stopped by then."""
         self.world.schedule(delay, self, self.life, what, args)
 
 
 class Node(Process):
-    """A storage node: the machine, its log, its view, and the slots that it gives and takes."""
+    """A simulated storage node: the exact-key state machine with its log, view and slot moves."""
 
     def __init__(self, world: World, node: bytes, placement: Placement) -> None:
         super().__init__(world, placement.charter.members[int(node[4:])].name)
         self.node = node
         self.founded = placement
-        self.saved = placement  # what its file says of the members
+        self.saved = placement  # the placement as stored on disk
         self.disk: list[dict[bytes, bytes]] = [{} for _ in range(placement.ring.partitions)]
         self.granted: dict[int, tuple[int, int]] = {}
         self.is_new, self.unsure = True, set[int]()
@@ -90,12 +90,11 @@ class Node(Process):
         self.start()
 
     def start(self) -> None:
-        """A new run: only what is on the disk is left of the one before."""
         self.is_up, world = True, self.world
         rng = world.rng
         self.rate, self.offset = rng.uniform(0.991, 1.009), rng.randrange(10_000) - world.now
         self.placement = self.saved
-        self.log: deque[Record] = deque()  # appended, and not fsynced
+        self.log: deque[Record] = deque()  # appended, but not yet fsynced
         self.is_syncing = self.is_log_shut = False
         self.asked: dict[int, tuple[bytes, Any]] = {}
         self.sessions: dict[int, tuple[int, int, bytes]] = {}
@@ -109,11 +108,11 @@ class Node(Process):
 
     @property
     def now_ms(self) -> int:
-        """By its own clock, which is a little too fast or too slow."""
+        """The time on this node's own clock, which drifts slightly."""
         return int(self.offset + self.world.now * self.rate) + 20_000
 
     def do(self, effects: list[Any]) -> None:
-        """Whatever the machine wants."""
+        """Perform the state machine's effects, and schedule an fsync if the log needs one."""
         for effect in effects:
             if isinstance(effect, Record):
                 self.log.append(effect)
@@ -130,7 +129,7 @@ class Node(Process):
     # ---- the disk
 
     def sync(self, position: int) -> None:
-        """The log is fsynced up to there, or takes nothing more."""
+        """Fsync the log up to `position`, or report a failure if the disk is faulty."""
         self.is_syncing = False
         if self.is_disk_bad or self.is_log_shut:
             is_cut_back = not self.is_log_shut and self.world.rng.random() < 0.5
@@ -145,7 +144,7 @@ class Node(Process):
         self.do(self.owner.on_synced(position))
 
     def keep(self, record: Record) -> None:
-        """It is on the disk. A memory record ends the doubt in its partition, as on disk."""
+        """Write a record to disk. A vote memory record also clears its partition's doubt."""
         for partition, key, state in zip(
             record.partitions, record.keys, record.states, strict=True
         ):
@@ -157,20 +156,19 @@ class Node(Process):
                 self.disk[partition][key] = state
 
     def stop(self, kept: int) -> None:
-        """It ends; of what was not fsynced the first few records are found all the same."""
+        """Stop the node. The first `kept` records that were not fsynced still reach the disk."""
         self.life += 1
         self.is_up = False
         for record in list(self.log)[:kept]:
             self.keep(record)
 
-    # ---- what it asks and is asked
+    # ---- requests
 
     def ask(self, node: bytes, message: Any) -> None:
-        """Ask another node; the end comes back to `on_peer`."""
         self.world.ask(self, node, message, self.on_peer)
 
     def on_peer(self, node: bytes, request: Any, reply: Any) -> None:
-        """A question has come to its end."""
+        """Handle the reply to a request, which is None after a timeout."""
         if isinstance(request, Offer | Seal | Entrust):
             move = self.moves.get(request.partition)
             if move is not None:
@@ -179,7 +177,7 @@ class Node(Process):
             self.do(self.owner.on_peer(node, request, reply, self.now_ms))
 
     def on_request(self, to: Any, message: Any, epoch: bytes, left_ms: float) -> None:
-        """Somebody asks; whoever knows other owners is refused (rule same-ring)."""
+        """Handle an incoming request, or refuse it if its epoch differs (rule same-ring)."""
         if isinstance(message, Offer | Seal | Entrust):
             self.on_handover(to, message)
             return
@@ -194,7 +192,7 @@ class Node(Process):
         self.do(self.owner.on_wake(self.now_ms))
 
     def tick(self) -> None:
-        """Ask what should be true now."""
+        """Do the periodic work: tick the state machine, gossip, and start slot moves."""
         world = self.world
         away = frozenset(n.node for n in world.nodes if not n.is_up)
         self.do(self.owner.on_tick(self.now_ms, world.wall_ms, away))
@@ -207,10 +205,10 @@ class Node(Process):
             self.look_after_slots()
         self.later(TICK_MS, self.tick)
 
-    # ---- the members
+    # ---- membership
 
     def learn(self, view: View) -> None:
-        """Know this, too; its file says so a little later."""
+        """Merge `view` into this node's view, and save the result to disk after a delay."""
         placement = self.placement.learn(view)
         if placement is self.placement:
             return
@@ -228,7 +226,7 @@ class Node(Process):
         self.saved = self.placement
 
     def publish(self, slots: dict[int, Slot], then: Any) -> None:
-        """Note durably who owns these slots, then know it, then tell."""
+        """Write new slot owners to disk, then add them to the view and call `then`."""
         self.later(self.world.disk_delay(self), self.published, slots, then)
 
     def published(self, slots: dict[int, Slot], then: Any) -> None:
@@ -244,7 +242,7 @@ class Node(Process):
             self.world.gossip(self, member)
 
     def look_after_slots(self) -> None:
-        """Publish what it inherited or takes back, and give what is wished for."""
+        """Publish inherited slots and cancelled moves, and start the requested moves."""
         placement = self.placement
         due = dict(placement.taken_back(self.node))
         for slot, own in placement.inherited(self.node).items():
@@ -257,10 +255,10 @@ class Node(Process):
             if slot not in due and partition not in self.moves:
                 self.moves[partition] = Move(self, partition, slot, transfer_request)
 
-    # ---- slots that come
+    # ---- receiving slots
 
     def on_handover(self, to: Any, message: Any) -> None:
-        """Take a slot that is offered, as repair/receive.py does."""
+        """Handle a message of an incoming slot move, as repair/receive.py does."""
         partition = message.partition
         session = self.sessions.get(partition)
         if partition in self.placement.owned(self.node):
@@ -282,7 +280,7 @@ class Node(Process):
 
 
 class Move:
-    """One slot on its way to another owner, as repair/handover.py gives it."""
+    """The giver's side of one slot move, simplified from repair/handover.py."""
 
     def __init__(self, giver: Node, partition: int, slot: int, transfer_request: Any) -> None:
         self.giver, self.partition, self.slot, self.transfer_request = (
@@ -307,7 +305,7 @@ class Move:
         self.giver.ask(self.transfer_request.receiver, question)
 
     def on_reply(self, request: Any, reply: Any) -> None:
-        """The next step, or the end."""
+        """Handle the receiver's reply by taking the next step of the move, or by ending it."""
         giver = self.giver
         if self.is_publishing or getattr(request, "token", self.token) != self.token:
             return
@@ -337,7 +335,7 @@ class Move:
             self.end()
 
     def close(self) -> None:
-        """No more votes for it here."""
+        """Stop voting for the partition at the giver."""
         if not self.is_closed:
             self.is_closed = True
             self.giver.owner.acceptor.closed |= {self.partition}
@@ -346,7 +344,7 @@ class Move:
         self.end()
 
     def end(self) -> None:
-        """It is over, well or badly."""
+        """End the move after success or failure, and reopen the partition."""
         if self.gift is not None:
             self.gift.end()
         self.giver.owner.acceptor.closed -= {self.partition}
@@ -355,7 +353,7 @@ class Move:
 
 
 class Client(Process):
-    """One operation after the other, asked of the owners as a coordinator would."""
+    """A client that runs random operations in sequence and contacts owners like a coordinator."""
 
     def __init__(self, world: World, number: int) -> None:
         super().__init__(world, f"c{number}")
@@ -371,7 +369,7 @@ class Client(Process):
         self.placement = self.placement.learn(view)
 
     def next(self) -> None:
-        """Draw an operation, and begin it."""
+        """Start the next random operation, or finish if none is left."""
         world, rng = self.world, self.world.rng
         if not self.left:
             self.is_done = True
@@ -398,13 +396,13 @@ class Client(Process):
         return self.world.wall_ms + self.skew
 
     def new_id(self) -> bytes:
-        """The operation before has ended."""
+        """Mark the previous operation as finished, and return a new operation id."""
         self.clock.end(self.begun)
         self.begun = self.clock.begin(self.wall_ms, 1)
         return self.begun[0]
 
     def attempt(self) -> None:
-        """Ask the next owner that seems to be there."""
+        """Send the operation to the next running owner, or give up at the deadline."""
         world = self.world
         left_ms = self.until - world.now
         if left_ms < 5:
@@ -422,7 +420,7 @@ class Client(Process):
         world.ask(self, owner, self.sent, self.on_reply, min(left_ms, world.patience), left_ms)
 
     def on_reply(self, node: bytes, request: Operate, reply: Any) -> None:
-        """Its end, or another attempt."""
+        """Handle an owner's reply by finishing or retrying the operation."""
         world = self.world
         if reply is None:
             self.is_open = self.is_open or bool(self.id)
@@ -453,9 +451,9 @@ class Client(Process):
         self.end(end, reply.versions[0], reply.values[0])
 
     def end(self, end: Any, version: int | None = None, shown: bytes | None = None) -> None:
-        """What the client is told."""
+        """Record the operation's outcome in the history, and schedule the next operation."""
         self.operation[1:] = [self.world.now, end, version, shown]
-        self.world.note(f"{self.name} {told(self.row)}: {end} {version} {shown}")
+        self.world.note(f"{self.name} {format_operation(self.row)}: {end} {version} {shown}")
         self.world.count["unanswered" if isinstance(end, NoEnd) else "answered"] += 1
         self.missed = self.missed + 1 if isinstance(end, NoEnd) else 0
         if self.missed == 3:
@@ -463,7 +461,7 @@ class Client(Process):
         self.later(self.world.rng.choice([0, 1, 20, 100]), self.next)
 
 
-def told(row: Any) -> str:
+def format_operation(row: Any) -> str:
     key, kind, value, condition, ttl = row
     text = f"{kind.name.lower()} {key.decode()} {'' if value is None else value.decode()}"
     if condition is not None:
@@ -472,7 +470,7 @@ def told(row: Any) -> str:
 
 
 class World:
-    """Virtual time, the network, and what goes wrong."""
+    """One random run: virtual time, the network, nodes, clients and faults."""
 
     def __init__(
         self, seed: int, n: int = 3, tells: bool = False, kinds: Any = None, faults: int = 12
@@ -483,7 +481,7 @@ class World:
         self.count: Counter[str] = Counter()
         self.apart: frozenset[Any] = frozenset()
         self.answers = set[int]()
-        self.lines: dict[Any, list[float]] = {}  # connections, and when their last message comes
+        self.lines: dict[Any, list[float]] = {}  # last arrival time per connection
         self.loss = rng.choice([0, 0, 0.03, 0.1])
         self.slow = rng.choice([0, 0.02, 0.1])
         self.disk_ms = rng.choice([0.3, 0.3, 3, 30])
@@ -491,7 +489,7 @@ class World:
         self.has_ttls = rng.random() < 0.2
         self.talks = rng.choice([1, 1, 0.3, 0.05])
         rng.random()
-        self.checks_epochs = True  # without it two owners of one slot may both be asked
+        self.checks_epochs = True  # if False, two owners of one slot may both be asked
         self.operations = rng.choice([4, 8, 12])
         self.copies = n
         self.replaced: set[bytes] = set()
@@ -508,7 +506,7 @@ class World:
         self.members = [*self.nodes, *self.clients]
         if kinds is None:
             kinds = rng.choice(PROFILES).split() if rng.random() < 0.7 else rng.sample(FAULTS, 3)
-        if n == 1:  # whoever has the only copy may not lose it
+        if n == 1:  # the only copy must not be lost
             kinds = [kind for kind in kinds if kind not in ("disk", "damage", "replace")] or [
                 "kill"
             ]
@@ -517,7 +515,7 @@ class World:
             what = getattr(self, "fault_" + rng.choice(kinds))
             self.schedule(rng.uniform(5, self.ends_at), None, 0, what, ())
 
-    # ---- what everybody needs
+    # ---- helpers
 
     def node(self, node: bytes) -> Node:
         return self.nodes[int(node[4:])]
@@ -540,7 +538,7 @@ class World:
         if self.story is not None:
             self.story.append(f"{self.now:7.1f}  {line}")
 
-    def told(self, slots: dict[int, Slot]) -> str:
+    def format_operation(self, slots: dict[int, Slot]) -> str:
         return ", ".join(
             f"slot {slot} is {self.node(own.owner).name}'s in {own.generation:#x}"
             for slot, own in slots.items()
@@ -553,14 +551,14 @@ class World:
     # ---- the network
 
     def epoch(self, placement: Placement, message: Any) -> bytes:
-        """Under which owners a message about a partition travels."""
+        """Return the epoch of the message's partition, or b"" if epoch checks are disabled."""
         if not self.checks_epochs:
             return b""
         partitions = getattr(message, "partitions", None) or [message.partition]
         return placement.ring.epoch_of(partitions[0])
 
     def carry(self, source: Any, target: Any, what: Any, *args: Any) -> None:
-        """One message on the connection between two; if it is lost, that is over."""
+        """Send one message with a random delay. If it is lost, the connection is reset."""
         rng = self.rng
         line = self.lines.setdefault((source, target), [0.0])
         if (source in self.apart) != (target in self.apart) or rng.random() < self.loss:
@@ -581,7 +579,7 @@ class World:
         wait: float = PEER_MS,
         left: float = 0,
     ) -> None:
-        """Its answer comes to `then`, or None after some time."""
+        """Send a request, and call `then` with its answer, or with None after `wait` ms."""
         call = self.number()
         calls = source.__dict__.setdefault("calls", {})
         calls[call] = node, message, then
@@ -602,9 +600,9 @@ class World:
             then(node, message, None)
 
     def answer(self, node: Node, to: Any, message: Any) -> None:
-        """The answer to a question, if whoever asked still runs."""
+        """Send the answer to a request. It is dropped if the requester has restarted since."""
         source, life, call = to
-        assert call not in self.answers, f"{node.name} answers twice: {brief(message)}"
+        assert call not in self.answers, f"{node.name} answered twice: {brief(message)}"
         self.answers.add(call)
         if self.story is not None:
             self.note(f"{source.name} < {node.name}: {brief(message)}")
@@ -616,20 +614,19 @@ class World:
             then(node, request, message)
 
     def gossip(self, node: Any, other: Any) -> None:
-        """Two members may tell each other what they know; in some worlds that is rare."""
+        """Exchange views between two members, with this run's gossip probability."""
         if self.talks == 1 or self.rng.random() < self.talks:
             self.exchange(node, other)
 
     def exchange(self, node: Any, other: Any) -> None:
-        """They do."""
         if other is not node and other.placement.view is not node.placement.view:
             self.carry(node, other, other.learn, node.placement.view)
             self.carry(other, node, node.learn, other.placement.view)
 
-    # ---- time goes on
+    # ---- running
 
     def run(self) -> str:
-        """To the end of the clients, and once more when all is well; what is wrong, if anything."""
+        """Run the clients with faults and then without. Return the violation found, or ""."""
         with (
             patch.object(content, "REMEMBERED_MS", REMEMBERED_MS),
             patch.object(sweep, "REMEMBERED_MS", REMEMBERED_MS),
@@ -659,11 +656,11 @@ class World:
         return self.judged() or self.unanswered(begun)
 
     def end_phase(self) -> None:
-        """Stop as soon as all clients are done."""
+        """End the current phase as soon as all clients are done."""
         self.is_ending = True
 
     def is_calm(self) -> bool:
-        """True if all that should vote does, and nothing is on its way to another owner."""
+        """Return whether all owners vote, all views are equal, and no slot is moving."""
         ring = self.founded.learn(self.view).ring
         if any(len(self.sure(ring, one)) < ring.copies for one in range(ring.partitions)):
             return False
@@ -671,12 +668,12 @@ class World:
         return all(view == views[0] for view in views) and not any(n.moves for n in self.nodes)
 
     def sure(self, ring: Any, partition: int) -> list[str]:
-        """Which of its owners vote."""
+        """Return the names of the partition's owners that are running and able to vote."""
         owners = [self.node(owner) for owner in ring.owners(partition)]
         return [n.name for n in owners if n.is_up and n.owner.acceptor.votes_for(partition)]
 
     def go_on(self) -> None:
-        """Until the phase ends, and no client waits."""
+        """Process events until the phase has ended and all clients are done."""
         self.is_ending = False
         while not (self.is_ending and all(one.is_done for one in self.clients)):
             self.now, _, process, life, what, args = event = heapq.heappop(self.events)
@@ -689,7 +686,7 @@ class World:
             what(*args)
 
     def heal(self) -> None:
-        """Nothing goes wrong any more; who was replaced stays away, or lives in vain."""
+        """End all faults, and restart the stopped nodes that were not replaced."""
         self.note("all is well from now on")
         self.apart, self.loss, self.slow, self.disk_ms = frozenset(), 0, 0, 0.3
         self.patience, self.talks = TIMEOUT_MS, 1
@@ -703,14 +700,14 @@ class World:
 
     @property
     def view(self) -> View:
-        """All that is known by anybody together."""
+        """The merge of the views of all nodes."""
         view = View()
         for node in self.nodes:
             view = merge_views(view, node.placement.view if node.is_up else node.saved.view)
         return view
 
     def judged(self) -> str:
-        """Why the histories are wrong, or nothing."""
+        """Check each key's history for linearizability. Return the first violation, or ""."""
         for key, history in self.history.items():
             judgement = judge(
                 Operation(
@@ -730,7 +727,10 @@ class World:
         return ""
 
     def lacking(self) -> str:
-        """Which owners do not vote though all is well: "lost" if there are not enough to help."""
+        """Describe the owners that still cannot vote after all faults have ended.
+
+        Return "lost" if too few voting owners remain for recovery, and "" if nothing is stuck.
+        """
         ring = self.founded.learn(self.view).ring
         for partition in range(ring.partitions):
             sure = self.sure(ring, partition)
@@ -742,14 +742,14 @@ class World:
         return ""
 
     def unanswered(self, begun: float) -> str:
-        """Who has no answer though all is well."""
+        """Describe an operation started at or after `begun` that got no answer, or return ""."""
         for history in self.history.values():
             for client, row, (called, _, end, _, _) in history:
                 if called >= begun and isinstance(end, NoEnd):
-                    return f"stuck: {client.name} has no answer to {told(row)}"
+                    return f"stuck: {client.name} has no answer to {format_operation(row)}"
         return ""
 
-    # ---- what goes wrong, and what operators do
+    # ---- faults and operator actions
 
     def stop(self, node: Node, kept: int, for_ms: float | None = None) -> None:
         node.stop(kept)
@@ -767,7 +767,7 @@ class World:
         return node if node.is_up else None
 
     def fault_kill(self) -> None:
-        """The process ends: what it had logged stays."""
+        """Kill a random node, keeping a random prefix of its unsynced records."""
         if node := self.one_that_runs():
             self.note(f"{node.name} is killed")
             self.stop(node, self.rng.randint(0, len(node.log)))
@@ -784,14 +784,14 @@ class World:
                 self.stop(node, 0, 1 + 50 * self.rng.random())
 
     def fault_append(self) -> None:
-        """For a while its disk takes nothing."""
+        """Make a random node's disk fail all writes for a while."""
         if node := self.one_that_runs():
             self.note(f"the disk of {node.name} takes nothing")
             node.is_disk_bad = True
             self.schedule(self.rng.uniform(5, 200), None, 0, self.repair, (node,))
 
     def repair(self, node: Node) -> None:
-        """It does again; a log that could not be cut back is read anew by a start."""
+        """End a disk fault. Restart the node if its log could not be truncated."""
         node.is_disk_bad = False
         if node.is_log_shut and node.is_up:
             node.stop(0)
@@ -800,7 +800,7 @@ class World:
             self.stop(node, 0)
 
     def fault_disk(self) -> None:
-        """It comes back with an empty disk, and knows that."""
+        """Restart a random node with an empty disk."""
         if node := self.one_that_runs():
             self.note(f"{node.name} loses its disk")
             self.stop(node, 0)
@@ -808,7 +808,7 @@ class World:
             node.saved, node.granted = self.founded, {}
 
     def fault_damage(self) -> None:
-        """It comes back without some registers, and knows of which partitions."""
+        """Restart a random node with one partition doubted and some of its registers lost."""
         if node := self.one_that_runs():
             self.stop(node, 0)
             partition = self.rng.randrange(len(node.disk))
@@ -824,7 +824,7 @@ class World:
         self.note(f"{process.name} stands still until {process.paused_until:.0f}")
 
     def fault_cut(self) -> None:
-        """For a while some members hear nothing of the others."""
+        """Cut some members off from the others for a while."""
         self.apart = frozenset(
             self.rng.sample(self.members, self.rng.randint(1, min(4, len(self.members) - 1)))
         )
@@ -837,24 +837,24 @@ class World:
             self.note("nobody is cut off")
 
     def fault_handover(self) -> None:
-        """An operator wishes a slot elsewhere, or takes that back."""
+        """Issue a random transfer request, which may also cancel an earlier one."""
         rng, view = self.rng, self.view
         ring = self.founded.learn(view).ring
         slot = rng.randrange(len(ring.slots))
         owners = ring.owners(slot // ring.copies)
         free = [n for n in self.nodes if n.node not in owners and n.node not in view.ends]
-        teller = self.node(ring.slots[slot]) if rng.random() < 0.7 else rng.choice(self.nodes)
+        informed = self.node(ring.slots[slot]) if rng.random() < 0.7 else rng.choice(self.nodes)
         to = rng.choice(free if free and rng.random() < 0.8 else self.nodes)
-        if teller.is_up and to.node not in view.ends:
-            self.note(f"slot {slot} should go to {to.name}, says {teller.name}")
-            requested = teller.placement.with_transfer_requests([(slot, to.node)], self.unique(8))
-            teller.learn(requested)
+        if informed.is_up and to.node not in view.ends:
+            self.note(f"slot {slot} should go to {to.name}, says {informed.name}")
+            requested = informed.placement.with_transfer_requests([(slot, to.node)], self.unique(8))
+            informed.learn(requested)
 
     def fault_replace(self) -> None:
-        """An operator names an heir. The node that it replaces is dead, or is not.
+        """Replace a random owner, which may be dead or still running, with a spare node.
 
-        With two copies it is dead: an heir can ask only one other owner, so two that live
-        and are replaced at the same time could agree past their heirs.
+        With N = 2, the owner is always stopped first. An heir can consult only one other owner, so
+        two running owners that are replaced at once could decide a value without their heirs.
         """
         rng, view = self.rng, self.view
         owners = set(self.founded.learn(view).ring.slots)
@@ -864,24 +864,24 @@ class World:
         heir, before = rng.choice(free), self.node(rng.choice(sorted(owners)))
         if len(self.replaced | {before.node}) > len(self.nodes) - self.copies:
             return
-        teller = heir if rng.random() < 0.7 else rng.choice(self.nodes)
-        if not teller.is_up:
+        informed = heir if rng.random() < 0.7 else rng.choice(self.nodes)
+        if not informed.is_up:
             return
         ends = rng.random() < 0.5
         if self.copies == 2:
-            if before is teller:
+            if before is informed:
                 return
-            before.stop(0)  # a start that was planned is off as well
-        elif ends and before.is_up and before is not teller:
+            before.stop(0)  # also cancels a scheduled restart
+        elif ends and before.is_up and before is not informed:
             before.stop(0)
         state = "lives" if before.is_up else "died"
-        self.note(f"{heir.name} replaces {before.name}, which {state}, says {teller.name}")
+        self.note(f"{heir.name} replaces {before.name}, which {state}, says {informed.name}")
         self.replaced.add(before.node)
-        teller.learn(View(ends={before.node: heir.node}))
+        informed.learn(View(ends={before.node: heir.node}))
 
 
 FAULTS = [name[6:] for name in vars(World) if name.startswith("fault_")]
-PROFILES = [  # a few kinds at a time find more than all of them
+PROFILES = [  # a few fault types per run find more bugs than all at once
     "handover",
     "handover cut",
     "handover kill power",
@@ -900,7 +900,7 @@ PROFILES = [  # a few kinds at a time find more than all of them
 
 
 def brief(message: Any) -> str:
-    """Short enough to be read."""
+    """Format a message as one short line for the event log."""
     name = type(message).__name__
     if isinstance(message, Vote):
         asked = zip(message.keys, message.ballots, message.contents, message.lines, strict=True)
@@ -916,17 +916,17 @@ def brief(message: Any) -> str:
     return f"{name} {'; '.join(rows)}"
 
 
-def ballot(given: bytes) -> str:
-    """Number, node and lines."""
-    if not given:
+def ballot(data: bytes) -> str:
+    """Format a ballot as `number.node@lines`."""
+    if not data:
         return "-"
-    node = given[-4:].decode("ascii", "replace").lstrip("0") or "0"
-    return f"{int.from_bytes(given[-16:-8], 'big')}.n{node}@{lines(given[:-16])}"
+    node = data[-4:].decode("ascii", "replace").lstrip("0") or "0"
+    return f"{int.from_bytes(data[-16:-8], 'big')}.n{node}@{lines(data[:-16])}"
 
 
-def lines(given: bytes) -> str:
-    """Number and id of each."""
-    each = [given[at : at + 12] for at in range(0, len(given), 12)]
+def lines(data: bytes) -> str:
+    """Format the lines of a partition as comma-separated `number.id` pairs."""
+    each = [data[at : at + 12] for at in range(0, len(data), 12)]
     return ",".join(f"{int.from_bytes(o[:4], 'big')}.{int.from_bytes(o[4:], 'big')}" for o in each)
 
 

@@ -1,8 +1,8 @@
-"""The stage on which scenarios play: real machines, messages in order, no chance and no clock.
+"""A deterministic cluster of real state machines that runs the scripts in tests/scenarios.
 
-Every key has the owners n0, n1, … and the stand-ins that follow them. What a node logs is on its
-disk at once. A message to a node that is down fails; the answer of a node that is muted is lost
-with its connection. Each verb of the small language is a method, and returns what happened.
+Messages arrive in order, and every key has the owners n0, n1, … followed by the stand-ins. Log
+records reach the disk immediately. A message to a node that is down fails. A muted node's answer is
+lost together with its connection. Each command of a script is a method of Stage.
 """
 
 from __future__ import annotations
@@ -38,14 +38,14 @@ COORDINATOR = "co"
 
 
 class Delivered(NamedTuple):
-    """What an answer belongs to: a node's request to this one."""
+    """The reply address of a request from another node: the sender and its request."""
 
     node: bytes
     request: Any
 
 
 class Actor:
-    """A storage node on the stage: its machine while it runs, its disk, how often it began."""
+    """A storage node in a scenario, with its state machine, disk and number of starts."""
 
     def __init__(self, node: bytes, settings: Settings, ring: Ring) -> None:
         self.node, self.settings, self.ring = node, settings, ring
@@ -75,7 +75,7 @@ class Actor:
 
 
 class Stage:
-    """A cluster, one coordinator, and the messages under way."""
+    """A scripted cluster: storage nodes, one coordinator, and the messages in flight."""
 
     def __init__(self) -> None:
         self.now_s = 0.0
@@ -87,16 +87,16 @@ class Stage:
         self.dies_at = ""
 
     def run(self, command: str) -> list[str]:
-        """Play one command; the lines that tell what happened."""
+        """Run one command of a script, and return its output lines."""
         verb, *words = command.split()
         named = dict(word.split("=", 1) for word in words if "=" in word)
         plain = [word for word in words if "=" not in word]
         self.lines = []
-        told: list[str] | None = getattr(self, verb)(*plain, **named)
+        output: list[str] | None = getattr(self, verb)(*plain, **named)
         self._play()
-        return self.lines + (told or []) or ["ok"]
+        return self.lines + (output or []) or ["ok"]
 
-    # ---- verbs
+    # ---- commands
 
     def cluster(self, nodes: str, n: str = "3", r: str = "2", w: str = "2") -> None:
         settings = Settings(n=int(n), r=int(r), w=int(w), partitions=1)
@@ -117,7 +117,7 @@ class Stage:
         self.actors[name].begin()
 
     def suspect(self, *names: str) -> None:
-        """From now on the coordinator holds exactly these nodes to be unreachable."""
+        """Make the coordinator suspect exactly these nodes."""
         suspected = frozenset(self.actors[name].node for name in names)
         new = suspected - self.coordinator.routing.suspected
         self._take(self.coordinator.on_suspected(suspected, new, self.now_s, self._ms()))
@@ -150,7 +150,7 @@ class Stage:
         self._ask(message, named.get("keep", key))
 
     def tick(self, seconds: str = "0.1") -> None:
-        """Time passes; everybody is asked what should be true now."""
+        """Advance the time, and tick the coordinator and all running nodes."""
         self.now_s += float(seconds)
         self._take(self.coordinator.on_tick(self.now_s, self._ms()))
         self._play()
@@ -179,7 +179,7 @@ class Stage:
         return rows or ["nobody holds it"]
 
     def ladder(self) -> list[str]:
-        """The last exchange as a picture: who spoke to whom, downwards in time."""
+        """Return the lines of a sequence diagram of the last exchange of messages."""
         columns = ["client", COORDINATOR, *self.actors]
         width = 8
         rows = ["".join(f"{name:<{width}}" for name in columns).rstrip()]
@@ -298,7 +298,7 @@ class Stage:
         self.lines.append(f"client <- {text}")
         self.steps.append((COORDINATOR, "client", text))
 
-    # ---- words
+    # ---- formatting
 
     def _ms(self) -> int:
         return 1_000 + int(self.now_s * 1000)

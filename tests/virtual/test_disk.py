@@ -1,4 +1,4 @@
-"""The simulated disk: what it keeps and loses, and how it fails."""
+"""Tests of the simulated disk: what survives a crash or power loss, and how writes fail."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def test_a_power_loss_keeps_what_was_synced_and_any_part_of_the_rest() -> None:
     assert kept == {b"synced+rest"[:size] for size in range(6, 12)}
 
 
-def test_the_end_of_a_process_loses_no_byte() -> None:
+def test_process_exit_loses_no_written_data() -> None:
     disk = SimulatedDisk("n1", Random(1))
     disk.lock("LOCK")
     disk.write("log", [b"not synced"])
@@ -35,7 +35,7 @@ def test_the_end_of_a_process_loses_no_byte() -> None:
     assert disk.read("log") == b"not synced"
 
 
-def test_a_rename_is_there_whole_or_not_at_all() -> None:
+def test_rename_is_atomic_across_a_power_loss() -> None:
     for seed in range(20):
         disk = SimulatedDisk("n1", Random(seed))
         disk.write("old", [b"x"])
@@ -46,7 +46,7 @@ def test_a_rename_is_there_whole_or_not_at_all() -> None:
         assert disk.names("") in (["old"], ["new"])
 
 
-def test_a_full_disk_takes_a_part_and_says_how_much() -> None:
+def test_full_disk_writes_partially_and_reports_the_bytes_written() -> None:
     disk = SimulatedDisk("n1", Random(3))
     disk.write("log", [b""])
     disk.room = 4

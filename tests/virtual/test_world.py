@@ -1,4 +1,4 @@
-"""Virtual time, simulated processes, and the connections between them."""
+"""Tests of virtual time, simulated processes, and the connections between them."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ STEADY = Weather(delay_us=1000, tail_us=0, kept_by_cut=1.0, split_share=0.0)
 
 
 class Receiver(asyncio.Protocol):
-    """Remembers what it was sent, and how the connection ended."""
+    """A protocol that records the data it receives and how its connection ended."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -29,7 +29,7 @@ class Receiver(asyncio.Protocol):
 
 
 class Pair:
-    """Two processes on two hosts, and a connection from the one to the other."""
+    """Two simulated processes on different hosts, with a connection between them."""
 
     def __init__(self) -> None:
         self.world = World(1)
@@ -50,65 +50,65 @@ def pair() -> Pair:
     return Pair()
 
 
-def test_events_of_one_moment_happen_in_the_order_of_planning() -> None:
-    world, said = World(1), list[int]()
+def test_simultaneous_events_run_in_the_order_they_were_scheduled() -> None:
+    world, events = World(1), list[int]()
     for number in range(5):
-        world.after(1.0, None, said.append, number)
+        world.after(1.0, None, events.append, number)
     world.run(1.0)
-    assert said == [0, 1, 2, 3, 4]
+    assert events == [0, 1, 2, 3, 4]
 
 
 def test_a_killed_process_does_nothing_more() -> None:
     """No timer fires, and no `finally` block runs, as after SIGKILL."""
-    world, said = World(1), list[str]()
+    world, events = World(1), list[str]()
     process = world.process("n1", "n1")
 
     async def work() -> None:
         try:
             await asyncio.sleep(1)
         finally:
-            said.append("cleaned up")
+            events.append("cleaned up")
 
     world.start(process, work())
-    world.after(0.5, process, said.append, "a timer")
+    world.after(0.5, process, events.append, "a timer")
     world.run(0.1)
     process.kill()
     world.run(2)
-    assert said == []
+    assert events == []
 
 
 def test_a_paused_process_handles_everything_late_and_in_order() -> None:
-    world, said = World(1), list[int]()
+    world, events = World(1), list[int]()
     process = world.process("n1", "n1")
     for number in range(3):
-        world.after(0.1 * number, process, said.append, number)
+        world.after(0.1 * number, process, events.append, number)
     process.pause()
     world.run(1)
-    assert said == []
+    assert events == []
     process.resume()
     world.run(1)
-    assert said == [0, 1, 2]
+    assert events == [0, 1, 2]
 
 
 def test_a_thread_runs_beside_the_event_loop() -> None:
     world = World(1)
-    process, said = world.process("n1", "n1"), list[str]()
+    process, events = world.process("n1", "n1"), list[str]()
 
     def in_thread() -> str:
-        said.append("begun")
+        events.append("begun")
         world.threads.sleep(0.5)
-        said.append("ended")
+        events.append("ended")
         return "result"
 
     async def work() -> str:
-        asyncio.get_running_loop().call_later(0.2, said.append, "meanwhile")
+        asyncio.get_running_loop().call_later(0.2, events.append, "meanwhile")
         return await asyncio.to_thread(in_thread)
 
     assert world.call(process, work()) == "result"
-    assert said == ["begun", "meanwhile", "ended"]
+    assert events == ["begun", "meanwhile", "ended"]
 
 
-def test_data_that_a_cut_held_back_arrives_after_it(pair: Pair) -> None:
+def test_data_sent_during_a_network_cut_arrives_after_it_heals(pair: Pair) -> None:
     pair.network.cut("one", "other")
     pair.stream.write(b"late")
     pair.world.run(1.0)
@@ -131,7 +131,7 @@ def test_a_cut_may_break_the_connection(pair: Pair) -> None:
     ]
 
 
-def test_the_end_of_a_process_ends_its_connections_and_closes_its_port(pair: Pair) -> None:
+def test_killed_process_resets_its_connections_and_closes_its_port(pair: Pair) -> None:
     pair.other.kill()
     pair.world.run(1.0)
     assert [type(end) for end in pair.sender.ends] == [ConnectionResetError]
