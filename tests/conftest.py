@@ -1,6 +1,4 @@
-"""What all tests share: options, the profiles of hypothesis, one real Ray with one cluster in it,
-and that no process is left behind.
-"""
+"""Shared test setup: options, Hypothesis profiles, a real Ray cluster and a process leak check."""
 
 from __future__ import annotations
 
@@ -19,10 +17,10 @@ import pytest
 if TYPE_CHECKING:
     from dynamo_ray import Cluster
 
-# Assertions of the contract's clauses tell their values, as those in test files do.
+# Make failed assertions in the client contract show their values, as in test files.
 pytest.register_assert_rewrite("tests.client.contract")
 hypothesis.settings.register_profile("default", deadline=None, max_examples=100)
-# The same examples in every run, so that a change is never blamed for what another run would find.
+# CI uses the same examples in every run, so that an unrelated change cannot fail by chance.
 hypothesis.settings.register_profile(
     "ci",
     deadline=None,
@@ -42,7 +40,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     group.addoption(
         "--rewrite",
         action="store_true",
-        help="write what happened into the scenario files instead of comparing; review the diff",
+        help="record the actual output in the scenario files instead of comparing; review the diff",
     )
     group.addoption(
         "--seeds",
@@ -68,18 +66,19 @@ def seeds(pytestconfig: pytest.Config) -> range:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Real actors last: most mistakes show before the first of them has started."""
+    """Run the tests that need Ray last, because the faster tests find most mistakes."""
     items.sort(key=lambda item: item.get_closest_marker("ray") is not None)
 
 
-# --- one real Ray -----------------------------------------------------------------------------
+# --- shared Ray cluster -----------------------------------------------------------------------
 
 
 @pytest.fixture(scope="session")
 def ray_here(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """A Ray of our own, to which this process is connected; its temporary directory.
+    """Start a local Ray cluster, connect this process to it and yield its temporary directory.
 
-    To start one takes seconds: share it. Ended by pid whatever happens.
+    The session shares it, because startup takes seconds. Teardown always kills its processes by
+    pid.
     """
     from dynamo_ray.actors import local_ray
 
@@ -102,7 +101,7 @@ def ray_here(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 
 @pytest.fixture(scope="session")
 def real_cluster(ray_here: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """The cluster `real` in it, for whoever breaks nothing for good."""
+    """A running five-node cluster named `real`, shared by tests that do no permanent damage."""
     import dynamo_ray
     from tests.client.contract import LIMITS
 
@@ -111,16 +110,16 @@ def real_cluster(ray_here: str, tmp_path_factory: pytest.TempPathFactory) -> Ite
         yield started
 
 
-# --- a test that hangs ------------------------------------------------------------------------
+# --- hanging tests ----------------------------------------------------------------------------
 
-UNWIND_S = 30  # for what a test that ran out of time does while it unwinds
+UNWIND_S = 30  # time allowed for the cleanup of a test that has timed out
 
 
 class TimeIsUp(pytest.fail.Exception, SystemExit):
-    """A failure that gets out of an event loop.
+    """A timeout failure that propagates out of an event loop.
 
-    pytest-timeout raises a failure from the alarm. Inside a callback asyncio logs whatever is no
-    SystemExit and carries on, uvloop does so even when idle: the test would hang for ever.
+    pytest-timeout raises its failure from a signal handler. asyncio logs and ignores any exception
+    in a callback except SystemExit, and uvloop does so even when idle. The test would hang forever.
     """
 
 
@@ -130,41 +129,41 @@ def pytest_timeout_set_timer(settings: Any) -> Generator[None, Any, Any]:
     if settings.method == "signal":
         raises = signal.getsignal(signal.SIGALRM)
 
-        def ring(number: int, frame: Any) -> None:
+        def on_alarm(number: int, frame: Any) -> None:
             signal.setitimer(signal.ITIMER_REAL, UNWIND_S)
             try:
                 raises(number, frame)
             except pytest.fail.Exception as failure:
                 raise TimeIsUp(failure.msg) from None
 
-        signal.signal(signal.SIGALRM, ring)
+        signal.signal(signal.SIGALRM, on_alarm)
     return result
 
 
-# --- nothing is left behind ------------------------------------------------------------------
+# --- leaked processes ------------------------------------------------------------------------
 
-# What tests start inherits this variable, so that also a daemon is found that has left the tree. A
-# run inside a run, as each worker of pytest-xdist is one, extends the mark: the inner run sees what
-# is its own, the outer one also what an inner run left that died.
+# Processes that tests start inherit this variable, which identifies even detached daemons. A nested
+# run, such as a pytest-xdist worker, appends to the value. It then finds only its own processes,
+# while the outer run also finds those of a nested run that crashed.
 MARK = "DYNAMO_RAY_TEST_RUN"
-GRACE_S = 10.0  # Ray needs some seconds to go after ray.shutdown()
+GRACE_S = 10.0  # Ray takes a few seconds to exit after ray.shutdown()
 PYTHON_OWNS = ("multiprocessing.resource_tracker", "multiprocessing.forkserver")
 LEFT_IN_WORKERS = pytest.StashKey[list[str]]()
 
 
 def pytest_sessionstart(session: pytest.Session) -> None:
     if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
-        # A shell lets its background jobs ignore interrupts, and whatever they start inherits that.
+        # A shell makes background jobs ignore SIGINT, and their children inherit that.
         signal.signal(signal.SIGINT, signal.default_int_handler)
     os.environ[MARK] = f"{os.environ.get(MARK, '')}.{secrets.token_hex(8)}"
 
 
 @pytest.hookimpl(trylast=True)
 def pytest_sessionfinish(session: pytest.Session) -> None:
-    """Kills what tests left running, and counts it as an error of the run. Linux only."""
-    left = _wait_for_the_last(os.environ.pop(MARK), GRACE_S) if MARK in os.environ else {}
+    """Kill processes that the tests left running, and fail the run if there are any. Linux only."""
+    left = _wait_for_leaked_processes(os.environ.pop(MARK), GRACE_S) if MARK in os.environ else {}
     for pid in left:
-        with suppress(ProcessLookupError):  # its parent was first
+        with suppress(ProcessLookupError):  # it exited with its parent
             os.kill(pid, signal.SIGKILL)
     lines = [f"{pid}: {command}" for pid, command in sorted(left.items())]
     if hasattr(session.config, "workeroutput"):
@@ -175,22 +174,23 @@ def pytest_sessionfinish(session: pytest.Session) -> None:
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_testnodedown(node: Any) -> None:
-    """What a worker found at its end is told here, where somebody reads it."""
-    lines = getattr(node, "workeroutput", {}).get("left behind", [])  # one that died says nothing
+    """Collect the leaked processes that a pytest-xdist worker found, for the final report."""
+    lines = getattr(node, "workeroutput", {}).get("left behind", [])  # a crashed worker has none
     node.config.stash.setdefault(LEFT_IN_WORKERS, []).extend(lines)
 
 
-def _wait_for_the_last(mark: str, patience_s: float) -> dict[int, str]:
+def _wait_for_leaked_processes(mark: str, patience_s: float) -> dict[int, str]:
     until = time.monotonic() + patience_s
-    while (left := _left_behind(mark)) and time.monotonic() < until:
+    while (left := _leaked_processes(mark)) and time.monotonic() < until:
         time.sleep(0.1)
     return left
 
 
-def _left_behind(mark: str) -> dict[int, str]:
-    """Command lines by pid, of descendants and of whoever carries the mark.
+def _leaked_processes(mark: str) -> dict[int, str]:
+    """Return the command lines, by pid, of processes that this test run left running.
 
-    What is dead and only not yet reaped has no command line any more.
+    These are the descendants of this process, and processes with `mark` in their environment.
+    Zombies are omitted, because they have no command line.
     """
     parents = dict(_parents())
     ours = {os.getpid()}
@@ -207,7 +207,7 @@ def _left_behind(mark: str) -> dict[int, str]:
 
 def _parents() -> Iterator[tuple[int, int]]:
     for entry in Path("/proc").glob("[0-9]*"):
-        _, _, fields = _read(int(entry.name), "stat").rpartition(")")  # a name may hold anything
+        _, _, fields = _read(int(entry.name), "stat").rpartition(")")  # the name may contain ")"
         if fields:
             yield int(entry.name), int(fields.split()[1])
 
@@ -215,7 +215,7 @@ def _parents() -> Iterator[tuple[int, int]]:
 def _read(pid: int, name: str) -> str:
     try:
         return Path(f"/proc/{pid}/{name}").read_text("utf-8", "replace")
-    except OSError:  # it has just ended, or it is somebody else's
+    except OSError:  # the process has just exited, or belongs to another user
         return ""
 
 

@@ -1,8 +1,8 @@
-"""Checks of the architecture: which package may import which, and what may be used where.
+"""Architecture checks: which package may import which, and which features each may use.
 
-Each rule is a function from one module to complaints. It is tried on every file of the checkout,
-and on a made-up source that breaks it, so that a rule that no longer sees anything is noticed. The
-tables below are meant to be changed, but on purpose: what is in no table is refused.
+Each rule is a function that takes a module and yields its violations. It runs on every file of the
+checkout, and on a sample that violates it, to prove that the rule still works. The tables below are
+allow-lists: extend them deliberately when the architecture changes.
 """
 
 from __future__ import annotations
@@ -21,15 +21,15 @@ import pytest
 ROOT = Path(__file__).resolve().parents[1]
 ARCHITECTURE = ROOT / "docs" / "architecture.md"
 
-# The core is pure: nothing here can read a clock, draw a random number, or reach a file.
+# The core is pure: none of these modules gives access to time, randomness or files.
 CORE_IMPORTS = frozenset(
     "__future__ _md5 abc array bisect collections dataclasses enum fractions functools hashlib"
     " heapq hmac itertools math operator struct typing zlib".split()
 )
 
-# Part of the house -> the parts that it may import. A part is a package or a module at the top of
-# dynamo_ray or of its core; `dynamo_ray` itself is the __init__ with the public names, `core` what
-# stands beside the core's packages. Each may import itself.
+# Layer -> the layers that it may import, besides itself. A layer is a package or module directly
+# under dynamo_ray or dynamo_ray/core. `dynamo_ray` is the __init__ with the public names, and
+# `core` is the modules directly in dynamo_ray/core.
 LAYERS: dict[str, set[str]] = {
     "core": set(),
     "core.versions": {"core"},
@@ -71,12 +71,12 @@ LAYERS |= {
     | BASE,
 }
 
-# Third-party package -> the parts that may import it. Whatever is not here is not a dependency.
+# Third-party package -> the layers that may import it. Unlisted packages are forbidden.
 EXTERNAL: dict[str, set[str]] = {
     "ray": {"actors"},
     "pyarrow": {"storage", "codecs", "cli", "cluster", "actors"},
     "msgpack": {"wire", "server", "actors", "codecs", "storage", "sim"},
-    "hatchling": {"native"},  # when a wheel is built
+    "hatchling": {"native"},  # only to build a wheel
     "setuptools": {"native"},
     "cloudpickle": {"codecs"},
     "greenlet": {"virtual"},
@@ -86,20 +86,20 @@ EXTERNAL: dict[str, set[str]] = {
     "rich": {"cli"},
 }
 
-# One seed must replay a whole run: what the simulator runs has no time and no chance of its own.
+# A seed must replay a whole run, so simulated code may not use real time or randomness.
 UNREPEATABLE = {"asyncio", "concurrent", "multiprocessing", "socket", "threading", "time"}
 BANNED_IMPORTS: dict[str, set[str]] = {
     "storage": UNREPEATABLE | {"random", "secrets"},
     "sim": UNREPEATABLE - {"asyncio"} | {"secrets", "uuid"},
     "virtual": UNREPEATABLE - {"asyncio"} | {"secrets", "uuid"},
 }
-# The simulator runs real servers, too: they take clocks, random numbers and locks from runtime.py.
+# The simulator also runs real servers, so they get time, randomness and locks from runtime.py.
 IN_VIRTUAL_TIME = {"time", "random", "threading", "secrets", "uuid"}
 NOT_SIMULATED = {
-    "dynamo_ray/server/log_sync_watchdog.py",  # a process of its own
-    "dynamo_ray/server/process_metrics.py",  # what the real process uses
-    "dynamo_ray/server/gossiping.py",  # names the type Random
-    "dynamo_ray/wire/peers.py",  # likewise
+    "dynamo_ray/server/log_sync_watchdog.py",  # runs as a separate process
+    "dynamo_ray/server/process_metrics.py",  # measures the real process
+    "dynamo_ray/server/gossiping.py",  # imports Random only as a type
+    "dynamo_ray/wire/peers.py",  # imports Random only as a type
     "dynamo_ray/wire/certificates.py",  # formats dates
 }
 
@@ -118,7 +118,7 @@ Complaints = Iterator[tuple[int, str]]
 
 
 class Module:
-    """One file: where it is, what is written in it, and to which part of the house it belongs."""
+    """A Python source file with its path, its text and the architectural layer it belongs to."""
 
     def __init__(self, path: str, source: str) -> None:
         self.path, self.source = path, source
@@ -126,8 +126,8 @@ class Module:
         self.package = ".".join(parts[:-1])
         self.part = parts[0]
         if parts[0] == "dynamo_ray" and parts[1] != "__init__":
-            is_room = parts[1] == "core" and len(parts) > 3
-            self.part = ".".join(parts[1 : 3 if is_room else 2])
+            is_core_package = parts[1] == "core" and len(parts) > 3
+            self.part = ".".join(parts[1 : 3 if is_core_package else 2])
 
     @cached_property
     def tree(self) -> ast.Module:
@@ -135,7 +135,7 @@ class Module:
 
     @cached_property
     def walked(self) -> list[ast.AST]:
-        """All nodes; every rule looks at them."""
+        """All nodes of the syntax tree, cached because every rule iterates over them."""
         return list(ast.walk(self.tree))
 
     @property
@@ -147,7 +147,7 @@ class Module:
 
     @cached_property
     def imports(self) -> list[tuple[int, str]]:
-        """Absolute dotted names, also of imports inside functions and by importlib."""
+        """Return (line, absolute dotted name) for each import, including local and dynamic ones."""
         found = []
         for node in self.walked:
             match node:
@@ -169,7 +169,7 @@ class Module:
 
 
 def _dotted(node: ast.AST) -> str:
-    """`yaml.load` for the expression of that shape, else what is known of its end."""
+    """Return the dotted name of an expression, such as `yaml.load`, or its trailing attributes."""
     match node:
         case ast.Name(id=name):
             return name
@@ -179,14 +179,14 @@ def _dotted(node: ast.AST) -> str:
 
 
 def part_of(name: str) -> str | None:
-    """The part of the house that an absolute import reaches; None for everything outside."""
+    """Return the layer that an absolute import name belongs to, or None if it is external."""
     first, *rest = name.split(".")
     if first in {"cli", "dynamo_ray_cli"}:
         return "cli"
     if first != "dynamo_ray":
         return None
-    rooms = [".".join(rest[:count]) for count in (2, 1) if ".".join(rest[:count]) in LAYERS]
-    return rooms[0] if rooms else "dynamo_ray"
+    candidates = [".".join(rest[:count]) for count in (2, 1) if ".".join(rest[:count]) in LAYERS]
+    return candidates[0] if candidates else "dynamo_ray"
 
 
 Rule = Callable[[Module], Complaints]
@@ -318,7 +318,7 @@ RULES: list[Rule] = [
 
 @cache
 def _modules() -> list[Module]:
-    """Every Python file; folders that are not there yet hold none."""
+    """Return all Python files of the checkout."""
     folders = ("dynamo_ray", "cli", "tests", "benchmarks", "examples")
     files = sorted(file for folder in folders for file in (ROOT / folder).rglob("*.py"))
     return [Module(str(file.relative_to(ROOT)), file.read_text("utf-8")) for file in files]
@@ -341,10 +341,10 @@ def test_layer_tables_name_only_existing_layers() -> None:
 
 
 def test_layer_table_has_no_cycles() -> None:
-    """The table itself has no circle, and what the plan forbids is not even reached indirectly."""
+    """The layers form no cycle, and forbidden layers are not reachable even indirectly."""
 
     def below(part: str, path: tuple[str, ...] = ()) -> set[str]:
-        assert part not in path, f"a circle: {' -> '.join((*path, part))}"
+        assert part not in path, f"import cycle: {' -> '.join((*path, part))}"
         return LAYERS[part].union(*(below(one, (*path, part)) for one in LAYERS[part]))
 
     reach = {part: below(part) for part in LAYERS}
@@ -357,7 +357,7 @@ def test_layer_table_has_no_cycles() -> None:
 
 
 def test_cited_rules_are_documented() -> None:
-    """By name, in docs/architecture.md; a number, or a page that is elsewhere, helps nobody."""
+    """Every rule that the code cites is cited by name and defined in docs/architecture.md."""
     written = set(
         re.findall(r"^- \*\*([a-z-]+)\*\*", ARCHITECTURE.read_text("utf-8"), re.MULTILINE)
     )
@@ -376,7 +376,10 @@ def test_cited_rules_are_documented() -> None:
 
 
 def test_c_code_does_not_access_python_object_internals() -> None:
-    """What lies there differs between versions: Py_SIZE of the int 0 is 0 only up to 3.11."""
+    """The C code avoids object internals, which differ between Python releases.
+
+    For example, Py_SIZE of the int 0 is 0 only up to Python 3.11.
+    """
     inside = re.compile(r"\b(Py_SIZE|ob_\w+|_Py\w+)")
     files = sorted((ROOT / "dynamo_ray" / "native").glob("*.[ch]"))
     assert files and inside.search("if (Py_SIZE(number) != 0)")
@@ -387,7 +390,7 @@ def test_c_code_does_not_access_python_object_internals() -> None:
 
 def test_top_level_has_only_listed_files() -> None:
     if not (ROOT / ".git").exists() or shutil.which("git") is None:
-        pytest.skip("not a git checkout: what else lies here is not ours to judge")
+        pytest.skip("not a git checkout, so the tracked files are unknown")
     listed = subprocess.run(
         ["git", "ls-files", "-z"], cwd=ROOT, capture_output=True, check=True, text=True
     ).stdout.split("\0")
@@ -395,13 +398,13 @@ def test_top_level_has_only_listed_files() -> None:
     assert top <= TOP_LEVEL
 
 
-# --- the rules themselves: a source that breaks each, and one that does not -------------------
+# --- tests of the rules: one sample that violates each, and one that does not -----------------
 
 DOC = '"""What it is for."""\n'
 
 CORE, SIM, CLI = "dynamo_ray/core/membership/ring.py", "dynamo_ray/sim/cluster.py", "cli/main.py"
 
-# (rule, path, source): the path decides to which part of the house the made-up module belongs.
+# (rule, path, source). The path determines the layer of the sample module.
 BREAKS = [
     (layers, CORE, "from dynamo_ray.storage import log"),
     (layers, CORE, "from dynamo_ray.errors import DynamoError"),

@@ -1,4 +1,4 @@
-"""What a commit wishes for, and what it refuses, whoever asks."""
+"""Tests of node changes and ring commits: the transfers they request and the input they refuse."""
 
 from __future__ import annotations
 
@@ -23,46 +23,48 @@ CHARTER = Charter(b"c" * 16, "carts", Settings(partitions=16), MEMBERS)
 
 
 def unbalanced() -> Placement:
-    """A node joined, and the command that should have wished for its share was interrupted."""
+    """Return a placement in which a node has joined but no transfers to it were requested yet."""
     new = MemberRecord(b"i" * 16, 1, b"\x06" * 8, NODE_ROLE, "n6", "127.0.0.1", 7300)
     return placed(CHARTER, View().with_records([new]))
 
 
 @pytest.fixture
-def taught(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
+def sent_views(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     views: list[Any] = []
     monkeypatch.setattr(fleet, "publish", lambda name, view: views.append(view))
     return views
 
 
-def seen(patch: pytest.MonkeyPatch, placement: Placement, down: tuple[str, ...] = ()) -> None:
+def mock_observation(
+    patch: pytest.MonkeyPatch, placement: Placement, down: tuple[str, ...] = ()
+) -> None:
     names = [member.name for member in placement.ring.members]
     states = {name: {"state": "down" if name in down else "up"} for name in names}
     patch.setattr(changing, "observe", lambda name: (placement, Transfers(0, 0, 0, {}), states))
 
 
 def test_ring_commit_creates_transfer_requests_for_balance(
-    monkeypatch: pytest.MonkeyPatch, taught: list[Any]
+    monkeypatch: pytest.MonkeyPatch, sent_views: list[Any]
 ) -> None:
     placement = unbalanced()
     due = rebalanced(placement.ring)
     assert due.moves
-    seen(monkeypatch, placement)
+    mock_observation(monkeypatch, placement)
     assert commit("carts") == len(due.moves)
-    after = placed(CHARTER, taught[0])
+    after = placed(CHARTER, sent_views[0])
     assert {
         slot: transfer_request.receiver for slot, transfer_request in after.under_way.items()
     } == due.receivers
-    seen(monkeypatch, after)
-    assert commit("carts") == 0, "while something is under way nothing is planned"
+    mock_observation(monkeypatch, after)
+    assert commit("carts") == 0, "no new moves are planned while transfers are running"
 
 
 def test_node_replacement_publishes_view_to_members(
-    monkeypatch: pytest.MonkeyPatch, taught: list[Any]
+    monkeypatch: pytest.MonkeyPatch, sent_views: list[Any]
 ) -> None:
-    """Some members would hear of it a moment later only, and a status may ask just these."""
+    """replace_node sends the new view to the members, so that an immediate status is current."""
     placement = unbalanced()
-    seen(monkeypatch, placement)
+    mock_observation(monkeypatch, placement)
     new = Site(Member(b"\x07" * 8, "n7"), "")
     monkeypatch.setattr(changing, "site_for", lambda *given, **more: new)
     monkeypatch.setattr(fleet, "join", lambda *given: None)
@@ -71,7 +73,7 @@ def test_node_replacement_publishes_view_to_members(
     cluster = NodeChanges()
     cluster.name = "carts"
     assert cluster.replace_node("n1", force=True) == "n7"
-    assert taught[-1] == placement.view
+    assert sent_views[-1] == placement.view
 
 
 CALLS: list[Callable[..., Any]] = [
@@ -96,7 +98,7 @@ CALLS: list[Callable[..., Any]] = [
 def test_node_change_refuses_options_of_wrong_type(
     call: Callable[..., Any], given: dict[str, Any], words: str
 ) -> None:
-    """Ray is not there, so whoever began would fail otherwise."""
+    """Options are validated first: there is no Ray here, so any later step would fail."""
     cluster = NodeChanges()
     cluster.name = "carts"
     with pytest.raises(WrongTypeError, match=words):
@@ -104,10 +106,10 @@ def test_node_change_refuses_options_of_wrong_type(
 
 
 def test_ring_commit_with_too_few_live_replicas_needs_force(
-    monkeypatch: pytest.MonkeyPatch, taught: list[Any]
+    monkeypatch: pytest.MonkeyPatch, sent_views: list[Any]
 ) -> None:
-    seen(monkeypatch, unbalanced(), down=("n1", "n2", "n3"))
+    mock_observation(monkeypatch, unbalanced(), down=("n1", "n2", "n3"))
     with pytest.raises(UnsafeChangeError):
         commit("carts")
-    assert taught == []
-    assert commit("carts", forced=True) > 0 and len(taught) == 1
+    assert sent_views == []
+    assert commit("carts", forced=True) > 0 and len(sent_views) == 1

@@ -1,4 +1,4 @@
-"""What `start` takes, and what it refuses before anything is begun."""
+"""Tests of the arguments that `start` accepts, and of those it refuses before starting anything."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def test_unknown_setting_error_lists_valid_names(
 def started_with(
     monkeypatch: pytest.MonkeyPatch, **given: Any
 ) -> tuple[StartArguments, Sequence[str]]:
-    """What `start` hands on, and the names of coordinators."""
+    """Call a mocked `start`; return the parsed arguments and the coordinator names."""
     handed: list[Any] = []
     monkeypatch.setattr(lifecycle, "_start", lambda *args: handed.extend(args))
     dynamo_ray.start("carts", **given)
@@ -70,8 +70,8 @@ def started_with(
 
 
 def test_start_accepts_numpy_and_pandas_values(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Some ended in raw errors, others after all nodes had started: the charter is JSON."""
-    said, pool = started_with(
+    """NumPy and pandas values become plain ones, because the charter is stored as JSON."""
+    arguments, pool = started_with(
         monkeypatch,
         nodes=np.int64(4),
         n=2.0,
@@ -82,7 +82,7 @@ def test_start_accepts_numpy_and_pandas_values(monkeypatch: pytest.MonkeyPatch) 
         limits=pd.Series({"value_bytes": 2e6}),
         times={"grace_s": np.int64(864_000), "timeout_s": Decimal("1.5")},
     )
-    charter = said.charter("carts")
+    charter = arguments.charter("carts")
     assert charter_from(json.loads(json.dumps(charter.to_dict()))) == charter
     has = charter.settings
     assert (len(charter.members), has.n, has.r, has.w) == (4, 2, 1, 2)
@@ -134,14 +134,14 @@ def test_invalid_start_value_is_refused_in_one_line(at_home: Path, wrong: dict[s
 def test_default_replicas_and_quorums_fit_node_count(
     monkeypatch: pytest.MonkeyPatch, given: dict[str, Any], copies: tuple[int, int, int]
 ) -> None:
-    """One node took three tries: with `n=1`, then `r=1`, then `w=1`."""
-    said, _ = started_with(monkeypatch, **given)
-    has = said.charter("carts").settings
+    """The defaults of N, R and W shrink to fit a small number of nodes."""
+    arguments, _ = started_with(monkeypatch, **given)
+    has = arguments.charter("carts").settings
     assert (has.n, has.r, has.w) == copies
 
 
 def test_more_nodes_than_partition_replicas_are_refused() -> None:
-    """A billion of them filled the memory of the machine."""
+    """A huge node count is refused before it can exhaust memory."""
     with pytest.raises(
         dynamo_ray.SettingsError, match="nodes is 1,000,000,000, but there are only"
     ):
@@ -149,7 +149,7 @@ def test_more_nodes_than_partition_replicas_are_refused() -> None:
 
 
 def test_a_cluster_is_stopped_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """`with start(…) as cluster:` stops at its end what may have been stopped before."""
+    """Leaving a `with start(…)` block does not stop a cluster again that was already stopped."""
     ended: list[Any] = []
     here = ["carts", "cups"]
     monkeypatch.setattr(fleet, "member_names", lambda name, role: [])
@@ -161,14 +161,14 @@ def test_a_cluster_is_stopped_once(monkeypatch: pytest.MonkeyPatch) -> None:
             cluster._owns_ray = True
             here[:] = others
             cluster.stop()
-    assert ended == [[], [], "Ray"], "the Ray ends with the last cluster in it"
+    assert ended == [[], [], "Ray"], "Ray must stop with its last cluster"
 
 
 @pytest.mark.parametrize("left", [[], ["n1"]])
 def test_interrupted_start_is_recorded_while_its_nodes_run(
     monkeypatch: pytest.MonkeyPatch, left: list[str]
 ) -> None:
-    """A second signal stopped the undoing, and `stop` knew nothing of the nodes."""
+    """If an interrupted start leaves nodes running, it is recorded so that `stop` can find them."""
     running: list[str] = []
 
     def launch(*_: Any) -> None:

@@ -1,4 +1,4 @@
-"""Codecs: objects to bytes and back by name; nothing is ever chosen by looking at the bytes."""
+"""Tests of the codecs, which are always chosen by name and never by inspecting the bytes."""
 
 from __future__ import annotations
 
@@ -96,14 +96,16 @@ anything = st.recursive(
 )
 
 
-def told(name: str, value: Any) -> Any:
-    """A value as the codec says that it comes back: tuples as lists, JSON's keys as text."""
+def as_decoded(name: str, value: Any) -> Any:
+    """Return `value` as it should be after a round trip: tuples become lists, JSON keys strings."""
     if isinstance(value, list | tuple):
-        return [told(name, one) for one in value]
+        return [as_decoded(name, one) for one in value]
     if isinstance(value, dict):
         as_text = name == "json"
         return {
-            (json.dumps(key) if as_text and not isinstance(key, str) else key): told(name, one)
+            (json.dumps(key) if as_text and not isinstance(key, str) else key): as_decoded(
+                name, one
+            )
             for key, one in value.items()
         }
     return value
@@ -120,7 +122,7 @@ def test_any_value_round_trips_or_is_refused(name: str, value: Any) -> None:
     if name == "arrow":
         assert isinstance(back, pa.Table)
     else:
-        assert repr(back) == repr(told(name, value) if name in ("json", "msgpack") else value)
+        assert repr(back) == repr(as_decoded(name, value) if name in ("json", "msgpack") else value)
 
 
 @pytest.mark.parametrize(
@@ -150,12 +152,12 @@ def test_unsupported_value_is_refused(name: str, value: Any, kind: type) -> None
 
 @pytest.mark.parametrize("name", ["bytes", "utf8", "json", "msgpack", "arrow", "cloudpickle"])
 def test_decode_refuses_input_that_is_not_bytes(name: str, tmp_path: Path) -> None:
-    """A number would be so many zeros, and a text the name of a file."""
+    """decode must not treat an int as a count of zero bytes, or a str as a file name."""
     with pytest.raises(WrongTypeError, match=f'codec."{name}".: cannot decode None; the key has'):
         codec(name).decode(None)  # type: ignore[arg-type]
     file = tmp_path / "table"
     file.write_bytes(codec("arrow").encode({"n": [1]}))
-    texts = [] if name == "json" else [str(file)]  # Python reads a JSON text, too
+    texts = [] if name == "json" else [str(file)]  # json.loads also accepts str
     for wrong in (5, np.int64(5), [1, 2], *texts):
         with pytest.raises(WrongTypeError, match="the input must be bytes, not"):
             codec(name).decode(wrong)  # type: ignore[arg-type]
@@ -187,7 +189,7 @@ def test_codec_can_be_pickled(name: str, pickler: Any) -> None:
 
 
 class Bomb:
-    """Unpickled, it would leave a trace."""
+    """An object that creates the directory `trace` when it is unpickled."""
 
     def __init__(self, trace: str) -> None:
         self.trace = trace
@@ -198,7 +200,7 @@ class Bomb:
 
 @pytest.mark.parametrize("name", ["bytes", "utf8", "json", "msgpack", "arrow"])
 def test_data_codecs_never_execute_pickled_code(name: str, tmp_path: Path) -> None:
-    """Whatever the other codecs make of its bytes, or refuse: nothing in them runs."""
+    """A data codec may decode or refuse a malicious pickle, but never executes it."""
     trace = tmp_path / "trace"
     bomb = pickle.dumps(Bomb(str(trace)))
     try:

@@ -1,4 +1,4 @@
-"""The safety nets of the test runs themselves: each is seen to catch what it is for."""
+"""Tests of the safeguards in conftest.py, such as the leak check and the timeout."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ from typing import Any
 import pytest
 
 CONFTEST = Path(__file__).with_name("conftest.py")
-# In this process, and as `make test` runs the tests that need no Ray.
+# Run in a single process, and in pytest-xdist workers as `make test` does.
 HOW = pytest.mark.parametrize("how", [(), ("-n", "2")], ids=["alone", "in workers"])
 
 
 def run(
     folder: Path, source: str, *options: str, grace_s: float = 60.0, **how: Any
 ) -> subprocess.CompletedProcess[str]:
-    """pytest on one made-up test file, with our conftest.
+    """Run pytest with our conftest.py on one test file that contains `source`.
 
-    `grace_s`: how long it waits for what still runs. No time at all if that never ends.
+    `grace_s` is how long that run waits for leftover processes. Pass 0 if they never exit.
     """
     patient = CONFTEST.read_text("utf-8").replace("GRACE_S = 10.0", f"GRACE_S = {grace_s}")
     (folder / "conftest.py").write_text(patient, "utf-8")
@@ -43,7 +43,7 @@ def is_alive(pid: int) -> bool:
 
 @HOW
 def test_leftover_process_fails_run_and_is_killed(tmp_path: Path, how: tuple[str, ...]) -> None:
-    """A child, and a daemon that left the tree."""
+    """Both a leaked child and a detached daemon fail the run and are killed."""
     done = run(
         tmp_path,
         """
@@ -92,7 +92,7 @@ def test_leftover_process_of_dead_worker_is_killed(tmp_path: Path) -> None:
 def test_clean_run_passes_and_unrelated_process_survives(
     tmp_path: Path, how: tuple[str, ...]
 ) -> None:
-    """Nor is one worker a thing that another left behind, or that the tests did."""
+    """Neither an unrelated process nor another pytest-xdist worker counts as leaked."""
     stranger = subprocess.Popen(["sleep", "1002"], env={"PATH": os.environ["PATH"]})
     try:
         done = run(
@@ -145,7 +145,7 @@ def test_seeds_and_rewrite_are_options(tmp_path: Path) -> None:
 def test_a_test_that_hangs_fails_and_the_others_still_run(
     tmp_path: Path, how: tuple[str, ...]
 ) -> None:
-    """Idle or busy, in asyncio's loop or in uvloop's, in a fixture's teardown, or in no loop."""
+    """The timeout works in asyncio and uvloop (idle or busy), in teardown and without a loop."""
     done = run(
         tmp_path,
         """
@@ -204,7 +204,7 @@ def test_slow_test_fails_at_timeout(tmp_path: Path) -> None:
 
 @HOW
 def test_interrupts_work_even_if_shell_ignores_them(tmp_path: Path, how: tuple[str, ...]) -> None:
-    """As in `make test &`: by the test itself, and by what it starts."""
+    """SIGINT reaches tests and their children even in a background job, as in `make test &`."""
     done = run(
         tmp_path,
         """

@@ -1,4 +1,4 @@
-"""Deleting a cluster for good: all of it, nothing else, and never while it runs."""
+"""Tests of delete_cluster: it removes all files of a stopped cluster, and no others."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def at_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 @pytest.fixture
 def carts(at_home: Path) -> Path:
-    """The data of a stopped cluster."""
+    """The data directory of a stopped cluster named `carts`."""
     folder = at_home / "data" / "carts"
     for node in ("n1", "n2"):
         identity_of(folder, node)
@@ -43,7 +43,7 @@ def test_deleted_cluster_leaves_no_files(
     cleared: list[int] = []
     monkeypatch.setattr(
         deleting, "clear_abandoned", lambda: cleared.append(len(known_clusters()))
-    )  # while it is known where its Ray was
+    )  # its Ray directory must still be known then
     dynamo_ray.delete_cluster("carts")
     assert known_clusters() == [] and not carts.exists() and cleared
     assert not [one for one in at_home.rglob("*carts*")]
@@ -59,7 +59,7 @@ def test_deletion_keeps_files_not_owned_by_cluster(carts: Path, tmp_path: Path) 
 
 
 def test_running_cluster_cannot_be_deleted(carts: Path) -> None:
-    """Whatever is known of it: one node's directory that is in use keeps all."""
+    """One locked node directory prevents the whole deletion, even if the profile is gone."""
     before = sorted(carts.rglob("*"))
     disk = RealDisk(carts / "n2")
     disk.lock("LOCK")

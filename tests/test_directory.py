@@ -1,4 +1,4 @@
-"""What a caller of `start` says: a new cluster is made of it, and an old one must agree with it."""
+"""Tests of `start` arguments: they define a new cluster, and must match an existing one."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ from dynamo_ray.storage.ownership import Opening, holds_records
 from dynamo_ray.storage.store import Store
 
 
-def said(
+def arguments(
     settings: dict[str, Any] | None = None,
     nodes: int | None = None,
     zones: tuple[str, ...] = (),
@@ -59,7 +59,7 @@ def test_error_says_that_encryption_path_is_from_earlier_start(tmp_path: Path) -
     with pytest.raises(
         SettingsError, match=f"cannot be read.*encrypt='{away}' is from an earlier start"
     ):
-        check_encryption(tmp_path / "data", said(), "127.0.0.1")
+        check_encryption(tmp_path / "data", arguments(), "127.0.0.1")
     with pytest.raises(SettingsError) as raised:
         check_encryption(
             tmp_path / "data", StartArguments({}, None, (), (), encrypt=away), "127.0.0.1"
@@ -81,7 +81,7 @@ def test_node_memory_setting_persists_until_changed(tmp_path: Path) -> None:
             tmp_path, "x", StartArguments({}, None, (), (), node_memory=node_memory)
         )
         remember_start(started)
-        assert create_or_read(tmp_path, "x", said()) == replace(started, is_new=False)
+        assert create_or_read(tmp_path, "x", arguments()) == replace(started, is_new=False)
         assert stored_in(tmp_path).node_memory == started.node_memory
         return started.node_memory
 
@@ -93,7 +93,7 @@ def test_node_memory_setting_persists_until_changed(tmp_path: Path) -> None:
 
 def test_node_memory_does_not_change_cluster_file_format(tmp_path: Path) -> None:
     plain, full = tmp_path / "plain", tmp_path / "full"
-    create_or_read(plain, "x", said())
+    create_or_read(plain, "x", arguments())
     create_or_read(full, "x", StartArguments({}, None, (), (), node_memory="2GB"))
     first, second = (json.loads((one / CHARTER_FILE).read_text()) for one in (plain, full))
     assert second.keys() - first.keys() == {"node_memory"} and second["format"] == first["format"]
@@ -109,7 +109,7 @@ def test_encryption_setting_persists_until_changed(tmp_path: Path) -> None:
     assert [start(), start("secret"), start(), start("ray"), start("off"), start()] == [
         "", "secret", "secret", "ray", "", "",
     ]  # fmt: skip
-    assert start("./secret") == str(Path("secret").absolute()), "a folder of that name"
+    assert start("./secret") == str(Path("secret").absolute()), "a path must mean a folder"
     assert start("~/tls") == str(Path.home() / "tls")
 
 
@@ -120,7 +120,7 @@ def test_encryption_changed_at_runtime_is_saved_for_same_cluster(tmp_path: Path)
     cluster_id = cluster.charter.cluster_id
     assert keep_encryption(tmp_path / "x", cluster_id, "/tls")
     assert (encryption_in(tmp_path / "x"), stored_in(tmp_path / "x").node_memory) == ("/tls", "2GB")
-    assert not keep_encryption(tmp_path / "x", bytes(16), ""), "another cluster"
+    assert not keep_encryption(tmp_path / "x", bytes(16), ""), "the cluster id differs"
     assert not keep_encryption(tmp_path / "y", cluster_id, "")
     assert encryption_in(tmp_path / "x") == "/tls" and not (tmp_path / "y").exists()
 
@@ -148,9 +148,9 @@ def test_running_cluster_refuses_other_node_memory() -> None:
 
 
 def test_new_cluster_combines_given_settings_with_defaults() -> None:
-    charter = said({"n": 2, "r": 1, "w": 1, "times": {"tick_s": 0.2}}, zones=("a", "b")).charter(
-        "x"
-    )
+    charter = arguments(
+        {"n": 2, "r": 1, "w": 1, "times": {"tick_s": 0.2}}, zones=("a", "b")
+    ).charter("x")
     assert (charter.settings.n, charter.settings.r, charter.settings.w) == (2, 1, 1)
     assert charter.settings.times.tick_s == 0.2
     assert charter.settings.durability == "written"
@@ -163,20 +163,20 @@ def test_new_cluster_combines_given_settings_with_defaults() -> None:
 
 
 def test_spaces_around_zone_names_are_ignored() -> None:
-    charter = said(nodes=3, zones=("a ", "b\n", "a")).charter("x")
+    charter = arguments(nodes=3, zones=("a ", "b\n", "a")).charter("x")
     assert [member.zone for member in charter.members] == ["a", "b", "a"]
     with pytest.raises(SettingsError, match="cannot be a zone's name"):
-        said(zones=("a\nb",)).charter("x")
-    # Earlier versions kept them. Who says the same again still agrees.
+        arguments(zones=("a\nb",)).charter("x")
+    # Earlier releases kept the spaces. The same arguments must still match such a cluster.
     members = tuple(
         replace(member, zone=" b" if member.zone == "b" else "a") for member in charter.members
     )
-    said(zones=("a", " b")).check(replace(charter, members=members))
+    arguments(zones=("a", " b")).check(replace(charter, members=members))
 
 
 @pytest.mark.parametrize(
     "wrong",
-    [said({"n": 3, "r": 4}), said({"n": 3}, nodes=2), said(nodes=3, weights=(1.0,))],
+    [arguments({"n": 3, "r": 4}), arguments({"n": 3}, nodes=2), arguments(nodes=3, weights=(1.0,))],
     ids=str,
 )
 def test_inconsistent_settings_are_refused(wrong: StartArguments) -> None:
@@ -184,16 +184,16 @@ def test_inconsistent_settings_are_refused(wrong: StartArguments) -> None:
         wrong.charter("x")
 
 
-OLD = said({"n": 1, "r": 1, "w": 1, "limits": {"key_bytes": 99}}, 3, ("a", "b"), (1, 2, 1))
+OLD = arguments({"n": 1, "r": 1, "w": 1, "limits": {"key_bytes": 99}}, 3, ("a", "b"), (1, 2, 1))
 
 
 @pytest.mark.parametrize(
     "same",
     [
-        said(),
-        said({"n": 1}),  # though R and W by default would not go with it
-        said({"limits": {"key_bytes": 99}}, 3),
-        said({"times": {"timeout_s": 2}}, zones=("a", "b"), weights=(1.0, 2.0, 1.0)),
+        arguments(),
+        arguments({"n": 1}),  # accepted, although the default R and W exceed it
+        arguments({"limits": {"key_bytes": 99}}, 3),
+        arguments({"times": {"timeout_s": 2}}, zones=("a", "b"), weights=(1.0, 2.0, 1.0)),
         OLD,
     ],
     ids=str,
@@ -205,20 +205,20 @@ def test_existing_cluster_accepts_matching_settings(same: StartArguments) -> Non
 @pytest.mark.parametrize(
     ("other", "word"),
     [
-        (said({"n": 3}), "n=1"),
-        (said({"durability": "synced"}), "durability=written"),
-        (said(nodes=5), "nodes=3"),
-        (said({"limits": {"key_bytes": 100}}), "limits.key_bytes=99"),
-        (said({"times": {"no_such": 1}}), "times.no_such=nothing of that name"),
-        (said(zones=("a",)), "zones="),
-        (said(weights=(1.0, 1.0, 1.0)), "weights="),
+        (arguments({"n": 3}), "n=1"),
+        (arguments({"durability": "synced"}), "durability=written"),
+        (arguments(nodes=5), "nodes=3"),
+        (arguments({"limits": {"key_bytes": 100}}), "limits.key_bytes=99"),
+        (arguments({"times": {"no_such": 1}}), "times.no_such=nothing of that name"),
+        (arguments(zones=("a",)), "zones="),
+        (arguments(weights=(1.0, 1.0, 1.0)), "weights="),
     ],
     ids=str,
 )
 def test_existing_cluster_refuses_different_settings(other: StartArguments, word: str) -> None:
-    with pytest.raises(SettingsError, match="was created with") as told:
+    with pytest.raises(SettingsError, match="was created with") as caught:
         other.check(OLD.charter("x"))
-    assert word in str(told.value)
+    assert word in str(caught.value)
 
 
 # ---- several machines
@@ -237,7 +237,7 @@ def test_new_cluster_places_one_node_on_each_machine(tmp_path: Path) -> None:
     charter = create_or_read(tmp_path, "carts", on(THREE)).charter
     placed = [(m.name, m.machine, m.zone) for m in charter.members]
     assert placed == [("n1", "x", "a"), ("n2", "y", "b"), ("n3", "z", "c")]
-    again = check_start(tmp_path, "carts", said())
+    again = check_start(tmp_path, "carts", arguments())
     assert again == charter == charter_from(charter.to_dict())
     assert again.ring().epoch == charter.ring().epoch
 
@@ -301,18 +301,18 @@ def test_cores_option_gives_one_node_per_core(
 def test_restart_after_core_count_change_keeps_nodes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The command that founded it is in somebody's script, and the machine may grow."""
+    """A script with the same start command still works after the machine gets more cores."""
     monkeypatch.setattr(founding, "cores", lambda: 4)
     first = create_or_read(tmp_path, "x", each("cores"))
     monkeypatch.setattr(founding, "cores", lambda: 64)
-    for same in (each("cores"), each(4), said(), said(nodes=4)):
+    for same in (each("cores"), each(4), arguments(), arguments(nodes=4)):
         assert create_or_read(tmp_path, "x", same).charter == first.charter
     with pytest.raises(SettingsError, match="was created with nodes_per_machine=4, not 5"):
         create_or_read(tmp_path, "x", each(5))
 
 
 def test_nodes_per_machine_must_match_existing_node_count() -> None:
-    charter = said(nodes=5).charter("x")
+    charter = arguments(nodes=5).charter("x")
     assert "nodes_per_machine" not in charter.to_dict()
     each(5).check(charter)
     with pytest.raises(SettingsError, match="was created with nodes_per_machine=5, not cores"):
@@ -348,15 +348,15 @@ def test_start_tolerates_some_missing_machines_but_not_all() -> None:
 
 
 def test_single_machine_cluster_is_refused_on_several_machines() -> None:
-    """Its data is on one of them, and nobody knows which."""
-    known = placed(said().charter("carts"), View())
+    """A cluster created on one machine cannot start on several, since its data could be on any."""
+    known = placed(arguments().charter("carts"), View())
     assert nodes_away(known, [], "ray") == nodes_away(known, THREE[:1], "ray") == []
     with pytest.raises(SettingsError, match="was created on one machine"):
         nodes_away(known, THREE, "ray")
 
 
 def test_failed_creation_is_undone_on_all_machines_or_none(tmp_path: Path) -> None:
-    """Not where a machine has something to keep, and then nowhere."""
+    """If a node directory is in use on one machine, the creation is not undone on any machine."""
     folder = tmp_path / "carts"
     founded = create_or_read(folder, "carts", on(THREE))
     disks = {machine.name: tmp_path / machine.name for machine in THREE}
@@ -377,14 +377,14 @@ def test_failed_creation_is_undone_on_all_machines_or_none(tmp_path: Path) -> No
 
 
 def test_concurrent_creations_yield_same_cluster(tmp_path: Path) -> None:
-    """Whoever wrote the charter last once replaced the other's, under a cluster that ran."""
+    """Threads that create the same cluster at once all get the same charter and secrets."""
     for turn in range(10):
         folder, all_found = tmp_path / str(turn), []
         gate = threading.Barrier(4)
 
         def begin(folder: Path = folder, all_found: Any = all_found, gate: Any = gate) -> None:
             gate.wait(5)
-            founded = create_or_read(folder, "carts", said())
+            founded = create_or_read(folder, "carts", arguments())
             all_found.append((founded.charter, founded.secrets))
 
         threads = [threading.Thread(target=begin) for _ in range(4)]
@@ -398,8 +398,8 @@ def test_concurrent_creations_yield_same_cluster(tmp_path: Path) -> None:
 
 
 def identity_of(folder: Path, name: str, **changes: Any) -> None:
-    """What the node of that name would have written, with changes."""
-    founded = create_or_read(folder, "carts", said())
+    """Write the identity file of node `name`, with `changes` overriding its fields."""
+    founded = create_or_read(folder, "carts", arguments())
     member = founded.charter.member(name)
     given = {
         "cluster_id": founded.charter.cluster_id,
@@ -412,10 +412,10 @@ def identity_of(folder: Path, name: str, **changes: Any) -> None:
 
 
 def test_start_check_refuses_unsuitable_data_directory(tmp_path: Path) -> None:
-    create_or_read(tmp_path / "carts", "carts", said({"n": 1, "r": 1, "w": 1}, nodes=2))
+    create_or_read(tmp_path / "carts", "carts", arguments({"n": 1, "r": 1, "w": 1}, nodes=2))
     before = sorted(tmp_path.rglob("*"))
-    assert check_start(tmp_path / "carts", "carts", said()) is not None
-    assert check_start(tmp_path / "new", "new", said()) is None
+    assert check_start(tmp_path / "carts", "carts", arguments()) is not None
+    assert check_start(tmp_path / "new", "new", arguments()) is None
     (tmp_path / "file").write_text("")
     for folder, name, word in (
         ("carts", "other", "belongs to cluster 'carts'"),
@@ -423,17 +423,17 @@ def test_start_check_refuses_unsuitable_data_directory(tmp_path: Path) -> None:
         (".", "carts", "not empty"),
     ):
         with pytest.raises(DataDirectoryError, match=word):
-            check_start(tmp_path / folder, name, said())
+            check_start(tmp_path / folder, name, arguments())
     (tmp_path / "file").unlink()
-    assert sorted(tmp_path.rglob("*")) == before, "nothing was changed"
+    assert sorted(tmp_path.rglob("*")) == before, "the check must not change any file"
 
 
 def test_cluster_file_of_newer_version_is_refused(tmp_path: Path) -> None:
-    create_or_read(tmp_path, "carts", said())
+    create_or_read(tmp_path, "carts", arguments())
     path = tmp_path / CHARTER_FILE
     path.write_text(path.read_text().replace(f'"format": {FORMAT}', f'"format": {FORMAT + 1}'))
     with pytest.raises(DataDirectoryError, match="start the cluster with a newer release"):
-        check_start(tmp_path, "carts", said())
+        check_start(tmp_path, "carts", arguments())
 
 
 @pytest.mark.parametrize("change", [{"cluster_id": b"x" * 16}, {"node_id": b"y" * 8}], ids=str)
@@ -441,18 +441,18 @@ def test_node_directory_of_other_cluster_or_node_is_refused(
     tmp_path: Path, change: dict[str, Any]
 ) -> None:
     identity_of(tmp_path, "n2")
-    assert check_start(tmp_path, "carts", said()) is not None
+    assert check_start(tmp_path, "carts", arguments()) is not None
     identity_of(tmp_path, "n2", **change)
     with pytest.raises(DataDirectoryError, match="directory of its own"):
-        check_start(tmp_path, "carts", said())
+        check_start(tmp_path, "carts", arguments())
 
 
 def test_undone_creation_allows_different_settings(tmp_path: Path) -> None:
-    founded = create_or_read(tmp_path, "carts", said(nodes=3))
+    founded = create_or_read(tmp_path, "carts", arguments(nodes=3))
     (tmp_path / "n1").mkdir()
     undo(founded)
     assert list(tmp_path.iterdir()) == []
-    again = create_or_read(tmp_path, "carts", said(nodes=5))
+    again = create_or_read(tmp_path, "carts", arguments(nodes=5))
     assert len(again.charter.members) == 5
 
 
@@ -460,18 +460,18 @@ def test_existing_or_running_cluster_is_not_undone(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(founding, "UNDO_S", 0.1)
-    founded = create_or_read(tmp_path, "carts", said())
-    undo(create_or_read(tmp_path, "carts", said()))
-    assert (tmp_path / CHARTER_FILE).exists(), "it was created before"
+    founded = create_or_read(tmp_path, "carts", arguments())
+    undo(create_or_read(tmp_path, "carts", arguments()))
+    assert (tmp_path / CHARTER_FILE).exists(), "a cluster that existed before must be kept"
     disk = RealDisk(tmp_path / "n3")
     disk.lock("LOCK")
     undo(founded)
-    assert (tmp_path / CHARTER_FILE).exists(), "a node runs there"
+    assert (tmp_path / CHARTER_FILE).exists(), "a cluster with a running node must be kept"
     disk.close()
 
 
 def test_cluster_with_stored_write_is_not_undone(tmp_path: Path) -> None:
-    founded = create_or_read(tmp_path, "carts", said())
+    founded = create_or_read(tmp_path, "carts", arguments())
     member = founded.charter.member("n1")
     opening = Opening(
         founded.charter.cluster_id, member.node, b"", "n1", 256, "written", "boot", 1, True
@@ -483,7 +483,7 @@ def test_cluster_with_stored_write_is_not_undone(tmp_path: Path) -> None:
         if write:
             store.append([Record(0, b"k", b"state", b"")])
         store.close()
-        assert holds_records(tmp_path / "n1") is write, "a log that was only closed is empty"
+        assert holds_records(tmp_path / "n1") is write, "a log without writes counts as empty"
     undo(founded)
     assert (tmp_path / CHARTER_FILE).exists() and (tmp_path / "n1").is_dir()
 
@@ -498,16 +498,16 @@ def test_host_of_other_machine_is_refused() -> None:
 @pytest.mark.parametrize(
     ("wrong", "words"),
     [
-        (said(nodes="3"), "nodes is '3', which is str; give a whole number"),
-        (said(nodes=True), "nodes is True"),
-        (said(zones="ab"), "zones is 'ab', which is str; give a list of names"),
-        (said(weights=("1", 1)), "give a list of numbers"),
-        (said(zones=5), "zones is 5, which is int"),
-        (said({"n": "3"}), "n is '3'"),
-        (said({"times": {"timeout_s": "2"}}), r"times\['timeout_s'\] is '2'"),
-        (said({"limits": 5}), "give a dict of numbers by name"),
+        (arguments(nodes="3"), "nodes is '3', which is str; give a whole number"),
+        (arguments(nodes=True), "nodes is True"),
+        (arguments(zones="ab"), "zones is 'ab', which is str; give a list of names"),
+        (arguments(weights=("1", 1)), "give a list of numbers"),
+        (arguments(zones=5), "zones is 5, which is int"),
+        (arguments({"n": "3"}), "n is '3'"),
+        (arguments({"times": {"timeout_s": "2"}}), r"times\['timeout_s'\] is '2'"),
+        (arguments({"limits": 5}), "give a dict of numbers by name"),
     ],
-    ids=lambda one: one if isinstance(one, str) else "said",  # an address is new in each worker
+    ids=lambda one: one if isinstance(one, str) else "said",  # a repr differs between workers
 )
 def test_setting_of_wrong_type_is_refused(wrong: StartArguments, words: str) -> None:
     with pytest.raises(ValueError, match=words):
@@ -516,15 +516,15 @@ def test_setting_of_wrong_type_is_refused(wrong: StartArguments, words: str) -> 
 
 
 def test_iterator_in_place_of_list_is_refused() -> None:
-    """The check would leave nothing of it."""
+    """An iterator is refused, because validation would consume it."""
     with pytest.raises(WrongTypeError, match="which is tuple_iterator; give a list of numbers"):
-        said(weights=iter((1, 2, 1))).plain()  # type: ignore[arg-type]
+        arguments(weights=iter((1, 2, 1))).plain()  # type: ignore[arg-type]
 
 
 def test_unwritable_directory_is_refused(tmp_path: Path) -> None:
-    """As one of another user, or on a disk that is mounted to be read only. Root is told, too."""
+    """A directory that cannot be written is refused, even for root."""
     check_writable(tmp_path / "not" / "there" / "yet")
-    assert list(tmp_path.iterdir()) == [], "nothing is left behind"
+    assert list(tmp_path.iterdir()) == [], "the check must leave no files"
     with pytest.raises(DataDirectoryError, match="nothing can be written in /proc"):
         check_writable(Path("/proc/carts"))
 

@@ -1,7 +1,7 @@
-"""What the documentation says is so: names, defaults, commands, links, tests and snippets.
+"""Checks that the documentation matches the code: names, defaults, commands, links and snippets.
 
-A Python block after the comment `<!-- run -->` runs as it is printed, those of a page one after
-another in one interpreter; where a line ends in `# → X`, the value of its expression shows as X.
+Python blocks after the comment `<!-- run -->` are executed, all blocks of a page in one
+interpreter. If a line ends in `# → X`, the repr of its expression must be X.
 """
 
 from __future__ import annotations
@@ -45,14 +45,14 @@ PROMISED = re.compile(r"^(\s*)(\S.*?)\s+# → (.+)$")
 
 
 def between(page: str, name: str) -> str:
-    """What stands between a page's markers of that name."""
+    """Return the text between the page's `name:begin` and `name:end` markers."""
     found = re.search(rf"<!-- {name}:begin -->\n(.*?)<!-- {name}:end -->", page, re.DOTALL)
     assert found, f"no markers {name}:begin and {name}:end"
     return found[1]
 
 
 def rows(table: str) -> Iterator[list[str]]:
-    """The cells of a table's rows, without its head."""
+    """Yield the cells of each row of a Markdown table, skipping the header."""
     lines = [line for line in table.splitlines() if line.startswith("|")]
     for line in lines[2:]:
         yield [cell.strip() for cell in line.strip("|").split(" | ")]
@@ -102,9 +102,9 @@ def test_every_environment_variable_is_documented() -> None:
 
 
 def test_guards_table_matches_tests(rewrite: bool) -> None:
-    """`pytest tests/test_docs.py --rewrite` writes the table anew."""
+    """docs/faults.md lists every guard. `pytest tests/test_docs.py --rewrite` updates the table."""
     cells = [
-        [guard.rule, guard.name, spoken(guard.tape.__name__), " ".join(guard.caught_by)]
+        [guard.rule, guard.name, as_words(guard.tape.__name__), " ".join(guard.caught_by)]
         for guard in GUARDS
     ]
     page = PAGES["docs/faults.md"]
@@ -118,7 +118,7 @@ def test_guards_table_matches_tests(rewrite: bool) -> None:
 
 
 def test_drills_table_matches_existing_drills() -> None:
-    """It says what each may cost; none may lose a write."""
+    """docs/faults.md has one row for each chaos drill, and no row reports a lost write."""
     chaos = ROOT / "tests/chaos"
     drills = "".join(path.read_text("utf-8") for path in sorted(chaos.glob("test_*.py")))
     table = list(rows(between(PAGES["docs/faults.md"], "chaos")))
@@ -128,8 +128,8 @@ def test_drills_table_matches_existing_drills() -> None:
         assert lost == "0"
 
 
-def spoken(name: str) -> str:
-    """A function's name as words."""
+def as_words(name: str) -> str:
+    """Turn a function name into words separated by spaces."""
     return name.replace("stand_in", "stand-in").replace("_", " ")
 
 
@@ -176,7 +176,6 @@ def test_every_command_is_documented(path: tuple[str, ...]) -> None:
 
 
 def test_commands_shown_in_docs_exist_with_their_options() -> None:
-    """With its options, so that whoever copies a line can run it."""
     shown = [
         (page, line)
         for page, text in PAGES.items()
@@ -209,7 +208,7 @@ def test_links_have_existing_targets(page: str) -> None:
 
 
 def anchors(text: str) -> set[str]:
-    """The names that headings get."""
+    """Return the link anchors of all headings in a Markdown text."""
     titles = re.findall(r"^#+ (.+)$", FENCE.sub("", text), re.MULTILINE)
     return {re.sub(r"[^\w\- ]", "", title.lower()).replace(" ", "-") for title in titles}
 
@@ -254,7 +253,7 @@ def test_version_matches_changelog_and_deployment_files() -> None:
 
 
 def program(page: str) -> str:
-    """The blocks of a page that run, as one program that compares what was promised."""
+    """Join the runnable blocks of a page into one program that asserts the documented results."""
     lines = [
         "import sys",
         "def promised(value, text, where):",
@@ -278,7 +277,7 @@ def checked(line: str, page: str) -> str:
     "page", ["README.md", "docs/exact.md", "docs/guide.md", "docs/simulator.md"]
 )
 def test_runnable_snippets_compile_with_their_checks(page: str) -> None:
-    """A formatter may have put the end of an expression on a line of its own."""
+    """The added checks still compile if a formatter has split an expression over several lines."""
     compile(program(page), page, "exec")
 
 
@@ -296,7 +295,7 @@ def test_snippets_that_need_no_cluster_run_as_printed(page: str) -> None:
 
 @pytest.mark.ray
 def test_readme_snippets_run_as_printed_without_running_ray(tmp_path: Path) -> None:
-    """In an interpreter and with a home of its own, on a Ray that begins and ends with it."""
+    """The README snippets run in a fresh interpreter, where they start and stop Ray themselves."""
     source = tmp_path / "snippets.py"
     source.write_text(program("README.md"), "utf-8")
     home = tmp_path / "home"
@@ -318,13 +317,13 @@ def test_readme_snippets_run_as_printed_without_running_ray(tmp_path: Path) -> N
 def test_guide_snippets_run_as_printed(
     page: str, ray_here: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """With a home of their own, in the Ray that is here."""
+    """The snippets of the guides run on the shared Ray cluster, with a temporary home directory."""
     monkeypatch.setenv("DYNAMO_RAY_HOME", str(tmp_path))
     known: dict[str, Any] = {"__name__": "__main__"}
     try:
         exec(compile(program(page), page, "exec"), known)
     except BaseException:
-        known["cluster"].stop()  # or it would run on beside all other tests
+        known["cluster"].stop()  # otherwise it would keep running during later tests
         raise
 
 
@@ -344,7 +343,7 @@ def test_wrong_result_in_snippet_is_detected(monkeypatch: pytest.MonkeyPatch) ->
 
 
 def test_ray_launcher_accepts_cluster_file() -> None:
-    """By Ray's own reading of it: schema, defaults, and what a local provider asks for."""
+    """cluster.yaml passes Ray's own validation, including that of the local provider."""
     util = pytest.importorskip("ray.autoscaler._private.util")
     given = yaml.safe_load((ROOT / "cluster.yaml").read_text("utf-8"))
     prepared = util.prepare_config(given)
@@ -363,28 +362,28 @@ def test_cluster_file_has_required_settings() -> None:
         assert "RAY_AUTH_MODE=token" in command
         assert "RAY_gcs_rpc_server_reconnect_timeout_s=86400" in command
         assert "RAY_health_check_timeout_ms=600000" in command
-        assert "RAY_grpc_client_keepalive_timeout_ms=3600000" in command, "or a cut is too long"
+        assert "RAY_grpc_client_keepalive_timeout_ms=3600000" in command, "needed for long outages"
     assert "RAY_gcs_storage=rocksdb" in head and "--num-cpus=0" in head and "--labels" not in head
-    assert "RAY_enable_autoscaler_v2=0" in head, "or the last machine is left out"
+    assert "RAY_enable_autoscaler_v2=0" in head, "otherwise Ray omits the last machine"
     (labels,) = re.findall(r'--labels="(.*)"', workers)
     assert [one.split("=")[0] for one in labels.split(",")] == [MACHINE, ZONE]
     assert f"-v {DATA}:{DATA}" in given["docker"]["run_options"]
-    # Docker goes on showing the old content of a single file that is replaced.
+    # Mount folders only: Docker keeps showing the old content of a replaced file.
     files = [what for what in given["file_mounts"].values() if Path(what).suffix]
     assert not files and given["file_mounts"]["~/dynamo_ray"] == "dist"
-    assert labels.count(f"$(cat {DATA}/") == 2, "the name is with the data"
+    assert labels.count(f"$(cat {DATA}/") == 2, "labels must be read from the data disk"
     assert settings_of(head) >= settings_of(workers)
     assert "NOT TRIED" in text
 
 
 def pinned_ray() -> str:
-    """The version of Ray in constraints.txt."""
+    """Return the Ray release that constraints.txt pins."""
     (found,) = re.findall(r"^ray==(.+)$", (ROOT / "constraints.txt").read_text(), re.MULTILINE)
     return str(found)
 
 
 def settings_of(command: str) -> set[str]:
-    """The settings of Ray's that stand before a command."""
+    """Return the RAY_* variable assignments in a shell command."""
     return set(re.findall(r"\bRAY_\w+=\S+", command))
 
 
@@ -392,12 +391,15 @@ def settings_of(command: str) -> set[str]:
 
 KUBERAY = list(yaml.safe_load_all((ROOT / "docs/kuberay.yaml").read_text("utf-8")))
 RAY_CLUSTER = KUBERAY[-1]["spec"]
-# What Kubernetes takes as a label's name (its IsQualifiedName), which KubeRay holds labels to.
+# A valid Kubernetes label name (IsQualifiedName), as KubeRay requires.
 LABEL = re.compile(r"[a-z0-9]([-a-z0-9.]*[a-z0-9])?/[A-Za-z0-9]([-\w.]*[A-Za-z0-9])?")
 
 
 def test_kuberay_manifest_uses_only_valid_kinds_and_fields() -> None:
-    """By hand from KubeRay 1.7's RayCluster, whose whole schema (900 KB) it was checked against."""
+    """The manifest uses only fields of KubeRay 1.7's RayCluster.
+
+    The allowed fields are listed by hand, because the whole schema is 900 KB.
+    """
     kinds = ["Secret", *["PersistentVolumeClaim"] * 4, "RayCluster"]
     assert [one["kind"] for one in KUBERAY] == kinds
     assert RAY_CLUSTER.keys() <= set(
@@ -417,7 +419,7 @@ def test_kuberay_manifest_uses_only_valid_kinds_and_fields() -> None:
 
 
 def pods() -> Iterator[Any]:
-    """The head's pod and then the workers'."""
+    """Yield the pod spec of the head, then that of each worker group."""
     for group in (RAY_CLUSTER["headGroupSpec"], *RAY_CLUSTER["workerGroupSpecs"]):
         yield group["template"]["spec"]
 
@@ -436,8 +438,8 @@ def test_kuberay_manifest_has_required_settings() -> None:
     assert len({group["labels"][MACHINE] for group in groups}) == len(groups) >= 3
     assert len({group["labels"][ZONE] for group in groups}) == len(groups)
     claims = [spec["volumes"][0]["persistentVolumeClaim"]["claimName"] for spec in pods()]
-    made = [one["metadata"]["name"] for one in KUBERAY if one["kind"] == "PersistentVolumeClaim"]
-    assert sorted(claims) == sorted(made), "a disk of its own for each"
+    defined = [one["metadata"]["name"] for one in KUBERAY if one["kind"] == "PersistentVolumeClaim"]
+    assert sorted(claims) == sorted(defined), "each pod needs its own volume"
     for spec in pods():
         assert spec["containers"][0]["volumeMounts"][0]["mountPath"] == DATA
 

@@ -1,4 +1,4 @@
-"""Errors are typed, carry their numbers, and are what Python expects."""
+"""Tests of the error classes: their built-in base classes, attributes and messages."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from dynamo_ray.core.messages.messages import ALWAYS_REFUSED, Code, Failure, Ref
 from dynamo_ray.core.settings import Limits
 from dynamo_ray.errors import DynamoError
 
-# One of each, the builtin that it also is, whether to try again, and its numbers.
+# (an instance of each error, its built-in base class, whether it is retryable, its attributes)
 ALL: list[tuple[DynamoError, type[Exception], bool, dict[str, object]]] = [
     (errors.UnavailableError(2, 1), ConnectionError, True, {"required": 2, "alive": 1}),
     (errors.ClusterFullError(2, 0), errors.UnavailableError, False, {"required": 2, "alive": 0}),
@@ -95,7 +95,7 @@ def test_timeout_error_says_if_write_may_have_been_applied() -> None:
 
 
 def test_condition_error_shows_current_value_and_version() -> None:
-    texts = [str(errors.ConditionFailedError(*told)) for told in ((7, b"a", 0), (7, b"a", 5))]
+    texts = [str(errors.ConditionFailedError(*args)) for args in ((7, b"a", 0), (7, b"a", 5))]
     texts.append(str(errors.ConditionFailedError(0, None, 5)))
     assert [text.split(";")[0] for text in texts] == [
         "the key exists already: b'a' (version 7)",
@@ -116,7 +116,7 @@ def test_addition_error_distinguishes_overflow_from_text() -> None:
 @pytest.mark.parametrize("is_write", [True, False])
 @pytest.mark.parametrize("code", [code for code in Code if code != Code.OK])
 def test_every_failure_code_maps_to_an_error(code: Code, is_write: bool) -> None:
-    """And none says "nothing was applied" of what may have been (rule known-outcomes)."""
+    """No error reports a write as failed if it may have been applied (rule known-outcomes)."""
     for error in (
         error_of_key(Failure(0, code, 2, 1), is_write, Limits(sibling_bytes=100)),
         error_of_request(Refused(code, "text"), is_write, 2),

@@ -1,4 +1,4 @@
-"""What is left of a Ray: removed once nobody uses it, ended with its cluster, and not printed."""
+"""Tests of the Ray clusters that `start` launches: their cleanup, sharing and log filtering."""
 
 from __future__ import annotations
 
@@ -27,15 +27,15 @@ def at_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "home"
 
 
-def test_the_folder_of_a_ray_that_was_killed_is_removed(
+def test_temporary_folder_of_killed_ray_is_removed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.chdir(tmp_path)  # the path of a socket must be short
+    monkeypatch.chdir(tmp_path)  # socket paths must be short
     temp_dir = Path("ray")
     (temp_dir / RAYLET).parent.mkdir(parents=True)
     save_profile(Profile("mine", "", [], "", "data", ray={"temp_dir": str(temp_dir)}))
     clear_abandoned()
-    assert temp_dir.exists(), "it may be starting"
+    assert temp_dir.exists(), "Ray may still be starting"
     with socket.socket(socket.AF_UNIX) as raylet:
         raylet.bind(str(temp_dir / RAYLET))
         raylet.listen()
@@ -50,14 +50,14 @@ def test_leftover_ray_of_stopped_cluster_is_ended_once(
 ) -> None:
     ended: list[object] = []
     monkeypatch.setattr(running, "end", ended.append)
-    begun = {"temp_dir": "/tmp/dr-played", "started_here": True}
-    save_profile(Profile("carts", "", ["127.0.0.1:1"], "drc1.x", str(tmp_path), ray=begun))
+    ray_info = {"temp_dir": "/tmp/dr-played", "started_here": True}
+    save_profile(Profile("carts", "", ["127.0.0.1:1"], "drc1.x", str(tmp_path), ray=ray_info))
     end_left("carts")
-    assert ended == [], "the cluster runs"
+    assert ended == [], "Ray must be kept while the cluster runs"
     remove_profile("carts", ray_goes_on=True)
     for _ in range(2):
         end_left("carts")
-    assert ended == [begun]
+    assert ended == [ray_info]
     left = load_stopped("carts")
     assert left is not None and (left.ray, left.token) == ({}, "")
 
@@ -68,25 +68,25 @@ def test_leftover_ray_is_kept_for_other_running_cluster(
     ended: list[object] = []
     monkeypatch.setattr(running, "end", ended.append)
     monkeypatch.setattr(running, "is_over", lambda profile: False)
-    begun = {"temp_dir": "/tmp/dr-played", "address": "127.0.0.1:6399", "started_here": True}
-    save_profile(Profile("carts", "", ["127.0.0.1:1"], "drc1.x", str(tmp_path), ray=begun))
+    ray_info = {"temp_dir": "/tmp/dr-played", "address": "127.0.0.1:6399", "started_here": True}
+    save_profile(Profile("carts", "", ["127.0.0.1:1"], "drc1.x", str(tmp_path), ray=ray_info))
     remove_profile("carts", ray_goes_on=True)
     shop = {"temp_dir": "/tmp/dr-played", "address": "127.0.0.1:6399"}
     save_profile(Profile("shop", "", ["127.0.0.1:2"], "drc1.y", str(tmp_path), ray=shop))
     end_left("carts")
     assert ended == []
     shop_now = load_profile("shop")
-    assert shop_now is not None and shop_now.ray == begun, "it ends the Ray from now on"
+    assert shop_now is not None and shop_now.ray == ray_info, "shop must now be responsible for Ray"
 
 
 def test_clusters_in_one_ray_share_its_access_data(tmp_path: Path) -> None:
-    """A cluster that Python had started there could not be reached from another shell."""
+    """A second cluster on the same Ray gets its token path, so that other shells can connect."""
     from dynamo_ray.profiles import access_to
 
-    begun = {"temp_dir": str(tmp_path), "token_path": "token", "address": "127.0.0.1:6399"}
-    note_start(Profile("first", "", [], "", "data", ray={**begun, "started_here": True}))
-    assert access_to("127.0.0.1:6399", "second") == begun
-    assert access_to("127.0.0.1:6399", "first") == {**begun, "started_here": True}
+    ray_info = {"temp_dir": str(tmp_path), "token_path": "token", "address": "127.0.0.1:6399"}
+    note_start(Profile("first", "", [], "", "data", ray={**ray_info, "started_here": True}))
+    assert access_to("127.0.0.1:6399", "second") == ray_info
+    assert access_to("127.0.0.1:6399", "first") == {**ray_info, "started_here": True}
     assert access_to("127.0.0.1:6400", "second") == access_to("", "second") == {}
 
 
@@ -97,13 +97,13 @@ DIED = (
 
 
 def test_misleading_ray_messages_about_members_are_hidden(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The quick start of the README ended in a warning of the out-of-memory killer."""
+    """Ray's warnings about exited members and about the number of workers are not printed."""
     from ray._private import ray_logging
 
     def printed(line: str) -> list[str]:
-        said: Any = {"lines": [line], "pid": "raylet", "is_err": False}
-        told = ray_logging.stdout_deduplicator.deduplicate(said)
-        return [line for batch in told for line in batch["lines"]]
+        record: Any = {"lines": [line], "pid": "raylet", "is_err": False}
+        batches = ray_logging.stdout_deduplicator.deduplicate(record)
+        return [line for batch in batches for line in batch["lines"]]
 
     monkeypatch.setattr(ray_logging.stdout_deduplicator, "skip_re", None)
     log_filter.expect_members([4711])

@@ -1,4 +1,4 @@
-"""A change of nodes as it is wished: names, and what a wish refuses of a node as it is."""
+"""Tests of planning node changes: names, weights, zones, and node states that forbid a change."""
 
 from __future__ import annotations
 
@@ -76,10 +76,10 @@ def test_weight_or_zone_of_wrong_type_is_refused() -> None:
 
 
 def test_zone_matches_existing_zone_despite_spaces() -> None:
-    """Else copies would be spread over two zones that are one."""
+    """Stray spaces must not create a second zone, over which replicas would then be spread."""
     assert {zone_among(RING, typed) for typed in ("z", "z\n", " z")} == {"z"}
     assert (zone_among(RING, "eu west\r\n"), zone_among(RING, "")) == ("eu west", "")
-    # Founded by an earlier version, which kept the space.
+    # A cluster created by an earlier release, which kept the space.
     old = replace(RING, members=tuple(replace(member, zone=" z") for member in RING.members))
     assert {zone_among(old, typed) for typed in ("z", " z", "z\n")} == {" z"}
     with pytest.raises(BadRequestError, match="cannot be a zone's name"):
@@ -106,8 +106,8 @@ def test_live_or_recovering_node_is_replaced_only_by_force(state: str) -> None:
 
 @pytest.mark.parametrize("state", ["down", "silent", "read-only", "failed"])
 def test_replacement_takes_weight_and_slots_of_old_node(state: str) -> None:
-    made = replacing("n2", new_member("n6", "y"))(RING, {**UP, "n2": state})
-    new = member_of(made.after, "n6")
+    change = replacing("n2", new_member("n6", "y"))(RING, {**UP, "n2": state})
+    new = member_of(change.after, "n6")
     assert (new.weight, new.zone) == (2.0, "y")
     old = member_of(RING, "n2").node
-    assert made.after.slots == tuple(new.node if s == old else s for s in RING.slots)
+    assert change.after.slots == tuple(new.node if s == old else s for s in RING.slots)

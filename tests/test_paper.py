@@ -1,6 +1,6 @@
-"""What the paper says, section by section, and that it is so here (Dynamo, SOSP 2007).
+"""Checks the claims of the Dynamo paper (SOSP 2007), section by section.
 
-Short on purpose: each test is a sentence of the paper, or our answer where it leaves one open.
+Each test covers one sentence of the paper, or our choice where the paper leaves a question open.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ MEMBERS = [Member(node_id(letter), letter, zone=f"z{i % 3}") for i, letter in en
 
 
 def stage(*commands: str) -> Stage:
-    made = Stage()
+    result = Stage()
     for command in commands:
-        made.run(command)
-    return made
+        result.run(command)
+    return result
 
 
-def told(at: Stage, command: str) -> str:
-    """What the client heard."""
+def reply_to(at: Stage, command: str) -> str:
+    """Run a scenario command and return the reply that the client received."""
     (line,) = [line for line in at.run(command) if line.startswith("client <- ")]
     return line.removeprefix("client <- ")
 
@@ -37,7 +37,7 @@ def told(at: Stage, command: str) -> str:
 
 def test_4_1_get_returns_conflicting_values_with_context() -> None:
     at = stage("cluster nodes=3", "put cart milk", "put cart eggs context=concurrent")
-    assert told(at, "get cart") == "milk and eggs"
+    assert reply_to(at, "get cart") == "milk and eggs"
     assert at.contexts["cart"]
 
 
@@ -87,7 +87,7 @@ def test_6_2_partitions_are_distributed_evenly() -> None:
 
 def test_4_4_put_with_context_replaces_previous_version() -> None:
     at = stage("cluster nodes=3", "put cart milk", "get cart", "put cart eggs context=cart")
-    assert told(at, "get cart") == "eggs"
+    assert reply_to(at, "get cart") == "eggs"
 
 
 def test_4_4_put_with_merged_context_reconciles_branches() -> None:
@@ -101,9 +101,9 @@ def test_4_4_put_with_merged_context_reconciles_branches() -> None:
 
 
 def test_4_4_put_is_accepted_while_all_owners_are_down() -> None:
-    """While W nodes can be reached: here all three owners are down and the put is accepted."""
+    """A put succeeds as long as W nodes are reachable, even if none of them is an owner."""
     at = stage("cluster nodes=6", "crash n0", "crash n1", "crash n2", "suspect n0 n1 n2")
-    assert told(at, "put cart milk") == "ok"
+    assert reply_to(at, "put cart milk") == "ok"
 
 
 def test_4_4_clock_does_not_grow_with_number_of_puts() -> None:
@@ -117,16 +117,16 @@ def test_4_4_clock_does_not_grow_with_number_of_puts() -> None:
 
 def test_4_5_r_and_w_set_how_many_nodes_must_take_part() -> None:
     at = stage("cluster nodes=3 r=1 w=3", "put cart milk", "crash n0", "crash n1")
-    assert told(at, "get cart") == "milk"
-    assert told(at, "put cart eggs w=1") == "ok"
-    assert told(at, "put cart eggs strict") != "ok"
+    assert reply_to(at, "get cart") == "milk"
+    assert reply_to(at, "put cart eggs w=1") == "ok"
+    assert reply_to(at, "put cart eggs strict") != "ok"
 
 
 def test_4_5_strict_read_sees_strict_write_with_one_owner_down() -> None:
-    """Both strict: every two of three owners meet in one. A sloppy quorum promises less."""
+    """Strict quorums of two out of three owners always overlap, unlike sloppy ones."""
     for down in ("n0", "n1", "n2"):
         at = stage("cluster nodes=3", "put cart milk strict", f"crash {down}")
-        assert told(at, "get cart strict") == "milk"
+        assert reply_to(at, "get cart strict") == "milk"
 
 
 # 4.6 Hinted handoff
@@ -142,16 +142,16 @@ def test_4_6_hint_is_delivered_when_owner_recovers() -> None:
 
 def test_4_6_write_with_w_1_is_refused_only_if_all_nodes_are_down() -> None:
     at = stage("cluster nodes=4 w=1", *[f"crash n{i}" for i in range(3)], "suspect n0 n1 n2")
-    assert told(at, "put cart milk") == "ok"
+    assert reply_to(at, "put cart milk") == "ok"
     at.run("crash n3")
-    assert told(at, "put cart milk") == "unavailable, 0 of 1"
+    assert reply_to(at, "put cart milk") == "unavailable, 0 of 1"
 
 
 # 4.8.3 Failure detection
 
 
 def test_4_8_3_suspected_node_is_skipped_but_stays_owner() -> None:
-    """And ends nobody's membership: the same ring goes on, and n0 owns what it owned."""
+    """Requests bypass a suspected node, and return to it when the suspicion ends."""
     at = stage("cluster nodes=4", "suspect n0")
     assert at.run("put cart milk")[0] == "co -> n1  Mint cart=milk"
     at.run("suspect")
@@ -164,12 +164,12 @@ def test_4_8_3_suspected_node_is_skipped_but_stays_owner() -> None:
 def test_5_read_repair_updates_stale_replica() -> None:
     at = stage("cluster nodes=3", "crash n2", "put cart milk", "restart n2")
     assert b"cart" not in at.actors["n2"].disk
-    assert told(at, "get cart") == "milk"
+    assert reply_to(at, "get cart") == "milk"
     assert b"cart" in at.actors["n2"].disk
 
 
 def test_5_repeated_put_with_same_id_is_applied_once() -> None:
-    """The paper leaves retries out of its state machine; a put id makes them harmless."""
+    """The put id makes a retry idempotent. The paper does not cover retries."""
     at = stage("cluster nodes=3", "put cart milk id=1", "put cart milk id=1")
     held, _ = at.actors["n0"].disk[b"cart"]
     assert [version.dot.counter for version in decode(held).versions] == [1]

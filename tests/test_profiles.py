@@ -1,4 +1,4 @@
-"""Profiles: of clusters that run, of those that are stopped, and one start at a time."""
+"""Tests of the profiles of running and stopped clusters, and of the start lock."""
 
 from __future__ import annotations
 
@@ -69,18 +69,18 @@ def test_profiles_of_earlier_and_later_versions_are_read(at_home: Path) -> None:
 
 
 def test_stopped_cluster_has_no_profile_but_is_still_listed(tmp_path: Path, at_home: Path) -> None:
-    """Scripts look whether the profile is there: it is there exactly while the cluster runs."""
+    """The profile file exists only while the cluster runs, because scripts test for it."""
     create_or_read(tmp_path / "elsewhere", "carts", SAID)
     data_dir = str(tmp_path / "elsewhere")
     path = save_profile(Profile("carts", "00", ["127.0.0.1:1"], "drc1.secret", data_dir))
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     assert list_profiles() == known_clusters() == ["carts"]
-    for _ in range(2):  # the library says it, and then the command says it again
+    for _ in range(2):  # both the library and the command remove it
         remove_profile("carts")
     assert not path.exists() and load_profile("carts") is None and list_profiles() == []
     assert known_clusters() == ["carts"] and data_dir_of("carts") == tmp_path / "elsewhere"
     left = [one.read_text() for one in at_home.rglob("*") if one.is_file()]
-    assert left and not any("secret" in text for text in left), "its token is in its directory"
+    assert left and not any("secret" in text for text in left), "no token may stay in home"
 
 
 def test_data_directory_is_default_or_last_used_one(tmp_path: Path, at_home: Path) -> None:
@@ -88,13 +88,13 @@ def test_data_directory_is_default_or_last_used_one(tmp_path: Path, at_home: Pat
     assert data_dir_of("carts") == usual
     create_or_read(tmp_path / "elsewhere", "carts", SAID)
     save_profile(Profile("carts", "00", [], "", str(tmp_path / "elsewhere")))
-    assert data_dir_of("carts") == tmp_path / "elsewhere", "there it was last"
+    assert data_dir_of("carts") == tmp_path / "elsewhere", "the last used directory applies"
     create_or_read(usual, "carts", SAID)
-    assert data_dir_of("carts") == usual, "as long as nothing is where it belongs"
+    assert data_dir_of("carts") == usual, "a cluster in the default directory takes precedence"
 
 
 def test_saved_profile_has_only_fields_of_first_version(tmp_path: Path) -> None:
-    """They refuse a profile with anything that they do not know."""
+    """A profile has no new fields, because earlier releases refuse unknown ones."""
     path = save_profile(Profile("carts", "0011", ["127.0.0.1:7400"], "drc1.x", str(tmp_path)))
     assert json.loads(path.read_text()).keys() == json.loads(OF_BEFORE).keys()
 
@@ -103,27 +103,27 @@ def test_saved_profile_has_only_fields_of_first_version(tmp_path: Path) -> None:
 def test_start_is_refused_while_disk_of_cluster_is_not_mounted(
     tmp_path: Path, at_home: Path, monkeypatch: pytest.MonkeyPatch, way: str
 ) -> None:
-    """After a reboot without the disk `start` in a script served an empty cluster of its name."""
+    """If the data disk is not mounted, `start` fails instead of creating an empty cluster."""
     disk, is_mount, mounts = tmp_path / "disk", os.path.ismount, [str(tmp_path / "disk")]
     monkeypatch.setattr(os.path, "ismount", lambda path: str(path) in mounts or is_mount(path))
     create_or_read(disk / "carts", "carts", SAID)
     (tmp_path / "link").symlink_to(disk)
     save_profile(Profile("carts", "00", [], "", str(tmp_path / way / "carts")))
-    for _ in range(2):  # as after a reboot, and after a stop
+    for _ in range(2):  # first as after a reboot, then as after a stop
         shutil.move(disk / "carts", tmp_path / "aside")
         mounts.clear()
         with pytest.raises(DataDirectoryError, match=f"no disk is mounted at {disk}"):
             data_dir_to_start("carts")
         assert known_clusters() == ["carts"] and f"not mounted at {disk}" in missing("carts")
         mounts.append(str(disk))
-        assert data_dir_to_start("carts") == at_home / "data" / "carts", "its data was deleted"
+        assert data_dir_to_start("carts") == at_home / "data" / "carts", "the data was deleted"
         shutil.move(tmp_path / "aside", disk / "carts")
         assert data_dir_to_start("carts") == tmp_path / way / "carts"
         remove_profile("carts")
 
 
 def test_data_directory_below_missing_mount_is_refused(tmp_path: Path) -> None:
-    """A script that says the data directory each time founded an empty cluster below the disk."""
+    """An explicit data directory on an unmounted disk is refused too."""
     disk = tmp_path / "disk"
     stopped_on(disk, "carts")
     (tmp_path / "link").symlink_to(disk)
@@ -133,23 +133,28 @@ def test_data_directory_below_missing_mount_is_refused(tmp_path: Path) -> None:
         with pytest.raises(DataDirectoryError) as refused_there:
             check_mounted("carts", place)
         assert str(refused_there.value) == str(refused.value)
-    check_mounted("carts", tmp_path / "disk2")  # that says where else
+    check_mounted("carts", tmp_path / "disk2")  # a directory outside the mount point is accepted
     check_mounted("other", disk / "other")
     create_or_read(disk / "copy", "carts", SAID)
-    check_mounted("carts", disk / "copy")  # its data is there after all
+    check_mounted("carts", disk / "copy")  # so is a directory that holds the data
 
 
 @pytest.mark.parametrize("is_chosen", [False, True])
 def test_start_by_program_is_refused_below_missing_mount(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_chosen: bool
 ) -> None:
-    """In a Ray that is there it may run, on machines that have the disk; none is started for it."""
+    """`start` refuses an unmounted disk without launching Ray.
+
+    It may still attach to the cluster if that already runs on a given Ray cluster.
+    """
     disk, running = tmp_path / "disk", ["n1"]
     stopped_on(disk, "carts")
     monkeypatch.setattr(ray_selection, "is_chosen", lambda _: is_chosen)
-    monkeypatch.setattr(ray_selection, "ensure", lambda _: not is_chosen and pytest.fail("a Ray"))
+    monkeypatch.setattr(
+        ray_selection, "ensure", lambda _: not is_chosen and pytest.fail("Ray was started")
+    )
     monkeypatch.setattr(fleet, "member_names", lambda *_: running)
-    monkeypatch.setattr(cluster, "_machines", lambda _: pytest.fail("it is founded"))
+    monkeypatch.setattr(cluster, "_machines", lambda _: pytest.fail("a new cluster was created"))
     monkeypatch.setattr(cluster, "_running", lambda *_: "running")
     if is_chosen:
         assert dynamo_ray.start("carts", data_dir=disk / "carts", exist_ok=True) == "running"
@@ -160,7 +165,7 @@ def test_start_by_program_is_refused_below_missing_mount(
 
 
 def stopped_on(disk: Path, name: str) -> None:
-    """The cluster was there when it was stopped; now the folder is no mount point."""
+    """Record a stopped cluster whose data was on `disk`, which is no longer mounted."""
     disk.mkdir(exist_ok=True)
     save_profile(Profile(name, "00", [], "", str(disk / name), mount=str(disk)))
     remove_profile(name)
@@ -207,7 +212,7 @@ def test_concurrent_start_is_refused_or_waits() -> None:
         assert f"by process {other.pid}" in missing("carts")
         with starting("other", "other"):
             pass
-        other.kill()  # its lock ends with it
+        other.kill()  # this releases its lock
         with starting("carts", "carts", wait=True):
             assert f"by process {os.getpid()}" in missing("carts")
     assert "started right now" not in missing("carts")
@@ -226,7 +231,7 @@ for _ in range(50):
 
 
 def test_start_lock_is_exclusive_and_leaves_no_file(tmp_path: Path) -> None:
-    """Each is removed while others wait for it."""
+    """The start lock stays exclusive although its file is removed while other processes wait."""
     command = [sys.executable, "-c", ONE_AT_A_TIME, str(tmp_path / "inside")]
     several = [subprocess.Popen(command) for _ in range(4)]
     assert [one.wait(200) for one in several] == [0] * 4
@@ -240,12 +245,12 @@ def test_starts_and_stops_in_progress_are_visible() -> None:
     with starting("carts", "carts"), config.stopping("two"):
         known = config.under_way()
         assert {name: one.is_stop for name, one in known.items()} == {"carts": False, "two": True}
-        assert "right now" not in missing("two"), "who stops it is not told to wait for himself"
+        assert "right now" not in missing("two"), "the stopping process must not wait for itself"
         with pytest.raises(ClusterExistsError, match="being stopped right now"):
             with starting("two", "two"):
                 pass
         with config.stopping("carts"), config.stopping("two"):
-            assert config.under_way() == known, "a start that hangs can be stopped"
+            assert config.under_way() == known, "a hanging start must be stoppable"
     assert config.under_way() == {}
 
 
@@ -257,6 +262,6 @@ def test_unwritable_home_is_reported_at_start(
     with pytest.raises(DataDirectoryError, match="set DYNAMO_RAY_HOME"):
         with starting("carts", "carts"):
             pass
-    config.remember_found(Profile("carts", "", [], "", "", "ray"))  # it is known while this lives
+    config.remember_found(Profile("carts", "", [], "", "", "ray"))  # cached in memory only
     assert config.found_before("carts", "ray") is not None
     config._found.clear()

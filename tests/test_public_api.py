@@ -1,4 +1,4 @@
-"""The public names: all there, documented, alike for both clients, and light to import."""
+"""Tests of the public API: complete, documented, the same for both clients, and cheap to import."""
 
 from __future__ import annotations
 
@@ -51,9 +51,9 @@ def operations(client: type) -> dict[str, inspect.Signature]:
 
 
 def test_sync_and_async_clients_have_same_signatures() -> None:
-    """Same names, same parameters, same defaults; one is awaited."""
+    """Client and AsyncClient have the same methods, parameters and defaults."""
     theirs, ours = operations(AsyncClient), operations(Client)
-    # Which the synchronous client calls.
+    # Methods that only the synchronous client calls.
     inner = {"begin_update", "write_back", "share", "more_keys", "more_rows"}
     assert theirs.keys() - inner == ours.keys()
     for name, signature in ours.items():
@@ -103,7 +103,7 @@ def test_program_that_runs_servers_may_use_the_names_of_release_0_5(tmp_path: Pa
 
 
 def test_moved_modules_are_importable_by_old_names() -> None:
-    """Programs import them, and pickles name them."""
+    """Old module names still work, because programs import them and pickles refer to them."""
     from dynamo_ray.client import AsyncClient as also
     from dynamo_ray.cluster import Cluster, attach, start
     from dynamo_ray.moved import MOVED

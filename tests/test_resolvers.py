@@ -1,4 +1,4 @@
-"""Resolvers: from concurrent values to one, alike for every reader (Dynamo §4.4)."""
+"""Tests of the resolvers, which merge siblings the same way for every reader (Dynamo §4.4)."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def test_resolver_names_match_public_functions() -> None:
 
 def test_resolver_is_not_called_if_nothing_was_found() -> None:
     def never(siblings: object) -> bytes:
-        raise AssertionError("there is nothing to resolve")
+        raise AssertionError("the resolver was called although nothing was found")
 
     nothing = Found(None, b"", False, never)
     assert nothing.value is None and nothing.resolved(never) is None

@@ -1,4 +1,4 @@
-"""Who ends again and again soon after its start begins later each time, and it is known why."""
+"""Tests of restart backoff: a member that keeps crashing waits longer and records the cause."""
 
 from __future__ import annotations
 
@@ -22,28 +22,28 @@ def killed(counters: Path, times: int) -> None:
     counters.write_text(f"nr_free_pages 9\noom_kill {times}\nswap_ra 0\n")
 
 
-def begun() -> Run:
+def started_run() -> Run:
     run = Run("carts", "n1", "life")
     run.begin()
     return run
 
 
 def test_kill_during_pause_does_not_lengthen_next_pause() -> None:
-    assert [begun().pause_s for _ in range(4)][-1] == PAUSE_S
+    assert [started_run().pause_s for _ in range(4)][-1] == PAUSE_S
     assert [Run("carts", "n1", "life").pause_s for _ in range(5)] == [2 * PAUSE_S] * 5
 
 
 def test_pause_grows_only_after_repeated_quick_restarts() -> None:
-    pauses = [begun().pause_s for _ in range(12)]
+    pauses = [started_run().pause_s for _ in range(12)]
     assert pauses[:3] == [0, 0, 0] and pauses[3:6] == [PAUSE_S, 2 * PAUSE_S, 4 * PAUSE_S]
     assert pauses[-1] == LONGEST_PAUSE_S
-    assert Run("carts", "n2", "life").pause_s == 0, "each by itself"
-    assert Run("carts", "n1", "another").pause_s == 0, "somebody has started it anew"
+    assert Run("carts", "n2", "life").pause_s == 0, "each node has its own backoff"
+    assert Run("carts", "n1", "another").pause_s == 0, "a new actor starts without backoff"
 
 
 def test_node_that_served_for_a_while_restarts_without_pause() -> None:
     for _ in range(5):
-        run = begun()
+        run = started_run()
     assert run.pause_s
     run.forget()
     assert Run("carts", "n1", "life").pause_s == 0
@@ -54,7 +54,7 @@ def test_restart_reason_is_visible_to_next_process_and_status(counters: Path) ->
     assert trouble("carts", "n1") == trouble("carts", "n9") == ""
     run.note("OSError: the disk takes no writes")
     assert trouble("carts", "n1") == "OSError: the disk takes no writes"
-    again = [begun() for _ in range(4)][-1]
+    again = [started_run() for _ in range(4)][-1]
     assert "4 times in a row soon after its start (OSError: the disk" in again.in_words()
     again.note("")
     assert trouble("carts", "n1") == ""
@@ -77,6 +77,6 @@ def test_restarts_are_not_recorded_without_home_or_ray(
 
 
 def test_pause_stays_at_its_limit_in_a_crash_loop_of_days() -> None:
-    run = begun()
+    run = started_run()
     run.quick_ends = 5000
     assert run.pause_s == LONGEST_PAUSE_S

@@ -1,4 +1,4 @@
-"""Which clusters run, and which one is meant where none is named."""
+"""Tests of detecting running clusters, and of choosing one when no name is given."""
 
 from __future__ import annotations
 
@@ -32,30 +32,30 @@ def at_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 @pytest.fixture
-def door() -> Iterator[str]:
-    """An address at which somebody listens."""
+def open_address() -> Iterator[str]:
+    """The address of a listening socket."""
     with socket.create_server(("127.0.0.1", 0)) as listening:
         yield f"127.0.0.1:{listening.getsockname()[1]}"
 
 
-def closed_door() -> str:
+def closed_address() -> str:
     with socket.create_server(("127.0.0.1", 0)) as listening:
         return f"127.0.0.1:{listening.getsockname()[1]}"
 
 
-def test_only_running_cluster_is_default(door: str) -> None:
-    """A program that ended without `stop` leaves its profile."""
-    save_profile(Profile("ended", "", [closed_door()], "drc1.x"))
-    save_profile(Profile("carts", "", [closed_door(), door], "drc1.x"))
+def test_only_running_cluster_is_default(open_address: str) -> None:
+    """A stale profile, left by a program that exited without `stop`, is ignored."""
+    save_profile(Profile("ended", "", [closed_address()], "drc1.x"))
+    save_profile(Profile("carts", "", [closed_address(), open_address], "drc1.x"))
     assert running_clusters() == ["carts"] and only_cluster() == "carts"
     assert way_to(None, None, None, None, "server", "wire", {}).name == "carts"
 
 
 def test_connect_without_name_lists_several_running_clusters(
-    door: str, monkeypatch: pytest.MonkeyPatch
+    open_address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("one", "two"):
-        save_profile(Profile(name, "", [door], "drc1.x"))
+        save_profile(Profile(name, "", [open_address], "drc1.x"))
     with pytest.raises(dynamo_ray.BadRequestError, match="several clusters run; name one of one, "):
         dynamo_ray.connect()
     monkeypatch.setenv("DYNAMO_RAY_CLUSTER", "two")
@@ -71,9 +71,9 @@ def test_connect_without_running_cluster_names_stopped_one(at_home: Path) -> Non
 
 
 def test_cluster_counts_as_running_while_node_locks_its_directory(tmp_path: Path) -> None:
-    """As for the moment in which Ray starts all members again."""
+    """A cluster with no reachable member still counts as running while Ray restarts its members."""
     identity_of(tmp_path / "data", "n1")
-    profile = Profile("carts", "", [closed_door()], "drc1.x", str(tmp_path / "data"))
+    profile = Profile("carts", "", [closed_address()], "drc1.x", str(tmp_path / "data"))
     assert is_over(profile)
     disk = RealDisk(tmp_path / "data" / "n1")
     disk.lock("LOCK")
@@ -83,16 +83,18 @@ def test_cluster_counts_as_running_while_node_locks_its_directory(tmp_path: Path
 
 
 def test_remote_cluster_is_never_considered_ended() -> None:
-    """Its members may have started again at other ports."""
+    """An unreachable remote cluster may still run, because its members may have new ports."""
     assert not is_over(Profile("far", "", ["192.0.2.1:7400"], "drc1.x"))
-    assert not is_over(Profile("far", "", [closed_door()], "drc1.x", "", "192.0.2.1:6379"))
-    assert is_over(Profile("near", "", [closed_door()], "drc1.x", "", "[::ffff:127.0.0.1]:6379"))
+    assert not is_over(Profile("far", "", [closed_address()], "drc1.x", "", "192.0.2.1:6379"))
+    assert is_over(Profile("near", "", [closed_address()], "drc1.x", "", "[::ffff:127.0.0.1]:6379"))
 
 
-def test_cluster_of_connected_ray_is_default(monkeypatch: pytest.MonkeyPatch, door: str) -> None:
+def test_cluster_of_connected_ray_is_default(
+    monkeypatch: pytest.MonkeyPatch, open_address: str
+) -> None:
     from dynamo_ray.actors import fleet
 
-    save_profile(Profile("elsewhere", "", [door], "drc1.x"))
+    save_profile(Profile("elsewhere", "", [open_address], "drc1.x"))
     monkeypatch.setattr(running, "is_connected", lambda: True)
     monkeypatch.setattr(fleet, "clusters", lambda: ["carts"])
     assert only_cluster() == "carts"

@@ -1,4 +1,4 @@
-"""Tests of runtime.py."""
+"""Tests of shielded tasks in runtime.py."""
 
 import asyncio
 import gc

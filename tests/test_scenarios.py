@@ -1,7 +1,7 @@
-"""Plays the conversations in tests/scenarios and compares every word (`--rewrite` writes them).
+"""Runs the scenarios in tests/scenarios and compares their output with the recorded one.
 
-A scenario is a list of blocks: comments, one command, `----`, and all that it caused. Review a
-rewritten scenario as a diff: it is the behaviour.
+A scenario is a list of blocks. Each has comments, one command, `----` and the command's output.
+`--rewrite` records the output again. Review that diff, because it shows a change of behaviour.
 """
 
 from __future__ import annotations
@@ -17,16 +17,16 @@ LINE = "----"
 
 
 def play(text: str) -> str:
-    """The scenario with what really happens under its commands."""
+    """Run a scenario and return its text with the actual output under each command."""
     stage, blocks = Stage(), []
     for block in text.strip().split("\n\n"):
         lines = block.splitlines()
-        told = lines[: lines.index(LINE)] if LINE in lines else lines
-        commands = [line for line in told if line and not line.startswith("#")]
-        assert len(commands) <= 1, f"one command in a block: {commands}"
+        output = lines[: lines.index(LINE)] if LINE in lines else lines
+        commands = [line for line in output if line and not line.startswith("#")]
+        assert len(commands) <= 1, f"a block may have only one command: {commands}"
         for command in commands:
-            told += [LINE, *stage.run(command)]
-        blocks.append("\n".join(told))
+            output += [LINE, *stage.run(command)]
+        blocks.append("\n".join(output))
     return "\n\n".join(blocks) + "\n"
 
 

@@ -1,4 +1,4 @@
-"""For whom a wheel is: with the fast path for the Python that built it, without for all."""
+"""Tests of wheel tags: a wheel is specific to one Python only if it includes the fast path."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ ROOT = Path(__file__).resolve().parents[1]
 
 
 class Hook:
-    """As hatchling's, which is there only while a wheel is built."""
+    """A stub of hatchling's build hook class, which is installed only during a build."""
 
     def __init__(self) -> None:
         self.root = str(ROOT)
@@ -40,7 +40,7 @@ def test_wheel_is_universal_only_without_native_module(
 
     monkeypatch.setitem(built.initialize.__globals__, "compiled", compiled)
     monkeypatch.delenv("DYNAMO_RAY_NATIVE", raising=False)
-    # As hatchling gives it: a tag is not inferred unless a hook wants that.
+    # Hatchling's defaults: it infers a tag only if a hook requests that.
     data: dict[str, Any] = {"force_include": {}, "infer_tag": False, "pure_python": True}
     hook = built()
     hook.initialize("standard", data)

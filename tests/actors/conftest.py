@@ -1,4 +1,4 @@
-"""All tests here share the one real cluster of the session."""
+"""Provides the session's real cluster to all tests in this folder."""
 
 from __future__ import annotations
 

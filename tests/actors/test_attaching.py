@@ -1,4 +1,4 @@
-"""Why a Ray cluster cannot be joined: each reason has its sentence, and comes soon."""
+"""Tests of attaching to a Ray cluster: each failure is reported quickly, with its own message."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ import ray
 from dynamo_ray.actors import attaching, local_ray
 from dynamo_ray.errors import AuthenticationError, ClusterNotFoundError
 
-# A Ray takes half a minute on a busy machine, and `launch` may try twice.
+# Ray takes half a minute to start on a busy machine, and `launch` may try twice.
 SLOWLY = pytest.mark.timeout(240)
 
 JOIN = """
@@ -36,7 +36,7 @@ except Exception as error:
 
 @contextmanager
 def answering(words: bytes | None) -> Iterator[str]:
-    """Somebody who says this to whoever comes, and nothing if it is None; the address."""
+    """Yield the address of a server that sends `words` to its first client, or hangs if None."""
     with socket.create_server(("127.0.0.1", 0)) as server:
 
         def serve() -> None:
@@ -82,7 +82,7 @@ def test_refused_connection_to_ray_is_reported() -> None:
 def test_dead_local_ray_is_reported(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """What the address "auto" means is asked as any other; Ray itself tries for minutes."""
+    """The address "auto" is probed like any other, because Ray itself would retry for minutes."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
     monkeypatch.setattr(
@@ -125,27 +125,27 @@ def test_http_url_is_refused_as_ray_address() -> None:
     ],
 )
 def test_token_errors_of_ray_are_distinguished(told: str, advice: str) -> None:
-    """By the words of Ray 2.61."""
+    """Ray's authentication errors, as worded in Ray 2.61, each map to specific advice."""
     error = attaching._explained(ray.exceptions.AuthenticationError(told), "192.0.2.10:6379")
     assert isinstance(error, AuthenticationError) and advice in str(error)
 
 
 @pytest.fixture(scope="module")
 def launched(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Any]]:
-    """A Ray as the command `start` begins it, on a machine that is always short of memory."""
+    """A Ray cluster as `dynamo-ray start` launches it, but always over its memory threshold."""
     with pytest.MonkeyPatch.context() as patched:
         patched.setenv("RAY_memory_usage_threshold", "0.01")
-        patched.setenv("RAY_AUTH_TOKEN", "0" * 64)  # of another Ray
-        begun = local_ray.launch()
-    yield begun
-    local_ray.end(begun)
+        patched.setenv("RAY_AUTH_TOKEN", "0" * 64)  # the token of another Ray cluster
+        ray_info = local_ray.launch()
+    yield ray_info
+    local_ray.end(ray_info)
 
 
-def join(begun: dict[str, Any], address: str = "", before: str = "", **settings: str) -> str:
-    """What a program hears that joins it."""
+def join(ray_info: dict[str, Any], address: str = "", before: str = "", **settings: str) -> str:
+    """Attach to the Ray cluster from a new process and return its last line of output."""
     clean = {k: v for k, v in os.environ.items() if not k.startswith("RAY_")}
     done = subprocess.run(
-        [sys.executable, "-c", JOIN.format(before=before), address or begun["address"]],
+        [sys.executable, "-c", JOIN.format(before=before), address or ray_info["address"]],
         env={**clean, **settings},
         capture_output=True,
         text=True,
@@ -164,8 +164,8 @@ def with_token(path: str | Path) -> dict[str, str]:
 def test_program_with_token_joins_by_either_address(launched: dict[str, Any]) -> None:
     port = launched["address"].rpartition(":")[2]
     for address in (launched["address"], f"127.0.0.1:{port}"):
-        heard = join(launched, address, **with_token(launched["token_path"]))
-        assert heard == f"joined {launched['address']}"
+        output = join(launched, address, **with_token(launched["token_path"]))
+        assert output == f"joined {launched['address']}"
 
 
 @SLOWLY
@@ -186,11 +186,11 @@ def test_reason_for_failed_join_is_reported(launched: dict[str, Any], tmp_path: 
     assert "another port of Ray" in join(launched, f"127.0.0.1:{raylet_s}", **right)
 
 
-def ports_of(begun: dict[str, Any]) -> dict[str, str]:
-    """The addresses at which its processes listen, by port."""
+def ports_of(ray_info: dict[str, Any]) -> dict[str, str]:
+    """Return the address of each port on which the Ray cluster's processes listen."""
     listening = {}
     inodes = set()
-    for pid in local_ray._pids_of(begun["temp_dir"]):
+    for pid in local_ray._pids_of(ray_info["temp_dir"]):
         for one in Path(f"/proc/{pid}/fd").glob("*"):
             try:
                 inodes.add(os.readlink(one))
@@ -235,7 +235,7 @@ print(ray.get(member.look.remote(), timeout=30)[0] == pid, len(before), after)
 @SLOWLY
 @pytest.mark.ray
 def test_members_survive_memory_shortage(launched: dict[str, Any]) -> None:
-    """Ray's monitor is off, and the kernel does not prefer them, once they have settled in."""
+    """Once members have started, neither Ray's memory monitor nor the OOM killer targets them."""
     clean = {k: v for k, v in os.environ.items() if not k.startswith("RAY_")}
     settings = {**with_token(launched["token_path"]), "RAY_ADDRESS": launched["address"]}
     done = subprocess.run(

@@ -1,7 +1,7 @@
-"""Nodes that come and go in Ray, by the same calls as an operator's, while clients read and write.
+"""Tests of adding, removing and replacing nodes on Ray while clients read and write.
 
-What may happen meanwhile is tried over loopback (tests/server/test_changing.py), in the simulator
-and in the drills (tests/chaos/test_changes.py).
+Faults during such changes are tested in tests/server/test_changing.py, in the simulator and in
+tests/chaos/test_changes.py.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ pytestmark = pytest.mark.ray
 
 @pytest.fixture
 def small(ray_here: str, tmp_path: Path) -> Iterator[dynamo_ray.Cluster]:
-    """A cluster of its own, as small as can be."""
+    """A minimal cluster for one test."""
     folder = tmp_path / "small"
     with dynamo_ray.start(
         "small", nodes=3, partitions=16, coordinators=1, data_dir=folder, node_memory="2GB"
@@ -38,7 +38,7 @@ def names(cluster: dynamo_ray.Cluster) -> set[str]:
 def test_node_changes_under_load_lose_no_write_or_request(
     small: dynamo_ray.Cluster,
 ) -> None:
-    told: list[Any] = []
+    results: list[Any] = []
 
     async def under_load(load: Load, act: Callable[[], object]) -> None:
         await load.more(20)
@@ -48,7 +48,7 @@ def test_node_changes_under_load_lose_no_write_or_request(
     async def main() -> None:
         async with await dynamo_ray.connect_async(address=small.addresses, token=small.token) as c:
             async with Load(c, workers=2) as load:
-                await under_load(load, lambda: small.add_node(moved=told.append))
+                await under_load(load, lambda: small.add_node(moved=results.append))
                 assert names(small) == {"n1", "n2", "n3", "n4"}
                 await under_load(load, lambda: small.remove_node("n1"))
                 assert names(small) == {"n2", "n3", "n4"}
@@ -60,17 +60,17 @@ def test_node_changes_under_load_lose_no_write_or_request(
             await load.check(c)
 
     run_for_real(main())
-    assert told[-1].left == 0 and told[-1].keys > 0
+    assert results[-1].left == 0 and results[-1].keys > 0
     status = small.status()
     assert {node.owned for node in status.nodes} == {16}
     assert not any(node.doubted for node in status.nodes)
-    assert {node.memory["bound"] for node in status.nodes} == {2 * 10**9}, "who came later, too"
+    assert {node.memory["bound"] for node in status.nodes} == {2 * 10**9}, "new nodes need it too"
     for node in status.nodes:
-        assert "pandas" not in Path(f"/proc/{node.pid}/maps").read_text(), "Arrow would load it"
+        assert "pandas" not in Path(f"/proc/{node.pid}/maps").read_text(), "pandas was loaded"
 
 
 def interrupted_removal(cluster: dynamo_ray.Cluster) -> None:
-    """A node is a member no more, and its process is still there: a commit ends it."""
+    """Check that a rebalance stops the process that an interrupted node removal left running."""
     from dynamo_ray.actors import fleet
     from dynamo_ray.cluster import node_changes as changing
 
@@ -86,7 +86,7 @@ def interrupted_removal(cluster: dynamo_ray.Cluster) -> None:
 
 
 def lost(cluster: dynamo_ray.Cluster, name: str) -> None:
-    """The node is gone for good: Ray does not know it any more, and it cannot hand over."""
+    """Kill a node permanently, and check that removing it fails because it cannot hand over."""
     import ray
 
     from dynamo_ray.actors import fleet

@@ -1,4 +1,4 @@
-"""The contract of tests/client on real Ray actors, by both doors: the wire and Ray calls."""
+"""Runs the client contract of tests/client on real Ray actors, over TCP and over Ray calls."""
 
 from __future__ import annotations
 

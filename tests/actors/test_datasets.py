@@ -1,4 +1,4 @@
-"""read_dataset and write_dataset in a real Ray, against a real cluster."""
+"""Tests of read_dataset and write_dataset against a real cluster on Ray."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ def test_dataset_round_trip_preserves_rows(cluster: dynamo_ray.Cluster) -> None:
     import ray.data
 
     rows = [{"key": f"dataset:{i}", "value": b"%d" % i} for i in range(300)]
-    blocks = ray.data.from_items(rows, override_num_blocks=3)  # else Ray Data makes 200
-    told = dynamo_ray.write_dataset(blocks, cluster.name, w=3)
-    assert (told.objects, told.refused) == (300, 0)
-    assert told.bytes == sum(len(f"{i}") for i in range(300))
+    blocks = ray.data.from_items(rows, override_num_blocks=3)  # Ray Data's default is 200
+    result = dynamo_ray.write_dataset(blocks, cluster.name, w=3)
+    assert (result.objects, result.refused) == (300, 0)
+    assert result.bytes == sum(len(f"{i}") for i in range(300))
 
     whole = dynamo_ray.read_dataset(cluster.name, siblings=last_write_wins, tasks=3)
     assert whole.schema().names == ["key", "value"]
@@ -33,7 +33,7 @@ def test_dataset_round_trip_preserves_rows(cluster: dynamo_ray.Cluster) -> None:
         row["key"].encode() for row in rows if row["key"].startswith("dataset:1")
     }
     processors = ray.cluster_resources()["CPU"]
-    assert few.num_blocks() <= processors, "Ray Data would have made 200"
+    assert few.num_blocks() <= processors, "expected fewer than Ray Data's default of 200 blocks"
 
     with cluster.connect() as client:
         client.put("dataset:1", b"other", context=dynamo_ray.CONCURRENT)
@@ -41,7 +41,7 @@ def test_dataset_round_trip_preserves_rows(cluster: dynamo_ray.Cluster) -> None:
     with pytest.raises(dynamo_ray.ConflictError, match="concurrent values"):
         dynamo_ray.read_dataset(**by_address, tasks=2).take_all()
 
-    # Which key comes first is open: other tests leave theirs in the same cluster.
+    # Any key may fail first, because other tests leave keys in the same cluster.
     with pytest.raises(ValueError, match="This happened at the key b'"):
         dynamo_ray.read_dataset(**by_address, siblings="list", codec="arrow", tasks=2).take_all()
 

@@ -1,4 +1,4 @@
-"""An actor that gets SIGTERM closes its node's log before it ends."""
+"""Tests that a node's actor closes its log before it exits on SIGTERM."""
 
 from __future__ import annotations
 
@@ -32,16 +32,16 @@ def test_node_closes_its_log_on_sigterm(ray_here: str, tmp_path: Path) -> None:
         "view": [],
         "first_start": True,
     }
-    # Never started again here, so that what it leaves can be looked at.
+    # Disable restarts, so that the files can be inspected after the exit.
     options = {"num_cpus": 0, "max_restarts": 0, "max_concurrency": 64}
     given = founding, row_of(member), str(tmp_path / "n1"), "127.0.0.1"
     actor = ray.remote(lasting(NodeActor)).options(**options).remote(*given)
-    told = ray.get(actor.describe.remote(30.0), timeout=60)
-    assert told["state"] == "up", told
-    begun = time.monotonic()
-    os.kill(told["pid"], signal.SIGTERM)
+    description = ray.get(actor.describe.remote(30.0), timeout=60)
+    assert description["state"] == "up", description
+    started_at = time.monotonic()
+    os.kill(description["pid"], signal.SIGTERM)
     with pytest.raises(ray.exceptions.ActorDiedError):
-        while time.monotonic() < begun + ENDS_S:  # it may answer while it closes
+        while time.monotonic() < started_at + ENDS_S:  # it may still answer while closing
             ray.get(actor.describe.remote(), timeout=20)
-    assert list((tmp_path / "n1").glob("log-*")), "it wrote the end of its log"
+    assert list((tmp_path / "n1").glob("log-*")), "the node must have written a log"
     assert found_elsewhere(tmp_path / "n1").complete

@@ -1,4 +1,4 @@
-"""What speaks against certificates is said before the first member stops."""
+"""Tests of the TLS preflight check, which reports bad certificates before any member stops."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ def test_a_certificate_must_be_trusted_by_the_other_machines(folder: Path) -> No
     fine = {"problem": "", "authority": own}
     assert tried(str(folder), HERE, {}) == fine == tried(str(folder), HERE, {"east": own})
     assert tried(str(folder), HERE, {"east": other + own}) == fine
-    told = tried(str(folder), HERE, {"east": own, "west": other})["problem"]
-    assert told.endswith(f"is not signed by the authority in {folder}/ca.crt on west")
+    result = tried(str(folder), HERE, {"east": own, "west": other})["problem"]
+    assert result.endswith(f"is not signed by the authority in {folder}/ca.crt on west")
 
 
 @pytest.mark.parametrize(
@@ -38,8 +38,8 @@ def test_a_certificate_must_be_trusted_by_the_other_machines(folder: Path) -> No
 def test_certificate_check_in_new_process_reports_problem(
     folder: Path, encrypt: str, host: str, words: str
 ) -> None:
-    told: Any = installed.tried(None, encrypt or str(folder), host, {})
-    assert words in told["problem"]
+    result: Any = installed.tried(None, encrypt or str(folder), host, {})
+    assert words in result["problem"]
 
 
 def test_encryption_by_secret_needs_no_files() -> None:
@@ -48,7 +48,7 @@ def test_encryption_by_secret_needs_no_files() -> None:
 
 
 def test_certificate_check_does_not_import_ray() -> None:
-    """It would take a second of each machine."""
+    """The check avoids importing Ray, which would take a second on each machine."""
     code = (
         "import dynamo_ray.actors.tls_preflight, sys, json; print(json.dumps('ray' in sys.modules))"
     )

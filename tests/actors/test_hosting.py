@@ -1,4 +1,4 @@
-"""A server in an actor's thread, tried without an actor: failures to start are told and retried."""
+"""Tests of the thread that hosts a server inside an actor, run without Ray."""
 
 from __future__ import annotations
 
@@ -30,19 +30,19 @@ REQUEST = msgpack.packb((1, STATUS))
 @pytest.fixture
 def host(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Hosted]]:
     monkeypatch.setattr(hosting, "AGAIN_S", 0.02)
-    made: list[Hosted] = []
+    instances: list[Hosted] = []
 
     def make(opener: Any) -> Hosted:
-        made.append(Hosted(opener))
-        return made[-1]
+        instances.append(Hosted(opener))
+        return instances[-1]
 
     yield make
-    for one in made:
+    for one in instances:
         one.close()
 
 
 def opener_of(folder: Path, obstacles: list[Exception]) -> Any:
-    """Opens a node, once it has met the obstacles."""
+    """Return a function that raises one of `obstacles` per call, and after that opens a node."""
     member = Member(bytes(8), "n1", "")
     charter = Charter(bytes(16), "hosted", Settings(n=1, r=1, w=1), (member,))
 
@@ -56,16 +56,16 @@ def opener_of(folder: Path, obstacles: list[Exception]) -> Any:
 
 def wait_up(hosted: Hosted) -> dict[str, Any]:
     deadline = time.monotonic() + 10
-    while (told := hosted.describe(0.1))["state"] != "up":
-        assert time.monotonic() < deadline, told
+    while (description := hosted.describe(0.1))["state"] != "up":
+        assert time.monotonic() < deadline, description
         time.sleep(0.01)
-    return told
+    return description
 
 
 def test_hosted_server_starts_and_answers(host: Callable[..., Hosted], tmp_path: Path) -> None:
     hosted = host(opener_of(tmp_path, []))
-    told = wait_up(hosted)
-    assert told["name"] == "n1" and len(told["view"][0]) == 1
+    description = wait_up(hosted)
+    assert description["name"] == "n1" and len(description["view"][0]) == 1
     call, kind, answer = msgpack.unpackb(hosted.handle(REQUEST, "client"))
     assert (call, kind) == (1, STATUSED) and '"n1"' in answer
 
@@ -75,12 +75,12 @@ def test_failed_start_is_reported_and_retried(
 ) -> None:
     full = [OSError("the disk takes no writes") for _ in range(5)]
     hosted = host(opener_of(tmp_path, full))
-    told = hosted.describe(10)
-    assert told["state"] == "failed" and "takes no writes" in told["problem"]
+    description = hosted.describe(10)
+    assert description["state"] == "failed" and "takes no writes" in description["problem"]
     call, kind, code, _ = msgpack.unpackb(hosted.handle(REQUEST, "client"))
     assert (call, kind, code) == (1, Refused.KIND, Code.NOT_READY)
     wait_up(hosted)
-    assert capfd.readouterr().err.count("Traceback") == 1, "said once, not each time"
+    assert capfd.readouterr().err.count("Traceback") == 1, "the error must be logged only once"
 
 
 def test_server_that_never_starts_can_be_closed(
@@ -103,34 +103,34 @@ def test_error_while_handling_message_is_raised(
 def test_closed_server_refuses_requests_at_once(
     host: Callable[..., Hosted], tmp_path: Path
 ) -> None:
-    """A request once waited a minute for a loop that had ended, in one of the actor's threads."""
+    """A request to a closed server is refused at once instead of waiting for the stopped loop."""
     hosted = host(opener_of(tmp_path, []))
     wait_up(hosted)
     hosted.close()
-    begun = time.monotonic()
+    started = time.monotonic()
     hosted.close()
     call, kind, code, _ = msgpack.unpackb(hosted.handle(REQUEST, "client"))
     assert (call, kind, code) == (1, Refused.KIND, Code.NOT_READY)
-    assert time.monotonic() - begun < 5
+    assert time.monotonic() - started < 5
 
 
 def test_concurrent_close_waits_for_first_close(
     host: Callable[..., Hosted], tmp_path: Path
 ) -> None:
-    """Ray may send SIGTERM while a call closes it: the process ends when the handler returns."""
+    """A second close waits for the first, because the SIGTERM handler exits right after it."""
     hosted = host(opener_of(tmp_path, []))
     wait_up(hosted)
-    gate, begun, real = threading.Event(), threading.Event(), hosted.server.storage.close
+    gate, started, real = threading.Event(), threading.Event(), hosted.server.storage.close
 
     def slowly(*args: Any) -> None:
-        begun.set()
+        started.set()
         assert gate.wait(30)
         real(*args)
 
     hosted.server.storage.close = slowly
     with ThreadPoolExecutor(2) as threads:
         ends = [threads.submit(hosted.close, 30.0)]
-        assert begun.wait(30)
+        assert started.wait(30)
         ends.append(threads.submit(hosted.close, 30.0))
         time.sleep(0.1)
         assert not any(end.done() for end in ends)
@@ -139,18 +139,18 @@ def test_concurrent_close_waits_for_first_close(
 
 
 def test_closing_server_reports_state_ending(host: Callable[..., Hosted], tmp_path: Path) -> None:
-    """The log may be closed by then, and has nothing to tell any more."""
+    """A closing server reports the state "ending" without reading its closed log."""
     hosted = host(opener_of(tmp_path / "n1", []))
     wait_up(hosted)
-    close, heard = hosted.server.close, []
+    close, states = hosted.server.close, []
 
     async def closing() -> None:
         await close()
-        heard.append(hosted._status()["state"])
+        states.append(hosted._status()["state"])
 
     hosted.server.close = closing
     hosted.close()
-    assert heard == ["ending"] and hosted.describe(0.0)["state"] == "ending"
+    assert states == ["ending"] and hosted.describe(0.0)["state"] == "ending"
 
 
 WARMED_UP = """
@@ -165,5 +165,5 @@ import pandas  # whoever does want it gets it
 
 
 def test_node_process_imports_arrow_without_pandas() -> None:
-    """It took as much processor time as the rest of its start, and 40 MB."""
+    """A node avoids importing pandas, which would double its startup CPU time and add 40 MB."""
     subprocess.run([sys.executable, "-c", WARMED_UP], check=True, timeout=60)

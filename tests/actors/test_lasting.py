@@ -1,4 +1,4 @@
-"""An actor whose code cannot be imported just now comes back by itself, once it can."""
+"""Tests that an actor whose code cannot be imported recovers once the installation is fixed."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ print(kept.__name__, one.describe()["state"], one.describe(5.0)["problem"], one.
 
 
 class Tried:
-    """By its name: of two classes that have one name a job of Ray keeps the first."""
+    """A stub actor class with a unique name, because a Ray job caches classes by name."""
 
     def describe(self, wait_s: float = 0.0) -> None: ...
 
@@ -54,7 +54,7 @@ def test_wrapped_actor_keeps_class_name_and_public_methods() -> None:
 
 
 def test_actor_classes_have_all_methods_of_first_release() -> None:
-    """Ray has pickled references to them: without one, such a node does not start again."""
+    """All methods of release 0.1 must stay: Ray needs them to restart that release's actors."""
     with tarfile.open(FIRST_RELEASE) as archive:
         source = archive.extractfile("dynamo_ray/actors/members.py")
         assert source is not None
@@ -74,19 +74,19 @@ def test_wrapped_actor_loads_without_installed_package() -> None:
         timeout=60,
         check=True,
     )
-    told = done.stdout.decode()
-    assert told.startswith("NodeActor failed ModuleNotFoundError: No module named"), told
-    assert told.endswith("True\n")
+    reply = done.stdout.decode()
+    assert reply.startswith("NodeActor failed ModuleNotFoundError: No module named"), reply
+    assert reply.endswith("True\n")
 
 
 @pytest.mark.ray
 def test_actor_recovers_once_broken_installation_is_completed(
     ray_here: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It says what is wrong, its processes follow each other at a pace, and then it is there."""
+    """The actor reports the import error, restarts at intervals, and starts once it is fixed."""
     import ray
 
-    # Not the module's: what reads such a class back from Ray gives its methods names of their own.
+    # Use the method's globals, not the module's: loading the class from Ray replaces them.
     names = Lasting.__init__.__globals__
     monkeypatch.setitem(names["_end_later"].__globals__, "PAUSE_S", PAUSE_S)
     monkeypatch.setitem(names, "MEMBERS", "installed_just_now")
@@ -100,22 +100,22 @@ def test_actor_recovers_once_broken_installation_is_completed(
 
     def ask() -> dict[str, Any]:
         try:
-            told: dict[str, Any] = ray.get(actor.describe.remote(), timeout=20)
+            reply: dict[str, Any] = ray.get(actor.describe.remote(), timeout=20)
         except ray.exceptions.ActorUnavailableError:
             return {"state": "none"}
-        return told
+        return reply
 
-    begun = time.monotonic()
+    started_at = time.monotonic()
     while len(pids) < 3:
-        assert time.monotonic() < begun + 60
-        if (told := ask())["state"] == "failed":
-            assert "SyntaxError: '(' was never closed" in told["problem"]
-            pids.add(told["pid"])
+        assert time.monotonic() < started_at + 60
+        if (reply := ask())["state"] == "failed":
+            assert "SyntaxError: '(' was never closed" in reply["problem"]
+            pids.add(reply["pid"])
         time.sleep(0.05)
-    assert time.monotonic() - begun > 2 * PAUSE_S
+    assert time.monotonic() - started_at > 2 * PAUSE_S
     installed.write_text(WHOLE)
-    while (told := ask())["state"] != "up":
-        assert time.monotonic() < begun + 90
+    while (reply := ask())["state"] != "up":
+        assert time.monotonic() < started_at + 90
         time.sleep(0.1)
-    assert told["args"] == ("one", 2)
+    assert reply["args"] == ("one", 2)
     ray.kill(actor)

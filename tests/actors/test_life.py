@@ -1,4 +1,4 @@
-"""Clusters started, found, used from tasks and ended in Ray; what is broken is in tests/chaos."""
+"""Tests of starting, finding, using and stopping clusters on Ray. Faults are in tests/chaos."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.ray
 def wait(condition: Callable[[], Any], timeout_s: float = 20.0) -> Any:
     deadline = time.monotonic() + timeout_s
     while not (found := condition()):
-        assert time.monotonic() < deadline, f"not within {timeout_s:g} s"
+        assert time.monotonic() < deadline, f"condition not met within {timeout_s:g} s"
         time.sleep(0.1)
     return found
 
@@ -35,7 +35,7 @@ def healthy(cluster: dynamo_ray.Cluster) -> bool:
 
 
 def pids(cluster: dynamo_ray.Cluster) -> dict[str, int]:
-    """The members' processes by name."""
+    """Return the pid of each member, by name."""
     import ray
 
     from dynamo_ray.actors import fleet
@@ -65,14 +65,14 @@ def test_ending_other_ray_keeps_connection_to_this_one(ray_here: str, tmp_path: 
 
 @pytest.fixture
 def whole(cluster: dynamo_ray.Cluster) -> Iterator[dynamo_ray.Cluster]:
-    """The cluster with everybody up, before and after."""
+    """The shared cluster, checked to be healthy before and after the test."""
     wait(lambda: healthy(cluster))
     yield cluster
     wait(lambda: healthy(cluster))
 
 
 def under_load(cluster: dynamo_ray.Cluster, act: Callable[[], Any]) -> Load:
-    """Load by a client that knows the cluster by name, while `act` happens."""
+    """Call `act` while a client reads and writes; verify the data and return the load's results."""
 
     async def story() -> Load:
         client = await dynamo_ray.connect_async(cluster.name)
@@ -94,8 +94,8 @@ def test_requested_snapshots_are_taken_under_load(whole: dynamo_ray.Cluster) -> 
     assert load.errors == []
     assert taken.keys() == {"n1", "n2", "n3", "n4", "n5"}
     assert all(one["records"] > 0 and one["bytes"] > 0 for one in taken.values())
-    told = {node.name: node.snapshot for node in whole.status().nodes}
-    assert told == taken
+    reported = {node.name: node.snapshot for node in whole.status().nodes}
+    assert reported == taken
     assert whole.snapshot(30, nodes=["n2"])["n2"]["generation"] > taken["n2"]["generation"]
     with pytest.raises(dynamo_ray.BadRequestError, match="no node 'n9'; it has n1"):
         whole.snapshot(nodes=["n9"])
@@ -180,7 +180,7 @@ def test_invalid_settings_are_refused(ray_here: Any, tmp_path: Path) -> None:
 
 
 def test_node_killed_at_each_start_pauses_before_next_start(cluster: dynamo_ray.Cluster) -> None:
-    """As one that reads back more than there is memory for; nobody else would let it rest."""
+    """A node that is repeatedly killed at startup, as by the OOM killer, delays its next start."""
     import ray
 
     from dynamo_ray.actors import fleet
@@ -194,23 +194,23 @@ def test_node_killed_at_each_start_pauses_before_next_start(cluster: dynamo_ray.
         except ray.exceptions.RayError:
             return {"state": "none", "pid": 0}
 
-    def rests() -> bool:
-        told = described()
-        if "in a row soon after its start (it was killed" in told.get("problem", ""):
+    def is_pausing() -> bool:
+        reported = described()
+        if "in a row soon after its start (it was killed" in reported.get("problem", ""):
             return True
-        if told["pid"] and told["pid"] not in ended:
-            ended.add(told["pid"])
-            os.kill(told["pid"], signal.SIGKILL)
+        if reported["pid"] and reported["pid"] not in ended:
+            ended.add(reported["pid"])
+            os.kill(reported["pid"], signal.SIGKILL)
         return False
 
-    wait(rests, 60)
-    assert 3 <= len(ended) <= 5, "the first one had served for a while, perhaps"
+    wait(is_pausing, 60)
+    assert 3 <= len(ended) <= 5, "expected a pause after 3 to 5 kills"
     wait(lambda: healthy(cluster), 60)
     assert described()["pid"] not in ended
 
 
 def test_a_whole_cluster_stops_and_starts_again(cluster: dynamo_ray.Cluster) -> None:
-    """Nothing of it is left running in between, and nobody looks for those it has no more."""
+    """A stop ends all processes. A restart keeps the data and forgets stale coordinators."""
     from dynamo_ray.actors import fleet
 
     key, place = fresh(), fleet.locate(cluster.name)

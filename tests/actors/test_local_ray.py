@@ -1,4 +1,4 @@
-"""A Ray of our own: one that is slow to start, that does not end, or whose token is another's."""
+"""Tests of the local Ray cluster: slow startup, hanging shutdown and a foreign auth token."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ time.sleep(60)
 
 @pytest.fixture
 def stubborn(tmp_path: Path) -> Iterator[subprocess.Popen[str]]:
-    """A process of the Ray in `tmp_path`, which ignores SIGTERM."""
+    """A process that looks like part of the Ray cluster in `tmp_path` and ignores SIGTERM."""
     command = [sys.executable, "-c", STUBBORN, f"--log_dir={tmp_path}/logs"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None and process.stdout.readline() == "ready\n"
@@ -65,7 +65,7 @@ def test_a_process_that_hangs_when_ray_shuts_down_is_killed(
 ) -> None:
     monkeypatch.setattr(local_ray, "END_S", 0.2)
     monkeypatch.setattr(ray, "shutdown", lambda: None)
-    local_ray._end_here(str(tmp_path), os.getpid() + 1)  # in a fork of the program
+    local_ray._end_here(str(tmp_path), os.getpid() + 1)  # as if called in a forked child
     assert stubborn.poll() is None and tmp_path.exists()
     local_ray._end_here(str(tmp_path), os.getpid())
     assert stubborn.wait(5) == -9 and not tmp_path.exists()
@@ -74,7 +74,7 @@ def test_a_process_that_hangs_when_ray_shuts_down_is_killed(
 def test_ray_processes_are_found_without_proc_file_system(
     stubborn: subprocess.Popen[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As on macOS."""
+    """Ray's processes are also found on systems without /proc, such as macOS."""
     found = local_ray._pids_of(str(tmp_path))
     monkeypatch.setattr(local_ray, "PROC", tmp_path / "none")
     assert local_ray._pids_of(str(tmp_path)) == found == {stubborn.pid}
@@ -84,12 +84,12 @@ def test_ray_processes_are_found_without_proc_file_system(
 def test_token_of_other_ray_is_removed_from_environment(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Ray would take it before the one whose path is given."""
+    """RAY_AUTH_TOKEN is unset, because Ray would prefer it to our token file."""
     monkeypatch.setenv("RAY_AUTH_TOKEN", "0" * 64)
     begun = {"temp_dir": str(tmp_path), "token_path": str(tmp_path / "token")}
     assert "RAY_AUTH_TOKEN" not in local_ray._environment(begun)
     for name in (*local_ray._settings_of(begun), "RAY_ENABLE_UV_RUN_RUNTIME_ENV"):
-        monkeypatch.setenv(name, "")  # to be undone
+        monkeypatch.setenv(name, "")  # so that monkeypatch restores it
     local_ray.use(begun)
     assert "RAY_AUTH_TOKEN" not in os.environ
     assert os.environ["RAY_AUTH_TOKEN_PATH"] == begun["token_path"]

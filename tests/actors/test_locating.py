@@ -1,4 +1,4 @@
-"""Asking a cluster's actors where it is, with a Ray that answers as it is told."""
+"""Tests of locating a cluster by querying its actors, with a fake Ray."""
 
 from __future__ import annotations
 
@@ -20,12 +20,16 @@ MEMBERS = {fleet.COORDINATOR: ["c1", "c2"], fleet.NODE: ["n1", "n2", "n3"]}
 
 
 class Actors:
-    """The actors of a cluster, of which some hang."""
+    """A fake Ray with one cluster's actors; those named in `hang` never answer."""
 
     def __init__(self, hang: set[str]) -> None:
         members = tuple(Member(os.urandom(8), name) for name in MEMBERS[fleet.NODE])
         charter = Charter(os.urandom(16), "carts", Settings(), members)
-        self.told = {"charter": charter.to_dict(), "view": View().to_rows(), "secrets": [b""]}
+        self.introduction = {
+            "charter": charter.to_dict(),
+            "view": View().to_rows(),
+            "secrets": [b""],
+        }
         self.hang, self.asked = hang, list[str]()
         self.exceptions = SimpleNamespace(RayError=OSError)
 
@@ -43,21 +47,21 @@ class Actors:
         return done, [name for name in asked if name not in done]
 
     def get(self, name: str) -> dict[str, Any]:
-        return self.told
+        return self.introduction
 
 
 @pytest.fixture
 def actors(monkeypatch: pytest.MonkeyPatch) -> Actors:
-    made = Actors(set())
-    monkeypatch.setattr(fleet, "ray", made)
-    monkeypatch.setattr(fleet, "find", made.find)
+    fake = Actors(set())
+    monkeypatch.setattr(fleet, "ray", fake)
+    monkeypatch.setattr(fleet, "find", fake.find)
     monkeypatch.setattr(fleet, "member_names", lambda cluster, role: MEMBERS[role])
     monkeypatch.setattr(fleet, "clusters", lambda: ["carts"])
     monkeypatch.setattr(fleet, "is_attached", lambda: True)
     monkeypatch.setattr(fleet, "ray_address", lambda: "192.0.2.1:6379")
     monkeypatch.setattr(fleet, "ASK_S", 0.5)
     monkeypatch.setattr(fleet, "ASK_NEXT_S", 0.01)
-    return made
+    return fake
 
 
 def test_next_member_is_queried_only_if_previous_is_silent(actors: Actors) -> None:

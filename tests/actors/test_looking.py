@@ -1,4 +1,4 @@
-"""A program that finds a cluster through Ray and has no part in it; and clusters in two Rays."""
+"""Tests of finding a cluster by name through Ray without staying attached to Ray."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ with dynamo_ray.connect("real", **eval(sys.argv[2])) as client:
 def test_client_by_name_does_not_connect_to_ray(
     cluster: dynamo_ray.Cluster, tmp_path: Path, options: dict[str, str]
 ) -> None:
-    """Ray ends whoever is, a minute after its head is lost."""
+    """A client does not stay attached, since Ray kills drivers a minute after losing its head."""
     from dynamo_ray.actors import fleet
 
     key = fresh()

@@ -1,4 +1,4 @@
-"""Which Ray nodes are taken for machines, where Ray believes in one that is gone; without a Ray."""
+"""Tests of mapping Ray nodes to machines when Ray still lists a dead node, with a fake Ray."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ def node(ray_id: str, address: str, machine: str = "", alive: bool = True) -> di
     return {"NodeID": ray_id, **place, "Labels": labels, "Alive": alive}
 
 
-class PlayedRay:
-    """`ray` with these nodes, of which some answer; what was asked, and who was dialled.
+class FakeRay:
+    """A fake `ray` module that records which of its nodes were queried and connected to.
 
-    Who is `lost` is not even reached; of the others who is `silent` takes the connection.
+    Nodes in `lost` are unreachable. Nodes in `silent` accept connections but never answer.
     """
 
     def __init__(self, silent: set[str], lost: set[str] | frozenset[str]) -> None:
@@ -58,12 +58,12 @@ class PlayedRay:
 
 @pytest.fixture
 def play(monkeypatch: pytest.MonkeyPatch) -> Any:
-    def begin(silent: set[str], lost: frozenset[str] = frozenset()) -> PlayedRay:
-        played = PlayedRay(silent, lost)
-        monkeypatch.setattr(placement, "ray", played)
-        monkeypatch.setattr(placement, "_run_probes", played.answering)
-        monkeypatch.setattr(placement.socket, "create_connection", played.connect)
-        return played
+    def begin(silent: set[str], lost: frozenset[str] = frozenset()) -> FakeRay:
+        fake = FakeRay(silent, lost)
+        monkeypatch.setattr(placement, "ray", fake)
+        monkeypatch.setattr(placement, "_run_probes", fake.answering)
+        monkeypatch.setattr(placement.socket, "create_connection", fake.connect)
+        return fake
 
     monkeypatch.setattr(placement, "_probes", {})
     monkeypatch.setattr(placement, "_logged", set())
@@ -73,7 +73,7 @@ def play(monkeypatch: pytest.MonkeyPatch) -> Any:
 def test_replaced_ray_node_is_excluded_from_placement(
     play: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
-    played = play({OLD})
+    fake = play({OLD})
     found = machines()
     assert [(one.name, one.address) for one in found] == [("m1", "192.0.2.9"), ("m2", "192.0.2.2")]
     assert "machine m1: Ray still has a node at 192.0.2.1, which does not answer" in caplog.text
@@ -81,40 +81,40 @@ def test_replaced_ray_node_is_excluded_from_placement(
     somewhere = preferred(0, found)
     for where in (somewhere, *somewhere["fallback_strategy"]):
         assert where["label_selector"]["ray.io/node-id"] == f"!in({OLD})"
-    assert sorted(played.asked) == [OLD, NEW, OTHER], "once: who is silent costs twenty seconds"
+    assert sorted(fake.asked) == [OLD, NEW, OTHER], "probe once: a timeout takes 20 seconds"
 
 
 def test_unreachable_machine_is_probed_only_once(
     play: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
-    played = play(set(), lost={OTHER, OLD})
-    for _ in range(3):  # as a start looks several times
+    fake = play(set(), lost={OTHER, OLD})
+    for _ in range(3):  # a start lists the machines several times
         found = machines()
         assert [one.address for one in found] == ["192.0.2.9"]
         assert pinned("m1")["label_selector"]["ray.io/node-id"] == f"!in({OLD})"
-    assert played.asked == [NEW] and sorted(played.dialled) == [OLD, NEW, OTHER]
+    assert fake.asked == [NEW] and sorted(fake.dialled) == [OLD, NEW, OTHER]
     assert "machine m2 at 192.0.2.2 does not answer" in caplog.text
 
 
 def test_returned_machine_is_found_by_later_probe(
     play: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    played = play(set(), lost={OLD, OTHER})
+    fake = play(set(), lost={OLD, OTHER})
     assert [one.name for one in machines()] == ["m1"]
-    played.lost = {OLD}
+    fake.lost = {OLD}
     monkeypatch.setattr(placement, "PROBE_AGAIN_S", 0.0)
     assert [one.name for one in machines()] == ["m1", "m2"]
 
 
 def test_machines_are_checked_through_ray_if_none_is_reachable(play: Any) -> None:
-    """A program may be where the machines of its Ray cluster do not reach each other."""
-    played = play({OLD}, lost={OLD, NEW, OTHER})
+    """If this process can reach no machine directly, all are checked through Ray instead."""
+    fake = play({OLD}, lost={OLD, NEW, OTHER})
     assert [one.name for one in machines()] == ["m1", "m2"]
-    assert sorted(played.asked) == [OLD, NEW, OTHER]
+    assert sorted(fake.asked) == [OLD, NEW, OTHER]
 
 
 def test_ray_node_beside_one_on_loopback_is_on_same_machine(play: Any) -> None:
-    """Ray gives a second one there the machine's own address."""
+    """Ray gives a second local node the machine's external address; it is not a second machine."""
     ray = play(set())
     ray.known = [node(OLD, "127.0.0.1"), node(NEW, "192.0.2.9")]
     assert machines() == []
@@ -130,9 +130,9 @@ def test_two_live_machines_with_same_name_are_refused(play: Any) -> None:
 
 
 def test_silent_machine_without_replacement_keeps_its_nodes(play: Any) -> None:
-    """Nobody has its disk: its nodes wait for it."""
-    played = play({OLD})
-    del played.known[1]
+    """Nodes stay pinned to an unresponsive machine, because no other machine has their disk."""
+    fake = play({OLD})
+    del fake.known[1]
     assert [one.name for one in machines()] == ["m2"]
     assert pinned("m1")["label_selector"] == {"dynamo-ray/machine": "in(m1)"}
 
@@ -144,14 +144,17 @@ def test_machine_with_two_silent_ray_nodes_keeps_its_nodes(play: Any) -> None:
 
 
 def test_placed_actor_requests_minimal_memory(play: Any) -> None:
-    """One of twelve actors that asked for nothing never began while a machine had no power."""
+    """Actors request one byte of memory.
+
+    An actor that requests no resources may never start while a machine is powered off.
+    """
     play(set())
     assert pinned("m2")["memory"] == preferred(0, [Machine("m2", "", "")])["memory"] == 1
     assert pinned("") == preferred(0, []) == {}
 
 
 def test_ray_node_marked_dead_is_not_probed(play: Any) -> None:
-    played = play(set())
-    played.known[0]["Alive"] = False
+    fake = play(set())
+    fake.known[0]["Alive"] = False
     assert [one.address for one in machines()] == ["192.0.2.9", "192.0.2.2"]
-    assert OLD not in played.asked
+    assert OLD not in fake.asked

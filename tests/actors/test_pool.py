@@ -1,4 +1,4 @@
-"""The pool of coordinators, grown, mended and shrunk in Ray, with clients by both doors."""
+"""Tests of growing, repairing and shrinking the coordinator pool on Ray, under load."""
 
 from __future__ import annotations
 
@@ -31,29 +31,29 @@ def actor(cluster: dynamo_ray.Cluster, name: str) -> Any:
 
 
 def grow(cluster: dynamo_ray.Cluster) -> None:
-    """From a pool of two in which a broken-off command has left c2 without a server."""
+    """Stop c2's server, as an interrupted command would, then scale up to four coordinators."""
     import ray
 
     assert ray.get(actor(cluster, "c2").leave.remote(5.0), timeout=20)
-    made = cluster.scale_coordinators(4)
-    assert (made.starts, made.ends) == (("c2", "c3", "c4"), ("c2",))
+    scaling = cluster.scale_coordinators(4)
+    assert (scaling.starts, scaling.ends) == (("c2", "c3", "c4"), ("c2",))
     assert names(cluster) == ["c1", "c2", "c3", "c4"]
 
 
 def shrink(cluster: dynamo_ray.Cluster) -> None:
-    """To two: c3 is gone for good, so that Ray does not know it any more, and c4 is stopped."""
+    """Scale down to two coordinators while c3 is permanently dead and c4 is suspended."""
     import ray
 
     stopped = ray.get(actor(cluster, "c4").pid.remote(), timeout=20)
     ray.kill(actor(cluster, "c3"), no_restart=True)
     os.kill(stopped, signal.SIGSTOP)
-    made = cluster.scale_coordinators(2)
-    assert made.starts == () and "c4" in made.ends
+    scaling = cluster.scale_coordinators(2)
+    assert scaling.starts == () and "c4" in scaling.ends
     assert names(cluster) == ["c1", "c2"]
 
 
 async def all_have(clients: list[Any], count: int) -> None:
-    """Until each client has ways to so many coordinators."""
+    """Wait until each client is connected to exactly `count` coordinators."""
     for client in clients:
         channels = client.session._channels
         await until(lambda c=channels: len(c) == count and all(o.connected for o in c.values()))

@@ -1,4 +1,4 @@
-"""A coordinator that starts again listens where it did, unless somebody else does by now."""
+"""Tests that a restarted coordinator reuses its port unless another process has taken it."""
 
 from __future__ import annotations
 

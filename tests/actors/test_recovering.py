@@ -1,4 +1,4 @@
-"""While nodes read their data back: what they say, and how long they are waited for. No Ray."""
+"""Tests of the progress that recovering nodes report and of how long startup waits, without Ray."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ UP = {"state": "up"}
 
 
 def reading(size: int) -> dict[str, Any]:
-    """A node that has read so much."""
-    told = {"bytes": size, "bytes_in_all": 9000, "records": size // 10, "records_per_s": 7}
-    return {"state": "recovering", "recovery": told}
+    """Return the description of a recovering node that has read `size` bytes."""
+    reported = {"bytes": size, "bytes_in_all": 9000, "records": size // 10, "records_per_s": 7}
+    return {"state": "recovering", "recovery": reported}
 
 
-class PlayedRay:
-    """Answers what the test says, one after another; its clock moves by a second per look."""
+class FakeRay:
+    """A fake Ray that returns scripted answers in order. Each `wait` advances time by a second."""
 
     exceptions = exceptions
 
@@ -49,61 +49,61 @@ class PlayedRay:
         return answer()
 
 
-class PlayedNode:
-    """A handle to an actor that gives these descriptions, the last one again and again."""
+class FakeNode:
+    """A fake actor handle that returns the given descriptions in order, repeating the last."""
 
-    def __init__(self, *told: dict[str, Any]) -> None:
-        self.told = list(told)
+    def __init__(self, *reported: dict[str, Any]) -> None:
+        self.replies = list(reported)
         self.describe = self
 
     def remote(self, wait_s: float) -> Callable[[], Any]:
-        return lambda: self.told.pop(0) if len(self.told) > 1 else self.told[0]
+        return lambda: self.replies.pop(0) if len(self.replies) > 1 else self.replies[0]
 
 
 @pytest.fixture
-def ray(monkeypatch: pytest.MonkeyPatch) -> PlayedRay:
-    played = PlayedRay()
+def ray(monkeypatch: pytest.MonkeyPatch) -> FakeRay:
+    played = FakeRay()
     monkeypatch.setattr(fleet, "ray", played)
     monkeypatch.setattr(fleet, "time", played)
     return played
 
 
 def test_start_waits_while_recovery_makes_progress(
-    ray: PlayedRay, caplog: pytest.LogCaptureFixture
+    ray: FakeRay, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO, "dynamo_ray.start")
     steps = [reading(10 * i) for i in range(200)]
-    described = fleet.wait_until_up({"n1": PlayedNode(*steps, UP), "n2": PlayedNode(UP)}, 5.0)
-    assert described == {"n1": UP, "n2": UP} and ray.now > 200, "far beyond five seconds"
+    described = fleet.wait_until_up({"n1": FakeNode(*steps, UP), "n2": FakeNode(UP)}, 5.0)
+    assert described == {"n1": UP, "n2": UP} and ray.now > 200, "progress must extend the timeout"
     assert (
         caplog.messages[0].startswith("n1 is recovering its data") and len(caplog.messages) == 199
     )
 
 
-def test_start_gives_up_on_nodes_without_progress(ray: PlayedRay) -> None:
-    stuck, silent = PlayedNode(reading(10), reading(20)), PlayedNode({"state": "starting"})
+def test_start_gives_up_on_nodes_without_progress(ray: FakeRay) -> None:
+    stuck, silent = FakeNode(reading(10), reading(20)), FakeNode({"state": "starting"})
     with pytest.raises(UnavailableError, match="n1: recovering; n2: starting") as raised:
-        fleet.wait_until_up({"n1": stuck, "n2": silent, "n3": PlayedNode(UP)}, 5.0)
+        fleet.wait_until_up({"n1": stuck, "n2": silent, "n3": FakeNode(UP)}, 5.0)
     assert (raised.value.required, raised.value.alive) == (3, 1) and ray.now < 30
 
 
-def test_start_waits_for_nodes_that_come_up_one_by_one(ray: PlayedRay) -> None:
-    """Thirty of them on two cores took longer than the time that all had together."""
-    waits = {f"n{i}": PlayedNode(*[{"state": "starting"}] * i, UP) for i in range(30)}
+def test_start_waits_for_nodes_that_come_up_one_by_one(ray: FakeRay) -> None:
+    """The timeout restarts whenever a node comes up, so many slow nodes can start on few cores."""
+    waits = {f"n{i}": FakeNode(*[{"state": "starting"}] * i, UP) for i in range(30)}
     assert fleet.wait_until_up(waits, 40.0) == dict.fromkeys(waits, UP) and ray.now > 400
 
 
 def test_node_with_full_disk_counts_as_started(
-    ray: PlayedRay, caplog: pytest.LogCaptureFixture
+    ray: FakeRay, caplog: pytest.LogCaptureFixture
 ) -> None:
-    full = PlayedNode({"state": "read-only"})
-    described = fleet.wait_until_up({"n2": full, "n1": full, "n3": PlayedNode(UP)}, 5.0)
+    full = FakeNode({"state": "read-only"})
+    described = fleet.wait_until_up({"n2": full, "n1": full, "n3": FakeNode(UP)}, 5.0)
     assert described["n1"] == {"state": "read-only"}
     assert caplog.messages == ["n1, n2: the disk is full, so only reads are served"]
 
 
-def test_start_does_not_wait_for_failed_node(ray: PlayedRay) -> None:
-    failed = PlayedNode({"state": "failed", "problem": "the disk is full"})
+def test_start_does_not_wait_for_failed_node(ray: FakeRay) -> None:
+    failed = FakeNode({"state": "failed", "problem": "the disk is full"})
     with pytest.raises(UnavailableError, match="n1: the disk is full"):
         fleet.wait_until_up({"n1": failed}, 5.0)
     assert ray.now < 5
@@ -112,13 +112,13 @@ def test_start_does_not_wait_for_failed_node(ray: PlayedRay) -> None:
 def test_recovering_actor_reports_its_progress(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    go_on, begun = threading.Event(), threading.Event()
+    go_on, started = threading.Event(), threading.Event()
 
     async def open_slowly(*given: Any) -> Any:
         progress: RecoveryProgress = given[-1]
         progress.begin()
         progress.on_progress(30, 1_000_000, 3_000_000)
-        begun.set()
+        started.set()
         go_on.wait(5)
         raise OSError("enough")
 
@@ -132,10 +132,12 @@ def test_recovering_actor_reports_its_progress(
         "first_start": True,
     }
     actor = NodeActor(founding, fleet.row_of(charter.members[0]), str(tmp_path), "127.0.0.1")
-    assert begun.wait(5)
-    told = actor.describe()
-    assert told["state"] == "recovering" and told["recovery"]["records"] == 30
-    assert in_words("n1", told["recovery"]).startswith("n1 is recovering its data: 1 of 3 MB, 30")
+    assert started.wait(5)
+    reported = actor.describe()
+    assert reported["state"] == "recovering" and reported["recovery"]["records"] == 30
+    assert in_words("n1", reported["recovery"]).startswith(
+        "n1 is recovering its data: 1 of 3 MB, 30"
+    )
     assert actor.snapshot(0.1) == {"problem": "it has not started yet"}
     go_on.set()
     assert actor.describe(5)["problem"] == "OSError: enough"
@@ -145,7 +147,7 @@ def test_recovering_actor_reports_its_progress(
 def test_recovery_progress_is_logged_at_intervals(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    clock = PlayedRay()
+    clock = FakeRay()
     monkeypatch.setattr(runtime, "monotonic", clock.monotonic)
     progress = RecoveryProgress("n1")
     progress.begin()

@@ -1,4 +1,4 @@
-"""Whose members move when a machine's name is elsewhere by now, and by whom; without a Ray."""
+"""Tests of moving members when their machine reappears as a new Ray node, with a fake Ray."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ MEMBERS = tuple(Member(bytes([i] * 8), f"n{i}", "", 1, f"m{i}") for i in (1, 2, 
 
 
 @dataclass
-class Played:
-    """A Ray with the actors of two clusters, by name where Ray has them."""
+class FakeRay:
+    """A fake Ray with the actors of two clusters. `where` maps actor names to Ray node ids."""
 
     where: dict[str, str]
     ended: list[str] = field(default_factory=list)
@@ -52,8 +52,8 @@ class Played:
 
 
 @pytest.fixture
-def played(monkeypatch: pytest.MonkeyPatch) -> Played:
-    ray = Played(
+def fake(monkeypatch: pytest.MonkeyPatch) -> FakeRay:
+    ray = FakeRay(
         {
             "carts/node/n1": THERE,
             "carts/node/n3": LOST,
@@ -74,28 +74,28 @@ def played(monkeypatch: pytest.MonkeyPatch) -> Played:
     return ray
 
 
-def test_members_of_replaced_machine_restart_on_new_machine(played: Played) -> None:
+def test_members_of_replaced_machine_restart_on_new_machine(fake: FakeRay) -> None:
     relocation.follow("carts", "c2", [LOST])
-    assert played.ended == ["carts/node/n3", "carts/coordinator/c1"]
-    (node, where, (founding, row, folder, host)), (coordinator, _, (_, name, _)) = played.begun
+    assert fake.ended == ["carts/node/n3", "carts/coordinator/c1"]
+    (node, where, (founding, row, folder, host)), (coordinator, _, (_, name, _)) = fake.begun
     assert (node, where, folder, host) == ("carts/node/n3", {"on": "m3"}, "/data/carts/n3", "")
     assert row[:2] == [MEMBERS[2].node, "n3"] and founding["node_memory"] == "2GB"
-    assert not founding["first_start"], "an empty disk there is a lost one"
+    assert not founding["first_start"], "an empty disk must count as lost data"
     assert (coordinator, name) == ("carts/coordinator/c1", "c1")
 
 
 @pytest.mark.parametrize(("me", "lost"), [("c3", [LOST]), ("c1", [LOST]), ("c2", [])])
 def test_only_one_coordinator_moves_members_of_lost_machine(
-    played: Played, me: str, lost: list[str]
+    fake: FakeRay, me: str, lost: list[str]
 ) -> None:
     relocation.follow("carts", me, lost)
-    assert (played.ended, played.begun) == ([], [])
+    assert (fake.ended, fake.begun) == ([], [])
 
 
 def test_members_move_only_after_long_silence_of_machine(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """It is asked again before anything is done, and whatever Ray says the next look comes."""
+    """The machine is checked again before members move, and Ray errors do not stop the checks."""
     clock, followed = [0.0], []
     looks = iter([[LOST], [], [LOST], RuntimeError("no GCS"), *[[LOST]] * 6])
 
@@ -121,9 +121,9 @@ def test_roles_sort_so_that_nodes_move_first() -> None:
 
 
 def test_no_actor_is_killed_while_no_node_reports_its_directory(
-    played: Played, monkeypatch: pytest.MonkeyPatch
+    fake: FakeRay, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    place, _ = played.survey("carts")
+    place, _ = fake.survey("carts")
     monkeypatch.setattr(relocation.fleet, "survey", lambda _: (place, {"n1": {"state": "down"}}))
     relocation.follow("carts", "c2", [LOST])
-    assert (played.ended, played.begun) == ([], [])
+    assert (fake.ended, fake.begun) == ([], [])

@@ -1,4 +1,4 @@
-"""One member starts again, with what is installed; the others serve."""
+"""Tests of restarting one member with the installed release while the others serve."""
 
 from __future__ import annotations
 
@@ -24,18 +24,18 @@ def test_renewed_member_restarts_at_same_address(cluster: dynamo_ray.Cluster, na
     before, address = (seen.described[name][what] for what in ("pid", "address"))
     rolling_restart.restart(seen, member, member.encrypt)
     deadline = time.monotonic() + 120
-    while (told := rolling_restart.describe(cluster.name, member)).get("runs") != VERSION or (
-        told["pid"] == before
+    while (info := rolling_restart.describe(cluster.name, member)).get("runs") != VERSION or (
+        info["pid"] == before
     ):
         assert time.monotonic() < deadline
         time.sleep(0.1)
-    assert (told["state"], told["address"]) == ("up", address)
+    assert (info["state"], info["address"]) == ("up", address)
 
 
 def test_version_query_waits_for_slow_member(
     cluster: dynamo_ray.Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """On a busy machine; a member whose version is not known could be taken for an old one."""
+    """A slow member's release is still determined, so that it is not mistaken for an old one."""
     answers_s, running = 5.0, rolling_restart.installed.running
 
     def busy(actor: Any, label: str) -> dict[str, Any]:

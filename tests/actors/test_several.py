@@ -1,4 +1,4 @@
-"""Several storage nodes on a machine, on a real Ray: as asked for, and again after a stop."""
+"""Tests that several storage nodes per machine start on real Ray, and return after a restart."""
 
 from __future__ import annotations
 

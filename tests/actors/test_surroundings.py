@@ -1,4 +1,4 @@
-"""What a member says of the Ray in which it runs."""
+"""Tests of the advice that members give about their Ray cluster's configuration."""
 
 from __future__ import annotations
 
@@ -10,5 +10,5 @@ pytestmark = pytest.mark.ray
 
 
 def test_members_in_local_ray_report_no_advice(cluster: dynamo_ray.Cluster) -> None:
-    """It asks for a token, whether RAY_AUTH_MODE says so or, from Ray 2.61 on, nothing does."""
+    """The local Ray cluster requires a token, through RAY_AUTH_MODE or (since 2.61) by default."""
     assert [node.advice for node in cluster.status().nodes if node.advice] == []

@@ -1,4 +1,4 @@
-"""An interruption waits for work that must not be cut in half."""
+"""Tests that an interrupt is deferred until a critical section has finished."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What exact keys cost: new keys are new, the contestants are stores, and counts are compared."""
+"""Tests of the exact-key benchmark: its clients store real values and verify their results."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ SPACE = workloads.Keyspace(keys=100)
 async def beside(
     folder: Path, story: Callable[[exact.Strict, exact.Exact], Awaitable[None]]
 ) -> None:
-    """The contestants of one cluster, started without Ray."""
+    """Start a loopback cluster and call `story` with its strict and exact benchmark clients."""
     async with Loopback(folder, nodes=3, settings=Settings(partitions=8)) as cluster:
         strict = exact.Strict()
         strict._client = (await cluster.connect()).with_options(strict=True)

@@ -1,4 +1,4 @@
-"""How long copies take to be equal: that a node lacked them is seen, and that comparisons heal."""
+"""Tests of the benchmark that measures how long anti-entropy takes to repair a node."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def test_repaired_keys_include_pulled_and_pushed_ones() -> None:
         return Status("c", "", 3, 2, 2, 8, "written", nodes, [])
 
     before = status(("n1", 9, 100), ("n2", 9, 50), ("n3", 700, 800))
-    after = status(("n1", 9, 130), ("n2", 9, 55), ("n3", 60, 2))  # n3 counts from its start
+    after = status(("n1", 9, 130), ("n2", 9, 55), ("n3", 60, 2))  # n3's counters were reset
     assert brought_to("n3", before, after) == 60 + 30 + 5
 
 
@@ -52,7 +52,7 @@ def test_repaired_keys_include_pulled_and_pushed_ones() -> None:
     ("repair", "expected"),
     [
         ({"round_s": 3.0, "running": None}, True),
-        ({"round_s": None, "running": None}, False),  # some were never made
+        ({"round_s": None, "running": None}, False),  # some comparisons have never run
         ({"round_s": 3.0, "running": 7}, False),
         ({}, False),  # the node does not answer
     ],
@@ -65,14 +65,14 @@ def test_node_is_quiet_only_if_no_comparison_is_due(
 
 def test_missing_writes_are_counted_before_repair_begins(tmp_path: Path) -> None:
     async def story() -> None:
-        # Comparisons wait for two seconds after it is back, and no hint is kept.
+        # Comparisons start two seconds after the node returns, and hints are disabled.
         times = Times(timeout_s=0.5, suspect_s=2.0)
         settings = Settings(partitions=2, times=times, limits=Limits(**healing.NO_HINTS))
         async with Loopback(tmp_path, nodes=4, settings=settings) as cluster:
             client = await cluster.connect()
             node = cluster.charter.member("n2").node
             ring = client.session.placement().ring
-            names = (f"key:{i}" for i in range(1000))  # more of a partition than fit into a page
+            names = (f"key:{i}" for i in range(1000))  # more keys per partition than fit in a page
             keys = [k for k in names if node in ring.owners(partition_of(k.encode(), 2))]
             await client.put_many(dict.fromkeys(keys, b"old"), w=3)
             copies = Copies(client.session, cluster.credentials, [key.encode() for key in keys])

@@ -1,4 +1,4 @@
-"""What a change of nodes costs clients: each window against the one before it, in one round."""
+"""Tests of the benchmark that measures how a joining node affects client latency."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def a_window(p50_ms: float, p99_ms: float, failed: int = 0, elapsed_s: float = 1
 
 
 def test_windows_are_compared_within_their_round() -> None:
-    """The second round was twice as slow as a whole, which says nothing of the join."""
+    """Ratios are computed within each round, so a uniformly slow round does not distort them."""
     starting = a_window(1.1, 18, elapsed_s=2.0)
     rounds = [
         Change(a_window(1, 10), a_window(1, 9), starting, moving, 50_000, size)
@@ -30,10 +30,10 @@ def test_windows_are_compared_within_their_round() -> None:
     ]
     slow = a_window(2, 20), a_window(2, 18), a_window(2.2, 36, elapsed_s=2.0)
     rounds.insert(1, Change(*slow, a_window(2.4, 36, 1, elapsed_s=44.0), 50_000, 66_000_000))
-    first, moved, *told = joining.told(rounds)
+    first, moved, *lines = joining.told(rounds)
     assert first.startswith("3 rounds: began after 2.0 (half") and ", done in 44.0 (" in first
     assert moved.startswith("moved 1.50 (")
-    assert [line.partition(" (")[0] for line in told[:6]] == [
+    assert [line.partition(" (")[0] for line in lines[:6]] == [
         "p50 before that × 1.10",
         "p50 meanwhile × 1.20",
         "p50 of the same twice × 1.00",
@@ -41,7 +41,7 @@ def test_windows_are_compared_within_their_round() -> None:
         "p99 meanwhile × 2.00",
         "p99 of the same twice × 0.90",
     ]
-    assert told[6:] == [
+    assert lines[6:] == [
         "failed: 3 of 6,000 of the change",
         "failed: 0 of 6,000 of the quiet windows",
     ]
@@ -49,8 +49,8 @@ def test_windows_are_compared_within_their_round() -> None:
 
 def test_failures_in_quiet_windows_are_reported() -> None:
     quiet = a_window(1, 9, 4), a_window(1, 9, 1)
-    told = joining.told([Change(*quiet, a_window(1, 9), a_window(1, 9), 50_000, 60_000_000)])
-    assert told[-1] == "failed: 5 of 2,000 of the quiet windows"
+    lines = joining.told([Change(*quiet, a_window(1, 9), a_window(1, 9), 50_000, 60_000_000)])
+    assert lines[-1] == "failed: 5 of 2,000 of the quiet windows"
 
 
 def test_join_that_moved_too_few_keys_is_refused() -> None:

@@ -1,4 +1,4 @@
-"""The benchmark of keys that begin alike accepts right answers only."""
+"""Tests that the prefix benchmark rejects wrong results."""
 
 from __future__ import annotations
 

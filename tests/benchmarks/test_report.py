@@ -1,4 +1,4 @@
-"""The arithmetic of the benchmarks: percentiles, pairing by round, pooling, and the closed loop."""
+"""Tests of the benchmark statistics and load loop: percentiles, ratios and pooled rounds."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ class TestFigure:
         assert report.figure(rounds, rounds, "p50_ms") == (2.0, 1.0, False)
 
     def test_ratios_are_taken_round_by_round(self) -> None:
-        """Neighbours slowed both in the second round, and us alone in the third."""
+        """The median ratio ignores noise that slows both sides (round 2) or only one (round 3)."""
         baseline = [flat(1.0, 10), flat(4.0, 10), flat(2.0, 10)]
         rounds = [flat(2.0, 10), flat(8.0, 10), flat(10.0, 10)]
         assert report.figure(rounds, baseline, "p50_ms").ratio == pytest.approx(2.0)
@@ -143,7 +143,7 @@ class TestPage:
 
 
 class Twin:
-    """A contestant that is a dict, and counts how many of its calls overlap."""
+    """A dict-backed store for benchmarks that counts how many of its calls overlap."""
 
     in_flight = 1
     verbs: Sequence[str] = workloads.VERBS

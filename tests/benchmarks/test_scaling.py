@@ -1,4 +1,4 @@
-"""What larger clusters take: per part, without what they take when idle, and within rounds."""
+"""Tests of the benchmark that measures CPU time per request as the cluster grows."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ def test_idle_processor_time_is_subtracted() -> None:
 
 
 def test_cluster_sizes_are_compared_within_each_round() -> None:
-    """The second round was twice as slow as a whole, which says nothing of the size."""
+    """Ratios are computed within each round, so a uniformly slow round does not distort them."""
     case = Case("a put", "put", 1, 1)
     small = [Taken(10, 5, 5), Taken(20, 10, 10), Taken(10, 5, 5)]
     large = [Taken(15, 10, 5), Taken(30, 20, 10), Taken(20, 5, 5)]

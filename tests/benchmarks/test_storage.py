@@ -1,4 +1,4 @@
-"""The benchmark of storage, small: every kind of directory is read back whole; what a key costs."""
+"""Small runs of the storage benchmark: recovery of each directory layout, and memory per key."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def test_generated_directory_has_all_keys_in_expected_files(tmp_path: Path, kind
 def test_memory_overhead_per_key_is_below_target(
     monkeypatch: pytest.MonkeyPatch, native: str, most: int
 ) -> None:
-    """Beside a 16-byte key and its value, counted exactly; nothing for the GC."""
+    """The overhead beyond a 16-byte key and its value is bounded, and the GC tracks no key map."""
     monkeypatch.setenv(ENVIRONMENT, native)
     replica = storage.new_replica()
     for _ in storage.minted(replica, 60_000, 1000):

@@ -1,4 +1,4 @@
-"""What trees cost a put: marking is really there, or really not, and ratios are within rounds."""
+"""Tests of the benchmark that measures how much Merkle tree maintenance slows a put."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def test_marking_can_be_switched_off_and_on(tmp_path: Path) -> None:
             await client.put_many(dict.fromkeys(keys, b"v"), w=3)
             while not await upkeep._answer(nodes, "compared"):
                 await asyncio.sleep(0.05)
-            await cluster.compared()  # what others lead hashes what is stale here, too
+            await cluster.compared()  # comparisons started by peers also hash stale keys
             await upkeep._answer(nodes, "hash")
             stale = []
             for line in ("mark", "nothing", "mark"):
@@ -63,7 +63,7 @@ def test_marking_can_be_switched_off_and_on(tmp_path: Path) -> None:
                 for key in keys[:10]:
                     await client.put(key, line.encode(), w=3)
                 stale.append((await upkeep._answer(nodes, "hash"))["stale"])
-            assert stale == [30, 0, 30]  # of ten keys at each of three nodes
+            assert stale == [30, 0, 30]  # ten keys on each of three nodes
 
     try:
         run_for_real(story())

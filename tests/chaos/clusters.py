@@ -1,6 +1,6 @@
-"""A cluster on real Ray actors that may be hurt: started and ended by other processes and by pid.
+"""A cluster on real Ray actors for fault injection, controlled from outside Ray.
 
-The process of the tests is not attached to its Ray, so that nothing in it depends on Ray's parts.
+The test process never attaches to Ray, so it survives when Ray's own processes are killed.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from dynamo_ray.wire.errors import CallError, WireError
 from dynamo_ray.wire.greeting import connect
 
 ROOT = Path(__file__).resolve().parents[2]
-# Of the members' code, where it is not installed.
+# Lets the members import the package if it is not installed.
 PATH = os.pathsep.join([str(ROOT), str(ROOT / ".editable"), os.environ.get("PYTHONPATH", "")])
 FOUND_S = 120.0
 COMMAND = "from dynamo_ray_cli.main import run; run()"
@@ -44,39 +44,38 @@ PAGE_S = 5.0
 
 
 def wait(condition: Callable[[], Any], timeout_s: float = 40.0, what: str = "it") -> Any:
-    """What the condition gives once it gives something true; fails after `timeout_s`."""
+    """Poll `condition` and return its first true result; fail after `timeout_s`."""
     deadline = time.monotonic() + timeout_s
     while not (found := condition()):
-        assert time.monotonic() < deadline, f"{what} did not come within {timeout_s:g} s"
+        assert time.monotonic() < deadline, f"timed out after {timeout_s:g} s waiting for {what}"
         time.sleep(0.1)
     return found
 
 
 class Hurt:
-    """A running cluster, seen from outside Ray."""
+    """A handle for inspecting a running cluster and injecting faults, without attaching to Ray."""
 
-    def __init__(self, name: str, folder: Path, ray: dict[str, Any], told: dict[str, Any]) -> None:
+    def __init__(self, name: str, folder: Path, ray: dict[str, Any], reply: dict[str, Any]) -> None:
         self.name = name
         self.ray = ray
-        self.addresses: list[str] = told["addresses"]
-        self.token: str = told["token"]
+        self.addresses: list[str] = reply["addresses"]
+        self.token: str = reply["token"]
         founded = stored_in(folder)
         self.charter, self.secrets = founded.charter, founded.secrets
         self._ring = self.charter.ring()
 
     def status(self) -> Status:
-        """How every member says it is."""
         return clusters.status(self.addresses, self.token)
 
     def is_whole(self) -> bool:
-        """True if every member is up and no hint waits."""
-        with suppress(ClusterNotFoundError):  # nobody answers
+        """Return whether every member is up and no hints are pending."""
+        with suppress(ClusterNotFoundError):  # no member answers
             status = self.status()
             return status.healthy and all(one["state"] == "up" for one in status.coordinators)
         return False
 
     def pids(self) -> dict[str, int]:
-        """The pids of those members that answer, by name."""
+        """Return the pid of each member that answers, by name."""
         with suppress(ClusterNotFoundError):
             status = self.status()
             found = {node.name: node.pid for node in status.nodes if node.pid}
@@ -85,16 +84,16 @@ class Hurt:
         return {}
 
     def ports(self) -> set[int]:
-        """Where members listen now; a coordinator that is started again listens elsewhere."""
+        """Return the ports on which members listen now. A coordinator's may change on restart."""
         status = self.status()
         where = [node.address for node in status.nodes]
         where += [one["address"] for one in status.coordinators]
         return {int(one.rpartition(":")[2]) for one in where if one}
 
-    # ---- what is done to it
+    # ---- faults and commands
 
     def signal(self, sign: signal.Signals, *names: str) -> dict[str, int]:
-        """Send the members' processes a signal, one right after the other; their pids."""
+        """Send a signal to the named members in quick succession; return their pids by name."""
         known = self.pids()
         pids = {name: known[name] for name in names}
         for pid in pids.values():
@@ -102,7 +101,7 @@ class Hurt:
         return pids
 
     def wait_until_back(self, killed: dict[str, int], timeout_s: float = 40.0) -> None:
-        """Wait until Ray has started again whom it lost, and they answer."""
+        """Wait until Ray has restarted the killed members and they answer with new pids."""
 
         def are_back() -> bool:
             now = self.pids()
@@ -111,7 +110,7 @@ class Hurt:
         wait(are_back, timeout_s, what=f"the return of {', '.join(killed)}")
 
     def ray_pids(self, program: str) -> list[int]:
-        """The processes of this Ray that run a program of Ray's (gcs_server, raylet)."""
+        """Return the pids of this cluster's Ray processes named `program`, such as raylet."""
         found = []
         for pid in sorted(local_ray._pids_of(self.ray["temp_dir"])):
             with suppress(OSError):
@@ -121,7 +120,7 @@ class Hurt:
         return found
 
     def command(self, home: Path, *words: str) -> str:
-        """What `dynamo-ray` says on this cluster, as an operator gives it inside its Ray."""
+        """Run a `dynamo-ray` command on this cluster in a subprocess and return its output."""
         return _ran(
             [sys.executable, "-c", COMMAND, *words, "-c", self.name, "--yes"],
             self.ray,
@@ -131,14 +130,14 @@ class Hurt:
     # ---- clients
 
     async def client(self, **defaults: Any) -> AsyncClient:
-        """A client by address."""
+        """Connect a client by address and client token."""
         settled = tuple(sorted(defaults.items()))
         return await open_async(
             Way(address=",".join(self.addresses), token=self.token, defaults=settled)
         )
 
     async def client_by_itself(self) -> AsyncClient:
-        """A client with a coordinator of its own; like `connect(..., coordination="client")`."""
+        """Connect a client with an embedded coordinator, as `coordination="client"` does."""
         asking = await self.client()
         channel = await embedded_channel(self.charter, self.secrets, asking.session.view)
         await asking.close(0)
@@ -146,19 +145,19 @@ class Hurt:
         await session.open(5.0)
         return AsyncClient(session)
 
-    # ---- what nodes hold
+    # ---- stored data
 
     async def copies(self, keys: set[bytes]) -> dict[bytes, dict[str, bytes]]:
-        """What each node that answers holds of each of the keys."""
+        """Return the encoded states that reachable nodes hold, as {key: {node name: state}}."""
         asking = await self.client()
         self._ring = asking.session.placement().ring
         records = asking.session.view.nodes().values()
         try:
-            told = await asyncio.gather(*(self._held(record, keys) for record in records))
+            reply = await asyncio.gather(*(self._held(record, keys) for record in records))
         finally:
             await asking.close(0)
         found: dict[bytes, dict[str, bytes]] = {key: {} for key in keys}
-        for record, held in zip(records, told, strict=True):
+        for record, held in zip(records, reply, strict=True):
             for key, state in held.items():
                 found[key][record.name] = state
         return found
@@ -173,8 +172,8 @@ class Hurt:
                 }:
                     after, is_last = b"", False
                     while not is_last:
-                        told = await connection.request(COPY, (partition, after), PAGE_S)
-                        page = _page_of(message_in(told), after)
+                        reply = await connection.request(COPY, (partition, after), PAGE_S)
+                        page = _page_of(message_in(reply), after)
                         if page is None:
                             break
                         rows = zip(page.keys, page.states, strict=True)
@@ -186,20 +185,20 @@ class Hurt:
         return held
 
     def owners(self, key: bytes) -> tuple[str, ...]:
-        """The names of the key's owners, as `copies` last found who they are."""
+        """Return the names of the key's owners, according to the ring last fetched by `copies`."""
         names = {member.node: member.name for member in self._ring.members}
         owners = self._ring.owners(partition_of(key, self._ring.partitions))
         return tuple(names[node] for node in owners)
 
 
 def environment(ray: dict[str, Any], home: Path) -> dict[str, str]:
-    """For a process that is to reach this Ray, and to know our code."""
+    """Return the environment for a process that must reach this Ray cluster and import our code."""
     return {**local_ray._environment(ray), "DYNAMO_RAY_HOME": str(home), "PYTHONPATH": PATH}
 
 
 @contextmanager
 def hurt(folder: Path, name: str, second_raylet: bool = False) -> Iterator[Hurt]:
-    """A cluster of five nodes and two coordinators in a Ray of its own; all ended by pid."""
+    """Run five nodes and two coordinators on a new Ray cluster; kill all by pid on exit."""
     home = folder / "home"
     with pytest.MonkeyPatch.context() as patched:
         patched.setenv("PYTHONPATH", PATH)
@@ -221,16 +220,16 @@ def hurt(folder: Path, name: str, second_raylet: bool = False) -> Iterator[Hurt]
         wait(started.is_whole, what="a whole cluster")
         yield started
     finally:
-        begun = {pid: _started(pid) for pid in local_ray._pids_of(ray["temp_dir"])}
+        start_times = {pid: _started(pid) for pid in local_ray._pids_of(ray["temp_dir"])}
         local_ray.end(ray)
-        for pid, at in begun.items():  # one that was stopped outlives its raylet
+        for pid, at in start_times.items():  # a suspended process outlives its raylet
             if at and _started(pid) == at:
                 with suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
 
 
 def _started(pid: int) -> str:
-    """When a process was started, so that its pid is not taken for another's; empty if it ended."""
+    """Return a process's start time, to detect pid reuse, or "" if it has exited."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[19]
     except OSError:
@@ -238,12 +237,11 @@ def _started(pid: int) -> str:
 
 
 def parent_of(pid: int) -> int:
-    """The pid of a process's parent."""
     return int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
 
 
 def _join(ray: dict[str, Any], home: Path) -> None:
-    """A second raylet on this machine: another Ray node."""
+    """Add a second Ray node by starting another raylet on this machine."""
     ports = local_ray._free_ports(5)
     _ran(
         [

@@ -1,4 +1,4 @@
-"""The table of the drills: gathered while they run, printed in the end, kept in docs/faults.md."""
+"""Fixtures of the chaos drills. Their results are printed as the table for docs/faults.md."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def cluster(folder: Path, request: pytest.FixtureRequest) -> Iterator[Hurt]:
-    """Five nodes and two coordinators in a Ray of their own; `RAYLETS` of the module many of it."""
+    """Five nodes and two coordinators on a new Ray cluster, with the module's `RAYLETS` raylets."""
     raylets = getattr(request.module, "RAYLETS", 1)
     with hurt(folder, "chaos", second_raylet=raylets == 2) as started:
         yield started
@@ -30,7 +30,7 @@ def cluster(folder: Path, request: pytest.FixtureRequest) -> Iterator[Hurt]:
 
 @pytest.fixture
 def keep(pytestconfig: pytest.Config) -> Callable[[Drilled], Drilled]:
-    """Put what came out of a drill into the table, before anything is asserted of it."""
+    """A function that adds a drill's result to the final table. Call it before asserting."""
 
     def kept(drilled: Drilled) -> Drilled:
         pytestconfig.stash.setdefault(DRILLED, []).append(drilled)

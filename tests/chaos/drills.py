@@ -1,10 +1,7 @@
-"""One drill: clients work, something is broken and heals, and then everything is judged.
+"""Runs a chaos drill: injects a fault under load, heals it and checks the recorded history.
 
-    load ──2 s──► act ──lasts_s──► heal ──1 s──► load ends ─► settled? ─► the checkers
-
-`Drilled` says what came out: how many requests failed, the longest time in which a client had no
-answer, when somebody suspected the victims, how long after healing no hint was left and all copies
-were equal, and what the checkers found.
+The load starts 2 s before the fault and ends 1 s after it is healed. The drill then waits until the
+replicas converge, runs the simulator's checkers and returns its measurements as a `Drilled`.
 """
 
 from __future__ import annotations
@@ -44,7 +41,7 @@ SECOND = 1_000_000
 
 @dataclass
 class Drilled:
-    """What came out of a drill. Counts are of sloppy requests unless they say strict."""
+    """The results of one chaos drill. Counts cover sloppy requests, unless named strict."""
 
     fault: str
     puts: int = 0
@@ -56,27 +53,26 @@ class Drilled:
     longest_gap_s: float = 0.0
     p99_before_ms: float = 0.0
     p99_after_ms: float | None = None
-    """Of what was asked for a second after the fault or later, and before it healed."""
+    """The p99 latency of requests sent between one second after the fault and its healing."""
     lasted_s: float = 0.0
-    """From the fault until it was healed, or until Ray had started again what was killed."""
+    """Seconds from the fault until it was healed, or until Ray restarted the killed members."""
     detected_s: float | None = None
     settled_s: float | None = None
     lost: int = 0
     found: dict[str, list[str]] = field(default_factory=dict)
-    """What checkers found, by checker; a drill that ends well has none."""
+    """The violations found, by checker name. Empty if the drill passed."""
     exact: int = 0
-    """Operations on exact keys, which were judged, too; but for the `undecided` keys."""
+    """The number of operations on exact keys. All were checked, except on `undecided` keys."""
     undecided: int = 0
     errors: list[str] = field(default_factory=list)
-    """What the first clients that failed were told, and when: seconds after the fault."""
+    """The first client errors, each with its time in seconds after the fault."""
 
     def to_dict(self) -> dict[str, Any]:
-        """As plain values."""
         return asdict(self)
 
 
 class Load:
-    """Clients of three kinds in a thread of their own, and somebody who watches the detectors."""
+    """Runs three kinds of clients in a background thread, and records which nodes are suspected."""
 
     def __init__(self, hurt: Hurt, place: str = "") -> None:
         self.recorder = Recorder(fresh("chaos"), place=place)
@@ -95,7 +91,7 @@ class Load:
     def __exit__(self, *_: object) -> None:
         self.recorder.going = self.exact.going = False
         self._thread.join(JOIN_S)
-        assert not self._thread.is_alive(), "the clients did not come to an end"
+        assert not self._thread.is_alive(), "the clients did not stop"
         if self._problem is not None:
             raise self._problem
 
@@ -130,15 +126,18 @@ class Load:
     async def _watch(self, client: Any) -> None:
         while self.recorder.going:
             try:
-                (told,) = await client.ask(STATUS, ())
-                self.suspected.append((now_us(), frozenset(told["suspected"])))
+                (status,) = await client.ask(STATUS, ())
+                self.suspected.append((now_us(), frozenset(status["suspected"])))
             except DynamoError:
-                pass  # a coordinator is the victim
+                pass  # the coordinator itself may be down
             await asyncio.sleep(WATCH_S)
 
 
 class Outside:
-    """Clients in another process; `history` once it has ended. Its sets are those of `place`."""
+    """Runs clients in another process. Their `history` is available after `close`.
+
+    They add to the shared sets whose keys are named after `place`.
+    """
 
     def __init__(self, hurt: Hurt, home: Path, how: str) -> None:
         env = environment(hurt.ray, home)
@@ -159,15 +158,14 @@ class Outside:
             raise AssertionError("the clients of the other process did not connect")
 
     def close(self) -> None:
-        """Let them come to an end, and take what they wrote down."""
+        """Let the clients finish, and load their recorded history."""
         try:
-            told, _ = self.process.communicate(timeout=JOIN_S)
-            self.history = pickle.loads(told)
+            output, _ = self.process.communicate(timeout=JOIN_S)
+            self.history = pickle.loads(output)
         finally:
             self.kill()
 
     def kill(self) -> None:
-        """End the process, whatever it does."""
         self.process.kill()
         self.process.wait()
 
@@ -188,7 +186,10 @@ def drill(
     outside: Outside | None = None,
     settles: bool = True,
 ) -> Drilled:
-    """Do it; asserts nothing. `settles`: all nodes are expected to be there in the end."""
+    """Call `act` and later `heal` under load, and return the results without asserting anything.
+
+    If `settles` is true, all nodes are expected to be up at the end.
+    """
     with (
         Load(hurt, outside.place if outside else "") as load,
         closing(outside) if outside else nullcontext(),
@@ -205,9 +206,9 @@ def drill(
     history = joined([load.recorder.history, *([outside.history] if outside else [])])
     drilled = counted(fault, history, began, healed)
     drilled.lasted_s = round((healed - began) / SECOND, 1)
-    told = ((at - began) / SECOND for at, _ in load.recorder.errors)
+    offsets = ((at - began) / SECOND for at, _ in load.recorder.errors)
     texts = (text for _, text in load.recorder.errors)
-    drilled.errors = [f"{at:.2f} s: {text}" for at, text in zip(told, texts, strict=True)][:20]
+    drilled.errors = [f"{at:.2f} s: {text}" for at, text in zip(offsets, texts, strict=True)][:20]
     drilled.detected_s = _detected(load.suspected, began, victims)
     if settles:
         settled = asyncio.run(settle(hurt, history))
@@ -225,15 +226,15 @@ def drill(
 
 
 def found_by(verdicts: dict[str, Verdict], apart: Collection[str] = ()) -> dict[str, list[str]]:
-    """What the checkers found, but those apart."""
+    """Return sample evidence from each failed checker, except those named in `apart`."""
     wrong = {name: one for name, one in verdicts.items() if not one.ok and name not in apart}
     return {name: list(one.evidence[:5]) for name, one in wrong.items()}
 
 
 async def settle(hurt: Hurt, history: History) -> int:
-    """Wait until no hint is left and all copies are equal; when that was, or 0.
+    """Wait until no hints remain and all replicas are equal; return that time in µs, or 0.
 
-    What a coordinator that was killed did not pass on has no hint; it is read, and so repaired.
+    A write that a killed coordinator did not forward has no hint, so keys are read to repair them.
     """
     keys = {write.key for write in history.writes}
     deadline = time.monotonic() + SETTLE_S
@@ -259,7 +260,7 @@ def _are_equal(hurt: Hurt, key: bytes, history: History) -> bool:
 
 
 async def take_finals(hurt: Hurt, history: History) -> None:
-    """What all nodes hold now, for the checkers."""
+    """Store the nodes' current states and the keys' owners in `history`, for the checkers."""
     keys = {write.key for write in history.writes}
     history.finals = await hurt.copies(keys)
     history.owners = {key: hurt.owners(key) for key in keys}
@@ -269,7 +270,7 @@ async def take_finals(hurt: Hurt, history: History) -> None:
 
 
 def counted(fault: str, history: History, began: int, healed: int) -> Drilled:
-    """The figures of a history, from `began` on."""
+    """Compute request counts, gaps and latencies for the part of `history` after `began`."""
     drilled = Drilled(fault)
     sloppy: list[Write | Read] = []
     for one in (*history.writes, *history.reads):
@@ -293,7 +294,7 @@ def counted(fault: str, history: History, began: int, healed: int) -> Drilled:
 
 
 def _longest_gap_s(operations: list[Write | Read], began: int) -> float:
-    """The longest time, since the fault, in which a worker had no answer that was ok."""
+    """Return the longest time after the fault that a worker went without a successful reply."""
     ends = defaultdict(lambda: [began])
     for one in sorted(operations, key=lambda one: one.ended):
         ends[one.client]
@@ -314,7 +315,7 @@ def _p99_ms(operations: Iterator[Write | Read]) -> float | None:
 def _detected(
     suspected: list[tuple[int, frozenset[str]]], began: int, victims: Collection[str]
 ) -> float | None:
-    """Seconds until a coordinator suspected one of the victims; None if none did."""
+    """Return the seconds until a coordinator suspected one of the victims, or None if none did."""
     for at, names in suspected:
         if at >= began and names & set(victims):
             return round((at - began) / SECOND, 2)

@@ -1,7 +1,7 @@
-"""Clients of exact keys that write down what they were told, for the judge of the simulator.
+"""Exact-key clients that record their operations for the simulator's linearizability checker.
 
-A few keys, many writers: puts if nothing is there, compare and set, additions, deletions, leases
-and looks. Times are of this machine's monotonic clock, in seconds.
+Many writers share a few keys. They run put-if-absent, compare-and-set, additions, deletions, leases
+and reads. Times are in seconds of this machine's monotonic clock.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ from dynamo_ray.sim.linearizable import Finding, NoEnd, Operation, judge_all
 from tests.chaos.recording import now_us
 
 KEYS = 6
-OPERATIONS_A_KEY = 250  # the judge has to explain all of them
+OPERATIONS_A_KEY = 250  # limits the checker's work
 PAUSE_S = 0.01
 WORK = 300_000
 LEASE_S = 1.0
 
 
 class ExactRecorder:
-    """What the clients of one process did with exact keys, and what they were told."""
+    """Runs operations on exact keys and records each with its result."""
 
     def __init__(self, place: str) -> None:
         self.place = place
@@ -41,11 +41,11 @@ class ExactRecorder:
         self._numbers = count(1)
 
     async def run(self, keys: Any, who: str, workers: int = 2) -> None:
-        """So many workers on the exact keys of one client, until `going` is over."""
+        """Run `workers` concurrent workers on one client's exact keys until `going` is false."""
         await asyncio.gather(*(self._work(keys, f"{who}.{one}") for one in range(workers)))
 
     def judged(self) -> list[str]:
-        """Why the histories of some keys cannot be right."""
+        """Check the recorded history; return a message for each key that is not linearizable."""
         found = judge_all(self.history, WORK)
         self.undecided = sum(one.finding is Finding.UNDECIDED for one in found.values())
         wrong = {key: one for key, one in found.items() if one.finding is Finding.WRONG}
@@ -83,13 +83,13 @@ class ExactRecorder:
             condition=condition,
             ttl=ttl_s or 0,
         )
-        told: dict[str, Any] = {}
+        result: dict[str, Any] = {}
         try:
             if kind == Kind.GET:
                 found = await keys.get(key)
-                told = {"version": found.version, "shown": found.value}
+                result = {"version": found.version, "shown": found.value}
             elif kind == Kind.PUT:
-                told = {
+                result = {
                     "version": (
                         await keys.put(key, number, **_when(condition), ttl_s=ttl_s)
                     ).version
@@ -97,21 +97,21 @@ class ExactRecorder:
             elif kind == Kind.DELETE:
                 await keys.delete(key, **_when(condition))
             else:
-                told = {"shown": b"%d" % await keys.add(key, 1)}
-            told["end"] = End.DONE
+                result = {"shown": b"%d" % await keys.add(key, 1)}
+            result["end"] = End.DONE
         except ConditionFailedError as error:
-            told = {"end": End.REFUSED, "version": error.version, "shown": error.value}
+            result = {"end": End.REFUSED, "version": error.version, "shown": error.value}
         except NotANumberError as error:
-            told = {"end": End.NO_NUMBER, "version": error.version, "shown": error.value}
+            result = {"end": End.NO_NUMBER, "version": error.version, "shown": error.value}
         except DynamoError as error:
             is_open = isinstance(error, OperationTimeoutError) and error.maybe_applied
             is_open = is_open or isinstance(error, ClosedError)
-            told = {"end": NoEnd.UNKNOWN if is_open else NoEnd.NOT_DONE}
-        if told["end"] is not NoEnd.UNKNOWN:
-            told["answered"] = now_us() / 1e6
-        if told.get("version") is not None:
-            seen[key] = told["version"]
-        self.history[key].append(_with(asked, told))
+            result = {"end": NoEnd.UNKNOWN if is_open else NoEnd.NOT_DONE}
+        if result["end"] is not NoEnd.UNKNOWN:
+            result["answered"] = now_us() / 1e6
+        if result.get("version") is not None:
+            seen[key] = result["version"]
+        self.history[key].append(_with(asked, result))
 
 
 def _when(condition: int | None) -> dict[str, Any]:
@@ -120,6 +120,6 @@ def _when(condition: int | None) -> dict[str, Any]:
     return {"if_absent": True} if condition == 0 else {"if_version": condition}
 
 
-def _with(asked: Operation, told: dict[str, Any]) -> Operation:
+def _with(asked: Operation, result: dict[str, Any]) -> Operation:
     given = {name: getattr(asked, name) for name in Operation.__slots__}
-    return Operation(**{**given, **told})
+    return Operation(**{**given, **result})

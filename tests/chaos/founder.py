@@ -1,6 +1,6 @@
-"""`python -m tests.chaos.founder NAME FOLDER RAY_ADDRESS OPTIONS`: start a cluster and leave it.
+"""Starts a cluster and exits: `python -m tests.chaos.founder NAME FOLDER RAY_ADDRESS OPTIONS`.
 
-In a process of its own: Ray ends processes that are attached to it when its parts die.
+This is a separate process, because Ray kills attached processes when its own components die.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import sys
 
 
 def main() -> None:
-    """Found the cluster; how to reach it on stdout, as JSON."""
+    """Start the cluster and print its addresses and client token as JSON."""
     import dynamo_ray
 
     name, folder, ray_address, options = sys.argv[1:]

@@ -1,13 +1,13 @@
-"""The simulator's checkers on what real clients were told and what real nodes hold in the end.
+"""Applies the simulator's checkers to the history of real clients and the final state of nodes.
 
-The simulator sees each mint; here it is worked out. An acknowledged put's dot is what its context
-token covers beyond the context that it was given (rule minimal-contexts: one, or two where a second
-owner was asked because the first was late; two writes that were told the same dot are a breach). A
-put that was not acknowledged is known by its unique value, wherever a state shows it. A version
-that nobody ever saw is no mint then, and cannot be lost either: nobody was told of it.
+The simulator observes every mint, but here mints must be inferred. The dot of an acknowledged put
+is what its returned context covers beyond the context that it sent (rule minimal-contexts). That is
+one dot, or two if a second owner minted because the first was late. Two writes with the same dot
+are a violation. An unacknowledged put is recognized by its unique value in any state. A version
+that was never observed does not count as minted, and so cannot count as lost.
 
-`APPLY` are the checkers that can be told wrong this way. Not among them: `expired_hidden` and
-`nothing_revived` (nothing expires or is reaped in a drill's time).
+`APPLY` lists the checkers that work on such a history. It omits `expired_hidden` and
+`nothing_revived`, because nothing expires or is reaped during a drill.
 """
 
 from __future__ import annotations
@@ -37,14 +37,14 @@ APPLY = (
 
 
 def judged(history: History) -> dict[str, Verdict]:
-    """The verdicts by the checkers' names; what is missing in the history is worked out first."""
+    """Infer the history's mints, run the checkers and return their verdicts by name."""
     work_out_mints(history)
     truth = Truth(history)
     return {one.__name__: Verdict(one.__name__, tuple(one(truth))) for one in APPLY}
 
 
 def joined(histories: Sequence[History]) -> History:
-    """The histories of several processes as one."""
+    """Merge the histories of several processes into one."""
     whole = History()
     for one in histories:
         whole.writes += one.writes
@@ -54,7 +54,7 @@ def joined(histories: Sequence[History]) -> History:
 
 
 def work_out_mints(history: History) -> None:
-    """Fill in `mints`, causes before effects: what a put replaced was seen before it was asked."""
+    """Infer `history.mints` from contexts and observed versions, in order of invocation."""
     of_dot: dict[tuple[bytes, Dot], int] = {}
     for write in history.writes:
         for dot in _own_dots(history, write):
@@ -76,7 +76,7 @@ def work_out_mints(history: History) -> None:
 
 
 def _own_dots(history: History, write: Write) -> list[Dot]:
-    """The dots in what an acknowledged write was told: one, or of each of two that minted it."""
+    """Return the dots minted for an acknowledged write: one, or two if two owners minted it."""
     if write.outcome != OK or write.token is None:
         return []
     given = decode(write.context[CLOCK_AT:]).clock if write.context else Clock()
@@ -88,7 +88,7 @@ def _own_dots(history: History, write: Write) -> list[Dot]:
 
 
 def _beyond(clock: Clock, given: Clock) -> Iterator[Dot]:
-    """The dots that `clock` covers and `given` does not."""
+    """Yield the dots that `clock` covers and `given` does not."""
     nodes = {writer: n for writer, n in clock.vector.items() if not is_mark(writer)}
     for writer, counter in nodes.items():
         for one in range(given.vector.get(writer, 0) + 1, counter + 1):

@@ -1,9 +1,9 @@
-"""Clients in a process of their own: `python -m tests.chaos.outside ray | address NAME PLACE`.
+"""Runs clients in a separate process: `python -m tests.chaos.outside ray | address NAME PLACE`.
 
-    ray      attached to Ray, where they find the cluster by its name; one coordinates by itself
-    address  by the addresses and the token in CHAOS_ADDRESSES and CHAOS_TOKEN; needs no Ray
+    ray      attach to Ray and find the cluster by name; one client embeds a coordinator
+    address  connect with CHAOS_ADDRESSES and CHAOS_TOKEN, without Ray
 
-They write "ready", work until stdin ends, and pickle their history to stdout.
+The process prints "ready", works until stdin is closed, and pickles its history to stdout.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ FIRST_NUMBER = 50_000_000
 
 
 async def connected(how: str, name: str) -> dict[str, Any]:
-    """The clients, by what they are."""
+    """Connect the clients for mode `how` ("ray" or "address") and return them by label."""
     if how == "ray":
         by_itself = await dynamo_ray.connect_async(name, coordination="client")
         return {"itself": by_itself, "name": await dynamo_ray.connect_async(name)}
@@ -31,7 +31,7 @@ async def connected(how: str, name: str) -> dict[str, Any]:
 
 
 async def work(how: str, name: str, place: str) -> Recorder:
-    """Work until somebody closes stdin."""
+    """Run the clients until stdin is closed, and return the recorder with their history."""
     recorder = Recorder(f"outside:{place}", FIRST_NUMBER, place)
     clients = await connected(how, name)
     working = asyncio.gather(*(recorder.run(one, who, own=1) for who, one in clients.items()))
@@ -46,4 +46,4 @@ async def work(how: str, name: str, place: str) -> Recorder:
 if __name__ == "__main__":
     sys.stdout.buffer.write(pickle.dumps(asyncio.run(work(*sys.argv[1:])).history))
     sys.stdout.buffer.flush()
-    os._exit(0)  # not by Ray's own end, which waits for a GCS that may be dead
+    os._exit(0)  # skip Ray's shutdown, which waits for a GCS that may be dead

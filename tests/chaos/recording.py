@@ -1,14 +1,15 @@
-"""Clients that read and write until told to stop, and write down all that they were told.
+"""Clients that read and write until stopped, and record every request with its result.
 
-What they write down is a `History` of the simulator (sim/history.py), so that the simulator's own
-checkers can judge it; times are of this machine's monotonic clock, in microseconds, and so may be
-compared between processes. Every value is unique. Every put has a context, because only then does
-what a client was told say which versions its put replaced; where the get before it was not
-answered, it is a put beside all others (CONCURRENT).
+The record is a simulator `History` (sim/history.py), so the simulator's checkers can verify it.
+Times are microseconds of this machine's monotonic clock, and are comparable between processes.
+Every value is unique. Every put has a context, because only then does the reply show which versions
+it replaced. If the preceding get failed, the put uses CONCURRENT and replaces nothing.
+
+There are three kinds of workers:
 
     own     one writer per key: put with the last context, then get
     strict  the same with strict reads and writes
-    shared  several writers add elements to the same sets, and merge what siblings they find
+    shared  several writers add elements to the same sets, and merge the siblings they find
 """
 
 from __future__ import annotations
@@ -30,26 +31,26 @@ R = W = 2
 
 
 def now_us() -> int:
-    """The machine's monotonic clock."""
+    """Return the machine's monotonic time in microseconds."""
     return time.monotonic_ns() // 1000
 
 
 class Recorder:
-    """What the clients of one process do and are told. Several share the sets of one `place`."""
+    """Runs client workers and records their history. Recorders with one `place` share set keys."""
 
     def __init__(self, name: str, first_number: int = 1, place: str = "") -> None:
         self.name = name
         self.place = place or name
         self.history = History()
         self.errors: list[tuple[int, str]] = []
-        """When something was not answered well, who asked, and what it was told."""
+        """(time, description) of each failed request."""
         self.going = True
         self._numbers: Iterator[int] = count(first_number)
 
     async def run(
         self, client: Any, who: str, own: int = 2, strict: int = 1, shared: int = 1
     ) -> None:
-        """So many workers of each kind on one client, until `going` is over."""
+        """Run the given number of workers of each kind on `client` until `going` is false."""
         kinds = [*["own"] * own, *["strict"] * strict, *["shared"] * shared]
         await asyncio.gather(
             *(self._work(client, f"{who}.{i}", kind) for i, kind in enumerate(kinds))
@@ -94,7 +95,7 @@ class Recorder:
         await self.put(client, who, key, value, number, context, False)
 
     async def get(self, client: Any, who: str, key: bytes, strict: bool) -> Any:
-        """What was found, or None if that was not told."""
+        """Read a key and record the read. Return the result, or None if the read failed."""
         read = Read(who, key, R, strict, now_us())
         self.history.reads.append(read)
         try:
@@ -117,8 +118,8 @@ class Recorder:
         context: bytes,
         strict: bool,
     ) -> bytes | None:
-        """The context that was told, or None."""
-        put_id = b"%d" % number  # the client draws one, and tells nobody
+        """Write a key and record the write. Return the new context, or None if the write failed."""
+        put_id = b"%d" % number  # a placeholder: the client does not expose its random put id
         write = Write(number, who, key, value, context, put_id, 0, W, strict, now_us())
         self.history.add_write(write)
         try:

@@ -1,12 +1,12 @@
-"""Faults of connections, without rights over the machine's network.
+"""Injects connection faults without needing control over the machine's network.
 
-A process's sockets are taken hold of from outside (pidfd_getfd), and then
+It duplicates another process's sockets with pidfd_getfd and applies one of two faults:
 
-    cut    a filter on a socket that passes nothing: the kernel drops each packet in silence, nobody
-           is told, both ends stay open, and what was sent is sent again when the cut heals
-    reset  connect to nowhere (AF_UNSPEC): the connection is gone at once, both ends are told
+    cut    A socket filter makes the kernel drop every packet silently. Both ends stay open, and
+           TCP retransmits the data when the cut heals.
+    reset  Connecting to AF_UNSPEC closes the connection at once, and both ends get an error.
 
-Linux 5.6 or newer, and the right to trace the process: `hindrance` says in words what is missing.
+Needs Linux 5.6 or later and permission to trace the process. `hindrance` reports what is missing.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ from pathlib import Path
 PIDFD_GETFD = 438
 SO_ATTACH_FILTER, SO_DETACH_FILTER = 26, 27
 RETURN_NOTHING = struct.pack("HBBI", 0x06, 0, 0, 0)
-# Flags are the 14th byte of a TCP header; a packet with SYN and without ACK opens a connection.
+# The flags are the 14th byte of a TCP header. A packet with SYN but no ACK opens a connection.
 NO_NEW_CONNECTIONS = b"".join(
     struct.pack("HBBI", *one)
     for one in (
         (0x30, 0, 0, 13),  # load the flags
-        (0x54, 0, 0, 0x12),  # SYN and ACK of them
-        (0x15, 0, 1, 0x02),  # SYN alone: drop
+        (0x54, 0, 0, 0x12),  # keep only SYN and ACK
+        (0x15, 0, 1, 0x02),  # drop the packet if only SYN is set
         (0x06, 0, 0, 0),
         (0x06, 0, 0, 0xFFFFFFFF),
     )
@@ -38,24 +38,24 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def hindrance(pid: int) -> str:
-    """Why the sockets of a process cannot be taken hold of here; empty if they can."""
+    """Return the reason why the process's sockets cannot be accessed here, or "" if they can."""
     if not hasattr(os, "pidfd_open"):
         return "this system has no pidfd_open"
     try:
         held = os.pidfd_open(pid)
     except OSError as error:
-        return f"no process can be held by a descriptor here ({error.strerror})"
+        return f"pidfd_open fails on this system ({error.strerror})"
     found, number = _libc.syscall(PIDFD_GETFD, held, 0, 0), ctypes.get_errno()
     os.close(held)
-    if found < 0 and number != errno.EBADF:  # it may be looked for
-        return f"sockets of other processes may not be held here ({os.strerror(number)})"
+    if found < 0 and number != errno.EBADF:  # EBADF means that access is permitted
+        return f"cannot access the sockets of other processes ({os.strerror(number)})"
     if found >= 0:
         os.close(found)
     return ""
 
 
 def sockets_of(pid: int) -> Iterator[socket.socket]:
-    """The TCP sockets of a process, as duplicates that the caller closes."""
+    """Yield duplicates of a process's TCP sockets. The caller must close them."""
     held = os.pidfd_open(pid)
     try:
         for entry in Path(f"/proc/{pid}/fd").iterdir():
@@ -81,11 +81,11 @@ def _peer(one: socket.socket) -> int | None:
     try:
         return int(one.getpeername()[1])
     except OSError:
-        return None  # it listens
+        return None  # a listening socket
 
 
 def reset_all(pid: int, ports: Collection[int]) -> int:
-    """Reset every connection of a process from or to one of these ports; how many."""
+    """Reset a process's connections from or to any of `ports`, and return their number."""
     count = 0
     for one in sockets_of(pid):
         with one:
@@ -96,10 +96,10 @@ def reset_all(pid: int, ports: Collection[int]) -> int:
 
 @contextmanager
 def cut(here: Collection[int], there: Collection[int], ports: Collection[int]) -> Iterator[int]:
-    """Cut the processes `here` off from those `there`, in both directions, while inside.
+    """Drop all packets between the processes `here` and `there` for the duration of the block.
 
-    `ports` are those at which members listen. What is open between the sides passes nothing; what
-    is open within a side goes on; nobody opens a new connection to any of them meanwhile.
+    Connections within one side keep working. The members' listening `ports` accept no new
+    connections from either side. Yields the number of filtered sockets.
     """
     held: list[socket.socket] = []
     try:
@@ -115,9 +115,9 @@ def cut(here: Collection[int], there: Collection[int], ports: Collection[int]) -
 
 
 def _connections(pid: int) -> set[tuple[int | None, int]]:
-    """The connections of a process, each as its other end knows it: that end's port, and ours.
+    """Return (remote port, local port) for each connection of a process.
 
-    Both, because two connections may have the same port at one end.
+    Both ports are needed, because two connections may share the port at one end.
     """
     found = set()
     for one in sockets_of(pid):
@@ -143,5 +143,5 @@ def _cut_off(
 
 def _filter(one: socket.socket, program: bytes) -> None:
     held = ctypes.create_string_buffer(program)
-    told = struct.pack("@HxxxxxxP", len(program) // 8, ctypes.addressof(held))
-    one.setsockopt(socket.SOL_SOCKET, SO_ATTACH_FILTER, told)
+    fprog = struct.pack("@HxxxxxxP", len(program) // 8, ctypes.addressof(held))
+    one.setsockopt(socket.SOL_SOCKET, SO_ATTACH_FILTER, fprog)

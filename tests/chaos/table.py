@@ -1,4 +1,4 @@
-"""The drills as a table for people."""
+"""Formats the results of chaos drills as a Markdown table."""
 
 from __future__ import annotations
 
@@ -14,7 +14,6 @@ HEAD = (
 
 
 def markdown(drilled: Sequence[Drilled]) -> str:
-    """The table."""
     return "\n".join([HEAD, *map(_row, drilled)])
 
 

@@ -1,7 +1,6 @@
-"""Nodes that come and go on real actors, under load and under kills, judged by all checkers.
+"""Chaos drills that add, remove and replace nodes on real actors, under load and with kills.
 
-The operator's commands are given as an operator gives them: as `dynamo-ray` in a process of its
-own. `make chaos` runs them.
+Each change runs as a `dynamo-ray` command in its own process. Run them with `make chaos`.
 """
 
 from __future__ import annotations
@@ -45,7 +44,7 @@ def whole(cluster: Hurt) -> Hurt:
 def changed(
     cluster: Hurt, home: Path, fault: str, *words: str, beside: Callable[[], None] | None = None
 ) -> Drilled:
-    """A command, given under load; `beside` happens while it goes on."""
+    """Run a `dynamo-ray` command as a drill under load, with `beside` in a parallel thread."""
 
     def act() -> None:
         other = threading.Thread(target=beside) if beside else None
@@ -63,7 +62,7 @@ def names(cluster: Hurt) -> set[str]:
 
 
 def killing(cluster: Hurt, name: str, after_s: float = 3.0) -> Callable[[], None]:
-    """A node is killed a while after the command was given, and comes back in place."""
+    """Return a function that kills the node after `after_s` and waits for Ray to restart it."""
 
     def kill() -> None:
         time.sleep(after_s)
@@ -103,7 +102,7 @@ def test_node_is_removed_while_receiving_node_is_killed(
 
 
 def test_running_node_is_replaced_by_force(whole: Hurt, home: Path, keep: Keep) -> None:
-    """Its process is killed and its actor ended: it does not come back."""
+    """A node whose actor was killed permanently is replaced without failed puts."""
     fault = "a node is replaced"
     _ran([sys.executable, "-c", END, whole.name, "node", "n4"], whole.ray, home)
     drilled = keep(changed(whole, home, fault, "node", "replace", "n4", "--by", "n8"))

@@ -1,7 +1,7 @@
-"""What the drills believe is tested here: the checkers take a real history, and no altered one.
+"""Tests that the drills' checkers accept a real history and reject a corrupted one.
 
-The history is of real clients and servers over loopback, with a node killed under them. Then one
-thing in it is changed, as a bug would have changed it, and the checker that is meant must say so.
+The history comes from real clients and servers over loopback, with one node killed. Each case
+alters one detail as a bug would, and expects the responsible checker to report it.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ def real(tmp_path_factory: pytest.TempPathFactory) -> History:
 
 
 def last_of(history: History, strict: bool) -> Write:
-    """The last acknowledged write of the key of one writer that was written most often."""
+    """Return the last acknowledged strict or sloppy write to a single-writer key."""
     own = [
         w for w in history.writes if w.outcome == OK and w.strict == strict and b"|" not in w.value
     ]
@@ -116,13 +116,13 @@ def give_same_context_to_two_puts(history: History) -> None:
 
 
 def drop_a_sibling(history: History) -> None:
-    """The last put did not see what was there, and yet nothing else is there."""
+    """Mark the last put as concurrent, so that the version it replaced appears to be lost."""
     last = last_of(history, True)
     last.context = CONCURRENT
 
 
 def drop_an_element(history: History) -> None:
-    """An acknowledged write added something that is nowhere."""
+    """Add an element to an acknowledged write, so that it appears to be lost from the set."""
     write = next(one for one in history.writes if one.key in history.styles and one.outcome == OK)
     assert write.value is not None
     write.value += b",+never seen again"
@@ -146,7 +146,7 @@ CHANGES: list[tuple[Callable[[History], None], str]] = [
 
 
 def test_recorded_history_passes_all_checkers(real: History) -> None:
-    """And says something: there were siblings, and most of its writes were acknowledged."""
+    """The real history passes, and is not trivial: it has siblings and mostly successful writes."""
     history = copy.deepcopy(real)
     found = [one for one in judging.judged(history).values() if not one.ok]
     assert found == []
@@ -167,7 +167,7 @@ def test_altered_history_is_rejected_by_its_checker(
 
 
 def test_failures_and_gaps_are_counted_from_fault_on() -> None:
-    """Sloppy requests from the fault on; a gap is a time in which a worker had no good answer."""
+    """Only requests after the fault count. A gap is a worker's time without a successful reply."""
     history = History()
     times = [
         (0.1, 0.2, OK),

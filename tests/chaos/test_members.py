@@ -1,7 +1,7 @@
-"""Members killed, stopped, reset and cut off for real, under load, judged by all checkers.
+"""Chaos drills that kill, suspend, reset and cut off real members under load.
 
-Bounds are generous and relative to the time in which a silent node is suspected: what is asserted
-are counts. `make chaos` runs all of them, `make test` those that are not marked slow.
+The assertions are mostly about counts. Time limits are generous multiples of the time to suspect an
+unresponsive node. `make chaos` runs all drills, and `make test` those not marked slow.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ slow = pytest.mark.slow
 KILL, STOP, GO_ON = signal.SIGKILL, signal.SIGSTOP, signal.SIGCONT
 NODES = [f"n{i}" for i in range(1, 6)]
 COORDINATORS = ["c1", "c2"]
-# Time to suspect somebody, twice as much for a machine that is busy, and some for the request.
+# Three times the failure detection time, to allow for a busy machine, plus the request itself.
 GAP_S = 3 * 0.6 + 1.0
-# A request may take its whole time-out, and then its client asks again.
+# A request may use up its whole timeout before the client retries.
 LONGEST_S = 2.0 + GAP_S
 WORKERS = 10
-# Clients look for a coordinator that they lost every half second: it listens elsewhere now.
+# Clients look up a lost coordinator every half second, because its port may have changed.
 FOUND_AGAIN_S = 1.0
 Keep = Callable[[Drilled], Drilled]
 
@@ -43,7 +43,7 @@ def whole(cluster: Hurt) -> Hurt:
 
 
 def assert_nothing_failed(drilled: Drilled, gap_s: float = GAP_S) -> None:
-    """No sloppy request failed; the rest as `assert_sound`."""
+    """Assert that no sloppy request failed or stalled, and that all checkers passed."""
     failed = drilled.puts_failed, drilled.puts_unknown, drilled.gets_failed
     assert failed == (0, 0, 0), drilled.errors
     assert drilled.longest_gap_s < gap_s
@@ -51,7 +51,7 @@ def assert_nothing_failed(drilled: Drilled, gap_s: float = GAP_S) -> None:
 
 
 def assert_writes_went_on(drilled: Drilled) -> None:
-    """No put was refused; what a worker had under way may have ended as one that may be there."""
+    """Assert that no put was refused, and that at most one per worker has an unknown outcome."""
     assert drilled.puts_failed == 0, drilled.errors
     assert drilled.puts_unknown <= WORKERS, drilled.errors
     assert drilled.longest_gap_s < LONGEST_S
@@ -59,7 +59,7 @@ def assert_writes_went_on(drilled: Drilled) -> None:
 
 
 def assert_sound(drilled: Drilled) -> None:
-    """Clients worked, it came to rest, and no checker found anything."""
+    """Assert that enough requests ran, the replicas converged and all checkers passed."""
     assert drilled.puts > 50 and drilled.gets > 50
     assert drilled.found == {}
     assert drilled.exact > 100
@@ -68,7 +68,7 @@ def assert_sound(drilled: Drilled) -> None:
 
 
 def killed(cluster: Hurt, fault: str, *names: str) -> Drilled:
-    """The members are killed at once; healed when Ray has started all of them again."""
+    """Run a drill that kills the named members at once and waits for Ray to restart them."""
     pids: dict[str, int] = {}
     return drill(
         cluster,
@@ -81,7 +81,7 @@ def killed(cluster: Hurt, fault: str, *names: str) -> Drilled:
 
 
 def stopped(cluster: Hurt, fault: str, *names: str, lasts_s: float = 3.0) -> Drilled:
-    """Suspend the members for a time; Ray does not restart them."""
+    """Run a drill that suspends the named members for `lasts_s`; Ray must not restart them."""
     before = cluster.pids()
 
     def go_on() -> None:
@@ -95,7 +95,7 @@ def stopped(cluster: Hurt, fault: str, *names: str, lasts_s: float = 3.0) -> Dri
 
 
 def test_killed_node_recovers_without_failed_requests(whole: Hurt, keep: Keep) -> None:
-    """It comes back in place, with its data and as a new incarnation."""
+    """A killed node restarts with its data, as a new incarnation."""
     before = {node.name: node for node in whole.status().nodes}["n2"]
     assert_nothing_failed(keep(killed(whole, "a node is killed", "n2")))
     after = {node.name: node for node in whole.status().nodes}["n2"]
@@ -109,7 +109,7 @@ def test_killed_coordinator_causes_no_failed_requests(whole: Hurt, keep: Keep) -
 
 @slow
 def test_node_cut_off_from_network_causes_no_failed_requests(whole: Hurt, keep: Keep) -> None:
-    """It runs and hears nobody, nobody hears it, and all connections stay open."""
+    """No request fails while all packets to and from a running node are silently dropped."""
     drilled = keep(cut_off(whole, "a node is cut off for 5 s", "n5"))
     assert_nothing_failed(drilled)
     assert drilled.detected_s is not None
@@ -140,7 +140,7 @@ def test_paused_node_and_coordinator_cause_no_failed_requests(whole: Hurt, keep:
 
 @slow
 def test_kill_of_both_coordinators_loses_no_write(whole: Hurt, keep: Keep) -> None:
-    """Nobody coordinates for those that do not do it themselves, until Ray has started one."""
+    """No write is lost, although clients have no coordinator until Ray restarts one."""
     drilled = keep(killed(whole, "both coordinators are killed", *COORDINATORS))
     assert_sound(drilled)
 
@@ -152,7 +152,7 @@ def test_writes_continue_while_two_of_three_owners_are_killed(whole: Hurt, keep:
 
 @slow
 def test_writes_continue_while_two_of_three_owners_are_paused(whole: Hurt, keep: Keep) -> None:
-    """Sloppy writes go on; strict ones, and reads of what only the two may know, are refused."""
+    """Sloppy writes continue. Strict writes, and reads that need the paused owners, may fail."""
     drilled = keep(stopped(whole, "two nodes are suspended for 4 s", "n3", "n4", lasts_s=4.0))
     assert_writes_went_on(drilled)
     assert drilled.strict_failed > 0
@@ -161,7 +161,7 @@ def test_writes_continue_while_two_of_three_owners_are_paused(whole: Hurt, keep:
 @slow
 def test_reset_of_node_connections_causes_no_failed_requests(whole: Hurt, keep: Keep) -> None:
     pid, ports = whole.pids()["n4"], whole.ports()
-    _may_hold(pid)
+    _skip_without_socket_access(pid)
     count: list[int] = []
     reset = lambda: count.append(reset_all(pid, ports))  # noqa: E731
     drilled = keep(drill(whole, "all connections of a node are reset", reset, lasts_s=2.0))
@@ -173,13 +173,13 @@ def test_reset_of_node_connections_causes_no_failed_requests(whole: Hurt, keep: 
 def test_both_sides_of_network_partition_accept_writes(
     whole: Hurt, keep: Keep, folder: Path
 ) -> None:
-    """Two nodes with a coordinator and a client on one side, three with the others on the other.
+    """Both sides of a split accept writes, even to the same sets, and none of them is lost.
 
-    Each side takes writes, also to the same sets. What was written on either is there in the end.
+    One side has two nodes and the other three. Each side has a coordinator and clients.
     """
     with Outside(whole, folder / "home", "address") as outside:
         pids = whole.pids()
-        _may_hold(pids["n1"])
+        _skip_without_socket_access(pids["n1"])
         here = [pids["n1"], pids["n2"], pids["c1"], outside.process.pid]
         there = [pids["n3"], pids["n4"], pids["n5"], pids["c2"], os.getpid()]
         drilled = keep(apart(whole, "split in two for 5 s", here, there, outside))
@@ -200,14 +200,14 @@ def test_rolling_restart_causes_no_failed_requests(whole: Hurt, keep: Keep) -> N
 
 @slow
 def test_kill_of_all_members_loses_no_acknowledged_write(whole: Hurt, keep: Keep) -> None:
-    """What was acknowledged is there again; meanwhile requests fail, and are told so."""
+    """Requests fail while all members are down, but every acknowledged write survives."""
     drilled = keep(killed(whole, "all members are killed at once", *NODES, *COORDINATORS))
     assert_sound(drilled)
 
 
 def cut_off(cluster: Hurt, fault: str, name: str) -> Drilled:
     pids = cluster.pids()
-    _may_hold(pids[name])
+    _skip_without_socket_access(pids[name])
     rest = [pid for other, pid in pids.items() if other != name]
     return apart(cluster, fault, [pids[name]], [*rest, os.getpid()], victims=[name])
 
@@ -220,12 +220,12 @@ def apart(
     outside: Outside | None = None,
     **options: Any,
 ) -> Drilled:
-    """Nothing passes between the processes of two sides for 5 s."""
+    """Run a drill that drops all packets between the processes `here` and `there` for 5 s."""
     ports, cutting = cluster.ports(), ExitStack()
     begin = lambda: cutting.enter_context(cut(here, there, ports))  # noqa: E731
     return drill(cluster, fault, begin, cutting.close, 5.0, outside=outside, **options)
 
 
-def _may_hold(pid: int) -> None:
+def _skip_without_socket_access(pid: int) -> None:
     if why := hindrance(pid):
         pytest.skip(why)

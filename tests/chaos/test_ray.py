@@ -1,9 +1,7 @@
-"""Ray's own parts killed under load: a raylet with the members on it, and the GCS.
+"""Chaos drills that kill a raylet and the GCS under load (rule no-central-service).
 
-Two Ray nodes on one machine. Ray places actors that ask for no CPU at random, so members are killed
-until each is where the test wants it; then n4, n5 and c2 are on the second Ray node.
-
-Rule no-central-service.
+Two Ray nodes run on one machine. Ray places actors without a CPU request at random, so each member
+is killed until it lands where the test needs it: n4, n5 and c2 on the second Ray node.
 """
 
 from __future__ import annotations
@@ -39,7 +37,7 @@ Keep = Callable[[Drilled], Drilled]
 
 
 def test_writes_continue_while_raylet_is_killed(cluster: Hurt, keep: Keep) -> None:
-    """The members on it end with it; Ray starts them again on the other, with their data."""
+    """The raylet's members die with it, and Ray restarts them on the other one with their data."""
     first, second = sorted(cluster.ray_pids("raylet"))
     for name in sorted(cluster.pids()):
         _place(cluster, name, second if name in ON_SECOND else first)
@@ -63,9 +61,9 @@ def test_writes_continue_while_raylet_is_killed(cluster: Hurt, keep: Keep) -> No
 
 
 def test_requests_continue_after_gcs_is_killed(cluster: Hurt, keep: Keep, folder: Path) -> None:
-    """Clients of every kind go on, and new ones come; but nobody is started again.
+    """Without the GCS, existing and new clients still work, but killed members are not restarted.
 
-    Ray's memory dies with its GCS here, so this is the last that is done with the cluster.
+    Ray's state is lost with the GCS here, so this must be the last test on the cluster.
     """
     wait(cluster.is_whole, what="a whole cluster")
     (gcs,) = cluster.ray_pids("gcs_server")
@@ -84,7 +82,7 @@ def test_requests_continue_after_gcs_is_killed(cluster: Hurt, keep: Keep, folder
 
 
 def assert_no_restart_without_gcs(cluster: Hurt, keep: Keep) -> None:
-    """A node that is killed now stays away; requests go on."""
+    """Kill a node, and assert that it stays down while requests keep succeeding."""
     pids = cluster.pids()
     drilled = keep(
         drill(
@@ -111,7 +109,7 @@ async def _new_by_address(cluster: Hurt) -> None:
 
 
 def _new_by_name(cluster: Hurt, home: Path) -> None:
-    """A program that is not attached to Ray finds the cluster by its profile."""
+    """Check that a program that is not attached to Ray finds the cluster by its profile."""
     env = environment(cluster.ray, home)
     del env["RAY_ADDRESS"]
     code = BY_NAME.format(name=cluster.name, key=time.monotonic_ns())
@@ -120,9 +118,9 @@ def _new_by_name(cluster: Hurt, home: Path) -> None:
 
 
 def _place(cluster: Hurt, name: str, raylet: int) -> None:
-    """Kill a member until Ray starts it on that Ray node."""
+    """Kill a member repeatedly until Ray restarts it under the given raylet."""
     for _ in range(TRIES):
-        with suppress(OSError):  # it has just ended
+        with suppress(OSError):  # the process has just exited
             if parent_of(cluster.pids()[name]) == raylet:
                 return
         cluster.wait_until_back(cluster.signal(signal.SIGKILL, name))

@@ -1,4 +1,4 @@
-"""The faults of connections do what they say, on a process that does nothing but echo."""
+"""Tests of the injected connection faults, against an echo server."""
 
 from __future__ import annotations
 
@@ -45,17 +45,17 @@ def started() -> subprocess.Popen[bytes]:
 def echoes() -> Iterator[list[Echo]]:
     running = [started(), started()]
     try:
-        doors = [int(one.stdout.readline()) for one in running if one.stdout]
+        ports = [int(one.stdout.readline()) for one in running if one.stdout]
         if why := hindrance(running[0].pid):
             pytest.skip(why)
-        yield [Echo(one.pid, port) for one, port in zip(running, doors, strict=True)]
+        yield [Echo(one.pid, port) for one, port in zip(running, ports, strict=True)]
     finally:
         for one in running:
             one.kill()
             one.communicate()
 
 
-def said(one: socket.socket, text: bytes) -> bytes:
+def echoed(one: socket.socket, text: bytes) -> bytes:
     one.sendall(text)
     return one.recv(100)
 
@@ -63,32 +63,32 @@ def said(one: socket.socket, text: bytes) -> bytes:
 def test_cut_connection_passes_nothing_until_healed(echoes: list[Echo]) -> None:
     far, near = echoes
     with far.connect() as apart, near.connect() as within:
-        assert said(apart, b"1") == b"1"
+        assert echoed(apart, b"1") == b"1"
         with cut([far.pid], [os.getpid(), near.pid], [far.port, near.port]) as count:
-            assert count >= 3  # both ends, and the doors
+            assert count >= 3  # both ends, and the listening sockets
             apart.sendall(b"2")
             apart.settimeout(QUIET_S)
             with pytest.raises(TimeoutError):
                 apart.recv(100)
-            assert said(within, b"3") == b"3"  # nothing is between these two
-            for door in echoes:
+            assert echoed(within, b"3") == b"3"  # connections within one side still work
+            for server in echoes:
                 with pytest.raises(TimeoutError):
-                    door.connect(QUIET_S)
+                    server.connect(QUIET_S)
         apart.settimeout(10)
         assert apart.recv(100) == b"2"
         with far.connect() as again:
-            assert said(again, b"4") == b"4"
+            assert echoed(again, b"4") == b"4"
 
 
 def test_all_connections_of_a_process_are_reset(echoes: list[Echo]) -> None:
     victim, other = echoes
     with victim.connect() as first, victim.connect() as second, other.connect() as spared:
-        assert [said(one, b"1") for one in (first, second, spared)] == [b"1"] * 3
+        assert [echoed(one, b"1") for one in (first, second, spared)] == [b"1"] * 3
         assert reset_all(victim.pid, [victim.port]) == 2
         for one in (first, second):
             with pytest.raises(ConnectionResetError):
                 time.sleep(0.05)
                 one.recv(100)
-        assert said(spared, b"2") == b"2"
+        assert echoed(spared, b"2") == b"2"
         with victim.connect() as again:
-            assert said(again, b"3") == b"3"
+            assert echoed(again, b"3") == b"3"

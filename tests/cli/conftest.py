@@ -1,4 +1,4 @@
-"""The command line as a user runs it, against a real cluster of servers over loopback."""
+"""Fixtures that run the command line against a real cluster of servers over loopback."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ IN_A_PROCESS = "import sys; sys.path.insert(0, {root!r}); from cli.main import r
 
 @dataclass(frozen=True)
 class Ran:
-    """How a command ended, and what it said where."""
+    """The exit code, stdout and stderr of a command."""
 
     code: int
     out: bytes
@@ -44,7 +44,7 @@ Command = Callable[..., Ran]
 
 
 def soon(look: Callable[[], Ran], is_so: Callable[[Ran], bool]) -> Ran:
-    """Look until it is so; what was seen last, if that takes minutes."""
+    """Repeat `look` until its result satisfies `is_so` or 200 s pass; return the last result."""
     deadline = time.monotonic() + 200
     while not is_so(seen := look()) and time.monotonic() < deadline:
         time.sleep(0.02)
@@ -53,7 +53,7 @@ def soon(look: Callable[[], Ran], is_so: Callable[[Ran], bool]) -> Ran:
 
 @pytest.fixture(autouse=True)
 def at_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Profiles of a test are its own; nothing of the machine's is seen."""
+    """Give the test its own home directory for profiles, and clear our environment variables."""
     folder = tmp_path / "home"
     monkeypatch.setenv("DYNAMO_RAY_HOME", str(folder))
     for name in ("DYNAMO_RAY_CLUSTER", "DYNAMO_RAY_TOKEN", "RAY_ADDRESS", "FORCE_COLOR"):
@@ -63,7 +63,7 @@ def at_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 @pytest.fixture
 def dr(capsysbinary: pytest.CaptureFixture[bytes], monkeypatch: pytest.MonkeyPatch) -> Command:
-    """`dr("get", "k")` runs `dynamo-ray get k` in this process."""
+    """A function that runs the CLI in this process: `dr("get", "k")` is `dynamo-ray get k`."""
 
     def command(*arguments: str, stdin: bytes = b"") -> Ran:
         monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(stdin)))
@@ -78,7 +78,7 @@ def dr(capsysbinary: pytest.CaptureFixture[bytes], monkeypatch: pytest.MonkeyPat
 
 @pytest.fixture
 def dr_in_a_process() -> Command:
-    """The same in a process of its own, piped."""
+    """A function that runs the CLI in a subprocess and captures its output."""
 
     def command(*arguments: str, code: str = IN_A_PROCESS, **environment: str) -> Ran:
         done = subprocess.run(
@@ -94,22 +94,22 @@ def dr_in_a_process() -> Command:
     return command
 
 
-@pytest.fixture(scope="module")  # no longer: tests in virtual time replace the clocks
+@pytest.fixture(scope="module")  # not wider: tests in virtual time replace the clocks
 def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Threaded]:
-    """A cluster of five nodes that tests share; each uses keys of its own."""
+    """A five-node cluster that a module's tests share. Each test must use its own keys."""
     with Threaded(tmp_path_factory.mktemp("served"), zones=("a", "b")) as threaded:
         yield threaded
 
 
 @pytest.fixture
 def carts(served: Threaded, at_home: Path) -> Threaded:
-    """The shared cluster, known here by the name `carts`."""
+    """The shared cluster, with a profile named `carts`."""
     return known_as("carts", served)
 
 
 @pytest.fixture
 def fragile(tmp_path: Path, at_home: Path) -> Iterator[Threaded]:
-    """A cluster for one test alone, to be broken."""
+    """A cluster for a single test, which may break it."""
     with Threaded(tmp_path / "fragile") as threaded:
         yield known_as("fragile", threaded)
 

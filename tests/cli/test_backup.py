@@ -1,4 +1,4 @@
-"""backup create, list, verify and restore as a user runs them; one round trip on real actors."""
+"""Tests of `backup create`, `list`, `verify` and `restore`, with one round trip on real actors."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.server.loopback import Threaded
 
 @pytest.fixture
 def inside(monkeypatch: pytest.MonkeyPatch) -> Any:
-    """Clusters over loopback are in no Ray: here is their secret."""
+    """A function that gives the backup commands a loopback cluster's secret, in place of Ray."""
 
     def give(name: str, threaded: Threaded) -> None:
         cluster = threaded.cluster
@@ -36,9 +36,9 @@ def test_backup_create_verify_and_restore_round_trip(
     for i in range(5):
         assert dr("put", f"k{i}", f"v{i}").code == 0
     assert dr("delete", "k4").code == 0
-    made = dr("backup", "create", place)
-    assert made.code == 0 and "backed up 5 keys, 4 values, 1 tombstones" in made.err
-    where = made.out.decode().strip()
+    created = dr("backup", "create", place)
+    assert created.code == 0 and "backed up 5 keys, 4 values, 1 tombstones" in created.err
+    where = created.out.decode().strip()
     assert Path(where).parent == Path(place)
 
     assert Path(where).name in (listed := dr("backup", "list", place).out.decode())
@@ -72,8 +72,8 @@ def test_backup_commands_report_down_nodes_and_damaged_files(
     place = tmp_path / "backups"
     for i in range(40):
         dr("put", f"k{i}", "v")
-    made = dr("backup", "create", str(place), "--json").json
-    where = place / made["name"]
+    created = dr("backup", "create", str(place), "--json").json
+    where = place / created["name"]
     fragile.run(fragile.cluster.kill_node("n1"))
     again = dr("backup", "create", str(place))
     assert again.code == 0 and "not all data of n1 was read" in again.err
@@ -106,21 +106,21 @@ def test_backup_restores_into_cluster_of_different_size(
     real_cluster: Cluster,
     tmp_path: Path,
 ) -> None:
-    """From five nodes into three with other partitions, begun and ended with a Ray of their own."""
+    """A backup of five nodes restores into three nodes with a different number of partitions."""
     with real_cluster.connect() as client:
         client.put("backed up", b"book")
     way = ("--address", real_cluster.addresses[0], "--token", real_cluster.token)
-    made = dr("backup", "create", str(tmp_path / "backups"), *way, "--json").json
-    where = str(tmp_path / "backups" / made["name"])
+    created = dr("backup", "create", str(tmp_path / "backups"), *way, "--json").json
+    where = str(tmp_path / "backups" / created["name"])
     shape = ("--nodes", "3", "--coordinators", "1", "--partitions", "64")
     try:
-        begun = dr_in_a_process("start", "new", *shape, "--yes")
-        assert begun.code == 0, begun.err
+        started = dr_in_a_process("start", "new", *shape, "--yes")
+        assert started.code == 0, started.err
         assert (profile := load_profile("new")) is not None
         assert _pids_of(profile.ray["temp_dir"])
-        told = dr_in_a_process("backup", "restore", where, "new", "--yes", "--json")
-        assert told.code == 0, told.err
-        assert (told.json["keys"], told.json["behind"]) == (made["keys"], [])
+        restored = dr_in_a_process("backup", "restore", where, "new", "--yes", "--json")
+        assert restored.code == 0, restored.err
+        assert (restored.json["keys"], restored.json["behind"]) == (created["keys"], [])
         assert dr("get", "-c", "new", "backed up").out == b"book"
     finally:
         ended = dr_in_a_process("stop", "new", "--yes")

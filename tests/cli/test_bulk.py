@@ -1,4 +1,4 @@
-"""load and dump against a cluster: what goes in comes out again."""
+"""Tests of `load` and `dump` against a cluster."""
 
 from __future__ import annotations
 
@@ -120,7 +120,7 @@ def test_load_with_missing_key_column_exits_2(dr: Command, carts: Threaded, tmp_
 def test_a_dump_loads_back_into_another_cluster(
     dr: Command, carts: Threaded, fragile: Threaded, tmp_path: Path, name: str
 ) -> None:
-    """Everything: odd bytes, an empty value, several values of one key."""
+    """A dump and load preserve non-UTF-8 bytes, empty values and siblings."""
     file = str(tmp_path / name)
     odd = b"caf\xe9".decode(errors="surrogateescape")
     dr("put", odd, "-", "-c", "carts", stdin=b"\xff\x00")
@@ -167,7 +167,7 @@ def test_dump_refuses_to_overwrite_file_without_option(
 def test_incomplete_dump_fails_and_leaves_no_file(
     dr: Command, fragile: Threaded, tmp_path: Path
 ) -> None:
-    """With three of five nodes away some partitions have no owner left: the dump says so."""
+    """`dump` fails if some partitions have no live owner."""
     dr("load", str(Path(__file__).parent))
     for node in ("n1", "n2", "n3", "n4"):
         fragile.run(fragile.cluster.kill_node(node))
@@ -224,7 +224,7 @@ def test_restart_hint_is_given_only_for_stopped_cluster(at_home: Path) -> None:
     create_or_read(data_dir_of("carts"), "carts", StartArguments({}, None, (), ()))
     assert "restart it with `dynamo-ray start carts`" in stopped_meanwhile("carts")
     save_profile(Profile("carts", "00" * 16, ["127.0.0.1:1"], "token"))
-    assert stopped_meanwhile("carts") == "", "it runs"
+    assert stopped_meanwhile("carts") == "", "a running cluster needs no hint"
 
 
 def test_load_into_full_cluster_stops_at_valid_resume_position(
@@ -271,7 +271,7 @@ def test_interrupted_load_exits_130_and_file_load_prints_position(
         stdin=silent,
         stderr=subprocess.PIPE,
         text=True,
-        # Whoever is started in the background would ignore the signal.
+        # A process started in the background would ignore SIGINT.
         preexec_fn=lambda: signal.signal(signal.SIGINT, signal.default_int_handler),
     )
     try:
@@ -282,12 +282,12 @@ def test_interrupted_load_exits_130_and_file_load_prints_position(
         else:
             assert loading.stderr and loading.stderr.readline() == "reads\n"
         loading.send_signal(signal.SIGINT)
-        _, said = loading.communicate(timeout=20)
+        _, stderr = loading.communicate(timeout=20)
     finally:
         loading.kill()
         os.close(silent)
         os.close(held)
-    assert loading.returncode == 130 and "interrupted" in said and "Traceback" not in said
+    assert loading.returncode == 130 and "interrupted" in stderr and "Traceback" not in stderr
     if source == "file":
-        passed = int(said.split("--skip ")[1])
+        passed = int(stderr.split("--skip ")[1])
         assert passed > 0 and dr("get", f"interrupted-{passed - 1}").code == 0

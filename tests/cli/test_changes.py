@@ -1,6 +1,6 @@
-"""node add, drain, remove, replace, ring commit and transfers: planned, refused, looked on.
+"""Tests of `node add`, `drain`, `remove` and `replace`, and of `ring commit` and `transfers`.
 
-Clusters are real ones over loopback; what goes through Ray is played.
+The clusters are real ones over loopback. Calls through Ray are faked.
 """
 
 from __future__ import annotations
@@ -24,19 +24,19 @@ from tests.server.loopback import Threaded, until
 CHANGES = [("add",), ("drain", "n2"), ("remove", "n2"), ("replace", "n2", "--force")]
 
 
-class Played:
-    """The cluster as it is reached through Ray: what it was told to do, and what comes of it."""
+class FakeCluster:
+    """A fake cluster handle that records node changes and simulates their progress or failure."""
 
     name = "carts"
 
     def __init__(self) -> None:
-        self.told: list[tuple[Any, ...]] = []
+        self.calls: list[tuple[Any, ...]] = []
         self.failure: Exception | None = None
         self.interrupted = False
         self.charter = StartArguments({}, None, (), ()).charter(self.name)
 
     def _do(self, *what: Any, moved: Callable[[Transfers], None], **_: Any) -> str:
-        self.told.append(what)
+        self.calls.append(what)
         for left in (8, 3, 0):
             moved(Transfers(left, 500, 1_000_000, {}))
         if self.interrupted:
@@ -63,8 +63,8 @@ class Played:
 
 
 @pytest.fixture
-def played(monkeypatch: pytest.MonkeyPatch) -> Played:
-    cluster = Played()
+def fake(monkeypatch: pytest.MonkeyPatch) -> FakeCluster:
+    cluster = FakeCluster()
 
     def site_for(
         name: str, node: str | None, zone: str = "", weight: float = 1.0, old: str | None = None
@@ -79,20 +79,20 @@ def played(monkeypatch: pytest.MonkeyPatch) -> Played:
 
 
 def test_node_add_warns_that_replication_factor_is_one(
-    dr: Command, carts: Threaded, played: Played
+    dr: Command, carts: Threaded, fake: FakeCluster
 ) -> None:
     assert "cannot change" not in dr("node", "add", "--dry-run").err
-    played.charter = StartArguments({}, 1, (), ()).charter("carts")
+    fake.charter = StartArguments({}, 1, (), ()).charter("carts")
     assert (
         "; each key stays on one node only, and this cannot change"
         in dr("node", "add", "--dry-run").err
     )
 
 
-def test_a_node_is_added(dr: Command, carts: Threaded, played: Played) -> None:
+def test_a_node_is_added(dr: Command, carts: Threaded, fake: FakeCluster) -> None:
     done = dr("node", "add", "--zone", "b", "--weight", "0.5", "--yes")
     assert (done.code, done.out) == (0, b"")
-    assert played.told == [("add", "n6", "b", 0.5)]
+    assert fake.calls == [("add", "n6", "b", 0.5)]
     assert "n6 has joined carts" in done.err
     assert [line.split()[0] for line in done.err.splitlines()[:7]] == [
         "NODE",
@@ -123,7 +123,7 @@ def test_a_node_is_added(dr: Command, carts: Threaded, played: Played) -> None:
 def test_node_changes_print_json(
     dr: Command,
     carts: Threaded,
-    played: Played,
+    fake: FakeCluster,
     words: tuple[str, ...],
     schema: str,
     node: str,
@@ -133,31 +133,31 @@ def test_node_changes_print_json(
     assert done.code == 0
     assert done.json.keys() == {"schema", "name", "node", "moves"}
     assert (done.json["schema"], done.json["node"]) == (f"dynamo_ray.{schema}", node)
-    assert done.json["moves"] > 0 and played.told == [told]
+    assert done.json["moves"] > 0 and fake.calls == [told]
 
 
-def test_ring_commit_prints_json(dr: Command, carts: Threaded, played: Played) -> None:
+def test_ring_commit_prints_json(dr: Command, carts: Threaded, fake: FakeCluster) -> None:
     done = dr("ring", "commit", "--yes", "--json")
     assert done.json == {"schema": "dynamo_ray.ring_commit/1", "name": "carts", "moves": 0}
-    assert played.told == [("commit", False)]
+    assert fake.calls == [("commit", False)]
 
 
 @pytest.mark.parametrize("words", CHANGES, ids=" ".join)
 def test_a_dry_run_shows_the_moves_and_does_nothing(
-    dr: Command, carts: Threaded, played: Played, words: tuple[str, ...]
+    dr: Command, carts: Threaded, fake: FakeCluster, words: tuple[str, ...]
 ) -> None:
     before = dr("ring", "--json").json["epoch"]
     done = dr("node", *words, "--dry-run")
     assert done.code == 0 and "copies move" in done.err
-    assert played.told == [] and dr("ring", "--json").json["epoch"] == before
+    assert fake.calls == [] and dr("ring", "--json").json["epoch"] == before
 
 
 @pytest.mark.parametrize("words", CHANGES, ids=" ".join)
 def test_node_change_without_terminal_requires_yes_option(
-    dr: Command, carts: Threaded, played: Played, words: tuple[str, ...]
+    dr: Command, carts: Threaded, fake: FakeCluster, words: tuple[str, ...]
 ) -> None:
     done = dr("node", *words)
-    assert done.code == 2 and "--yes" in done.err and played.told == []
+    assert done.code == 2 and "--yes" in done.err and fake.calls == []
 
 
 @pytest.mark.parametrize(
@@ -176,15 +176,15 @@ def test_node_change_without_terminal_requires_yes_option(
     ],
 )
 def test_invalid_node_change_exits_2(
-    dr: Command, carts: Threaded, played: Played, words: tuple[str, ...], sentence: str
+    dr: Command, carts: Threaded, fake: FakeCluster, words: tuple[str, ...], sentence: str
 ) -> None:
     done = dr("node", *words, "--yes")
     assert done.code == 2 and sentence in done.err.replace("\n", " ")
-    assert played.told == []
+    assert fake.calls == []
 
 
 def test_change_leaving_fewer_nodes_than_replicas_exits_2(
-    dr: Command, tmp_path: Path, played: Played
+    dr: Command, tmp_path: Path, fake: FakeCluster
 ) -> None:
     from tests.cli.conftest import known_as
 
@@ -193,26 +193,26 @@ def test_change_leaving_fewer_nodes_than_replicas_exits_2(
         for words in (("remove", "n1"), ("drain", "n1")):
             done = dr("node", *words, "--yes", "-c", "small")
             assert done.code == 2 and "3 copies need 3 nodes with a weight" in done.err
-    assert played.told == []
+    assert fake.calls == []
 
 
 def test_change_with_too_few_live_replicas_exits_8_unless_forced(
-    dr: Command, fragile: Threaded, played: Played
+    dr: Command, fragile: Threaded, fake: FakeCluster
 ) -> None:
-    for name in ("n2", "n3", "n4", "n5"):  # whatever moves has one left, at most
+    for name in ("n2", "n3", "n4", "n5"):  # leaves each partition at most one live replica
         fragile.run(fragile.cluster.kill_node(name))
     for words in (("add",), ("drain", "n1"), ("remove", "n1"), ("replace", "n2")):
         done = dr("node", *words, "--yes")
         assert done.code == 8 and "fewer than 2 living copies" in done.err
-        assert played.told == []
+        assert fake.calls == []
         assert dr("node", *words, "--yes", "--force").code == 0
-        played.told.clear()
+        fake.calls.clear()
 
 
 def test_ring_commit_with_too_few_live_replicas_needs_force(
-    dr: Command, fragile: Threaded, played: Played
+    dr: Command, fragile: Threaded, fake: FakeCluster
 ) -> None:
-    """A drain was interrupted after it had said the weight, and then others went down."""
+    """After an interrupted drain and three node failures, `ring commit` needs --force."""
     for name in ("n2", "n3", "n4"):
         fragile.run(fragile.cluster.kill_node(name))
 
@@ -224,36 +224,36 @@ def test_ring_commit_with_too_few_live_replicas_needs_force(
     fragile.run(weigh())
     done = dr("ring", "commit", "--yes")
     assert done.code == 8 and "fewer than 2 living copies" in done.err
-    assert played.told == []
+    assert fake.calls == []
     done = dr("ring", "commit", "--yes", "--force", "--json")
     assert done.code == 0 and done.json["moves"] > 0
-    assert played.told == [("commit", True)]
+    assert fake.calls == [("commit", True)]
 
 
 def test_drain_and_remove_of_down_node_exit_4(
-    dr: Command, fragile: Threaded, played: Played
+    dr: Command, fragile: Threaded, fake: FakeCluster
 ) -> None:
     fragile.run(fragile.cluster.kill_node("n2"))
     for words in (("drain", "n2"), ("remove", "n2")):
         done = dr("node", *words, "--yes")
         assert done.code == 4 and "'n2' is down" in done.err and "replace it" in done.err
-    assert played.told == []
+    assert fake.calls == []
 
 
 @pytest.mark.parametrize("words", CHANGES, ids=" ".join)
 def test_interrupted_node_change_says_that_transfers_continue(
-    dr: Command, carts: Threaded, played: Played, words: tuple[str, ...]
+    dr: Command, carts: Threaded, fake: FakeCluster, words: tuple[str, ...]
 ) -> None:
-    """At the first Ctrl-C, which asyncio would keep to itself until all is done."""
-    played.interrupted = True
+    """The first Ctrl-C interrupts the command, although asyncio would defer it until the end."""
+    fake.interrupted = True
     done = dr("node", *words, "--yes")
     assert done.code == 130 and "the transfers continue" in done.err
     how = {"add": "ring transfers", "drain": "ring transfers", "remove": "node remove n2"}
     assert f"dynamo-ray {how.get(words[0], 'status --json')}" in done.err
 
 
-def test_node_add_past_wait_limit_exits_9(dr: Command, carts: Threaded, played: Played) -> None:
-    played.failure = TimeoutError("3 copies are still on their way")
+def test_node_add_past_wait_limit_exits_9(dr: Command, carts: Threaded, fake: FakeCluster) -> None:
+    fake.failure = TimeoutError("3 copies are still on their way")
     done = dr("node", "add", "--yes", "--wait", "1")
     assert done.code == 9 and "3 copies are still on their way" in done.err
     assert "ring commit" in done.err
@@ -267,7 +267,7 @@ def test_ring_transfers_exits_0_when_nothing_moves(dr: Command, carts: Threaded)
 
 
 def test_ring_transfers_exits_9_while_replicas_are_moving(dr: Command, fragile: Threaded) -> None:
-    """Wished for a node that is away: its giver waits for it."""
+    """A transfer to a down node stays pending, so `ring transfers` exits with 9."""
     cluster = fragile.cluster
     giver, away = cluster.nodes["n1"], cluster.nodes["n5"].me
     fragile.run(cluster.kill_node("n5"))

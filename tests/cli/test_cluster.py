@@ -1,4 +1,4 @@
-"""start, stop and node kill: what is planned, asked, done, undone. No Ray: it is played."""
+"""Tests of `start`, `stop`, `node kill`, `node snapshot` and `coordinator scale`, without Ray."""
 
 from __future__ import annotations
 
@@ -44,8 +44,8 @@ BEGUN = {
 }
 
 
-class Played:
-    """Ray and `dynamo_ray.start`, as far as the commands can see."""
+class FakeRay:
+    """A fake of Ray and `dynamo_ray.start` that records what the commands do."""
 
     def __init__(self) -> None:
         self.started: list[tuple[str, dict[str, Any]]] = []
@@ -75,43 +75,43 @@ class Played:
         )
 
     def attach(self, name: str, ray_address: str | None = None) -> Any:
-        played = self
+        fake = self
 
         class Attached:
             def __init__(self) -> None:
                 self.name = name
 
             class charter:
-                cluster_id = bytes.fromhex(played.cluster_id)
+                cluster_id = bytes.fromhex(fake.cluster_id)
 
             def stop(self) -> None:
-                played.stopped.append(name)
+                fake.stopped.append(name)
 
             def snapshot(self, timeout_s: float, *, nodes: list[str] | None) -> Any:
-                played.asked.append((name, ray_address, timeout_s, nodes))
-                return played.taken
+                fake.asked.append((name, ray_address, timeout_s, nodes))
+                return fake.taken
 
             def scale_coordinators(self, count: int, *, dry_run: bool = False) -> Scaling:
-                if played.failure is not None:
-                    raise played.failure
-                made = scaling(count, played.pool)
+                if fake.failure is not None:
+                    raise fake.failure
+                plan = scaling(count, fake.pool)
                 if not dry_run:
-                    played.scaled.append(count)
+                    fake.scaled.append(count)
                     logging.getLogger("dynamo_ray.pool").info("c3 is up")
-                return made
+                return plan
 
         return Attached()
 
 
 @pytest.fixture
-def played(monkeypatch: pytest.MonkeyPatch) -> Played:
-    ray = Played()
+def fake(monkeypatch: pytest.MonkeyPatch) -> FakeRay:
+    ray = FakeRay()
     monkeypatch.setattr(running, "launch", ray.launch)
-    monkeypatch.setattr(running, "use", lambda begun: None)
+    monkeypatch.setattr(running, "use", lambda ray_info: None)
     monkeypatch.setattr(lifecycle, "machines", lambda ray_address: ray.machines)
-    monkeypatch.setattr(running, "leave", lambda begun: None)
+    monkeypatch.setattr(running, "leave", lambda ray_info: None)
     monkeypatch.setattr(running, "neighbours", lambda name: ray.neighbours)
-    monkeypatch.setattr(running, "end", lambda begun: ray.ended.append(begun["temp_dir"]))
+    monkeypatch.setattr(running, "end", lambda ray_info: ray.ended.append(ray_info["temp_dir"]))
     monkeypatch.setattr(dynamo_ray, "start", ray.start)
     monkeypatch.setattr(dynamo_ray, "attach", ray.attach)
     return ray
@@ -119,25 +119,25 @@ def played(monkeypatch: pytest.MonkeyPatch) -> Played:
 
 @pytest.fixture
 def alive(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The played Ray's raylet runs."""
+    """Make the fake Ray's raylet appear to be running."""
     runs(monkeypatch, b"/my python/ray/raylet\0--session-dir=/tmp/dr-played/session\0")
 
 
 def runs(monkeypatch: pytest.MonkeyPatch, command: bytes) -> None:
-    """The process that the profile knows has this command line."""
+    """Make every pid appear to run this command line."""
     monkeypatch.setattr(running, "command_of", lambda pid: command)
 
 
 # ---- start
 
 
-def test_start_saves_profile_with_ray_it_launched(dr: Command, played: Played) -> None:
+def test_start_saves_profile_with_ray_it_launched(dr: Command, fake: FakeRay) -> None:
     done = dr("start", "carts", "--nodes", "7", "--r", "1", "--zones", "a,b")
     assert done.code == 0 and b"127.0.0.1:7400" in done.out
-    [(name, options)] = played.started
+    [(name, options)] = fake.started
     assert name == "carts" and options["ray_address"] == BEGUN["address"]
     assert (options["nodes"], options["r"]) == (7, 1)
-    assert not options.keys() & {"n", "w"}, "what was not said is not said"
+    assert not options.keys() & {"n", "w"}, "omitted options must not be passed on"
     assert options["zones"] == ["a", "b"]
     profile = load_profile("carts")
     assert profile is not None and profile.ray == {**BEGUN, "started_here": True}
@@ -145,24 +145,24 @@ def test_start_saves_profile_with_ray_it_launched(dr: Command, played: Played) -
     assert str(Path("clusters") / "carts.json") in done.err
 
 
-def test_start_passes_node_memory_limit(dr: Command, played: Played, alive: None) -> None:
+def test_start_passes_node_memory_limit(dr: Command, fake: FakeRay, alive: None) -> None:
     dr("start", "carts", "--node-memory", "2GB")
     dr("start", "cups")
-    assert [options["node_memory"] for _, options in played.started] == ["2GB", ""]
+    assert [options["node_memory"] for _, options in fake.started] == ["2GB", ""]
     done = dr("start", "cups", "--exist-ok", "--node-memory", "3GB")
     assert done.code == 2 and "runs with node_memory=its default, not 3GB; stop it" in done.err
 
 
 def test_start_validates_and_passes_encryption_option(
-    dr: Command, played: Played, alive: None, tmp_path: Path
+    dr: Command, fake: FakeRay, alive: None, tmp_path: Path
 ) -> None:
     done = dr("start", "carts", "--encrypt", "yes")
     assert done.code == 2 and 'give "secret", "ray", "off", or the path of a folder' in done.err
     done = dr("start", "carts", "--encrypt", str(tmp_path))
     assert done.code == 2 and "tls.crt cannot be read (No such file" in done.err
-    assert played.started == []
+    assert fake.started == []
     dr("start", "carts", "--encrypt", "off")
-    assert [options["encrypt"] for _, options in played.started] == ["off"]
+    assert [options["encrypt"] for _, options in fake.started] == ["off"]
     done = dr("start", "carts", "--exist-ok", "--encrypt", "ray")
     assert done.code == 2 and "runs with encrypt=off, not ray; stop it" in done.err
 
@@ -178,37 +178,37 @@ def test_start_validates_and_passes_encryption_option(
     ],
 )
 def test_start_replaces_ray_only_if_its_raylet_is_dead(
-    dr: Command, played: Played, monkeypatch: pytest.MonkeyPatch, command: bytes, is_up: bool
+    dr: Command, fake: FakeRay, monkeypatch: pytest.MonkeyPatch, command: bytes, is_up: bool
 ) -> None:
-    """All members end with it. What is left of that Ray is ended, and the cluster started again."""
+    """If the raylet has died, `start` cleans up the old Ray and starts the cluster again."""
     dr("start", "carts")
     runs(monkeypatch, command)
     assert dr("start", "carts", "--exist-ok").code == 0
-    assert len(played.started) == (1 if is_up else 2)
-    assert played.ended == ([] if is_up else [BEGUN["temp_dir"]])
+    assert len(fake.started) == (1 if is_up else 2)
+    assert fake.ended == ([] if is_up else [BEGUN["temp_dir"]])
 
 
-def test_start_prints_data_recovery_progress(dr: Command, played: Played) -> None:
+def test_start_prints_data_recovery_progress(dr: Command, fake: FakeRay) -> None:
     done = dr("start", "carts")
     assert "n1 reads its data back\n" in done.err
     log = logging.getLogger("dynamo_ray.start")
-    assert log.handlers == [] and log.propagate, "and the log is as it was"
+    assert log.handlers == [] and log.propagate, "the logger must be restored"
 
 
-def test_start_as_json_has_no_token(dr: Command, played: Played) -> None:
+def test_start_as_json_has_no_token(dr: Command, fake: FakeRay) -> None:
     done = dr("start", "carts", "--json")
     assert done.json["addresses"] == ["127.0.0.1:7400"]
     assert "SECRET" not in done.out.decode()
 
 
-def test_a_dry_run_starts_nothing(dr: Command, played: Played) -> None:
+def test_a_dry_run_starts_nothing(dr: Command, fake: FakeRay) -> None:
     done = dr("start", "carts", "--dry-run")
     assert done.code == 0 and "5 nodes, N=3 R=2 W=2" in done.err
-    assert played.started == [] and list_profiles() == []
+    assert fake.started == [] and list_profiles() == []
 
 
 def test_start_plan_checks_existing_data_directory(
-    dr: Command, played: Played, carts: Threaded, tmp_path: Path
+    dr: Command, fake: FakeRay, carts: Threaded, tmp_path: Path
 ) -> None:
     given = {**carts.cluster.charter.to_dict(), "secrets": []}
     (tmp_path / "CLUSTER.json").write_text(json.dumps(given))
@@ -221,64 +221,64 @@ def test_start_plan_checks_existing_data_directory(
 
 
 def test_start_is_refused_while_data_disk_is_not_mounted(
-    dr: Command, played: Played, tmp_path: Path
+    dr: Command, fake: FakeRay, tmp_path: Path
 ) -> None:
     save_profile(Profile("carts", "", [], "", str(tmp_path / "carts"), mount=str(tmp_path)))
     refused = dr("start", "carts", "--dry-run")
     assert refused.code == 8 and f"no disk is mounted at {tmp_path}" in refused.err
     for given in ([], ["--dry-run"]):
         assert dr("start", "carts", "--data-dir", str(tmp_path / "carts"), *given) == refused
-    assert played.started == []
+    assert fake.started == []
 
 
-def test_a_start_that_fails_leaves_no_ray_behind(dr: Command, played: Played) -> None:
-    played.failure = DataDirectoryError("another cluster's")
+def test_a_start_that_fails_leaves_no_ray_behind(dr: Command, fake: FakeRay) -> None:
+    fake.failure = DataDirectoryError("another cluster's")
     done = dr("start", "carts")
     assert done.code == 8 and "another cluster's" in done.err
-    assert played.ended == [BEGUN["temp_dir"]] and list_profiles() == []
+    assert fake.ended == [BEGUN["temp_dir"]] and list_profiles() == []
 
 
-def test_a_running_cluster_is_not_started_again(dr: Command, played: Played, alive: None) -> None:
+def test_a_running_cluster_is_not_started_again(dr: Command, fake: FakeRay, alive: None) -> None:
     dr("start", "carts")
     assert dr("start", "carts").code == 8
     assert dr("start", "carts", "--exist-ok").code == 0
-    assert len(played.started) == 1 and played.ended == []
+    assert len(fake.started) == 1 and fake.ended == []
 
 
-def test_start_ends_leftover_ray_of_dead_cluster(dr: Command, played: Played) -> None:
+def test_start_ends_leftover_ray_of_dead_cluster(dr: Command, fake: FakeRay) -> None:
     dr("start", "carts")
     assert dr("start", "carts").code == 0
-    assert played.ended == [BEGUN["temp_dir"]]
+    assert fake.ended == [BEGUN["temp_dir"]]
 
 
 def test_start_uses_ray_from_environment_and_stop_keeps_it(
-    dr: Command, played: Played, monkeypatch: pytest.MonkeyPatch
+    dr: Command, fake: FakeRay, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("RAY_ADDRESS", "10.0.0.1:6379")
     assert dr("start", "carts").code == 0
-    assert played.started[0][1]["ray_address"] == "10.0.0.1:6379"
+    assert fake.started[0][1]["ray_address"] == "10.0.0.1:6379"
     profile = load_profile("carts")
     assert profile is not None and profile.ray == {}
     assert dr("stop", "carts", "--yes").code == 0
-    assert played.stopped == ["carts"] and played.ended == []
+    assert fake.stopped == ["carts"] and fake.ended == []
 
 
-def test_start_plan_lists_machines_of_given_ray_cluster(dr: Command, played: Played) -> None:
-    played.machines = [Machine(f"m{i}", "", f"192.0.2.{i}") for i in range(4)]
+def test_start_plan_lists_machines_of_given_ray_cluster(dr: Command, fake: FakeRay) -> None:
+    fake.machines = [Machine(f"m{i}", "", f"192.0.2.{i}") for i in range(4)]
     done = dr("start", "carts", "--ray-address", "192.0.2.9:6379", "--dry-run")
     assert done.code == 0 and "4 nodes" in done.err and "on m0, m1, m2, m3" in done.err
     done = dr("start", "carts", "--ray-address", "192.0.2.9:6379", "--n", "5", "--dry-run")
     assert done.code != 0 and "4 machines of the Ray cluster have the label" in done.err
 
 
-def test_start_plans_and_passes_nodes_per_machine(dr: Command, played: Played) -> None:
-    played.machines = [Machine(f"m{i}", "", f"192.0.2.{i}", cores=i + 2) for i in range(3)]
+def test_start_plans_and_passes_nodes_per_machine(dr: Command, fake: FakeRay) -> None:
+    fake.machines = [Machine(f"m{i}", "", f"192.0.2.{i}", cores=i + 2) for i in range(3)]
     there = "--ray-address", "192.0.2.9:6379", "--nodes-per-machine"
     done = dr("start", "carts", *there, "cores", "--dry-run")
     assert done.code == 0 and "9 nodes" in done.err and "on m0 (2), m1 (3), m2 (4)" in done.err
     assert dr("start", "carts", *there, "4").code == 0
     assert dr("start", "cups", *there, "cores").code == 0
-    given = [(o["nodes_per_machine"], o["nodes"], o["coordinators"]) for _, o in played.started]
+    given = [(o["nodes_per_machine"], o["nodes"], o["coordinators"]) for _, o in fake.started]
     assert given == [(4, None, None), ("cores", None, None)]
 
 
@@ -298,16 +298,16 @@ def test_start_plans_and_passes_nodes_per_machine(dr: Command, played: Played) -
     ],
 )
 def test_invalid_start_option_exits_2_and_starts_nothing(
-    dr: Command, played: Played, monkeypatch: pytest.MonkeyPatch, given: list[str]
+    dr: Command, fake: FakeRay, monkeypatch: pytest.MonkeyPatch, given: list[str]
 ) -> None:
-    """Not even a Ray, which takes seconds."""
+    """Options are validated before Ray is launched, which takes seconds."""
     monkeypatch.setattr(running, "launch", lambda: pytest.fail("Ray was started"))
     assert dr("start", *given).code == 2
     assert dr("start", *given, "--dry-run").code == 2
-    assert played.started == []
+    assert fake.started == []
 
 
-def test_start_with_one_node_sets_n_r_w_to_1_and_warns(dr: Command, played: Played) -> None:
+def test_start_with_one_node_sets_n_r_w_to_1_and_warns(dr: Command, fake: FakeRay) -> None:
     done = dr("start", "small", "--nodes", "1", "--dry-run")
     assert done.code == 0 and "cluster small: 1 node, N=1 R=1 W=1, written; new" in done.err
     assert "each key is on one node only, and this cannot change" in done.err
@@ -318,26 +318,26 @@ def test_start_with_one_node_sets_n_r_w_to_1_and_warns(dr: Command, played: Play
 
 
 def kept(at_home: Path, *names: str) -> None:
-    """These clusters are stopped."""
+    """Create the data directories of stopped clusters with these names."""
     for name in names:
         create_or_read(at_home / "data" / name, name, StartArguments({}, None, (), ()))
 
 
 def test_start_without_name_uses_only_stopped_cluster(
-    dr: Command, played: Played, alive: None, at_home: Path
+    dr: Command, fake: FakeRay, alive: None, at_home: Path
 ) -> None:
-    """It once founded an empty one beside it."""
+    """`start` without a name restarts the only stopped cluster instead of creating a new one."""
     kept(at_home, "carts")
     assert dr("start").code == 0
     done = dr("start")
     assert done.code == 8 and "cluster 'carts' is running already" in done.err
-    assert [name for name, _ in played.started] == ["carts"]
+    assert [name for name, _ in fake.started] == ["carts"]
     kept(at_home, "cups")
-    assert dr("start").code == 0 and played.started[-1][0] == "cups", "the only one that is stopped"
+    assert dr("start").code == 0 and fake.started[-1][0] == "cups", "only cups is stopped"
 
 
 def test_start_without_name_announces_new_default_cluster(
-    dr: Command, played: Played, at_home: Path, tmp_path: Path
+    dr: Command, fake: FakeRay, at_home: Path, tmp_path: Path
 ) -> None:
     kept(at_home, "carts", "cups")
     done = dr("start", "--dry-run")
@@ -354,7 +354,7 @@ def test_start_without_name_announces_new_default_cluster(
 # ---- stop
 
 
-def test_stop_of_a_stopped_cluster_succeeds(dr: Command, played: Played, at_home: Path) -> None:
+def test_stop_of_a_stopped_cluster_succeeds(dr: Command, fake: FakeRay, at_home: Path) -> None:
     kept(at_home, "carts")
     for given in (["carts"], []):
         done = dr("stop", *given)
@@ -363,13 +363,13 @@ def test_stop_of_a_stopped_cluster_succeeds(dr: Command, played: Played, at_home
     done = dr("stop")
     assert done.code == 0 and "no cluster runs here; stopped: carts, cups" in done.err
     assert dr("stop", "--json").json["ray_ended"] is False
-    assert dr("stop", "saucers").code == 7 and played.stopped == []
+    assert dr("stop", "saucers").code == 7 and fake.stopped == []
 
 
 def test_stale_profile_is_ignored_and_can_be_stopped(
-    dr: Command, played: Played, alive: None, at_home: Path
+    dr: Command, fake: FakeRay, alive: None, at_home: Path
 ) -> None:
-    """Its profile made every command ask which cluster was meant, and `stop` did not remove it."""
+    """A dead cluster's profile is ignored when choosing the default, and `stop` removes it."""
     kept(at_home, "mine")
     save_profile(Profile("mine", "", ["127.0.0.1:1"], "SECRET", str(at_home / "data" / "mine")))
     dr("start", "carts")
@@ -378,30 +378,30 @@ def test_stale_profile_is_ignored_and_can_be_stopped(
 
 
 def test_stop_cleans_up_after_killed_start(
-    dr: Command, played: Played, alive: None, at_home: Path
+    dr: Command, fake: FakeRay, alive: None, at_home: Path
 ) -> None:
-    """Nodes and a Ray ran on, and `stop` knew nothing of them."""
+    """`stop` ends the nodes and the Ray processes that a killed `start` left running."""
     kept(at_home, "carts")
     dr("start", "carts")
-    assert played.noted is not None and played.noted.ray == {**BEGUN, "started_here": True}
+    assert fake.noted is not None and fake.noted.ray == {**BEGUN, "started_here": True}
     (at_home / "clusters" / "carts.json").unlink()
-    note_start(played.noted)  # as it was while the cluster was starting
+    note_start(fake.noted)  # restore the record of an unfinished start
     done = dr("stop", "--yes")
     assert done.code == 0 and "stop cluster carts, and the Ray that was started" in done.err
-    assert played.stopped == ["carts"] and played.ended == [BEGUN["temp_dir"]]
+    assert fake.stopped == ["carts"] and fake.ended == [BEGUN["temp_dir"]]
     assert "is stopped already" in dr("stop", "carts").err
 
 
 def test_stop_removes_remote_cluster_only_if_no_member_answers(
-    dr: Command, played: Played, monkeypatch: pytest.MonkeyPatch
+    dr: Command, fake: FakeRay, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its Ray was taken away: the profile stood in the way for ever."""
+    """`stop` removes the profile of a cluster whose Ray is gone, unless a member still answers."""
 
-    def nobody(*args: Any, **options: Any) -> None:
+    def no_ray(*args: Any, **options: Any) -> None:
         raise ClusterNotFoundError("no Ray cluster answers")
 
     save_profile(Profile("far", "", ["127.0.0.1:1"], "SECRET", "", "192.0.2.9:6379"))
-    monkeypatch.setattr(dynamo_ray, "attach", nobody)
+    monkeypatch.setattr(dynamo_ray, "attach", no_ray)
     with socket.create_server(("127.0.0.1", 0)) as listening:
         there = f"127.0.0.1:{listening.getsockname()[1]}"
         save_profile(Profile("alive", "", [there], "SECRET", "", "192.0.2.9:6379"))
@@ -414,62 +414,58 @@ def test_stop_removes_remote_cluster_only_if_no_member_answers(
 
 
 def test_stop_never_ends_ray_used_by_other_clusters(
-    dr: Command, played: Played, alive: None, monkeypatch: pytest.MonkeyPatch
+    dr: Command, fake: FakeRay, alive: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A program may start its cluster in the Ray that `start` began for another one."""
+    """Ray keeps running while another cluster uses it, even if it was launched for this one."""
     dr("start", "first")
     shared = {what: one for what, one in BEGUN.items() if what != "pids"}
     monkeypatch.setattr(running, "is_over", lambda profile: False)
     save_profile(Profile("second", "", ["127.0.0.1:1"], "SECRET", ray=shared))
-    played.neighbours = ["second", "third"]
+    fake.neighbours = ["second", "third"]
     done = dr("stop", "first", "--yes")
     assert done.code == 8 and "other clusters on its Ray instance; stop third first" in done.err
-    assert played.stopped == [] and played.ended == []
-    played.neighbours = ["second"]
+    assert fake.stopped == [] and fake.ended == []
+    fake.neighbours = ["second"]
     done = dr("stop", "first", "--yes", "--json")
     assert "stop cluster first; its Ray goes on for second" in done.err
-    assert done.json["ray_ended"] is False and played.stopped == ["first"] and played.ended == []
-    played.neighbours = []
+    assert done.json["ray_ended"] is False and fake.stopped == ["first"] and fake.ended == []
+    fake.neighbours = []
     done = dr("stop", "second", "--yes")
     assert "stop cluster second, and the Ray that was started for it" in done.err
-    assert played.stopped == ["first", "second"] and played.ended == [BEGUN["temp_dir"]]
+    assert fake.stopped == ["first", "second"] and fake.ended == [BEGUN["temp_dir"]]
 
 
-def test_stop_ends_cluster_and_its_ray(dr: Command, played: Played, alive: None) -> None:
+def test_stop_ends_cluster_and_its_ray(dr: Command, fake: FakeRay, alive: None) -> None:
     dr("start", "carts")
     done = dr("stop", "carts", "--yes")
     assert done.code == 0 and "data stays" in done.err
-    assert played.stopped == ["carts"] and played.ended == [BEGUN["temp_dir"]]
+    assert fake.stopped == ["carts"] and fake.ended == [BEGUN["temp_dir"]]
     assert list_profiles() == []
 
 
-def test_stop_without_terminal_requires_yes_option(
-    dr: Command, played: Played, alive: None
-) -> None:
+def test_stop_without_terminal_requires_yes_option(dr: Command, fake: FakeRay, alive: None) -> None:
     dr("start", "carts")
     done = dr("stop")
     assert done.code == 2 and "--yes" in done.err
     assert dr("stop", "--dry-run").code == 0
-    assert played.stopped == [] and list_profiles() == ["carts"]
+    assert fake.stopped == [] and list_profiles() == ["carts"]
 
 
-def test_stop_refuses_other_cluster_with_same_name(
-    dr: Command, played: Played, alive: None
-) -> None:
+def test_stop_refuses_other_cluster_with_same_name(dr: Command, fake: FakeRay, alive: None) -> None:
     dr("start", "carts")
-    played.cluster_id = "cd" * 16
+    fake.cluster_id = "cd" * 16
     assert dr("stop", "carts", "--yes").code == 8
-    assert played.stopped == [] and played.ended == [] and list_profiles() == ["carts"]
+    assert fake.stopped == [] and fake.ended == [] and list_profiles() == ["carts"]
 
 
-def test_a_cluster_that_died_can_be_stopped(dr: Command, played: Played) -> None:
+def test_a_cluster_that_died_can_be_stopped(dr: Command, fake: FakeRay) -> None:
     dr("start", "carts")
     assert dr("stop", "carts", "--yes").code == 0
-    assert played.stopped == [] and played.ended == [BEGUN["temp_dir"]]
+    assert fake.stopped == [] and fake.ended == [BEGUN["temp_dir"]]
 
 
 def test_stop_of_unknown_cluster_exits_7_and_suggests_ray_address(
-    dr: Command, played: Played
+    dr: Command, fake: FakeRay
 ) -> None:
     done = dr("stop", "carts", "--yes")
     assert done.code == 7 and "set RAY_ADDRESS to the address of its Ray" in done.err
@@ -484,7 +480,7 @@ def test_stop_of_unknown_cluster_exits_7_and_suggests_ray_address(
 )
 def test_stop_ends_unresponsive_ray_but_not_one_of_other_version(
     dr: Command,
-    played: Played,
+    fake: FakeRay,
     alive: None,
     monkeypatch: pytest.MonkeyPatch,
     problem: Exception,
@@ -497,7 +493,7 @@ def test_stop_ends_unresponsive_ray_but_not_one_of_other_version(
     dr("start", "carts")
     monkeypatch.setattr(dynamo_ray, "attach", refuse)
     done = dr("stop", "carts", "--yes")
-    assert (done.code, played.ended) == (code, ended)
+    assert (done.code, fake.ended) == (code, ended)
 
 
 # ---- node kill
@@ -505,7 +501,7 @@ def test_stop_ends_unresponsive_ray_but_not_one_of_other_version(
 
 @pytest.fixture
 def killed(monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """The servers of these tests live in the tests' own process: nothing is really killed."""
+    """Record the pids passed to os.kill instead of killing: the servers run in the test process."""
     pids: list[int] = []
     monkeypatch.setattr(os, "kill", lambda pid, sign: pids.append(pid))
     return pids
@@ -527,7 +523,7 @@ def test_node_kill_refuses_process_that_is_not_a_node(
 def test_node_kill_refuses_node_on_other_machine(
     dr: Command, carts: Threaded, killed: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """There may be a process of that number here, too."""
+    """`node kill` refuses a remote node, because its pid may belong to another process here."""
     monkeypatch.setattr(running, "command_of", lambda pid: b"ray::NodeActor")
     monkeypatch.setattr(running, "is_local", lambda host: False)
     assert dr("node", "kill", "n1", "--yes").code == 8
@@ -551,9 +547,9 @@ WRITTEN = {"generation": 1, "records": 1200, "bytes": 250_000, "seconds": 0.41}
 FAILED = {"problem": "the disk is full"}
 
 
-def test_node_snapshot_requests_and_reports_snapshots(dr: Command, played: Played) -> None:
+def test_node_snapshot_requests_and_reports_snapshots(dr: Command, fake: FakeRay) -> None:
     dr("start", "carts")
-    played.taken = {"n2": WRITTEN, "n1": WRITTEN}
+    fake.taken = {"n2": WRITTEN, "n1": WRITTEN}
     done = dr("node", "snapshot")
     assert done.code == 0
     assert done.out.decode().splitlines() == [
@@ -561,41 +557,41 @@ def test_node_snapshot_requests_and_reports_snapshots(dr: Command, played: Playe
     ]
     assert dr("node", "snapshot", "n2", "--wait", "5", "--json").json == {
         "schema": "dynamo_ray.snapshot/1",
-        "nodes": played.taken,
+        "nodes": fake.taken,
     }
     address = BEGUN["address"]
-    assert played.asked == [("carts", address, 600.0, None), ("carts", address, 5.0, ["n2"])]
+    assert fake.asked == [("carts", address, 600.0, None), ("carts", address, 5.0, ["n2"])]
 
 
 @pytest.mark.parametrize(
     ("taken", "code"), [({"n1": WRITTEN, "n2": FAILED}, 9), ({"n1": FAILED}, 1)]
 )
 def test_failed_snapshot_makes_command_exit_nonzero(
-    dr: Command, played: Played, taken: dict[str, Any], code: int
+    dr: Command, fake: FakeRay, taken: dict[str, Any], code: int
 ) -> None:
     dr("start", "carts")
-    played.taken = taken
+    fake.taken = taken
     done = dr("node", "snapshot")
     assert done.code == code and "the disk is full" in done.err
     assert done.out.count(b"records") == len(taken) - 1
 
 
-def test_node_snapshot_refuses_other_cluster_with_same_name(dr: Command, played: Played) -> None:
+def test_node_snapshot_refuses_other_cluster_with_same_name(dr: Command, fake: FakeRay) -> None:
     dr("start", "carts")
-    played.cluster_id = "cd" * 16
-    assert dr("node", "snapshot").code == 8 and played.asked == []
+    fake.cluster_id = "cd" * 16
+    assert dr("node", "snapshot").code == 8 and fake.asked == []
 
 
 # ---- coordinator scale
 
 
-def test_coordinator_scale_requires_confirmation(dr: Command, played: Played) -> None:
+def test_coordinator_scale_requires_confirmation(dr: Command, fake: FakeRay) -> None:
     dr("start", "carts")
     done = dr("coordinator", "scale", "4", "--dry-run")
-    assert done.code == 0 and done.out == b"" and played.scaled == []
+    assert done.code == 0 and done.out == b"" and fake.scaled == []
     assert "scale cluster carts to 4 coordinators: start c3, c4\n" in done.err
-    assert dr("coordinator", "scale", "4").code == 2, "there is nobody to ask"
-    assert played.scaled == []
+    assert dr("coordinator", "scale", "4").code == 2, "without a terminal, --yes is required"
+    assert fake.scaled == []
     done = dr("coordinator", "scale", "4", "--yes", "--json")
     assert done.json == {
         "schema": "dynamo_ray.coordinators/1",
@@ -604,44 +600,42 @@ def test_coordinator_scale_requires_confirmation(dr: Command, played: Played) ->
         "started": ["c3", "c4"],
         "ended": [],
     }
-    assert played.scaled == [4] and "c3 is up\n" in done.err
+    assert fake.scaled == [4] and "c3 is up\n" in done.err
 
 
-def test_coordinator_scale_shrinks_pool_or_changes_nothing(dr: Command, played: Played) -> None:
+def test_coordinator_scale_shrinks_pool_or_changes_nothing(dr: Command, fake: FakeRay) -> None:
     dr("start", "carts")
     done = dr("coordinator", "scale", "1", "--yes")
     assert done.code == 0 and done.out == b"" and "end c2\n" in done.err
     done = dr("coordinator", "scale", "2", "--json")
     assert done.json["started"] == done.json["ended"] == []
-    assert "has c1, c2 already" in done.err and played.scaled == [1]
+    assert "has c1, c2 already" in done.err and fake.scaled == [1]
 
 
 @pytest.mark.parametrize(
     ("failure", "code"), [(BadRequestError("not 0"), 2), (UnavailableError(1, 0, "c3: no"), 4)]
 )
 def test_failed_coordinator_scale_exits_with_error_code(
-    dr: Command, played: Played, failure: Exception, code: int
+    dr: Command, fake: FakeRay, failure: Exception, code: int
 ) -> None:
     dr("start", "carts")
-    played.failure = failure
+    fake.failure = failure
     done = dr("coordinator", "scale", "3", "--yes", "--json")
     assert done.code == code and done.out == b"" and done.err.startswith("error: ")
 
 
-def test_coordinator_scale_refuses_other_cluster_with_same_name(
-    dr: Command, played: Played
-) -> None:
+def test_coordinator_scale_refuses_other_cluster_with_same_name(dr: Command, fake: FakeRay) -> None:
     dr("start", "carts")
-    played.cluster_id = "cd" * 16
-    assert dr("coordinator", "scale", "1", "--yes").code == 8 and played.scaled == []
+    fake.cluster_id = "cd" * 16
+    assert dr("coordinator", "scale", "1", "--yes").code == 8 and fake.scaled == []
 
 
 def test_start_prints_elapsed_time(
-    dr: Command, played: Played, monkeypatch: pytest.MonkeyPatch
+    dr: Command, fake: FakeRay, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def slow() -> dict[str, Any]:
         time.sleep(0.5)
-        return played.launch()
+        return fake.launch()
 
     monkeypatch.setattr(running, "launch", slow)
     monkeypatch.setattr(render, "TICK_S", 0.02)
@@ -649,7 +643,7 @@ def test_start_prints_elapsed_time(
     assert "starting Ray: for 0 s\n" in dr("start", "carts").err
 
 
-def test_start_says_how_to_connect(dr: Command, played: Played) -> None:
-    said = dr("start", "carts").err
-    assert 'dynamo_ray.connect("carts")' in said and "Ray task" in said
-    assert 'dynamo_ray.connect(address="127.0.0.1:7400", token=' in said
+def test_start_says_how_to_connect(dr: Command, fake: FakeRay) -> None:
+    stderr = dr("start", "carts").err
+    assert 'dynamo_ray.connect("carts")' in stderr and "Ray task" in stderr
+    assert 'dynamo_ray.connect(address="127.0.0.1:7400", token=' in stderr

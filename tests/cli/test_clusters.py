@@ -1,4 +1,4 @@
-"""clusters: what is listed, of clusters that run and that do not."""
+"""Tests of `dynamo-ray clusters`, which lists running and stopped clusters."""
 
 from __future__ import annotations
 
@@ -63,7 +63,10 @@ def test_clusters_being_started_or_stopped_are_listed_as_such(dr: Command, at_ho
 def test_start_lock_without_valid_cluster_name_is_not_listed(
     dr: Command, at_home: Path, held: str
 ) -> None:
-    """As for a moment in each start, for all of one by an earlier version, or of a wrong name."""
+    """A start lock without a valid cluster name is ignored.
+
+    The name is missing briefly during every start, and throughout a start by an earlier release.
+    """
     create_or_read(at_home / "data" / "old", "old", SAID)
     (at_home / "starting").mkdir()
     with (at_home / "starting" / "lock").open("w") as file:

@@ -1,4 +1,4 @@
-"""The question before a change, at a terminal of its own: what can be answered, and what cannot."""
+"""Tests of the confirmation prompt, on a pseudo-terminal."""
 
 from __future__ import annotations
 
@@ -13,7 +13,8 @@ import pytest
 
 from tests.cli.conftest import ROOT, Command
 
-# `backup restore` asks inside a coroutine, `data repair` outside: asyncio has handlers of its own.
+# `backup restore` prompts inside a coroutine, where asyncio has its own signal handlers. `data
+# repair` prompts outside one.
 ASKS = """
 import sys; sys.path.insert(0, {root!r})
 from cli import options
@@ -56,7 +57,7 @@ def test_confirmation_prompt_handles_each_answer(
     child = subprocess.Popen(
         [sys.executable, "-c", ASKS.format(root=str(ROOT)), kind],
         stdin=theirs,
-        stdout=subprocess.PIPE,  # a program reads it: the question must not be in it
+        stdout=subprocess.PIPE,  # the prompt must not go to stdout
         stderr=subprocess.PIPE,
         start_new_session=True,
         preexec_fn=partial(_take_terminal, theirs),
@@ -64,7 +65,7 @@ def test_confirmation_prompt_handles_each_answer(
     os.close(theirs)
     assert child.stderr is not None
     shown = b""
-    while not shown.endswith(b"[y/N]: "):  # a terminal throws away what is typed too early
+    while not shown.endswith(b"[y/N]: "):  # a terminal discards input typed too early
         shown += (more := os.read(child.stderr.fileno(), 1000))
         assert more, shown
     os.write(ours, typed.encode())
@@ -76,7 +77,7 @@ def test_confirmation_prompt_handles_each_answer(
 
 
 def _take_terminal(terminal: int) -> None:
-    """Ctrl-C at it reaches this process, whatever the tests' own shell does with interrupts."""
+    """Make `terminal` the controlling terminal, so that Ctrl-C on it interrupts this process."""
     import fcntl
     import termios
 

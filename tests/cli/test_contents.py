@@ -1,4 +1,4 @@
-"""What put reads: no more than the cluster takes."""
+"""Tests that `put` reads no more input than the cluster's size limit allows."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ CLIENT: Any = SimpleNamespace(session=SimpleNamespace(settings=SimpleNamespace(l
 
 
 class Endless(io.RawIOBase):
-    """An input that never ends. A test must not read on until the memory is full."""
+    """An endless input stream that fails the test after 10 MB have been read."""
 
     count = 0
 
@@ -27,7 +27,7 @@ class Endless(io.RawIOBase):
 
     def readinto(self, buffer: Any) -> int:
         self.count += len(buffer)
-        assert self.count < 10_000_000, "it reads for ever"
+        assert self.count < 10_000_000, "the command did not stop reading"
         return len(buffer)
 
 

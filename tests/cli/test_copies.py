@@ -1,4 +1,4 @@
-"""repair run, repair status and verify, as a user runs them."""
+"""Tests of `repair run`, `repair status` and `verify`."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from tests.server.loopback import Threaded
 
 
 def lose(cluster: Threaded, name: str) -> int:
-    """A node loses all it holds, and nobody is told."""
+    """Silently drop all keys from a node's memory, and return their number."""
 
     async def forget() -> int:
         replica, gone = cluster.cluster.nodes[name].node.replica, 0

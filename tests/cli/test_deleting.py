@@ -1,4 +1,4 @@
-"""delete-cluster: a question first, and never what runs."""
+"""Tests of `delete-cluster`, which requires confirmation and refuses a running cluster."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The demo: on real actors with a real kill; and that nothing of it stays behind."""
+"""Tests of `dynamo-ray demo` on real actors, including its cleanup."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ GOOD = Measures(
 
 
 def running(mark: str) -> list[int]:
-    """The processes that carry this test's mark in their environment."""
+    """Return the pids of the processes that have `mark` in their environment."""
     found = []
     for entry in Path("/proc").glob("[0-9]*"):
         try:
@@ -76,7 +76,7 @@ def test_demo_kills_node_and_loses_no_write(tmp_path: Path) -> None:
     "sign, at",
     [
         (signal.SIGINT, b"starting"),
-        # It takes the way by which an uninterrupted demo ends, too.
+        # This case also covers the cleanup path of an uninterrupted demo.
         (signal.SIGTERM, b"up:"),
     ],
 )
@@ -113,7 +113,7 @@ def test_signal_ends_demo_with_130_and_cannot_interrupt_cleanup(
     class Starting:
         def communicate(self, timeout: float) -> None:
             signal.raise_signal(sign)
-            raise AssertionError("it was not heard")
+            raise AssertionError("the signal did not interrupt the demo")
 
     def end(starting: Starting) -> None:
         signal.raise_signal(sign)
@@ -122,12 +122,12 @@ def test_signal_ends_demo_with_130_and_cannot_interrupt_cleanup(
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     monkeypatch.setattr(subprocess, "Popen", lambda *_, **__: Starting())
     monkeypatch.setattr(stage, "_end", end)
-    unheard = lambda *_: None  # noqa: E731  # else the signal would end the whole run
-    before = signal.signal(sign, unheard)
+    ignore = lambda *_: None  # noqa: E731  # or the signal would kill pytest
+    before = signal.signal(sign, ignore)
     try:
         assert dr("demo", "--tree", str(TREE)).code == 130
         assert len(cleared) == 1 and list(tmp_path.glob("dynamo-ray-demo-*")) == []
-        assert signal.getsignal(sign) is unheard
+        assert signal.getsignal(sign) is ignore
     finally:
         signal.signal(sign, before)
 
@@ -167,7 +167,7 @@ def test_demo_with_missing_tree_exits_2(dr: Command, tmp_path: Path) -> None:
 
 
 def test_demo_comparison_detects_lost_and_altered_writes() -> None:
-    """The comparison itself: with what was acknowledged, by its SHA-256."""
+    """The demo compares each value it reads with the SHA-256 of the acknowledged write."""
     import asyncio
     from hashlib import sha256
 

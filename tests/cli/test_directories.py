@@ -1,4 +1,4 @@
-"""data inspect, verify and repair: on directories of a cluster that does not run."""
+"""Tests of `data inspect`, `verify` and `repair` on the directories of a stopped cluster."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def record(n: int, kind: Kind = Kind.VALUE, expiry_ms: int = 0, hints: bytes = b
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Path:
-    """The directory of a stopped cluster of three nodes, with a snapshot and a log each."""
+    """The directory of a stopped three-node cluster. Each node has a snapshot and a log."""
     folder = tmp_path / "carts"
     settings = {"partitions": PARTITIONS, "n": 2, "r": 1, "w": 1}
     founded = create_or_read(folder, "carts", StartArguments(settings, 3, (), ()))
@@ -83,8 +83,8 @@ def partition_file(node: Path) -> Path:
     return min((node / "snap-0000000000000001").glob("*.arrow"))
 
 
-def all_there_is(folder: Path) -> dict[str, tuple[bytes, int]]:
-    """Every file with its content and time of change."""
+def file_states(folder: Path) -> dict[str, tuple[bytes, int]]:
+    """Return the content and modification time of every file under `folder`, by path."""
     return {
         str(path.relative_to(folder)): (path.read_bytes(), path.stat().st_mtime_ns)
         for path in folder.rglob("*")
@@ -118,15 +118,15 @@ def test_inspect_shows_identity_and_contents_of_data_directory(dr: Command, clus
 def test_inspect_verify_and_dry_run_repair_modify_no_file(dr: Command, cluster: Path) -> None:
     flip(partition_file(cluster / "n1"))
     (cluster / "n2" / LOCK).unlink()
-    before = all_there_is(cluster)
+    before = file_states(cluster)
     for arguments in (("inspect",), ("verify",), ("repair", "--dry-run")):
         dr("data", *arguments, str(cluster))
-    assert all_there_is(cluster) == before
+    assert file_states(cluster) == before
 
 
 def test_inspect_and_verify_work_on_read_only_directory(dr: Command, cluster: Path) -> None:
     if os.geteuid() == 0:
-        pytest.skip("root may write everywhere")
+        pytest.skip("root ignores file permissions")
     for path in [*cluster.rglob("*"), cluster]:
         path.chmod(0o500 if path.is_dir() else 0o400)
     assert dr("data", "verify", str(cluster)).code == 0
@@ -159,7 +159,7 @@ def test_torn_log_tail_is_reported_but_not_as_damage(dr: Command, cluster: Path)
 
 
 def _opened(node: Path) -> Store:
-    """The node runs, and has not ended."""
+    """Open the node's store as a running node would, and return it without closing it."""
     disk = RealDisk(node)
     known = identity.load(disk)
     assert known is not None
@@ -174,7 +174,7 @@ def test_repair_requires_confirmation_and_removes_damage(dr: Command, cluster: P
     flip(damaged)
     flip(cluster / "n3" / "log-0000000000000002.dynr", 400)
     asked = dr("data", "repair", str(cluster))
-    assert asked.code == 2 and "--yes" in asked.err, "nobody to ask"
+    assert asked.code == 2 and "--yes" in asked.err, "without a terminal, --yes is required"
     assert damaged.exists()
     done = dr("data", "repair", str(cluster), "--yes", "--json")
     assert done.code == 0 and done.json["schema"] == "dynamo_ray.data_repair/1"
@@ -193,14 +193,14 @@ def test_repair_requires_confirmation_and_removes_damage(dr: Command, cluster: P
     [n1, _, _] = dr("data", "inspect", str(cluster), "--json").json["nodes"]
     assert n1["doubted"] == [int(damaged.name[1:6])] and n1["quarantine"]
     store = _opened(cluster / "n1")
-    assert store.doubted == set(n1["doubted"]), "a start vouches for it no more than before"
+    assert store.doubted == set(n1["doubted"]), "the partitions must stay doubted after startup"
     store.close()
 
 
 def test_verify_counts_only_owned_partitions_as_awaiting_comparison(
     dr: Command, cluster: Path
 ) -> None:
-    """It is doubted for as long as it is not taken over."""
+    """Doubted partitions that the node does not own are not counted as awaiting comparison."""
     disk = RealDisk(cluster / "n1")
     known = identity.load(disk)
     assert known is not None
@@ -219,7 +219,7 @@ def test_verify_counts_only_owned_partitions_as_awaiting_comparison(
 
 @pytest.fixture
 def voter(cluster: Path) -> Path:
-    """The directory of a node that has voted on exact keys, too."""
+    """The directory of a node that also has registers of exact keys."""
     home = RealDisk(cluster / "n1")
     known = identity.load(home)
     assert known is not None
@@ -240,14 +240,14 @@ def voter(cluster: Path) -> Path:
 
 
 def _votes(voter: Path) -> tuple[set[bytes], frozenset[int]]:
-    """The exact keys that a start finds, and what it doubts."""
+    """Recover the node's registers; return the exact keys found and the doubted partitions."""
     home, disk = RealDisk(voter), RealDisk(voter / "exact")
     known = identity.load(home)
     assert known is not None
     store = Store.open(disk, registers.opening_from(home, opening_of(known, boot_id(), 0)))
-    create_or_read = store.recover()
+    recovered = store.recover()
     disk.close()
-    return {key for of in create_or_read.maps for key in of if key != KEY}, create_or_read.doubted
+    return {key for of in recovered.maps for key in of if key != KEY}, recovered.doubted
 
 
 def test_damaged_register_is_found_and_marked_doubted_after_repair(
@@ -257,7 +257,7 @@ def test_damaged_register_is_found_and_marked_doubted_after_repair(
     [looked] = dr("data", "inspect", str(voter), "--json").json["nodes"]
     assert looked["exact"] == {"keys": 10, "doubted": []}
     assert "10 keys, doubted: nothing" in dr("data", "inspect", str(voter)).out.decode()
-    before = all_there_is(voter)
+    before = file_states(voter)
     log = voter / "exact" / "log-0000000000000001.dynr"
     log.write_bytes(log.read_bytes().replace(b"a vote 3", b"a Vote 3"))
     done = dr("data", "verify", str(voter), "--json")
@@ -269,7 +269,7 @@ def test_damaged_register_is_found_and_marked_doubted_after_repair(
     assert done.code == 0 and "exact/quarantine" in done.err
     assert dr("data", "verify", str(voter)).code == 0
     assert _votes(voter) == ({b"key %d" % n for n in range(10) if n != 3}, {place})
-    after = all_there_is(voter)
+    after = file_states(voter)
     alike = [name for name in before if not name.startswith("exact/") and name != LOCK]
     assert {name: after[name] for name in alike} == {name: before[name] for name in alike}
 
@@ -332,9 +332,9 @@ def test_verify_finds_missing_and_misplaced_node_directories(
     (cluster / "n2").rename(cluster / "n1")
     done = dr("data", "verify", str(cluster), "--json")
     assert done.code == 9
-    said = [damage["what"] for node in done.json["nodes"] for damage in node["damages"]]
-    assert any("belongs to node 'n2'" in one for one in said)
-    assert any("directory is missing" in one for one in said)
+    problems = [damage["what"] for node in done.json["nodes"] for damage in node["damages"]]
+    assert any("belongs to node 'n2'" in one for one in problems)
+    assert any("directory is missing" in one for one in problems)
     assert dr("data", "repair", str(cluster), "--yes").code == 8
 
 

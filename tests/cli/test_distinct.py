@@ -1,4 +1,4 @@
-"""Counting keys that were there before."""
+"""Tests of counting repeated keys during a load."""
 
 from __future__ import annotations
 

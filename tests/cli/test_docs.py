@@ -1,4 +1,4 @@
-"""Every command has help and stands in docs/cli.md, with its options and the exit codes."""
+"""Checks that every command has help, and that docs/cli.md lists all options and exit codes."""
 
 from __future__ import annotations
 

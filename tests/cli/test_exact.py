@@ -1,4 +1,4 @@
-"""Exact keys on the command line, as a user and as a script meet them."""
+"""Tests of the commands on exact keys."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.server.loopback import Threaded
 
 @pytest.fixture(autouse=True)
 def known(request: pytest.FixtureRequest) -> None:
-    """The shared cluster, unless a test has one of its own."""
+    """Set up the shared cluster, unless the test uses its own."""
     if "fragile" not in request.fixturenames:
         request.getfixturevalue("carts")
 
@@ -39,7 +39,7 @@ def test_exact_and_ordinary_keys_have_separate_namespaces(dr: Command) -> None:
 
 
 def test_put_if_absent_takes_lock_only_once(dr: Command) -> None:
-    """`dynamo-ray put lock me --exact --if-absent && work` is safe."""
+    """A second `put --exact --if-absent` fails, so a script can use it as a lock."""
     assert dr("put", "e-lock", "me", "--exact", "--if-absent").code == 0
     second = dr("put", "e-lock", "you", "--exact", "--if-absent")
     assert (second.code, second.out) == (10, b"")
@@ -68,7 +68,7 @@ def test_conditional_write_succeeds_only_with_current_version(dr: Command) -> No
 
 
 def test_if_version_0_matches_only_absent_key(dr: Command) -> None:
-    """Though 0 is false, the condition counts."""
+    """`--if-version 0` is applied as a condition, although 0 is falsy."""
     assert dr("put", "e-zero", "1", "--exact", "--if-version", "0").code == 0
     assert dr("put", "e-zero", "2", "--exact", "--if-version", "0").code == 10
     assert dr("put", "e-zero", "2", "--if-version", "0").code == 2
@@ -241,8 +241,8 @@ def test_status_names_node_that_lost_its_registers(dr: Command, fragile: Threade
         fragile.run(cluster.kill_node(name))
     shutil.rmtree(cluster.folder / "n3" / "exact")
     fragile.run(cluster.start_node("n3", first_start=False))
-    told = dr("status").out.decode()
-    assert "n3 does not vote on exact keys of" in told and "start those that are down" in told
+    output = dr("status").out.decode()
+    assert "n3 does not vote on exact keys of" in output and "start those that are down" in output
 
 
 def test_status_and_dump_count_exact_keys(dr: Command, fragile: Threaded, tmp_path: Path) -> None:
@@ -273,9 +273,9 @@ def test_backup_commands_count_exact_keys(
     monkeypatch.setattr(cli.backup, "inside_of", lambda name: inside)
     dr("put", "k", "v", "--exact")
     assert b"exact" not in dr("backup", "list", str(tmp_path)).out
-    made = dr("backup", "create", str(tmp_path / "backups"))
-    assert made.code == 0 and "1 exact keys" in made.err
-    where = made.out.decode().strip()
+    created = dr("backup", "create", str(tmp_path / "backups"))
+    assert created.code == 0 and "1 exact keys" in created.err
+    where = created.out.decode().strip()
     head, row = dr("backup", "list", str(tmp_path / "backups")).out.decode().splitlines()
     assert head.endswith("exact keys") and row.endswith(" 1")
     assert dr("backup", "verify", where, "--json").json["exact_keys"] == 1

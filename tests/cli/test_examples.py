@@ -1,4 +1,4 @@
-"""The examples run as they stand, and print what they promise."""
+"""Checks that the examples run unchanged and print the expected output."""
 
 from __future__ import annotations
 
@@ -26,6 +26,6 @@ def test_expected_example_files_exist() -> None:
 def test_example_runs_and_prints_expected_output(
     name: str, ray_here: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """In the Ray that is here; that one is begun where there is none, tests/test_docs.py shows."""
+    """Each example runs on the shared Ray cluster. tests/test_docs.py covers starting Ray."""
     runpy.run_path(str(ROOT / "examples" / name), run_name="__main__")
     assert PROMISED[name] in capsys.readouterr().out

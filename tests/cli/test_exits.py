@@ -1,4 +1,4 @@
-"""From an error to an exit code and one sentence; never a traceback for what a user can meet."""
+"""Tests that each error a user can meet gives an exit code and one line, never a traceback."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""get, put and delete, as a user and as a script meet them."""
+"""Tests of `get`, `put` and `delete`."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ def test_a_context_resolves_siblings(dr: Command) -> None:
 def test_put_returns_context_for_next_put(dr: Command) -> None:
     first = dr("put", "chain", "1", "--json").json["context"]
     assert dr("put", "chain", "2", "--context", first).code == 0
-    # Its version is replaced by now: with the old context this one stands beside the second.
+    # The first version is already replaced, so its context now creates a sibling.
     assert dr("put", "chain", "3", "--context", first).code == 0
     assert dr("get", "chain").code == 6
 
@@ -148,7 +148,7 @@ def test_invalid_arguments_exit_2(dr: Command, arguments: tuple[str, ...]) -> No
 
 
 def test_context_of_other_key_is_refused(dr: Command) -> None:
-    """An empty context would mean `replace nothing`, a wrong one is never taken for it."""
+    """The context of another key is an error, and is not treated as an empty context."""
     context = dr("put", "mine", "v", "--json").json["context"]
     done = dr("put", "another-key", "v", "--context", context)
     assert done.code == 1 and "context" in done.err

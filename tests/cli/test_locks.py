@@ -1,4 +1,4 @@
-"""`dynamo-ray lock` with real processes: one at a time, freed in the end, ended if it is lost."""
+"""Tests of `dynamo-ray lock` with real processes: exclusion, release and loss of the lock."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ Begin = Callable[..., subprocess.Popen[str]]
 
 @pytest.fixture
 def begin() -> Iterator[Begin]:
-    """`dynamo-ray lock …` in a process that goes on meanwhile."""
-    begun = []
+    """A function that starts `dynamo-ray lock …` in a background process."""
+    processes = []
 
     def command(*arguments: str) -> subprocess.Popen[str]:
         code = IN_A_PROCESS.format(root=str(ROOT))
@@ -33,17 +33,17 @@ def begin() -> Iterator[Begin]:
             stderr=subprocess.PIPE,
             text=True,
         )
-        begun.append(process)
+        processes.append(process)
         return process
 
     yield command
-    for process in begun:
+    for process in processes:
         process.terminate()
         process.communicate(timeout=60)
 
 
 def written(file: Path) -> str:
-    """What a command writes into a file, once it has."""
+    """Wait until the file holds a complete line, and return its text."""
     deadline = time.monotonic() + 100
     while not (file.exists() and file.read_text().endswith("\n")):
         assert time.monotonic() < deadline
@@ -52,7 +52,7 @@ def written(file: Path) -> str:
 
 
 def runs(pid: int) -> bool:
-    """Whether a process runs; one that has ended may be waiting for its parent."""
+    """Return whether the process exists and is not a zombie."""
     status = Path(f"/proc/{pid}/stat")
     return status.exists() and status.read_text().rpartition(")")[2].split()[0] != "Z"
 
@@ -68,7 +68,7 @@ def test_command_runs_under_lock_and_its_exit_code_is_returned(
     assert f":{first.pid}:" in holder
     taken = dr("lock", "l-one", "--", "true")
     assert taken.code == 10 and f"the lock 'l-one' is held by {holder}" in taken.err
-    time.sleep(4)  # longer than it would live if nobody renewed it
+    time.sleep(4)  # longer than the lock's TTL, so it must have been renewed
     assert dr("get", "l-one", "--exact").out.decode() == holder
     go_on.touch()
     out, err = first.communicate(timeout=100)
@@ -89,7 +89,7 @@ def test_waiting_lock_command_runs_after_release(
 def test_the_command_is_ended_if_the_lock_is_lost(
     dr: Command, carts: Threaded, begin: Begin, tmp_path: Path
 ) -> None:
-    """Also what it has started, and though it does not listen to SIGTERM."""
+    """Losing the lock kills the command and its children, even if they ignore SIGTERM."""
     inner = tmp_path / "inner"
     script = f"trap '' TERM; sleep 1000 & echo $! > '{inner}'; wait; sleep 1000"
     first = begin("l-lost", "--ttl", "3", "--", "sh", "-c", script)
@@ -115,16 +115,16 @@ def test_sigterm_ends_command_and_releases_lock(
 def test_locked_command_runs_in_terminal_foreground(
     dr: Command, carts: Threaded, tmp_path: Path
 ) -> None:
-    """It reads there, and Ctrl-C ends it."""
-    heard = tmp_path / "heard"
-    script = f"read word; echo \"$word\" > '{heard}'; exec sleep 1000"
+    """The command can read from the terminal, and Ctrl-C stops it."""
+    received = tmp_path / "heard"
+    script = f"read word; echo \"$word\" > '{received}'; exec sleep 1000"
     pid, terminal = pty.fork()
     if not pid:
         code = IN_A_PROCESS.format(root=str(ROOT))
         words = "lock", "l-tty", "--", "sh", "-c", script
         os.execv(sys.executable, [sys.executable, "-c", code, *words])
     os.write(terminal, b"hello\n")
-    assert written(heard) == "hello"
+    assert written(received) == "hello"
     assert b":%d:" % pid in dr("get", "l-tty", "--exact").out
     os.write(terminal, b"\x03")
     _, status = os.waitpid(pid, 0)
@@ -152,4 +152,4 @@ def test_command_ends_before_unrenewable_lock_expires(
     lost = time.time()
     _, err = first.communicate(timeout=100)
     assert first.returncode == 9 and "it could not be renewed" in err
-    assert int(written(beats).splitlines()[-1]) <= lost + 6, "somebody else may have it by then"
+    assert int(written(beats).splitlines()[-1]) <= lost + 6, "the command outlived its lock"

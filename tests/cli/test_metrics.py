@@ -1,4 +1,4 @@
-"""metrics: printed once, or served as a service is: waited for, interrupted, scraped by others."""
+"""Tests of `dynamo-ray metrics`, both printing once and serving Prometheus scrapes."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def test_listen_port_in_use_is_reported(dr: Command, carts: Threaded) -> None:
 
 
 def _until(look: Callable[[], Any]) -> Any:
-    """What it gives, once that is something."""
+    """Poll `look` and return its first true result."""
     deadline = time.monotonic() + PATIENCE_S
     while not (found := look()):
         assert time.monotonic() < deadline
@@ -76,7 +76,7 @@ def _until(look: Callable[[], Any]) -> Any:
 
 
 def _read(url: str) -> str:
-    """What is there; empty while nothing is, or an error."""
+    """Return the body at `url`, or "" if the request fails."""
     try:
         with urllib.request.urlopen(url, timeout=5) as answer:
             return str(answer.read().decode())
@@ -99,12 +99,12 @@ def _process(*command: str, **settings: Any) -> Iterator[subprocess.Popen[str]]:
 
 @contextmanager
 def _serving() -> Iterator[tuple[subprocess.Popen[str], str]]:
-    """`dynamo-ray metrics --listen`, and where it serves."""
+    """Run `dynamo-ray metrics --listen` and yield its process and URL."""
     code = IN_A_PROCESS.format(root=str(ROOT))
     command = [sys.executable, "-c", code, "metrics", "--listen", "127.0.0.1:0"]
     with _process(*command, stderr=subprocess.PIPE) as process:
         assert process.stderr is not None
-        for line in process.stderr:  # the first one may be about the fast path
+        for line in process.stderr:  # a note about the fast path may come first
             if found := re.search(r"http://\S+/", line):
                 yield process, found[0]
                 break
@@ -131,7 +131,7 @@ def test_metrics_server_waits_for_cluster_to_start(
     PROMETHEUS is None, reason="prometheus is not on PATH and not named by PROMETHEUS"
 )
 def test_prometheus_sees_a_node_die_and_come_back(tmp_path: Path, fragile: Threaded) -> None:
-    """With an alert that waits for less than the real one."""
+    """A real Prometheus fires an alert for a killed node, using a shortened alert delay."""
     assert PROMETHEUS is not None
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
@@ -156,28 +156,28 @@ def test_prometheus_sees_a_node_die_and_come_back(tmp_path: Path, fragile: Threa
         with _process(PROMETHEUS, *options, stderr=subprocess.DEVNULL):
 
             def rows(query: str) -> list[dict[str, Any]]:
-                """What a query finds."""
+                """Return the result rows of a Prometheus query."""
                 at = f"http://127.0.0.1:{port}/api/v1/query?query={urllib.parse.quote(query)}"
                 return list(json.loads(_read(at))["data"]["result"])
 
-            def asked(query: str) -> dict[str, str]:
-                """The members that a query finds, with its numbers."""
+            def by_member(query: str) -> dict[str, str]:
+                """Return the value of a Prometheus query for each member."""
                 return {row["metric"].get("member", ""): row["value"][1] for row in rows(query)}
 
             _until(lambda: _read(f"http://127.0.0.1:{port}/-/ready"))
 
-            _until(lambda: set(asked("dynamo_member_up").values()) == {"1"})
-            assert asked("dynamo_keys").keys() >= {"n2", "n3"}
+            _until(lambda: set(by_member("dynamo_member_up").values()) == {"1"})
+            assert by_member("dynamo_keys").keys() >= {"n2", "n3"}
             fragile.run(fragile.cluster.kill_node("n2"))
-            _until(lambda: asked("dynamo_member_up == 0") == {"n2": "0"})
-            _until(lambda: "n2" in asked('ALERTS{alertstate="firing"}'))
-            assert "n2" not in asked("dynamo_keys"), "no stale numbers"
+            _until(lambda: by_member("dynamo_member_up == 0") == {"n2": "0"})
+            _until(lambda: "n2" in by_member('ALERTS{alertstate="firing"}'))
+            assert "n2" not in by_member("dynamo_keys"), "a down node must not export stale metrics"
             [mark] = dashboard()["annotations"]["list"]
-            marked = asked(mark["expr"].replace("$cluster", "loopback"))
-            assert marked["n2"] == "1", "Grafana marks what is above 0"
-            assert asked("up") == {"": "1"}
+            marked = by_member(mark["expr"].replace("$cluster", "loopback"))
+            assert marked["n2"] == "1", "Grafana annotates only values above 0"
+            assert by_member("up") == {"": "1"}
             fragile.run(fragile.cluster.start_node("n2", first_start=False))
-            _until(lambda: not asked("dynamo_member_up == 0"))
+            _until(lambda: not by_member("dynamo_member_up == 0"))
             for panel in dashboard()["panels"]:
                 lines = []
                 for target in panel.get("targets", ()):

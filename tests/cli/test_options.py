@@ -1,4 +1,4 @@
-"""Options that all commands share: the version, nothing typed for something, and completion."""
+"""Tests of behaviour that all commands share: --version, empty arguments and shell completion."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from dynamo_ray.profiles import Profile, save_profile
 from tests.cli.conftest import Command
 from tests.server.loopback import Threaded
 
-# What may be typed as nothing, and what the command does then: as if it were left out, take the
-# current folder, or let the cluster judge. The first release did so; its users' scripts rely on it.
+# Parameters that accept an empty string. It counts as omitted (AS_LEFT_OUT), means the current
+# folder (HERE), or is passed to the cluster (TAKEN). Scripts for release 0.1 rely on this.
 AS_LEFT_OUT = {
     ("start", "name"),
     ("start", "zones"),
@@ -60,7 +60,7 @@ def test_version_option_prints_version(dr: Command, option: str) -> None:
 
 
 def takers_of_text(command: Any, path: list[str]) -> Iterator[tuple[str, str, list[str]]]:
-    """Each command with each of its parameters that takes something, and how to type nothing."""
+    """Yield (command, parameter, arguments that pass "" to it) for each non-flag parameter."""
     required: list[str] = []
     for one in command.params:
         if one.param_type_name == "argument":
@@ -76,14 +76,14 @@ def takers_of_text(command: Any, path: list[str]) -> Iterator[tuple[str, str, li
 def test_empty_argument_is_refused_except_where_allowed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """An unset variable in a script must not stop, load or overwrite something else."""
+    """An unset variable in a script must not make a command act on a different target."""
     whole = get_command(_application())
     takers = list(takers_of_text(whole, []))
     assert len(takers) > 100
     fine = AS_LEFT_OUT | HERE | TAKEN
     assert fine <= {(command, parameter) for command, parameter, _ in takers}
     for command, parameter, arguments in takers:
-        if not command:  # before a command's name
+        if not command:  # a global option
             continue
         done: list[object] = []
         inner = whole
@@ -149,7 +149,7 @@ def test_a_shell_completes_commands_and_the_names_of_clusters(
 ) -> None:
     create_or_read(
         at_home / "data" / "cellar", "cellar", StartArguments({}, None, (), ())
-    )  # and never started
+    )  # a cluster that was never started
     for name in ("carts", "cups", "two"):
         save_profile(Profile(name, "", [], ""))
 

@@ -1,4 +1,4 @@
-"""keys, and delete --prefix: many keys that nobody has to name."""
+"""Tests of `keys` and of the --prefix option of `get`, `delete` and `dump`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a command loads, and how it behaves as a process of its own."""
+"""Tests of the CLI as a separate process: its imports, signals and standard streams."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import pytest
 from tests.cli.conftest import IN_A_PROCESS, ROOT, Command
 from tests.server.loopback import Threaded
 
-# Slow to import; the last line of stderr says which of them a command has loaded.
+# Runs a command, and lists the slow modules that it imported on the last line of stderr.
 WATCHED = """
 import sys
 sys.path.insert(0, {root!r})
@@ -51,7 +51,7 @@ def test_commands_with_cluster_profile_import_no_slow_modules(
 ) -> None:
     if arguments[0] == "get" and code == 0:
         assert dr_in_a_process("put", "p", "v").code == 0
-    # Ray would be asked first if it were: the profile is enough.
+    # The profile is enough, so the unreachable RAY_ADDRESS must not be used.
     done = dr_in_a_process(*arguments, code=WATCHED, RAY_ADDRESS="127.0.0.1:1")
     assert done.code == code, done.err
     assert done.err.endswith("loaded:\n")
@@ -70,7 +70,7 @@ def test_interrupt_exits_130_without_traceback(carts: Threaded) -> None:
     assert child.returncode == 130 and b"Traceback" not in err
 
 
-# Ctrl-C comes while the commands are imported.
+# Simulates Ctrl-C while the commands are being imported.
 IMPATIENT = """
 import os, signal, sys
 sys.path.insert(0, {root!r})
@@ -116,7 +116,7 @@ def test_closed_output_pipe_causes_no_traceback(carts: Threaded) -> None:
 def test_closed_or_full_standard_streams_cause_no_traceback(
     carts: Threaded, line: str, code: int, said: str
 ) -> None:
-    """None of them is a traceback, and no connection takes the number of one that is closed."""
+    """A closed or full stream causes no traceback, and no socket reuses its file descriptor."""
     python = [sys.executable, "-c", IN_A_PROCESS.format(root=str(ROOT))]
     done = subprocess.run(
         f"{shlex.join(python)} {line}", shell=True, capture_output=True, timeout=280, check=False

@@ -1,4 +1,4 @@
-"""Which cluster is meant, how it is reached, and what is said if it is not."""
+"""Tests of how a command selects and connects to a cluster, and of its errors if it cannot."""
 
 from __future__ import annotations
 

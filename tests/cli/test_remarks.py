@@ -1,4 +1,4 @@
-"""What status shows of nodes with many keys, and with little room."""
+"""Tests of the `status` table with large numbers, and of its warnings."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from dynamo_ray.admin.status import NodeStatus, Status
 
 def node_with(number: int, **options: object) -> NodeStatus:
     address, memory = f"127.0.0.1:3885{number}", {"used": 800_000_000, "bound": 10**9}
-    told = {"pid": 1206300, "keys": 400_000, "bytes": 123_400_000, "log_bytes": 98_700_000}
-    told |= {"address": address, "memory": memory, "longest_hold_ms": 174.0}
-    return replace(NodeStatus(f"n{number}", "up"), **(told | options))  # type: ignore[arg-type]
+    fields = {"pid": 1206300, "keys": 400_000, "bytes": 123_400_000, "log_bytes": 98_700_000}
+    fields |= {"address": address, "memory": memory, "longest_hold_ms": 174.0}
+    return replace(NodeStatus(f"n{number}", "up"), **(fields | options))  # type: ignore[arg-type]
 
 
 def shown(capsys: pytest.CaptureFixture[str], *nodes: NodeStatus) -> str:
@@ -72,7 +72,7 @@ def test_status_warns_before_memory_runs_out(capsys: pytest.CaptureFixture[str])
     assert "at this growth it lasts 83 h" in text and "n2 has" not in text
 
 
-def test_who_works_without_the_fast_path_is_said(capsys: pytest.CaptureFixture[str]) -> None:
+def test_status_names_members_without_fast_path(capsys: pytest.CaptureFixture[str]) -> None:
     lanes = ["native", "Python", "", "Python"]
     text = shown(capsys, *(node_with(i, lane=lane) for i, lane in enumerate(lanes)))
     assert "HEALTHY" in text and "! without the fast path, slower: n1, n3 (`dyn" in text

@@ -1,4 +1,4 @@
-"""What things look like: bars, lengths of time, tables."""
+"""Tests of rendering progress bars, durations and tables."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from cli.render import seconds_left
 
 def test_remaining_time_is_estimated_from_pace() -> None:
     seen, total = deque([(1000, 0.0)]), 100
-    assert seconds_left(seen, total, 10, 1001) is None  # too early to say
+    assert seconds_left(seen, total, 10, 1001) is None  # too early for an estimate
     assert seconds_left(seen, total, 20, 1002) == pytest.approx(8)
     assert seconds_left(seen, total, 100, 1010) == 0
 
 
 def test_remaining_time_depends_only_on_recent_pace() -> None:
-    """A fast beginning does not promise for minutes what a slow node cannot hold."""
+    """A fast start does not keep the estimate too low after progress has slowed."""
     seen, total = deque([(0, 0.0)]), 1000
     seconds_left(seen, total, 500, 10)
     for second in range(11, 100):
@@ -47,7 +47,7 @@ def test_duration_is_formatted_in_suitable_unit(seconds: float, text: str) -> No
 
 
 class Clock:
-    """Time that passes when it is told to."""
+    """A fake clock that advances only when the test sets `now_s`."""
 
     def __init__(self) -> None:
         self.now_s = 50.0
@@ -58,9 +58,9 @@ class Clock:
 
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
-    made = Clock()
-    monkeypatch.setattr(render, "time", made)
-    return made
+    fake = Clock()
+    monkeypatch.setattr(render, "time", fake)
+    return fake
 
 
 @pytest.mark.parametrize("columns", [40, 80, 200])
@@ -92,8 +92,8 @@ def test_progress_in_pipe_prints_occasional_lines(
     for done in range(1, 11):
         clock.now_s += 1
         bar.at(done, f"{done} objects")
-    told = capsys.readouterr().err.splitlines()
-    assert told == [
+    lines = capsys.readouterr().err.splitlines()
+    assert lines == [
         "loading:   5% 95 s left, 5 objects",
         "loading:  10% 90 s left, 10 objects",
     ]
@@ -118,7 +118,7 @@ def test_table_in_narrow_terminal_drops_optional_columns(
 
     whole = ["NODE  STATE     KEYS  ASKED", "n1    up     400,000      7"]
     monkeypatch.setenv("COLUMNS", "13")
-    assert table() == whole  # in a pipe
+    assert table() == whole  # a pipe gets all columns
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
     assert table() == ["NODE     KEYS", "n1    400,000"]
     monkeypatch.setenv("COLUMNS", "26")

@@ -1,4 +1,4 @@
-"""ring plan: what a change of nodes would move, said and not done."""
+"""Tests of `ring plan`, which shows the moves of a node change without making them."""
 
 from __future__ import annotations
 

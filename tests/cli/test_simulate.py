@@ -1,4 +1,4 @@
-"""sim run and sim soak."""
+"""Tests of `sim run` and `sim soak`."""
 
 from __future__ import annotations
 

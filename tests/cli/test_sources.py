@@ -1,4 +1,4 @@
-"""What `load` reads, bad rows and all."""
+"""Tests of the input formats of `load`, including malformed rows."""
 
 from __future__ import annotations
 
@@ -53,13 +53,13 @@ def split(source: Source) -> tuple[list[Item], list[Refusal]]:
     return items, [one for one in every if isinstance(one, Refusal)]
 
 
-# ---- what is empty
+# ---- empty input
 
 
 @pytest.mark.parametrize("data", [b"", b"\n \r\n", b"\xef\xbb\xbf"], ids=["", "blank", "mark"])
 @pytest.mark.parametrize("ending", ["csv", "tsv", "json", "jsonl", "ndjson", "csv.gz"])
 def test_empty_text_file_is_refused(tmp_path: Path, ending: str, data: bytes) -> None:
-    """An export that failed leaves such a file: nobody should think that it was loaded."""
+    """An empty file is refused, because it usually comes from a failed export."""
     file = tmp_path / f"rows.{ending}"
     file.write_bytes(gzip.compress(data) if ending.endswith("gz") else data)
     with pytest.raises(
@@ -90,11 +90,11 @@ def test_table_without_rows_is_accepted(tmp_path: Path) -> None:
     assert read(parquet(tmp_path, {"key": []})) == ({}, {})
 
 
-# ---- what has no end
+# ---- endless input
 
 
 class Endless(io.RawIOBase):
-    """An input that begins so, and repeats itself for ever. A test must not read on for ever."""
+    """A stream that yields `begin` and then `repeated` forever. Fails the test after 100 MiB."""
 
     def __init__(self, begin: bytes, repeated: bytes) -> None:
         self._next, self._repeated = begin, repeated * 1000
@@ -105,7 +105,7 @@ class Endless(io.RawIOBase):
 
     def readinto(self, buffer: Any) -> int:
         self._left -= len(self._next)
-        assert self._left > 0, "it reads for ever"
+        assert self._left > 0, "the reader did not stop"
         part = self._next[: len(buffer)]
         buffer[: len(part)] = part
         self._next = self._next[len(part) :] or self._repeated
@@ -142,7 +142,7 @@ def test_endless_input_without_any_row_is_refused(
         read(Path("-"), name=form)
 
 
-# ---- a prefix
+# ---- key prefix
 
 
 def test_prefix_is_prepended_to_each_key(tmp_path: Path) -> None:
@@ -177,7 +177,7 @@ def test_folder_with_table_files_is_loaded_with_note(tmp_path: Path) -> None:
 def test_column_and_format_options_are_refused_for_folder(
     tmp_path: Path, asked: dict[str, str]
 ) -> None:
-    """Spark writes a table as one. Its files would be stored under the names of its parts."""
+    """Table options are refused for a folder, because its files are stored whole, not parsed."""
     (tmp_path / "part-0.parquet").write_bytes(b"PAR1")
     with pytest.raises(CommandError, match="load its files one by one"):
         read(tmp_path, **asked)  # type: ignore[arg-type]
@@ -199,7 +199,7 @@ def test_unloadable_files_are_listed_and_others_are_loaded(tmp_path: Path) -> No
 def test_a_file_that_cannot_be_read_is_listed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Tests may run as root, who reads everything: the refusal is played."""
+    """The permission error is faked, because the tests may run as root."""
     (tmp_path / "closed").write_bytes(b"x")
     (tmp_path / "open").write_bytes(b"y")
 
@@ -339,7 +339,7 @@ def test_non_utf8_csv_cells_are_kept_as_bytes(tmp_path: Path) -> None:
     file = tmp_path / "rows.csv"
     file.write_bytes(b"key,v\n\xe9,\xff\x00\n")
     assert read(file, None, "v")[0] == {b"\xe9": b"\xff\x00"}
-    # As JSON they cannot be kept: then the row is refused, not bent.
+    # JSON cannot hold these bytes, so the row is refused instead of altered.
     assert read(file)[1].keys() == {"line 2"}
 
 
@@ -381,7 +381,7 @@ def test_csv_written_by_python_is_read_back(
     assert found == {key.encode(): value.encode() for key, value in rows.items()}
 
 
-# ---- as people, Excel, pandas and old programs save the same table
+# ---- CSV variants written by hand, by Excel, by pandas and by old programs
 
 ROWS = [
     {"key": "p1", "name": "Käse", "price": "3.50", "note": ""},
@@ -451,7 +451,7 @@ def test_whole_csv_row_is_stored_unchanged(
 
 
 def test_unnamed_columns_are_omitted_with_note(tmp_path: Path) -> None:
-    """pandas writes the numbers of rows so, and people write beside a table."""
+    """Unnamed columns, such as a pandas index or remarks in a margin, are dropped with a note."""
     file = tmp_path / "rows.csv"
     file.write_text(",key,v,, \n0,a,1,,\n1,b,2,so,what\n,c,3,,\n")
     source = open_source(file, None, Columns(), Bounds())
@@ -486,7 +486,7 @@ def test_space_after_delimiter_is_removed_only_when_needed(tmp_path: Path) -> No
     "text, key, value",
     [
         ("key ,note\na,ends in space \n", b"a", b"ends in space "),
-        ("key   ,note  \nx     ,1     \n", b"x     ", b"1     "),  # columns of a fixed width
+        ("key   ,note  \nx     ,1     \n", b"x     ", b"1     "),  # fixed-width columns
         ("key,note\nx ,1 \n", b"x ", b"1 "),
     ],
 )
@@ -540,7 +540,7 @@ def test_decomposed_unicode_is_kept_and_noted(tmp_path: Path) -> None:
 
 
 def test_number_and_object_keys_are_noted(tmp_path: Path) -> None:
-    rows = '{"key": 7.0}', '{"key": 1.5}', '{"key": {"S": "a"}}'  # the last one as DynamoDB has it
+    rows = '{"key": 7.0}', '{"key": 1.5}', '{"key": {"S": "a"}}'  # the last is DynamoDB's format
     source = open_source(ndjson(tmp_path, *rows), None, Columns(), Bounds())
     assert len(split(source)[0]) == 3 and sorted(source.notes.values()) == [1, 1]
     assert source.notes[NESTED] == 1
@@ -553,7 +553,7 @@ def test_complete_rows_of_truncated_gzip_are_read(tmp_path: Path) -> None:
     items, refusals = split(open_source(file, None, Columns(None, "v"), Bounds()))
     assert 2 < len(items) < 10 and all(item.value.endswith(b" ") for item in items)
     assert [one.where for one in refusals] == [f"lines from {len(items) + 2} on"]
-    # Also where the damage is in a row that is passed because it is too long.
+    # The same holds if the damage is in an oversized row that is being skipped.
     rows[2:] = ['x,"', *rows[2:]]
     file.write_bytes(gzip.compress("".join(["key ,v\n", *rows]).encode())[:150_000])
     items, refusals = split(open_source(file, None, Columns(None, "v"), Bounds(20, 50_000)))
@@ -566,9 +566,9 @@ def test_concatenated_files_are_read_as_one(tmp_path: Path, mark: str) -> None:
     file.write_text(f"{mark}key,a\nx,1\n{mark}key,a\ny,2\n", "utf-8")
     source = open_source(file, None, Columns(None, "a"), Bounds())
     assert list(source) == [Item(b"x", b"1"), Item(b"key", b"a"), Item(b"y", b"2")]
-    assert source.notes == {SECOND_HEADER: 1}, "it may be meant as a row"
+    assert source.notes == {SECOND_HEADER: 1}, "a repeated header is kept as a row, with a note"
     file.write_text("key\nkey\n")
-    assert read(file, None, "key")[0] == {b"key": b"key"}, "a list of words"
+    assert read(file, None, "key")[0] == {b"key": b"key"}, "a single column may repeat its header"
     lines = ndjson(tmp_path, f'{mark}{{"key": "a"}}', f'{mark}{{"key": "b"}}')
     assert read(lines) == ({b"a": b'{"key": "a"}', b"b": b'{"key": "b"}'}, {})
     lines.write_text(f'{mark}[{{"key": "a"}}]\n{mark}[{{"key": "b"}}]', "utf-8")
@@ -598,7 +598,7 @@ def test_stray_carriage_return_is_refused_with_advice(tmp_path: Path) -> None:
 
 
 def test_unpaired_surrogate_is_refused(tmp_path: Path) -> None:
-    """Two of them make an emoji in JSON. One may look as bytes do that are no text, here."""
+    """A lone surrogate in JSON is refused, even one that looks like an escaped non-UTF-8 byte."""
     file = ndjson(
         tmp_path,
         '{"key": "\\ud800"}',
@@ -634,7 +634,7 @@ def test_non_utf8_csv_hints_at_encoding_option(tmp_path: Path) -> None:
     assert Item(b"p1", b"K\xe4se") in list(source)
     assert [(rows, "--encoding" in note) for note, rows in source.notes.items()] == [(2, True)]
     refused = open_source(file, None, Columns(), Bounds())
-    assert len(split(refused)[1]) == 2 and not refused.notes, "nothing was kept"
+    assert len(split(refused)[1]) == 2 and not refused.notes, "refused rows must produce no note"
 
 
 def test_data_not_matching_given_encoding_is_refused(tmp_path: Path) -> None:
@@ -694,7 +694,7 @@ def test_row_with_unclosed_quote_is_refused(tmp_path: Path) -> None:
     [
         (r'b,"x\"y"', "Spark"),
         (r'b,"x\",y"', "Spark"),
-        (r'b,"x\",y",', "Spark"),  # as many columns as the header, and an empty one
+        (r'b,"x\",y",', "Spark"),  # the header's column count, plus an empty column
         (r'b,"\"x\""', "Spark"),
         ('b,"5" pipe"', '"5"" pipe"'),
         ('b,"5" "6"', '"5"" pipe"'),
@@ -731,7 +731,7 @@ def test_valid_quotes_and_backslashes_are_kept(tmp_path: Path) -> None:
 
 
 def reader_of(lines: list[str], dialect: Dialect) -> RowReader:
-    text = Text(Opened(Path(__file__)), None, Bounds())  # it only counts
+    text = Text(Opened(Path(__file__)), None, Bounds())  # used only for counting
     text.close()
     return RowReader(iter(lines), text, dialect)
 
@@ -749,7 +749,7 @@ def test_quoting_check_accepts_csv_written_by_python(
     lines = text.getvalue().splitlines(keepends=True)
     reader = reader_of(lines, dialect)
     assert not reader.fault and not list(reader)
-    if not dialect.is_spaced:  # else it leaves out spaces that a cell begins with
+    if not dialect.is_spaced:  # a spaced dialect strips leading spaces from cells
         assert reader.header == cells
 
 
@@ -789,7 +789,7 @@ def test_a_bad_row_with_a_stray_quote_is_refused_alone(tmp_path: Path, bad: str)
     items, refused = read(file, None, "v")
     assert items == {b"a": b"1", b"c": b"3", b"d": b"5"} and set(refused) == {"line 3"}
     file.write_text(f'key,v\nb,"{bad}\n""no"",row\n"\nc,3\n', newline="")
-    if "\r" not in bad:  # in quotes it is one that is meant
+    if "\r" not in bad:  # a quoted carriage return is valid
         assert read(file, None, "v")[0] == {b"c": b"3"}
 
 
@@ -828,7 +828,7 @@ def test_json_objects_are_read_from_every_layout_and_encoding(
     file.write_bytes(data)
     items, refused = read(file, bounds=Bounds())
     assert not refused
-    if name == "objects one after the other":  # its letters are escaped, and stay so
+    if name == "objects one after the other":  # this layout keeps non-ASCII escaped
         items = {
             k: json.dumps(json.loads(v), ensure_ascii=False).encode() for k, v in items.items()
         }
@@ -879,7 +879,7 @@ def test_malformed_end_of_json_array_is_reported(tmp_path: Path, text: str, line
 
 def test_column_oriented_json_is_refused_with_advice(tmp_path: Path) -> None:
     file = tmp_path / "rows.json"
-    file.write_text('{"key":{"0":"a","1":"b"},"v":{"0":1,"1":2}}')  # what pandas' to_json writes
+    file.write_text('{"key":{"0":"a","1":"b"},"v":{"0":1,"1":2}}')  # as pandas' to_json writes it
     items, refused = read(file, bounds=Bounds())
     assert not items and "orient" in refused["line 1"]
 
@@ -927,7 +927,7 @@ def test_advice_repeats_given_options(tmp_path: Path) -> None:
 def test_advice_matches_encoding_and_compression_of_file(
     tmp_path: Path, encoding: str, is_packed: bool, steps: str
 ) -> None:
-    """`tail` would cut a character of UTF-16 in two."""
+    """The suggested command decompresses and decodes first, because `tail` would break UTF-16."""
     file = tmp_path / "rows.csv"
     data = "Report of May\n\nkey;v\na;b\n".encode(encoding)
     file.write_bytes(gzip.compress(data) if is_packed else data)
@@ -938,7 +938,7 @@ def test_advice_matches_encoding_and_compression_of_file(
 
 
 def test_value_enlarged_by_json_escapes_is_accepted(tmp_path: Path) -> None:
-    """A dump has text as JSON, where one byte may take six characters."""
+    """The size limit applies to the decoded value, since JSON may use six characters per byte."""
     value = "\x01" * Bounds().value_bytes
     file = ndjson(tmp_path, json.dumps({"key": "a", "value": value}))
     assert read(file, None, "value", Bounds())[0] == {b"a": value.encode()}
@@ -984,7 +984,7 @@ def test_file_with_unknown_extension_is_detected_by_content(
     assert read(file, bounds=Bounds()) == (WANTED, {})
 
 
-# ---- the same column, whatever the file
+# ---- the same column in every format
 
 
 def test_column_value_is_same_from_parquet_csv_and_json(tmp_path: Path) -> None:
@@ -1025,7 +1025,7 @@ def test_column_value_is_same_from_parquet_csv_and_json(tmp_path: Path) -> None:
         for file in (as_parquet, as_csv, as_json):
             found = read(file, name, name, Bounds())
             assert found == ({text.encode(): text.encode()}, {}), file.name
-    # And in a row that is stored whole, also within lists.
+    # The same holds when the whole row is stored, even inside lists.
     key, row = "text", "{" + ", ".join(f'"{n}": {_json(t, j)}' for n, (_, t, j) in columns.items())
     assert read(as_parquet, key, None, Bounds())[0] == {"ä".encode(): (row + "}").encode()}
     free = pa.array([[Decimal("0E-8")]], pa.list_(pa.decimal128(18, 8)))
@@ -1038,7 +1038,7 @@ def _json(text: str, as_json: object) -> str:
 
 
 def test_numeric_json_key_is_normalized(tmp_path: Path) -> None:
-    """Who loads a file again would have each such key twice."""
+    """Numeric keys keep their normalized form, or reloading a file would duplicate them."""
     file = ndjson(tmp_path, '{"key": 1.50, "v": 2.50}', '{"key": 1e2, "v": 1}')
     items, _ = split(open_source(file, None, Columns(None, "v"), Bounds()))
     assert items == [Item(b"1.5", b"2.50"), Item(b"100.0", b"1")]
@@ -1084,7 +1084,7 @@ def test_float32_is_written_with_shortest_digits(tmp_path: Path) -> None:
 
 
 def test_nan_key_is_refused(tmp_path: Path) -> None:
-    """All rows without one would be one object, and only the last of them would be left."""
+    """NaN counts as a missing key. Otherwise all such rows would overwrite each other."""
     file = parquet(tmp_path, {"key": [float("nan"), 1.5, float("nan")], "v": [b"1", b"2", b"3"]})
     refused = {f"row {row}": "the row has no 'key' value" for row in (1, 3)}
     assert read(file, None, "v") == ({b"1.5": b"2"}, refused)
@@ -1183,13 +1183,13 @@ def test_damaged_parquet_yields_rows_before_damage(tmp_path: Path) -> None:
     pq.write_table(table, file, row_group_size=1000, compression="zstd", use_dictionary=False)
     raw = bytearray(file.read_bytes())
     middle = len(raw) * 6 // 10
-    raw[middle : middle + len(raw) // 5] = bytes(len(raw) // 5)  # a page header is in it
+    raw[middle : middle + len(raw) // 5] = bytes(len(raw) // 5)  # this range includes a page header
     file.write_bytes(raw)
     items, refusals = split(open_source(file, None, Columns(None, "v"), Bounds()))
     assert 1000 <= len(items) < 4000 and len(refusals) >= 1
 
 
-# ---- all
+# ---- all formats
 
 
 @pytest.mark.parametrize("name", ["rows.txt", "rows", "nowhere.csv"])

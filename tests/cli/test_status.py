@@ -1,4 +1,4 @@
-"""status, where, ring and version: what only looks."""
+"""Tests of the read-only commands `status`, `where`, `ring` and `version`."""
 
 from __future__ import annotations
 
@@ -143,11 +143,11 @@ def test_version_command_prints_version(dr: Command) -> None:
 
 
 def test_version_says_why_there_is_no_fast_path(dr_in_a_process: Command) -> None:
-    """In a process of its own: the nodes of other tests are in this one, and have the lane."""
+    """`version` explains a disabled fast path. Uses a subprocess, which has not loaded it yet."""
     shown = dr_in_a_process("version", DYNAMO_RAY_NATIVE="0")
     assert shown.out.endswith(b"lane        Python: DYNAMO_RAY_NATIVE=0 is set\n")
-    told = dr_in_a_process("version", "--json", DYNAMO_RAY_NATIVE="0").json
-    assert (told["lane"], told["no_native_lane"]) == ("Python", "DYNAMO_RAY_NATIVE=0 is set")
+    report = dr_in_a_process("version", "--json", DYNAMO_RAY_NATIVE="0").json
+    assert (report["lane"], report["no_native_lane"]) == ("Python", "DYNAMO_RAY_NATIVE=0 is set")
 
 
 def test_output_in_a_pipe_is_plain(dr: Command, carts: Threaded) -> None:

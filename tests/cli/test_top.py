@@ -1,4 +1,4 @@
-"""`dynamo-ray top`: its picture at every size, and what it leaves of the terminal."""
+"""Tests of `dynamo-ray top`: its layout at every size, and restoring the terminal."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from tests.watch.readings import counts, node, reading
 
 
 def history_of(nodes: int, killed: str = "n2") -> History:
-    """A minute of a cluster; in its second half a node is down."""
+    """Return one minute of cluster history in which node `killed` is down for the last 30 s."""
     history = History()
     for second in range(60):
         these = [node(f"n{number + 1}") for number in range(nodes)]
@@ -97,7 +97,7 @@ def test_top_in_pipe_prints_once(dr: Command, carts: Threaded) -> None:
 
 
 class Terminal:
-    """`dynamo-ray top` in a terminal of its own."""
+    """Runs `dynamo-ray top` on a pseudo-terminal."""
 
     def __init__(self) -> None:
         self.screen, inside = pty.openpty()
@@ -109,7 +109,7 @@ class Terminal:
             stdin=inside,
             stdout=inside,
             stderr=inside,
-            env={**os.environ, "TERM": "xterm", "COLUMNS": "80"},  # as some shells export it
+            env={**os.environ, "TERM": "xterm", "COLUMNS": "80"},  # some shells export COLUMNS
             start_new_session=True,
         )
         os.close(inside)
@@ -119,25 +119,25 @@ class Terminal:
         fcntl.ioctl(self.screen, termios.TIOCSWINSZ, struct.pack("HHHH", height, width, 0, 0))
 
     def until(self, words: bytes) -> bytes:
-        """All that is shown until these words are; bounded."""
-        begun, deadline = len(self.seen), time.monotonic() + 100
-        while words not in self.seen[begun:]:
+        """Read the screen until `words` appear and return the new output. Fail after 100 s."""
+        start, deadline = len(self.seen), time.monotonic() + 100
+        while words not in self.seen[start:]:
             ready, _, _ = select.select([self.screen], [], [], deadline - time.monotonic())
             assert ready, self.seen[-3000:]
             self.seen += os.read(self.screen, 65536)
-        return self.seen[begun:]
+        return self.seen[start:]
 
 
 @pytest.fixture
 def terminal(carts: Threaded) -> Iterator[Terminal]:
-    made = Terminal()
+    opened = Terminal()
     try:
-        yield made
+        yield opened
     finally:
         with contextlib.suppress(ProcessLookupError):
-            made.process.kill()
-        made.process.wait()
-        os.close(made.screen)
+            opened.process.kill()
+        opened.process.wait()
+        os.close(opened.screen)
 
 
 @pytest.mark.parametrize("ending", [b"q", signal.SIGINT, signal.SIGTERM])
@@ -148,7 +148,7 @@ def test_top_restores_terminal_on_exit(terminal: Terminal, ending: bytes | int) 
         os.write(terminal.screen, ending)
     else:
         terminal.process.send_signal(ending)
-    terminal.until(b"\x1b[?1049l")  # the screen that was there before
+    terminal.until(b"\x1b[?1049l")  # leaves the alternate screen
     assert terminal.process.wait(60) == 0
     assert termios.tcgetattr(terminal.screen) == terminal.before
 

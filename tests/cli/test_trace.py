@@ -1,4 +1,4 @@
-"""`--trace`: the value stays alone on stdout, and who was asked is drawn beside it."""
+"""Tests of `--trace`, which shows the nodes that a request reached without changing stdout."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`dynamo-ray ui`, and the page beside a demo: who serves, what is said, and how it ends."""
+"""Tests of `dynamo-ray ui` and of the live page that the demo serves."""
 
 from __future__ import annotations
 
@@ -31,12 +31,12 @@ def get(address: str) -> str:
 
 
 def story(link: str) -> dict[str, Any]:
-    """The story, as soon as the cluster has been looked at."""
+    """Fetch the page's story.json, waiting until it has a first reading of the cluster."""
     deadline = time.monotonic() + 100
-    while not (told := json.loads(get(f"{link}story.json")))["at"]:
-        assert time.monotonic() < deadline, told
+    while not (data := json.loads(get(f"{link}story.json")))["at"]:
+        assert time.monotonic() < deadline, data
         time.sleep(0.05)
-    return dict(told)
+    return dict(data)
 
 
 SEEN_BY_OTHERS = (
@@ -68,7 +68,7 @@ def test_ui_serves_page_until_interrupted(running: subprocess.Popen[str]) -> Non
     assert story(link)["verdict"]["level"] == "good"
     running.send_signal(signal.SIGINT)
     assert running.wait(60) == 0
-    assert running.communicate()[1].endswith("until you press Ctrl-C:\n")  # and no traceback
+    assert running.communicate()[1].endswith("until you press Ctrl-C:\n")  # no traceback follows
 
 
 @pytest.mark.parametrize("running", [SEEN_BY_OTHERS], indirect=True)
@@ -87,16 +87,16 @@ def test_ui_without_cluster_exits_7(dr: Command) -> None:
 
 def test_demo_page_shows_events_and_end(carts: Threaded) -> None:
     with broadcast("carts", wanted=True) as page:
-        assert f":{METRICS_PORT}/" not in page.link, "where `metrics --listen` is, as in the docs"
+        assert f":{METRICS_PORT}/" not in page.link, "this port is for `metrics --listen`"
         page.note("kill -9 1234")
-        told = story(page.link)
-        assert [event["text"] for event in told["events"]] == ["kill -9 1234"]
-        assert told["ended"] == ""
+        data = story(page.link)
+        assert [event["text"] for event in data["events"]] == ["kill -9 1234"]
+        assert data["ended"] == ""
         page.end("All is over.")
         page.end("It was interrupted.")
         last = story(page.link)
         assert last["ended"] == "All is over."
-        time.sleep(1.2)  # longer than between two looks
+        time.sleep(1.2)  # longer than the polling interval
         assert story(page.link)["at"] == last["at"]
     assert "page" not in {thread.name for thread in threading.enumerate()}
 

@@ -1,4 +1,4 @@
-"""upgrade: what it says before, asks, and says where it cannot go on; what Ray does is played."""
+"""Tests of the plan, confirmation and errors of `dynamo-ray upgrade`, with a fake Ray."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ FOUND = (
 )
 
 
-class Played:
-    """The cluster as it is reached through Ray."""
+class FakeCluster:
+    """A fake cluster that returns a fixed upgrade plan and records the options of the upgrade."""
 
     name = "carts"
     plan = Upgrade("0.9", FOUND, ("n1",), risks=("writes may fail",))
@@ -45,8 +45,8 @@ class Played:
 
 
 @pytest.fixture
-def played(monkeypatch: pytest.MonkeyPatch) -> Played:
-    cluster = Played()
+def fake(monkeypatch: pytest.MonkeyPatch) -> FakeCluster:
+    cluster = FakeCluster()
     monkeypatch.setattr(upgrade, "attached", lambda target: cluster)
     monkeypatch.setattr(upgrading, "plan", cluster.planned)
     monkeypatch.setattr(upgrading, "carry_out", cluster.carry_out)
@@ -54,9 +54,9 @@ def played(monkeypatch: pytest.MonkeyPatch) -> Played:
     return cluster
 
 
-def test_upgrade_shows_plan_and_progress(dr: Command, played: Played) -> None:
+def test_upgrade_shows_plan_and_progress(dr: Command, fake: FakeCluster) -> None:
     done = dr("upgrade", "--yes", "--wait", "7")
-    assert (done.code, done.out, played.waited) == (0, b"", 7)
+    assert (done.code, done.out, fake.waited) == (0, b"", 7)
     lines = [line.split() for line in done.err.splitlines()]
     assert lines[1] == ["n1", "up", "0.2", "0.9", "east"]
     assert "! writes may fail" in done.err and "n1 runs 0.9, 1 of 1" in done.err
@@ -65,41 +65,43 @@ def test_upgrade_shows_plan_and_progress(dr: Command, played: Played) -> None:
 
 @pytest.mark.parametrize(("words", "code"), [(("--dry-run",), 0), ((), 2)])
 def test_upgrade_changes_nothing_without_confirmation(
-    dr: Command, played: Played, words: tuple[str, ...], code: int
+    dr: Command, fake: FakeCluster, words: tuple[str, ...], code: int
 ) -> None:
     done = dr("upgrade", *words)
-    assert (done.code, played.waited) == (code, None)
+    assert (done.code, fake.waited) == (code, None)
     assert "restart n1" in done.err
 
 
-def test_upgrade_all_option_restarts_every_member(dr: Command, played: Played) -> None:
-    assert dr("upgrade", "--yes", "--all").code == 0 and played.everybody
+def test_upgrade_all_option_restarts_every_member(dr: Command, fake: FakeCluster) -> None:
+    assert dr("upgrade", "--yes", "--all").code == 0 and fake.everybody
 
 
-def test_upgrade_needs_no_confirmation_if_all_are_current(dr: Command, played: Played) -> None:
-    played.plan = Upgrade("0.9", FOUND, ())
+def test_upgrade_needs_no_confirmation_if_all_are_current(dr: Command, fake: FakeCluster) -> None:
+    fake.plan = Upgrade("0.9", FOUND, ())
     done = dr("upgrade", "--json")
-    assert (done.code, played.waited) == (0, None)
+    assert (done.code, fake.waited) == (0, None)
     assert done.json["schema"] == "dynamo_ray.upgrade/1" and done.json["turns"] == []
     assert done.json["members"][0]["runs"] == "0.2"
 
 
-def test_upgrade_with_encrypt_option_shows_current_encryption(dr: Command, played: Played) -> None:
+def test_upgrade_with_encrypt_option_shows_current_encryption(
+    dr: Command, fake: FakeCluster
+) -> None:
     done = dr("upgrade", "--yes", "--encrypt", "/tls")
-    assert (done.code, played.encrypt) == (0, "/tls")
+    assert (done.code, fake.encrypt) == (0, "/tls")
     lines = [line.split() for line in done.err.splitlines()]
     assert lines[0][-1] == "ENCRYPT" and lines[1][-1] == "off"
     assert "upgrade cluster carts to 0.9 with --encrypt /tls: restart n1" in done.err
     assert done.err.endswith("all members of carts run 0.9 with --encrypt /tls\n")
-    played.failure = KeyboardInterrupt()
-    said = dr("upgrade", "--yes", "--encrypt", "/tls").err
-    assert said.endswith("run `dynamo-ray upgrade --encrypt /tls` again to continue\n")
+    fake.failure = KeyboardInterrupt()
+    stderr = dr("upgrade", "--yes", "--encrypt", "/tls").err
+    assert stderr.endswith("run `dynamo-ray upgrade --encrypt /tls` again to continue\n")
 
 
-def test_upgrade_ends_leftover_substitute_coordinator(dr: Command, played: Played) -> None:
-    played.plan = Upgrade("0.9", FOUND, (), ends=("c0",))
+def test_upgrade_ends_leftover_substitute_coordinator(dr: Command, fake: FakeCluster) -> None:
+    fake.plan = Upgrade("0.9", FOUND, (), ends=("c0",))
     done = dr("upgrade", "--yes")
-    assert played.waited and "0.9: end c0, which stood in for a coordinator\n" in done.err
+    assert fake.waited and "0.9: end c0, which stood in for a coordinator\n" in done.err
 
 
 @pytest.mark.parametrize(
@@ -112,9 +114,9 @@ def test_upgrade_ends_leftover_substitute_coordinator(dr: Command, played: Playe
     ],
 )
 def test_failed_upgrade_says_why_in_last_line(
-    dr: Command, played: Played, failure: Any, code: int, words: str
+    dr: Command, fake: FakeCluster, failure: Any, code: int, words: str
 ) -> None:
-    played.failure = failure
+    fake.failure = failure
     done = dr("upgrade", "--yes")
     assert done.code == code and words in done.err.splitlines()[-1]
     assert "Traceback" not in done.err

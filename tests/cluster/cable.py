@@ -1,10 +1,10 @@
-"""A slow cable: a process that passes frames on between two TAP devices, late or not at all.
+"""Emulates a bad link by forwarding frames between two TAP devices, with delay and loss.
 
-    near ══► Lane ══► far       in a Lane a frame is lost by chance, or dropped where too much waits
-         ◄══ Lane ◄══           for a narrow line, or waits: for its turn, then for its delay
+Each direction is a `Lane`, which drops frames at random or when its queue is full, and delays the
+rest. This replaces netem on kernels that lack it.
 
-`python cable.py NEAR FAR DELAY_S JITTER_S LOSS BYTES_A_S` makes the devices, says "ready", and
-ends, the devices with it, when stdin does. (A kernel without netem cannot do this by itself.)
+`python cable.py NEAR FAR DELAY_S JITTER_S LOSS BYTES_A_S` creates the devices and prints "ready".
+It exits when stdin is closed, which removes the devices.
 """
 
 from __future__ import annotations
@@ -22,16 +22,17 @@ from typing import NamedTuple
 
 TUNSETIFF, IFF_TAP, IFF_NO_PI = 0x400454CA, 0x0002, 0x1000
 FRAME_BYTES = 65_536
-# What waits for its turn on a narrow line: half a second at 1 Mbit/s, as in a cheap router.
+# The queue of a bandwidth-limited link: half a second at 1 Mbit/s, as in a cheap router.
 QUEUED_BYTES = 64 * 1024
 MOST_FRAMES = 10_000
 AT_ONCE = 64
 
 
 class Quality(NamedTuple):
-    """What a line does, each way. `jitter_s` is the most that a delay is longer or shorter by.
+    """The delay, jitter, loss and bandwidth of a link, in each direction.
 
-    `loss` is the share of frames that are lost; `bytes_a_s` of 0 is a line without a bound.
+    `jitter_s` is the largest deviation from the delay, and `loss` the fraction of frames dropped. A
+    `bytes_a_s` of 0 means unlimited bandwidth.
     """
 
     delay_s: float = 0.0
@@ -41,7 +42,7 @@ class Quality(NamedTuple):
 
 
 class Lane:
-    """One way of a line. Frames come out in the order in which they came in."""
+    """One direction of an emulated link. Frames keep their order."""
 
     def __init__(self, quality: Quality, chance: Random) -> None:
         self._quality, self._chance = quality, chance
@@ -50,11 +51,11 @@ class Lane:
 
     @property
     def due_at(self) -> float | None:
-        """When the next frame comes out; None if none is on its way."""
+        """The time at which the next frame is delivered, or None if the queue is empty."""
         return self._frames[0][0] if self._frames else None
 
     def put(self, frame: bytes, now: float) -> bool:
-        """A frame comes in; False if it never comes out."""
+        """Queue a frame for delivery. Return False if it is dropped."""
         delay_s, jitter_s, loss, bytes_a_s = self._quality
         if len(self._frames) >= MOST_FRAMES or self._chance.random() < loss:
             return False
@@ -69,7 +70,7 @@ class Lane:
         return True
 
     def due(self, now: float) -> list[bytes]:
-        """The frames that come out now; one that is early waits for those before it."""
+        """Remove and return the frames that are due. A frame never overtakes an earlier one."""
         found = []
         while self._frames and self._frames[0][0] <= now:
             found.append(self._frames.popleft()[1])
@@ -77,14 +78,14 @@ class Lane:
 
 
 def tap(name: str) -> int:
-    """A new TAP device, that is gone once it is closed. Needs root."""
-    made = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK)
-    fcntl.ioctl(made, TUNSETIFF, struct.pack("16sH22x", name.encode(), IFF_TAP | IFF_NO_PI))
-    return made
+    """Create a TAP device, which exists until the returned descriptor is closed. Needs root."""
+    descriptor = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK)
+    fcntl.ioctl(descriptor, TUNSETIFF, struct.pack("16sH22x", name.encode(), IFF_TAP | IFF_NO_PI))
+    return descriptor
 
 
 def run(ends: tuple[int, int], quality: Quality) -> None:
-    """Pass frames on, both ways, until stdin ends."""
+    """Forward frames in both directions until stdin is closed."""
     near, far = ends
     there, back = Lane(quality, Random()), Lane(quality, Random())
     ways = ((near, there, far), (far, back, near))
@@ -98,18 +99,18 @@ def run(ends: tuple[int, int], quality: Quality) -> None:
             if source in ready:
                 take(source, lane)
             for frame in lane.due(time.monotonic()):
-                with suppress(OSError):  # nobody is there, or it takes no more: it is lost
+                with suppress(OSError):  # the device is down or full, so the frame is lost
                     os.write(target, frame)
 
 
 def take(source: int, lane: Lane) -> None:
-    """Put into a lane what has come, some frames at most."""
+    """Move a limited batch of waiting frames from the device `source` into `lane`."""
     with suppress(BlockingIOError):
         for _ in range(AT_ONCE):
             lane.put(os.read(source, FRAME_BYTES), time.monotonic())
 
 
 if __name__ == "__main__":
-    made = tap(sys.argv[1]), tap(sys.argv[2])
+    devices = tap(sys.argv[1]), tap(sys.argv[2])
     print("ready", flush=True)
-    run(made, Quality(*map(float, sys.argv[3:])))
+    run(devices, Quality(*map(float, sys.argv[3:])))

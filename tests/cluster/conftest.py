@@ -1,4 +1,4 @@
-"""The machines of cluster.yaml as hosts, started as it says, and a store in them."""
+"""Fixtures that emulate the machines of cluster.yaml in namespaces and start Ray on them."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ print(json.dumps([n["Labels"].get("dynamo-ray/machine") for n in ray.nodes() if 
 
 
 class Machines:
-    """The hosts by name, with what is asked of them here."""
+    """The emulated hosts by name, with helpers that run Ray and `dynamo-ray` on them."""
 
     def __init__(self, hosts: dict[str, Host]) -> None:
         self.hosts = hosts
@@ -38,52 +38,52 @@ class Machines:
         self.ray = f"{self.head.address}:6379"
 
     def start_head(self) -> None:
-        """As cluster.yaml says, but for what `ray up` itself makes."""
+        """Start Ray's head with the command from cluster.yaml, without the autoscaler option."""
         command = FILE["head_start_ray_commands"][-1]
         self.head.run(command.replace("--autoscaling-config=~/ray_bootstrap_config.yaml", ""))
 
     def start_worker(self, name: str) -> None:
-        """As cluster.yaml says; the launcher gives it the head's address."""
+        """Start Ray on a worker with the command from cluster.yaml, as the launcher would."""
         command = FILE["worker_start_ray_commands"][-1]
         self.hosts[name].run(f"export RAY_HEAD_IP={self.head.address}; {command}")
 
     def store(self, line: str, host: str = HEAD, timeout_s: float = RUN_S) -> str:
-        """What `dynamo-ray LINE` writes, on a host that is attached to nothing."""
+        """Run `dynamo-ray LINE` on a host and return its output."""
         command = f"export RAY_ADDRESS={self.ray}; dynamo-ray {line}"
         return self.hosts[host].run(command, timeout_s)
 
     def status(self, host: str = HEAD) -> dict[str, Any]:
-        """What the cluster says of itself."""
-        # Its exit code says how the cluster is; here its words do.
-        told = self.hosts[host].run("dynamo-ray status -c carts --json || true")
-        found: dict[str, Any] = json.loads(told)
+        """Return the parsed output of `dynamo-ray status --json`."""
+        # The exit code is non-zero for an unhealthy cluster, but only the output matters here.
+        output = self.hosts[host].run("dynamo-ray status -c carts --json || true")
+        found: dict[str, Any] = json.loads(output)
         return found
 
     def addresses_of_pool(self) -> list[str]:
-        """Where coordinators answer, one for each."""
+        """Return the sorted IP addresses of the coordinators that are up, one entry for each."""
         pool = self.status()["coordinators"]
         return sorted(one["address"].split(":")[0] for one in pool if one["state"] == "up")
 
     def machines_in_ray(self) -> list[str]:
-        """The names of the machines that Ray says are alive."""
+        """Return the names of the machines that Ray considers alive."""
         found: list[str] = json.loads(self.head.run(f"python -c '{ALIVE}'").splitlines()[-1])
         return found
 
     def states(self) -> dict[str, str]:
-        """The state of each storage node, by its name."""
+        """Return the state of each storage node, by name."""
         return {node["name"]: node["state"] for node in self.status()["nodes"]}
 
 
 @pytest.fixture(scope="session")
 def folder() -> Iterator[Path]:
-    """A short path: Ray's sockets are below it."""
-    made = Path(tempfile.mkdtemp(prefix="dr", dir="/tmp"))
-    yield made
-    shutil.rmtree(made, ignore_errors=True)
+    """A temporary folder whose path is short enough for Ray's Unix sockets."""
+    path = Path(tempfile.mkdtemp(prefix="dr", dir="/tmp"))
+    yield path
+    shutil.rmtree(path, ignore_errors=True)
 
 
 def hosts_of() -> dict[str, str]:
-    """The addresses of cluster.yaml by the names of its machines."""
+    """Return the address of each machine in cluster.yaml, by machine name."""
     provider = FILE["provider"]
     workers = {f"m{i + 1}": address for i, address in enumerate(provider["worker_ips"])}
     return {HEAD: provider["head_ip"], **workers}
@@ -91,7 +91,7 @@ def hosts_of() -> dict[str, str]:
 
 @contextmanager
 def bare(folder: Path, extra: dict[str, str]) -> Iterator[Machines]:
-    """The hosts, each with what somebody has put there by hand: its name, its zone."""
+    """Create the hosts without Ray, with the machine name and zone files that operators write."""
     with switched(folder, hosts_of() | extra) as hosts:
         found = Machines({name: host for name, host in hosts.items() if name not in extra})
         for name, host in hosts.items():
@@ -105,7 +105,7 @@ def bare(folder: Path, extra: dict[str, str]) -> Iterator[Machines]:
 
 @pytest.fixture(scope="module")
 def machines(folder: Path) -> Iterator[Machines]:
-    """Ray on all hosts, by the commands of cluster.yaml."""
+    """The hosts, with Ray started on each by the commands of cluster.yaml."""
     if lacks := missing():
         pytest.skip(f"this test needs {'; '.join(lacks)}")
     token = secrets.token_hex(32)

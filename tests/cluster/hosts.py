@@ -1,14 +1,12 @@
-"""Hosts on this machine: each with a network, a process table and a disk of its own.
+"""Emulates hosts on this machine, each with its own network, process table and disk.
 
-    ┌ head ──────┐ ┌ m1 ────────┐ ┌ m2 ────────┐     a host is a set of Linux namespaces: its init
-    │ 192.0.2.10 │ │ 192.0.2.11 │ │ 192.0.2.12 │     is the process 1 in it, and all in it ends with
-    └─────┬──────┘ └─────┬──────┘ └─────┬──────┘     that; /tmp, the home and /var/lib are folders
-          └── switch: a bridge in a network namespace of its own, from which nothing leads out;
-              beside it another one, for hosts that are split from the rest; and between it and a
-              host whose link is slow, another cable (cable.py)
+A host is a set of Linux namespaces. Its init is process 1, and all its processes die with it. Its
+/tmp, home and /var/lib are private folders. The hosts are connected by a bridge, "switch", in an
+isolated network namespace. A second bridge, "beside", connects hosts that are split from the rest.
+A host with a slow link is connected through cable.py.
 
-So addresses and paths are those of a real host, as cluster.yaml has them, nothing reaches this
-machine's own network, and what runs in a host cannot see, or end, a process elsewhere.
+So hosts have the addresses and paths of cluster.yaml, cannot reach this machine's network, and
+cannot see or kill processes outside themselves.
 """
 
 from __future__ import annotations
@@ -28,10 +26,10 @@ from tests.cluster.cable import Quality
 ROOT = Path(__file__).resolve().parents[2]
 CABLE = str(Path(__file__).with_name("cable.py"))
 HOME = str(Path.home())
-# What a host shares with this machine though it lies in a folder that a host has for itself.
+# Paths that a host shares with this machine, even if they are inside its private folders.
 SHARED = [str(ROOT), sys.prefix, sys.base_prefix]
 RUN_S = 120.0
-# An sshd of a host's own: whoever has the key of `desk` may come in, as root.
+# Starts an sshd in a host, which accepts root logins with the key of the host `desk`.
 SSHD = """
 set -e
 mkdir -p /run/sshd ~/.ssh
@@ -82,9 +80,9 @@ SSH_NEEDED = {
 
 
 def missing(programs: dict[str, str] = NEEDED) -> list[str]:
-    """What hosts need and this machine does not have, in words; empty if they can be tried.
+    """List what this machine lacks to emulate hosts. The list is empty if nothing is missing.
 
-    `programs` are those that are needed, with the package of each.
+    `programs` maps each required program to the package that provides it.
     """
     found = []
     if sys.platform != "linux":
@@ -107,7 +105,7 @@ def missing(programs: dict[str, str] = NEEDED) -> list[str]:
 
 
 class Host:
-    """One host; `pid` is that of its process 1."""
+    """An emulated host. `pid` is the pid of its init process, as seen from outside."""
 
     def __init__(self, name: str, address: str, folder: Path, switch: int) -> None:
         self.name, self.address, self.folder, self.switch = name, address, folder, switch
@@ -120,7 +118,7 @@ class Host:
         self.power_on()
 
     def power_on(self) -> None:
-        """Begin the host, and plug it in; its folders are as they were."""
+        """Boot the host and connect it to the switch. Its folders keep their contents."""
         apart = ["--net", "--pid", "--mount", "--uts", "--mount-proc", "--fork", "--kill-child"]
         given = [self.name, str(self.folder), HOME, *SHARED]
         self.process = subprocess.Popen(
@@ -131,12 +129,12 @@ class Host:
             text=True,
         )
         assert self.process.stdout is not None
-        assert self.process.stdout.readline() == "ready\n", f"host {self.name} did not begin"
+        assert self.process.stdout.readline() == "ready\n", f"host {self.name} did not start"
         self.pid = child(self.process.pid)
         wire = ["type", "veth", "peer", "name", "eth0", "netns", str(self.pid)]
         self._link("add", "name", self.name, *wire)
         self._wire("master", "switch", "up")
-        # The route leads nowhere; by it a program finds its own address, as Ray does.
+        # The route is a dummy. Programs such as Ray use it to find their own address.
         for what in (
             f"addr add {self.address}/24 dev eth0",
             "link set lo up",
@@ -146,31 +144,31 @@ class Host:
             self.run(f"ip {what}")
 
     def command(self, line: str) -> list[str]:
-        """The words that run a line in the host, as a login shell does."""
+        """Return the argv that runs `line` in a login shell on the host."""
         inside = ["nsenter", "-t", str(self.pid), "--net", "--pid", "--mount", "--uts"]
         kept = {k: v for k, v in os.environ.items() if not k.startswith(("RAY_", "PYTHON"))}
         env = [f"{name}={value}" for name, value in {**kept, "HOME": HOME}.items()]
         return [*inside, "env", "-i", *env, "bash", "--login", "-c", line]
 
     def run(self, line: str, timeout_s: float = RUN_S) -> str:
-        """Run a line of shell in the host; what it wrote. Fails where it fails."""
+        """Run a shell command on the host and return its stdout. Assert that it succeeds."""
         return _ran(self.command(line), timeout_s)
 
     def begin_sshd(self, public_key: str) -> None:
-        """Let in whoever has the key."""
+        """Start sshd on the host and authorize `public_key`."""
         self.run(SSHD.format(address=self.address))
         keys = self.folder / "home/.ssh/authorized_keys"
         keys.write_text(public_key)
         keys.chmod(0o600)
 
     def refused(self, line: str, timeout_s: float = RUN_S) -> str:
-        """Run a line that has to fail; what it said."""
+        """Run a shell command that must fail, and return its stderr."""
         done = _done(self.command(line), timeout_s)
         assert done.returncode != 0, done.stdout
         return done.stderr
 
     def pids(self) -> list[int]:
-        """What runs in the host, without its process 1."""
+        """Return the pids of the host's processes, except init."""
         table = os.readlink(f"/proc/{self.pid}/ns/pid")
         assert table != os.readlink("/proc/self/ns/pid")
         found = []
@@ -181,7 +179,7 @@ class Host:
         return sorted(set(found) - {self.pid})
 
     def crash(self) -> None:
-        """Kill all that runs in the host; its kernel goes on, and says that nobody listens."""
+        """Kill all processes on the host. Its network stays up and refuses connections."""
         while left := self.pids_running():
             for pid in left:
                 with suppress(ProcessLookupError):
@@ -189,28 +187,28 @@ class Host:
             time.sleep(0.05)
 
     def pids_running(self) -> list[int]:
-        """As `pids`, without init's own sleep and what is dead already."""
+        """Return the pids of the host's live processes, except init and its `sleep`."""
         return [pid for pid in self.pids() if _command(pid) not in ("", "sleep")]
 
     def unplug(self) -> None:
-        """Nothing gets out of the host or into it, and nobody is told."""
+        """Disconnect the host, so that packets to and from it are silently dropped."""
         self._wire("down")
 
     def plug(self) -> None:
-        """It is reached again."""
+        """Reconnect an unplugged host."""
         self._wire("up")
 
     def split_off(self) -> None:
-        """It is reached only by those that are split off, too."""
+        """Move the host to the second bridge, where only other split-off hosts can reach it."""
         self._wire("master", "beside")
 
     def rejoin(self) -> None:
-        """It is with the rest again."""
+        """Move the host back to the main switch."""
         self._wire("master", "switch")
 
     @contextmanager
     def slow(self, quality: Quality) -> Iterator[None]:
-        """Its link is of that quality meanwhile; addresses and connections stay."""
+        """Degrade the host's link to `quality` inside the block, keeping its connections."""
         side, ends = f"{self.name}-side", (f"{self.name}-near", f"{self.name}-far")
         cable = subprocess.Popen(
             [*self._switch(), sys.executable, CABLE, *ends, *map(str, quality)],
@@ -241,7 +239,7 @@ class Host:
         return ["nsenter", "-t", str(self.switch), "-n"]
 
     def power_off(self) -> None:
-        """All of it ends at once, its network first: nobody is told."""
+        """Kill the host, removing its link first so that peers get no connection resets."""
         if self.process.poll() is None:
             _done([*self._switch(), "ip", "link", "del", self.name], RUN_S)
             with suppress(ProcessLookupError):
@@ -253,7 +251,7 @@ class Host:
 
 @contextmanager
 def switched(folder: Path, addresses: dict[str, str]) -> Iterator[dict[str, Host]]:
-    """Hosts of these names and addresses, joined by a switch; all gone in the end."""
+    """Create hosts with these names and addresses on one switch, and destroy them on exit."""
     switch = subprocess.Popen(
         ["unshare", "--net", "--fork", "--kill-child", "sleep", "86400"], stderr=subprocess.DEVNULL
     )
@@ -278,7 +276,7 @@ def switched(folder: Path, addresses: dict[str, str]) -> Iterator[dict[str, Host
 
 
 def child(pid: int) -> int:
-    """The one child of a process; 0 if there is none."""
+    """Return the pid of a process's only child, or 0 if it has none."""
     try:
         found = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
     except OSError:
@@ -287,7 +285,7 @@ def child(pid: int) -> int:
 
 
 def _command(pid: int) -> str:
-    """The name of a running process's program; empty if it is dead."""
+    """Return the name of a process's program, or "" if it has exited."""
     try:
         return Path(Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")[0].decode()).name
     except OSError:

@@ -1,9 +1,8 @@
-"""`python -m tests.cluster.load SECONDS PREFIX WORKERS BYTES`: put and get beside what happens.
+"""Generates puts and gets: `python -m tests.cluster.load SECONDS PREFIX WORKERS BYTES`.
 
-    ready ─► each worker: put, get, a pause ─► SECONDS are over ─► stdin ends ─► all is read again
-
-For each put: acknowledged, or in which way not. What was acknowledged is read again in the end, not
-before stdin ends: a read repairs, and whoever asks when copies are equal does not want help.
+It prints "ready", and each worker repeats put, get and a pause for SECONDS. When stdin is closed,
+it reads back every acknowledged key and prints the results. That read waits for stdin because read
+repair would otherwise distort the time that replicas take to converge.
 """
 
 from __future__ import annotations
@@ -21,7 +20,10 @@ PAGE = 500
 
 
 class Load:
-    """What came of it. `took`: when each round began, and its put and its get, in seconds."""
+    """Runs puts and gets and collects their results.
+
+    `took` has (start time, put latency, get latency) for each round, in seconds.
+    """
 
     def __init__(self, client: Any, prefix: str, size: int) -> None:
         self.client, self.prefix, self.size = client, prefix, size
@@ -31,13 +33,13 @@ class Load:
         self.gap_s = 0.0
 
     def value(self, key: str) -> bytes:
-        """What belongs to a key."""
+        """Return the value to store under `key`."""
         return key.encode().ljust(self.size, b".")
 
     async def work(self, worker: int, until: float) -> None:
-        """Put and get until then, one after the other, each key once."""
+        """Put and then get one new key after another, until the time `until`."""
         last, number = time.monotonic(), 0
-        while (begun := time.monotonic()) < until:
+        while (started := time.monotonic()) < until:
             key, number = f"{self.prefix}:{worker}:{number}", number + 1
             try:
                 await self.client.put(key, self.value(key))
@@ -45,7 +47,7 @@ class Load:
                 found = await self.client.get(key)
                 assert found.value == self.value(key), found
                 self.acknowledged.append(key)
-                self.took.append((begun, middle - begun, time.monotonic() - middle))
+                self.took.append((started, middle - started, time.monotonic() - middle))
             except dynamo_ray.DynamoError as error:
                 self.failed.append(f"{type(error).__name__}: {error}")
             now = time.monotonic()
@@ -53,7 +55,7 @@ class Load:
             await asyncio.sleep(PAUSE_S)
 
     async def lost(self) -> list[str]:
-        """What was acknowledged and is not there."""
+        """Return the acknowledged keys whose value is now missing or wrong."""
         found: list[str] = []
         for at in range(0, len(self.acknowledged), PAGE):
             keys = self.acknowledged[at : at + PAGE]
@@ -63,7 +65,7 @@ class Load:
 
 
 async def main(seconds: float, prefix: str, workers: int, size: int) -> None:
-    """Tell what came of it as JSON."""
+    """Run the load and print its results as JSON."""
     async with await dynamo_ray.connect_async("carts") as client:
         load = Load(client, prefix, size)
         print("ready", flush=True)
@@ -72,8 +74,8 @@ async def main(seconds: float, prefix: str, workers: int, size: int) -> None:
         await asyncio.to_thread(sys.stdin.read)
         lost = await load.lost()
     puts = len(load.acknowledged)
-    told = {"puts": puts, "failed": load.failed, "gap_s": load.gap_s, "lost": lost}
-    print(json.dumps({**told, "took": load.took}), flush=True)
+    result = {"puts": puts, "failed": load.failed, "gap_s": load.gap_s, "lost": lost}
+    print(json.dumps({**result, "took": load.took}), flush=True)
 
 
 if __name__ == "__main__":

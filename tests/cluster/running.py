@@ -1,4 +1,4 @@
-"""Clients that work, and a watch over the members, while something happens to machines."""
+"""Helpers that run clients and observe members while a test injects faults into machines."""
 
 from __future__ import annotations
 
@@ -20,16 +20,16 @@ Said = dict[str, Any]
 
 
 def wait(condition: Callable[[], Any], timeout_s: float, what: str, each_s: float = 0.5) -> float:
-    """Wait until it is true; how long that took in seconds."""
-    begun = time.monotonic()
+    """Wait until `condition` is true, and return the elapsed seconds."""
+    started = time.monotonic()
     while not condition():
-        assert time.monotonic() < begun + timeout_s, f"{what} did not come in {timeout_s:g} s"
+        assert time.monotonic() < started + timeout_s, f"waited {timeout_s:g} s for {what}"
         time.sleep(each_s)
-    return time.monotonic() - begun
+    return time.monotonic() - started
 
 
 def profile(carts: Machines, host: str) -> None:
-    """Let clients on that host find the cluster."""
+    """Copy the cluster's profile to `host`, so that clients there can find the cluster."""
     known = carts.head.folder / "home/.dynamo_ray/clusters/carts.json"
     there = carts.hosts[host].folder / "home/.dynamo_ray/clusters"
     there.mkdir(parents=True, exist_ok=True)
@@ -42,9 +42,9 @@ def profile(carts: Machines, host: str) -> None:
 def under_load(
     carts: Machines, act: Callable[[], Any], host: str = "head", **load: float
 ) -> dict[str, Any]:
-    """What a client on that host was told while it happened."""
-    [told] = all_under_load(carts, act, host, **load)
-    return told
+    """Call `act` while a client runs on `host`, and return the client's results."""
+    [result] = all_under_load(carts, act, host, **load)
+    return result
 
 
 def all_under_load(
@@ -55,31 +55,34 @@ def all_under_load(
     workers: int = 1,
     size: int = 0,
 ) -> list[dict[str, Any]]:
-    """The same for clients on several hosts: so long, `workers` at a time, values so large."""
+    """Call `act` while a client runs on each of `hosts`, and return the clients' results.
+
+    Each client runs `workers` workers for `lasts_s` seconds, with values of `size` bytes.
+    """
     words = f"load {lasts_s} {time.monotonic_ns()} {workers} {size}"
-    clients = [begun(carts, words, host) for host in hosts]
+    clients = [start_program(carts, words, host) for host in hosts]
     try:
         for client in clients:
             is_ready(client)
         time.sleep(1.0)
         act()
-        told = [json.loads(c.communicate(timeout=lasts_s + READ_S)[0]) for c in clients]
+        results = [json.loads(c.communicate(timeout=lasts_s + READ_S)[0]) for c in clients]
     finally:
         for client in clients:
             end(client)
-    print([summary(one) for one in told])
-    return told
+    print([summary(one) for one in results])
+    return results
 
 
-def summary(told: dict[str, Any]) -> dict[str, Any]:
-    """In few words."""
-    short = {**told, "lost": len(told["lost"]), "p99_ms": p99s(told["took"])}
+def summary(result: dict[str, Any]) -> dict[str, Any]:
+    """Shorten a client's results for printing."""
+    short = {**result, "lost": len(result["lost"]), "p99_ms": p99s(result["took"])}
     del short["took"]
     return short
 
 
 def p99s(took: list[list[float]], since: float = 0.0, until: float = math.inf) -> list[float]:
-    """Of puts and of gets that began in that time: what 99 of 100 stayed within, in ms."""
+    """Return the p99 latencies in ms of the puts and of the gets that began in the time span."""
     took = [one for one in took if since <= one[0] < until]
     columns = (sorted(column) for column in list(zip(*took, strict=True))[1:])
     return [round(1000 * column[len(column) * 99 // 100], 1) for column in columns]
@@ -89,36 +92,36 @@ def p99s(took: list[list[float]], since: float = 0.0, until: float = math.inf) -
 
 
 class Watched:
-    """What members said of each other; `seen` once the watch has ended."""
+    """The members' reports about each other. `seen` is filled when the watch ends."""
 
     def __init__(self) -> None:
         self.seen: list[tuple[float, str, Said]] = []
 
     def first(self, since: float, condition: Callable[[dict[str, Said]], bool]) -> float | None:
-        """How long after `since` it was first true of what all had said last; None if never."""
+        """Return the seconds after `since` until the latest reports met `condition`, or None."""
         last: dict[str, Said] = {}
-        for at, member, said in self.seen:
+        for at, member, report in self.seen:
             if at > since and condition(last):
                 return 0.0
-            last[member] = said
+            last[member] = report
             if at > since and condition(last):
                 return round(at - since, 1)
         return 0.0 if condition(last) else None
 
     def suspicions(self, since: float) -> list[tuple[float, str, str, float]]:
-        """From `since` on: after how many seconds, who suspected whom, and for how long.
+        """Return (delay after `since`, suspecting member, suspected member, duration) tuples.
 
-        One that did not end lasts to the last word of anybody.
+        A suspicion that never ended is counted up to the last report of any member.
         """
-        begun: dict[tuple[str, str], float] = {}
+        started: dict[tuple[str, str], float] = {}
         found = []
-        for at, member, said in self.seen:
-            for who, whom in list(begun):
-                if who == member and whom not in said["suspected"]:
-                    found.append((begun.pop((who, whom)), at, who, whom))
-            for whom in said["suspected"]:
-                begun.setdefault((member, whom), at)
-        found += [(at, self.seen[-1][0], who, whom) for (who, whom), at in begun.items()]
+        for at, member, report in self.seen:
+            for who, whom in list(started):
+                if who == member and whom not in report["suspected"]:
+                    found.append((started.pop((who, whom)), at, who, whom))
+            for whom in report["suspected"]:
+                started.setdefault((member, whom), at)
+        found += [(at, self.seen[-1][0], who, whom) for (who, whom), at in started.items()]
         return [
             (round(at - since, 1), who, whom, round(end - at, 1))
             for at, end, who, whom in sorted(found)
@@ -128,8 +131,8 @@ class Watched:
 
 @contextmanager
 def watched(carts: Machines, host: str = "head") -> Iterator[Watched]:
-    """Watch all members meanwhile, from that host."""
-    found, watch = Watched(), begun(carts, "watch", host)
+    """Record the reports of all members from `host` for the duration of the block."""
+    found, watch = Watched(), start_program(carts, "watch", host)
     try:
         is_ready(watch)
         yield found
@@ -139,36 +142,36 @@ def watched(carts: Machines, host: str = "head") -> Iterator[Watched]:
 
 
 def all_connected(last: dict[str, Said]) -> bool:
-    """True if each member is connected to all nodes and suspects none."""
+    """Return whether every member is connected to all nodes and suspects none."""
     nodes = {name for name in last if name.startswith("n")}
     return all(
-        {member, *said["connected"]} >= nodes and not said["suspected"]
-        for member, said in last.items()
+        {member, *report["connected"]} >= nodes and not report["suspected"]
+        for member, report in last.items()
     )
 
 
 def no_hints(last: dict[str, Said]) -> bool:
-    """True if no member keeps a copy for another."""
-    return not any(said["hints"] for said in last.values())
+    """Return whether no member holds hints."""
+    return not any(report["hints"] for report in last.values())
 
 
-# ---- programs of ours on hosts
+# ---- helper programs on hosts
 
 
-def begun(carts: Machines, words: str, host: str) -> subprocess.Popen[str]:
-    """`python -m tests.cluster.WORDS` on that host."""
+def start_program(carts: Machines, words: str, host: str) -> subprocess.Popen[str]:
+    """Start `python -m tests.cluster.WORDS` on `host`."""
     command = carts.hosts[host].command(f"cd {ROOT} && exec python -m tests.cluster.{words}")
     pipe = subprocess.PIPE
     return subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True)
 
 
 def is_ready(program: subprocess.Popen[str]) -> None:
-    """Wait until it says so."""
+    """Wait until the program prints "ready"."""
     assert program.stdout is not None
     assert program.stdout.readline() == "ready\n"
 
 
 def end(program: subprocess.Popen[str]) -> None:
-    """It has ended, or is ended now."""
+    """Kill the program if it is still running, and reap it."""
     program.kill()
     program.communicate()

@@ -1,4 +1,4 @@
-"""What a slow cable does to frames; and between two hosts, to what they say to each other."""
+"""Tests of the emulated slow link, both in isolation and between two hosts."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 from tests.cluster.cable import MOST_FRAMES, QUEUED_BYTES, Lane, Quality
 from tests.cluster.hosts import Host, missing, switched
 
-# The second host: it sends datagrams back, and as many bytes as a line asks for.
+# Servers for the second host: one echoes datagrams, and one sends as many bytes as requested.
 ECHO = """
 import socket
 echo = socket.socket(type=socket.SOCK_DGRAM)
@@ -26,7 +26,7 @@ class Giving(socketserver.StreamRequestHandler):
         for line in self.rfile: self.wfile.write(bytes(int(line)))
 socketserver.ThreadingTCPServer(("192.0.2.2", 8), Giving).serve_forever()
 """
-# The first host: datagrams, each waited for before the next; how long each took, in seconds.
+# A client for the first host: sends datagrams one at a time and prints each round-trip time.
 PING = """
 import socket, time
 ping = socket.socket(type=socket.SOCK_DGRAM)
@@ -40,7 +40,7 @@ for number in range({count}):
     except TimeoutError:
         pass
 """
-# And one connection, that asks for {size} bytes again and again for {lasts_s} seconds.
+# A client that requests {size} bytes repeatedly on one connection for {lasts_s} seconds.
 ASK = """
 import socket, time
 asking = socket.create_connection(("192.0.2.2", 8))
@@ -59,11 +59,11 @@ def lane(**quality: float) -> Lane:
 
 
 def out(of: Lane, now: float) -> int:
-    """How many frames come out until then."""
+    """Return how many frames the lane delivers by the time `now`."""
     return len(of.due(now))
 
 
-# ---- one way of a line
+# ---- one direction of a link
 
 
 def test_a_frame_comes_out_after_its_delay_and_not_before() -> None:
@@ -114,7 +114,7 @@ def test_lane_holds_limited_number_of_frames() -> None:
 
 @pytest.fixture(scope="module")
 def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Host]]:
-    """Two hosts; the second one answers."""
+    """Two hosts, of which the second runs the servers."""
     if lacks := missing():
         pytest.skip(f"this test needs {'; '.join(lacks)}")
     folder = tmp_path_factory.mktemp("hosts")
@@ -125,8 +125,8 @@ def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Host]]:
         yield list(hosts.values())
 
 
-def tell(host: Host, program: str) -> list[float]:
-    """What a program there wrote, as numbers."""
+def measure(host: Host, program: str) -> list[float]:
+    """Run a Python program on the host and return the numbers that it prints."""
     return [float(word) for word in host.run(f"python -c '{program}'").split()]
 
 
@@ -136,9 +136,9 @@ def test_slow_link_delays_frames_in_both_directions(pair: list[Host]) -> None:
     one, _ = pair
     program = PING.format(count=10).replace("0.1", "1")
     with one.slow(Quality(delay_s=0.05)):
-        took = tell(one, program)
+        took = measure(one, program)
     assert len(took) == 10 and min(took) >= 0.1, took
-    took = tell(one, program)
+    took = measure(one, program)
     assert len(took) == 10 and min(took) < 0.05, took
 
 
@@ -147,9 +147,9 @@ def test_slow_link_delays_frames_in_both_directions(pair: list[Host]) -> None:
 def test_lossy_link_drops_expected_share(pair: list[Host]) -> None:
     one, _ = pair
     with one.slow(Quality(loss=0.2)):
-        took = tell(one, PING.format(count=200))
-    assert 90 < len(took) < 165, "0.8 of 0.8 come back"
-    assert len(tell(one, PING.format(count=50))) == 50
+        took = measure(one, PING.format(count=200))
+    assert 90 < len(took) < 165, "about 0.8 × 0.8 of the datagrams must return"
+    assert len(measure(one, PING.format(count=50))) == 50
 
 
 @pytest.mark.cluster
@@ -157,7 +157,7 @@ def test_lossy_link_drops_expected_share(pair: list[Host]) -> None:
 def test_narrow_link_limits_throughput(pair: list[Host]) -> None:
     one, _ = pair
     with one.slow(Quality(bytes_a_s=125_000)):
-        [took] = tell(one, ASK.format(size=250_000, lasts_s=0.001))
+        [took] = measure(one, ASK.format(size=250_000, lasts_s=0.001))
     assert 2.0 < took < 4.0
 
 

@@ -1,4 +1,4 @@
-"""What is said where hosts cannot be made. (That they can is shown by those who use them.)"""
+"""Tests of the list of missing prerequisites for emulated hosts."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ def test_missing_programs_and_rights_are_listed(monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(hosts.sys, "platform", "linux")
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     monkeypatch.setattr(shutil, "which", lambda program: None)
-    said = "; ".join(missing(NEEDED | SSH_NEEDED))
-    assert "root" in said and "sudo make cluster-test" in said
+    text = "; ".join(missing(NEEDED | SSH_NEEDED))
+    assert "root" in text and "sudo make cluster-test" in text
     for package in (*NEEDED.values(), *SSH_NEEDED.values()):
-        assert f"(package {package})" in said
+        assert f"(package {package})" in text
 
 
 def test_only_linux_is_listed_as_missing_on_other_systems(monkeypatch: pytest.MonkeyPatch) -> None:

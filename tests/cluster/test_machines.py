@@ -1,6 +1,7 @@
-"""A cluster on the machines of cluster.yaml, as hosts in namespaces: placed, hurt, whole again.
+"""Tests of placement and machine failures, on the hosts of cluster.yaml emulated in namespaces.
 
-What the commands of cluster.yaml begin is used as the pages say, by the command line on the hosts.
+Ray is started with the commands of cluster.yaml. The cluster is then operated through the command
+line on the hosts, as the documentation describes.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ from tests.server.elsewhere import found_elsewhere
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(700)]
 
 GAP_S = 2.0
-# How long a machine is cut off: `make cluster-test cut=600` for ten minutes.
+# How long a machine is cut off. `make cluster-test cut=600` makes it ten minutes.
 CUT_S = float(os.environ.get("DYNAMO_RAY_CUT_S", "12"))
 SLOW = {
     "50 ms more each way, 10 ms more or less": Quality(delay_s=0.05, jitter_s=0.01),
@@ -60,7 +61,7 @@ LISTENS = "import socket; socket.create_connection(('{}', {}), 5)"
 
 @pytest.fixture(scope="module")
 def carts(machines: Machines) -> Machines:
-    """The cluster, started on the head, with what `start` does by default."""
+    """The machines, with the cluster `carts` started from the head with default settings."""
     machines.store(START.removeprefix("dynamo-ray "))
     return machines
 
@@ -71,14 +72,14 @@ def is_whole(carts: Machines) -> bool:
 
 
 def pids_of(carts: Machines) -> dict[str, int]:
-    """Of all members, by name."""
+    """Return the pid of each member, by name."""
     status = carts.status()
     return {one["name"]: one["pid"] for one in (*status["nodes"], *status["coordinators"])}
 
 
 @contextmanager
 def a_spare(carts: Machines) -> Iterator[str]:
-    """A fourth node meanwhile, that can stand in for others; its name."""
+    """Add a fourth node as a possible stand-in for the duration of the block; yield its name."""
     before = set(carts.states())
     carts.store("node add -c carts --yes", timeout_s=MOVED_S)
     [added] = set(carts.states()) - before
@@ -87,21 +88,21 @@ def a_spare(carts: Machines) -> Iterator[str]:
 
 
 def be_equal(carts: Machines) -> float:
-    """Wait until all owners hold the same; how long that took in seconds."""
+    """Wait until all replicas are equal, and return the elapsed seconds."""
     found: dict[str, Any] = {}
 
-    def is_so() -> bool:
+    def are_equal() -> bool:
         found.update(json.loads(carts.head.run("dynamo-ray verify -c carts --json || true")))
         return bool(found["equal"])
 
     try:
-        return wait(is_so, EQUAL_S, "equal copies")
+        return wait(are_equal, EQUAL_S, "equal copies")
     except AssertionError:
         print(found, carts.status()["nodes"], carts.machines_in_ray())
         raise
 
 
-# ---- where members are
+# ---- placement
 
 
 def test_each_machine_has_one_node_and_the_head_none(carts: Machines) -> None:
@@ -133,17 +134,17 @@ def test_replicas_of_key_are_in_all_zones(carts: Machines) -> None:
     with a_spare(carts):
         zones = {node["name"]: node["zone"] for node in carts.status()["nodes"]}
         for number in range(8):
-            told = json.loads(carts.store(f"where -c carts key-{number} --json"))
-            assert sorted(zones[name] for name in told["owners"]) == ["a", "b", "c"]
+            result = json.loads(carts.store(f"where -c carts key-{number} --json"))
+            assert sorted(zones[name] for name in result["owners"]) == ["a", "b", "c"]
 
 
 def test_start_with_more_replicas_than_machines_is_refused(carts: Machines) -> None:
-    said = carts.head.refused(f"RAY_ADDRESS={carts.ray} dynamo-ray start more --n 4 --w 3")
-    assert "n is 4 and 3 machines of the Ray cluster have the label" in " ".join(said.split())
+    output = carts.head.refused(f"RAY_ADDRESS={carts.ray} dynamo-ray start more --n 4 --w 3")
+    assert "n is 4 and 3 machines of the Ray cluster have the label" in " ".join(output.split())
 
 
 def test_added_node_shares_machine_but_no_replicas_with_its_node(carts: Machines) -> None:
-    """And copies of a key stay on three of them, though four nodes are there, two on one."""
+    """With four nodes on three machines, each key's replicas are still on three machines."""
     carts.store("node add -c carts --yes")
     nodes = {node["name"]: node for node in carts.status()["nodes"]}
     assert nodes["n4"]["address"].startswith(f"{ONE}:") and nodes["n4"]["zone"] == "a"
@@ -155,28 +156,28 @@ def test_added_node_shares_machine_but_no_replicas_with_its_node(carts: Machines
     assert set(carts.states()) == {"n1", "n2", "n3"}
 
 
-# ---- what happens to them
+# ---- faults
 
 
 def test_cluster_survives_machine_crash_and_restart(carts: Machines) -> None:
-    """All that runs on it is killed: its raylet, its node, its coordinator."""
+    """No request fails when a machine's raylet, node and coordinator are all killed."""
     host = carts.hosts["m2"]
-    told = under_load(carts, host.crash)
-    assert told["failed"] == [] and told["lost"] == [] and told["gap_s"] < GAP_S, told
+    result = under_load(carts, host.crash)
+    assert result["failed"] == [] and result["lost"] == [] and result["gap_s"] < GAP_S, result
     assert carts.states() == {"n1": "up", "n2": "down", "n3": "up"}
-    either = [ONE, ONE], [ONE, THREE]  # Ray takes any machine that is left
+    either = [ONE, ONE], [ONE, THREE]  # Ray may pick either remaining machine
     wait(lambda: carts.addresses_of_pool() in either, 60, "a coordinator's new machine")
     carts.start_worker("m2")
     wait(lambda: is_whole(carts), 120, "a whole cluster")
     n2 = next(one for one in carts.status()["nodes"] if one["name"] == "n2")
-    assert n2["address"].startswith(f"{host.address}:"), "it waited for its machine"
-    assert n2["recovery"]["records"] > 0, "and read its data there"
+    assert n2["address"].startswith(f"{host.address}:"), "n2 must restart on its own machine"
+    assert n2["recovery"]["records"] > 0, "n2 must have recovered its data"
 
 
 @pytest.mark.timeout(900 + 2 * CUT_S)
 @pytest.mark.parametrize("name", ["m3", "head"])
 def test_cluster_survives_temporary_network_cut_of_machine(carts: Machines, name: str) -> None:
-    """Ray starts nothing again, and the store is whole as soon as the network is."""
+    """Ray restarts no member, and the cluster is healthy again soon after the network is."""
     profile(carts, "m1")
     with a_spare(carts) as spare, watched(carts, "m1") as watch:
         pids, took = pids_of(carts), {}
@@ -188,23 +189,23 @@ def test_cluster_survives_temporary_network_cut_of_machine(carts: Machines, name
             healed = time.monotonic()
             took.update(healed=healed, equal_s=round(be_equal(carts), 1))
 
-        told = under_load(carts, cut, "m1", lasts_s=CUT_S + AROUND_S)
-        time.sleep(min(CUT_S, LATER_S))  # for what Ray might still do
+        result = under_load(carts, cut, "m1", lasts_s=CUT_S + AROUND_S)
+        time.sleep(min(CUT_S, LATER_S))  # give Ray time to restart members, if it is going to
         assert pids_of(carts) == pids and is_whole(carts)
     healed = took.pop("healed")
     took["connected_s"] = watch.first(healed, all_connected)
     took["home_s"] = watch.first(healed, no_hints)
     print(name, took, watch.suspicions(healed - CUT_S))
-    assert told["failed"] == [] and told["lost"] == [] and told["gap_s"] < GAP_S, told
+    assert result["failed"] == [] and result["lost"] == [] and result["gap_s"] < GAP_S, result
     assert took["connected_s"] is not None and took["connected_s"] < CONNECTED_S
-    assert took["home_s"] is not None, f"{spare} keeps copies for others"
+    assert took["home_s"] is not None, f"{spare} still holds hints"
 
 
 @pytest.mark.timeout(900)
 def test_slow_link_of_machine_causes_no_failures(carts: Machines) -> None:
-    """Slow is not dead: nothing fails, nobody is given up for long, and then all is as before.
+    """A slow link fails no request and causes no long suspicion, and the cluster recovers.
 
-    On the machine are a storage node and a coordinator.
+    The affected machine runs a storage node and a coordinator.
     """
     with a_spare(carts):
         for name, quality in SLOW.items():
@@ -212,7 +213,7 @@ def test_slow_link_of_machine_causes_no_failures(carts: Machines) -> None:
 
 
 def be_slow(carts: Machines, name: str, quality: Quality) -> None:
-    """Once, for so long, under a load that more than fills the narrowest link."""
+    """Degrade m2's link for a while, under enough load to saturate it, and check the recovery."""
     times = []
 
     def slow() -> None:
@@ -222,26 +223,26 @@ def be_slow(carts: Machines, name: str, quality: Quality) -> None:
             times.append(time.monotonic())
 
     with watched(carts) as watch:
-        told = under_load(carts, slow, lasts_s=LASTS_S + 2 * AROUND_S, workers=4, size=2000)
+        result = under_load(carts, slow, lasts_s=LASTS_S + 2 * AROUND_S, workers=4, size=2000)
         be_equal(carts)
-    begun, ended = times
-    suspicions = watch.suspicions(begun)
+    started, ended = times
+    suspicions = watch.suspicions(started)
     whole_s = watch.first(ended, lambda last: all_connected(last) and no_hints(last))
-    slow_ms, after_ms = p99s(told["took"], begun, ended), p99s(told["took"], ended + 1.0)
+    slow_ms, after_ms = p99s(result["took"], started, ended), p99s(result["took"], ended + 1.0)
     print(name, {"slow": slow_ms, "after": after_ms, "whole_s": whole_s}, suspicions)
-    assert told["failed"] == [] and told["lost"] == [] and told["gap_s"] < GAP_S, told
+    assert result["failed"] == [] and result["lost"] == [] and result["gap_s"] < GAP_S, result
     assert max(slow_ms) < SLOW_MS and max(after_ms) < SLOW_MS / 2
     assert all(lasted < GAP_S for _, _, _, lasted in suspicions), suspicions
     assert whole_s is not None and whole_s < CONNECTED_S
 
 
 def test_majority_side_of_network_partition_keeps_working(carts: Machines) -> None:
-    """Two of three storage nodes on one side: there W is reached, and on the other side it is not.
+    """In a split, the side with two of three nodes reaches W, and the other side does not.
 
-    The head, and with it the GCS, is with the one.
+    The head, which runs the GCS, is on the minority side.
     """
     away = [carts.hosts["m2"], carts.hosts["m3"]]
-    for count in (1, 2):  # after the loss of a machine both may be on one side
+    for count in (1, 2):  # after a machine crash, both may be on the same side
         carts.store(f"coordinator scale {count} -c carts --yes")
     wait(lambda: carts.addresses_of_pool() == [ONE, TWO], 30, "a coordinator on each side")
     profile(carts, "m2")
@@ -262,7 +263,7 @@ def test_majority_side_of_network_partition_keeps_working(carts: Machines) -> No
 
 
 def test_cluster_survives_crash_and_restart_of_ray_head(carts: Machines) -> None:
-    """Its GCS is on disk: nothing else has to be started again, and the cluster is found."""
+    """The GCS is stored on disk, so after a head crash no node restarts and lookups still work."""
     profile(carts, "m1")
     pids = {node["name"]: node["pid"] for node in carts.status()["nodes"]}
 
@@ -270,15 +271,15 @@ def test_cluster_survives_crash_and_restart_of_ray_head(carts: Machines) -> None
         carts.head.crash()
         carts.start_head()
 
-    told = under_load(carts, crash, host="m1")
-    assert told["failed"] == [] and told["lost"] == [] and told["gap_s"] < GAP_S, told
+    result = under_load(carts, crash, host="m1")
+    assert result["failed"] == [] and result["lost"] == [] and result["gap_s"] < GAP_S, result
     assert is_whole(carts)
     assert {node["name"]: node["pid"] for node in carts.status()["nodes"]} == pids
-    carts.store("node snapshot n1 -c carts")  # it is found through Ray again
+    carts.store("node snapshot n1 -c carts")  # this command finds the cluster through Ray
 
 
 def test_pod_closes_its_log_on_sigterm(carts: Machines) -> None:
-    """Begun as KubeRay does it, ended as Kubernetes does: SIGTERM to the first process in it."""
+    """A node in a KubeRay-style pod closes its log when the pod's process 1 gets SIGTERM."""
     host = carts.hosts["m2"]
     host.crash()
     settings = " ".join(f"{one['name']}={one['value']}" for one in POD["env"])
@@ -301,30 +302,30 @@ def test_pod_closes_its_log_on_sigterm(carts: Machines) -> None:
 
 
 def first_in(pid: int) -> int:
-    """The first process of the innermost process table below a process."""
+    """Return the pid of process 1 in the innermost PID namespace below `pid`."""
     while inner := child(pid):
         pid = inner
         status = Path(f"/proc/{pid}/status").read_text()
         [numbers] = re.findall(r"^NSpid:(.*)$", status, re.MULTILINE)
         if len(numbers.split()) > 2 and numbers.split()[-1] == "1":
             return pid
-    raise AssertionError("there is no such process")
+    raise AssertionError("no nested PID namespace was found")
 
 
 def test_cluster_restarts_while_one_machine_is_powered_off(carts: Machines) -> None:
-    """Ray takes it for alive for long: nobody has said that its processes are gone."""
+    """The cluster stops and starts while Ray still considers a powered-off machine alive."""
     carts.store("put -c carts kept yes")
     carts.hosts["m3"].power_off()
     carts.store("stop carts --yes")
-    begun = time.monotonic()
-    said = carts.store(f"{START} 2>&1".removeprefix("dynamo-ray "), timeout_s=MOVED_S)
-    took = time.monotonic() - begun
+    started = time.monotonic()
+    output = carts.store(f"{START} 2>&1".removeprefix("dynamo-ray "), timeout_s=MOVED_S)
+    took = time.monotonic() - started
     carts.store("stop carts --yes")
-    begun = time.monotonic()
+    started = time.monotonic()
     carts.store(START.removeprefix("dynamo-ray "), timeout_s=MOVED_S)
-    print({"start_s": round(took, 1), "again_s": round(time.monotonic() - begun, 1)})
-    assert "carts is up" in said and "machine m3 at 192.0.2.13 does not answer" in said
-    assert "n3 will start when its machine m3 joins Ray" in said
+    print({"start_s": round(took, 1), "again_s": round(time.monotonic() - started, 1)})
+    assert "carts is up" in output and "machine m3 at 192.0.2.13 does not answer" in output
+    assert "n3 will start when its machine m3 joins Ray" in output
     assert carts.store("get -c carts kept") == "yes"
     assert carts.states() == {"n1": "up", "n2": "up", "n3": "down"}
     carts.hosts["m3"].power_on()
@@ -333,7 +334,7 @@ def test_cluster_restarts_while_one_machine_is_powered_off(carts: Machines) -> N
 
 
 def test_node_follows_its_machine_to_new_address(carts: Machines) -> None:
-    """As Kubernetes does it: the disk and the name are the old ones, and Ray believes in both."""
+    """A node moves when its machine returns with its disk at a new address, as in Kubernetes."""
     carts.store("put -c carts moved yes")
     host = carts.hosts["m3"]
     host.power_off()
@@ -345,10 +346,10 @@ def test_node_follows_its_machine_to_new_address(carts: Machines) -> None:
     n3 = next(one for one in carts.status()["nodes"] if one["name"] == "n3")
     assert n3["address"].startswith(f"{ELSEWHERE}:") and n3["recovery"]["records"] > 0
     carts.store("stop carts --yes")
-    said = carts.store(f"{START} 2>&1".removeprefix("dynamo-ray "), timeout_s=MOVED_S)
-    assert "carts is up" in said, said
-    assert f"machine m3: Ray still has a node at {THREE}" in " ".join(said.split()), said
+    output = carts.store(f"{START} 2>&1".removeprefix("dynamo-ray "), timeout_s=MOVED_S)
+    assert "carts is up" in output, output
+    assert f"machine m3: Ray still has a node at {THREE}" in " ".join(output.split()), output
     n3 = next(one for one in carts.status()["nodes"] if one["name"] == "n3")
     assert n3["state"] == "up" and n3["address"].startswith(f"{ELSEWHERE}:")
-    assert n3["recovery"]["records"] > 0, "it has its disk"
+    assert n3["recovery"]["records"] > 0, "n3 must have recovered its data"
     assert carts.store("get -c carts moved") == "yes"

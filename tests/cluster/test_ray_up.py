@@ -1,7 +1,7 @@
-"""`ray up cluster.yaml` over ssh, from a host that is no part of the cluster, all in namespaces.
+"""Tests of `ray up cluster.yaml` over ssh, from an emulated host outside the cluster.
 
-The file is used as it is, but for what these hosts do not have: docker, a package index to install
-from, and a user `ubuntu`. `ray stop` is left out, too: it is for what ran before, and nothing did.
+The file is used unchanged, except for what these hosts lack: Docker, a package index and the user
+`ubuntu`. `ray stop` is omitted too, because nothing ran on the hosts before.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ CUT_S = 45.0
 
 
 def adapted() -> dict[str, Any]:
-    """cluster.yaml for these hosts."""
+    """Return the contents of cluster.yaml, adapted to the emulated hosts."""
     given = {name: one for name, one in FILE.items() if name not in ("docker", "setup_commands")}
     given["auth"] = {"ssh_user": "root", "ssh_private_key": FILE["auth"]["ssh_private_key"]}
     for commands in ("head_start_ray_commands", "worker_start_ray_commands"):
@@ -40,7 +40,7 @@ def adapted() -> dict[str, Any]:
 
 @pytest.fixture(scope="module")
 def up(folder: Path) -> Iterator[Machines]:
-    """What `ray up` has begun."""
+    """The emulated machines after `ray up` has run."""
     if lacks := missing(NEEDED | SSH_NEEDED):
         pytest.skip(f"this test needs {'; '.join(lacks)}")
     with bare(folder / "b", ROUTING) as found:
@@ -57,13 +57,13 @@ def up(folder: Path) -> Iterator[Machines]:
 
 
 def test_ray_up_starts_ray_on_all_machines(up: Machines) -> None:
-    """The head starts Ray on the others, over ssh."""
+    """The head starts Ray on the other machines over ssh."""
     wait(lambda: len(up.machines_in_ray()) == len(up.hosts), UP_S, "Ray on all machines")
     assert sorted(map(str, up.machines_in_ray())) == ["None", "m1", "m2", "m3"]
 
 
 def test_ray_up_copies_changed_file_to_head(up: Machines) -> None:
-    """The launcher copies the folder to the head, and from there to the others."""
+    """A second `ray up` copies a changed file of the mounted folder to the head."""
     for host in up.hosts.values():
         assert host.run("cat ~/dynamo_ray/constraints.txt") == ""
     desk = up.others["desk"]
@@ -73,7 +73,7 @@ def test_ray_up_copies_changed_file_to_head(up: Machines) -> None:
 
 
 def test_container_user_can_write_to_data_folders(up: Machines) -> None:
-    """Docker makes a folder that it mounts as root, unless it is there."""
+    """The data folders are created beforehand, because Docker would create them owned by root."""
     for host in up.hosts.values():
         for folder in ("dynamo_ray", "ray-gcs"):
             host.run(f"setpriv --reuid 1000 --clear-groups touch /var/lib/{folder}/written")
@@ -90,20 +90,20 @@ def test_cluster_starts_on_machines_of_ray_up(up: Machines) -> None:
 
 
 def test_members_are_not_restarted_after_long_network_cut(up: Machines) -> None:
-    """For longer than the launcher waits for a sign of life (30 s): Ray is not started again."""
+    """A cut longer than the launcher's 30 s heartbeat timeout does not restart Ray."""
     pids = {node["name"]: node["pid"] for node in up.status()["nodes"]}
     up.hosts["m2"].unplug()
     time.sleep(CUT_S)
     assert up.store("get -c carts key") == "value"
     up.hosts["m2"].plug()
     wait(lambda: is_whole(up), 90, "a whole cluster")
-    time.sleep(10)  # for what the launcher might still do
+    time.sleep(10)  # give the launcher time to restart Ray, if it is going to
     assert is_whole(up)
     assert {node["name"]: node["pid"] for node in up.status()["nodes"]} == pids
 
 
 def test_ray_restarts_by_itself_on_crashed_machine(up: Machines) -> None:
-    """The launcher's monitor on the head notices, and starts it again; the node has its data."""
+    """The launcher's monitor restarts Ray on a crashed machine, and the node keeps its data."""
     host = up.hosts["m1"]
     host.crash()
     host.run("/usr/sbin/sshd -f ~/.ssh/sshd_config -E ~/.ssh/log")

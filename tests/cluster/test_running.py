@@ -1,4 +1,4 @@
-"""What is made of what was seen."""
+"""Tests of the helpers that evaluate members' reports and client latencies."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 from tests.cluster.running import Watched, all_connected, no_hints, p99s
 
 
-def said(*suspected: str, hints: bool = False) -> dict[str, Any]:
+def report(*suspected: str, hints: bool = False) -> dict[str, Any]:
     nodes = ["n1", "n2"]
     connected = [name for name in nodes if name not in suspected]
     return {"suspected": list(suspected), "connected": connected, "hints": hints}
@@ -21,23 +21,28 @@ def watched(*seen: tuple[float, str, dict[str, Any]]) -> Watched:
 
 def test_watch_finds_first_time_of_condition() -> None:
     watch = watched(
-        (1.0, "n1", said()), (2.0, "c1", said("n2")), (5.0, "c1", said()), (6.0, "n1", said("n2"))
+        (1.0, "n1", report()),
+        (2.0, "c1", report("n2")),
+        (5.0, "c1", report()),
+        (6.0, "n1", report("n2")),
     )
     assert watch.first(1.5, all_connected) == 0.0
     assert watch.first(3.0, all_connected) == 2.0
     assert watch.first(5.5, all_connected) == 0.0
     assert watch.first(7.0, all_connected) is None
-    assert watched((1.0, "n1", said(hints=True)), (4.5, "n1", said())).first(2.0, no_hints) == 2.5
+    assert (
+        watched((1.0, "n1", report(hints=True)), (4.5, "n1", report())).first(2.0, no_hints) == 2.5
+    )
 
 
 def test_suspicions_are_reported_with_start_and_duration() -> None:
     watch = watched(
-        (1.0, "c1", said("n1")),
-        (2.0, "c1", said("n1", "n2")),
-        (3.0, "c1", said("n2")),
-        (3.5, "n1", said("n2")),
-        (4.0, "c1", said()),
-        (9.0, "c2", said()),
+        (1.0, "c1", report("n1")),
+        (2.0, "c1", report("n1", "n2")),
+        (3.0, "c1", report("n2")),
+        (3.5, "n1", report("n2")),
+        (4.0, "c1", report()),
+        (9.0, "c2", report()),
     )
     assert watch.suspicions(0.0) == [
         (1.0, "c1", "n1", 2.0),

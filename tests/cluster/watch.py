@@ -1,8 +1,8 @@
-"""`python -m tests.cluster.watch`: what each member says of the others, as it changes.
+"""Records how each member's view of its peers changes: `python -m tests.cluster.watch`.
 
-It asks every member ten times a second, each over a connection of its own, so that one that is cut
-off or slow delays nobody's answer. Times are those of this machine's monotonic clock, which all
-hosts share. Told when stdin ends, as JSON: [time, member, what it said], one for each change.
+It polls every member ten times a second over separate connections, so that a slow member delays no
+other. When stdin is closed, it prints one [time, member, report] per change as JSON. Times come
+from this machine's monotonic clock, which all hosts share.
 """
 
 from __future__ import annotations
@@ -31,20 +31,20 @@ OPTIONS = Options(connect_s=0.5)
 
 
 def of_interest(status: dict[str, Any]) -> dict[str, Any]:
-    """Of a member's status what is watched; `hints` only whether it keeps any."""
+    """Extract the suspected, connected and slow peers from a status, and whether it has hints."""
     known = {name: sorted(status[name]) for name in ("suspected", "connected")}
     return {**known, "slow": status.get("slow", []), "hints": any(status.get("hints", {}).values())}
 
 
 class Watch:
-    """The changes that were seen."""
+    """Polls members and records each change of their reports."""
 
     def __init__(self, credentials: Credentials) -> None:
         self.seen: list[tuple[float, str, dict[str, Any]]] = []
         self._credentials = credentials
 
     async def follow(self, name: str, host: str, port: int) -> None:
-        """Ask a member for ever; what it says while it is not reached is not known."""
+        """Poll one member forever and record its changes, reconnecting after errors."""
         last: dict[str, Any] = {}
         while True:
             with contextlib.suppress(WireError, CallError):
@@ -58,16 +58,16 @@ class Watch:
     async def _ask(self, connection: Connection, name: str, last: dict[str, Any]) -> None:
         while True:
             _, fields = await connection.request(STATUS, (), ASK_S)
-            said = of_interest(json.loads(fields[0]))
-            if said != last:
-                self.seen.append((time.monotonic(), name, said))
+            report = of_interest(json.loads(fields[0]))
+            if report != last:
+                self.seen.append((time.monotonic(), name, report))
                 last.clear()
-                last.update(said)
+                last.update(report)
             await asyncio.sleep(EACH_S)
 
 
 async def main() -> None:
-    """Watch until stdin ends."""
+    """Poll all members until stdin is closed, then print the changes as JSON."""
     profile = load_profile("carts")
     assert profile is not None
     watch = Watch(credentials_of(profile.token))

@@ -1,4 +1,4 @@
-"""Two releases beside each other, and a link that says which one is installed."""
+"""Installs two releases side by side, with a symlink that selects the active one."""
 
 from __future__ import annotations
 
@@ -15,16 +15,17 @@ import pytest
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
 OLD, NEW = "old", "new"
-# What `git archive 6de7724 dynamo_ray cli pyproject.toml` gives: whole, and never written anew.
+# The output of `git archive 6de7724 dynamo_ray cli pyproject.toml`. Never regenerate it.
 FIRST_RELEASE = ROOT / "tests/stored/release-0.1.0.tar.xz"
 COMMAND = "import sys; from dynamo_ray_cli.main import run; sys.exit(run())"
-COMMAND_S = 200.0  # on a busy machine
+COMMAND_S = 200.0  # allows for a busy machine
 
 
 def sources(commit: str | None, folder: Path) -> Path:
-    """A folder from which a release can be imported: of this checkout for None, 0.1.0 for "".
+    """Make a release importable from `folder`, and return the folder.
 
-    Others are in the repository's history; where that was not fetched, the test is skipped.
+    `commit` is None for this checkout, "" for release 0.1.0, or a git commit. The test is skipped
+    if that commit was not fetched.
     """
     folder.mkdir()
     source = ROOT
@@ -37,7 +38,7 @@ def sources(commit: str | None, folder: Path) -> Path:
             done = subprocess.run([*command, "dynamo_ray", "cli"], capture_output=True, check=False)
             if done.returncode:
                 pytest.skip(
-                    f"commit {commit} is not here: the history is shallow, or there is none"
+                    f"commit {commit} is not available: the git history is shallow or missing"
                 )
         with tarfile.open(archived if commit else FIRST_RELEASE) as archive:
             archive.extractall(source, filter="data")
@@ -47,13 +48,13 @@ def sources(commit: str | None, folder: Path) -> Path:
 
 
 def release(place: Path, **more: str) -> dict[str, str]:
-    """The environment of a process that imports what is there."""
+    """Return the environment for a process that imports the release in `place`."""
     known = {name: text for name, text in os.environ.items() if name != "RAY_ADDRESS"}
     return {**known, "PYTHONDONTWRITEBYTECODE": "1", "PYTHONPATH": str(place), **more}
 
 
 class Installed:
-    """The first release and this checkout; processes find the one that was installed last."""
+    """Release 0.1 and this checkout, side by side. New processes use the one installed last."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -62,18 +63,18 @@ class Installed:
         self.install(OLD)
 
     def install(self, release: str) -> None:
-        """From now on whoever starts finds this one."""
+        """Make new processes use `release`."""
         aside = self.folder / "aside"
         aside.symlink_to(release)
         aside.replace(self.folder / "installed")
 
     def environment(self, name: str = "installed", **more: str) -> dict[str, str]:
-        """For a process that runs this release, or whichever is installed."""
+        """Return the environment for a process that runs release `name`, or the installed one."""
         home = str(self.folder / "home")
         return release(self.folder / name, DYNAMO_RAY_HOME=home, **more)
 
     def dr(self, *words: str, code: int | None = 0) -> str:
-        """Run the installed `dynamo-ray`; what it printed, its messages too."""
+        """Run the installed `dynamo-ray` and return its combined stdout and stderr."""
         done = subprocess.run(
             [sys.executable, "-c", COMMAND, *words],
             cwd=self.folder,
@@ -89,13 +90,13 @@ class Installed:
         return done.stdout
 
     def place(self) -> tuple[list[str], str]:
-        """The addresses and the token of the cluster that was started."""
+        """Return the addresses and the client token of the started cluster."""
         profile = json.loads(next((self.folder / "home/clusters").iterdir()).read_text())
         return profile["addresses"], profile["token"]
 
 
 class Working:
-    """A client of one release in a process of its own (working.py)."""
+    """Runs a client of one release (working.py) in a subprocess."""
 
     def __init__(self, installed: Installed, release: str, who: str) -> None:
         addresses, token = installed.place()
@@ -111,11 +112,10 @@ class Working:
         assert self._process.stdout.readline() == "ready\n"
 
     def end(self) -> dict[str, Any]:
-        """Let it finish; how it went."""
-        told, _ = self._process.communicate(timeout=30)
-        return dict(json.loads(told))
+        """Let the client finish, and return its results."""
+        output, _ = self._process.communicate(timeout=30)
+        return dict(json.loads(output))
 
     def kill(self) -> None:
-        """End it, if it has not ended."""
         self._process.kill()
         self._process.wait()

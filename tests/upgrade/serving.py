@@ -1,8 +1,8 @@
-"""Three nodes and a coordinator of whichever release is installed: `python serving.py FOLDER`.
+"""Runs three nodes and a coordinator of the installed release: `python serving.py FOLDER`.
 
-Over loopback in one process, without Ray, until its input ends. It writes address and token. A
-second word is the cluster's secret. Its module names are those of release 0.1, which later ones
-know as well.
+They run over loopback in one process, without Ray, until stdin is closed. The script prints the
+address and the client token. An optional second argument is the cluster's secret. It imports
+modules by their names in release 0.1, which later releases still support.
 """
 
 from __future__ import annotations
@@ -22,25 +22,25 @@ from dynamo_ray.wire.keys import client_token
 
 try:
     from dynamo_ray.core.membership.membership import View
-except ImportError:  # in 0.1
+except ImportError:  # release 0.1
     from dynamo_ray.core.membership import View
 
 HOST = "127.0.0.1"
 
 
 def record_of(server):
-    """Return the server's membership record, which releases until 0.6 call its fact."""
+    """Return the server's membership record, which releases up to 0.6 call `fact`."""
     return server.record if hasattr(server, "record") else server.fact
 
 
 def known(view, server):
-    """Return the view with the server in it."""
+    """Return `view` with the server's membership record added."""
     add = getattr(view, "with_records", None) or view.with_facts
     return add([record_of(server)])
 
 
 async def main(folder: str, secret: str = "") -> None:
-    """Serve until the input ends."""
+    """Serve until stdin is closed."""
     members = tuple(Member(os.urandom(8), f"n{i}") for i in (1, 2, 3))
     charter = Charter(os.urandom(16), "met", Settings(partitions=16), members)
     secrets, view, servers = [bytes.fromhex(secret) or os.urandom(32)], View(), []

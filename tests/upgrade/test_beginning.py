@@ -1,4 +1,4 @@
-"""What is new begins once all nodes know it; until then a directory of release 0.1 stays one."""
+"""Tests that new features and storage formats are used only once all nodes support them."""
 
 from __future__ import annotations
 
@@ -41,11 +41,11 @@ from dynamo_ray.storage import identity
 from dynamo_ray.storage.disk import RealDisk
 identity.load(RealDisk(pathlib.Path(sys.argv[1])))
 """
-VALUE = bytes(100_000)  # a few of them are more than a node logs whole
+VALUE = bytes(100_000)  # a few such siblings make a node log deltas
 
 
 def old_cluster(folder: Path) -> Loopback:
-    """Three nodes with what release 0.1 left on their disks; none is started."""
+    """Return a stopped three-node cluster with data directories written by release 0.1."""
     shutil.copytree(STORED, folder)
     founded = create_or_read(folder, "old", StartArguments({}, None, (), ()))
     cluster = Loopback(folder, nodes=3)
@@ -54,7 +54,7 @@ def old_cluster(folder: Path) -> Loopback:
 
 
 def written(folder: Path, name: str) -> tuple[int, set[int]]:
-    """The format of a node's IDENTITY, and the kinds of frames in its log."""
+    """Return the format number of a node's IDENTITY file, and the frame kinds in its log."""
     disk = RealDisk(folder / name, create=False)
     identity = identities.load(disk)
     assert identity is not None
@@ -65,20 +65,20 @@ def written(folder: Path, name: str) -> tuple[int, set[int]]:
         for one in scan(disk.read(segment_path(number)), seed, number)
         if isinstance(one, Frame)
     }
-    said = json.loads((folder / name / "IDENTITY").read_text())
+    stored = json.loads((folder / name / "IDENTITY").read_text())
     disk.close()
-    return said["format"], kinds
+    return stored["format"], kinds
 
 
 async def siblings(cluster: Loopback, key: str) -> None:
-    """A key whose next version is told as a delta, where that has begun."""
+    """Write enough large siblings that the key is logged as deltas, if that feature has started."""
     client = await cluster.connect(timeout_s=10)
     for _ in range(8):
         await client.put(key, VALUE, b"")
 
 
 def opened_by_the_first_release(folder: Path, place: Path) -> str:
-    """What release 0.1 says to a node's directory."""
+    """Open a node's directory with release 0.1, and return the error that it raises."""
     command = [sys.executable, "-c", OPENED, str(folder)]
     environment = release(sources("", place))
     done = subprocess.run(
@@ -132,7 +132,7 @@ def test_node_stays_on_the_new_feature_level_after_a_restart(tmp_path: Path) -> 
 
 
 def test_exact_keys_are_refused_until_every_node_is_seen_upgraded(tmp_path: Path) -> None:
-    """The third node is away, so a coordinator cannot hear that it is old; it may come back so."""
+    """Exact keys stay off while one node is down, because it may return with an old release."""
     folder = tmp_path / "data"
 
     async def story() -> None:
@@ -140,7 +140,7 @@ def test_exact_keys_are_refused_until_every_node_is_seen_upgraded(tmp_path: Path
         try:
             for name in ("n1", "n2"):
                 server = await cluster.start_node(name, first_start=False)
-                assert server.status()["exact"]["without_votes"] == 0, "an upgrade would wait"
+                assert server.status()["exact"]["without_votes"] == 0, "an upgrade would block"
             coordinator = await cluster.start_coordinator("c1")
             assert not coordinator._levelling.is_missing(3)
             client = await cluster.connect(timeout_s=0.5)
@@ -157,7 +157,7 @@ def test_exact_keys_are_refused_until_every_node_is_seen_upgraded(tmp_path: Path
 
 
 def test_node_with_a_new_disk_votes_only_after_all_are_upgraded(tmp_path: Path) -> None:
-    """It asked old nodes for votes, which give none, and an upgrade waited for it for ever."""
+    """A node with a new disk must not block an upgrade by waiting for votes from old nodes."""
     folder = tmp_path / "data"
 
     async def story() -> None:
@@ -167,8 +167,8 @@ def test_node_with_a_new_disk_votes_only_after_all_are_upgraded(tmp_path: Path) 
             for name in ("n1", "n2"):
                 server = await cluster.start_node(name, first_start=False)
                 assert server.storage.is_held_back and server.node.exact is None
-                (told,) = server._exact_keys.page(None, Copy(0, b""))
-                assert told.message.complete is (name == "n1"), "others may have voted before"
+                (reply,) = server._exact_keys.page(None, Copy(0, b""))
+                assert reply.message.complete is (name == "n1"), "n2 may have lost votes"
                 assert server.status()["exact"]["without_votes"] == 0
             servers = cluster.nodes
             await cluster.start_node("n3", first_start=False)
@@ -177,7 +177,7 @@ def test_node_with_a_new_disk_votes_only_after_all_are_upgraded(tmp_path: Path) 
         finally:
             await cluster.stop_all()
         assert written(folder, "n1")[0] == 2
-        assert written(folder, "n2")[0] == 1, "0.3 may open it"
+        assert written(folder, "n2")[0] == 1, "release 0.3 must be able to open it"
 
     run(story())
 
@@ -185,11 +185,11 @@ def test_node_with_a_new_disk_votes_only_after_all_are_upgraded(tmp_path: Path) 
 def test_slot_is_not_transferred_before_the_receiver_can_vote(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Where two of three had come so, exact keys were refused for ever, though none was lost."""
+    """A slot waits until its receiver can vote. Otherwise exact keys could be refused forever."""
     asked: Counter[int] = Counter()
     answer = Node._on_exact
 
-    def heard(node: Node, to: Any, message: Any, *more: Any) -> list[Any]:
+    def counting(node: Node, to: Any, message: Any, *more: Any) -> list[Any]:
         if node.exact is None and isinstance(message, Entrust):
             asked[message.partition] += 1
         return answer(node, to, message, *more)
@@ -197,8 +197,8 @@ def test_slot_is_not_transferred_before_the_receiver_can_vote(
     async def story() -> None:
         async with Loopback(tmp_path, nodes=3, settings=Settings(partitions=8)) as cluster:
             with monkeypatch.context() as patch:
-                patch.setattr(Levels, "all_support", lambda *_: False)  # one is not heard of
-                patch.setattr(Node, "_on_exact", heard)
+                patch.setattr(Levels, "all_support", lambda *_: False)  # as if one node were old
+                patch.setattr(Node, "_on_exact", counting)
                 joined = [await join(cluster, name) for name in ("n4", "n5", "n6")]
                 placement = cluster.nodes["n1"].placement
                 transfer_requests = placement.with_transfer_requests(
@@ -230,12 +230,12 @@ def test_identity_with_a_newer_feature_level_is_refused(tmp_path: Path) -> None:
 def test_exact_keys_work_once_the_last_node_supports_them(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A node plays one of release 0.1: it says no level, and shows no exact keys."""
+    """Exact keys wait for a node that mimics release 0.1 by reporting no feature level."""
     status = NodeServer.status
 
     def plain(server: NodeServer) -> dict[str, Any]:
-        told = status(server)
-        return {name: one for name, one in told.items() if name not in ("lane", "exact")}
+        full = status(server)
+        return {name: one for name, one in full.items() if name not in ("lane", "exact")}
 
     async def story() -> None:
         cluster = Loopback(tmp_path, nodes=3)

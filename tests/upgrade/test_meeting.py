@@ -1,4 +1,4 @@
-"""Which releases work together: clients and members of each, as docs/upgrading.md says."""
+"""Tests that clients and members of different releases work together, as docs/upgrading.md says."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from tests.server.loopback import run_for_real as run
 from tests.upgrade.releases import HERE, ROOT, release, sources
 
 PAGE = ROOT / "docs/upgrading.md"
-# The commit of each release whose members and clients may be met; 0.1.0 is among the tests.
+# The commit of each release to test against. Release 0.1.0 is stored in tests/stored.
 COMMITS = {
     "0.1.0": "",
     "0.2.0": "8137f47",
@@ -43,7 +43,7 @@ SOME_S = 0.5
 
 @contextmanager
 def running(place: Path, script: str, *words: str, **more: str) -> Iterator[Any]:
-    """A script of this folder with the release that is installed there."""
+    """Run a script of this folder with the release in `place`, and kill it on exit."""
     process = subprocess.Popen(
         [sys.executable, str(HERE / script), *words],
         env=release(place, **more),
@@ -59,13 +59,13 @@ def running(place: Path, script: str, *words: str, **more: str) -> Iterator[Any]
 
 
 def worked(place: Path, address: str, token: str) -> dict[str, Any]:
-    """How it went for a client of that release."""
+    """Run a client of the release in `place` briefly, and return its results."""
     with running(place, "working.py", "who", ADDRESSES=address, TOKEN=token) as client:
         assert client.stdout.readline() == "ready\n"
-        with pytest.raises(subprocess.TimeoutExpired):  # it works until its input ends
+        with pytest.raises(subprocess.TimeoutExpired):  # the client runs until stdin is closed
             client.wait(SOME_S)
-        told, _ = client.communicate(timeout=60)
-        return dict(json.loads(told))
+        output, _ = client.communicate(timeout=60)
+        return dict(json.loads(output))
 
 
 @pytest.mark.parametrize("version", COMMITS)
@@ -76,9 +76,9 @@ def test_clients_and_clusters_of_different_releases_work_together(
     for client, cluster in ((old, new), (new, old)):
         with running(cluster, "serving.py", str(tmp_path / f"data of {cluster.name}")) as server:
             address, token = server.stdout.readline().split()
-            told = worked(client, address, token)
-            assert told["failed"] == [] and told["requests"] > 10
-            assert told["version"] == (version if client is old else dynamo_ray.__version__)
+            result = worked(client, address, token)
+            assert result["failed"] == [] and result["requests"] > 10
+            assert result["version"] == (version if client is old else dynamo_ray.__version__)
     if version < "0.3":
         with running(old, "serving.py", str(tmp_path / "again")) as server:
             address, token = server.stdout.readline().split()
@@ -88,7 +88,7 @@ def test_clients_and_clusters_of_different_releases_work_together(
 
 
 async def joined(address: str, secret: bytes, folder: Path) -> NodeServer:
-    """A new node of this release in that cluster, with its share of the slots."""
+    """Join a node of this release to the cluster, and wait until it owns its share of the slots."""
     host, _, port = address.partition(":")
     member = await connect(host, int(port), peer_credentials(secret))
     _, (rows, charter) = await member.request(VIEW, ())
@@ -102,7 +102,7 @@ async def joined(address: str, secret: bytes, folder: Path) -> NodeServer:
 
 
 async def readable(space: Any, keys: list[str]) -> None:
-    """Coordinators of 0.1 refuse for a moment while they learn who the owners are."""
+    """Wait until the keys are readable. Coordinators of 0.1 briefly refuse after owners change."""
     for _ in range(200):
         with suppress(BatchError):
             await space.get_many(keys)
@@ -112,7 +112,7 @@ async def readable(space: Any, keys: list[str]) -> None:
 
 @pytest.mark.parametrize("version", COMMITS)
 def test_current_node_joins_a_cluster_of_each_earlier_release(version: str, tmp_path: Path) -> None:
-    """It is given what it is to have, with the votes on exact keys where there are any."""
+    """The new node receives its partitions, including any registers of exact keys."""
     secret, keys = os.urandom(32), {f"key {number}": b"%d" % number for number in range(40)}
 
     async def story(address: str, token: str) -> None:

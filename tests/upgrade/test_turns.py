@@ -1,4 +1,4 @@
-"""One member after the other, whatever happens meanwhile; what Ray does for it is played."""
+"""Tests of the rolling upgrade's order and error handling, with a fake Ray."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ VIEW = View().with_records(
 )
 
 
-class Played:
-    """A cluster as Ray has it: who runs what, and what was done, in its order."""
+class FakeCluster:
+    """A fake cluster that tracks each member's release and records the restarts in order."""
 
     def __init__(self, *coordinators: str) -> None:
         self.found = {
@@ -41,16 +41,16 @@ class Played:
         self.done: list[str] = []
         self.hints: list[int] = []
         self.ending = ""
-        """Whose process of before answers once more."""
+        """The member whose old process answers one more time."""
         self.broken = ""
-        """Who does not come back."""
+        """The member that fails after its restart."""
         self.is_taken = False
-        """Somebody upgrades it."""
+        """Whether the upgrade lock is held."""
         self.suspected: dict[str, float] = {}
-        """Who is not heard by those that run another way than he does."""
+        """Members that the others cannot reach because their encryption differs."""
         self.substitute = ""
         self.ignores = False
-        """Whoever starts again is encrypted as before."""
+        """Whether restarted members keep their old encryption setting."""
         self.place = Place(Charter(bytes(16), "carts", Settings(), MEMBERS), VIEW, [b"s"])
 
     def observe(self, cluster: str) -> Observed:
@@ -94,9 +94,9 @@ class Played:
         if self.ending:
             self.ending = ""
             return {"state": "up", "pid": self.pids[member.name] - 1, "runs": known.runs}
-        told = {"state": known.state, "pid": self.pids[member.name], "runs": known.runs}
-        told["encrypt"] = known.encrypt
-        return {**told, "problem": "no disk"} if known.state == "failed" else told
+        description = {"state": known.state, "pid": self.pids[member.name], "runs": known.runs}
+        description["encrypt"] = known.encrypt
+        return {**description, "problem": "no disk"} if known.state == "failed" else description
 
     @contextmanager
     def upgrade_lock(self, cluster: str) -> Iterator[None]:
@@ -118,11 +118,11 @@ class Played:
 
 
 @pytest.fixture
-def played(monkeypatch: pytest.MonkeyPatch) -> Played:
-    return playing(monkeypatch, Played("c1", "c2"))
+def fake(monkeypatch: pytest.MonkeyPatch) -> FakeCluster:
+    return install_fake(monkeypatch, FakeCluster("c1", "c2"))
 
 
-def playing(monkeypatch: pytest.MonkeyPatch, cluster: Played) -> Played:
+def install_fake(monkeypatch: pytest.MonkeyPatch, cluster: FakeCluster) -> FakeCluster:
     for name in (
         "observe",
         "with_installed",
@@ -140,62 +140,62 @@ def playing(monkeypatch: pytest.MonkeyPatch, cluster: Played) -> Played:
     return cluster
 
 
-def test_upgrade_restarts_members_one_by_one_when_healthy(played: Played) -> None:
-    played.hints = [4, 2, 1]
-    made = upgrading.upgrade("carts", dry_run=False, timeout_s=5)
-    assert played.done == ["n1", "n2", "n3", "c1", "c2"] == list(made.turns)
+def test_upgrade_restarts_members_one_by_one_when_healthy(fake: FakeCluster) -> None:
+    fake.hints = [4, 2, 1]
+    upgrade = upgrading.upgrade("carts", dry_run=False, timeout_s=5)
+    assert fake.done == ["n1", "n2", "n3", "c1", "c2"] == list(upgrade.turns)
     assert upgrading.upgrade("carts", dry_run=False, timeout_s=5).turns == ()
-    assert len(played.done) == 5
+    assert len(fake.done) == 5
 
 
-def test_upgrade_of_all_members_restarts_up_to_date_ones_too(played: Played) -> None:
-    for name, one in played.found.items():
-        played.found[name] = replace(one, runs=VERSION)
+def test_upgrade_of_all_members_restarts_up_to_date_ones_too(fake: FakeCluster) -> None:
+    for name, one in fake.found.items():
+        fake.found[name] = replace(one, runs=VERSION)
     assert upgrading.upgrade("carts", dry_run=False, timeout_s=5).turns == ()
-    made = upgrading.upgrade("carts", dry_run=False, timeout_s=5, everybody=True)
-    assert played.done == ["n1", "n2", "n3", "c1", "c2"] == list(made.turns)
+    upgrade = upgrading.upgrade("carts", dry_run=False, timeout_s=5, everybody=True)
+    assert fake.done == ["n1", "n2", "n3", "c1", "c2"] == list(upgrade.turns)
 
 
-def test_dry_run_restarts_no_member(played: Played) -> None:
+def test_dry_run_restarts_no_member(fake: FakeCluster) -> None:
     assert len(upgrading.upgrade("carts", dry_run=True, timeout_s=5).turns) == 5
-    assert played.done == []
+    assert fake.done == []
 
 
-def test_upgrade_stops_at_a_failed_member_and_can_be_continued(played: Played) -> None:
-    played.broken = "n2"
+def test_upgrade_stops_at_a_failed_member_and_can_be_continued(fake: FakeCluster) -> None:
+    fake.broken = "n2"
     with pytest.raises(TimeoutError, match=r"n2 did not come back with .* \(no disk\)"):
         upgrading.carry_out("carts", 0.05)
-    assert played.done == ["n1", "n2"]
-    played.broken = ""
-    played.found["n2"] = replace(played.found["n2"], state="up")
+    assert fake.done == ["n1", "n2"]
+    fake.broken = ""
+    fake.found["n2"] = replace(fake.found["n2"], state="up")
     upgrading.carry_out("carts", 5)
-    assert played.done == ["n1", "n2", "n3", "c1", "c2"]
+    assert fake.done == ["n1", "n2", "n3", "c1", "c2"]
 
 
 def test_member_without_a_process_is_started_first(
-    played: Played,
+    fake: FakeCluster,
 ) -> None:
-    played.found["n3"] = replace(played.found["n3"], state=GONE, runs="")
+    fake.found["n3"] = replace(fake.found["n3"], state=GONE, runs="")
     upgrading.carry_out("carts", 5)
-    assert played.done == ["n3", "n1", "n2", "c1", "c2"]
+    assert fake.done == ["n3", "n1", "n2", "c1", "c2"]
 
 
 def test_upgrade_restarts_no_member_while_another_is_down(
-    played: Played, monkeypatch: pytest.MonkeyPatch
+    fake: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(upgrading, "SETTLING_S", 0.05)
-    played.found["n3"] = replace(played.found["n3"], state="down")
+    fake.found["n3"] = replace(fake.found["n3"], state="down")
     with pytest.raises(UnavailableError, match="no member may be stopped now: n3 is down"):
         upgrading.carry_out("carts", 5)
-    assert played.done == []
+    assert fake.done == []
 
 
 def test_substitute_serves_while_the_only_coordinator_restarts(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    played = playing(monkeypatch, Played("c1"))
+    fake = install_fake(monkeypatch, FakeCluster("c1"))
     upgrading.carry_out("carts", 5)
-    assert played.done == ["n1", "n2", "n3", "c0 comes", "c1", "c0 goes"]
+    assert fake.done == ["n1", "n2", "n3", "c0 comes", "c1", "c0 goes"]
     assert upgrading.plan("carts").ends == ()
 
 
@@ -203,125 +203,131 @@ def test_substitute_serves_while_the_only_coordinator_restarts(
 def test_next_upgrade_removes_a_leftover_substitute_coordinator(
     monkeypatch: pytest.MonkeyPatch, ends: int
 ) -> None:
-    """Before the only one was stopped, and after it is back: the next command has it end."""
-    played = playing(monkeypatch, Played("c1"))
+    """The next upgrade stops a substitute coordinator that an interrupted upgrade left running."""
+    fake = install_fake(monkeypatch, FakeCluster("c1"))
 
     def interrupted(*_: Any) -> None:
         raise KeyboardInterrupt
 
     which = ("restart", "stop_substitute")[ends]
     for name in ("n1", "n2", "n3"):
-        played.found[name] = replace(played.found[name], runs=VERSION)
+        fake.found[name] = replace(fake.found[name], runs=VERSION)
     with monkeypatch.context() as broken, pytest.raises(KeyboardInterrupt):
         broken.setattr(rolling_restart, which, interrupted)
         upgrading.carry_out("carts", 5)
-    assert played.substitute == "up" and upgrading.plan("carts").ends == ("c0",)
+    assert fake.substitute == "up" and upgrading.plan("carts").ends == ("c0",)
     upgrading.upgrade("carts", dry_run=False, timeout_s=5)
-    assert played.done == ["c0 comes", "c1", "c0 goes"] and not played.substitute
+    assert fake.done == ["c0 comes", "c1", "c0 goes"] and not fake.substitute
 
 
 def test_member_too_busy_to_report_its_version_is_not_restarted(
-    played: Played, monkeypatch: pytest.MonkeyPatch
+    fake: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for name, one in played.found.items():
-        played.found[name] = replace(one, runs="" if name == "n2" else VERSION)
+    for name, one in fake.found.items():
+        fake.found[name] = replace(one, runs="" if name == "n2" else VERSION)
     monkeypatch.setattr(upgrading, "SETTLING_S", 0.05)
     with pytest.raises(UnavailableError, match="n2 is too busy to report which release it runs"):
         upgrading.carry_out("carts", 5)
-    observe = played.observe
+    observe = fake.observe
 
     def in_the_end(cluster: str) -> Observed:
         seen = observe(cluster)
-        played.found["n2"] = replace(played.found["n2"], runs=VERSION)
+        fake.found["n2"] = replace(fake.found["n2"], runs=VERSION)
         return seen
 
     monkeypatch.setattr(rolling_restart, "observe", in_the_end)
     monkeypatch.setattr(upgrading, "SETTLING_S", 5.0)
     upgrading.carry_out("carts", 5)
-    assert played.done == []
+    assert fake.done == []
 
 
 # ---- encryption
 
 
 @pytest.fixture
-def kept(played: Played, monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """All run this version; what was kept for later starts, and when."""
-    for name, one in played.found.items():
-        played.found[name] = replace(one, runs=VERSION)
+def kept(fake: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """Put all members on the current release; return a log of the saved encryption settings."""
+    for name, one in fake.found.items():
+        fake.found[name] = replace(one, runs=VERSION)
     written: list[str] = []
     monkeypatch.setattr(
         upgrading,
         "_save_encryption",
-        lambda seen, how: written.append(f"{how} after {len(played.done)}"),
+        lambda seen, how: written.append(f"{how} after {len(fake.done)}"),
     )
     return written
 
 
-def ways(played: Played) -> set[str]:
-    return {one.encrypt for one in played.found.values()}
+def encryptions(fake: FakeCluster) -> set[str]:
+    return {one.encrypt for one in fake.found.values()}
 
 
 def test_encrypt_option_restarts_only_members_not_yet_encrypted(
-    played: Played, kept: list[str]
+    fake: FakeCluster, kept: list[str]
 ) -> None:
-    played.found["n2"] = replace(played.found["n2"], encrypt="/tls")
-    made = upgrading.upgrade("carts", dry_run=False, timeout_s=5, encrypt="/tls")
-    assert played.done == ["n1", "n3", "c1", "c2"] == list(made.turns)
-    assert ways(played) == {"/tls"} and made.encrypt == "/tls"
-    assert kept == ["/tls after 0"], "a start after an interruption has all encrypted"
-    assert "before 0.4 cannot use TLS" in made.risks[-1] and "from 10.0.0.7;" in made.risks[-1]
+    fake.found["n2"] = replace(fake.found["n2"], encrypt="/tls")
+    upgrade = upgrading.upgrade("carts", dry_run=False, timeout_s=5, encrypt="/tls")
+    assert fake.done == ["n1", "n3", "c1", "c2"] == list(upgrade.turns)
+    assert encryptions(fake) == {"/tls"} and upgrade.encrypt == "/tls"
+    assert kept == ["/tls after 0"], "the setting must be saved before the first restart"
+    assert (
+        "before 0.4 cannot use TLS" in upgrade.risks[-1] and "from 10.0.0.7;" in upgrade.risks[-1]
+    )
     for same in ("/tls", "", None):
         assert not upgrading.upgrade("carts", dry_run=False, timeout_s=5, encrypt=same).turns
     upgrading.upgrade("carts", dry_run=False, timeout_s=5, encrypt="off")
-    assert ways(played) == {""} and kept[1:] == [" after 4"]
+    assert encryptions(fake) == {""} and kept[1:] == [" after 4"]
 
 
-def test_member_that_returns_without_tls_fails_the_upgrade(played: Played, kept: list[str]) -> None:
-    played.ignores = True
+def test_member_that_returns_without_tls_fails_the_upgrade(
+    fake: FakeCluster, kept: list[str]
+) -> None:
+    fake.ignores = True
     with pytest.raises(TimeoutError, match=r"n1 did not come back with .*, with TLS"):
         upgrading.carry_out("carts", 0.05, encrypt="/tls")
-    assert played.done == ["n1"]
+    assert fake.done == ["n1"]
 
 
 def test_upgrade_without_encrypt_option_keeps_each_encryption(
-    played: Played, kept: list[str]
+    fake: FakeCluster, kept: list[str]
 ) -> None:
-    played.found["n2"] = replace(played.found["n2"], encrypt="/tls")
+    fake.found["n2"] = replace(fake.found["n2"], encrypt="/tls")
     upgrading.carry_out("carts", 5, everybody=True)
-    assert len(played.done) == 5 and played.found["n2"].encrypt == "/tls" and not kept
-    assert ways(played) == {"", "/tls"}
+    assert len(fake.done) == 5 and fake.found["n2"].encrypt == "/tls" and not kept
+    assert encryptions(fake) == {"", "/tls"}
 
 
-def test_upgrade_to_unusable_encryption_restarts_no_member(played: Played, kept: list[str]) -> None:
+def test_upgrade_to_unusable_encryption_restarts_no_member(
+    fake: FakeCluster, kept: list[str]
+) -> None:
     with pytest.raises(SettingsError, match=r"^the certificate has expired$"):
         upgrading.upgrade("carts", dry_run=False, timeout_s=5, encrypt="/expired")
     with pytest.raises(SettingsError, match='give "secret", "ray"'):
         upgrading.upgrade("carts", dry_run=False, timeout_s=5, encrypt="tls")
-    played.found["n3"] = replace(played.found["n3"], runs="0.3.0")
+    fake.found["n3"] = replace(fake.found["n3"], runs="0.3.0")
     with pytest.raises(BadRequestError, match=r"^n3 cannot use TLS yet; first upgrade all members"):
         upgrading.upgrade("carts", dry_run=False, timeout_s=5, encrypt="/tls")
-    assert played.done == kept == []
+    assert fake.done == kept == []
 
 
 def test_member_unreachable_since_its_encryption_can_be_reverted(
-    played: Played, kept: list[str], monkeypatch: pytest.MonkeyPatch
+    fake: FakeCluster, kept: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The only one who is missed may start again; another one must wait until he is heard."""
+    """The unreachable member itself may be restarted, but no other until it is reachable again."""
     monkeypatch.setattr(upgrading, "SETTLING_S", 0.05)
-    played.found["n1"] = replace(played.found["n1"], encrypt="/tls")
-    played.suspected["n1"] = 9.0
+    fake.found["n1"] = replace(fake.found["n1"], encrypt="/tls")
+    fake.suspected["n1"] = 9.0
     with pytest.raises(UnavailableError, match="n2 cannot reach n1"):
         upgrading.upgrade("carts", dry_run=False, timeout_s=5, encrypt="/tls")
-    assert played.done == []
+    assert fake.done == []
     upgrading.upgrade("carts", dry_run=False, timeout_s=5, encrypt="off")
-    assert played.done == ["n1"] and ways(played) == {""}
+    assert fake.done == ["n1"] and encryptions(fake) == {""}
 
 
-def test_upgrade_error_names_machines_without_the_new_version(played: Played) -> None:
-    played.found["n2"] = replace(played.found["n2"], machine="east", installed=OLD)
+def test_upgrade_error_names_machines_without_the_new_version(fake: FakeCluster) -> None:
+    fake.found["n2"] = replace(fake.found["n2"], machine="east", installed=OLD)
     broken = {"machine": "west", "installed": "", "problem": "SyntaxError: half"}
-    played.found["n3"] = replace(played.found["n3"], **broken)
+    fake.found["n3"] = replace(fake.found["n3"], **broken)
     with pytest.raises(BadRequestError, match=r"\(east: found 0\.1\.0; west: SyntaxError"):
         upgrading.upgrade("carts", dry_run=False, timeout_s=5)
-    assert played.done == []
+    assert fake.done == []

@@ -1,4 +1,4 @@
-"""A cluster of the first release runs today's code in the end, and nobody has noticed."""
+"""Tests upgrading a real cluster from release 0.1 to this checkout without a failed request."""
 
 from __future__ import annotations
 
@@ -34,27 +34,27 @@ def installed(tmp_path: Path) -> Iterator[Installed]:
 
 
 def test_a_cluster_of_the_first_release_is_upgraded_while_it_serves(installed: Installed) -> None:
-    """One node runs today's code first, and is taken back; then all are upgraded."""
+    """One node is upgraded and rolled back first, and then the whole cluster is upgraded."""
     with ExitStack() as stack:
         clients = [Working(installed, release, release) for release in (OLD, NEW)]
         for client in clients:
             stack.callback(client.kill)
         for release, version in ((NEW, VERSION), (OLD, "")):
             installed.install(release)
-            taken_back = started_again(installed, "n1", version)
-        assert not taken_back.doubted and not taken_back.recovery["notes"]
+            restarted = started_again(installed, "n1", version)
+        assert not restarted.doubted and not restarted.recovery["notes"]
         installed.install(NEW)
-        said = installed.dr("upgrade", "--yes")
-        told = [client.end() for client in clients]
-    assert [one["failed"] for one in told] == [[], []]
-    assert all(one["requests"] > 500 for one in told)
+        output = installed.dr("upgrade", "--yes")
+        results = [client.end() for client in clients]
+    assert [one["failed"] for one in results] == [[], []]
+    assert all(one["requests"] > 500 for one in results)
     known = seen(installed)
-    assert [one.version for one in known.nodes] == [VERSION] * 4, said
-    assert [one["version"] for one in known.coordinators] == [VERSION] * 2, said
+    assert [one.version for one in known.nodes] == [VERSION] * 4, output
+    assert [one["version"] for one in known.coordinators] == [VERSION] * 2, output
     assert all(set(json.loads(path.read_text())) >= {"level"} for path in identities(installed))
     addresses = [one["address"] for one in known.coordinators]
     with dynamo_ray.connect(address=addresses, token=installed.place()[1]) as client:
-        for one in told:
+        for one in results:
             for key, number in one["last"].items():
                 assert b"%d" % number in client.get(key).values
         client.exact.put("begins now", b"1")
@@ -63,7 +63,7 @@ def test_a_cluster_of_the_first_release_is_upgraded_while_it_serves(installed: I
 
 
 def started_again(installed: Installed, name: str, version: str) -> NodeStatus:
-    """Kill a node, and wait until it is back with what is installed now."""
+    """Kill a node, and return its status once it has restarted with the installed release."""
     before = next(one for one in seen(installed).nodes if one.name == name)
     os.kill(before.pid, signal.SIGKILL)
     deadline = time.monotonic() + 90
@@ -77,7 +77,7 @@ def started_again(installed: Installed, name: str, version: str) -> NodeStatus:
 
 
 def seen(installed: Installed) -> dynamo_ray.Status:
-    """What the members say of themselves, whatever their release."""
+    """Return the cluster's status, whichever releases the members run."""
     return status(*installed.place())
 
 

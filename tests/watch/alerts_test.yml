@@ -70,7 +70,7 @@ tests:
             exp_annotations:
               summary: "n2 of cluster c is down, although Ray normally restarts a member within seconds"
               runbook: "docs/operating.md, section Monitoring: `dynamo-ray status` shows the cause, if it is known on the member's machine."
-  - name: the numbers of one cluster stop coming, those of another one go on
+  - name: the metrics of one cluster stop while those of another continue
     interval: 15s
     input_series:
       - {series: 'dynamo_member_up{cluster="c",member="n1"}', values: '1x20 stale _x60'}
@@ -84,7 +84,7 @@ tests:
             exp_annotations:
               summary: "No metrics received from cluster c: `dynamo-ray metrics` is not running or cannot reach any member"
               runbook: "docs/metrics.md, section Troubleshooting: check /healthz first, then `dynamo-ray status`."
-  - name: numbers never came
+  - name: no metrics were ever scraped
     interval: 15s
     input_series: []
     alert_rule_test:
@@ -95,7 +95,7 @@ tests:
             exp_annotations:
               summary: "No metrics received: `dynamo-ray metrics` is not running or cannot reach any member"
               runbook: "docs/metrics.md, section Troubleshooting: check /healthz first, then `dynamo-ray status`."
-  - name: what can wait for the morning
+  - name: alerts that are not urgent
     interval: 1m
     input_series:
       - {series: 'dynamo_hints{cluster="c",member="n1",owner="n2"}', values: '9x200'}

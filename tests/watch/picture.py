@@ -1,9 +1,9 @@
-"""The picture of the live page for the README, on a quiet machine:
+"""Takes the README's screenshot of the live page. Run it on an idle machine:
 
     python -m tests.watch.picture docs/live-page.png
 
-A cluster in this process is read and written for a minute. Then a node is killed, nobody starts it
-again, and twelve seconds later the picture is taken. Needs playwright and a Chromium.
+It puts load on an in-process cluster for a minute, kills a node and takes the screenshot twelve
+seconds later. Needs Playwright and Chromium.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ KEYS = 3000
 
 
 async def _use(client: AsyncClient) -> None:
-    """As a program does: two reads for each write, with pauses."""
+    """Generate load forever: two reads per write, with random pauses."""
     while True:
         key = f"cart:{random.randrange(KEYS)}"
         await (client.put(key, bytes(200)) if random.random() < 1 / 3 else client.get(key))
@@ -65,7 +65,7 @@ def _take(link: str, path: str) -> None:
 
 
 async def main(path: str) -> None:
-    """Take it."""
+    """Run the cluster, kill a node and save the screenshot to `path`."""
     with TemporaryDirectory() as folder:
         cluster = Loopback(Path(folder))
         cluster.charter = replace(cluster.charter, name="carts")

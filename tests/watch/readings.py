@@ -1,4 +1,4 @@
-"""Made-up readings: a cluster of three nodes and a coordinator, and what happens to it."""
+"""Builders of synthetic monitoring readings for a cluster of three nodes and a coordinator."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ from dynamo_ray.watch.reading import Reading
 OWNERS = (("n1", "n2", "n3"),) * 8
 
 
-def node(name: str, **told: Any) -> NodeStatus:
-    """A node that is up, unless something else is told."""
+def node(name: str, **overrides: Any) -> NodeStatus:
+    """Return the status of a healthy node, with optional field overrides."""
     given = {"pid": 100 + int(name[1:]), "incarnation": f"{name}#1", "keys": 10, "bytes": 1000}
-    return NodeStatus(name, **{"state": "up", **given, **told})
+    return NodeStatus(name, **{"state": "up", **given, **overrides})
 
 
-def coordinator(name: str = "c1", **told: Any) -> dict[str, Any]:
-    """A coordinator that is up."""
-    return {"name": name, "state": "up", "pid": 200, "uptime_s": 50.0, "address": "", **told}
+def coordinator(name: str = "c1", **overrides: Any) -> dict[str, Any]:
+    """Return the status of a healthy coordinator, with optional field overrides."""
+    return {"name": name, "state": "up", "pid": 200, "uptime_s": 50.0, "address": "", **overrides}
 
 
 def counts(puts: int = 0, seconds: float = 0.003, **more: Any) -> dict[str, Any]:
-    """What a coordinator counts that has done so many puts, each in that time."""
+    """Return the metrics of a coordinator that has served `puts` puts of `seconds` each."""
     taken = Histogram()
     for _ in range(puts):
         taken.observe(seconds)
@@ -36,9 +36,9 @@ def counts(puts: int = 0, seconds: float = 0.003, **more: Any) -> dict[str, Any]
 
 
 def reading(at: float, *nodes: NodeStatus, **given: Any) -> Reading:
-    """Of the nodes n1 to n3, or of those that are given, and of coordinator c1."""
+    """Return a reading at time `at` of coordinator c1 and the given nodes (default: n1 to n3)."""
     found = list(nodes) or [node("n1"), node("n2"), node("n3")]
     pool = given.pop("coordinators", [coordinator(uptime_s=at)])
     status = Status("shop", "ab" * 16, 3, 2, 2, 8, "written", found, pool)
-    made = Reading(at, 0.01, status, OWNERS, {"c1": counts()})
-    return replace(made, **given)
+    default = Reading(at, 0.01, status, OWNERS, {"c1": counts()})
+    return replace(default, **given)

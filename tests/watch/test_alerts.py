@@ -1,4 +1,4 @@
-"""Alert rules and dashboard ask for what is really exported, and name sections that are there."""
+"""Checks that alerts and the dashboard use only exported metrics and existing runbook sections."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ def _rules() -> list[dict[str, Any]]:
 
 def _queries() -> Iterator[str]:
     yield from (rule["expr"] for rule in _rules())
-    made = dashboard()
-    yield from (one["expr"] for one in made["annotations"]["list"])
-    yield from (target["expr"] for one in made["panels"] for target in one.get("targets", ()))
-    yield made["templating"]["list"][1]["definition"]
+    board = dashboard()
+    yield from (one["expr"] for one in board["annotations"]["list"])
+    yield from (target["expr"] for one in board["panels"] for target in one.get("targets", ()))
+    yield board["templating"]["list"][1]["definition"]
 
 
 def _samples() -> dict[str, set[str]]:
-    """The names of all samples that there can be, with their labels."""
+    """Return the label names of every sample that can be exported, by sample name."""
     found = {"up": LABELS}
     for family in KNOWN.values():
         ends = ("_bucket", "_sum", "_count") if family.kind == HISTOGRAM else ("",)

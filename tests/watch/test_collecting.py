@@ -1,4 +1,4 @@
-"""Looking at a whole cluster of real servers: bounded in time, whoever hangs, comes or goes."""
+"""Tests that readings of real servers finish in time, even while members hang or restart."""
 
 from __future__ import annotations
 
@@ -33,13 +33,13 @@ async def _collecting(folder: Path, nodes: int = 3) -> AsyncIterator[tuple[Loopb
 
 
 async def _until(collector: Collector, wanted: dict[str, str]) -> Reading:
-    """Look until the members are in these states."""
+    """Take readings until the members are in the `wanted` states, and return the last one."""
     for _ in range(300):
         reading = await collector.look(5.0)
         if wanted.items() <= {n: s.partition(" ")[0] for n, s in reading.states.items()}.items():
             return reading
         await asyncio.sleep(0.02)
-    raise TimeoutError(f"{wanted} is not so: {reading.states}")
+    raise TimeoutError(f"expected the states {wanted}, got {reading.states}")
 
 
 def test_reading_contains_all_members_and_partition_owners(tmp_path: Path) -> None:
@@ -79,7 +79,7 @@ def test_collector_sees_node_die_and_restart(tmp_path: Path) -> None:
             await cluster.kill_node("n2")
             reading = await collector.look(5.0)
             assert reading.states["n2"] == "down" and reading.copies_up == {2: 256}
-            assert reading.numbers()["n2"] == {"dynamo_member_up": [[0]]}, "no stale numbers"
+            assert reading.numbers()["n2"] == {"dynamo_member_up": [[0]]}, "no stale metrics"
             await cluster.start_node("n2", first_start=False)
             after = await _until(collector, {"n2": "up"})
             runs = [one.status.nodes[1].incarnation for one in (before, after)]
@@ -91,7 +91,7 @@ def test_collector_sees_node_die_and_restart(tmp_path: Path) -> None:
 def test_node_with_closed_connection_is_reported_as_down(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """On a busy machine that may take longer than a look."""
+    """A node with a closed connection is down, even while the reconnect is still pending."""
 
     async def story() -> None:
         async with _collecting(tmp_path) as (cluster, collector):
@@ -109,11 +109,11 @@ def test_reading_ends_in_time_if_nodes_hang(tmp_path: Path) -> None:
             await collector.look(5.0)
             cluster.hang("n1")
             cluster.hang("n3")
-            begun = asyncio.get_running_loop().time()
+            started = asyncio.get_running_loop().time()
             reading = await collector.look(0.3)
-            assert time.time() - reading.at >= 0.3, "the others have answered long ago"
-            took_s = asyncio.get_running_loop().time() - begun
-            assert took_s < 0.9, "and not the second that a question may take"
+            assert time.time() - reading.at >= 0.3, "the reading must be dated by its start"
+            took_s = asyncio.get_running_loop().time() - started
+            assert took_s < 0.9, "the reading must not wait for the 1 s request timeout"
             assert reading.states["n1"] == "silent" and reading.status.nodes[0].pid == 0
             cluster.wake("n1")
             cluster.wake("n3")
@@ -125,7 +125,7 @@ def test_reading_ends_in_time_if_nodes_hang(tmp_path: Path) -> None:
 def test_node_that_hangs_for_long_stays_silent_until_killed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def nobody(record: MemberRecord) -> bool:
+    async def never_listens(record: MemberRecord) -> bool:
         return False
 
     async def story() -> None:
@@ -133,8 +133,8 @@ def test_node_that_hangs_for_long_stays_silent_until_killed(
             await collector.look(5.0)
             cluster.hang("n1")
             await _until(collector, {"n1": "silent"})
-            await collector.look(5.0)  # now it was connected to anew, in vain
-            monkeypatch.setattr(collecting, "listens", nobody)
+            await collector.look(5.0)  # by now a reconnect has been tried and has failed
+            monkeypatch.setattr(collecting, "listens", never_listens)
             for _ in range(2):
                 assert (await collector.look(5.0)).states["n1"] == "silent"
             await cluster.kill_node("n1")

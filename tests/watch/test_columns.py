@@ -1,4 +1,4 @@
-"""Numbers by time in little memory, and the same numbers as were put."""
+"""Tests that the compact time series storage returns the same numbers and uses little memory."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def test_stored_numbers_are_read_back(is_packed: bool) -> None:
 
 
 def test_small_and_constant_numbers_take_little_memory() -> None:
-    """So an hour of thirty busy members takes 12 MB."""
+    """Packing is tight enough that an hour of thirty busy members takes 12 MB."""
 
     def taken(numbers: list[int]) -> int:
         part = Part(0.0)
@@ -52,7 +52,7 @@ def test_small_and_constant_numbers_take_little_memory() -> None:
         finally:
             tracemalloc.stop()
 
-    # Threads of other tests may take memory meanwhile, in other files.
+    # Count only allocations in columns.py, because threads of other tests may allocate too.
     only_there = tracemalloc.Filter(True, columns.__file__)
     assert 100 * 300 < taken([at % 250 for at in range(300)]) < 100 * 450
     assert taken([5] * 300) < 100 * 50

@@ -1,4 +1,4 @@
-"""What Prometheus reads: its text format, labels that are text of users, and nothing stale."""
+"""Tests of the Prometheus output: its text format, label escaping and absence of stale values."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def test_silent_node_exposes_only_that_it_is_down() -> None:
 
 
 def _of_everything() -> str:
-    """A reading in which every family has a number."""
+    """Return the Prometheus text for a reading that has a value in every metric family."""
     full = node(
         "n1",
         version="1.0",

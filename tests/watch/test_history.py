@@ -1,4 +1,4 @@
-"""The last hour: rates over restarts, gaps that are none, states with their second, and memory."""
+"""Tests of the monitoring history: rates across restarts, gaps, state changes and retention."""
 
 from __future__ import annotations
 
@@ -30,11 +30,11 @@ def test_rate_is_per_second_at_any_reading_interval() -> None:
         reading(103.5, metrics={"c1": counts(1050)}),
     )
     assert history.times() == [100.0, 101.0, 103.0, 103.5]
-    assert history.rate(PUTS) == [None, 10.0, 20.0, 0.0], "before the first one nothing is known"
+    assert history.rate(PUTS) == [None, 10.0, 20.0, 0.0], "the first reading has no rate"
     assert history.rate(PUTS, op="put", outcome="ok") == history.rate(PUTS, member="c1")
     assert history.rate(PUTS, op="get") == [None, 0.0, 0.0, 0.0]
     assert history.rate(PUTS, since=103.0) == [20.0, 0.0] and history.times(103.0) == [103.0, 103.5]
-    assert history.rate(TOOK) == [None, 10.0, 20.0, 0.0], "of a histogram, how many it counted"
+    assert history.rate(TOOK) == [None, 10.0, 20.0, 0.0], "a histogram's rate is that of its count"
     assert history.total(PUTS) == 50 and history.total(PUTS, since=102.0) == 40
 
 
@@ -67,7 +67,7 @@ def test_a_restart_between_two_readings_is_noticed(puts: int, told: dict[str, An
 
 
 def test_missing_reading_is_not_counted_as_zero() -> None:
-    """Neither of who is away, nor of who counts nothing because it runs an earlier version."""
+    """A down member, or one whose release has no metrics, yields None instead of 0."""
     silent = [coordinator(state="silent", pid=0)]
     history = _history(
         reading(100.0, metrics={}),
@@ -91,17 +91,17 @@ def test_hints_are_summed_by_owner_and_member() -> None:
 
 
 def test_quantiles_and_durations_are_computed_from_histograms() -> None:
-    def told(*seconds: float) -> dict[str, Any]:
+    def metrics_of(*seconds: float) -> dict[str, Any]:
         taken = Histogram()
         for one in seconds:
             taken.observe(one)
         return {"c1": {TOOK: [["get", taken.to_row()]]}}
 
     history = _history(
-        reading(10.0, metrics=told(5.0)),
-        reading(11.0, metrics=told(5.0, 0.001, 0.001)),
-        reading(12.0, metrics=told(5.0, 0.001, 0.001)),
-        reading(13.0, metrics=told(5.0, 0.001, 0.001, 0.2)),
+        reading(10.0, metrics=metrics_of(5.0)),
+        reading(11.0, metrics=metrics_of(5.0, 0.001, 0.001)),
+        reading(12.0, metrics=metrics_of(5.0, 0.001, 0.001)),
+        reading(13.0, metrics=metrics_of(5.0, 0.001, 0.001, 0.2)),
     )
     fast, slow = pytest.approx(0.001, rel=0.4), pytest.approx(0.2, rel=0.4)
     assert history.quantiles(TOOK, 0.99) == [None, fast, None, slow]
@@ -113,8 +113,8 @@ def test_quantiles_and_durations_are_computed_from_histograms() -> None:
 
 
 def test_state_changes_are_recorded_with_time() -> None:
-    def at(second: float, **told: Any) -> Reading:
-        return reading(second, node("n1", **told), node("n2"))
+    def at(second: float, **overrides: Any) -> Reading:
+        return reading(second, node("n1", **overrides), node("n2"))
 
     history = _history(
         at(1.0),
@@ -163,7 +163,7 @@ def test_old_readings_are_dropped_but_current_state_is_kept(
         history.add(reading(float(at), metrics={"c1": {PUTS: [["put", "ok", at]]}}))
     assert 60 <= len(history.times()) <= 71
     assert history.times() == [float(at) for at in range(int(history.began_at), 151)]
-    assert set(history.rate(PUTS)) == {1.0}, "over the borders between its parts, too"
+    assert set(history.rate(PUTS)) == {1.0}, "the rate must hold across part boundaries"
     assert [run.at for run in history.runs["n1"]] == [1.0]
     history.add(reading(151.0, node("n1"), node("n2")))
     assert history.runs["n3"][-1].state == "left"

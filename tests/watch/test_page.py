@@ -1,4 +1,4 @@
-"""The live page in a real browser, over what a watch remembers. Needs playwright and a Chromium."""
+"""Tests of the live page in a real browser. Needs Playwright and Chromium."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ CHROMIUM = next(
     filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), ""
 )
 pytestmark = pytest.mark.skipif(not CHROMIUM, reason="no Chromium is installed")
-# A picture of each test is left in this folder, for people.
+# If set, a screenshot of each test is saved in this folder.
 PICTURES = os.environ.get("DYNAMO_RAY_TEST_PICTURES")
 
 
 class Served:
-    """A watch that looks at nobody, served from a thread; tests fill its history."""
+    """Serves the live page from a thread, without a cluster. Tests fill in its history."""
 
     def __init__(self) -> None:
         self.watch = Watch(self._nobody)
@@ -62,7 +62,7 @@ class Served:
         puts: int = 100,
         seconds: int = 120,
     ) -> None:
-        """So long until now; in the last third a node was down."""
+        """Add `seconds` of history up to now, with member `away` down for the last third."""
         owners = tuple(
             tuple(f"n{(place + copy) % nodes + 1}" for copy in range(3))
             for place in range(partitions)
@@ -104,9 +104,9 @@ def browser() -> Iterator[Any]:
 
 @pytest.fixture
 def served() -> Iterator[Served]:
-    made = Served()
-    yield made
-    made.end()
+    server = Served()
+    yield server
+    server.end()
 
 
 Show = Callable[..., Any]
@@ -114,16 +114,19 @@ Show = Callable[..., Any]
 
 @pytest.fixture
 def show(browser: Any, served: Served, request: pytest.FixtureRequest) -> Iterator[Show]:
-    """`show(width)` opens the page; nothing may go wrong in it, and it may ask nobody else."""
+    """A function that opens the page. Browser errors and requests to other hosts fail the test."""
     opened = []
 
-    def opens(width: int = 1280, **transfer_requests: Any) -> Any:
-        context = browser.new_context(viewport={"width": width, "height": 800}, **transfer_requests)
+    def opens(width: int = 1280, **options: Any) -> Any:
+        context = browser.new_context(viewport={"width": width, "height": 800}, **options)
         context.set_default_timeout(60_000)
         page = context.new_page()
         wrong: list[str] = []
         page.on("pageerror", lambda error: wrong.append(str(error)))
-        page.on("console", lambda said: wrong.append(said.text) if said.type == "error" else None)
+        page.on(
+            "console",
+            lambda message: wrong.append(message.text) if message.type == "error" else None,
+        )
         page.on(
             "request",
             lambda one: (
@@ -158,21 +161,21 @@ def test_page_opened_later_shows_past_events(served: Served, show: Show) -> None
 def test_page_shows_numbers_of_selected_past_second(served: Served, show: Show) -> None:
     served.remember(away="n2")
     page = show()
-    chart, said = page.locator("#chart"), page.locator("#reading")
-    expect(said).to_contain_text("Now")
-    expect(said).to_contain_text("n2 down")
+    chart, summary = page.locator("#chart"), page.locator("#reading")
+    expect(summary).to_contain_text("Now")
+    expect(summary).to_contain_text("n2 down")
     box = chart.bounding_box()
     chart.click(position={"x": box["width"] * 0.3, "y": 100})
     page.mouse.move(0, 0)
-    expect(said).not_to_contain_text("n2")
-    expect(page.locator("#much")).to_have_text("64")  # all partitions had their copies
+    expect(summary).not_to_contain_text("n2")
+    expect(page.locator("#much")).to_have_text("64")  # all partitions had all replicas then
     page.get_by_role("button", name="Back to now").click()
-    expect(said).to_contain_text("n2 down")
-    for _ in range(50):  # the same by keyboard
+    expect(summary).to_contain_text("n2 down")
+    for _ in range(50):  # the same with the keyboard
         page.keyboard.press("ArrowLeft")
-    expect(said).not_to_contain_text("n2")
+    expect(summary).not_to_contain_text("n2")
     page.keyboard.press("Escape")
-    expect(said).to_contain_text("Now")
+    expect(summary).to_contain_text("Now")
 
 
 def test_page_shows_partitions_of_node_and_owners_of_partition(served: Served, show: Show) -> None:

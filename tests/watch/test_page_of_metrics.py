@@ -1,4 +1,4 @@
-"""docs/metrics.md lists exactly what is exported."""
+"""Checks that docs/metrics.md lists exactly the exported metrics."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ BEGIN, END = "<!-- metrics:begin -->\n", "<!-- metrics:end -->"
 
 
 def table() -> str:
-    """All families, as the page has them."""
+    """Return the Markdown table of all metric families for docs/metrics.md."""
     lines = ["| metric | type | labels | meaning |", "|---|---|---|---|"]
     for family in KNOWN.values():
         labels = ", ".join(f"`{label}`" for label in family.labels)
@@ -20,7 +20,7 @@ def table() -> str:
 
 
 def test_metrics_page_lists_all_exported_metrics() -> None:
-    """`python -m tests.watch.test_page_of_metrics` writes the table anew."""
+    """To regenerate the table, run `python -m tests.watch.test_page_of_metrics`."""
     assert table() == PAGE.read_text("utf-8").partition(BEGIN)[2].partition(END)[0]
 
 

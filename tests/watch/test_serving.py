@@ -1,4 +1,4 @@
-"""The server over real sockets: what it answers, whom it lets in, and what it bears."""
+"""Tests of the HTTP server over real sockets: responses, access control and connection limits."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from dynamo_ray.watch.serving import Answer, Request, Server, sentence, why_not
 TOKEN = token_for("the cluster's")
 
 
-class Said(NamedTuple):
-    """An answer as it came."""
+class Response(NamedTuple):
+    """An HTTP response as received."""
 
     status: int
     headers: dict[str, str]
@@ -47,18 +47,18 @@ async def _served(is_local: bool = True, token: str = TOKEN) -> AsyncIterator[in
         await server.close()
 
 
-async def _read(reader: asyncio.StreamReader, has_body: bool = True) -> Said:
+async def _read(reader: asyncio.StreamReader, has_body: bool = True) -> Response:
     head = (await reader.readuntil(b"\r\n\r\n")).decode().split("\r\n")
     pairs = [line.split(": ", 1) for line in head[1:] if line]
     headers = {name.lower(): value for name, value in pairs}
     size = int(headers["content-length"]) if has_body else 0
-    return Said(int(head[0].split()[1]), headers, await reader.readexactly(size))
+    return Response(int(head[0].split()[1]), headers, await reader.readexactly(size))
 
 
 async def _ask(
     port: int, first: str = "GET / HTTP/1.1", host: str = "localhost", **more: str
-) -> Said:
-    """One request on a connection of its own."""
+) -> Response:
+    """Send one request on a new connection and return the response."""
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     try:
         lines = [first, f"Host: {host}", *(f"{k.replace('_', '-')}: {v}" for k, v in more.items())]
@@ -87,9 +87,9 @@ def test_several_requests_are_answered_on_one_connection() -> None:
 def test_post_is_refused_and_head_is_answered() -> None:
     async def story() -> None:
         async with _served() as port:
-            said = await _ask(port, "POST /metrics HTTP/1.1", Content_Length="3")
-            assert said.status == 405 and said.headers["allow"] == "GET, HEAD"
-            assert said.headers["connection"] == "close", "what follows is no request"
+            response = await _ask(port, "POST /metrics HTTP/1.1", Content_Length="3")
+            assert response.status == 405 and response.headers["allow"] == "GET, HEAD"
+            assert response.headers["connection"] == "close", "the body was not read"
             whole, head = await _ask(port), await _ask(port, "HEAD / HTTP/1.1")
             assert head.headers["content-length"] == str(len(whole.body))
 
@@ -99,12 +99,12 @@ def test_post_is_refused_and_head_is_answered() -> None:
 def test_every_response_has_browser_security_headers() -> None:
     async def story() -> None:
         async with _served() as port:
-            for said in (await _ask(port), await _ask(port, host="evil.example")):
-                policy = said.headers["content-security-policy"]
+            for response in (await _ask(port), await _ask(port, host="evil.example")):
+                policy = response.headers["content-security-policy"]
                 assert "default-src 'none'" in policy and "unsafe" not in policy
                 assert "frame-ancestors 'none'" in policy
-                assert said.headers["x-content-type-options"] == "nosniff"
-                assert "access-control-allow-origin" not in said.headers
+                assert response.headers["x-content-type-options"] == "nosniff"
+                assert "access-control-allow-origin" not in response.headers
 
     _run(story())
 
@@ -113,12 +113,12 @@ def test_every_response_has_browser_security_headers() -> None:
 def test_long_responses_are_compressed_only_if_accepted(accepts: str) -> None:
     async def story() -> None:
         async with _served() as port:
-            said = await _ask(port, "GET /long HTTP/1.1", Accept_Encoding=accepts)
-            assert said.headers["content-encoding"] == "gzip" and len(said.body) < 100
-            assert gzip.decompress(said.body) == b"x" * 5_000 + b"\n"
+            response = await _ask(port, "GET /long HTTP/1.1", Accept_Encoding=accepts)
+            assert response.headers["content-encoding"] == "gzip" and len(response.body) < 100
+            assert gzip.decompress(response.body) == b"x" * 5_000 + b"\n"
             for refused in ("gzip;q=0", "identity", "gzip;q=x"):
-                said = await _ask(port, "GET /long HTTP/1.1", Accept_Encoding=refused)
-                assert "content-encoding" not in said.headers and len(said.body) == 5_001
+                response = await _ask(port, "GET /long HTTP/1.1", Accept_Encoding=refused)
+                assert "content-encoding" not in response.headers and len(response.body) == 5_001
 
     _run(story())
 
@@ -142,8 +142,8 @@ def test_malformed_request_is_refused_and_closes_connection(text: bytes, status:
         async with _served() as port:
             reader, writer = await asyncio.open_connection("127.0.0.1", port)
             writer.write(text)
-            said = await _read(reader)
-            assert said.status == status and said.headers["connection"] == "close"
+            response = await _read(reader)
+            assert response.status == status and response.headers["connection"] == "close"
             writer.close()
 
     _run(story())
@@ -169,7 +169,7 @@ def test_idle_connection_is_closed_to_admit_new_ones(monkeypatch: pytest.MonkeyP
         async with _served() as port:
             idle = [await asyncio.open_connection("127.0.0.1", port) for _ in range(12)]
             assert (await _ask(port)).status == 200
-            assert await idle[0][0].read() == b"", "the first one has given place"
+            assert await idle[0][0].read() == b"", "the oldest connection must be closed"
             for _, writer in idle:
                 writer.close()
 
@@ -190,13 +190,13 @@ def test_idle_connection_is_closed_to_admit_new_ones(monkeypatch: pytest.MonkeyP
     ],
 )
 def test_loopback_server_refuses_foreign_host_names(host: str, status: int) -> None:
-    """A page that has its own name resolve to 127.0.0.1 sends that name."""
+    """Foreign Host headers are refused, to prevent DNS rebinding."""
 
     async def story() -> None:
         async with _served() as port:
             assert (await _ask(port, host=host)).status == status
-            said = await _ask(port, host=host, Authorization=f"Bearer {TOKEN}")
-            assert said.status == 200, "who has the token is no such page"
+            response = await _ask(port, host=host, Authorization=f"Bearer {TOKEN}")
+            assert response.status == 200, "a valid token overrides the host check"
 
     _run(story())
 
@@ -204,8 +204,8 @@ def test_loopback_server_refuses_foreign_host_names(host: str, status: int) -> N
 def test_non_loopback_server_requires_token() -> None:
     async def story() -> None:
         async with _served(is_local=False) as port:
-            said = await _ask(port)
-            assert said.status == 401 and b"Bearer" in said.body
+            response = await _ask(port)
+            assert response.status == 401 and b"Bearer" in response.body
             for wrong in (f"Bearer {TOKEN[:-1]}", f"Basic {TOKEN}", "Bearer ", "Bearer é"):
                 assert (await _ask(port, Authorization=wrong)).status == 401
             assert (await _ask(port, Authorization=f"Bearer {TOKEN}")).status == 200
@@ -216,13 +216,13 @@ def test_non_loopback_server_requires_token() -> None:
 def test_link_with_token_sets_cookie_and_redirects_locally() -> None:
     async def story() -> None:
         async with _served(is_local=False) as port:
-            said = await _ask(port, f"GET //evil.example/a?b=1&token={TOKEN} HTTP/1.1")
-            assert (said.status, said.headers["location"]) == (303, "/a?b=1")
-            said = await _ask(port, f"GET /%2Fevil.example?token={TOKEN} HTTP/1.1")
-            assert said.headers["location"] == "/evil.example", "and not //evil.example"
-            said = await _ask(port, f"GET /a%0d%0ab?token={TOKEN} HTTP/1.1")
-            assert said.headers["location"] == "/a%0D%0Ab"
-            cookie, *settings = said.headers["set-cookie"].split("; ")
+            response = await _ask(port, f"GET //evil.example/a?b=1&token={TOKEN} HTTP/1.1")
+            assert (response.status, response.headers["location"]) == (303, "/a?b=1")
+            response = await _ask(port, f"GET /%2Fevil.example?token={TOKEN} HTTP/1.1")
+            assert response.headers["location"] == "/evil.example", "must stay on this host"
+            response = await _ask(port, f"GET /a%0d%0ab?token={TOKEN} HTTP/1.1")
+            assert response.headers["location"] == "/a%0D%0Ab"
+            cookie, *settings = response.headers["set-cookie"].split("; ")
             assert {"HttpOnly", "SameSite=Lax"} <= set(settings)
             assert (await _ask(port, Cookie=f"other=1; {cookie}")).status == 200
             assert (await _ask(port, Cookie=f"other={TOKEN}")).status == 401
@@ -261,9 +261,9 @@ def test_port_in_use_is_reported() -> None:
 
 
 def test_connection_that_does_not_read_response_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Else each would keep a socket and its answer here, in no count."""
+    """A client that stops reading is disconnected, to free its socket and its response."""
     monkeypatch.setattr(serving, "WRITE_S", 0.05)
-    answer = Answer(bytes(20_000_000))  # more than sockets take
+    answer = Answer(bytes(20_000_000))  # larger than the socket buffers
 
     async def story() -> None:
         server = Server(lambda request: answer)

@@ -1,4 +1,4 @@
-"""What is served about a real cluster, while its members come and go."""
+"""Tests of the monitoring site against a real cluster whose members stop and start."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def _soon(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @asynccontextmanager
 async def _served(*clusters: Loopback) -> AsyncIterator[Service]:
-    """Of several clusters the one that runs is found."""
+    """Serve the site for whichever of `clusters` is running."""
 
     async def opens() -> tuple[Session, str]:
         cluster = next((one for one in clusters if one.coordinators), clusters[0])
@@ -65,8 +65,8 @@ def test_site_waits_for_cluster_and_finds_it_after_restart(tmp_path: Path) -> No
     async def story() -> None:
         cluster = Loopback(tmp_path, nodes=3, coordinators=1)
         async with _served(cluster) as served:
-            said = await _get(served, "/metrics")
-            assert said.startswith("HTTP/1.1 503") and "waiting for the cluster" in said
+            body = await _get(served, "/metrics")
+            assert body.startswith("HTTP/1.1 503") and "waiting for the cluster" in body
             assert (await _get(served, "/healthz")).startswith("HTTP/1.1 200")
             async with cluster:
                 await until(lambda: "up" in _up(served).values(), 10)
@@ -92,7 +92,7 @@ def _cluster_seen(served: Service) -> str:
 
 
 def test_new_cluster_is_found_and_has_separate_history(tmp_path: Path) -> None:
-    """At other ports, with another token, and perhaps by the same name."""
+    """The site follows a new cluster with other ports and another token, and resets its history."""
 
     async def story() -> None:
         old, new = (Loopback(tmp_path / name, nodes=3, coordinators=1) for name in ("a", "b"))

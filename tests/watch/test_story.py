@@ -1,4 +1,4 @@
-"""What people are told of a cluster: a table of situations, each with its sentence."""
+"""Tests of the summaries, events and repair progress that describe a cluster to its operators."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ def silent(name: str) -> NodeStatus:
     return NodeStatus(name, "silent")
 
 
-def again(name: str, **told: Any) -> NodeStatus:
-    """The node as another process."""
-    return node(name, pid=900, incarnation=f"{name}#2", **told)
+def again(name: str, **overrides: Any) -> NodeStatus:
+    """Return the status of a node after a restart, with a new pid and incarnation."""
+    return node(name, pid=900, incarnation=f"{name}#2", **overrides)
 
 
 def watched(*nodes: Sequence[NodeStatus], puts: int = 100, **given: Any) -> History:
-    """A reading a second, from the second 1000 on, while so many puts a second are done."""
+    """Return a history with one reading per second from time 1000, at `puts` puts per second."""
     history = History()
     for second, these in enumerate(nodes):
         metrics = {"c1": counts(puts * second)}
@@ -44,7 +44,7 @@ def watched(*nodes: Sequence[NodeStatus], puts: int = 100, **given: Any) -> Hist
 
 
 EXACT = {"keys": 3}
-# What every node is like by now -> what is said of it.
+# Situation -> (status of the nodes, expected level, expected summary).
 SENTENCES: dict[str, tuple[list[NodeStatus], str, str]] = {
     "all are up": (UP, "good", "All is well; reads and writes go on."),
     "one is down": (
@@ -125,11 +125,11 @@ def test_summary_sentence_matches_cluster_state(situation: str) -> None:
 def test_summary_counts_partitions_with_missing_replicas() -> None:
     two, other = ("n1", "n2", "n3"), ("n1", "n3", "n4")
     nodes = [node("n1"), down("n2"), node("n3"), node("n4")]
-    for owners, said in (
+    for owners, expected in (
         ((two,) * 8, "All 8 partitions have 2 of 3 copies up."),
         ((two,) * 3 + (other,) * 5, "Of 8 partitions 3 have 2 of 3 copies up."),
     ):
-        assert said in verdict(watched(*[nodes] * 8, owners=owners)).more
+        assert expected in verdict(watched(*[nodes] * 8, owners=owners)).more
 
 
 def test_restarted_node_is_reported_as_coming_back_at_first() -> None:
@@ -153,7 +153,7 @@ def test_missing_coordinator_is_reported_as_outage() -> None:
         "bad",
         "c1 is down; nothing can be read or written without a coordinator.",
     )
-    assert "failed" not in verdict(history).more, "nobody counts what fails"
+    assert "failed" not in verdict(history).more, "no coordinator counts the failures"
     assert healing(history)[0][:3] == ("c1 is away", "for 2 s", "until it is started again")
 
 
@@ -190,8 +190,8 @@ def test_summary_reports_processor_shortage() -> None:
 
 
 def test_idle_cluster_is_reported_as_healthy() -> None:
-    said = verdict(watched(*[UP] * 8, puts=0))
-    assert said[:2] == ("good", "All is well; nobody reads or writes just now.")
+    summary = verdict(watched(*[UP] * 8, puts=0))
+    assert summary[:2] == ("good", "All is well; nobody reads or writes just now.")
 
 
 def test_requests_of_embedded_coordinator_count_as_use() -> None:
@@ -205,7 +205,7 @@ def test_requests_of_embedded_coordinator_count_as_use() -> None:
 
 
 def test_hints_kept_only_briefly_are_not_reported() -> None:
-    """Others keep some writes for a node that is late once, and are rid of them at once."""
+    """Hints that exist only briefly, because a node was late once, do not count as a problem."""
     late = [node("n1", hints={"n2": 3}), node("n2"), node("n3")]
     assert verdict(watched(UP, UP, UP, UP, UP, late, late)).level == "good"
     assert not healing(watched(UP, UP, UP, UP, UP, late, late))
@@ -221,7 +221,7 @@ def test_briefly_silent_node_is_not_reported() -> None:
 
 
 def test_killed_node_is_reported_as_down_and_not_as_hanging() -> None:
-    """Its sockets stay open until its memory is freed: for a moment it says nothing."""
+    """A killed node seems to hang briefly, because its sockets close after its memory is freed."""
     dying, gone = ([node("n1"), one, node("n3")] for one in (silent("n2"), down("n2")))
     for looks, state in (([dying], "up"), ([dying, gone], "down"), ([dying, dying, gone], "down")):
         history = watched(UP, UP, *looks)
@@ -246,14 +246,14 @@ def test_events_describe_node_kill_and_recovery() -> None:
     before = watched(UP, UP, away)
     assert texts(before) == [(2, "n2 does not answer any more")]
     history = watched(UP, UP, away, away, away, back, whole)
-    said = texts(history)
-    assert [text for _, text in said] == [
+    events = texts(history)
+    assert [text for _, text in events] == [
         "n2's process ended",
         "n2 was started again and reads its data back",
         "n2 is back after 3 s",
         "n2 has caught up: it got 70 copies that others kept for it",
     ]
-    assert [round(at) for at, _ in said] == [2, 4, 5, 6]
+    assert [round(at) for at, _ in events] == [2, 4, 5, 6]
 
 
 def test_process_replaced_between_readings_is_reported() -> None:
@@ -319,10 +319,10 @@ def test_stable_cluster_has_no_events() -> None:
         ([100, 80, 60, 40], 0.6, 2.0),
         ([0, 50, 100, 90, 80, 70], 0.3, 7.0),
         ([None, None, 100, 90, None, 70], 0.3, 7.0),
-        ([10, 20, 30], 0.0, None),  # it grows
-        ([50, 50, 50, 50, 50], 0.0, None),  # it stands still
-        ([100, 90], 0.1, None),  # it has only begun
-        ([500, 0, 40, 30, 20, 10], 0.75, 1.0),  # what was before had ended
+        ([10, 20, 30], 0.0, None),  # growing
+        ([50, 50, 50, 50, 50], 0.0, None),  # stalled
+        ([100, 90], 0.1, None),  # too few samples
+        ([500, 0, 40, 30, 20, 10], 0.75, 1.0),  # an earlier backlog was cleared
         ([3, 2, 1, 0], 1.0, 0.0),
         ([], 1.0, 0.0),
     ],
@@ -373,7 +373,7 @@ def test_time_of_last_replica_comparison_is_shown() -> None:
     assert compared(watched(old)) == "all within the last 90 s"
 
 
-# ---- the odd one
+# ---- outliers
 
 
 def test_outlier_is_found_among_few_and_many_members() -> None:
@@ -392,7 +392,7 @@ def test_widely_spread_members_have_no_outlier() -> None:
 
 
 def test_outlier_detection_has_few_false_alarms() -> None:
-    """Latencies that differ by a third from member to member, as they do on a busy machine."""
+    """At most 1 % of members are flagged when latencies vary by a third, as on a busy machine."""
     chance = random.Random(7)
     for many in (3, 5, 30):
         found = sum(
@@ -424,7 +424,7 @@ def test_slow_node_is_marked_but_single_slow_reply_is_not() -> None:
 
 
 def test_maintenance_requests_are_excluded_from_request_rate() -> None:
-    """A node that is back compares all that it owns, though nobody reads or writes."""
+    """Replica comparisons after a node's return do not count as requests."""
     history, took = History(), {"fetch": Histogram(), "upkeep": Histogram()}
     for second in range(8):
         took["fetch"].observe(0.002)
@@ -438,7 +438,7 @@ def test_maintenance_requests_are_excluded_from_request_rate() -> None:
     assert next(row.rate for row in story.members if row.name == "n1") == pytest.approx(1)
 
 
-# ---- the whole
+# ---- page data
 
 
 def test_page_data_is_json_and_later_updates_are_incremental() -> None:
