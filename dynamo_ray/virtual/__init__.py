@@ -1,1 +1,1 @@
-"""A simulated machine room: time, processes, threads, connections and disks, all from one seed."""
+"""Deterministic simulation of time, processes, threads, TCP connections and disks."""

@@ -1,7 +1,7 @@
-"""Simulated computers: each has a disk, which outlives processes and power losses.
+"""Simulated computers, each with a disk that survives process crashes and power losses.
 
-A call of the disk from a thread takes a random time, in which everything else goes on. A call from
-an event loop takes none.
+A disk call from a thread takes a random amount of virtual time, during which other threads and
+event loops run. A disk call from an event loop takes no time.
 """
 
 from __future__ import annotations
@@ -27,20 +27,20 @@ class Computer:
         self.bytes_a_second = 500e6
         self.boots = 1
         self.locks: dict[str, OpenFolder] = {}
-        self.appending: dict[OpenFolder, str] = {}  # the file that each is appending to
-        self.overlaps: list[str] = []  # two threads that appended to one log at the same time
+        self.appending: dict[OpenFolder, str] = {}  # the file that each open folder is appending to
+        self.overlaps: list[str] = []  # concurrent appends to the same file, which are bugs
 
     def boot_id(self) -> str:
         return f"{self.name}, boot {self.boots}"
 
     def lose_power(self) -> None:
-        """Lose what was not synced. The processes must have been killed before."""
+        """Simulate a power loss, which may discard unsynced data. Kill the processes first."""
         self.boots += 1
         self.disk.lose_power()
 
 
 class OpenFolder:
-    """A folder of a computer as one process has opened it: a `storage.disk.Disk`."""
+    """One process's handle to a folder on a simulated disk. Implements `storage.disk.Disk`."""
 
     writes_whole = False
 
@@ -126,7 +126,7 @@ class OpenFolder:
             del locks[path]
 
     def _spend(self, size: int = 0, sync_s: float = 0.0) -> None:
-        """Wait for the duration of a disk call. Raises KilledError in a dead process."""
+        """Sleep for the duration of one disk call. Raise KilledError if the process was killed."""
         if self._process.is_dead:
             raise KilledError
         computer = self._computer
@@ -135,6 +135,6 @@ class OpenFolder:
 
 
 def opened(computers: dict[str, Computer], process: Process, path: Any) -> OpenFolder:
-    """Open /COMPUTER or /COMPUTER/FOLDER."""
+    """Open a folder on a simulated disk. `path` has the form /COMPUTER or /COMPUTER/FOLDER."""
     _, name, *folders = PurePosixPath(path).parts
     return OpenFolder(computers[name], process, "/".join(folders))

@@ -1,15 +1,17 @@
-"""A disk in memory that loses unsynced data, tears the last write, flips bits, and fails.
+"""An in-memory disk that simulates power losses, torn writes, bit flips and I/O errors.
 
-It keeps two images: what a process reads back (the page cache), and what is durable. The end of a
-process loses nothing. A power loss keeps, of each file, the synced bytes and a random part of those
-that were added since; of the changes of names, the synced ones and the first few of the others.
+Each file has cached content, which reads return, and durable content. A process crash loses
+nothing. After a power loss, a file keeps its synced bytes and a random prefix of the unsynced ones.
+Likewise, only a random prefix of the unsynced creations, renames and removals survives.
 
-    room         so many more bytes fit: the next write is cut, and later ones fail (a full disk)
-    jammed       a write that was cut cannot be removed, either
-    flip         a bit of a stored file changes, in both images
-    unreadable   a file gives an error, or less than it holds
-    failing      the next sync fails, and drops the bytes that it was to make durable: a second sync
-                 "succeeds", but they never become durable, though they may still be read back
+These members of `SimulatedDisk` inject faults:
+
+    room         the free bytes: a write that exceeds them is cut short, and later writes fail
+    jammed       truncation fails, so a partial write cannot be rolled back
+    flip         flips a bit of a file, in both its cached and its durable content
+    unreadable   reads of these files fail, or return too few bytes
+    failing      the next fsync fails, and its bytes never become durable, even if a later fsync
+                 succeeds; reads may still return them from the cache
 """
 
 from __future__ import annotations
@@ -26,13 +28,13 @@ from dynamo_ray.storage.errors import (
     WriteFailedError,
 )
 
-# Files that may be damaged at rest: the log, snapshots, their manifests, REACHED. IDENTITY is not
-# damaged: a node that cannot trust its own name refuses to start, and an operator replaces it.
+# The files that faults may damage: the log, snapshots, their manifests and REACHED. IDENTITY is
+# excluded, because a node with a damaged IDENTITY refuses to start and has to be replaced.
 DAMAGEABLE = re.compile(r"(exact/)?(log-.*|snap-.*/.*|REACHED)")
 
 
 class _File:
-    """A file: the bytes that are read back, the durable ones, and those dropped by failed syncs."""
+    """A simulated file: its cached bytes, its durable bytes, and ranges lost by failed fsyncs."""
 
     __slots__ = ("content", "dropped", "durable", "is_new")
 
@@ -46,22 +48,22 @@ class _File:
         self.content, self.dropped, self.is_new = bytearray(content), [], True
 
     def sync(self) -> None:
-        """Make the content durable, except dropped bytes, which the system takes for written."""
+        """Make the cached content durable, except for byte ranges that a failed fsync lost."""
         self.durable = self._without_dropped()
         self.is_new = False
 
     def drop(self) -> None:
-        """Note a failed sync: bytes that are not durable now never will be."""
+        """Simulate a failed fsync: mark all unsynced bytes so that they never become durable."""
         self.dropped.append((0 if self.is_new else len(self.durable), len(self.content)))
 
     def evict(self) -> None:
-        """Evict the file from the page cache, so that reads return what the disk has."""
+        """Evict the file from the page cache, so that bytes lost by failed fsyncs read as zeros."""
         self.content, self.dropped = bytearray(self._without_dropped()), []
 
     def lose_power(self, chance: Random) -> None:
-        """Keep the synced bytes and a random part of those that were added since.
+        """Simulate a power loss: keep the synced bytes and a random prefix of the unsynced ones.
 
-        Of a file that was rewritten, keep the old content or a part of the new one.
+        A file that was overwritten keeps either its old content or a prefix of the new content.
         """
         kept, durable = self._without_dropped(), self.durable
         if not self.is_new and len(kept) >= len(durable):
@@ -74,7 +76,6 @@ class _File:
         self.durable, self.is_new = kept, False
 
     def flip(self, bit: int) -> None:
-        """Flip one bit, in both images if both have it."""
         at, mask = bit // 8, 1 << bit % 8
         self.content[at] ^= mask
         if at < len(self.durable):
@@ -95,7 +96,7 @@ Change = tuple[str, str, _File | None]  # "link" or "unlink", the path, and the 
 
 
 class SimulatedDisk:
-    """A `storage.disk.Disk` for one node. All of its directories are in one table of paths."""
+    """The in-memory disk of one simulated node. Implements `storage.disk.Disk`."""
 
     writes_whole = False
 
@@ -104,7 +105,7 @@ class SimulatedDisk:
         self.room: int | None = None
         self.jammed = False
         self.failing = False
-        # True: reads return less than the file holds; False: an error
+        # Maps each unreadable path to True for short reads, or to False for I/O errors.
         self.unreadable: dict[str, bool] = {}
         self._chance = chance
         self._names: Names = {}
@@ -115,14 +116,14 @@ class SimulatedDisk:
     # ---- faults
 
     def end_process(self) -> None:
-        """Release the lock; keep all bytes, except some that a failed sync has dropped."""
+        """Simulate a process exit: release the lock, and maybe evict files whose fsync failed."""
         self._is_locked = False
         for _, file in self._files():
             if file.dropped and self._chance.random() < 0.5:
                 file.evict()
 
     def lose_power(self) -> None:
-        """Cut the power: names and bytes that were not synced may be kept, lost or torn."""
+        """Simulate a power loss, in which unsynced data and directory changes may be lost."""
         self._is_locked = False
         names = dict(self._durable)
         for changes in self._changes[: self._chance.randint(0, len(self._changes))]:
@@ -136,13 +137,13 @@ class SimulatedDisk:
         self.unreadable.clear()
 
     def flip(self, where: str = "") -> None:
-        """Flip a bit in a file of the log or of a snapshot whose path begins with `where`."""
+        """Flip a random bit in a random log or snapshot file whose path starts with `where`."""
         if damageable := self._damageable(where):
             file = self._chance.choice(damageable)[1]
             file.flip(self._chance.randrange(8 * len(file.content)))
 
     def spoil_reads(self, where: str = "") -> None:
-        """Make reads of such a file fail, or return only its first half."""
+        """Make reads of one random file fail or come up short. Its path starts with `where`."""
         if damageable := self._damageable(where):
             path = self._chance.choice(damageable)[0]
             self.unreadable[path] = self._chance.random() < 0.5
@@ -157,7 +158,7 @@ class SimulatedDisk:
     def _files(self) -> list[tuple[str, _File]]:
         return [(path, file) for path, file in sorted(self._names.items()) if file is not None]
 
-    # ---- the calls of storage.disk.Disk
+    # ---- the storage.disk.Disk interface
 
     def read(self, path: str, start: int = 0, size: int | None = None) -> bytes:
         content = self._file(path).content
@@ -179,36 +180,36 @@ class SimulatedDisk:
 
     def make_dir(self, path: str) -> None:
         if path not in self._names:
-            self._take(path, b" ")
+            self._use_space(path, b" ")
             self._change([("link", path, None)])
 
     def write(self, path: str, parts: Iterable[bytes]) -> None:
         content = b"".join(parts)
         file = self._names.get(path)
         if file is None:
-            self._take(path, b" ")
+            self._use_space(path, b" ")
             file = _File()
             self._change([("link", path, file)])
         taken = self._fitting(content)
         file.rewrite(content[:taken])
         self.unreadable.pop(path, None)
-        self._take(path, content)
+        self._use_space(path, content)
 
     def append(self, path: str, content: bytes) -> None:
-        """Store only a part if the disk is full."""
+        """Append to a file. If the disk fills up, store what fits and raise WriteFailedError."""
         file = self._file(path)
         file.content += content[: self._fitting(content)]
-        self._take(path, content)
+        self._use_space(path, content)
 
     def truncate(self, path: str, size: int) -> None:
         if self.jammed:
             raise WriteFailedError(path, 0, "Input/output error")
         file = self._file(path)
-        self._give_back(len(file.content) - size)
+        self._free_space(len(file.content) - size)
         del file.content[size:]
 
     def sync(self, path: str) -> None:
-        """Make the file's bytes durable, but not its name."""
+        """Make the file's content durable. Its directory entry needs a separate `sync_dir`."""
         file = self._file(path)
         if self.failing:
             self.failing = False
@@ -217,13 +218,13 @@ class SimulatedDisk:
         file.sync()
 
     def sync_dir(self, path: str) -> None:
-        """Make all changes of names so far durable, as a file system with one journal does."""
+        """Make the pending changes of all directories durable, as a journaling file system does."""
         for changes in self._changes:
             _apply(self._durable, changes)
         self._changes = []
 
     def rename(self, before: str, after: str) -> None:
-        """Rename atomically; a directory takes its content along."""
+        """Atomically rename a file, or a directory with everything in it."""
         moved = [p for p in self._names if p == before or p.startswith(f"{before}/")]
         changes: list[Change] = []
         for path in moved:
@@ -235,7 +236,7 @@ class SimulatedDisk:
     def remove(self, path: str) -> None:
         if path in self._names:
             file = self._names[path]
-            self._give_back(len(file.content) if file is not None else 0)
+            self._free_space(len(file.content) if file is not None else 0)
             self._change([("unlink", path, None)])
 
     def lock(self, path: str) -> None:
@@ -246,7 +247,7 @@ class SimulatedDisk:
     def close(self) -> None:
         self._is_locked = False
 
-    # ---- inside
+    # ---- helpers
 
     def _file(self, path: str) -> _File:
         file = self._names.get(path)
@@ -257,15 +258,14 @@ class SimulatedDisk:
     def _fitting(self, content: bytes) -> int:
         return len(content) if self.room is None else min(self.room, len(content))
 
-    def _take(self, path: str, content: bytes) -> None:
-        """Use up room for the content; raise WriteFailedError if there was too little."""
+    def _use_space(self, path: str, content: bytes) -> None:
         taken = self._fitting(content)
         if self.room is not None:
             self.room -= taken
         if taken < len(content):
             raise WriteFailedError(path, taken, "No space left on device")
 
-    def _give_back(self, size: int) -> None:
+    def _free_space(self, size: int) -> None:
         if self.room is not None:
             self.room += size
 

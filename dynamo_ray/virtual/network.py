@@ -1,9 +1,9 @@
-"""A simulated TCP: streams of bytes between processes, below the product's own protocol.
+"""Simulated TCP connections between simulated processes.
 
-Bytes keep their order on a connection and take a random time; the receiver may get them in other
-pieces than they were written. TCP sends lost packets again, so a lossy link is a slow one, and data
-that a cut link holds back arrives after the cut, unless the connection breaks first. A reset loses
-the data in flight, and both sides get an error.
+Bytes arrive in order after a random delay, and one write may arrive in two chunks. Because TCP
+retransmits, packet loss appears only as extra delay. Data sent over a cut link arrives once the
+link is restored, unless the connection breaks first. A reset discards the data in flight, and both
+sides get an error.
 """
 
 from __future__ import annotations
@@ -18,21 +18,19 @@ from dynamo_ray.virtual.times import SECOND
 from dynamo_ray.virtual.world import Process, World
 
 BYTES_A_SECOND = 1e9
-KERNEL_BYTES = 256 * 1024  # buffered by both systems before a writer has to wait
-HIGH_BYTES = 64 * 1024  # asyncio's limit of a transport's write buffer
+KERNEL_BYTES = 256 * 1024  # total size of the socket buffers; a writer waits once they are full
+HIGH_BYTES = 64 * 1024  # asyncio's default high-water mark for a transport's write buffer
+RESEND_S = 0.2  # the maximum delay before a lost packet is retransmitted
 Address = tuple[str, int]
-
-
-RESEND_S = 0.2  # a lost packet is sent again after this time at most
 
 
 @dataclass(frozen=True, slots=True)
 class Weather:
-    """The quality of all links.
+    """The latency and reliability of all simulated network links.
 
-    `loss` is the share of data that comes late because a packet was lost, `kept_by_cut` the share
-    of connections that survive a cut which held data back, and `split_share` the share of writes
-    that arrive in two pieces.
+    `loss` is the probability that data is delayed by a retransmission. `kept_by_cut` is the
+    probability that a connection with pending data survives a cut link. `split_share` is the
+    probability that a write arrives in two chunks.
     """
 
     delay_us: int = 500
@@ -48,7 +46,7 @@ CALM = Weather()
 
 
 class Network:
-    """All links, listening ports and connections. `weather` may change during a run."""
+    """The simulated network: all links, listening ports and connections of a run."""
 
     def __init__(self, world: World, weather: Weather = CALM) -> None:
         self.world = world
@@ -72,11 +70,11 @@ class Network:
     # ---- faults
 
     def cut(self, source: str, to: str) -> None:
-        """Cut one direction of a link. Cuts are counted, and each of them must be healed."""
+        """Block traffic from host `source` to host `to`. Each call needs its own call to `heal`."""
         self._cuts[source, to] += 1
 
     def heal(self, source: str, to: str) -> None:
-        """End one cut. After the last one, data that was held back arrives."""
+        """Undo one call to `cut`. When the last cut is undone, the blocked data is delivered."""
         self._cuts[source, to] -= 1
         if not self._cuts[source, to]:
             self._release()
@@ -86,7 +84,7 @@ class Network:
         self._release()
 
     def _release(self) -> None:
-        """Deliver the data that whole links have held back, or break its connections."""
+        """For each connection on a restored link, deliver its blocked data or randomly reset it."""
         for stream in list(self._streams):
             is_cut = self._cuts[stream.host, stream.other.host]
             if stream.has_held and not is_cut and self.chance.random() >= self.weather.kept_by_cut:
@@ -96,7 +94,7 @@ class Network:
             act()
 
     def reset(self, host: str) -> None:
-        """Break all connections of a host; the data in flight is lost."""
+        """Reset all connections of a host, discarding the data in flight."""
         for stream in [one for one in self._streams if one.host == host]:
             self._break(stream)
 
@@ -105,7 +103,7 @@ class Network:
             end.lose(ConnectionResetError("connection reset"), self.delay_s())
 
     def drop_output(self, process: Process) -> None:
-        """Reset half of the connections, as the system does if a process ends with unread data."""
+        """Reset about half of an exiting process's connections, as TCP does if data is unread."""
         for stream in [one for one in self._streams if one.process is process]:
             if self.chance.random() < 0.5:
                 stream.other.lose(ConnectionResetError("connection reset by peer"), self.delay_s())
@@ -113,16 +111,16 @@ class Network:
     # ---- the interface for processes
 
     def listen(self, process: Process, factory: Any, host: str, port: int) -> Listener:
-        """Listen at a port; 0 stands for any free one."""
+        """Listen on `port`, or on a free port if `port` is 0."""
         if not port:
             port = self._ports[host] = self._ports.get(host, 7000) + 1
         if (host, port) in self._listeners:
             raise OSError(98, "Address already in use")
-        made = self._listeners[host, port] = Listener(self, process, factory, (host, port))
-        return made
+        listener = self._listeners[host, port] = Listener(self, process, factory, (host, port))
+        return listener
 
     async def connect(self, process: Process, host: str, port: int) -> Stream:
-        """Raises ConnectionRefusedError."""
+        """Open a connection, or raise ConnectionRefusedError if nothing listens at the address."""
         connected: asyncio.Future[Stream] = process.create_future()
 
         def arrive() -> None:
@@ -167,12 +165,12 @@ class Network:
     def carry(
         self, source: str, to: str, process: Process | None, act: Callable[..., None], *args: Any
     ) -> None:
-        """Run a callback at the other end of a link after a drawn time."""
+        """Run `act` at host `to` after a random network delay, once the link is not cut."""
         if not self.hold(source, to, lambda: self.carry(source, to, process, act, *args)):
             self.world.after(self.delay_s(), process, act, *args)
 
     def hold(self, source: str, to: str, act: Callable[[], None]) -> bool:
-        """Return True if the link is cut, and call `act` once it is healed."""
+        """If the link is cut, defer `act` until it is restored. Return whether it was deferred."""
         if not self._cuts.get((source, to)):
             return False
         self._held.append(act)
@@ -182,7 +180,6 @@ class Network:
         self._streams.pop(stream, None)
 
     def _close_all(self, process: Process) -> None:
-        """Close ports and connections, as the system does when a process ends."""
         for address in [at for at, one in self._listeners.items() if one.process is process]:
             del self._listeners[address]
         for stream in [one for one in self._streams if one.process is process]:
@@ -214,14 +211,14 @@ class Stream(asyncio.Transport):
         self.process, self.host = process, process.host
         self._network, self._world = network, network.world
         self._protocol: Any = None
-        self._in_flight = 0  # bytes that the other side has not read
+        self._in_flight = 0  # bytes written here that the peer has not read yet
         self._unread: deque[bytes | Exception] = deque()
-        self._held: list[bytes | Exception] = []  # written while the link is cut
+        self._held: list[bytes | Exception] = []  # data written while the link is cut
         self._arrives_at = 0.0
         self._is_reading, self._is_closing, self._is_closed = True, False, False
         self._high_bytes, self._is_full = HIGH_BYTES, False
 
-    # ---- the interface of a transport
+    # ---- the asyncio.Transport interface
 
     def write(self, data: Any) -> None:
         if self._is_closing or self.process.is_dead or not data:
@@ -272,11 +269,11 @@ class Stream(asyncio.Transport):
     def abort(self) -> None:
         self.close()
 
-    # ---- its life
+    # ---- connection lifecycle
 
     @property
     def has_held(self) -> bool:
-        """True while a cut link holds data of this end back."""
+        """True if data written to this stream is waiting for a cut link to be restored."""
         return bool(self._held)
 
     def attach(self, protocol: Any) -> None:
@@ -288,11 +285,11 @@ class Stream(asyncio.Transport):
         self.attach(factory())
 
     def send_end(self, error: Exception) -> None:
-        """Report the end of the connection to the other side, after all data."""
+        """Notify the peer that the connection is closed, after all data that was written before."""
         self._send(error)
 
     def lose(self, error: Exception, after_s: float) -> None:
-        """Break this end. Data that it has not sent or read is lost."""
+        """Discard this stream's unsent and unread data, and fail it with `error` after a delay."""
         self._is_closing = True
         self._unread.clear()
         self._held.clear()
@@ -321,7 +318,7 @@ class Stream(asyncio.Transport):
             what = self._unread.popleft()
             if isinstance(what, Exception):
                 self._is_closing = True
-                if isinstance(what, ConnectionAbortedError):  # closed in order
+                if isinstance(what, ConnectionAbortedError):  # the peer closed gracefully
                     self._protocol.eof_received()
                     self._end(None)
                 else:
@@ -334,7 +331,6 @@ class Stream(asyncio.Transport):
                 self._protocol.data_received(what)
 
     def _on_read(self, size: int) -> None:
-        """Resume writing after the other side has read data."""
         self._in_flight -= size
         if self._is_full and self.get_write_buffer_size() <= self._high_bytes // 4:
             self._is_full = False

@@ -1,4 +1,4 @@
-"""Replaces what the product gets from its machine (runtime.py, the disk) by a simulated world."""
+"""Patches dynamo_ray to use simulated clocks, randomness, threads, connections and disks."""
 
 from __future__ import annotations
 
@@ -24,12 +24,14 @@ MEMORY_BYTES = 4 << 30
 
 @contextmanager
 def simulated(world: World, computers: dict[str, Computer] | None) -> Iterator[None]:
-    """Run the product in a world; without `computers`, with the real disk and the real exit."""
+    """Patch dynamo_ray to run in the simulated `world` for the duration of a `with` block.
+
+    If `computers` is None, disk access and process exit are not simulated.
+    """
     replaced: dict[Any, dict[str, Any]] = {runtime: _runtime(world), host: _memory()}
     replaced[housekeeping] = {"resident": _resident}
-    replaced[process_metrics.ProcessMetrics] = {
-        "metrics": lambda self: {}
-    }  # what the real process uses
+    # The resource usage of the real process would make runs non-deterministic.
+    replaced[process_metrics.ProcessMetrics] = {"metrics": lambda self: {}}
     replaced[encryption] = {"_known": {}}
     if computers is not None:
         replaced[disks] = _disks(world, computers)
@@ -84,7 +86,7 @@ def _runtime(world: World) -> dict[str, Any]:
 
 def _end_process(world: World, why: str) -> NoReturn:
     process = _running(world)
-    world.problems.append(f"{process.name} at {world.now:.6f} s ended itself: {why}")
+    world.problems.append(f"{process.name} at {world.now:.6f} s exited with a fatal error: {why}")
     process.kill()
     raise KilledError
 
@@ -105,5 +107,5 @@ def _resident() -> int:
 
 
 def _running(world: World) -> Process:
-    assert world.current is not None, "called outside of any process"
+    assert world.current is not None, "this function must be called from a simulated process"
     return world.current

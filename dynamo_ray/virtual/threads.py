@@ -1,9 +1,8 @@
-"""Threads of simulated processes: one runs at a time, and the seed decides which is next.
+"""Deterministic threads for simulated processes: one runs at a time, in an order set by the seed.
 
-A thread has a stack of its own (a greenlet), because the code that it runs may wait anywhere. At
-each call of the disk it gives way for a drawn time, and for a lock until it gets it. Meanwhile the
-event loop of its process and other threads run. So a race between two threads is one order of
-events among many, which a seed finds and repeats.
+Each thread is a greenlet, so it can be suspended anywhere. It is suspended for a random time at
+every disk call, and whenever it waits for a lock. Meanwhile, event loops and other threads run.
+Different seeds therefore try different interleavings, and a seed that finds a race reproduces it.
 """
 
 from __future__ import annotations
@@ -21,22 +20,22 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-START_S = 5e-5  # the longest time that a thread takes to start, or to continue after a wait
+START_S = 5e-5  # the maximum delay before a thread starts, or resumes after a wait
 
 
 class KilledError(BaseException):
-    """Unwinds the stack of a thread or callback whose process was killed."""
+    """Raised in a thread or callback of a killed simulated process, to unwind its stack."""
 
 
 class Thread:
-    """A call that a process runs in a thread, and the future of its result."""
+    """A simulated thread that runs one function call and delivers the result to a future."""
 
     def __init__(self, process: Process, act: Callable[[], Any], queue: deque[Thread]) -> None:
         self.process = process
         self.future = process.create_future()
         self.queue = queue
         self.continues: Entry | None = None
-        """The entry of the world that continues it; None while it waits without a time-out."""
+        """The callback that will resume this thread, or None while it waits with no timeout."""
         self.result: Any = None
         self.error: BaseException | None = None
         self._act = act
@@ -44,7 +43,7 @@ class Thread:
 
     @property
     def has_begun(self) -> bool:
-        """True while it has a stack to unwind."""
+        """True if the thread has started and has not finished yet."""
         return bool(self._stack)
 
     @property
@@ -52,11 +51,11 @@ class Thread:
         return bool(self._stack.dead)
 
     def run(self) -> None:
-        """Run it until it gives way or is done. Called by the world."""
+        """Switch from the scheduler to this thread, until the thread suspends or finishes."""
         self._stack.switch()
 
     def give_way(self) -> None:
-        """Suspend the thread until `run` is called again. Called in the thread."""
+        """Suspend this thread until the scheduler resumes it. Must be called from the thread."""
         assert self._stack.parent is not None
         self._stack.parent.switch()
         if self.process.is_dead:
@@ -77,7 +76,7 @@ class Threads:
         self._running: dict[Thread, None] = {}
 
     def start(self, process: Process, executor: Executor | None, func: Any, args: Any) -> Any:
-        """Call a function in a thread of the process. Return the future of its result."""
+        """Run `func(*args)` in a simulated thread of `process`. Return a future for the result."""
         queue = deque[Thread]() if executor is None else executor.queue
         thread = Thread(process, lambda: func(*args), queue)
         queue.append(thread)
@@ -86,7 +85,7 @@ class Threads:
         return thread.future
 
     def sleep(self, seconds: float) -> None:
-        """Give way for a time. Does nothing in an event loop."""
+        """Suspend the current thread for `seconds`. Do nothing if called from an event loop."""
         thread = self.current
         if thread is not None:
             thread.continues = self._world.after(seconds, None, self._continue, thread)
@@ -95,10 +94,10 @@ class Threads:
     def wait(
         self, is_over: Callable[[], bool], waiting: list[Thread], timeout_s: float | None = None
     ) -> bool:
-        """Wait until a condition holds. Return False after the time-out.
+        """Block until `is_over()` returns True. Return False if the timeout expires first.
 
-        Code that changes the condition must call `wake` with the list `waiting`. An event loop that
-        waits blocks its process.
+        The thread waits in the list `waiting`, so code that changes the condition must call
+        `wake(waiting)`. If called from an event loop, this blocks the whole loop.
         """
         thread, world = self.current, self._world
         if thread is None:
@@ -119,19 +118,19 @@ class Threads:
         return True
 
     def wake(self, waiting: list[Thread]) -> None:
-        """Wake threads, so that they check their conditions again."""
+        """Wake the waiting threads, so that each checks its wait condition again."""
         for thread in waiting:
             if thread.continues is not None:
                 thread.continues.cancel()
             self._continue_soon(thread)
 
     def kill(self, process: Process) -> None:
-        """Unwind the threads of a dead process. What they still do has no effect."""
+        """Terminate the threads of a killed process by raising KilledError in each of them."""
         for thread in [one for one in self._running if one.process is process]:
             del self._running[thread]
             if thread is not self.current and thread.has_begun:
                 self._switch(thread)
-                assert thread.is_done, "a thread of a killed process went on"
+                assert thread.is_done, "a thread kept running after its process was killed"
 
     def _begin(self, thread: Thread) -> None:
         self._running[thread] = None
@@ -161,7 +160,7 @@ class Threads:
 
     def _switch(self, thread: Thread) -> None:
         before, self.current = self.current, thread
-        events._set_running_loop(None)  # a thread has none
+        events._set_running_loop(None)  # a worker thread has no running event loop
         thread.run()
         events._set_running_loop(self._world.current)
         self.current = before
@@ -177,14 +176,13 @@ def _finish(thread: Thread) -> None:
 
 
 class Executor:
-    """A `ThreadPoolExecutor` with one thread, for `run_in_executor`."""
+    """A simulated `ThreadPoolExecutor` with a single thread, for use with `run_in_executor`."""
 
     def __init__(self, threads: Threads) -> None:
         self.queue: deque[Thread] = deque()
         self._threads = threads
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
-        """End the thread after the calls in the queue, or after the present one."""
         if cancel_futures:
             for thread in [*self.queue][1:]:
                 thread.future.cancel()
@@ -228,7 +226,7 @@ class Event:
 
 
 class Answer:
-    """A `concurrent.futures.Future` for a simulated thread that waits for its event loop."""
+    """A simulated `concurrent.futures.Future`, on which a simulated thread can block."""
 
     def __init__(self, threads: Threads) -> None:
         self._threads = threads
@@ -253,7 +251,7 @@ class Answer:
 
 
 def call_in_loop(threads: Threads, work: Coroutine[Any, Any, T], loop: Process) -> T:
-    """Run a coroutine in the event loop of a process, and return its result to a thread."""
+    """Run a coroutine on the event loop `loop`, and block the calling thread for its result."""
     is_done = Event(threads)
     task: asyncio.Task[T] = loop.create_task(work)
     task.add_done_callback(lambda _: is_done.set())

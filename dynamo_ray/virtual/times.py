@@ -1,6 +1,6 @@
-"""Units of time in histories, plans and tapes, which count whole microseconds."""
+"""Time constants for the simulator, which measures time in whole microseconds."""
 
 MILLISECOND = 1_000
 SECOND = 1_000_000
 EPOCH_MS = 1_700_000_000_000
-"""The time of a correct wall clock when a run begins."""
+"""The wall-clock time at the start of every simulated run, in ms since the Unix epoch."""

@@ -1,8 +1,8 @@
 """Virtual time for asyncio programs: a scheduler, and one event loop for each simulated process.
 
-The callbacks, timers and threads of all processes are entries of one queue. The `World` runs them
-one at a time, in an order that depends on nothing but the seed. After `Process.kill` no entry of
-that process runs any more: as after SIGKILL, no coroutine is cancelled and no `finally` block runs.
+The callbacks, timers and threads of all processes share one queue. `World` runs them one at a time,
+in an order that depends only on the seed. `Process.kill` behaves like SIGKILL: no further callback
+of the process runs, no coroutine is cancelled, and no `finally` block runs.
 """
 
 # mypy: disable-error-code="override"
@@ -27,13 +27,13 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 EPOCH_S = EPOCH_MS / MILLISECOND
-BOOTED_S = 1000  # monotonic clocks show at least this, so that differences never reach below zero
+BOOTED_S = 1000  # the minimum monotonic time, so that subtracting an interval stays above zero
 LONGEST_BLOCK_S = 3600.0
 _TIME = Struct("d")
 
 
 class Entry:
-    """A callback in the queue. It is also the handle that asyncio gets, and may cancel."""
+    """A scheduled callback. It also serves as the cancellable handle that asyncio expects."""
 
     __slots__ = ("_when", "args", "callback", "context", "process")
 
@@ -57,7 +57,7 @@ class Entry:
 
 
 class World:
-    """The queue of all processes, the clock, the random numbers, and a digest of the run."""
+    """The scheduler of a simulation, which owns the virtual time and the random generators."""
 
     def __init__(self, seed: int) -> None:
         self.seed = seed
@@ -75,31 +75,30 @@ class World:
         self.threads = Threads(self)
 
     def stream(self, purpose: str) -> Random:
-        """Return the random numbers for one purpose; a draw from one stream shifts no other."""
+        """Return the independent, seeded random generator that is named `purpose`."""
         if purpose not in self._streams:
             self._streams[purpose] = Random(f"{self.seed}/{purpose}")
         return self._streams[purpose]
 
     def note(self, content: bytes) -> None:
-        """Add something that happened now to the digest."""
+        """Mix `content` and the current virtual time into the digest that identifies this run."""
         self.digest = crc32(content, crc32(_TIME.pack(self.now), self.digest))
 
     # ---- the queue
 
     def entry(self, process: Process | None, callback: Any, *args: Any) -> Entry:
-        """Return an entry that is not in the queue."""
         return Entry(process, callback, args, None, self.now)
 
     def soon(
         self, process: Process | None, callback: Any, *args: Any, context: Any = None
     ) -> Entry:
-        """Run a callback after those that are ready now."""
+        """Schedule a callback to run after all callbacks that are already ready."""
         entry = Entry(process, callback, args, context, self.now)
         self._ready.append(entry)
         return entry
 
     def next(self, callback: Any, *args: Any) -> None:
-        """Run a callback as soon as the present one has ended, before anything else happens."""
+        """Schedule a callback to run immediately after the current one, ahead of all others."""
         self._ready.appendleft(Entry(None, callback, args, None, self.now))
 
     def at(
@@ -114,7 +113,10 @@ class World:
         return self.at(self.now + delay_s, process, callback, *args)
 
     def run(self, for_s: float, until: Callable[[], bool] | None = None) -> bool:
-        """Run for a time, or until a condition holds. Return False if the condition does not."""
+        """Run the simulation for `for_s` virtual seconds, or until `until()` returns True.
+
+        Return False if `until` was given and the time ran out first.
+        """
         end, before = self.now + for_s, self.current
         try:
             while True:
@@ -130,7 +132,7 @@ class World:
                     self.now = max(self.now, when)
                     self._run(entry)
         finally:
-            self.enter(before)  # so that the caller finds no simulated event loop running
+            self.enter(before)  # do not leave a simulated event loop set as the running loop
 
     def _run(self, entry: Entry) -> None:
         process = entry.process
@@ -140,7 +142,6 @@ class World:
             process.due.append(entry)
 
     def execute(self, entry: Entry) -> None:
-        """Call an entry's callback now, unless it was cancelled."""
         callback, process = entry.callback, entry.process
         if callback is None:
             return
@@ -161,10 +162,10 @@ class World:
             process.work()
 
     def block(self, is_over: Callable[[], bool], timeout_s: float | None = None) -> bool:
-        """Block the caller until a condition holds; return False if it does not in time.
+        """Block the caller until `is_over()` returns True. Return False if the timeout expires.
 
-        In a callback this blocks the event loop of its process, whose threads go on. Outside of
-        any process only the caller waits.
+        The rest of the simulation keeps running. If the caller is a callback of a simulated
+        process, the event loop of that process is blocked, but its threads are not.
         """
         process = self.current
         if process is not None:
@@ -178,11 +179,13 @@ class World:
                 raise KilledError
             process.let_go("blocked")
         if not is_in_time and timeout_s is None:
-            raise TimeoutError(f"blocked for {LONGEST_BLOCK_S:g} virtual seconds")
+            raise TimeoutError(
+                f"a call was still blocked after {LONGEST_BLOCK_S:g} virtual seconds"
+            )
         return is_in_time
 
     def enter(self, process: Process | None) -> None:
-        """Make a process the one that runs: asyncio then finds its event loop."""
+        """Make `process` the current process, and set it as asyncio's running event loop."""
         if process is not self.current:
             self.current = process
             events._set_running_loop(process)
@@ -190,9 +193,9 @@ class World:
     # ---- processes
 
     def process(self, name: str, host: str) -> Process:
-        made = Process(self, name, host)  # type: ignore[abstract]
-        self.processes.append(made)
-        return made
+        process = Process(self, name, host)  # type: ignore[abstract]
+        self.processes.append(process)
+        return process
 
     def start(self, process: Process, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         before = self.current
@@ -204,14 +207,14 @@ class World:
             self.enter(before)
 
     def call(self, process: Process, work: Coroutine[Any, Any, T], for_s: float = 60.0) -> T:
-        """Run a coroutine in a process, and the world until it has ended. Raises TimeoutError."""
+        """Run a coroutine in `process` and return its result. Raise TimeoutError after `for_s`."""
         task = self.start(process, work)
         if not self.run(for_s, task.done):
-            raise TimeoutError(f"{work} did not end within {for_s:g} virtual seconds")
+            raise TimeoutError(f"{work} did not finish within {for_s:g} virtual seconds")
         return task.result()
 
     def keep_tasks(self, process: Process) -> None:
-        """Keep the tasks of a dead process alive: collecting them would run `finally` blocks."""
+        """Keep references to a killed process's tasks, so that GC runs no `finally` blocks."""
         tasks = sorted(asyncio.all_tasks(process), key=lambda task: task.get_name())
         self._tasks += [(process, task) for task in tasks]
 
@@ -228,7 +231,7 @@ class World:
 
 
 class Process(asyncio.AbstractEventLoop):
-    """A simulated process. Of an event loop it has the methods that the product uses."""
+    """A simulated process: an asyncio event loop with only the methods that dynamo_ray uses."""
 
     network: Network
 
@@ -242,16 +245,16 @@ class Process(asyncio.AbstractEventLoop):
         self.wall_offset_s = 0.0
         self.is_dead = False
         self.callback_s = 0.0
-        """The average time that a callback takes; the durations are distributed exponentially."""
+        """The mean virtual time that each callback takes, with an exponential distribution."""
         self.due: deque[Entry] = deque()
-        """Callbacks that wait until the event loop is free."""
+        """Callbacks that are ready to run, but wait because the event loop is suspended."""
         self.is_held = False
-        """True while the event loop cannot run callbacks."""
+        """True while the event loop cannot run callbacks: it is paused, blocked, busy or killed."""
         self._holds: set[str] = set()
         self.on_end: list[Callable[[], None]] = []
 
     def kill(self) -> None:
-        """End it as SIGKILL does."""
+        """Kill the process immediately, like SIGKILL."""
         if self.is_dead:
             return
         self.is_dead = self.is_held = True
@@ -263,38 +266,38 @@ class Process(asyncio.AbstractEventLoop):
 
     @property
     def is_paused(self) -> bool:
-        """True between `pause` and `resume`: then its threads stand still, too."""
+        """True while the process is paused, which suspends both its event loop and its threads."""
         return "paused" in self._holds
 
     def pause(self) -> None:
-        """Stop it as SIGSTOP does."""
+        """Suspend the process, like SIGSTOP."""
         self.hold("paused")
 
     def resume(self) -> None:
-        """Continue it as SIGCONT does."""
+        """Resume the paused process, like SIGCONT."""
         self.let_go("paused")
 
     def hold(self, reason: str) -> None:
-        """Run no callback until `let_go` is called with the same reason."""
+        """Suspend the event loop until `let_go` is called with the same `reason`."""
         self._holds.add(reason)
         self.is_held = True
 
     def let_go(self, reason: str) -> None:
         self._holds.discard(reason)
         self.is_held = self.is_dead or bool(self._holds)
-        self.world.soon(None, self._go_on)
+        self.world.soon(None, self._run_due)
 
     def work(self) -> None:
-        """Hold the event loop for the duration of the last callback."""
+        """Suspend the event loop for a random time, to simulate the CPU time of a callback."""
         self.hold("busy")
         took_s = self.world.stream("processors").expovariate(1 / self.callback_s)
         self.world.after(took_s, None, self.let_go, "busy")
 
-    def _go_on(self) -> None:
+    def _run_due(self) -> None:
         while self.due and not self.is_held:
             self.world.execute(self.due.popleft())
 
-    # ---- the interface of an event loop, as far as the product uses it
+    # ---- the part of the event loop interface that dynamo_ray uses
 
     def time(self) -> float:
         return self.world.now + self.monotonic_offset_s
