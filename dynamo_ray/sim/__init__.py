@@ -1,1 +1,1 @@
-"""The simulator: clusters of the real servers in virtual time, under faults, and their checkers."""
+"""The simulator: runs the real servers in virtual time, injects faults and checks the results."""

@@ -1,10 +1,10 @@
-"""Pure functions from a history to a verdict with its evidence, in the manner of Jepsen's checkers.
+"""Jepsen-style checkers, which examine the history of a simulated run and report violations.
 
-Causality is tracked exactly, by dots. A put with a context replaces the versions that its reader
-saw; a blind put, those that the minting node held (ground truth); a concurrent put, none. The
-closure of a set of versions is that set and all that it replaces, directly or not. A state is sound
-if its clock covers exactly the closure of its versions. If the clock covers more, a version was
-dropped that no other version replaced.
+The checkers track causality exactly, by dots. A put with a context replaces the versions that its
+client had read. A put without a context replaces the versions that the minting node held. A
+concurrent put replaces nothing. The *closure* of a set of versions is that set plus every version
+that they replace, directly or indirectly. A state's clock must cover exactly the closure of its
+versions. If the clock covers more, a version was dropped without being replaced.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ from dynamo_ray.sim.history import FAILED, OK, History, Minted, Read, Reaped, Wr
 from dynamo_ray.virtual.times import EPOCH_MS, MILLISECOND
 
 FOR_EVER = 1 << 62
-TOLD_US = 2_000 * MILLISECOND  # after this time, a put that one owner had has reached all
+TOLD_US = 2_000 * MILLISECOND  # the time allowed for a put to spread from one owner to all
 
 
 class Verdict(NamedTuple):
-    """The result of a checker. The evidence has a sentence for each error found."""
+    """The result of one checker. `evidence` has one message for each violation found."""
 
     checker: str
     evidence: tuple[str, ...]
@@ -45,7 +45,7 @@ class Verdict(NamedTuple):
 
 @dataclass(slots=True)
 class KeyTruth:
-    """The causality of one key: its mints by dot, and which dots each of them replaces."""
+    """The true causal history of one key: all its mints, and the dots that each mint replaced."""
 
     mints: dict[Dot, Minted]
     of_write: dict[int, list[Dot]]
@@ -54,10 +54,10 @@ class KeyTruth:
     partial: bool
     reaped: list[Reaped]
     marked: set[bytes]
-    """Stored ids of puts with a mark. A clock may lose a mark, and with it what it stood for."""
+    """Ids of the puts that have a mark in some clock. Clocks are allowed to drop old marks."""
 
     def let_go(self, until: int) -> set[Dot]:
-        """Return the dead versions that any node reaped by `until`, and all that they replaced."""
+        """Return the dots that were legitimately garbage-collected by the time `until`."""
         found: set[Dot] = set()
         for one in self.reaped:
             gone = decode(one.before)
@@ -66,17 +66,17 @@ class KeyTruth:
         return found
 
     def forgettable(self) -> set[Dot]:
-        """Return the dots that a clock may lack: those that a state covered before a reap."""
+        """Return the dots that clocks may omit because a node has garbage-collected them."""
         found: set[Dot] = set()
         for one in self.reaped:
             found |= self.covered(decode(one.before).clock)
         return found
 
     def closure(self, dots: Iterable[Dot], whole: bool = False) -> set[Dot]:
-        """Return these dots and all that they replace, directly or not.
+        """Return `dots` plus every dot that they replace, directly or indirectly.
 
-        With `whole`, a put that was minted more than once is included with all its dots, and with
-        all that any of these dots replaces.
+        If `whole` is True, the dots of a put that was minted more than once are treated as a unit:
+        if one is in the result, so are the others and everything that they replace.
         """
         found: set[Dot] = set()
         todo = list(dots)
@@ -90,7 +90,7 @@ class KeyTruth:
         return found
 
     def covered(self, clock: Clock) -> set[Dot]:
-        """Return the key's dots that a clock covers, by themselves or by a mark for their put."""
+        """Return the key's dots that `clock` covers, either directly or by a mark for their put."""
         found = {dot for dot in self.mints if clock.covers(dot)}
         for put_id in marked_puts(clock):
             found.update(self.of_write.get(self.of_put_id.get(put_id, -1), ()))
@@ -98,21 +98,21 @@ class KeyTruth:
 
 
 class Truth:
-    """The causality of a history by key. Computed once and shared by the checkers."""
+    """Records which version replaced which, for every key of a run. Shared by all checkers."""
 
     def __init__(self, history: History) -> None:
         self.history = history
         self.writes: dict[int, Write] = {write.number: write for write in history.writes}
         self.keys: dict[bytes, KeyTruth] = {}
         for minted in history.mints:
-            self._take(minted)
+            self._add_mint(minted)
         for key, reaped in history.reaped.items():
             self.of(key).reaped.extend(reaped)
 
     def of(self, key: bytes) -> KeyTruth:
         return self.keys.setdefault(key, KeyTruth({}, {}, {}, {}, False, [], set()))
 
-    def _take(self, minted: Minted) -> None:
+    def _add_mint(self, minted: Minted) -> None:
         truth = self.of(minted.key)
         if minted.dot in truth.mints:
             return  # `unique_dots` reports this
@@ -134,10 +134,9 @@ class Truth:
 
 
 def nothing_lost(truth: Truth) -> Iterable[str]:
-    """Check that each acknowledged write is in the merge of all final copies, or was replaced.
+    """Check that each acknowledged write is in the merged final copies, unless it was replaced.
 
-    Writes whose every copy was lost with a machine's power or disk are excused
-    (`History.on_forgotten`).
+    A write is exempt if power losses or disk faults destroyed all of its copies.
     """
     kept: dict[bytes, set[Dot]] = {}
     for write in truth.history.writes:
@@ -150,33 +149,33 @@ def nothing_lost(truth: Truth) -> Iterable[str]:
             kept[write.key] = shown | of.let_go(FOR_EVER)
         dots = of.of_write.get(write.number, [])
         if not kept[write.key].intersection(dots):
-            yield f"write {write.number} of {write.key!r} was acknowledged, and no node holds it"
+            yield f"write {write.number} of {write.key!r} was acknowledged, but no node holds it"
 
 
 def nothing_invented(truth: Truth) -> Iterable[str]:
-    """Check that each version was put, with that value, by a write that did not fail."""
+    """Check that every version comes from a real write that was not reported as failed."""
     for where, key, state in _shown(truth.history):
         of, whole = truth.of(key), decode(state)
         hidden = hidden_puts(whole)
         for version in whole.versions:
             minted = of.mints.get(version.dot)
             if minted is None:
-                yield f"{where} shows {version.dot} of {key!r}, which nobody minted"
+                yield f"{where} shows {version.dot} of {key!r}, which no node minted"
                 continue
             write = truth.writes[minted.write]
             if write.outcome == FAILED:
                 yield f"{where} shows write {write.number} of {key!r}, which was reported as failed"
             is_hidden = version.expiry_ms or version.put_id in hidden
             if version.kind == Kind.PURGED and not is_hidden:
-                yield f"{where} shows write {write.number} of {key!r} purged, but it never expires"
-            if not _is_of(version, write):
-                yield f"{where} shows write {write.number} of {key!r} with another value"
+                yield f"{where} shows write {write.number} of {key!r} as expired, but it has no TTL"
+            if not _matches_write(version, write):
+                yield f"{where} shows write {write.number} of {key!r} with the wrong value"
 
 
 def siblings_sound(truth: Truth) -> Iterable[str]:
-    """Check that a state's clock covers exactly its versions and all that they replaced.
+    """Check that each state's clock covers exactly its versions and the versions they replaced.
 
-    No version may be shown beside one that replaced it.
+    Also check that no state contains both a version and the version that replaced it.
     """
     for where, key, state in _shown(truth.history):
         of, decoded = truth.of(key), decode(state)
@@ -184,34 +183,33 @@ def siblings_sound(truth: Truth) -> Iterable[str]:
         closure, covered = of.closure(dots), of.covered(decoded.clock)
         if dropped := covered - of.closure(dots, whole=True):
             writes = sorted(of.mints[dot].write for dot in dropped)
-            yield f"{where} covers writes {writes} of {key!r}, which no version in it replaced"
+            yield f"{where} dropped writes {writes} of {key!r}, though no version replaced them"
         if of.partial:
             continue
         missed = closure - covered - (dots - covered) - of.forgettable()
         marked = {of.of_put_id.get(one) for one in of.marked}
         if writes := sorted({of.mints[dot].write for dot in missed} - marked):
-            yield f"{where} does not cover writes {writes} of {key!r}, which its versions replaced"
+            yield f"{where} has a clock that omits the replaced writes {writes} of {key!r}"
         replaced = replaced_puts(decoded.clock)
         for dot in {one.dot for one in decoded.versions if one.put_id not in replaced}:
             if dot in of.closure(dots - {dot}):
-                yield f"{where} shows {dot} of {key!r} beside what replaced it"
+                yield f"{where} shows {dot} of {key!r} together with the version that replaced it"
 
 
 def contexts_sound(truth: Truth) -> Iterable[str]:
-    """Check rule minimal-contexts: a context covers only what its client read or replaced."""
+    """Check that contexts cover only what a client read or replaced (rule minimal-contexts)."""
     for read in truth.history.reads:
         if read.outcome == OK and read.state is not None:
             of = truth.of(read.key)
             seen = of.closure((v.dot for v in decode(read.state).versions), whole=True)
             if of.covered(decode(read.token[CLOCK_AT:]).clock) - seen:
-                text = "has a context that covers what was not shown"
-                yield f"{_reader(read)} of {read.key!r} {text}"
+                yield f"{_reader(read)} got a context that covers unseen versions of {read.key!r}"
     for write in truth.history.writes:
         if write.outcome == OK and write.token is not None:
-            yield from _unseen(truth, write, decode(write.token[CLOCK_AT:]).clock)
+            yield from _check_write_context(truth, write, decode(write.token[CLOCK_AT:]).clock)
 
 
-def _unseen(truth: Truth, write: Write, clock: Clock) -> Iterable[str]:
+def _check_write_context(truth: Truth, write: Write, clock: Clock) -> Iterable[str]:
     of = truth.of(write.key)
     own = of.covered(clock).intersection(of.of_write.get(write.number, []))
     if not own:
@@ -221,7 +219,7 @@ def _unseen(truth: Truth, write: Write, clock: Clock) -> Iterable[str]:
         seen |= of.closure(of.covered(decode(write.context[CLOCK_AT:]).clock), whole=True)
     if covered := of.covered(clock) - seen:
         writes = sorted(of.mints[dot].write for dot in covered)
-        yield f"the context of write {write.number} covers writes {writes}, never read nor replaced"
+        yield f"the context of write {write.number} covers writes {writes} that it never saw"
 
 
 def unique_dots(truth: Truth) -> Iterable[str]:
@@ -233,40 +231,39 @@ def unique_dots(truth: Truth) -> Iterable[str]:
         if first != minted.write or truth.of(minted.key).mints[minted.dot] is not minted:
             yield f"{minted.dot} of {minted.key!r} was minted for writes {first} and {minted.write}"
         if writers.setdefault(minted.dot.writer, minted.key) != minted.key:
-            yield f"the writer of {minted.dot} served two keys"
+            yield f"the writer id of {minted.dot} was used for two different keys"
 
 
 def copies_equal(truth: Truth) -> Iterable[str]:
-    """Check that after the calm all owners of a key hold equal bytes, and no other node holds any.
+    """Check that after recovery only a key's owners hold it, and their states are identical.
 
-    In runs in which owners compare their copies, the copies must be equal before the final reads,
-    too.
+    If anti-entropy runs, the states must be identical even before the final reads repair them.
     """
-    if not truth.history.calm:
-        yield "the cluster did not settle in time: hints, operations or reads were left"
-    moments = ("before any read", truth.history.unread), ("in the end", truth.history.finals)
+    history = truth.history
+    if not history.calm:
+        yield "the cluster did not recover in time: work was still pending, or a final read failed"
+    moments = ("before the final reads", history.unread), ("after the run", history.finals)
     for when, held in moments:
         for key, copies in held.items():
-            owners = truth.history.owners[key]
+            owners = history.owners[key]
             if not are_equal(copies, owners):
-                there = [owner for owner in owners if owner in copies]
-                yield f"the owners of {key!r} differ {when}; {there} of {owners} hold it"
-            if strangers := sorted(set(copies) - set(owners)):
-                yield f"{strangers} still hold {key!r} {when} and do not own it"
+                holders = [owner for owner in owners if owner in copies]
+                yield f"owners {owners} disagree on {key!r} {when} ({holders} have a copy)"
+            if non_owners := sorted(set(copies) - set(owners)):
+                yield f"nodes {non_owners} still hold {key!r} {when}, although they do not own it"
 
 
 def are_equal(copies: Mapping[str, bytes], owners: Iterable[str]) -> bool:
-    """Compare states whether or not expired values are purged (rule dated-versions)."""
-    return len({_same(copies.get(owner)) for owner in owners}) <= 1
+    """Return whether all owners hold the same state, ignoring whether expired values are purged."""
+    return len({_normalized(copies.get(owner)) for owner in owners}) <= 1
 
 
 def reads_see_writes(truth: Truth) -> Iterable[str]:
-    """Check that a read of R owners sees each strict write acknowledged before it, if R + W > N.
+    """Check that, if R + W > N, a read sees every strict write acknowledged before the read began.
 
-    This covers strict reads, and sloppy reads that are not marked degraded. An empty answer of a
-    stand-in never counts (rule proven-copies), nor does the answer of an owner that may have lost
-    acknowledged writes. So the check also holds after power losses and damage, at every durability
-    level. `is_out_of_sight` defines the exceptions.
+    Reads that are flagged as degraded are exempt. The check holds even after power losses and disk
+    damage, because R counts neither empty replies from stand-ins nor replies from owners that may
+    have lost writes (rule proven-copies). `is_out_of_sight` lists further exceptions.
     """
     terms = truth.history.terms
     acked = [w for w in truth.history.writes if w.outcome == OK and w.strict]
@@ -284,11 +281,11 @@ def reads_see_writes(truth: Truth) -> Iterable[str]:
                 if is_seen or is_of_ousted(truth.history, read):
                     continue
                 if not is_out_of_sight(truth.history, write, read):
-                    yield f"{_reader(read)} of {read.key!r} missed write {write.number}"
+                    yield f"{_reader(read)} missed the earlier write {write.number} of {read.key!r}"
 
 
 def expired_hidden(truth: Truth) -> Iterable[str]:
-    """Check that no read returns an expired value; skip runs in which clocks differ."""
+    """Check that reads hide exactly the expired values. Runs with clock skew are skipped."""
     if truth.history.terms.skew_ms:
         return
     for read in truth.history.reads:
@@ -304,7 +301,7 @@ def expired_hidden(truth: Truth) -> Iterable[str]:
 
 
 def nothing_revived(truth: Truth) -> Iterable[str]:
-    """Check rule joint-removal: what a dead key had replaced does not return after its reap."""
+    """Check that deleted values stay gone after their tombstone is removed (rule joint-removal)."""
     for where, key, state, at in _shown_at(truth.history):
         of = truth.of(key)
         for reaped in of.reaped:
@@ -314,25 +311,25 @@ def nothing_revived(truth: Truth) -> Iterable[str]:
             old = of.covered(gone.clock) - {version.dot for version in gone.versions}
             if back := old.intersection(version.dot for version in decode(state).versions):
                 writes = sorted(of.mints[dot].write for dot in back)
-                yield f"{where} shows writes {writes} of {key!r} again, replaced and then reaped"
+                yield f"{where} shows replaced writes {writes} of {key!r} after tombstone removal"
 
 
 def nothing_reappears(truth: Truth) -> Iterable[str]:
-    """Check that no value is shown beside a write that replaced it, even if minted repeatedly.
+    """Check that a replaced value does not reappear because its put was minted twice.
 
-    A put may be minted at two nodes, but is one event: a state that has seen one of its dots has
-    seen the others, too. After a late second mint, a read may return the value until the owners
-    have exchanged their states. After `TOLD_US`, and in the final states, the value must be gone.
-    This holds only if the owners exchange states while they still remember the put ids.
+    A retried put may get dots from two nodes, and replacing one of them must hide both. After a
+    late second mint, reads may return the old value for up to `TOLD_US`, while the owners exchange
+    states. Later reads and the final states must not show it. The check applies only while nodes
+    still remember the put ids.
     """
     keep_us = truth.history.terms.keep_us
     over = max((read.ended for read in truth.history.reads), default=0)
     for where, key, state, at in _shown_at(truth.history):
         of = truth.of(key)
         whole = decode(state)
-        # Puts that replaced each other may both be shown (docs/decisions.md).
-        passed = hidden_puts(whole) | kept_in_sight(whole.clock)
-        shown = [one.dot for one in whole.versions if one.put_id not in passed]
+        # Two puts that replaced each other may both be visible (docs/decisions.md).
+        exempt = hidden_puts(whole) | kept_in_sight(whole.clock)
+        shown = [one.dot for one in whole.versions if one.put_id not in exempt]
         dots = [dot for dot in shown if dot in of.mints]
         for dot in dots if len(dots) > 1 else ():
             write = truth.writes[of.mints[dot].write]
@@ -341,7 +338,7 @@ def nothing_reappears(truth: Truth) -> Iterable[str]:
             by = [of.mints[one] for one in later - own if own & of.direct[one]]
             by.sort(key=lambda minted: minted.at)
             if by and by[0].context is None and by[0].node not in truth.history.owners[key]:
-                continue  # a stand-in replaced it unseen (docs/decisions.md)
+                continue  # known limit: a stand-in replaced an unread version (docs/decisions.md)
             by = [minted for minted in by if min(at, over) <= minted.at + keep_us]
             if at < FOR_EVER:
                 is_known = max(of.mints[one].at for one in own) + TOLD_US <= at
@@ -349,12 +346,12 @@ def nothing_reappears(truth: Truth) -> Iterable[str]:
                 invoked = [truth.writes[minted.write].invoked for minted in by]
                 by = by if is_over and any(write.ended <= one for one in invoked) else []
             if by:
-                text = f"beside write {by[0].write}, which replaced it"
+                text = f"together with write {by[0].write}, which replaced it"
                 yield f"{where} shows write {write.number} of {key!r} {text}"
 
 
 def elements_kept(truth: Truth) -> Iterable[str]:
-    """Check that acknowledged additions to a set or a cart are there, unless removed by a write."""
+    """Check that every element added to a set or cart survives, unless a write removed it."""
     history = truth.history
     for key, style in history.styles.items():
         if style not in ("set", "cart"):
@@ -367,11 +364,11 @@ def elements_kept(truth: Truth) -> Iterable[str]:
         for write in writes:
             missing = elements(write.value, b"+") - final - removed
             if write.outcome == OK and missing and write.number not in history.lost:
-                yield f"the {style} {key!r} misses {sorted(missing)} of write {write.number}"
+                yield f"{style} {key!r} lacks {sorted(missing)}, which write {write.number} added"
 
 
 def no_breach(truth: Truth) -> Iterable[str]:
-    """Report the forbidden events that were recorded during the run."""
+    """Report the invariant violations that were detected while the simulation was running."""
     for breach in truth.history.breaches:
         yield f"{breach.rule}, at {breach.at / 1e6:.6f} s: {breach.text}"
 
@@ -398,7 +395,10 @@ def check(history: History) -> tuple[Verdict, ...]:
 
 
 def elements(value: bytes | None, mark: bytes = b"") -> set[bytes]:
-    """Return the elements in `number|element,…|changes`, or those added (+) or removed (-)."""
+    """Return the elements of a set or cart value, which has the form `number|elements|changes`.
+
+    If `mark` is b"+" or b"-", return only the elements that the write added or removed.
+    """
     if value is None or b"|" not in value:
         return set()
     parts = value.split(b"|")
@@ -409,11 +409,13 @@ def elements(value: bytes | None, mark: bytes = b"") -> set[bytes]:
 
 
 def is_out_of_sight(history: History, write: Write, read: Read) -> bool:
-    """True if a read may miss a write, because nodes lost acknowledged copies before its end.
+    """Return whether `read` is allowed to miss `write`, because a node lost its copy of the write.
 
-    There are three cases. No owner holds the write any more. Or a node lost the write before the
-    client had its answer, so the node was counted as a copy and had none. Or the write required
-    fewer copies than the cluster's W, so a recovering node may compare too few owners to find it.
+    The loss must have happened before the read ended, and one of these conditions must hold:
+
+    - No owner holds the write any more.
+    - The copy was lost before the write was acknowledged, but still counted towards W.
+    - The write used a lower W than the cluster's, so a recovering node may fail to find it.
     """
     forgot = [at for at in history.forgot(write) if at <= read.ended]
     if not forgot:
@@ -423,17 +425,16 @@ def is_out_of_sight(history: History, write: Write, read: Read) -> bool:
 
 
 def is_of_ousted(history: History, read: Read) -> bool:
-    """True if perhaps only a node that did not know that it had been replaced answered the read.
+    """Return whether the only reply to `read` may have come from a node that was already replaced.
 
-    With R of two or more another owner answered as well, and owners that know the replacement
-    refuse requests under the earlier ring.
+    This requires R = 1. With a larger R another owner must reply too, and owners that know of the
+    replacement refuse requests that are based on the old ring.
     """
     answers = history.read_at_ousted.get(read.key, ())
     return read.r == 1 and any(read.invoked <= at <= read.ended for at in answers)
 
 
 def _merged(states: Iterable[bytes]) -> list[Version]:
-    """Return the versions that a reader of all these states is shown."""
     merged: bytes | None = None
     for state in states:
         merged = state if merged is None else merge(merged, state)
@@ -445,7 +446,7 @@ def _merged(states: Iterable[bytes]) -> list[Version]:
 
 
 def _shown(history: History) -> Iterable[tuple[str, bytes, bytes]]:
-    """Yield each distinct state that a client read or a node holds in the end, with its source."""
+    """Yield (description, key, state) for each distinct read result and final state on a node."""
     seen: set[tuple[bytes, bytes]] = set()
     for read in history.reads:
         if read.state is not None and (read.key, read.state) not in seen:
@@ -455,26 +456,25 @@ def _shown(history: History) -> Iterable[tuple[str, bytes, bytes]]:
         for node, state in copies.items():
             if (key, state) not in seen:
                 seen.add((key, state))
-                yield f"{node} in the end", key, state
+                yield f"{node}'s final state", key, state
 
 
 def _shown_at(history: History) -> Iterable[tuple[str, bytes, bytes, int]]:
-    """Yield the states read from enough owners, with the start of the read, and the final ones."""
+    """Yield (description, key, state, time) for reads with R + W > N and for all final states."""
     for read in history.reads:
         if read.state is not None and read.r + history.terms.w > history.terms.n:
             yield _reader(read), read.key, read.state, read.invoked
     for key, copies in history.finals.items():
         for node, state in copies.items():
-            yield f"{node} in the end", key, state, FOR_EVER
+            yield f"{node}'s final state", key, state, FOR_EVER
 
 
-def _same(state: bytes | None) -> bytes | None:
-    """Purge all values that can expire, so that purged and unpurged states are equal."""
+def _normalized(state: bytes | None) -> bytes | None:
     return None if state is None else hide_expired(state, FOR_EVER)
 
 
 def ms(at_us: int) -> int:
-    """Convert a time of the run to wall-clock milliseconds, without skew."""
+    """Convert microseconds since the start of the run to wall-clock milliseconds, without skew."""
     return EPOCH_MS + at_us // MILLISECOND
 
 
@@ -482,7 +482,7 @@ def _reader(read: Read) -> str:
     return f"{read.client}'s read at {read.ended / 1e6:.6f} s"
 
 
-def _is_of(version: Version, write: Write) -> bool:
+def _matches_write(version: Version, write: Write) -> bool:
     if write.value is None:
         return version.kind == Kind.TOMBSTONE
     if version.kind == Kind.VALUE:

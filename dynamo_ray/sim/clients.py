@@ -1,8 +1,8 @@
-"""Client programs: each is a process with a real client, and records operations and results.
+"""Simulated client processes, which use the real client and record each operation and its result.
 
-A program does one operation at a time. If the outcome of a write is unknown, it may repeat it with
-the same put id, as `Client.update` does. The last answer then decides, except that a write whose
-outcome was once unknown can only become ok, never failed.
+Each process runs one operation at a time. If the outcome of a write is unknown, the process may
+retry it with the same put id, as `Client.update` does. A successful retry makes the outcome ok.
+After a failed retry the outcome stays unknown, because the first attempt may have been applied.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class Program:
         self.timeout_s = plan.timeout_ms / 1000
         self.repeats = plan.repeats
         self.coordinates = False
-        """True if it coordinates its requests itself, like `coordination="client"`."""
+        """True if this client coordinates its own requests, as with `coordination="client"`."""
         self.process: Process = cluster.network.join(world.process(name, name))
         self.process.monotonic_offset_s, self.process.wall_offset_s = cluster.draw_clocks()
         self.client: AsyncClient
@@ -52,19 +52,19 @@ class Program:
         return self.task is not None and not self.task.done()
 
     def error(self) -> BaseException | None:
-        """Return the error that ended the work. Results of operations are none."""
+        """Return the exception that crashed this client's task, or None if it has not crashed."""
         return None if self.task is None or self.is_busy else self.task.exception()
 
     def start(self, work: Any) -> None:
         self.task = self.world.start(self.process, self._run(work))
 
     async def _run(self, work: Any) -> None:
-        with closing(work):  # it may be killed before it has connected
+        with closing(work):  # the process may be killed before `work` is awaited
             await self.connect()
             await work
 
     async def connect(self) -> None:
-        """Retry until a member answers."""
+        """Connect to the cluster, retrying until a member responds."""
         while True:
             session = await self._session()
             try:
@@ -103,7 +103,7 @@ class Program:
             self.history.add_write(write)
         options = BatchOptions(self.timeout_s, RequestOptions(first.w, first.strict))
         while writes:
-            results = await self._sent(writes, options)
+            results = await self._send_writes(writes, options)
             for write, result in zip(writes, results, strict=True):
                 self._end_write(write, result)
             writes = [write for write in writes if write.outcome == UNKNOWN]
@@ -113,7 +113,7 @@ class Program:
             for write in writes:
                 write.attempts += 1
 
-    async def _sent(self, writes: Sequence[Write], options: BatchOptions) -> list[Any]:
+    async def _send_writes(self, writes: Sequence[Write], options: BatchOptions) -> list[Any]:
         rows = [(one.key, one.value, one.context, one.put_id, one.ttl_ms) for one in writes]
         if len(rows) > 1:
             columns = tuple(zip(*rows, strict=True))

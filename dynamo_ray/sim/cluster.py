@@ -1,4 +1,4 @@
-"""A simulated cluster: its members, its network and its disks, as a plan defines them."""
+"""Builds a simulated cluster, with its members, network and disks, from the parameters of a run."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from dynamo_ray.virtual.world import BOOTED_S, World
 
 START_S = 30.0
 LOOK_S = 0.01
-# The memory (used, of 100) and the disk space that a node sees, by the resource that it lacks.
+# For each kind of shortage: the memory usage (in percent) and disk space that the node measures.
 CROWDED = {
     "memory": (100, None),
     "all memory": (200, None),
@@ -44,7 +44,7 @@ CROWDED = {
 
 
 class Cluster:
-    """All members of a run, by name: n1 … are nodes, c1 … coordinators."""
+    """A simulated cluster. Its nodes are named n1, n2, ... and its coordinators c1, c2, ..."""
 
     def __init__(self, world: World, plan: Plan) -> None:
         self.world, self.plan = world, plan
@@ -58,11 +58,11 @@ class Cluster:
         self.on_event: Callable[[str, str], None] | None = None
         self.trace: list[tuple[int, str, str, Any]] | None = None
         self.requested_at: dict[str, int] = {}
-        """When each client sent its last prefix query."""
+        """The time in µs at which each client sent its latest prefix query."""
         self.embedded: list[CoordinatorServer] = []
-        """The coordinators in the processes of clients."""
+        """The coordinators that are embedded in client processes."""
         self.first_view = View()
-        """The view at the creation of the cluster, which Ray's actors keep."""
+        """The cluster's initial view, which Ray would pass to a restarted coordinator."""
         self.upgrading = Upgrading(self, plan.release)
         self.operator = Operator(self)
         chance = world.stream("ids")
@@ -76,9 +76,9 @@ class Cluster:
             self.computers[member.name] = computer = Computer(world, member.name)
             computer.call_s = plan.append_us / SECOND
             computer.sync_s = plan.sync_us / SECOND
-        everybody = [NodeHost(self, one, one in founders) for one in members]
-        self.nodes, self.newcomers = everybody[: plan.nodes], everybody[plan.nodes :]
-        self.directory = {host.id: host for host in everybody}
+        all_nodes = [NodeHost(self, one, one in founders) for one in members]
+        self.nodes, self.newcomers = all_nodes[: plan.nodes], all_nodes[plan.nodes :]
+        self.directory = {host.id: host for host in all_nodes}
         self.coordinators = [CoordinatorHost(self, f"c{i + 1}") for i in range(plan.coordinators)]
         hosts: list[Host] = [*self.nodes, *self.coordinators]
         self.members = {host.name: host for host in hosts}
@@ -88,14 +88,14 @@ class Cluster:
         return Member(node_id, f"n{i + 1}", zone)
 
     def draw_clocks(self) -> tuple[float, float]:
-        """Draw how long a computer has been up, and by how much its wall clock is wrong."""
+        """Return a random uptime and a random wall-clock skew for a computer, both in seconds."""
         chance, skew_ms = self._clocks, self.plan.skew_ms
         up_s = BOOTED_S + chance.randrange(1_000_000) / 1000
         return up_s, chance.randint(-skew_ms, skew_ms) / 1000
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        """Replace clocks, network and disks by simulated ones within the block."""
+        """Use simulated clocks, network and disks for the duration of a `with` block."""
         log = logging.getLogger("dynamo_ray")
         errors, before = _Errors(self), (log.propagate, log.handlers)
         with ExitStack() as stack:
@@ -109,7 +109,7 @@ class Cluster:
                 log.propagate, log.handlers = before
 
     def start(self) -> None:
-        """Start the nodes first, as `dynamo_ray.start` does."""
+        """Start the nodes and then the coordinators, as `dynamo_ray.start` does."""
         for node in self.nodes:
             node.start()
         self._wait_for(lambda: all(node.is_known for node in self.nodes))
@@ -125,7 +125,7 @@ class Cluster:
             raise TimeoutError(f"the cluster did not start within {START_S:g} virtual seconds")
 
     def run(self, for_s: float, is_done: Callable[[], bool]) -> bool:
-        """Run the world until a condition holds; False if it does not in this time."""
+        """Run the simulation until `is_done()` is True. Return False if `for_s` passes first."""
         ends_at = self.world.now + for_s
         while not is_done():
             if self.world.now >= ends_at:
@@ -141,7 +141,7 @@ class Cluster:
         return view
 
     def teach(self) -> None:
-        """Send the present view to all members, as each command does in the end."""
+        """Merge the views of all running members and send the result to each, as commands do."""
         view = self.view()
         for host in self.members.values():
             if host.serves:
@@ -149,7 +149,7 @@ class Cluster:
 
     @property
     def now_us(self) -> int:
-        """The time of the run in µs, as the history has it."""
+        """The virtual time since the start of the run, in microseconds."""
         return int(self.world.now * SECOND)
 
     def mend_all(self) -> None:
@@ -166,39 +166,39 @@ class Cluster:
                 host.crowd("")
                 host.computer.disk.failing = False
                 if host.up and host.is_damaged:
-                    host.stop()  # only a start finds the damage, which must be repaired
+                    host.stop()  # restart the node, because damage is detected only at startup
             host.start_again()
         if not self.upgrading.is_latest:
             self.upgrading.begin()
 
     def here(self) -> Host:
         process = self.world.current
-        assert process is not None, "no process runs"
+        assert process is not None, "this method must be called from a simulated process"
         return self.members[process.host]
 
     def release_here(self) -> int:
-        """Return the level of the process that runs now; clients always have the latest."""
+        """Return the feature level of the current process. Clients always have the latest level."""
         process = self.world.current
         host = None if process is None else self.members.get(process.host)
         return LATEST if host is None else host.level
 
     def node(self, name: str) -> NodeHost:
-        """Return the node of that name, even if it has not joined yet."""
+        """Return the node with this name, even if it has not joined the cluster yet."""
         return next(host for host in self.directory.values() if host.name == name)
 
     def owners(self, key: bytes) -> tuple[str, ...]:
-        """Return the names of a key's owners, in the order of mints."""
+        """Return the names of a key's owners, in the order in which they are asked to mint."""
         return self.order(key)[: self.plan.n]
 
     def order(self, key: bytes) -> tuple[str, ...]:
-        """Return the names of a key's owners, then of the possible stand-ins, in their order."""
+        """Return a key's preference list as node names: the owners, then the possible stand-ins."""
         view = self.view() if self.plan.changes else View()
         ring = placed(self.charter, view).ring
         preference = ring.preference(partition_of(key, self.plan.partitions))
         return tuple(self.directory[node].name for node in preference)
 
     def is_connected(self) -> bool:
-        """True if each member is connected with all nodes that run, and suspects none."""
+        """Return whether each running member is connected to all live nodes and suspects none."""
         serving = [host for host in self.members.values() if host.serves]
         nodes = [host.id for host in serving if isinstance(host, NodeHost)]
         for server in (host.server for host in serving):
@@ -208,56 +208,57 @@ class Cluster:
         return True
 
     def is_quiet(self) -> bool:
-        """True once nothing is in flight, no hint is left, and no partition is doubted."""
-        there = [node for node in self.nodes if not node.ended]
-        if not all(host.serves for host in (*there, *self.coordinators)):
+        """Return whether all members are up and idle, and no hints, repairs or moves remain."""
+        remaining = [node for node in self.nodes if not node.ended]
+        if not all(host.serves for host in (*remaining, *self.coordinators)):
             return False
         servers = [host.server for host in self.coordinators if host.server is not None]
         if any(server.in_flight for server in (*servers, *self.embedded)):
             return False
-        if any(len(n.replica.hints) or n.replica.in_doubt or n.is_busy for n in there):
+        if any(len(n.replica.hints) or n.replica.in_doubt or n.is_busy for n in remaining):
             return False
         return self.operator.is_done and self.upgrading.is_done
 
     # ---- votes on exact keys
 
     def lost_votes(self) -> set[int]:
-        """Return the partitions with too few votes on exact keys left for new owners to copy."""
+        """Return the partitions in which a majority of owners lost their votes on exact keys."""
         return {partition for partition, n in self._heirs().items() if n > self.plan.n // 2}
 
     def has_votes(self) -> bool:
-        """True once all owners vote on exact keys, except where a loss must be accepted first."""
+        """Return whether all owners can vote on exact keys, except where a majority lost votes."""
         return self._heirs().keys() == self.lost_votes()
 
     def accept_losses(self) -> None:
-        """Continue with the votes that are left, like the command `repair accept-loss`."""
+        """Make all nodes accept the loss of exact-key votes, as `repair accept-loss` does."""
         for node in self.nodes:
             if node.serves and not node.ended and node.node.exact is not None:
                 node.within(node.node.exact.accept_loss, range(self.plan.partitions))
 
     def _heirs(self) -> Counter[int]:
-        """Return how many owners of each partition lack votes that were given for their slots."""
-        there = [node.node.exact for node in self.nodes if node.serves and not node.ended]
-        acceptors = [owner.acceptor for owner in there if owner is not None]
+        """Count the heirs (owners that lack their slot's earlier votes) in each partition."""
+        remaining = [node.node.exact for node in self.nodes if node.serves and not node.ended]
+        acceptors = [owner.acceptor for owner in remaining if owner is not None]
         return Counter(one for acceptor in acceptors for one in acceptor.without_votes)
 
     def on_acknowledged(self, write: Write) -> None:
-        """Check that an acknowledged write has as many copies as it required."""
+        """Check that a write that was just acknowledged is in the logs of at least W nodes."""
         now_us = self.now_us
-        there = [node.witness.logged.get(write.key) for node in self.nodes if not node.ousted]
-        self.history.on_acknowledged_at_ousted(write, now_us, there)
-        # A machine may lose an acknowledged write between the node's answer and the client's.
+        remaining = [node.witness.logged.get(write.key) for node in self.nodes if not node.ousted]
+        self.history.on_acknowledged_at_ousted(write, now_us, remaining)
+        # Skip writes that a node lost after it replied, but before the client got its reply.
         if self.plan.durability != "memory" and not self.history.forgot(write):
             states = [node.witness.logged.get(write.key) for node in self.nodes]
             states += [node.witness.owed(write.key) for node in self.nodes]
             self.history.on_acknowledged(write, now_us, states)
 
-    # ---- what happens
+    # ---- events
 
     def happened(self, host: str, event: str) -> None:
-        """Trigger crash points, right after the present callback or once its answers are sent."""
+        """Report an event at `host`, so that faults scheduled for that event are triggered."""
         if self.on_event is None:
             return
+        # Trigger them either right after the current callback, or after its replies are sent.
         if self._points.random() < 0.5:
             self.world.next(self.on_event, host, event)
         else:
@@ -283,7 +284,7 @@ class Cluster:
         self.happened(stream.host, NAMES.get(frame.kind, ""))
 
     def crowd(self, host: NodeHost, housekeeping: Housekeeping) -> None:
-        """Report a lack of memory or disk space to the node while such a fault lasts."""
+        """Make the node measure low memory or disk space while it has a `crowded` fault."""
         if host.shortage:
             used, space = CROWDED[host.shortage]
             room = housekeeping._server.node.room
@@ -292,7 +293,7 @@ class Cluster:
 
 
 class _Errors(logging.Handler):
-    """Reports each exception that the product logs as a breach."""
+    """A log handler that records every exception logged by dynamo_ray as a violation."""
 
     def __init__(self, cluster: Cluster) -> None:
         super().__init__(logging.ERROR)

@@ -1,8 +1,7 @@
-"""Clients that use exact keys, the history of their operations, and the checks on it.
+"""Simulated clients for exact keys, and the recording and checking of their operations.
 
-    get, put, if absent, if version, delete, add ─► AsyncClient.exact ─► History ─► linearizable.py
-
-If the outcome of an operation is unknown, the client may repeat it with the same id.
+The clients run random gets, puts, deletes and adds, and may retry an operation with the same id if
+its outcome is unknown. linearizable.py checks the recorded history.
 """
 
 from __future__ import annotations
@@ -30,14 +29,14 @@ from dynamo_ray.virtual.times import MILLISECOND
 if TYPE_CHECKING:
     from dynamo_ray.sim.cluster import Cluster
 
-# Work limit of the judge. Keys that would take more than some seconds are counted as undecided.
+# The step limit of the linearizability check (a few seconds). Keys that exceed it are undecided.
 WORK = 100_000
 PATIENCE_S = 30.0
 
 
 @dataclass(slots=True)
 class OwnerRequest:
-    """One operation on one exact key, from the client's call to its last answer."""
+    """The record of one client operation on an exact key: its arguments, times and result."""
 
     client: str
     key: bytes
@@ -71,14 +70,14 @@ class OwnerRequest:
 
 
 class Counts(NamedTuple):
-    """Counts of operations on exact keys, and of keys and partitions that could not be judged."""
+    """Counts of operations on exact keys, and of keys and partitions that could not be checked."""
 
     operations: int = 0
     done: int = 0
     undecided: int = 0
-    """Keys whose history took too long to judge."""
+    """The number of keys for which the linearizability check reached its step limit."""
     lost: int = 0
-    """Partitions of which most owners lost their votes: they refuse until the loss is accepted."""
+    """The number of partitions in which a majority of owners lost their votes on exact keys."""
 
     def plus(self, other: Iterable[int]) -> Counts:
         return Counts(*map(add, self, other))
@@ -87,7 +86,7 @@ class Counts(NamedTuple):
         if not self.operations:
             return ""
         text = f", {self.done} of {self.operations} operations on exact keys done"
-        text += f", {self.undecided} exact keys undecided" if self.undecided else ""
+        text += f", {self.undecided} exact keys too complex to check" if self.undecided else ""
         return text + (f", votes of {self.lost} partitions lost" if self.lost else "")
 
 
@@ -96,23 +95,23 @@ NO_COUNTS = Counts()
 
 @dataclass(slots=True)
 class ExactHistory:
-    """The operations on exact keys, by key, with the answers that clients received."""
+    """All operations on exact keys in a run, grouped by key, with the results that clients got."""
 
     of: dict[bytes, list[OwnerRequest]] = field(default_factory=dict)
     lost: set[int] = field(default_factory=set)
-    """Partitions that had too few votes left until the loss was accepted."""
+    """The partitions in which a majority of owners lost their votes, so that data may be lost."""
     silent: list[str] = field(default_factory=list)
-    """Errors of the final check, in which every key must be readable and writable."""
+    """Error messages from the final check that every exact key can be read and written."""
     is_promised: bool = True
-    """False if the only owner of a key has lost its data, which no other node can restore."""
+    """Whether linearizability must hold. False only if N = 1 and a node has lost its data."""
     undecided: int = 0
     wrong: list[bytes] = field(default_factory=list)
 
     def verdicts(self) -> tuple[Verdict, ...]:
-        """Check that each key is linearizable, and that it answers after the calm."""
+        """Return two verdicts: all keys are linearizable, and all are available after recovery."""
         evidence = []
-        for key, errands in self.of.items() if self.is_promised else ():
-            history = [one.operation() for one in errands if _counts(one)]
+        for key, requests in self.of.items() if self.is_promised else ():
+            history = [one.operation() for one in requests if _is_informative(one)]
             judgement = judge(history, WORK)
             self.undecided += judgement.finding is Finding.UNDECIDED
             if judgement.finding is Finding.WRONG:
@@ -123,15 +122,14 @@ class ExactHistory:
 
     @property
     def counts(self) -> Counts:
-        """The counts of the run. Complete only after `verdicts`."""
-        ends = [one.end for errands in self.of.values() for one in errands]
+        """Statistics of the run's exact keys. They are complete only after `verdicts` has run."""
+        ends = [one.end for requests in self.of.values() for one in requests]
         done = sum(isinstance(end, End) for end in ends)
         return Counts(len(ends), done, self.undecided, len(self.lost))
 
 
-def _counts(errand: OwnerRequest) -> bool:
-    """False for a read without an outcome, which proves nothing."""
-    return errand.kind is not Kind.GET or errand.is_done
+def _is_informative(request: OwnerRequest) -> bool:
+    return request.kind is not Kind.GET or request.is_done
 
 
 class ExactProgram(Program):
@@ -216,7 +214,7 @@ class ExactWork:
                     self._known[program.name, one.key] = one.version
 
     def _operation(self, program: ExactProgram, key: bytes, kind: Kind) -> OwnerRequest:
-        """Return a random operation; a put writes a unique number. Some have a condition."""
+        """Return an operation of this kind with random arguments. Every put has a unique value."""
         chance, one = program.chance, OwnerRequest(program.name, key, kind)
         if kind is Kind.GET:
             return one
@@ -239,39 +237,42 @@ class ExactWork:
         return self.history.verdicts() if self.clients else ()
 
     def look(self) -> None:
-        """Read and write every key after the calm; accept lost votes as lost first."""
+        """Check that every exact key can be read and written once the faults have stopped."""
         if not self.clients:
             return
         cluster, history = self._cluster, self.history
         if not self._wait_for(cluster.has_votes):
-            history.silent.append(f"owners still lack votes after {PATIENCE_S:g} s of calm")
-        losers = sum(node.has_lost_votes for node in cluster.nodes)
-        history.is_promised = self.plan.n > 1 or not losers
+            history.silent.append(
+                f"some owners cannot vote {PATIENCE_S:g} s after the faults ended"
+            )
+        nodes_lost = sum(node.has_lost_votes for node in cluster.nodes)
+        history.is_promised = self.plan.n > 1 or not nodes_lost
         history.lost = cluster.lost_votes()
-        if history.lost and losers < self.plan.n // 2 + 1:
-            text = f"partitions {sorted(history.lost)} lost votes, though only {losers} nodes did"
+        if history.lost and nodes_lost < self.plan.n // 2 + 1:
+            lost = sorted(history.lost)
+            text = f"partitions {lost} lost most votes, but only {nodes_lost} nodes lost their data"
             history.silent.append(text)
         if history.lost:
             cluster.accept_losses()
             if not self._wait_for(lambda: not cluster.lost_votes() and cluster.has_votes()):
-                text = f"owners lack votes {PATIENCE_S:g} s after a loss was accepted"
+                text = f"some owners still cannot vote {PATIENCE_S:g} s after `accept-loss`"
                 history.silent.append(text)
         reader = ExactProgram(cluster, "exact reader", history)
         reader.timeout_s, reader.repeats = 1.5, 4
-        reader.start(self._use(reader))
+        reader.start(self._probe_keys(reader))
         if not self._wait_for(lambda: not reader.is_busy):
-            history.silent.append("the last operations did not end")
+            history.silent.append("the final reads and writes of exact keys did not finish in time")
 
-    async def _use(self, reader: ExactProgram) -> None:
+    async def _probe_keys(self, reader: ExactProgram) -> None:
         for key in self.keys:
-            # After an accepted loss, a key's content need not follow from its earlier history.
+            # Data loss was accepted for such a key, so its earlier history no longer applies.
             is_lost = partition_of(key, self.plan.partitions) in self.history.lost
             reader.exact = ExactHistory() if is_lost else self.history
             for kind, value in ((Kind.GET, None), (Kind.PUT, b"1"), (Kind.ADD, b"1")):
                 one = OwnerRequest(reader.name, key, kind, value)
                 await reader.operate([one])
                 if not one.is_done:
-                    text = f"{key!r}: {kind.name} ended as {one.end} in the calm"
+                    text = f"{kind.name} of {key!r} failed with {one.end} after all faults ended"
                     self.history.silent.append(text)
                     self.history.wrong.append(key)
                     break

@@ -1,29 +1,28 @@
-"""Faults: a seed draws them, or a test writes them, as a tape; sim/storm.py performs them.
+"""Fault types and random fault schedules ("tapes"). sim/storm.py injects the faults.
 
-A fault begins at a time, or at a *crash point*: right after the n-th event of a kind at a host
-("after the second Mint at n1"). Crash points find in seconds what random times find in hours. Every
-fault is mended after a while, and the calm mends those that are left.
+A fault starts either at a fixed time or at a *crash point*, which is the n-th event of some kind at
+a host, such as the second Mint at n1. Crash points find bugs much faster than random times do. Each
+fault is undone after its duration, or at the latest in the run's recovery phase. Membership changes
+and upgrades are not undone. The kinds of faults are:
 
-    crash, power    a node's process stops, or its machine loses power; it comes back
-    coordinator     a coordinator's process stops and comes back
-    stop            a member is stopped in order, and starts again
-    pause           a member handles nothing while its clocks go on, and then everything, late
-    busy            all that a member does takes time, as on a machine that has too much to do
-    cut, split      one direction of one link is cut; both directions of all links of a node
-    full            the disk takes no more bytes, or only a few more
-    crowded         a node sees that it has little memory or disk left, and refuses new data
-    flip            bits of the log or of a snapshot change, whether the node is up or not
-    unreadable      a start finds files that give errors, or less than they hold
-    fsync           the next fsync fails: the node ends, starts again, and doubts what it holds
-    wipe            the node comes back with an empty disk
-    reset           all connections to a node break, and no process ends
-    join, leave     a new node comes; a node hands over all that it has, and goes
-    replace         a node is gone for good, and another takes its place (membership/slots.py)
-    oust            like replace, but by mistake: the old node works on until it learns of it
-    upgrade         members of an earlier release restart with this one, one after the other
-    take back       upgraded members restart with the earlier one, while a node still runs that
-
-Changes of members and releases are not mended.
+    crash, power    a node's process is killed, or its machine loses power; it restarts later
+    coordinator     a coordinator's process is killed, and restarts later
+    stop            a member shuts down gracefully, and restarts later
+    pause           a member is suspended while its clocks keep running
+    busy            every callback in a member takes time, as on an overloaded machine
+    cut, split      one direction of one link is blocked (cut), or all links of a node (split)
+    full            a node's disk is full or nearly full
+    crowded         a node measures low memory or disk space, and refuses new data
+    flip            bits flip in a node's log or snapshot, whether or not the node is running
+    unreadable      a node restarts, and reads of some files fail or return too few bytes
+    fsync           the next fsync fails, so the node exits and restarts with doubted partitions
+    wipe            a node restarts with an empty disk
+    reset           all connections of a member are reset, but no process exits
+    join, leave     a new node joins, or a node hands over all its data and leaves
+    replace         a node is lost permanently, and a new node takes over its slots
+    oust            a running node is replaced by mistake, and serves requests until it finds out
+    upgrade         members of an earlier release restart with the current one, one at a time
+    take back       an unfinished upgrade is rolled back
 """
 
 from __future__ import annotations
@@ -36,7 +35,7 @@ from dynamo_ray.sim.plan import DISK_FAULTS, Plan
 from dynamo_ray.virtual.times import MILLISECOND
 
 LACKING = ("all disk", "all memory", "disk", "disk for a moment", "memory")
-"""Resources that a crowded node may lack."""
+"""The kinds of memory or disk shortage that a `crowded` fault can simulate."""
 POINTS = (
     ("n", ("Mint", "Merge", "appended", "synced", "Merged", "Fetch", "incarnation")),
     ("c", ("Minted", "Merged", "ClientPut", "Fetched")),
@@ -50,11 +49,11 @@ MOST_EXACT_POINTS = 4
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """One fault: its kind and host, when it begins, and how long it lasts.
+    """One fault to inject: its kind, the affected host, its start time and its duration.
 
-    `after` is a crash point (host, kind of event, count); the fault begins `at_us` after it.
-    `other` is the other end of a cut, the beginning of the paths of the files to damage, or the
-    resource that a crowded node lacks.
+    If `after` is set to (host, event, n), `at_us` counts from the n-th such event at that host.
+    `other` depends on the kind: the destination host for `cut`, the scarce resource for `crowded`,
+    and a path prefix for faults that damage files.
     """
 
     kind: str
@@ -66,23 +65,22 @@ class Fault:
 
 
 def draw_tape(plan: Plan, chance: Random) -> tuple[Fault, ...]:
-    """Draw the faults of a seed, within the time in which its clients work."""
+    """Return a random fault schedule that spans the time in which the clients are active."""
     kinds = sorted(plan.faults)
     if not kinds:
         return ()
     span_us = plan.operations * plan.think_us * 2
-    # Damage fewer than W disks in a run (one, if W = 1), so that a write on W nodes is intact on
-    # one.
+    # Damage fewer than W disks (one if W = 1), so that one of the W copies of a write survives.
     numbers = range(1, plan.nodes + 1)
     bad_disks = [f"n{i}" for i in chance.sample(numbers, max(1, plan.w - 1))]
     return tuple(
-        _draw(plan, chance, chance.choice(kinds), span_us, bad_disks)
+        _random_fault(plan, chance, chance.choice(kinds), span_us, bad_disks)
         for _ in range(plan.fault_count)
     )
 
 
 def draw_exact_points(plan: Plan, chance: Random) -> tuple[Fault, ...]:
-    """Draw more faults, right after events that only exact keys have."""
+    """Return extra random faults that are triggered by events of the exact-key protocol."""
     kinds = sorted(plan.faults & {"crash", "power", "full", "pause", "coordinator"})
     if not plan.exact_clients or not kinds:
         return ()
@@ -100,7 +98,7 @@ def draw_exact_points(plan: Plan, chance: Random) -> tuple[Fault, ...]:
 
 
 def draw_upgrade(plan: Plan, chance: Random) -> tuple[Fault, ...]:
-    """Draw an upgrade, which half of the runs take back and then repeat."""
+    """Schedule an upgrade at a random time. In half of the runs it is rolled back and repeated."""
     if not plan.is_mixed:
         return ()
     span_us = plan.operations * plan.think_us * 2
@@ -109,7 +107,9 @@ def draw_upgrade(plan: Plan, chance: Random) -> tuple[Fault, ...]:
     return tuple(Fault(kind, "n1", at) for kind, at in zip(kinds, at_us, strict=False))
 
 
-def _draw(plan: Plan, chance: Random, kind: str, span_us: int, bad_disks: Sequence[str]) -> Fault:
+def _random_fault(
+    plan: Plan, chance: Random, kind: str, span_us: int, bad_disks: Sequence[str]
+) -> Fault:
     node = f"n{chance.randint(1, plan.nodes)}"
     coordinator = f"c{chance.randint(1, plan.coordinators)}"
     at_us, for_us = chance.randint(0, span_us), int(plan.down_us * (0.2 + chance.random() * 1.6))

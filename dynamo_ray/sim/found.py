@@ -1,11 +1,8 @@
-"""Check the pages of prefix queries (sim/prefixes.py).
+"""Checks the result pages of the prefix queries that simulated clients ran (sim/prefixes.py).
 
-    a key that held a value from before the query until its answer    must be there, once
-    a key that held no value in that time                             must not be there
-    a key that changed in that time                                   may be there or not
-
-As with reads (checkers.py, `reads_see_writes`), a write counts as known before the query if so many
-owners had acknowledged it that one of those that answered must have it.
+A key that had a value for the whole duration of the query must be listed exactly once. A key that
+had no value during the query must not be listed. A key that changed meanwhile may be listed or not.
+An earlier write must be reflected only if its write quorum overlaps the query's read quorum.
 """
 
 from __future__ import annotations
@@ -26,7 +23,10 @@ from dynamo_ray.sim.prefixes import Page
 def on_prefixes(
     history: History, exact: ExactHistory, pages: Iterable[Page], silent: Iterable[str], q: int
 ) -> tuple[Verdict, ...]:
-    """Return the verdicts on a run with `q` partitions. `silent` are unanswered queries."""
+    """Check the prefix queries of a run. Return the verdicts `keys_found` and `prefixes_answered`.
+
+    `q` is the number of partitions, and `silent` has an error message for each unanswered query.
+    """
     return _keys_found(history, exact, pages, q), Verdict("prefixes_answered", tuple(silent))
 
 
@@ -36,7 +36,7 @@ def _keys_found(history: History, exact: ExactHistory, pages: Iterable[Page], q:
     for page in pages:
         if page.done is None:
             continue
-        evidence += (f"{_name(page)} {text}" for text in _shape(page))
+        evidence += (f"{_name(page)} {text}" for text in _shape_errors(page))
         if not page.exact:
             evidence += (f"{_name(page)} {text}" for text in ordinary.wrong(page))
         elif exact.is_promised:
@@ -50,23 +50,23 @@ def _keys_found(history: History, exact: ExactHistory, pages: Iterable[Page], q:
 
 def _name(page: Page) -> str:
     kind = "exact keys" if page.exact else "keys"
-    return f"{page.client}'s {kind} after {page.after!r}, at {page.ended / 1e6:.6f} s,"
+    return f"{page.client}'s page of {kind} after {page.after!r}, at {page.ended / 1e6:.6f} s,"
 
 
-def _shape(page: Page) -> Iterator[str]:
-    """Yield errors in a page's order, its range, its size, and the start of the next page."""
+def _shape_errors(page: Page) -> Iterator[str]:
+    """Yield error messages about a page's key order, key range, size and continuation key."""
     done = page.done
     assert done is not None
     if any(one >= other for one, other in pairwise([page.after, *done.keys])):
-        yield f"are unordered or repeated: {done.keys}"
+        yield f"has unsorted or duplicate keys: {done.keys}"
     if any(not page.follows(key) for key in done.keys) or len(done.keys) > page.most:
-        yield f"are outside of the query, or too many: {done.keys}"
+        yield f"has too many keys, or keys outside the requested range: {done.keys}"
     if not done.last and done.end <= page.after:
-        yield "have a next page that begins no later than this one"
+        yield "makes no progress: the next page would not start after this one"
 
 
 class Ordinary:
-    """Checks pages of ordinary keys, by the ground truth of which version replaced which."""
+    """Checks prefix query results for ordinary keys against the true history of their versions."""
 
     def __init__(self, truth: Truth) -> None:
         self._truth = truth
@@ -76,36 +76,38 @@ class Ordinary:
         assert page.done is not None
         for key in sorted({*self._truth.keys, *page.done.keys}):
             if page.follows(key):
-                is_there = key in page.done.keys
-                if not is_there and (numbers := self._due(page, key)):
-                    yield f"lack {key!r}, which held writes {numbers}"
-                if is_there and not self._may_be_there(page, key):
-                    yield f"have {key!r}, which held nothing"
+                is_listed = key in page.done.keys
+                if not is_listed and (numbers := self._required_writes(page, key)):
+                    yield f"omits {key!r}, which held the values of writes {numbers}"
+                if is_listed and not self._may_be_listed(page, key):
+                    yield f"lists {key!r}, which had no value"
 
-    def _due(self, page: Page, key: bytes) -> list[int]:
-        """Return the known writes whose value must exist: not dead or replaced by a dead one."""
+    def _required_writes(self, page: Page, key: bytes) -> list[int]:
+        """Return the numbers of the writes whose live values require `page` to list `key`."""
         of, below = self._truth.of(key), self._replaced(key)
-        made = [dot for dot, minted in of.mints.items() if minted.at <= page.ended]
-        dead = [dot for dot in made if not self._lives(of, dot, page, surely=True)]
+        minted_dots = [dot for dot, minted in of.mints.items() if minted.at <= page.ended]
+        dead = [dot for dot in minted_dots if not self._is_live(of, dot, page, surely=True)]
         return [
             write.number
-            for write in self._known(page, key)
+            for write in self._visible_writes(page, key)
             if (dots := of.of_write.get(write.number))
             and not any(dot in below[one] for one in dead for dot in dots)
         ]
 
-    def _may_be_there(self, page: Page, key: bytes) -> bool:
-        """True if a value may have existed that no known write had replaced."""
+    def _may_be_listed(self, page: Page, key: bytes) -> bool:
+        """Return whether `page` may list `key`, because the query could have seen a live value."""
         of, below = self._truth.of(key), self._replaced(key)
         gone: set[Dot] = set()
-        for write in self._known(page, key):
+        for write in self._visible_writes(page, key):
             dots = of.of_write.get(write.number, [])
             gone |= set.intersection(*(below[dot] - {dot} for dot in dots)) if dots else set()
-        made = [dot for dot, minted in of.mints.items() if minted.at <= page.ended]
-        return any(dot not in gone and self._lives(of, dot, page, surely=False) for dot in made)
+        minted_dots = [dot for dot, minted in of.mints.items() if minted.at <= page.ended]
+        return any(
+            dot not in gone and self._is_live(of, dot, page, surely=False) for dot in minted_dots
+        )
 
-    def _known(self, page: Page, key: bytes) -> Iterator[Write]:
-        """Yield the writes that at least one of the answering owners must have."""
+    def _visible_writes(self, page: Page, key: bytes) -> Iterator[Write]:
+        """Yield the earlier writes of `key` whose write quorum overlaps the query's quorum."""
         history = self._truth.history
         assert page.done is not None
         read = Read(page.client, key, page.done.needed, True, page.sent_at, page.ended)
@@ -117,8 +119,8 @@ class Ordinary:
                 if not is_out_of_sight(history, write, read):
                     yield write
 
-    def _lives(self, of: KeyTruth, dot: Dot, page: Page, surely: bool) -> bool:
-        """True if a version is a value at some time of the query; with `surely`, all the time."""
+    def _is_live(self, of: KeyTruth, dot: Dot, page: Page, surely: bool) -> bool:
+        """Return whether a version was live at any time of the query (if `surely`, all along)."""
         minted = of.mints[dot]
         if self._truth.writes[minted.write].value is None:
             return False
@@ -128,7 +130,7 @@ class Ordinary:
         return expiry_ms > ms(page.ended) + 1 if surely else expiry_ms >= ms(page.sent_at)
 
     def _replaced(self, key: bytes) -> Mapping[Dot, set[Dot]]:
-        """Return, for each version, itself and all versions that it replaced, directly or not."""
+        """Map each dot of `key` to the set of itself and all dots that it transitively replaced."""
         if key not in self._below:
             of = self._truth.of(key)
             self._below[key] = {dot: of.closure([dot]) for dot in of.mints}
@@ -138,11 +140,10 @@ class Ordinary:
 def _wrong_exact(
     page: Page, history: Mapping[bytes, Sequence[OwnerRequest]]
 ) -> Iterator[tuple[bytes, str]]:
-    """Yield errors in a page of exact keys.
+    """Yield (key, error message) for each exact key that `page` wrongly lists or omits.
 
-    A key must be there if it was put before the query and no operation can have deleted it since.
-    It must not be there if it was deleted and no operation can have put it since. An expired value
-    may be shown for a moment longer.
+    A key must be listed if it was put before the query and cannot have been deleted since. It must
+    be omitted if it was deleted and cannot have been put since. An expired key may still be listed.
     """
     assert page.done is not None
     for key in sorted({*history, *page.done.keys}):
@@ -154,9 +155,9 @@ def _wrong_exact(
         if key not in page.done.keys:
             whole = (one for one in puts if one.kind is Kind.PUT and not one.ttl_ms)
             if any(_is_last(one, ends, page) for one in whole):
-                yield key, f"lack {key!r}, which was put and not deleted"
+                yield key, f"omits {key!r}, which was put and not deleted"
         elif not puts or any(_is_last(one, puts, page) for one in ends if one.kind is Kind.DELETE):
-            yield key, f"have {key!r}, which held nothing"
+            yield key, f"lists {key!r}, which had no value"
 
 
 def _may_be_done(one: OwnerRequest, page: Page) -> bool:
@@ -164,7 +165,7 @@ def _may_be_done(one: OwnerRequest, page: Page) -> bool:
 
 
 def _is_last(one: OwnerRequest, others: Iterable[OwnerRequest], page: Page) -> bool:
-    """True if the operation ended before the query, and all others ended before it began."""
+    """Return whether `one` completed before the query was sent, and began after `others` ended."""
     if not one.is_done or one.answered is None or one.answered >= page.sent_at:
         return False
     return all(

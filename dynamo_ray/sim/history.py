@@ -1,9 +1,9 @@
-"""Record what clients did and received, and the ground truth: each mint and each log record.
+"""The history of a simulated run: client operations, and the mints and log records of the nodes.
 
-Clients see only outcomes and opaque tokens. The simulator sees more: for each mint, the new dot and
-the state before it, and so the versions that it replaced; for each append, the records. The
-checkers need both. An error that is visible at the moment at which it happens (an answer before its
-log record, a copy at a stand-in without a hint) is stored as a breach, with its time.
+Clients see only outcomes and opaque contexts. The checkers also need to know what really happened,
+so the simulator records every log append, and every mint with the versions that it replaced. Some
+violations are detected as they happen, such as a reply that is sent before its data is logged. Each
+of these is stored as a `Breach`, with its time.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ OK, FAILED, UNKNOWN, OPEN = "ok", "failed", "unknown", "open"
 
 @lru_cache(maxsize=8192)
 def decode(state: bytes) -> State:
-    """Cache the result, because most copies of a state are equal bytes."""
+    """Decode a state. Results are cached, because most copies of a state have identical bytes."""
     return _decode(state)
 
 
@@ -32,8 +32,7 @@ def _clock(state: bytes | None) -> Clock:
     return decode(state).clock if state is not None else Clock()
 
 
-def _hold(clocks: list[Clock], dots: list[Dot]) -> bool:
-    """True if any of the states holds, or has replaced, a version with one of these dots."""
+def _covers_any(clocks: list[Clock], dots: list[Dot]) -> bool:
     return any(clock.covers(dot) for clock in clocks for dot in dots)
 
 
@@ -57,7 +56,7 @@ class Write:
 
 @dataclass(slots=True)
 class Read:
-    """One get of one key. `state` is the state that the client received, `token` its context."""
+    """The record of one get. `state` and `token` are the state and context that the client got."""
 
     client: str
     key: bytes
@@ -72,7 +71,7 @@ class Read:
 
 
 class Minted(NamedTuple):
-    """The ground truth of one mint: the dot, the write's number, and the state before and after."""
+    """The record of one mint: the new dot, its write, and the key's state before and after."""
 
     dot: Dot
     write: int
@@ -92,10 +91,10 @@ class Minted(NamedTuple):
 
 
 class Reaped(NamedTuple):
-    """One reap: a node deleted a dead key, or old entries of its clock.
+    """A record that a node garbage-collected a deleted or expired key, or unused clock entries.
 
-    `before` and `after` are the states around it. By the node's own clock, anything that ended or
-    changed after `limit_ms` was younger than the grace period.
+    `before` and `after` are the key's states. `limit_ms` is the node's wall time minus the grace
+    period, so only data that is older than `limit_ms` may be collected.
     """
 
     at: int
@@ -113,7 +112,7 @@ class Breach(NamedTuple):
 
 @dataclass(slots=True)
 class Terms:
-    """The settings of the run that decide which promises the checkers may assert."""
+    """The cluster settings that determine which guarantees the checkers may expect."""
 
     n: int = 3
     r: int = 2
@@ -125,10 +124,10 @@ class Terms:
 
 @dataclass(slots=True)
 class History:
-    """All data that the checkers judge.
+    """Everything that was recorded during a simulated run, as input for the checkers.
 
-    `finals` is each node's state of each key after the final reads. `unread` is the same before
-    these reads, in runs in which owners compare their copies.
+    `finals` holds each node's state of each key after the final reads. In runs with anti-entropy,
+    `unread` holds the states just before those reads.
     """
 
     terms: Terms = field(default_factory=Terms)
@@ -172,7 +171,7 @@ class History:
         before: bytes | None,
         after: bytes | None,
     ) -> Minted | None:
-        """Add a mint of `key`, with the node's state before and after; None if it made no dot."""
+        """Record and return a mint of `key`. Return None unless it created exactly one new dot."""
         if after is None or after == before:
             return None
         seen = decode(before) if before is not None else State()
@@ -180,40 +179,43 @@ class History:
         new = [v.dot for v in decode(after).versions if v.dot not in old]
         write = self.by_put_id.get((key, put_id))
         if len(new) != 1 or write is None:
-            self.breach("mint", at, f"{node} made {len(new)} dots, not 1, in a mint of {key!r}")
+            self.breach("mint", at, f"{node} minted {len(new)} dots for {key!r}, expected 1")
             return None
         minted = Minted(new[0], write.number, key, node, at, context, before, after)
         self.mints.append(minted)
         self.of_dot.setdefault((key, minted.dot), write.number)
         if write.number in self.known_at.get((node, key), ()):
-            self.breach(
-                "retry", at, f"{node} minted write {write.number} again, which it had logged"
-            )
+            self.breach("retry", at, f"{node} minted write {write.number} again after logging it")
         self._check_replaced(minted, seen)
         return minted
 
     def on_logged(self, node: str, at: int, key: bytes, state: bytes, finds: bool = True) -> None:
-        """Note a record in a log, and check that each dot stands for one version, everywhere.
+        """Record that `node` logged a state, and check that each dot names one version everywhere.
 
-        `finds` is False for the log of a node that was replaced: it cannot bring back a lost write.
+        If `finds` is True, writes in this state no longer count as lost. Pass False for a node that
+        has been replaced.
         """
         if self.lost and finds:
-            # The write was on its way to this node when the other node lost it.
+            # A write that counted as lost may still have been in flight to this node.
             dots, clocks = self._dots_of(key), [decode(state).clock]
-            self.lost -= {number for number in self.lost if _hold(clocks, dots.get(number, []))}
+            self.lost -= {
+                number for number in self.lost if _covers_any(clocks, dots.get(number, []))
+            }
         for version in decode(state).versions:
             known = self.logged.setdefault((key, version.dot), version)
             write = self.of_dot.get((key, version.dot))
             if write is not None:
                 self.known_at.setdefault((node, key), set()).add(write)
             if known != version and purged(known) != purged(version):
-                self.breach("dots", at, f"{node} logged a different version as {version.dot}")
+                self.breach(
+                    "dots", at, f"{node} logged a second, different version for {version.dot}"
+                )
 
     def on_reaped(self, key: bytes, reaped: Reaped, others: Mapping[str, bytes]) -> None:
-        """Record a reap; `others` holds the states of all other nodes, reachable or not.
+        """Record that a node garbage-collected data of `key`, and check that this was safe.
 
-        No node may still hold a version that the reaped state had replaced: the version would come
-        back (rule joint-removal).
+        `others` maps the other nodes to their states of the key. If one of them still holds a
+        version that the collected state replaced, that version would return (rule joint-removal).
         """
         self.reaped.setdefault(key, []).append(reaped)
         gone = decode(reaped.before)
@@ -221,12 +223,12 @@ class History:
         if not may_leave(gone, reaped.limit_ms) or (
             reaped.after is None and not dead_since_ms(gone)
         ):
-            text = f"{reaped.node} reaped {key!r}, which is not dead or not past the grace period"
+            text = f"{reaped.node} removed {key!r} while it was live or within the grace period"
             self.breach("reap", reaped.at, text)
         for name, state in others.items():
             old = [v.dot for v in decode(state).versions if v.dot not in dead]
             if any(gone.clock.covers(dot) for dot in old):
-                text = f"{reaped.node} reaped {key!r} while {name} held what it had replaced"
+                text = f"{reaped.node} removed {key!r} while {name} still held an older version"
                 self.breach("reap", reaped.at, text)
 
     def on_forgotten(
@@ -237,26 +239,27 @@ class History:
         at_owners: Iterable[bytes | None],
         anywhere: Iterable[bytes | None],
     ) -> bool:
-        """Note the writes that a node lost between a stop and the next start; True if any.
+        """Record the writes of `key` that a node lost in a restart. Return whether it lost any.
 
-        `at` is when the node stopped, `found` its state then and its state after the start. A write
-        that no other owner holds is invisible to reads of owners from then on (`unowned`). A write
-        that no node holds is lost (its number is added to `lost`). No other write may be lost.
+        `at` is when the node stopped, and `found` holds its states before and after the restart.
+        `at_owners` and `anywhere` are the states on the other owners and on all other nodes. Writes
+        that no owner holds are added to `unowned`, and those that no node holds to `lost`.
         """
         before, after = [decode(found[0]).clock], _clock(found[1])
         copies = [found[1], *anywhere]
-        owners, everybody = list(map(_clock, at_owners)), list(map(_clock, copies))
-        if copies.count(None) == len(copies):  # the last copy also stood for replaced versions
+        owners, all_copies = list(map(_clock, at_owners)), list(map(_clock, copies))
+        # the last copy also represented versions removed earlier
+        if copies.count(None) == len(copies):
             before += [decode(one.before).clock for one in self.reaped.get(key, ())]
         has_forgotten = False
         for number, dots in self._dots_of(key).items():
-            if not _hold(before, dots) or _hold([after], dots):
+            if not _covers_any(before, dots) or _covers_any([after], dots):
                 continue
             has_forgotten = True
             self.forgotten.setdefault(number, []).append(at)
-            if not _hold(owners, dots):
+            if not _covers_any(owners, dots):
                 self.unowned.setdefault(number, at)
-            if not _hold(everybody, dots):
+            if not _covers_any(all_copies, dots):
                 self.lost.add(number)
         return has_forgotten
 
@@ -265,11 +268,11 @@ class History:
     ) -> None:
         """Record an acknowledged write as lost if only nodes that were replaced hold it.
 
-        `there` has the states of the nodes that were not replaced. With W = 1, a node that does not
-        know yet that it was replaced acknowledges alone.
+        This can happen with W = 1, if a node acknowledges a write before it learns that it was
+        replaced. `there` holds the key's states on the nodes that were not replaced.
         """
         dots = self._dots_of(write.key).get(write.number, [])
-        if write.w == 1 and not _hold(list(map(_clock, there)), dots):
+        if write.w == 1 and not _covers_any(list(map(_clock, there)), dots):
             self.forgotten.setdefault(write.number, []).append(at)
             self.unowned.setdefault(write.number, at)
             self.lost.add(write.number)
@@ -279,7 +282,7 @@ class History:
             self.read_at_ousted.setdefault(key, []).append(at)
 
     def forgot(self, write: Write) -> list[int]:
-        """Return the times, since the write was called, at which a node lost its copy of it."""
+        """Return the times at which a node lost its copy of `write`."""
         return [at for at in self.forgotten.get(write.number, ()) if at >= write.invoked]
 
     def _dots_of(self, key: bytes) -> dict[int, list[Dot]]:
@@ -290,16 +293,15 @@ class History:
         return found
 
     def forget_what(self, node: str) -> None:
-        """Forget which writes the node knew: it lost records, and may mint retries of them."""
+        """Forget which writes `node` has logged, because it lost data and may mint them again."""
         for where in [where for where in self.known_at if where[0] == node]:
             del self.known_at[where]
 
     def on_acknowledged(self, write: Write, at: int, states: Iterable[bytes | None]) -> None:
-        """Check that an acknowledged write has W copies; `states` are the key's states in all logs.
+        """Check that an acknowledged write has W copies among `states`, the key's logged states.
 
-        A delete may be reaped before its acknowledgement: a retry found it on all owners and was
-        answered late. All owners held it then (`on_reaped`, rule joint-removal), so no copy is
-        missing.
+        A delete is exempt if its tombstone was removed before a late acknowledgement arrived.
+        Removal requires that all owners held the tombstone (rule joint-removal).
         """
         clocks = [decode(state).clock for state in states if state is not None]
         dots = self._dots_of(write.key).get(write.number, [])
@@ -307,11 +309,11 @@ class History:
         gone = [decode(one.before) for one in self.reaped.get(write.key, ()) if one.after is None]
         is_reaped = any(v.dot in dots for state in gone for v in state.versions)
         if copies < write.w and not is_reaped:
-            text = f"write {write.number} was acknowledged with {copies} of {write.w} copies"
+            text = f"write {write.number} was acknowledged with {copies} copies, but W={write.w}"
             self.breach("quorum", at, text)
 
     def _check_replaced(self, minted: Minted, seen: State) -> None:
-        """Check rule put-modes with a simple model of what each kind of put replaces."""
+        """Check that a mint replaced the versions that its context calls for (rule put-modes)."""
         known: set[Dot] = set()
         if minted.context is None:
             due = {version.dot for version in seen.versions}
@@ -324,6 +326,6 @@ class History:
             dots = self._dots_of(minted.key)
             known = {one for of in dots.values() if any(map(clock.covers, of)) for one in of}
         if not due <= set(minted.replaced) <= due | known:
-            did = f"replaced {len(minted.replaced)} versions instead of {len(due)}"
-            text = f"write {minted.write} {did}, at {minted.node}"
+            counts = f"{len(minted.replaced)} versions instead of {len(due)}"
+            text = f"{minted.node} replaced {counts} when it minted write {minted.write}"
             self.breach("replaces", minted.at, text)

@@ -1,10 +1,8 @@
-"""The members of a simulated cluster: each runs the real server, in one process after another.
+"""Hosts, which run the real node and coordinator servers in simulated processes.
 
-    start ─► a process opens the server ─► it serves ─► stop, or it ends itself ─► start …
-                └─ it cannot, such as on a full disk ─► it tries again, as Ray does
-
-A host is what stays of a member between its processes: its name, id and disk, and what the checkers
-know of it.
+A host represents one member across restarts. It keeps the member's name, id and disk, and the data
+that the checkers collect about it. If the server fails to start, for example because the disk is
+full, the host tries again, as Ray would.
 """
 
 from __future__ import annotations
@@ -32,33 +30,33 @@ if TYPE_CHECKING:
     from dynamo_ray.sim.cluster import Cluster
 
 RESTART_S = 0.2
-# Room on a nearly full disk: enough for a part of a snapshot, or for some appends.
+# The most free bytes on a nearly full disk: enough for a few appends or part of a snapshot.
 ROOM = 8192
-LEAVE_S = 2.0  # for the others to hear that a node has ended, before its process ends
+LEAVE_S = 2.0  # how long a removed node keeps running, so that others learn of its removal
 
 
 class Host:
-    """A member over all of its processes."""
+    """One member of a simulated cluster. It outlives the processes that run its server."""
 
     def __init__(self, cluster: Cluster, name: str) -> None:
         self.cluster, self.name = cluster, name
         self.world = cluster.world
         self.level: int = LATEST
-        """The level of the release that its present process runs."""
+        """The feature level of the release that the current process runs."""
         self.clock_s, self.skew_s = cluster.draw_clocks()
         self.process: Process | None = None
         self.server: Any = None
-        """The server of the present process; None while it starts or the member is down."""
+        """The server in the current process, or None while the member is starting or down."""
         self.ended = self.is_closing = False
         self.was_closed = False
-        """True if the last process ended in order."""
+        """True if the previous process shut down gracefully."""
         self.runs = 0
 
-    # ---- its processes
+    # ---- process lifecycle
 
     @property
     def up(self) -> bool:
-        """True while the member has a process, even if it does not serve yet."""
+        """True while the member's process is alive, even if its server is still starting."""
         return self.process is not None and not self.process.is_dead
 
     @property
@@ -99,20 +97,20 @@ class Host:
         raise NotImplementedError
 
     def on_start(self) -> None:
-        """Called once the server has opened."""
+        """Hook that runs after the server has started successfully."""
 
     def on_failed_start(self, error: Exception) -> None:
         raise error
 
     def stop(self, power_loss: bool = False) -> None:
-        """End the process at once, as SIGKILL does."""
+        """Kill the process immediately, like SIGKILL."""
         if self.process is not None and self.up:
             self.cluster.network.drop_output(self.process)
             self.process.kill()
         self.server = None
 
     def restart(self, away_s: float) -> None:
-        """Stop the member in order, as SIGTERM does, and start it again after a while."""
+        """Stop the member gracefully, like SIGTERM, and start it again `away_s` seconds later."""
         process, server = self.process, self.server
         assert process is not None
         self.is_closing = True
@@ -133,11 +131,11 @@ class Host:
             self.world.after(away_s, None, self.start_again)
 
     def start_later(self) -> None:
-        """Start again after a while, as Ray restarts an actor whose process has ended."""
+        """Restart the member after a short delay, as Ray does when an actor dies."""
         self.world.after(RESTART_S, None, self.start_again)
 
     def within(self, act: Callable[..., Any], *args: Any) -> Any:
-        """Call a function as if the member's process did."""
+        """Call `act(*args)` inside this member's simulated process, and return the result."""
         assert self.process is not None
         before = self.world.current
         self.world.enter(self.process)
@@ -147,10 +145,10 @@ class Host:
             self.world.enter(before)
 
     def learn(self, view: View) -> None:
-        """Merge a view into the server's, as commands do through Ray."""
+        """Merge `view` into the server's view, as admin commands do through Ray."""
         self.within(self.server.learn, view)
 
-    # ---- its clocks
+    # ---- time
 
     @property
     def now_us(self) -> int:
@@ -162,17 +160,17 @@ class Host:
 
 
 class CoordinatorHost(Host):
-    """A coordinator. It has no disk; each start gets a view, as Ray's actor does."""
+    """The host of a simulated coordinator. It has no disk, so it is given a view at each start."""
 
     server: CoordinatorServer | None
 
     async def open(self) -> CoordinatorServer:
-        """Listen at the old port."""
+        """Start the coordinator server, on the same port as before if this is a restart."""
         cluster = self.cluster
         view = merge_views(cluster.first_view, cluster.view())
         old = [one.port for one in view.coordinators() if one.name == self.name]
-        given = cluster.charter, [cluster.secret], self.name, self.name
-        return await open_coordinator(*given, view, old[0] if old else 0)
+        args = cluster.charter, [cluster.secret], self.name, self.name
+        return await open_coordinator(*args, view, old[0] if old else 0)
 
     async def close(self, server: CoordinatorServer) -> None:
         await server.leave(self.cluster.settings.times.timeout_s)
@@ -188,47 +186,49 @@ class NodeHost(Host):
         self.is_founder = is_founder
         self.computer: Computer = cluster.computers[member.name]
         self.founding = View()
-        """The view with which its first process was started."""
+        """The view that the node was given when it first started."""
         self.last: NodeServer
-        """The server of the present process, or of the last one that had read its data back."""
+        """The latest server that recovered its data, even if its process has since exited."""
         self.weight = member.weight
         self.shortage = ""
-        """The resource that the node lacks by a fault of the kind `crowded`."""
+        """The resource that this node is short of because of a `crowded` fault, or "" if none."""
         self.ousted = False
         self.was_damaged = self.joined_early = False
         self.is_damaged = self.lost_power = self.has_bad_sync = False
+        """Flags for the disk faults that have occurred since the node last started."""
         self.was_full = False
-        """True if its disk was full at some time since the last start."""
-        """Faults of the disk since the last start."""
+        """True if the node's disk has been full at any time since the node last started."""
         self.witness = Witness(self)
 
     async def open(self) -> NodeServer:
         cluster = self.cluster
         is_first = self.is_founder and not self.has_started and not self.is_damaged
-        given = cluster.charter, [cluster.secret], self.member, f"/{self.name}", self.name
-        return await open_node(*given, self.founding, is_first)
+        args = cluster.charter, [cluster.secret], self.member, f"/{self.name}", self.name
+        return await open_node(*args, self.founding, is_first)
 
     def join(self, view: View) -> None:
-        """Start as a new node of a cluster that has this view."""
+        """Start this node as a new member of an existing cluster, whose current view is `view`."""
         self.founding = view
         others = [node for node in self.cluster.nodes if node.is_member]
         self.joined_early = any(node.level < Level.EXACT for node in others)
         self.start()
 
     def on_start(self) -> None:
-        """Introduce a node that has lost the file with all addresses."""
+        """Send the current view to all members if this node restarted without knowing its peers."""
         server = self.server
         if self.runs > 1 and server is not None and not (server.peers and server.storage.knew_view):
             self.cluster.teach()
 
     def on_failed_start(self, error: Exception) -> None:
-        """Report a failure that neither the disk nor a lack of space explains."""
+        """Record a failed startup as a violation, unless a damaged or full disk explains it."""
         has_bad_disk = self.is_damaged or self.has_bad_sync
         if not (has_bad_disk or self.computer.disk.room is not None):
-            self.breach("start", f"{self.name} cannot start: {error!r}")
+            self.breach(
+                "start", f"{self.name} failed to start although its disk is healthy: {error!r}"
+            )
 
     def stop(self, power_loss: bool = False) -> None:
-        """End the process at once; with `power_loss`, the computer loses power, too."""
+        """Kill the node's process. If `power_loss` is True, also cut the power of its computer."""
         super().stop()
         self.witness.on_stop(power_loss)
         self.lost_power = self.lost_power or power_loss
@@ -238,29 +238,29 @@ class NodeHost(Host):
         else:
             self.computer.disk.end_process()
 
-    # ---- its place in the cluster
+    # ---- membership
 
     def on_view(self) -> None:
-        """Note that the server has another view or owns other partitions."""
+        """Handle a new view: track the node's partitions, and stop the node if it was removed."""
         self.witness.ever_owned |= self.replica.owned
         if self.id in self.placement.view.ends and not self.ended:
             self.ended = True
-            if self.weight > 0:  # it was not leaving, so it has not handed over its data
+            if self.weight > 0:  # the node was not leaving, so it has not handed over its data
                 self.witness.record_lost(self.kept)
             self.world.after(LEAVE_S, None, self.stop)
 
     def leave(self) -> None:
-        """Tell the server, as often as necessary, that it should own nothing."""
+        """Set the node's weight to 0, so that it gives up all its slots. This is idempotent."""
         self.weight = 0.0
         server = self.server
         if self.is_known and server is not None and server.record is not None:
             if server.record.weight:
                 self.within(server.weigh, 0.0)
 
-    # ---- faults of its disk
+    # ---- disk faults
 
     def fill(self, is_full: bool) -> None:
-        """Fill the disk up, wholly or nearly, or free its space again."""
+        """Make the disk full or nearly full, or free its space again if `is_full` is False."""
         disk, chance = self.computer.disk, self.world.stream(f"room {self.name}")
         room = chance.randint(0, ROOM) if is_full and chance.random() < 0.4 else 0
         disk.room = room if is_full else None
@@ -273,10 +273,10 @@ class NodeHost(Host):
             self.within(self.server.housekeeping.look, self.within(runtime.monotonic))
 
     def damage(self, kind: str, where: str) -> None:
-        """Damage the disk (sim/faults.py). Most damage shows at the next start."""
+        """Inject a disk fault of this kind. `where` is the path prefix of the files to damage."""
         disk, chance = self.computer.disk, self.world.stream(f"damage {self.name}")
         self.was_damaged = True
-        # A failed fsync loses nothing that was acknowledged at `synced`.
+        # At durability `synced`, a failed fsync cannot lose acknowledged writes.
         self.is_damaged = self.is_damaged or kind != "fsync" or self.settings.durability != "synced"
         if kind == "fsync":
             disk.failing = self.has_bad_sync = True
@@ -288,15 +288,15 @@ class NodeHost(Host):
                 act(where)
 
     def fail(self, why: str) -> None:
-        """End the process, as the real one ends itself after a failed fsync."""
+        """Simulate the server exiting on a fatal error, such as a failed fsync, and restart it."""
         if not (self.is_damaged or self.has_bad_sync):
-            self.breach("start", f"{self.name} ended itself: {why}")
+            self.breach("start", f"{self.name} exited although its disk is healthy: {why}")
         self.was_damaged = True
         self.stop()
         self.start_later()
         raise KilledError
 
-    # ---- what the checkers ask
+    # ---- state for the checkers
 
     def breach(self, rule: str, text: str) -> None:
         self.history.breach(rule, self.now_us, text)
@@ -329,13 +329,13 @@ class NodeHost(Host):
 
     @property
     def kept(self) -> dict[bytes, bytes]:
-        """The states that its durability level must have kept, also while it is down."""
+        """The key states that this node is required to retain, given the durability level."""
         durability = self.settings.durability
         if durability == "memory":
             return {key: state for of in self.replica.maps for key, state in of.items()}
         if durability == "written":
             return self.witness.logged
-        # States that the log deleted are gone on purpose, even if the deletion is not synced yet.
+        # Leave out data that the node deleted on purpose, even if the deletion is not synced yet.
         logged = self.witness.logged
         synced = self.witness.synced
         kept = {key: left_of(state, logged.get(key)) for key, state in synced.items()}
@@ -343,7 +343,7 @@ class NodeHost(Host):
 
     @property
     def counts(self) -> bool:
-        """True unless the node has ended, or was replaced and does not know it yet."""
+        """True unless the node has been removed or replaced, whether or not it knows that yet."""
         return not self.ended and not self.ousted
 
     @property
@@ -353,23 +353,27 @@ class NodeHost(Host):
 
     @property
     def is_member(self) -> bool:
-        """True from the node's first start to its end."""
+        """True if the node has started at least once, and has not been removed or replaced."""
         return self.counts and self.has_started
 
     @property
     def is_known(self) -> bool:
-        """True if the server has published its record."""
+        """True if the node is serving and has published its membership record."""
         return self.serves and self.server is not None and self.server.record is not None
 
     @property
     def has_lost_votes(self) -> bool:
-        """True if its disk was damaged, it was replaced, or it joined when no node had votes."""
+        """True if this node's votes on exact keys may be missing.
+
+        That is the case if its disk was damaged, if it was replaced, or if it joined while some
+        node ran a release without exact keys.
+        """
         is_lost = self.was_damaged or self.ousted or (self.ended and self.weight > 0)
         return is_lost or self.joined_early
 
     @property
     def is_busy(self) -> bool:
-        """True while the log has work, or data must be sent to other nodes."""
+        """True while the node is not ready, or has pending log writes or data to send to others."""
         server = self.server
         if server is None or server.record is None:
             return True
@@ -379,7 +383,7 @@ class NodeHost(Host):
 
     @property
     def has_nothing_left(self) -> bool:
-        """True if the node owns nothing and keeps no copies for others, so it may be removed."""
+        """True if a leaving node has handed over all its slots and copies, so it can be removed."""
         if not self.is_known or self.is_busy or self.weight:
             return False
         return not (self.replica.owned or self.replica.hints or self.node.receiver.strays)

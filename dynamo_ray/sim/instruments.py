@@ -1,10 +1,10 @@
-"""Functions that replace those of the product for a run, to see what only a process can see.
+"""Patches server internals during a simulated run, so that the checkers can observe them.
 
-    Node.on_request, the fast path     each mint, with the states before and after it
-    NodeStorage                        what the log is given, what it takes, and what is fsynced
-    NodeServer                         what a start has read back; changes of the view
+The patches wrap the original functions, so production code needs no hooks. They report:
 
-The product has no switches for that and pays nothing. The replacements call the original functions.
+- each mint, with the states before and after it (`Node.on_request` and the fast path);
+- each log append and fsync (`NodeStorage`);
+- the data recovered at startup, and each change of the view (`NodeServer`).
 """
 
 from __future__ import annotations
@@ -42,14 +42,14 @@ if TYPE_CHECKING:
     from dynamo_ray.sim.cluster import Cluster
 
 SEGMENT_BYTES = 4096
-SLOW_US = 1000  # appends that take longer are made by the log's thread, as long ones always are
+SLOW_US = 1000  # slower appends run in the log's thread, as large appends always do
 
 
 @contextmanager
 def installed(cluster: Cluster) -> Iterator[None]:
     before: Replaced = []
     try:
-        # One after the other, as the instruments call what restricts earlier releases.
+        # Install the release restrictions first, because the instruments must wrap them.
         for where, new in chain(_restrictions(cluster), _instruments(cluster)):
             before.append((where, {name: vars(where)[name] for name in new}))
             _replace(where, new)
@@ -73,11 +73,11 @@ def _instruments(cluster: Cluster) -> Iterator[tuple[Any, dict[str, Any]]]:
     yield Node, _machine(cluster)
     yield NodeStorage, _log(cluster)
     yield NodeServer, _servers(cluster)
-    yield Housekeeping, _measures(cluster)
+    yield Housekeeping, _housekeeping(cluster)
     yield ExactKeyDriver, _votes(cluster)
     yield RegisterStore, _registers(cluster)
-    yield runtime, {"end_process": _ending(cluster)}
-    # Log changes of small states as deltas, too: simulated states are never large.
+    yield runtime, {"end_process": _exit_handler(cluster)}
+    # Simulated states are small, so lower the size threshold to exercise delta records.
     for module in (replicas, feature_levels):
         yield module, {"WHOLE_BYTES": 0}
 
@@ -88,7 +88,7 @@ def _instruments(cluster: Cluster) -> Iterator[tuple[Any, dict[str, Any]]]:
         nodes,
         {
             "NodeFastPath": _fast_path(cluster),
-            "compiled_node": lambda *given: compiled_node(*given) if has_fast_path() else None,
+            "compiled_node": lambda *args: compiled_node(*args) if has_fast_path() else None,
         },
     )
     yield (
@@ -98,52 +98,55 @@ def _instruments(cluster: Cluster) -> Iterator[tuple[Any, dict[str, Any]]]:
     if plan.append_us > SLOW_US:
         yield nodes, {"INLINE_BYTES": 0}
     if plan.real_storage:
-        whole = Store.open
+        original = Store.open
 
         def open_store(disk: Any, opening: Any) -> Store:
-            return whole(disk, opening, segment_bytes=SEGMENT_BYTES)
+            return original(disk, opening, segment_bytes=SEGMENT_BYTES)
 
         yield Store, {"open": staticmethod(open_store)}
 
 
-def _here(cluster: Cluster) -> NodeHost:
+def _current_node(cluster: Cluster) -> NodeHost:
     host = cluster.here()
     assert isinstance(host, NodeHost), host.name
     return host
 
 
 def _machine(cluster: Cluster) -> dict[str, Any]:
-    whole = Node.on_request
+    original = Node.on_request
 
     def on_request(self: Node, to: Any, message: Any, *more: Any) -> list[Out]:
         if not isinstance(message, Mint):
-            return whole(self, to, message, *more)
-        witness = _here(cluster).witness
+            return original(self, to, message, *more)
+        witness = _current_node(cluster).witness
         before = witness.states(message)
-        out = whole(self, to, message, *more)
+        out = original(self, to, message, *more)
         witness.record_mints(message, before)
         return out
 
-    def seen(name: str, event: str) -> Any:
+    def reporting(name: str, event: str) -> Any:
         act = getattr(Node, name)
 
-        def on_event(self: Node, *given: Any) -> Any:
-            out = act(self, *given)
-            cluster.happened(_here(cluster).name, event)
+        def on_event(self: Node, *args: Any) -> Any:
+            out = act(self, *args)
+            cluster.happened(_current_node(cluster).name, event)
             return out
 
         return on_event
 
     events = {"on_published": "published", "on_granted": "granted", "on_votes_synced": "voted"}
-    return {"on_request": on_request, **{name: seen(name, one) for name, one in events.items()}}
+    return {
+        "on_request": on_request,
+        **{name: reporting(name, one) for name, one in events.items()},
+    }
 
 
 def _fast_path(cluster: Cluster) -> type[NodeFastPath]:
     class WatchedFastPath(NodeFastPath):
-        """Takes one request after the other from a chunk, to see what each mint changes."""
+        """A fast path that handles requests one at a time, so that each mint can be recorded."""
 
-        def __init__(self, *given: Any) -> None:
-            super().__init__(*given)
+        def __init__(self, *args: Any) -> None:
+            super().__init__(*args)
             self._take, self.take = self.take, self._take_watched
             self._take_all, self.take_frames = self.take_frames, self._take_each
 
@@ -151,7 +154,7 @@ def _fast_path(cluster: Cluster) -> type[NodeFastPath]:
             message = mint_in(payload)
             if message is None:
                 return bool(self._take(payload))
-            witness = _here(cluster).witness
+            witness = _current_node(cluster).witness
             before = witness.states(message)
             is_taken = bool(self._take(payload))
             if is_taken:
@@ -166,7 +169,7 @@ def _fast_path(cluster: Cluster) -> type[NodeFastPath]:
                     break
                 frame = bytes(chunk[at:end])
                 message = mint_in(memoryview(frame)[HEADER_BYTES:])
-                witness = _here(cluster).witness
+                witness = _current_node(cluster).witness
                 before = witness.states(message) if message is not None else []
                 if not self._take_all(frame):
                     break
@@ -183,7 +186,7 @@ def _log(cluster: Cluster) -> dict[str, Any]:
     begin_level = NodeStorage.begin_level
 
     def on_append(self: NodeStorage, batch: Sequence[Persist]) -> AppendFailedError | None:
-        host = _here(cluster)
+        host = _current_node(cluster)
         rows = host.witness.on_given(batch)
         problem = append(self, batch)
         if problem is None:
@@ -194,7 +197,7 @@ def _log(cluster: Cluster) -> dict[str, Any]:
         return problem
 
     def on_sync(self: NodeStorage) -> None:
-        host = _here(cluster)
+        host = _current_node(cluster)
         covered = host.witness.on_sync()
         sync(self)
         host.witness.on_synced(covered)
@@ -203,11 +206,11 @@ def _log(cluster: Cluster) -> dict[str, Any]:
     def on_renew(self: NodeStorage, now_ms: int) -> bytes:
         incarnation = renew(self, now_ms)
         if incarnation:
-            cluster.happened(_here(cluster).name, "incarnation")
+            cluster.happened(_current_node(cluster).name, "incarnation")
         return incarnation
 
     def on_level(self: NodeStorage, level: int) -> bool:
-        _here(cluster).witness.check_level(level, "begins")
+        _current_node(cluster).witness.check_level(level, "begins")
         return begin_level(self, level)
 
     return {
@@ -221,51 +224,51 @@ def _log(cluster: Cluster) -> dict[str, Any]:
 def _servers(cluster: Cluster) -> dict[str, Any]:
     begin, on_view = NodeServer.__init__, NodeServer.on_view
 
-    def __init__(self: NodeServer, *given: Any) -> None:
-        begin(self, *given)
-        _here(cluster).witness.on_start(self)
+    def __init__(self: NodeServer, *args: Any) -> None:
+        begin(self, *args)
+        _current_node(cluster).witness.on_start(self)
 
     def on_other_view(self: NodeServer, is_other_ring: bool) -> None:
         on_view(self, is_other_ring)
-        _here(cluster).on_view()
+        _current_node(cluster).on_view()
 
     return {"__init__": __init__, "on_view": on_other_view}
 
 
 def _votes(cluster: Cluster) -> dict[str, Any]:
-    whole = ExactKeyDriver.persist
+    original = ExactKeyDriver.persist
 
     def persist(self: ExactKeyDriver, record: Record) -> None:
         if cluster.plan.is_mixed:
-            _here(cluster).witness.check_votes(record)
-        whole(self, record)
+            _current_node(cluster).witness.check_votes(record)
+        original(self, record)
 
     return {"persist": persist}
 
 
 def _registers(cluster: Cluster) -> dict[str, Any]:
-    whole = RegisterStore.begin
+    original = RegisterStore.begin
 
     def begin(self: RegisterStore) -> None:
-        whole(self)
-        cluster.happened(_here(cluster).name, "noted")
+        original(self)
+        cluster.happened(_current_node(cluster).name, "noted")
 
     return {"begin": begin}
 
 
-def _measures(cluster: Cluster) -> dict[str, Any]:
-    whole = Housekeeping.look
+def _housekeeping(cluster: Cluster) -> dict[str, Any]:
+    original = Housekeeping.look
 
     def look(self: Housekeeping, now_s: float) -> None:
-        whole(self, now_s)
-        cluster.crowd(_here(cluster), self)
+        original(self, now_s)
+        cluster.crowd(_current_node(cluster), self)
 
     return {"look": look}
 
 
-def _ending(cluster: Cluster) -> Any:
+def _exit_handler(cluster: Cluster) -> Any:
     def end_process(why: str) -> NoReturn:
-        _here(cluster).fail(why)
+        _current_node(cluster).fail(why)
         raise AssertionError
 
     return end_process

@@ -1,4 +1,4 @@
-"""Draws the messages about one key as a sequence diagram in text, with a column for each host."""
+"""Renders the messages about one key as a text sequence diagram, with one column per host."""
 
 from __future__ import annotations
 
@@ -17,24 +17,24 @@ def draw_ladder(
     key: bytes,
     notes: Sequence[tuple[int, str]] = (),
 ) -> str:
-    """Return the diagram of the messages about `key` and their replies, in the order of sending."""
+    """Return a sequence diagram of the messages about `key` and their replies, ordered by time."""
     columns = {name: 12 + i * WIDTH for i, name in enumerate(hosts)}
     lines = ["t (ms)".ljust(12) + "".join(name.ljust(WIDTH) for name in hosts)]
-    noted = [(at, f"{at / 1000:10.2f}  ** {text} **") for at, text in notes]
+    note_rows = [(at, f"{at / 1000:10.2f}  ** {text} **") for at, text in notes]
     arrows = [
         (at, _arrow(at, columns[src], columns[dst], _label(message), columns))
         for at, src, dst, message in trace
-        if src in columns and dst in columns and _speaks_of(message, key)
+        if src in columns and dst in columns and _concerns_key(message, key)
     ]
-    rows = [line for _, line in sorted([*noted, *arrows], key=lambda row: row[0])]
+    rows = [line for _, line in sorted([*note_rows, *arrows], key=lambda row: row[0])]
     if len(rows) > LINES_MAX:
         rows = [*rows[:LINES_MAX], f"… and {len(rows) - LINES_MAX} more lines"]
     return "\n".join(lines + rows)
 
 
-def _speaks_of(message: Any, key: bytes) -> bool:
+def _concerns_key(message: Any, key: bytes) -> bool:
     keys = getattr(message, "keys", None)
-    # A status is a dict, which has a method `keys`
+    # Check the type, because a status message is a dict, whose `keys` is a method.
     return not isinstance(keys, list | tuple) or key in keys
 
 

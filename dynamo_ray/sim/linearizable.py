@@ -1,21 +1,20 @@
-"""Check exact keys: can some order of the operations explain all answers that clients received?
+"""A linearizability checker for the history of one exact key.
 
-An operation takes effect at one moment between its call and its answer. An operation with an
-unknown outcome may take effect at any time after its call, once, or never. A value that was put
-with a lifetime may vanish once the lifetime has passed since the call. A key holds a value, or
-none, and has a version that rises with each change, also with a deletion, but not always by one.
-`judge` takes the operations of one key.
+In the model, an operation takes effect at one instant between its call and its reply. If its
+outcome is unknown, it takes effect at most once, at any time after its call. A value with a TTL may
+vanish once the TTL has passed since the call. The key's version number rises with every change,
+including deletes, but not always by one.
 
-The search is Wing and Gong's, with Lowe's cache of visited positions. These rules keep it short:
+The search is Wing and Gong's algorithm with Lowe's cache of visited states. It is pruned as
+follows:
 
-- a position leaves out all operations before the first one that is not placed yet;
-- a read that fits the present content is placed at once, as it changes nothing for the others;
-- versions in answers fix the order: no change may raise the key's version above one that an answer
-  still has to show;
-- of operations that do the same and have unknown outcomes, the one that was called first is placed
-  first, and none is placed that a blind write would overwrite before any read.
+- A search state omits the prefix of operations that are all linearized already.
+- A read that matches the current content is linearized at once, because it changes nothing.
+- No write may raise the version number above one that a remaining reply reports.
+- Identical operations with unknown outcomes are linearized in the order of their calls, and only
+  if no unconditional write would overwrite them before a read.
 
-The work is bounded: a search that reaches the bound reports "undecided", never "linearizable".
+A search that reaches its step limit reports "undecided", never "linearizable".
 """
 
 from __future__ import annotations
@@ -33,25 +32,25 @@ from dynamo_ray.core.messages.exact import End, Kind
 from dynamo_ray.core.values import value
 
 WORK = 1_000_000
-"""How many attempts to place an operation a search may make: about 20 seconds."""
+"""The default step limit of a linearizability search, which takes about 20 seconds to reach."""
 
 NUMBER = re.compile(rb"-?[0-9]{1,4000}")
 SURE_DIGITS = 18
-"""Numbers with at most this many digits can always be added: the sum is not too long, either."""
+"""Adding numbers of up to this many digits always succeeds, because the sum cannot be too long."""
 
 LINES = 12
-"""The greatest number of operations of a kind that an explanation lists."""
+"""The maximum number of operations in each list of a failure report."""
 
 
 class NoEnd(Enum):
-    """Why an operation has no definite outcome."""
+    """The outcome of an operation for which the client received no result."""
 
     UNKNOWN = "unknown"
-    """The operation may take effect at any time after its call, once, or never."""
+    """The operation may take effect at any time after its call, at most once."""
     IN_TIME = "unknown, but over"
-    """The operation took effect before its answer came, once, or never will."""
+    """The operation either took effect once before its reply arrived, or never takes effect."""
     NOT_DONE = "not done"
-    """The answer said that nothing was applied."""
+    """The client received an error which guarantees that the operation was not applied."""
 
 
 JUDGED = {Kind.GET, Kind.PUT, Kind.DELETE, Kind.ADD}
@@ -60,13 +59,14 @@ CHANGING = (End.DONE, NoEnd.UNKNOWN, NoEnd.IN_TIME)
 
 @value
 class Operation:
-    """One operation on one key, and the client's answer. All times are of one clock.
+    """One operation on an exact key, with its reply. All times must come from the same time source.
 
-    `value` is the value that is put or added. `condition` is the version that the key must have, 0
-    if it must hold nothing. `version` and `shown` are from the answer: for a write the version that
-    it made, for an addition also the sum, otherwise the present version and value. A key that holds
-    nothing has version 0; None means that the answer did not say. The `ttl` of an addition counts
-    only if the key held nothing.
+    `value` is the value to put or add. `condition` is the version number that the key must have, or
+    0 if the key must be absent. The `ttl` of an add applies only if the key was absent.
+
+    `version` and `shown` are the version number and value in the reply, or None if it has none. A
+    successful write reports the new version number, and an add also the sum. Other replies report
+    the key's current content. An absent key has version 0.
     """
 
     client: str
@@ -93,23 +93,21 @@ class Finding(Enum):
 
 
 class Judgement(NamedTuple):
-    """A finding. If it is WRONG, `text` is the shortest part of the history found that is wrong."""
+    """The result of a linearizability check. On failure, `text` shows a short counterexample."""
 
     finding: Finding
     text: str = ""
 
 
 def judge(history: Iterable[Operation], work: int = WORK) -> Judgement:
-    """Judge the operations of one key, given in any order. Restores cannot be judged."""
+    """Check whether the history of one key is linearizable, in at most `work` search steps."""
     operations = sorted(history, key=lambda operation: operation.called)
     if other := {one.kind for one in operations} - JUDGED:
-        raise ValueError(
-            f"cannot judge operations of the kinds {sorted(other)}: leave out their keys"
-        )
+        raise ValueError(f"cannot check {sorted(other)} operations; leave out keys that have them")
     search = _Search(operations, work)
     finding = search.run()
     if finding is not Finding.WRONG:
-        text = f"not decided after {work} attempts" if finding is Finding.UNDECIDED else ""
+        text = f"the search gave up after {work} steps" if finding is Finding.UNDECIDED else ""
         return Judgement(finding, text)
     return Judgement(finding, _Explanation(operations, search.reached).text())
 
@@ -117,20 +115,20 @@ def judge(history: Iterable[Operation], work: int = WORK) -> Judgement:
 def judge_all(
     histories: Mapping[bytes, Iterable[Operation]], work: int = WORK
 ) -> dict[bytes, Judgement]:
-    """Judge each key by itself; return only those that were not found linearizable."""
+    """Check each key for linearizability. Return results only for failed or undecided keys."""
     found = {key: judge(history, work) for key, history in histories.items()}
     return {key: one for key, one in found.items() if one.finding is not Finding.LINEARIZABLE}
 
 
-# --- the specification of a key ---------------------------------------------------------------
+# --- the sequential model of a key ------------------------------------------------------------
 
 
 class _State(NamedTuple):
-    """The content that a key may have at one point of the search.
+    """The modelled content of a key at one point of the linearizability search.
 
-    `version` is the lowest version that the key can have, or its version if `is_exact`. `barred`
-    are versions that it cannot have. From the time `ends` on, the value may vanish. A key that
-    holds nothing keeps its version, too, but no answer shows it.
+    `version` is the key's version number if `is_exact` is True, and otherwise a lower bound for it.
+    `barred` holds version numbers that are ruled out. The value may expire at any time from `ends`
+    on. An absent key keeps its version number, although replies do not report it.
     """
 
     value: bytes | None = None
@@ -141,7 +139,7 @@ class _State(NamedTuple):
 
 
 def _with_version(state: _State, version: int) -> _State | None:
-    """Return the state, now known to have this version, or None if it cannot have it."""
+    """Narrow `state` to the version number `version`. Return None if that is impossible."""
     if state.value is None or version == 0:
         return state if state.value is None and version == 0 else None
     if state.is_exact:
@@ -152,7 +150,7 @@ def _with_version(state: _State, version: int) -> _State | None:
 
 
 def _without_version(state: _State, version: int) -> _State | None:
-    """Return the state, now known to have another version, or None if it must have this one."""
+    """Narrow `state` to exclude the version number `version`. Return None if that is impossible."""
     if state.value is None or version == 0:
         return state if (state.value is None) != (version == 0) else None
     if state.is_exact or version < state.version:
@@ -166,7 +164,7 @@ def _without_version(state: _State, version: int) -> _State | None:
 def _changed(
     state: _State, content: bytes | None, version: int | None, ends: float = inf
 ) -> _State | None:
-    """Return None if no change can make this version (None: the answer did not say which)."""
+    """Return the state after writing `content`, or None if `version` is given and is too low."""
     least = state.version + 1
     if version is not None and version < least:
         return None
@@ -175,26 +173,26 @@ def _changed(
 
 
 def _after(state: _State, operation: Operation) -> _State | None:
-    """Return the state after an operation, or None if its outcome is impossible in this state."""
+    """Apply `operation` to `state`. Return None if its reply is impossible in that state."""
     if operation.end is End.DONE and operation.kind is Kind.GET:
-        return _looked(state, operation)
+        return _after_read(state, operation)
     if operation.end is End.REFUSED:
-        seen = _looked(state, operation)
+        seen = _after_read(state, operation)
         if seen is None or operation.condition is None:
             return None
         return _without_version(seen, operation.condition)
     if operation.end is End.NO_NUMBER:
-        return _looked(state, operation) if _is_no_sum(state.value, operation) else None
-    return _written(state, operation)
+        return _after_read(state, operation) if _is_no_sum(state.value, operation) else None
+    return _after_write(state, operation)
 
 
-def _looked(state: _State, operation: Operation) -> _State | None:
+def _after_read(state: _State, operation: Operation) -> _State | None:
     if operation.shown is not None and operation.shown != state.value:
         return None
     return state if operation.version is None else _with_version(state, operation.version)
 
 
-def _written(state: _State, operation: Operation) -> _State | None:
+def _after_write(state: _State, operation: Operation) -> _State | None:
     if operation.condition is not None:
         fitting = _with_version(state, operation.condition)
         if fitting is None:
@@ -206,7 +204,7 @@ def _written(state: _State, operation: Operation) -> _State | None:
     if operation.kind is Kind.DELETE:
         if state.value is not None:
             return _changed(state, None, version)
-        # The deletion of an absent key may make a version or not.
+        # Deleting an absent key may or may not raise its version number.
         if not version:
             return state
         return _State(None, version) if version >= state.version else None
@@ -236,7 +234,7 @@ def _is_write(operation: Operation) -> bool:
 
 
 def _is_blind(operation: Operation) -> bool:
-    """True for a write that has the same outcome whatever the key held."""
+    """Return whether this is a write whose outcome does not depend on the key's content."""
     if operation.condition is not None or not _is_write(operation):
         return False
     if operation.kind is Kind.DELETE:
@@ -245,7 +243,7 @@ def _is_blind(operation: Operation) -> bool:
 
 
 def _latest(operation: Operation) -> float:
-    """Return the greatest version that the key can have before this operation."""
+    """Return the highest version number that the key can have just before this operation."""
     if isinstance(operation.end, NoEnd):
         return inf
     if not operation.version:
@@ -263,12 +261,11 @@ def _latest(operation: Operation) -> float:
 
 
 class _Place(NamedTuple):
-    """A position of the search: which operations are placed, and what the key then holds.
+    """A state of the search: the operations that are linearized so far, and the key's content.
 
-    All operations before `first` are placed, and of the later ones those whose bits are set in
-    `ahead`. The bits of `used` are the operations with unknown outcomes that took effect.
-    `is_unseen` is True if no operation has read the key since the last of these, or since the value
-    vanished.
+    All operations before index `first` are linearized, and `ahead` is a bit mask of the later ones
+    that are. `used` is a bit mask of the unknown-outcome operations that took effect. `is_unseen`
+    is True if the key has not been read since such an operation took effect or its value expired.
     """
 
     first: int
@@ -279,7 +276,7 @@ class _Place(NamedTuple):
 
 
 class _Search:
-    """One search for an order of the operations, which are sorted by the times of their calls."""
+    """A depth-first search for a linearization of operations that are sorted by call time."""
 
     def __init__(self, operations: Sequence[Operation], work: int) -> None:
         useful = {id(one) for one in _useful(operations)}
@@ -292,34 +289,34 @@ class _Search:
         self.alike = _alike(self.open)
         self.until = [inf if one.answered is None else one.answered for one in self.definite]
         self.latest = [_latest(one) for one in self.definite]
-        self.least = [*self.latest, inf]  # minimum over an operation and all later ones
+        self.least = [*self.latest, inf]  # suffix minima of `latest`
         for index in range(len(self.definite) - 1, -1, -1):
             self.least[index] = min(self.least[index], self.least[index + 1])
         self.work = work
         self.reached = -inf
-        """All answers up to this time can be explained, and possibly later ones."""
+        """The search has found a valid order for at least all replies up to this time."""
 
     def run(self) -> Finding:
-        """Search until an order is found, all orders are excluded, or the work is used up."""
+        """Search until a valid order is found, none is possible, or the step limit is reached."""
         if not self.definite:
             return Finding.LINEARIZABLE
         start = _Place(0, 0, 0, _State(), False)
-        seen, ways = {start}, [self._onward(start)]
-        while ways:
+        seen, stack = {start}, [self._successors(start)]
+        while stack:
             if self.work < 0:
                 return Finding.UNDECIDED
-            place = next(ways[-1], None)
+            place = next(stack[-1], None)
             if place is None:
-                ways.pop()
+                stack.pop()
             elif place.first == len(self.definite):
                 return Finding.LINEARIZABLE
             elif place not in seen:
                 seen.add(place)
-                ways.append(self._onward(place))
+                stack.append(self._successors(place))
         return Finding.WRONG
 
-    def _onward(self, place: _Place) -> Iterator[_Place]:
-        """Yield the positions that are one step further, the likely ones first."""
+    def _successors(self, place: _Place) -> Iterator[_Place]:
+        """Yield the search states that can follow `place`, the most promising ones first."""
         candidates, until, end = self._candidates(place)
         self.work -= len(candidates) + 1
         self.reached = max(self.reached, until)
@@ -342,14 +339,13 @@ class _Search:
             if state is not None and state.version <= bound:
                 steps.append(self._explained(place, index, state, may_be_void))
         yield from steps
-        yield from self._unasked(place, until)
+        yield from self._spontaneous(place, until)
 
     def _candidates(self, place: _Place) -> tuple[list[int], float, int]:
-        """Return the operations that may be placed next, and the time and index that limit them.
+        """Find the operations that may be linearized next. Return (indexes, deadline, next index).
 
-        These are the operations that were called before the first answer that is not placed yet.
-        The time is that of this answer, the index that of the first operation that was called
-        later.
+        The deadline is the earliest reply time of any operation that is not linearized yet. The
+        candidates were called by the deadline, and the next index is the first one called later.
         """
         candidates, until = [], inf
         index, ahead = place.first, place.ahead
@@ -368,8 +364,8 @@ class _Search:
             ahead >>= 1
         return _Place(first, ahead, place.used, state, is_unseen)
 
-    def _unasked(self, place: _Place, until: float) -> Iterator[_Place]:
-        """Yield positions where the value vanishes or a write of unknown outcome takes effect."""
+    def _spontaneous(self, place: _Place, until: float) -> Iterator[_Place]:
+        """Yield the next search states that result from expiry or an unknown-outcome write."""
         if place.state.ends <= until:
             gone = _changed(place.state, None, None)
             assert gone is not None
@@ -391,7 +387,7 @@ class _Search:
 
 
 def _is_definite(operation: Operation) -> bool:
-    """True if the operation has an answer that an order must explain."""
+    """Return whether the operation got a definite reply, which a linearization must match."""
     if isinstance(operation.end, NoEnd):
         return False
     is_read = operation.kind is Kind.GET and operation.end is End.DONE
@@ -399,9 +395,9 @@ def _is_definite(operation: Operation) -> bool:
 
 
 def _alike(operations: Sequence[Operation]) -> list[tuple[int, list[int]]]:
-    """Group operations that do the same; return each group as a bit mask and as indexes.
+    """Group operations with identical effects. Return a (bit mask, indexes) pair for each group.
 
-    Lifetimes count from the call, so operations with one are alike only if called at the same time.
+    A TTL counts from the call, so operations with a TTL match only if their call times are equal.
     """
     groups: dict[tuple[object, ...], list[int]] = {}
     for index, one in enumerate(operations):
@@ -411,12 +407,12 @@ def _alike(operations: Sequence[Operation]) -> list[tuple[int, list[int]]]:
 
 
 def _useful(operations: Sequence[Operation]) -> list[Operation]:
-    """Return the writes of unknown outcome, except puts whose value no operation can have seen."""
+    """Return the writes with unknown outcomes, except puts whose value was certainly never read."""
     answered = [one for one in operations if _is_definite(one)]
     unknown = [one for one in operations if isinstance(one.end, NoEnd) and _is_write(one)]
     shown = {one.shown for one in answered} - {None}
     known = {one.version for one in answered if _is_write(one) or one.shown is not None} - {None}
-    if any(_has_met_any(one, known) for one in (*answered, *unknown)):
+    if any(_saw_unknown_value(one, known) for one in (*answered, *unknown)):
         return unknown
     adds = any(one.kind is Kind.ADD for one in (*answered, *unknown))
     return [
@@ -429,48 +425,50 @@ def _useful(operations: Sequence[Operation]) -> list[Operation]:
     ]
 
 
-def _has_met_any(operation: Operation, known: Set[int | None]) -> bool:
-    """True if the operation found a value that no answer identifies."""
+def _saw_unknown_value(operation: Operation, known: Set[int | None]) -> bool:
+    """Return whether the operation saw a version of the key whose value no reply reveals."""
     if _is_write(operation):
         return bool(operation.condition) and operation.condition not in known
     return operation.shown is None and operation.version != 0 and operation.version not in known
 
 
-# --- why a history is wrong -------------------------------------------------------------------
+# --- counterexamples --------------------------------------------------------------------------
 
 
 class _Explanation:
-    """Finds a short part of a wrong history that is wrong whatever the other answers were.
+    """Shrinks a non-linearizable history to a short counterexample.
 
-    Without its answer, an operation is a write that took effect before the answer, or never. That
-    can only make the other answers easier to explain. So if the history is still wrong, the
-    remaining answers contradict each other.
+    It discards replies, and treats each write without a reply as one that may or may not have taken
+    effect. Discarding a reply only removes constraints. So if the history is still not
+    linearizable, the remaining replies contradict each other.
     """
 
     def __init__(self, operations: Sequence[Operation], reached: float) -> None:
         self.operations = self.originals = list(operations)
         self.pinned = 0
-        """How many of the first answers must be kept."""
+        """The number of replies at the start of the history that shrinking must not discard."""
         self.work = 30_000 + 30 * len(operations)
         self.share = self.work // 5
-        """The most work of one attempt, so that a hard attempt leaves some for the others."""
+        """The step limit of one shrinking attempt, so that no attempt uses up the whole budget."""
         self.kept = [index for index, one in enumerate(operations) if _is_definite(one)]
-        self._forget_the_end(reached)
-        self._forget_the_beginning()
-        self._forget_the_rest()
+        self._trim_end(reached)
+        self._trim_start()
+        self._trim_middle()
 
     def text(self) -> str:
-        """Return the contradicting answers, and the writes that might have explained them."""
+        """Format the contradictory replies, and the other writes that may have affected them."""
         answers = [self.originals[index] for index in self.kept]
         lines = ["no order explains these answers:", *_lines(answers)]
-        if self.pinned and _Search(_with_any_help(answers[1:]), self.share).run() is Finding.WRONG:
+        if (
+            self.pinned
+            and _Search(_with_optional_writes(answers[1:]), self.share).run() is Finding.WRONG
+        ):
             return "\n".join([lines[0], *_lines(answers[1:])])
-        if _Search(_with_any_help(answers), self.share).run() is Finding.WRONG:
+        if _Search(_with_optional_writes(answers), self.share).run() is Finding.WRONG:
             return "\n".join(lines)
         relaxed = self._relaxed(self.kept)
         useful = {id(one) for one in _useful(relaxed)}
-        # `_relaxed` drops only the operations that were called last, so its indexes fit the whole
-        # list.
+        # `_relaxed` drops only a suffix, so its indexes are valid for `originals` too.
         others = [self.originals[i] for i, one in enumerate(relaxed) if id(one) in useful]
         lines.append(
             "whether or not these writes took effect:"
@@ -479,8 +477,8 @@ class _Explanation:
         )
         return "\n".join(lines + _lines(others))
 
-    def _forget_the_end(self, reached: float) -> None:
-        """Drop all answers after the first one that makes the history wrong."""
+    def _trim_end(self, reached: float) -> None:
+        """Discard all replies after the first one that makes the history non-linearizable."""
         ends = sorted({_until(self.operations[index]) for index in self.kept})
         right, wrong, step = bisect_left(ends, reached) - 1, len(ends) - 1, 1
         while wrong - right > 1:
@@ -491,13 +489,13 @@ class _Explanation:
             else:
                 right, step = middle, 2 * step
 
-    def _forget_the_beginning(self) -> None:
-        """Start as late as possible, at an answer that alone determines what the key then held."""
+    def _trim_start(self) -> None:
+        """Discard the longest possible prefix, ending at a reply that reveals the key's content."""
         starts, until = [], -inf
         for index, following in pairwise(self.kept):
             one = self.operations[index]
             is_alone = until < one.called and _until(one) < self.operations[following].called
-            if is_alone and _leaves(one, False) is not None:
+            if is_alone and _equivalent_write(one, False) is not None:
                 starts.append(index)
             until = max(until, _until(one))
         back = 1
@@ -505,12 +503,12 @@ class _Explanation:
             back *= 2
 
     def _begin_at(self, start: int) -> bool:
-        """Replace an operation and all that ended before it by one write of what the key then held.
+        """Try to replace the history up to operation `start` with one write of the same content.
 
-        Return True if the history is still wrong; otherwise undo the replacement.
+        Keep the change and return True only if the history is still not linearizable.
         """
         before = self.operations, self.originals, self.kept
-        first = _leaves(self.operations[start], any(one.ttl for one in self.operations))
+        first = _equivalent_write(self.operations[start], any(one.ttl for one in self.operations))
         over = {index for index in self.kept if index < start}
         left = [index for index in range(len(self.operations)) if index not in over]
         answered = set(self.kept)
@@ -525,8 +523,8 @@ class _Explanation:
         self.operations, self.originals, self.kept = before
         return False
 
-    def _forget_the_rest(self) -> None:
-        """Drop many answers at once, then fewer, down to single ones."""
+    def _trim_middle(self) -> None:
+        """Discard replies that the counterexample does not need, in ever smaller chunks."""
         size = len(self.kept)
         while size > 1:
             size, start = (size + 1) // 2, self.pinned
@@ -547,18 +545,18 @@ class _Explanation:
         return finding is Finding.WRONG
 
     def _relaxed(self, kept: Sequence[int]) -> list[Operation]:
-        """Return the history with only these answers, up to the last of them."""
+        """Return the history up to the last reply in `kept`, with all other replies discarded."""
         end = max(_until(self.operations[index]) for index in kept)
         answered = set(kept)
         return [
-            one if index in answered else _forgotten(one)
+            one if index in answered else _without_reply(one)
             for index, one in enumerate(self.operations)
             if one.called <= end
         ]
 
 
-def _leaves(operation: Operation, may_vanish: bool) -> Operation | None:
-    """Return a blind write of the key's content after this operation, None if that is unknown."""
+def _equivalent_write(operation: Operation, may_vanish: bool) -> Operation | None:
+    """Return an unconditional write of the content that `operation` left, or None if unknown."""
     is_put = operation.kind is Kind.PUT and operation.end is End.DONE
     is_deletion = operation.kind is Kind.DELETE and operation.end is End.DONE
     if is_put:
@@ -568,12 +566,12 @@ def _leaves(operation: Operation, may_vanish: bool) -> Operation | None:
     if operation.shown is None:
         return None
     write = replace(operation, kind=Kind.PUT, end=End.DONE, value=operation.shown, condition=None)
-    # The start of its lifetime is unknown, so the value may vanish at once.
+    # It is unknown when the TTL began, so the value may expire immediately.
     return replace(write, shown=None, ttl=1e-9 if may_vanish else 0)
 
 
-def _with_any_help(answers: Sequence[Operation]) -> list[Operation]:
-    """Return these answers with as many writes as could ever help to explain them."""
+def _with_optional_writes(answers: Sequence[Operation]) -> list[Operation]:
+    """Return `answers` plus optional writes of every value that could make them linearizable."""
     values = {one.shown for one in answers} | {b"0", b"no number"}
     values |= {
         _sum(one.shown, replace(one, value=b"%d" % -int(one.value or 0)))
@@ -589,7 +587,7 @@ def _until(operation: Operation) -> float:
     return inf if operation.answered is None else operation.answered
 
 
-def _forgotten(operation: Operation) -> Operation:
+def _without_reply(operation: Operation) -> Operation:
     if isinstance(operation.end, NoEnd):
         return operation
     if operation.end is not End.DONE:
@@ -601,7 +599,7 @@ def _forgotten(operation: Operation) -> Operation:
 def _lines(operations: Sequence[Operation]) -> list[str]:
     lines = [f"  {one}" for one in operations[-LINES:]]
     more = len(operations) - len(lines)
-    return [f"  {more} earlier ones, and", *lines] if more else lines
+    return [f"  ({more} earlier operations omitted)", *lines] if more else lines
 
 
 def _time(moment: float) -> str:

@@ -1,7 +1,6 @@
-"""The links of a simulated cluster, whose messages are read for crash points and checkers.
+"""A simulated network that decodes every message and reports when it is sent and received.
 
-sender writes ─► on_sent(frame) ─► … ─► receiver reads ─► on_received(frame)
-                                             └─ and has handled it ─► an event of its host
+The simulator uses these reports to check replies, and to trigger faults at specific messages.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ from dynamo_ray.virtual.world import Process, World
 from dynamo_ray.wire.errors import FrameError
 from dynamo_ray.wire.frames import PING, FrameReader
 
-# How many fields of a request come before the message: its expiry and, at a node, the epoch.
+# The number of header fields in a request: its expiry and, in requests to nodes, the epoch.
 HEADS = dict.fromkeys(CLIENT_KINDS, 1) | dict.fromkeys(_NODE_KINDS, 2)
 NAMES = {kind: cls.__name__ for kind, cls in _BY_KIND.items()}
 NAMES |= {kinds.NEWS: "News", kinds.HEARD: "Heard", kinds.DIGESTS: "Digests", kinds.KNOWN: "Known"}
@@ -35,7 +34,7 @@ class Frame(NamedTuple):
     kind: int
     fields: Sequence[Any]
     ends_at: int
-    """How many bytes of the connection must have been read to have all of it."""
+    """The offset in the connection's byte stream at which this frame has arrived completely."""
 
     @property
     def message(self) -> Any:
@@ -43,7 +42,7 @@ class Frame(NamedTuple):
 
 
 def message_of(kind: int, fields: Sequence[Any]) -> Any:
-    """Return the message in the fields of a frame, or None if the state machines know none."""
+    """Decode a frame's fields into a message object, or return None if they cannot be decoded."""
     fields = fields[:2] if kind == kinds.COPY else fields[HEADS.get(kind, 0) :]
     try:
         return from_fields(kind, fields)
@@ -76,26 +75,26 @@ class WatchedStream(Stream):
     ) -> None:
         super().__init__(network, process, here, there)
         self.requests: dict[int, Any] = {}
-        """The requests that this end has received and not answered, by the number of the call."""
+        """The received requests that have not been answered yet, by call number."""
         self._frames = deque[Frame]()
         self._reader = FrameReader()
         self._sent = self._read_bytes = 0
 
     def write(self, data: Any) -> None:
         if data and not self._is_closing and not self.process.is_dead:
-            self._look_at(bytes(data))
+            self._report_frames(bytes(data))
         super().write(data)
 
-    def _look_at(self, data: bytes) -> None:
+    def _report_frames(self, data: bytes) -> None:
         if _PING.fullmatch(data):  # half of all writes, and not worth decoding
             self._sent += len(data)
             return
         try:
             messages = self._reader.feed(data)
         except FrameError:
-            return  # it was damaged on purpose
+            return  # the data was corrupted on purpose
         self._sent += len(data)
-        # Frames that end in the middle of these bytes count as read with the last of them.
+        # A frame counts as received only once the peer has read all bytes of this write.
         for call, kind, *fields in messages:
             if kind != PING:
                 frame = Frame(call, kind, fields, self._sent)
@@ -112,7 +111,7 @@ class WatchedStream(Stream):
 
 
 def mint_in(payload: memoryview) -> Mint | None:
-    """Return the mint that a frame's payload contains; None if it is another message."""
+    """Decode a frame's payload if it is a Mint request. Return None for any other message."""
     _, kind, *fields = msgpack.unpackb(payload)
     return from_fields(kind, fields[HEADS[kind] :]) if kind == Mint.KIND else None
 

@@ -1,11 +1,7 @@
-"""Operator commands of the simulator, given to any node that is up.
+"""A simulated operator, who adds, removes and replaces nodes by sending commands to running nodes.
 
-    join       a new node starts, announces itself, and gets its share
-    leave      a node hands over all that it owns, and then is removed
-    replace    a node is gone for good; a new one takes its place
-
-The moves that are due are planned again and again, from the view of one random node, until none is
-due. So commands meet outdated views, and plans that were made before.
+The operator periodically plans the outstanding slot moves from the view of a random node. This
+tests how the cluster handles commands that are based on stale views or that overlap earlier ones.
 """
 
 from __future__ import annotations
@@ -23,19 +19,19 @@ LOOK_S = 0.33
 
 
 class Operator:
-    """Carries out commands, each of which succeeds in the end, whatever happens meanwhile."""
+    """Adds, removes and replaces simulated nodes, and retries until each change is complete."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._chance = cluster.world.stream("operator")
         self._leaving: list[NodeHost] = []
-        self._is_looking = False
+        self._is_polling = False
         self._stamps = 0
 
     @property
     def is_done(self) -> bool:
-        """True if all nodes have joined or left as ordered, and no slot has to move."""
-        if not self._is_looking:
+        """True if all requested joins and removals are complete, and no slot has to move."""
+        if not self._is_polling:
             return True
         up = self._up()
         coordinators = [host.server for host in self._cluster.coordinators if host.serves]
@@ -46,7 +42,7 @@ class Operator:
         return is_settled and not self._leaving
 
     def join(self, node: NodeHost, instead_of: NodeHost | None = None) -> bool:
-        """Return False if no node is up to send the view; `instead_of` counts as dead."""
+        """Add `node`, optionally replacing `instead_of`. Return False if no other node is up."""
         up = [one for one in self._up() if one is not instead_of]
         if not up:
             return False
@@ -57,46 +53,45 @@ class Operator:
         cluster.nodes.append(node)
         cluster.members[node.name] = node
         node.join(placement.view)
-        self._look_later()
+        self._start_polling()
         return True
 
     def leave(self, node: NodeHost) -> bool:
-        """Begin to remove a node; False if too few would be left, or if it is leaving or down."""
+        """Start removing `node`. Return False if it is down, already leaving, or still needed."""
         staying = [one for one in self._cluster.nodes if one.counts and one.weight > 0]
         if len(staying) <= self._cluster.plan.n or node.weight == 0 or node.ended or not node.up:
             return False
         node.leave()
         self._leaving.append(node)
-        self._look_later()
+        self._start_polling()
         return True
 
     def _up(self) -> list[NodeHost]:
         return [node for node in self._cluster.nodes if node.is_known and not node.ended]
 
-    def _look_later(self) -> None:
-        if not self._is_looking:
-            self._is_looking = True
-            self._cluster.world.after(LOOK_S, None, self._look)
+    def _start_polling(self) -> None:
+        if not self._is_polling:
+            self._is_polling = True
+            self._cluster.world.after(LOOK_S, None, self._poll)
 
-    def _look(self) -> None:
-        """Plan the moves that are due, from the view of a random node that is up."""
+    def _poll(self) -> None:
         self._remove_empty()
         if up := self._up():
             node = self._chance.choice(up)
             if node.counts:
-                self._teach(node)
+                self._update_isolated(node)
             moves = moves_due(node.placement)
             if moves:
                 self._stamps += 1
                 stamp = self._cluster.now_us.to_bytes(8, "big") + bytes([self._stamps % 256])
                 node.learn(node.placement.with_transfer_requests(sorted(moves.items()), stamp))
-        self._cluster.world.after(LOOK_S, None, self._look)
+        self._cluster.world.after(LOOK_S, None, self._poll)
 
-    def _teach(self, node: NodeHost) -> None:
-        """Introduce this node to members that know only removed or replaced nodes.
+    def _update_isolated(self, node: NodeHost) -> None:
+        """Send the view of `node` to members whose known peers have all been removed or replaced.
 
-        Such members cannot find the cluster by themselves. In a real cluster a command updates the
-        coordinators, and stops a node that was replaced by mistake through Ray.
+        Such members cannot find the cluster on their own. In a real cluster, admin commands reach
+        them through Ray.
         """
         cluster = self._cluster
         ousted = [one for one in cluster.nodes if one.ousted and not one.ended]

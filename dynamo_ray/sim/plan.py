@@ -1,8 +1,8 @@
-"""Draw the parameters of a run from its seed: the cluster, its clients, and the kinds of faults.
+"""Derives the parameters of a simulated run from its seed: cluster, workload and kinds of faults.
 
-Swarm testing: every seed draws its own subset of the faults and their strength, because a run with
-all faults hides errors that a run with one fault shows. Seven of ten runs are small and hot (one or
-two keys, few clients, few operations), because errors of causality appear there soonest.
+This is swarm testing: each seed enables a random subset of the faults, because enabling all of them
+at once hides some bugs. 70 % of the runs are short and use only one or two keys, because high
+contention exposes causality bugs fastest.
 """
 
 from __future__ import annotations
@@ -16,16 +16,16 @@ from dynamo_ray.virtual.network import CALM, Weather
 from dynamo_ray.virtual.times import MILLISECOND
 from dynamo_ray.virtual.world import World
 
-# The fault "crowded" is drawn separately.
+# The fault "crowded" is not listed, because `draw_plan` enables it separately.
 FAULTS = (
     *("crash", "coordinator", "stop", "pause", "busy"),
     *("cut", "split", "reset", "full", "point"),
 )
-# Faults that need the real storage code, which has files to damage.
+# Faults that damage files. Random plans enable them only with `real_storage`.
 DISK_FAULTS = ("flip", "unreadable", "fsync", "wipe")
-# Changes of the members. A seed draws a subset of them.
+# Membership changes. Each seed enables a random subset of them.
 CHANGES = ("join", "leave", "replace", "oust")
-# Shares of all seeds. The other seeds run as if the feature did not exist, to the last event.
+# The fraction of seeds that use each feature. The feature has no effect on the other seeds.
 EXACT_SHARE = 0.4
 PREFIX_SHARE = 0.35
 EMBEDDED_SHARE = 0.25
@@ -36,7 +36,7 @@ STYLES = ("mixed", "set", "cart", "blind", "concurrent")
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """The parameters of one run. Tests change some of them by `dataclasses.replace`."""
+    """The parameters of one simulated run: cluster settings, workload and kinds of faults."""
 
     nodes: int = 3
     zones: int = 1
@@ -67,10 +67,10 @@ class Plan:
     fault_count: int = 4
     down_us: int = 1000 * MILLISECOND
     real_storage: bool = False
-    """True for many snapshots and short log segments, and for damage to files."""
+    """If True, nodes take frequent snapshots and use short log segments, for faults to damage."""
     native: bool = False
     embedded: int = 0
-    """How many clients of each kind coordinate their requests themselves."""
+    """How many clients of each type (ordinary, exact, prefix) coordinate their own requests."""
     hint_bytes: int = 1024 * 1024 * 1024
     sibling_bytes: int = 8 * 1024 * 1024
     heartbeat_s: float = 0.1
@@ -95,12 +95,12 @@ class Plan:
 
     @property
     def is_mixed(self) -> bool:
-        """True if the members start with an earlier release, and are upgraded."""
+        """True if the members start on an earlier release and are upgraded during the run."""
         return self.release < LATEST
 
     @property
     def work_us(self) -> int:
-        """The longest time that a client can need, if all its operations time out."""
+        """The worst-case duration of a client's workload in µs, if every operation times out."""
         longest_ms = max(self.timeout_ms, int(self.timeout_max_s * 1000)) * (self.repeats + 1)
         return self.operations * (longest_ms * 1000 + self.think_us)
 
@@ -110,7 +110,7 @@ class Plan:
 
     @property
     def repairs(self) -> bool:
-        """True if owners compare copies during the run, which makes them equal without reads."""
+        """True if anti-entropy is frequent enough to repair copies during the run."""
         return self.repair_s < 60
 
     def settings(self) -> Settings:
@@ -144,7 +144,7 @@ class Plan:
 
 
 def draw_plan(world: World) -> Plan:
-    plan = _draw(world.stream("settings"))
+    plan = _random_base_plan(world.stream("settings"))
     plan = replace(plan, native=world.stream("lane").random() < 0.5)
     exact = world.stream("exact")
     if exact.random() < EXACT_SHARE:
@@ -173,7 +173,7 @@ def _with_exact_keys(plan: Plan, chance: Random) -> Plan:
     )
 
 
-def _draw(chance: Random) -> Plan:
+def _random_base_plan(chance: Random) -> Plan:
     small = chance.random() < 0.7
     n = chance.choice((1, 2, 3, 3, 3, 3, 4, 5))
     nodes = min(7, n + chance.choice((0, 0, 1, 1, 2, 3)))
@@ -181,7 +181,7 @@ def _draw(chance: Random) -> Plan:
     durability = chance.choice(("written", "written", "written", "synced", "synced", "memory"))
     faults = {name for name in FAULTS if chance.random() < 0.4}
     if chance.random() < (0.5 if durability == "synced" else 0.15):
-        faults.add("power")  # below `synced` it may lose writes, but all other rules hold
+        faults.add("power")  # may lose writes unless durability is `synced`; all other rules hold
     real_storage = chance.random() < 0.25
     if real_storage:
         faults.update(name for name in DISK_FAULTS if chance.random() < 0.35)
@@ -223,13 +223,13 @@ def _draw(chance: Random) -> Plan:
         sync_s=chance.choice((0.2, 1.0)),
     )
     if chance.random() < 0.25:
-        plan = _reaping(plan, chance)
+        plan = _with_tombstone_removal(plan, chance)
     if chance.random() < 0.25:
         plan = replace(plan, repair_s=chance.choice((0.2, 1.0, 4.0)))
-    return _changing(plan, chance) if chance.random() < 0.25 else plan
+    return _with_membership_changes(plan, chance) if chance.random() < 0.25 else plan
 
 
-def _changing(plan: Plan, chance: Random) -> Plan:
+def _with_membership_changes(plan: Plan, chance: Random) -> Plan:
     changes = {name for name in CHANGES if chance.random() < 0.5} or {"join"}
     return replace(
         plan,
@@ -240,13 +240,14 @@ def _changing(plan: Plan, chance: Random) -> Plan:
     )
 
 
-def _reaping(plan: Plan, chance: Random) -> Plan:
-    """Make time-outs short and so disks quick, because a note on disk takes several fsyncs."""
+def _with_tombstone_removal(plan: Plan, chance: Random) -> Plan:
+    """Return a variant of `plan` whose grace period is so short that tombstones get removed."""
     return replace(
         plan,
         operations=plan.operations * 2,
         timeout_ms=300,
         timeout_max_s=0.3,
+        # Short timeouts need fast disks, because updating a metadata file takes several fsyncs.
         append_us=min(plan.append_us, 500),
         sync_us=min(plan.sync_us, 5_000),
         linger_s=chance.choice((0.1, 0.3)),
@@ -258,7 +259,7 @@ def _reaping(plan: Plan, chance: Random) -> Plan:
 
 
 def draw_weather(chance: Random) -> Weather:
-    """Draw the quality of the links. Half of all runs lose no messages."""
+    """Return random latency and loss settings for the network. Half of all runs have no loss."""
     return Weather(
         delay_us=chance.choice((100, 500, 3_000)),
         tail_us=chance.choice((50, 500, 5_000)),

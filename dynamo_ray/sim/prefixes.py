@@ -1,7 +1,4 @@
-"""Clients that run prefix queries page by page, and the pages that they received.
-
-The checks on the pages are in sim/found.py.
-"""
+"""Simulated clients that run prefix queries and record the result pages for sim/found.py."""
 
 from __future__ import annotations
 
@@ -22,7 +19,7 @@ CALM_S = 10.0
 
 @dataclass(slots=True)
 class Page:
-    """A query and its answer, which needs `r` owners, or the usual number if `r` is 0."""
+    """One page request of a prefix query, and its reply. An `r` of 0 means the default quorum."""
 
     client: str
     prefix: bytes
@@ -31,13 +28,13 @@ class Page:
     r: int = 0
     exact: bool = False
     sent_at: int = 0
-    """When the request was sent that got the answer."""
+    """The time in µs at which the successful attempt was sent."""
     ended: int = 0
     done: RangeDone | None = None
-    """None if no complete answer came in time."""
+    """The reply, or None if no complete reply arrived in time."""
 
     def follows(self, key: bytes) -> bool:
-        """True if the key is in the range of the page, so that the page has it if it exists."""
+        """Return whether `key` matches the prefix and lies in the key range of this page."""
         assert self.done is not None
         is_within = self.done.last or key <= self.done.end
         return key.startswith(self.prefix) and key > self.after and is_within
@@ -48,7 +45,7 @@ class PrefixWork:
         self._cluster, self._keys, self.plan = cluster, keys, cluster.plan
         self.pages: list[Page] = []
         self.silent: list[str] = []
-        """Queries after the calm that were not answered."""
+        """An error message for each final query that failed although all faults had ended."""
         self.clients: list[Program] = []
 
     def begin(self) -> None:
@@ -71,18 +68,18 @@ class PrefixWork:
     async def _read(self, program: Program, page: Page) -> None:
         self.pages.append(page)
         page.sent_at = program.now_us
-        question = ClientRange(page.prefix, page.after, page.most, page.r, page.exact)
+        request = ClientRange(page.prefix, page.after, page.most, page.r, page.exact)
         session = program.client.session
         try:
-            page.done = await _page(session, question, program.timeout_s, partial=False)
+            page.done = await _page(session, request, program.timeout_s, partial=False)
         except DynamoError:
             return
         page.ended = program.now_us
-        # The request that got the answer may have been sent after others.
+        # The client may have retried, so use the send time of its last attempt.
         page.sent_at = self._cluster.requested_at.get(program.name, page.sent_at)
 
     def look(self) -> None:
-        """Query all keys once more after the calm; these queries must be answered."""
+        """Check that a query for all keys succeeds once the faults have stopped."""
         if not self.clients:
             return
         reader = Program(self._cluster, "prefix reader")
@@ -99,7 +96,7 @@ class PrefixWork:
         for page in pages:
             if page.done is None:
                 kind = "exact" if page.exact else "ordinary"
-                self.silent.append(f"a query for all {kind} keys failed for {CALM_S:g} s of calm")
+                self.silent.append(f"a query for all {kind} keys failed after all faults had ended")
 
     def _first(self, program: Program) -> Page:
         chance, plan = program.chance, self.plan

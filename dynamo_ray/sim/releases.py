@@ -1,14 +1,12 @@
-"""Members that behave like an earlier release: the present servers with restrictions.
+"""Emulates members of earlier releases by restricting the current server code.
 
-A member of an earlier level (core/membership/levels.py) has these restrictions:
+Depending on its feature level (core/membership/levels.py), such a member:
 
-    messages    it refuses kinds and fields that its level does not know, and has no fast path
-    records     its membership record does not show its level, nor does its status
-    exact keys  it keeps none, and votes on nothing
-    the log     it writes whole states, and cannot read deltas
-    files       it refuses a directory whose IDENTITY names a later level
-
-In all else it behaves like a member of the present release.
+- refuses message kinds and fields that were added later, and has no fast path;
+- does not publish its level in its membership record or its status;
+- neither stores nor votes on exact keys;
+- logs whole states, and cannot read deltas;
+- refuses a data directory whose IDENTITY file requires a later level.
 """
 
 from __future__ import annotations
@@ -40,17 +38,17 @@ SINCE: Mapping[int, Level] = {
     ),
     **dict.fromkeys([ClientRange.KIND, Range.KIND], Level.PUBLISHED),
 }
-ROWS = 10, 3, 4, 2  # the numbers of fields of a record, a slot, a transfer request and an end
-NO_FOLDER = "none"  # where an earlier release is given the files for exact keys that it cannot have
+ROWS = 10, 3, 4, 2  # field counts of a membership record, slot, transfer request and end
+NO_FOLDER = "none"  # a dummy folder for the exact-key files of releases that have no exact keys
 Replaced = list[tuple[Any, dict[str, Any]]]
 
 
 class TooEarlyError(Exception):
-    """The directory belongs to a later release."""
+    """Raised when a simulated old release opens a data directory that requires a newer release."""
 
 
 def refusal(level: int, kind: int, fields: Sequence[Any]) -> Refused | None:
-    """Return the refusal of a message that members of this level do not know, None for others."""
+    """Return the refusal that a member at `level` sends for this message, or None if it accepts."""
     if level < SINCE.get(kind, Level.FIRST):
         return Refused(Code.BAD_REQUEST, unknown(kind))
     if level < Level.ENDS and kind in (Mint.KIND, ClientPut.KIND):
@@ -61,14 +59,14 @@ def refusal(level: int, kind: int, fields: Sequence[Any]) -> Refused | None:
 
 
 def is_legible(rows: Sequence[Sequence[Sequence[Any]]]) -> bool:
-    """True if every release can read a view with these rows."""
+    """Return whether each row of an encoded view has the field count that all releases expect."""
     return all(len(row) == count for count, some in zip(ROWS, rows, strict=True) for row in some)
 
 
 def restrictions(level_here: Callable[[], int]) -> Replaced:
-    """Return what restricts members of earlier levels.
+    """Return the patches that make servers act like earlier releases, as (target, attributes).
 
-    `level_here` returns the level of the process that runs now.
+    `level_here` returns the feature level of the simulated process that is currently running.
     """
     handle, join, say, vote = Member.handle, Member.join, NodeServer.say, NodeServer.vote
     status, begin = NodeServer.status, NodeServer.__init__
@@ -84,7 +82,7 @@ def restrictions(level_here: Callable[[], int]) -> Replaced:
         is_shown = level_here() >= Level.PUBLISHED
         return record if is_shown else replace(record, revision=record.revision % REVISIONS)
 
-    def shown(self: NodeServer) -> dict[str, Any]:
+    def restricted_status(self: NodeServer) -> dict[str, Any]:
         since = {"lane": Level.DELTAS, "exact": Level.EXACT}
         hidden = {name for name, level in since.items() if level_here() < level}
         return {name: one for name, one in status(self).items() if name not in hidden}
@@ -93,22 +91,22 @@ def restrictions(level_here: Callable[[], int]) -> Replaced:
         if level_here() >= Level.EXACT:
             vote(self)
 
-    def new_server(self: NodeServer, *given: Any) -> None:
-        begin(self, *given)
+    def new_server(self: NodeServer, *args: Any) -> None:
+        begin(self, *args)
         if level_here() < Level.DELTAS:
             self.node.replica.whole_bytes = sys.maxsize
 
     def opened(disk: Disk, is_founder: bool = True) -> None:
         level, known = level_here(), identities.load(disk)
         if known is not None and known.level > level:
-            raise TooEarlyError(f"the directory needs level {known.level}, not {level}")
+            raise TooEarlyError(f"the data needs feature level {known.level}; the node has {level}")
         if level >= Level.EXACT:
-            # The first release with exact keys did not care what a new node's neighbours run.
+            # The first release with exact keys ignored the other nodes' releases when it joined.
             note_earlier(disk, is_founder or level < Level.PUBLISHED)
 
-    def registers_of(data_dir: str, *given: Any) -> Any:
+    def registers_of(data_dir: str, *args: Any) -> Any:
         has_one = level_here() >= Level.EXACT
-        return open_registers(data_dir if has_one else f"{data_dir}/{NO_FOLDER}", *given)
+        return open_registers(data_dir if has_one else f"{data_dir}/{NO_FOLDER}", *args)
 
     return [
         (Member, {"handle": on_message, "join": lambda self, one: join(self, published(one))}),
@@ -117,7 +115,7 @@ def restrictions(level_here: Callable[[], int]) -> Replaced:
             {
                 "__init__": new_server,
                 "say": lambda self, one: say(self, published(one)),
-                "status": shown,
+                "status": restricted_status,
                 "vote": may_vote,
             },
         ),

@@ -1,11 +1,10 @@
-"""Run one seed: a storm while the clients work, then a calm, then the checkers.
+"""Runs one simulation: a fault phase, a recovery phase, and then the checkers.
 
-    seed ─► plan, tape ─► storm (until every client is done) ─► mend all ─► hints and doubts end
-         ─► (if owners compare their copies: wait until that has made them equal)
-         ─► every key is read with R = N ─► owners compared ─► verdicts, digest
+In the fault phase ("storm"), clients run their workloads while faults are injected. In the recovery
+phase ("calm"), all faults are undone, the cluster settles, and every key is read with R = N.
 
-The same seed gives the same run, to the last event. A run that fails reports its digest, the
-evidence of the verdicts, and the command that repeats it.
+The same seed always produces exactly the same run. The report of a failed run shows the violations
+and the command that reproduces it.
 """
 
 from __future__ import annotations
@@ -57,11 +56,11 @@ class Result:
 
     @property
     def wrong(self) -> list[str]:
-        """All errors that the checkers found."""
+        """All violations that the checkers found, each prefixed with the name of its checker."""
         return [f"{one.checker}: {text}" for one in self.verdicts for text in one.evidence]
 
     def report(self) -> str:
-        """Return one line if the run was right, otherwise all that is known of it."""
+        """Return a one-line summary, plus the plan, faults and violations if the run failed."""
         head = (
             f"seed {self.seed}: {'ok' if self.ok else 'FAILED'}, digest {self.digest}, "
             f"{self.events} events in {self.virtual_seconds:.1f} virtual seconds, "
@@ -79,7 +78,7 @@ class Result:
 
 
 class Run:
-    """A run in steps, between which tests can look at the cluster. Use it in a `with` block."""
+    """A context manager for one simulated run, which tests can execute step by step."""
 
     def __init__(
         self,
@@ -135,16 +134,16 @@ class Run:
         clients = [*self.clients, *self.exact.clients, *self.prefixes.clients]
         limit_s = STORM_S_MAX + self.plan.work_us / SECOND
         if not self.cluster.run(limit_s, lambda: not any(one.is_busy for one in clients)):
-            self._breach("calm", "a client did not finish in time")
+            self._breach("calm", "a client did not finish its workload within the time limit")
         for client in clients:
             error = client.error()
             if error is not None:
                 self._breach("error", f"{client.name}: {''.join(format_exception(error))}")
 
     def calm(self) -> None:
-        """Mend everything, wait for hints and doubted partitions, and read all keys with R = N.
+        """Run the recovery phase: undo all faults, let the cluster settle, and read every key.
 
-        If owners compare their copies, wait before the reads until that alone has made them equal.
+        The reads use R = N. If anti-entropy runs, they wait until it has made all copies equal.
         """
         run, cluster, plan = self.world.run, self.cluster, self.plan
         self.storm.end()
@@ -167,10 +166,9 @@ class Run:
         quiet = self._until_quiet() and quiet
         run(0.2)  # let the messages of the last tick arrive
         if plan.repairs:
-            # A read during a reap may restore what the other owners deleted, so wait until
-            # that is reaped, too.
+            # Wait again, because read repair may have restored a tombstone during its removal.
             cluster.run(CALM_S_MAX, self._is_converged)
-        quiet = self._until_quiet() and quiet  # the last tick may have reaped something
+        quiet = self._until_quiet() and quiet  # the last tick may have removed tombstones
         answered = all(read.outcome == OK and not read.degraded for read in reads)
         self.history.calm = quiet and answered
         self._collect()
@@ -178,17 +176,17 @@ class Run:
         self.prefixes.look()
 
     def result(self, ladder: bool = False) -> Result:
-        """Return the verdicts, with a message diagram of the hot key if `ladder` is True."""
+        """Run the checkers and return the result, with a sequence diagram if `ladder` is True."""
         for text in self.world.problems:
             self._breach("error", text)
         self.world.problems.clear()
         verdicts = check(self.history) + self.exact.verdicts() + self._on_prefixes()
-        picture = self._picture() if ladder and self.cluster.trace is not None else ""
+        diagram = self._diagram() if ladder and self.cluster.trace is not None else ""
         return Result(
             self.seed,
             f"{self.world.digest:08x}",
             verdicts,
-            picture,
+            diagram,
             self.world.events,
             self.world.now,
             len(self.history.writes),
@@ -198,8 +196,8 @@ class Run:
             self.exact.history.counts,
         )
 
-    def _picture(self) -> str:
-        """Draw the messages about the first exact key that failed, or about the hot key."""
+    def _diagram(self) -> str:
+        """Return a sequence diagram for the first failed exact key, or else for the busiest key."""
         wrong, cluster = self.exact.history.wrong, self.cluster
         clients = self.exact.clients if wrong else self.clients
         hosts = [*clients, *cluster.coordinators, *cluster.nodes]
@@ -222,7 +220,6 @@ class Run:
         return self.cluster.run(limit_s, self.cluster.is_quiet)
 
     def _is_converged(self) -> bool:
-        """True once no work is left and the owners of every key hold the same."""
         held = self._held()
         are_all = (are_equal(of, self.cluster.owners(key)) for key, of in held.items())
         return self.cluster.is_quiet() and all(are_all)
@@ -231,8 +228,10 @@ class Run:
         found: dict[bytes, dict[str, bytes]] = {}
         for key in self.keys:
             partition = partition_of(key, self.plan.partitions)
-            there = [node for node in self.cluster.nodes if node.has_started and not node.ended]
-            of = {node.name: node.replica.maps[partition].get(key) for node in there}
+            nodes_left = [
+                node for node in self.cluster.nodes if node.has_started and not node.ended
+            ]
+            of = {node.name: node.replica.maps[partition].get(key) for node in nodes_left}
             found[key] = {name: state for name, state in of.items() if state is not None}
         return found
 
@@ -245,7 +244,7 @@ class Run:
                 if node.ended or not node.has_started:
                     continue
                 if self.history.finals[key].get(node.name) != node.witness.logged.get(key):
-                    self._breach("log", f"{node.name} holds another state of {key!r} than its log")
+                    self._breach("log", f"{node.name}'s state of {key!r} differs from its log")
 
 
 def run_seed(
@@ -255,7 +254,7 @@ def run_seed(
     ladder: bool = True,
     **changes: Any,
 ) -> Result:
-    """Run one seed. If it fails, repeat it with a trace of its messages, for the diagram."""
+    """Simulate one seed and return the result. A failed run is repeated to record a diagram."""
     if "faults" in changes:
         changes["faults"] = frozenset(changes["faults"])
     if changes:

@@ -1,8 +1,8 @@
-"""Run many seeds in several interpreters, and some of them twice to prove that runs repeat exactly.
+"""Runs many simulator seeds in worker processes, and repeats some of them to check determinism.
 
-Each worker is an interpreter of its own that prints one line of JSON per seed. The second run of a
-sampled seed has another PYTHONHASHSEED, so a decision that depends on the order of a set shows as a
-different digest. This module reads no clock; a caller that wants a rate passes one.
+Each worker prints one line of JSON per seed. A repeated seed runs with a different PYTHONHASHSEED,
+so any dependence on set order changes the run's digest. This module does not read the system time.
+To get a rate in the report, pass a `clock` function to `soak`.
 """
 
 from __future__ import annotations
@@ -55,10 +55,10 @@ class Soak:
         lines = [
             f"{self.seeds} seeds{rate}, {self.events} events, {self.virtual_seconds:.0f} virtual "
             f"seconds, {self.acknowledged} of {self.writes} writes acknowledged{self.exact}",
-            f"{len(self.failed)} failed, {len(self.differed)} of {self.repeated} repeated differed",
+            f"{len(self.failed)} failed, {len(self.differed)} of {self.repeated} reruns differed",
         ]
-        lines += [f"seed {seed} gave another run when it was repeated" for seed in self.differed]
-        lines += [f"a worker ended early: {text}" for text in self.deaths]
+        lines += [f"seed {seed} is not deterministic: its rerun differed" for seed in self.differed]
+        lines += [f"a worker process died with {text}" for text in self.deaths]
         return "\n".join(lines + [failed.report for failed in self.failed])
 
     def take(self, row: dict[str, Any]) -> None:
@@ -81,7 +81,7 @@ def soak(
     twice_every: int = TWICE_EVERY,
     clock: Callable[[], float] = lambda: 0.0,
 ) -> Soak:
-    """Run the seeds in `jobs` interpreters; call `on_progress` after each seed."""
+    """Run the seeds in `jobs` processes, calling `on_progress` after each seed. Return totals."""
     began, found = clock(), Soak()
     shares = [share for share in (seeds[i::jobs] for i in range(jobs)) if len(share)]
     digests: dict[int, str] = {}
@@ -102,13 +102,13 @@ def soak(
 
 
 def work() -> None:
-    """Run the seeds in this worker's argument, and print one line of JSON for each."""
-    gc.set_threshold(1_000_000)  # saves 7 % of the time; a run is short and needs little memory
-    for seed in _seeds_in(sys.argv[1]):
+    """Run the seeds in `sys.argv[1]` in this worker process, printing one JSON line for each."""
+    gc.set_threshold(1_000_000)  # 7 % faster, and safe because a run needs little memory
+    for seed in _parse_seeds(sys.argv[1]):
         try:
             row = _row(run_seed(seed))
         except Exception:
-            row = {"report": f"seed {seed} ended with an error\n{format_exc()}"}
+            row = {"report": f"seed {seed} raised an exception:\n{format_exc()}"}
         print(json.dumps({"seed": seed} | row), flush=True)
 
 
@@ -150,17 +150,17 @@ def _rows(shares: Sequence[Sequence[int]], hash_seed: int, found: Soak) -> Itera
 def _worker(share: Sequence[int], hash_seed: int) -> subprocess.Popen[bytes]:
     environment = {**os.environ, "PYTHONHASHSEED": str(hash_seed)}
     environment["PYTHONPATH"] = os.pathsep.join(filter(None, sys.path))
-    command = [sys.executable, "-c", WORK, _named(share)]
+    command = [sys.executable, "-c", WORK, _format_seeds(share)]
     return subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, bufsize=0)
 
 
-def _named(seeds: Sequence[int]) -> str:
+def _format_seeds(seeds: Sequence[int]) -> str:
     if isinstance(seeds, range):
         return f"{seeds.start}:{seeds.stop}:{seeds.step}"
     return ",".join(map(str, seeds))
 
 
-def _seeds_in(named: str) -> Sequence[int]:
-    if ":" in named:
-        return range(*map(int, named.split(":")))
-    return [int(seed) for seed in named.split(",")]
+def _parse_seeds(argument: str) -> Sequence[int]:
+    if ":" in argument:
+        return range(*map(int, argument.split(":")))
+    return [int(seed) for seed in argument.split(",")]

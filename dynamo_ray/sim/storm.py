@@ -1,4 +1,4 @@
-"""Performs the faults of a tape on a simulated cluster (sim/faults.py describes them)."""
+"""Injects scheduled faults into a simulated cluster. sim/faults.py lists the kinds of faults."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from dynamo_ray.virtual.times import SECOND
 if TYPE_CHECKING:
     from dynamo_ray.sim.cluster import Cluster
 
-CALLBACK_S = 0.0003, 0.001, 0.003  # what a callback takes on average on a busy machine
+CALLBACK_S = 0.0003, 0.001, 0.003  # possible mean durations of a callback on a busy machine
 Mend = Callable[[], None]
 
 
 class Storm:
-    """Performs the faults of a tape. `end` stops it, so that no fault happens in the calm."""
+    """Injects the faults of a schedule (`tape`) into a simulated cluster, until `end` is called."""
 
     def __init__(self, cluster: Cluster, tape: Iterable[Fault]) -> None:
         self.cluster = cluster
@@ -55,39 +55,39 @@ class Storm:
     def _begin(self, fault: Fault) -> None:
         if self._over:
             return
-        mend = perform(self.cluster, fault)
-        if mend is not None:
+        undo = perform(self.cluster, fault)
+        if undo is not None:
             self.happened.append((self.cluster.now_us, fault))
-            self.cluster.world.after(fault.for_us / SECOND, None, self._mend, mend)
+            self.cluster.world.after(fault.for_us / SECOND, None, self._undo, undo)
 
-    def _mend(self, mend: Mend) -> None:
+    def _undo(self, undo: Mend) -> None:
         if not self._over:
-            mend()
+            undo()
 
 
 def perform(cluster: Cluster, fault: Fault) -> Mend | None:
-    """Begin a fault; return the function that mends it, or None if the fault is impossible now."""
+    """Inject a fault. Return a function that undoes it, or None if it cannot be injected now."""
     if fault.kind == "join":
         return _join(cluster)
     if fault.kind == "upgrade":
         cluster.upgrading.begin()
-        return _nothing
+        return _no_undo
     if fault.kind == "take back":
-        return _nothing if cluster.upgrading.take_back() else None
+        return _no_undo if cluster.upgrading.take_back() else None
     host = cluster.members.get(fault.host)
     if host is None or host.ended:
         return None
     if fault.kind in ("crash", "power", "coordinator"):
         return _stop(host, fault.kind == "power")
     if fault.kind == "stop":
-        return _stop_in_order(host, fault.for_us / SECOND)
+        return _stop_gracefully(host, fault.for_us / SECOND)
     if fault.kind == "pause":
         return _pause(host)
     if fault.kind == "busy":
         return _slow_down(host)
     if fault.kind == "reset":
         cluster.network.reset(host.name)
-        return _nothing
+        return _no_undo
     if fault.kind == "cut":
         return _cut(cluster, [(host.name, fault.other)])
     if fault.kind == "split":
@@ -95,7 +95,7 @@ def perform(cluster: Cluster, fault: Fault) -> Mend | None:
         return _cut(cluster, [pair for o in others for pair in ((host.name, o), (o, host.name))])
     assert isinstance(host, NodeHost), fault
     if fault.kind == "leave":
-        return _nothing if cluster.operator.leave(host) else None
+        return _no_undo if cluster.operator.leave(host) else None
     if fault.kind == "replace":
         return _replace(cluster, host)
     if fault.kind == "oust":
@@ -107,24 +107,24 @@ def perform(cluster: Cluster, fault: Fault) -> Mend | None:
         host.crowd(fault.other)
         return partial(host.crowd, "")
     assert fault.kind in DISK_FAULTS, fault
-    mend = _stop(host, False) if fault.kind in ("unreadable", "wipe") else None
+    undo = _stop(host, False) if fault.kind in ("unreadable", "wipe") else None
     host.damage(fault.kind, fault.other)
-    return mend or _nothing
+    return undo or _no_undo
 
 
-def _nothing() -> None:
-    """Do nothing, as changes of members are not mended."""
+def _no_undo() -> None:
+    """Serve as the undo function of a fault that needs no undoing."""
 
 
 def _join(cluster: Cluster) -> Mend | None:
     if not cluster.newcomers or not cluster.operator.join(cluster.newcomers[0]):
         return None
     del cluster.newcomers[0]
-    return _nothing
+    return _no_undo
 
 
 def _replace(cluster: Cluster, host: NodeHost) -> Mend | None:
-    """Remove a node for good, as if its disk were lost, and let a new one take its place."""
+    """Permanently remove a node as if its disk were lost, and start a new node in its place."""
     if not cluster.newcomers:
         return None
     before = host.kept
@@ -136,11 +136,11 @@ def _replace(cluster: Cluster, host: NodeHost) -> Mend | None:
     del cluster.newcomers[0]
     host.ended = True
     host.witness.record_lost(before)
-    return _nothing
+    return _no_undo
 
 
 def _oust(cluster: Cluster, host: NodeHost) -> Mend | None:
-    """Replace a node that is up, as if the operator could not reach it."""
+    """Replace a node that is still running, as an operator might who believes that it is dead."""
     if not cluster.newcomers or not host.up:
         return None
     if not cluster.operator.join(cluster.newcomers[0], instead_of=host):
@@ -148,7 +148,7 @@ def _oust(cluster: Cluster, host: NodeHost) -> Mend | None:
     del cluster.newcomers[0]
     host.ousted = True
     host.witness.record_lost(host.kept)
-    return _nothing
+    return _no_undo
 
 
 def _stop(host: Host, power_loss: bool) -> Mend | None:
@@ -161,11 +161,11 @@ def _stop(host: Host, power_loss: bool) -> Mend | None:
     return host.start_again
 
 
-def _stop_in_order(host: Host, away_s: float) -> Mend | None:
+def _stop_gracefully(host: Host, away_s: float) -> Mend | None:
     if not host.serves:
         return None
     host.restart(away_s)
-    return _nothing
+    return _no_undo
 
 
 def _pause(host: Host) -> Mend | None:
@@ -177,24 +177,23 @@ def _pause(host: Host) -> Mend | None:
 
 
 def _slow_down(host: Host) -> Mend | None:
-    """Make each callback of the process take time, as on an overloaded machine."""
     process = host.process
     if process is None or not host.up:
         return None
     process.callback_s = host.world.stream("processors").choice(CALLBACK_S)
 
-    def mend() -> None:
+    def undo() -> None:
         process.callback_s = 0.0
 
-    return mend
+    return undo
 
 
 def _cut(cluster: Cluster, pairs: Sequence[tuple[str, str]]) -> Mend:
     for pair in pairs:
         cluster.network.cut(*pair)
 
-    def mend() -> None:
+    def undo() -> None:
         for pair in pairs:
             cluster.network.heal(*pair)
 
-    return mend
+    return undo

@@ -1,11 +1,8 @@
-"""Upgrades a simulated cluster by restarting its members one after the other.
+"""Rolling upgrades of a simulated cluster.
 
-    install ─► no hindrance? ─► choose the next member ─► stop and start it ─► check again
-
-A member that restarts meanwhile for another reason runs the installed release, too. While a node
-still runs the earlier release, that one can be installed again; then all upgraded members are taken
-back. The order and the conditions of the restarts are those of a real cluster
-(core/membership/rolling.py).
+Members restart one at a time, in the same order and under the same conditions as in a real cluster
+(core/membership/rolling.py). A member that restarts for any other reason also picks up the
+installed release. An upgrade can be rolled back as long as some node still runs the old release.
 """
 
 from __future__ import annotations
@@ -25,14 +22,14 @@ LOOK_S = 0.2
 
 
 class Upgrading:
-    """Carries out upgrades. Each of them is completed in the end."""
+    """Restarts simulated members one at a time until all of them run the installed release."""
 
     def __init__(self, cluster: Cluster, release: int) -> None:
         self.installed = self._earlier = release
-        """The level of the installed release, which members run from their next start on."""
+        """The feature level of the installed release. Each member adopts it at its next start."""
         self._cluster = cluster
         self._chance = cluster.world.stream("upgrade")
-        self._is_looking = False
+        self._is_polling = False
 
     @property
     def is_done(self) -> bool:
@@ -46,7 +43,7 @@ class Upgrading:
         self._install(LATEST)
 
     def take_back(self) -> bool:
-        """Install the earlier release again; False if no node runs it any more."""
+        """Start rolling back the upgrade. Return False if no node is waiting to be upgraded."""
         nodes = [host for host in self._members() if isinstance(host, NodeHost)]
         if not self.is_latest or all(node.level == LATEST for node in nodes):
             return False
@@ -55,25 +52,25 @@ class Upgrading:
 
     def _install(self, release: int) -> None:
         self.installed = release
-        if not self._is_looking:
-            self._is_looking = True
-            self._cluster.world.after(LOOK_S, None, self._look)
+        if not self._is_polling:
+            self._is_polling = True
+            self._cluster.world.after(LOOK_S, None, self._poll)
 
     def _members(self) -> Iterator[Host]:
         for host in self._cluster.members.values():
             if not (isinstance(host, NodeHost) and not host.counts):
                 yield host
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         members = {host.name: host for host in self._members()}
         wanted = str(self.installed)
         due = turns([_found(host, wanted) for host in members.values()], wanted)
         if due and self._may_restart(members):
             members[due[0]].restart(0.05 + 0.45 * self._chance.random())
-        self._cluster.world.after(LOOK_S, None, self._look)
+        self._cluster.world.after(LOOK_S, None, self._poll)
 
     def _may_restart(self, members: dict[str, Host]) -> bool:
-        # Do not wait for votes that are lost for good: their loss is accepted after the calm.
+        # Do not wait for permanently lost votes. Their loss is accepted at the end of the run.
         lost = self._cluster.lost_votes()
         statuses = {name: _status(host, lost) for name, host in members.items()}
         servers = [host.server for host in members.values() if host.serves]
@@ -87,7 +84,7 @@ def _found(host: Host, installed: str) -> Found:
 
 
 def _status(host: Host, lost: set[int]) -> dict[str, Any]:
-    """Return a member's status, which decides whether other members may be stopped."""
+    """Return the member's status, from which the upgrade decides whether a restart is safe."""
     if not host.serves or (isinstance(host, NodeHost) and not host.is_known):
         return {"state": "down"}
     status = {"state": "up", **host.within(host.server.status)}

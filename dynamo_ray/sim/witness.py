@@ -1,7 +1,7 @@
-"""Reports what only a node's host can see to the history: mints, log records, answers, losses.
+"""Observes the internals of a simulated node, and records its mints, log writes and data losses.
 
-An error that is visible when it happens becomes a breach: an answer before its log record, a copy
-that is deleted too early, a start that finds less than was acknowledged.
+It also reports violations as they happen, such as a reply that is sent before its data is logged, a
+copy that is deleted too early, or acknowledged data that is missing after a restart.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ if TYPE_CHECKING:
     from dynamo_ray.sim.hosts import NodeHost
 
 ANSWERED = frozenset({Mint.KIND, Merge.KIND, Fetch.KIND, Copy.KIND, Range.KIND})
-"""The requests to a node whose answers must be persisted."""
+"""The kinds of requests that a node may answer only after it has persisted the data involved."""
 
 
 class Row(NamedTuple):
-    """One log record: a key's state (None: deleted), and the owners for which the copy is kept."""
+    """One log record: a key's state (None if deleted), and the owners that its hints name."""
 
     partition: int
     key: bytes
@@ -43,34 +43,34 @@ class Row(NamedTuple):
 
 
 class Witness:
-    """Observes one node, over all of its processes."""
+    """Tracks what one simulated node logs and fsyncs across restarts, and reports violations."""
 
     def __init__(self, host: NodeHost) -> None:
         self._host = host
         self.logged: dict[bytes, bytes] = {}
-        """The state of each key by what the log has taken."""
+        """The state of each key according to the records that were appended to the node's log."""
         self.synced: dict[bytes, bytes] = {}
-        """The same when the last fsync began."""
+        """The logged state of each key that the last completed fsync made durable."""
         self.ever_owned: frozenset[int] = frozenset()
         self._hinted: dict[bytes, bytes] = {}
-        """The owners for whom the last log record of a key says that its copy is kept."""
+        """For each key with a hint, the owners that the key's latest log record names."""
         self._syncs = 0
         self._stopped_at = 0
         self._is_whole = True
-        """True if the next start must find exactly what was logged."""
+        """True if the next startup must recover exactly the states that were logged."""
         self._has_deltas = False
-        self._notes: list[str] = []  # what the last start said of the log
-        self._given: set[tuple[bytes, bytes | None]] = set()
-        self._versions: dict[bytes, set[Version]] = {}  # of keys that had deltas in the log
+        self._notes: list[str] = []  # the last recovery's warnings about the log
+        self._submitted: set[tuple[bytes, bytes | None]] = set()
+        self._versions: dict[bytes, set[Version]] = {}  # only for keys with deltas in the log
 
-    # ---- starts
+    # ---- restarts
 
     def on_stop(self, power_loss: bool) -> None:
         self._stopped_at = self._host.now_us
         self._is_whole = self._is_whole and not power_loss
 
     def on_start(self, server: NodeServer) -> None:
-        """Check the data that a start has recovered, and use the new server from now on."""
+        """Check the data that a restarted server recovered, and observe that server from now on."""
         host = self._host
         is_first = not host.has_started
         before = {} if is_first else host.kept
@@ -81,12 +81,12 @@ class Witness:
         hints = {key: hint for key in found if (hint := bytes(replica.hints.of(key)))}
         if self._is_whole and not host.was_damaged:
             self._compare(found, hints)
-            # An orderly end on a full disk may leave records out, and says so to the next start.
+            # On a full disk, even a graceful shutdown may fail to log some records.
             if host.was_closed and not host.was_full:
                 self._check_complete(server.storage.recovery, bool(doubted))
         self._notes, host.was_closed = server.storage.recovery["notes"], False
         self.logged, self._hinted = found, hints
-        self._check_found()
+        self._check_recovered()
         self.synced = dict(found)
         self.ever_owned |= replica.owned
         durability = host.settings.durability
@@ -94,34 +94,34 @@ class Witness:
         if not is_first:
             self._record_forgotten(before, may_forget or host.is_damaged, host.is_damaged)
         host.lost_power = False
-        # A start may itself have to sync, after this, and then meet a failure that is still due.
+        # A pending fsync failure may still hit the rest of this startup.
         host.has_bad_sync = host.computer.disk.failing
         host.is_damaged = host.has_bad_sync and durability != "synced"
         host.was_full = host.computer.disk.room is not None
         self._is_whole = True
 
     def _check_complete(self, recovery: dict[str, Any], was_in_doubt: bool) -> None:
-        """Check that a start after an orderly end finds a complete log."""
+        """Check that recovery after a graceful shutdown found no new problems in the log."""
         notes = [note for note in recovery["notes"] if note not in self._notes]
         if notes or (recovery["suspect"] and not was_in_doubt):
-            text = f"{self._host.name} was stopped in order, and then found {notes} in its log"
+            text = f"{self._host.name} found log problems after a graceful shutdown: {notes}"
             self._host.breach("storage", text)
 
     def _compare(self, found: dict[bytes, bytes], hints: dict[bytes, bytes]) -> None:
-        """Check that a start after the end of a process finds what was logged, and nothing else."""
-        # The owners in a hint may change with the members, and a snapshot has the latest ones.
+        """Check that a restart recovered exactly the states and hints that had been logged."""
+        # Compare only which keys have hints, because membership changes may alter their owners.
         if found != self.logged or hints.keys() != self._hinted.keys():
             differ = sorted(k for k, _ in found.items() ^ self.logged.items())
-            text = f"{self._host.name} found other states than were logged, of {differ}"
+            text = f"{self._host.name} recovered states or hints that differ from its log: {differ}"
             self._host.breach("storage", text)
 
     def _record_forgotten(
         self, before: dict[bytes, bytes], may_forget: bool, disk_lost: bool
     ) -> None:
-        """Find acknowledged writes that the log no longer has after a start, and note them as lost.
+        """Record the acknowledged writes that the node lost in a restart, and check each loss.
 
-        A node may lose writes only if it doubts the partition, and only for a cause: a power loss
-        below `synced`, any end at `memory`, or damage to the disk since the last start.
+        A loss is allowed only if the node doubts the partition and a fault explains it: disk
+        damage, a power loss at durability `written`, or any restart at durability `memory`.
         """
         host = self._host
         q, ring, doubted = host.settings.partitions, host.placement.ring, host.replica.doubted
@@ -140,16 +140,11 @@ class Witness:
                 key, self._stopped_at, (state, after), at_owners, list(holders.values())
             )
             if forgot and (partition not in doubted or not may_forget):
-                text = f"{host.name} lost {key!r}"
-                text += (
-                    " without a cause"
-                    if partition in doubted
-                    else " and does not doubt the partition"
-                )
-                host.breach("recovery", text)
+                why = "for no valid reason" if partition in doubted else "without noticing it"
+                host.breach("recovery", f"{host.name} lost writes of {key!r} {why}")
 
     def record_lost(self, before: dict[bytes, bytes]) -> None:
-        """Note the loss of all that a node had acknowledged, as it is gone for good."""
+        """Record that this node is permanently gone, and with it the key states in `before`."""
         host = self._host
         host.history.forget_what(host.name)
         for key, state in before.items():
@@ -162,14 +157,14 @@ class Witness:
                 key, host.now_us, (state, None), at_owners, list(holders.values())
             )
 
-    def _check_found(self) -> None:
-        """Check that a start found only states that the log was given, or merges of them."""
+    def _check_recovered(self) -> None:
+        """Check that every recovered state is a logged state or a merge of logged states."""
         if self._has_deltas and self._host.level < Level.DELTAS:
-            text = f"{self._host.name} of level {self._host.level} finds deltas in its log"
+            text = f"{self._host.name} has deltas in its log, but its release cannot read them"
             self._host.breach("level", text)
-        for key, state in sorted(self.logged.items() - self._given):
+        for key, state in sorted(self.logged.items() - self._submitted):
             if not self._versions.get(key, set()).issuperset(_versions(state)):
-                text = f"{self._host.name} found a state of {key!r} that its log was never given"
+                text = f"{self._host.name} recovered a state of {key!r} that it never logged"
                 self._host.breach("recovery", text)
 
     # ---- mints
@@ -180,7 +175,7 @@ class Witness:
         return [maps[partition].get(key) for partition, key in rows]
 
     def record_mints(self, message: Mint, before: list[bytes | None]) -> None:
-        """`before` has the states that the node held before the mint."""
+        """Record the mints of one Mint request. `before` holds the keys' states before it ran."""
         host = self._host
         after = self.states(message)
         rows = zip(message.keys, message.put_ids, message.contexts, before, after, strict=True)
@@ -190,20 +185,20 @@ class Witness:
     # ---- the log
 
     def on_given(self, batch: Sequence[Persist]) -> list[Row]:
-        """Remember records that the log is about to get. The log takes all of them or none."""
+        """Remember the log records that the node is about to append, and return them as rows."""
         rows = [row for persist in batch for row in _rows(persist)]
         for row in rows:
-            self._given.add((row.key, row.state))
+            self._submitted.add((row.key, row.state))
             self._has_deltas = self._has_deltas or is_delta(row.state)
             if is_delta(row.state) and row.key not in self._versions:
-                of_key = [state for key, state in self._given if key == row.key and state]
+                of_key = [state for key, state in self._submitted if key == row.key and state]
                 self._versions[row.key] = {v for state in of_key for v in _versions(state)}
             elif row.state and row.key in self._versions:
                 self._versions[row.key].update(_versions(row.state))
         return rows
 
     def on_refused(self, cut_back: bool) -> None:
-        """Note that the log took no records; a part of them may come back without `cut_back`."""
+        """Record a failed append. `cut_back` is False if part of it may remain in the log."""
         self._is_whole = self._is_whole and cut_back
 
     def on_logged(self, rows: Iterable[Row]) -> None:
@@ -225,7 +220,7 @@ class Witness:
             self.logged.pop(row.key, None)
             if row.partition not in host.replica.owned:
                 if was_hinted or row.partition in self.ever_owned:
-                    self._check_handed_home(row, held)
+                    self._check_handed_over(row, held)
             return
         self.logged[row.key] = row.state
         if row.hints:
@@ -236,8 +231,8 @@ class Witness:
             text = f"{host.name} logged a copy of {row.key!r} that it does not own, without a hint"
             host.breach("hints", text)
 
-    def _check_handed_home(self, row: Row, held: bytes | None) -> None:
-        """Check that an owner had fsynced a copy before this node deleted its own."""
+    def _check_handed_over(self, row: Row, held: bytes | None) -> None:
+        """Check that an owner had fsynced the key before this node deleted its own copy."""
         host = self._host
         nodes, ids = host.cluster.directory.values(), host.placement.ring.owners(row.partition)
         # The owner may have been replaced between its answer and this log record.
@@ -252,10 +247,10 @@ class Witness:
         host.breach("let go", text)
 
     def owed(self, key: bytes) -> bytes | None:
-        """Return a key's state if this node owns the key and also holds it for another owner.
+        """Return the key's state if this node both owns the key and holds a hint for it, else None.
 
-        This happens if a stand-in receives the slot of an owner. The two copies of a write are then
-        one, until the hint is delivered.
+        This happens when a stand-in receives an owner's slot. Its one copy then counts as two
+        copies until the hint is delivered.
         """
         host = self._host
         is_hinted = key in self._hinted
@@ -263,17 +258,17 @@ class Witness:
         return self.logged.get(key) if is_both else None
 
     def on_sync(self) -> tuple[int, dict[bytes, bytes]]:
-        """Return what an fsync that begins now makes durable, for `on_synced`."""
+        """Record the start of an fsync. Return (its number, the states that it makes durable)."""
         self._syncs += 1
         return self._syncs, dict(self.logged)
 
     def on_synced(self, covered: tuple[int, dict[bytes, bytes]]) -> None:
         self.synced = covered[1]
 
-    # ---- answers
+    # ---- replies
 
     def check_answer(self, request: Any, message: Any) -> None:
-        """Check that all data in an answer is persisted as the durability level requires."""
+        """Check that the node persisted the data in a reply as its durability level requires."""
         host = self._host
         level = host.settings.durability
         durable = level == "synced" or (isinstance(request, Merge) and request.durable)
@@ -300,7 +295,7 @@ class Witness:
             known = held.get(key)
             if not state or known == state or (known is None and partition not in owned):
                 continue
-            # The node may have held the state when it made the answer, and have reaped it since.
+            # The node may have removed the tombstone after it prepared the reply.
             reaped = [x.before for x in host.history.reaped.get(key, ()) if x.node == host.name]
             if not any(has_seen(one, state) for one in (known, *reaped) if one is not None):
                 text = f"{host.name} answered {type(request).__name__} of {key!r} before logging it"
@@ -309,28 +304,29 @@ class Witness:
     # ---- releases
 
     def check_request(self, sender: str, kind: int, fields: Sequence[Any]) -> None:
-        """Report a message that this node's release does not know, unless its sender can go on.
+        """Record a violation if this node's release is too old to understand a received message.
 
-        A coordinator can go on after a refusal of prefix queries, operations on exact keys before
-        it knows the members, and of puts that may have been minted before. Nobody can go on after a
-        view that a member cannot read.
+        Prefix queries, operations on exact keys and retried mints are exempt, because coordinators
+        can handle their refusal.
         """
         host = self._host
-        to = f"{host.name} of level {host.level}"
+        to = f"{host.name} (level {host.level})"
         if kind in (NEWS, KNOWN):
             if not is_legible(fields[-1]):
                 host.breach("level", f"{sender} sent {to} a view that it cannot read")
         elif refusal(host.level, kind, fields) is not None:
             if kind not in (Range.KIND, Operate.KIND, Mint.KIND):
-                host.breach("level", f"{sender} sent {to} a message of kind {kind}")
+                host.breach("level", f"{sender} sent {to} the unsupported message kind {kind}")
 
     def check_level(self, level: int, what: str) -> None:
-        """Report the use of a level that a member known to this node lacks."""
+        """Record a violation if this node uses a feature level that a node in its ring lacks."""
         host = self._host
         members = [host.cluster.directory[one.node] for one in host.placement.ring.members]
         behind = sorted(one.name for one in members if one.is_member and one.level < level)
         if behind:
-            host.breach("level", f"{host.name} {what} with level {level}, which {behind} lack")
+            host.breach(
+                "level", f"{host.name} {what} with level {level}, which {behind} do not support"
+            )
 
     def check_votes(self, record: Record) -> None:
         if any(key != MEMORY for key in record.keys):
@@ -352,22 +348,22 @@ def _held(peer: NodeHost, partition: int, key: bytes) -> bytes | None:
 
 
 def _left(peer: NodeHost, partition: int, key: bytes) -> bytes | None:
-    """Return None if the node gave the partition to another one: it will delete its copy."""
+    """Return the peer's state of `key`, or None if the peer has handed over the partition."""
     return None if partition in peer.replica.handed_over else _held(peer, partition, key)
 
 
 def has_seen(state: bytes, other: bytes) -> bool:
-    """True if a state covers all that the other one covers, except marks, which may be dropped."""
+    """Return whether the clock of `state` covers the clock of `other`, ignoring marks."""
     known = decode(other).clock
     nodes = {writer: n for writer, n in known.vector.items() if not is_mark(writer)}
     return decode(state).clock.includes(clock(nodes, known.beyond))
 
 
 def left_of(synced: bytes, logged: bytes | None) -> bytes | None:
-    """Return the synced state without what the log deleted later, None if nothing is left.
+    """Return the state `synced` without the data that was later deleted from `logged`, or None.
 
-    The log deletes a whole key, or writers of its clock. A deleted writer id is never used again,
-    so later data cannot be mistaken for the deleted data.
+    A node deletes either a whole key or some writer ids from its clock. Writer ids are never
+    reused, so a writer id that is missing from `logged` must have been deleted.
     """
     if logged is None or synced == logged:
         return logged

@@ -1,14 +1,14 @@
-"""The operations of clients, in one style per key.
+"""Generates the random operations that simulated clients run on ordinary keys.
 
-Every put writes a value that no other put writes, `number|elements|changes`: the number of the
-write and, for sets and carts, the elements that the set then holds and which of them this write
-added (+) or removed (-).
+Every put writes a unique value of the form `number|elements|changes`. The number identifies the
+write. For sets and carts, the other fields list all elements and those that the write added (+) or
+removed (-). Each key is used in one of these styles:
 
-    blind        puts and deletes without a context, and reads
-    concurrent   adds versions beside all others, and sometimes reads and writes back
-    set          reads, merges all siblings, adds one element, writes with the context
-    cart         like a set, but also removes elements
-    mixed        blind and concurrent, also with old contexts and many keys in one request
+    blind        reads, and puts and deletes without a context
+    concurrent   mostly puts that add a sibling, and sometimes a read followed by a write
+    set          read, merge the siblings, add one element, and write with the context
+    cart         like set, but elements are also removed
+    mixed        blind and concurrent puts, stale contexts, and multi-key requests
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from dynamo_ray.sim.plan import Plan
 
 
 class Workload:
-    """The operations of all programs of a run that use ordinary keys. Numbers the writes."""
+    """Generates random operations on ordinary keys for all clients, and numbers their writes."""
 
     def __init__(self, plan: Plan, keys: list[bytes]) -> None:
         self.plan, self.keys = plan, keys
@@ -53,7 +53,7 @@ class Workload:
     def write(
         self, program: Program, key: bytes, value: bytes | None, context: bytes | None
     ) -> Write:
-        """Return a new write with the next number; its value begins with that number."""
+        """Create a write with random options, whose value starts with a unique write number."""
         self._last += 1
         chance, plan = program.chance, self.plan
         body = None if value is None else b"%d%b" % (self._last, value)
@@ -140,5 +140,5 @@ def seen_elements(state: bytes | None) -> set[bytes]:
 
 
 def draw_keys(plan: Plan, chance: Random) -> list[bytes]:
-    """Draw the keys of a run; the first is the hot key, which most operations use."""
+    """Return random key names for a run. The first is the hot key, which most operations use."""
     return [b"k%d-%d" % (i, chance.randint(0, 99)) for i in range(plan.keys)]
