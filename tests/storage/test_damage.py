@@ -136,17 +136,18 @@ def test_truncated_open_log_yields_a_state_it_had_before() -> None:
     disk = MemoryDisk()
     store = started(disk)
     groups = [BEFORE, *AFTER[1:]]
+    log, frame_ends = segment_path(1), []
     for group in groups:
         store.append(group)
+        frame_ends.append(disk.size(log))
     disk = disk.killed()
-    log = segment_path(1)
     once = [replayed(one for group in groups[:n] for one in group) for n in range(4)]
     for at in range(disk.size(log)):
         changed = Rehearsal(disk)
         changed.truncate(log, at)
         found = looked_at(changed)
-        assert held(found) in once
-        assert found.torn_bytes or found.suspect or held(found) == TRUTH or found.position < 3
+        assert held(found) == once[sum(end <= at for end in frame_ends)]
+        assert found.torn_bytes or at in frame_ends or at < frame_ends[0]
 
 
 def test_two_damaged_files_are_both_reported() -> None:
