@@ -27,6 +27,7 @@ from dynamo_ray.core.membership.charter import charter_from
 from dynamo_ray.core.membership.membership import View, merge_views, view_from
 from dynamo_ray.core.membership.pool import LEAVING
 from dynamo_ray.core.membership.ring import Member as RingMember
+from dynamo_ray.core.settings import Durability
 from dynamo_ray.restarts import SETTLED_S, Run
 from dynamo_ray.server.coordinator import open_coordinator
 from dynamo_ray.server.host import ENVIRONMENT
@@ -256,7 +257,6 @@ class NodeActor(MemberActor):
 
     async def _open(self) -> Member:
         from dynamo_ray.storage.ownership import LOCK
-        from dynamo_ray.storage.store import WRITTEN
 
         server = await self._open_node(
             self.charter,
@@ -268,7 +268,8 @@ class NodeActor(MemberActor):
             self._is_first_start(),
             self.recovering,
         )
-        if self.charter.settings.durability == WRITTEN:  # only this level needs a watchdog
+        durability = Durability[self.charter.settings.durability]
+        if durability.survives_process and not durability.survives_power:
             earlier = server.storage.earlier_incarnation.hex()
             with suppress(OSError):
                 self.closer = await asyncio.to_thread(LogSyncWatchdog, self.data_dir, LOCK, earlier)
