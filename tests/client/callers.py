@@ -1,4 +1,4 @@
-"""The places in a program from which a blocking client is called."""
+"""Helpers that call a blocking client from threads, event loops, forks and signal handlers."""
 
 from __future__ import annotations
 
@@ -17,14 +17,13 @@ HANG_S = 30.0
 
 
 class End(NamedTuple):
-    """How a call ended: its result or its error, and after how long."""
+    """The result or error of a call, and its duration."""
 
     result: Any
     error: BaseException | None
     took_s: float
 
     def get(self) -> Any:
-        """The result. Raises the error."""
         if self.error is not None:
             raise self.error
         return self.result
@@ -43,13 +42,13 @@ def end_of(work: Work) -> End:
 
 
 def in_threads(works: list[Work]) -> list[End]:
-    """Each in a thread of its own, all at the same time."""
+    """Run the functions concurrently, each in its own thread, and return their outcomes."""
     with ThreadPoolExecutor(len(works)) as pool:
         return list(pool.map(end_of, works))
 
 
 def in_a_loop(works: list[Work]) -> list[End]:
-    """Each in the thread of a running event loop, which it blocks."""
+    """Run each function inside its own running event loop, and return their outcomes."""
 
     async def call(work: Work) -> End:
         return end_of(work)
@@ -58,25 +57,28 @@ def in_a_loop(works: list[Work]) -> list[End]:
 
 
 def in_a_fork(works: list[Work], limit_s: float = HANG_S) -> list[End]:
-    """Each in a thread of a forked child. Raises TimeoutError if that does not end."""
+    """Run the functions in threads of a forked child, and return their outcomes.
+
+    Raises TimeoutError if the child does not report within `limit_s`.
+    """
     ours, theirs = os.pipe()
     pid = os.fork()
     if not pid:
         status = 1
         try:
             os.close(ours)
-            with os.fdopen(theirs, "wb") as door:
+            with os.fdopen(theirs, "wb") as pipe:
                 ends = in_threads(works)
-                pickle.dump(ends, door)
+                pickle.dump(ends, pipe)
             status = 0
         finally:
             os._exit(status)
     os.close(theirs)
     try:
-        with os.fdopen(ours, "rb") as told:
-            if not select.select([told], [], [], limit_s)[0]:
+        with os.fdopen(ours, "rb") as pipe:
+            if not select.select([pipe], [], [], limit_s)[0]:
                 raise TimeoutError(f"the child has not ended in {limit_s:g} s")
-            ends: list[End] = pickle.load(told)
+            ends: list[End] = pickle.load(pipe)
             return ends
     finally:
         os.kill(pid, signal.SIGKILL)
@@ -85,7 +87,7 @@ def in_a_fork(works: list[Work], limit_s: float = HANG_S) -> list[End]:
 
 @contextmanager
 def handler(act: Callable[[], None], after_s: float) -> Iterator[None]:
-    """A signal comes while the block runs, and its handler does something."""
+    """Call `act` from a signal handler `after_s` seconds after the block is entered."""
     before = signal.signal(signal.SIGALRM, lambda *_: act())
     signal.setitimer(signal.ITIMER_REAL, after_s)
     try:

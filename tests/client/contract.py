@@ -1,8 +1,8 @@
-"""What a client promises, as one suite that every kind of client has to pass.
+"""The test suite that every kind of client must pass.
 
-Each clause is a coroutine that takes a `Maker`: `await make(**options)` gives a client whose
-operations can be awaited. Which client that is, and how it reaches the cluster, the clause does not
-know. The clusters have LIMITS, and n=3, r=w=2; a clause uses fresh keys, because some share one.
+Each clause is a coroutine that takes a `Maker`. `await make(**options)` returns a client whose
+operations can be awaited, whatever its kind or transport. The cluster has LIMITS, n=3 and r=w=2.
+Clauses may share a cluster, so each uses fresh keys.
 """
 
 from __future__ import annotations
@@ -31,18 +31,17 @@ CLAUSES: list[Clause] = []
 
 
 def clause(function: Clause) -> Clause:
-    """Count the function as a clause of the contract."""
     CLAUSES.append(function)
     return function
 
 
 def fresh(name: str = "key") -> str:
-    """A key that nobody has used."""
+    """Return a unique key that starts with `name`."""
     return f"{name}:{uuid.uuid4().hex}"
 
 
 class Awaited:
-    """A synchronous client whose operations can be awaited: each runs in a thread."""
+    """A wrapper that runs a synchronous client's operations in threads, so they can be awaited."""
 
     def __init__(self, client: Any) -> None:
         self.client = client
@@ -70,7 +69,7 @@ class Awaited:
 
 
 async def siblings_of(client: Any, key: str, *values: bytes) -> bytes:
-    """Give the key these concurrent values; the context that has seen all of them."""
+    """Write the values as siblings of the key, and return a context that covers them all."""
     for value in values:
         await client.put(key, value, CONCURRENT)
     return (await client.get(key)).context
@@ -94,7 +93,7 @@ async def a_value_that_was_put_is_found(make: Maker) -> None:
 async def get_of_absent_key_finds_nothing(make: Maker) -> None:
     found = await (await make()).get(fresh())
     assert (found.found, found.value, found.values, found.siblings) == (False, None, (), ())
-    assert found.context, "also nothing can be what a put replaces"
+    assert found.context, "an absent key should have a context too"
     assert repr(found) == "Found(nothing)"
 
 
@@ -181,7 +180,7 @@ async def context_of_put_can_be_used_for_next_put(make: Maker) -> None:
 
 @clause
 async def context_of_put_excludes_concurrent_writes(make: Maker) -> None:
-    """Rule minimal-contexts: what others wrote in between is not in it."""
+    """A put with that context keeps what other clients wrote meanwhile (rule minimal-contexts)."""
     client, key = await make(), fresh()
     first = await client.put(key, b"mine", (await client.get(key)).context)
     await client.put(key, b"theirs", CONCURRENT)
@@ -284,7 +283,7 @@ async def key_of_wrong_type_is_refused(make: Maker) -> None:
         with pytest.raises(TypeError, match="a key must be str or bytes"):
             await client.put(key, b"x")
     with pytest.raises(ValueError):
-        await client.get("\ud800")  # half a character has no bytes
+        await client.get("\ud800")  # a lone surrogate has no UTF-8 encoding
 
 
 @clause
@@ -455,7 +454,7 @@ async def batch_put_uses_context_of_each_key(make: Maker) -> None:
 
 @clause
 async def context_for_key_not_in_batch_is_refused(make: Maker) -> None:
-    """It would make the put that it was meant for a blind one, and delete what nobody read."""
+    """Ignoring a misspelled key would make its put blind, which overwrites unread values."""
     client, key = await make(), fresh()
     done = await client.put(key, b"x")
     for contexts in ({key + "?": done.context}, {key.encode(): done.context}):
@@ -495,7 +494,6 @@ async def oversized_or_forged_item_fails_alone_in_batch(make: Maker) -> None:
 
 @clause
 async def concurrent_operations_fail_separately(make: Maker) -> None:
-    """Single operations share requests; their errors are their own."""
     client, good = await make(), fresh()
     ends = await asyncio.gather(
         client.put(good, b"x"),
@@ -589,7 +587,6 @@ async def unknown_options_are_refused(make: Maker) -> None:
 
 @clause
 async def put_with_tiny_timeout_succeeds_or_raises_suitable_error(make: Maker) -> None:
-    """Too little time for anything: an error of the right kind, or done; never a hang."""
     client, key = await make(), fresh()
     for _ in range(5):
         (end,) = await asyncio.gather(
@@ -648,7 +645,7 @@ async def error_in_update_function_reaches_caller(make: Maker) -> None:
 
 @clause
 async def concurrent_updates_lose_nothing(make: Maker) -> None:
-    """Each replaces what it has read, so adds of others stay as siblings and are united."""
+    """Concurrent updates either queue or leave siblings, which the resolver merges."""
     client, key = (await make()).with_options(resolver=dynamo_ray.union_of_sets), fresh()
 
     def add(item: int) -> Callable[[bytes | None], bytes]:
@@ -668,9 +665,9 @@ async def resolver_gives_single_value_for_siblings(make: Maker) -> None:
     assert len((await last.get(key)).values) == 2
     with pytest.raises(dynamo_ray.ConflictError):
         _ = (await client.get(key)).value
-    given = await make(resolver=lambda siblings: b"%d" % len(siblings))
-    assert (await given.get(key)).value == b"2"
-    assert (await given.get(fresh())).value is None
+    counting = await make(resolver=lambda siblings: b"%d" % len(siblings))
+    assert (await counting.get(key)).value == b"2"
+    assert (await counting.get(fresh())).value is None
 
 
 @clause
@@ -786,7 +783,7 @@ async def latest_expiry_of_siblings_is_kept(make: Maker) -> None:
 
 @clause
 async def invalid_arguments_are_refused_with_clear_messages(make: Maker) -> None:
-    """By types of ours that are Python's, too, and before anything is sent."""
+    """Each error is a BadRequestError and also a TypeError or ValueError. Nothing is written."""
     client, key = await make(), fresh()
     calls = [
         (TypeError, "must be a number of seconds, not str", client.put(key, b"x", ttl_s="60")),
@@ -813,7 +810,7 @@ async def invalid_arguments_are_refused_with_clear_messages(make: Maker) -> None
 
 
 async def read(rows: Any) -> list[Any]:
-    """All that `keys` or `scan` gives, whatever the kind of client."""
+    """Collect the rows of `keys` or `scan` into a list, for a sync or an async client."""
     if hasattr(rows, "__aiter__"):
         return [row async for row in rows]
     return await asyncio.to_thread(list, rows)
@@ -866,6 +863,6 @@ async def exact_keys_are_listed_separately(make: Maker) -> None:
 @clause
 async def invalid_range_options_are_refused(make: Maker) -> None:
     client = await make()
-    for given in ({"limit": -1}, {"limit": True}, {"prefix": 5}, {"after": 5}, {"r": 0}, {"r": 4}):
+    for bad in ({"limit": -1}, {"limit": True}, {"prefix": 5}, {"after": 5}, {"r": 0}, {"r": 4}):
         with pytest.raises(dynamo_ray.BadRequestError):
-            await read(client.keys(**given))
+            await read(client.keys(**bad))

@@ -1,6 +1,6 @@
-"""What exact keys promise to a program, as one suite for every kind of client.
+"""The test suite for exact keys that every kind of client must pass.
 
-In the manner of contract.py, whose LIMITS the clusters have.
+It has the same structure and cluster limits as contract.py.
 """
 
 from __future__ import annotations
@@ -21,7 +21,6 @@ NOTHING = ExactFound(None, 0, None)
 
 
 def clause(function: Clause) -> Clause:
-    """Count the function as a clause of the contract."""
     CLAUSES.append(function)
     return function
 
@@ -148,12 +147,12 @@ async def update_keeps_expiry_and_can_delete(make: Maker) -> None:
     exact, key = (await make()).exact, fresh()
     await exact.put(key, b"1", ttl_s=100)
 
-    def thoughtful(value: bytes | None) -> bytes:
+    def slow_append(value: bytes | None) -> bytes:
         time.sleep(0.2)
         return (value or b"") + b"2"
 
     for _ in range(2):
-        written = await exact.update(key, thoughtful)
+        written = await exact.update(key, slow_append)
     found = await exact.get(key)
     assert found[:2] == (b"122", written.version) and 80 < found.left_s < 99.65
     await exact.update(key, lambda value: value, ttl_s=1000)
@@ -225,7 +224,7 @@ async def invalid_item_fails_alone_in_batch(make: Maker) -> None:
     assert len(caught.value.results) == 1
 
 
-# --- what is refused -------------------------------------------------------------------------
+# --- invalid requests ------------------------------------------------------------------------
 
 
 @clause

@@ -1,6 +1,6 @@
-"""One register for each exact key, in place of the owners who would agree on it.
+"""A fake for the owners of exact keys, with one shared register per key and no consensus.
 
-So what stands between a program and the owners can be tried by itself.
+It lets clients and coordinators be tested on their own.
 """
 
 from __future__ import annotations
@@ -17,23 +17,23 @@ from tests.server.loopback import Loopback
 
 
 class Registers:
-    """What all owners would know together."""
+    """In-memory registers of exact keys that replace the consensus of their owners."""
 
     def __init__(self) -> None:
         self.asked: list[Operate] = []
-        self.delay_s = 0.0  # of answers, not of what is done
+        self.delay_s = 0.0  # delays the reply, not the operation
         self._held: dict[bytes, Content] = {}
         self._began: dict[bytes, float] = {}
 
     def operate(self, message: Operate) -> ExactDone:
-        """Do what an owner is asked."""
+        """Apply the operations of the request and return the reply that an owner would send."""
         self.asked.append(message)
         rows = []
         failures = []
         columns = message.kinds, message.values, message.conditions, message.ttls_ms, message.ids
-        for row, (key, *given) in enumerate(zip(message.keys, *columns, strict=True)):
+        for row, (key, *fields) in enumerate(zip(message.keys, *columns, strict=True)):
             before = self._current(key)
-            after, answer = apply(before, Operation(*given, again=message.again))
+            after, answer = apply(before, Operation(*fields, again=message.again))
             if after.since != before.since:
                 self._began[key] = runtime.monotonic()
             self._held[key] = after
@@ -57,7 +57,7 @@ class Registers:
 
 
 def install(cluster: Loopback) -> Registers:
-    """Have all nodes of a cluster answer from the same registers."""
+    """Make all nodes of the cluster serve exact keys from one fake store, and return that store."""
     registers = Registers()
     for server in cluster.nodes.values():
         vars(server)["on_message"] = _answering(registers, server.on_message)

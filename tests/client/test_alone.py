@@ -1,4 +1,4 @@
-"""An operation by itself: what the courier does is what the slow path does, whatever happens."""
+"""Tests that single operations behave alike on a client's fast path (`Courier`) and slow path."""
 
 from __future__ import annotations
 
@@ -56,20 +56,20 @@ lane = pytest.mark.skipif(module() is None, reason="the fast path is not built")
 ways = pytest.mark.parametrize("by_courier", [True, False], ids=["courier", "general"])
 SECRET = b"s" * 32
 CHARTER = Charter(bytes(16), "alone", Settings(), (Member(b"n" * 8, "n1"),))
-WELL = PutDone([b"context"])
+PUT_DONE = PutDone([b"context"])
 
 
 class Coordinator:
-    """Listens, and answers as it is told: None is no answer."""
+    """A fake coordinator that replies with `answer(message)`, or not at all if that is None."""
 
     def __init__(self) -> None:
         self.asked: list[Any] = []
         self.expires_ms: list[int] = []
         self.connection: Any = None
         self.call = 0
-        self.answer: Callable[[Any], Any] = lambda message: WELL
+        self.answer: Callable[[Any], Any] = lambda message: PUT_DONE
 
-    def heed(self, connection: Connection, call: int, kind: int, fields: list[Any]) -> None:
+    def handle(self, connection: Connection, call: int, kind: int, fields: list[Any]) -> None:
         self.connection, self.call = connection, call
         message = from_fields(kind, fields[1:])
         self.expires_ms.append(fields[0])
@@ -81,10 +81,10 @@ class Coordinator:
 
 @contextlib.asynccontextmanager
 async def connected(by_courier: bool) -> AsyncIterator[tuple[Coordinator, AsyncClient]]:
-    """A client that has put something already, so that the next operation may be carried."""
+    """Yield a fake coordinator and a client, which uses the fast path if `by_courier`."""
     one = Coordinator()
     identity = Identity(CHARTER.cluster_id, b"c" * 8, bytes(14))
-    listener = await serve("127.0.0.1", 0, one.heed, door=Door(identity, [SECRET]))
+    listener = await serve("127.0.0.1", 0, one.handle, door=Door(identity, [SECRET]))
     session: Session
     peer = Peer(
         ("127.0.0.1", listener.port),
@@ -113,14 +113,14 @@ def one_connection(client: AsyncClient) -> Any:
     return channel.connection
 
 
-def story(told: Callable[[], Coroutine[Any, Any, None]]) -> None:
-    asyncio.run(asyncio.wait_for(told(), 20))
+def story(scenario: Callable[[], Coroutine[Any, Any, None]]) -> None:
+    asyncio.run(asyncio.wait_for(scenario(), 20))
 
 
 @lane
 @ways
 def test_put_and_get_send_expected_requests(by_courier: bool) -> None:
-    async def told() -> None:
+    async def scenario() -> None:
         async with connected(by_courier) as (one, client):
             assert (await client.put("clé", b"value")).context == b"context"
             assert (await client.with_options(w=3, strict=True).put(b"key", b"")).context
@@ -135,32 +135,32 @@ def test_put_and_get_send_expected_requests(by_courier: bool) -> None:
             assert puts[0].put_ids != puts[1].put_ids
             assert gets == [ClientGet([b"key"], RequestOptions(1, False)), ClientGet([b"key"])]
 
-    story(told)
+    story(scenario)
 
 
 @lane
 @ways
 def test_put_refused_for_overload_is_retried_with_same_id(by_courier: bool) -> None:
-    async def told() -> None:
+    async def scenario() -> None:
         async with connected(by_courier) as (one, client):
-            replies = [Refused(Code.OVERLOADED, "busy"), Refused(Code.OVERLOADED, "busy"), WELL]
+            replies = [Refused(Code.OVERLOADED, "busy"), Refused(Code.OVERLOADED, "busy"), PUT_DONE]
             one.answer = lambda message: replies.pop(0)
             assert (await client.put("key", b"value")).context == b"context"
             assert len({put.put_ids[0] for put in one.asked}) == 1 and not replies
 
-    story(told)
+    story(scenario)
 
 
 @lane
 @ways
 def test_failure_in_reply_raises_matching_error(by_courier: bool) -> None:
-    async def told() -> None:
+    async def scenario() -> None:
         async with connected(by_courier) as (one, client):
             one.answer = lambda message: PutDone([None], [Failure(0, Code.KEY_SIZE, 8, 9)])
             with pytest.raises(KeyTooLargeError):
                 await client.put("key", b"value")
 
-    story(told)
+    story(scenario)
 
 
 @lane
@@ -168,14 +168,14 @@ def test_failure_in_reply_raises_matching_error(by_courier: bool) -> None:
 def test_put_is_retried_with_same_id_after_connection_loss(
     by_courier: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """At once, and not when somebody looks if its answer is late."""
+    """The retry happens at once, without waiting for the periodic check for late replies."""
     monkeypatch.setattr(single_requests, "LOOK_S", 1000)
 
-    async def told() -> None:
+    async def scenario() -> None:
         async with connected(by_courier) as (one, client):
 
             def lose(message: Any) -> None:
-                one.answer = lambda message: WELL
+                one.answer = lambda message: PUT_DONE
                 one.connection.abort()
 
             one.answer = lose
@@ -187,24 +187,24 @@ def test_put_is_retried_with_same_id_after_connection_loss(
                 await client.put("key", b"value")
             assert caught.value.maybe_applied
 
-    story(told)
+    story(scenario)
 
 
 @lane
 @ways
 def test_late_reply_is_accepted_and_missing_reply_times_out(by_courier: bool) -> None:
-    async def told() -> None:
+    async def scenario() -> None:
         async with connected(by_courier) as (one, client):
             one.answer = lambda message: None
             slow = asyncio.create_task(client.put("key", b"value"))
             await asyncio.sleep(PATIENCE_S + 4 * LOOK_S)
             assert not slow.done() and len(one.asked) == 1
-            one.connection.reply(one.call, WELL.KIND, to_fields(WELL))
+            one.connection.reply(one.call, PUT_DONE.KIND, to_fields(PUT_DONE))
             assert (await slow).context == b"context"
             with pytest.raises(OperationTimeoutError):
                 await client.put("key", b"value")
 
-    story(told)
+    story(scenario)
 
 
 @lane
@@ -212,26 +212,25 @@ def test_late_reply_is_accepted_and_missing_reply_times_out(by_courier: bool) ->
 def test_timeout_is_extended_while_replies_are_slow(
     by_courier: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Than the usual time-out, and the coordinator is not asked again meanwhile."""
     for module_of in (single_requests, requesting):
         monkeypatch.setattr(module_of, "STRAGGLER_S", 0.0)
 
-    async def told() -> None:
+    async def scenario() -> None:
         async with connected(by_courier) as (one, client):
             client._shared.traffic._window._patience_s = 3 * client.timeout_s
             one.answer = lambda message: None
             put = asyncio.create_task(client.put("key", b"value"))
             await asyncio.sleep(client.timeout_s + PATIENCE_S + 4 * LOOK_S)
             assert len(one.asked) == 1
-            one.connection.reply(one.call, WELL.KIND, to_fields(WELL))
+            one.connection.reply(one.call, PUT_DONE.KIND, to_fields(PUT_DONE))
             assert (await put).context == b"context"
 
-    story(told)
+    story(scenario)
 
 
 @lane
 def test_fast_path_extends_default_timeout_but_not_explicit_one() -> None:
-    async def told() -> None:
+    async def scenario() -> None:
         async with connected(by_courier=True) as (one, client):
             line, named = client._shared, client.with_options(timeout_s=3.0)
             connection = one_connection(client)
@@ -243,12 +242,12 @@ def test_fast_path_extends_default_timeout_but_not_explicit_one() -> None:
             await named.put("key", b"value")
             assert one.expires_ms == [8000, 4000]
 
-    story(told)
+    story(scenario)
 
 
 @lane
 def test_idle_fast_path_discards_its_latency_estimate() -> None:
-    async def told() -> None:
+    async def scenario() -> None:
         async with connected(by_courier=True) as (_, client):
             line = client._shared
             line.traffic._window._patience_s = 1000.0
@@ -259,16 +258,16 @@ def test_idle_fast_path_discards_its_latency_estimate() -> None:
             await client.put("key", b"value")
             assert line.single_requests.courier is not None
 
-    story(told)
+    story(scenario)
 
 
 @lane
 def test_operation_with_short_timeout_avoids_fast_path(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The courier notices a lost answer late: that must leave time for another coordinator."""
+    """The fast path detects a lost reply late, which would leave no time for a retry."""
     monkeypatch.setattr(single_requests, "LEAST_S", 5.0)
     monkeypatch.setattr(single_requests, "LOOK_S", 1000)
 
-    async def told() -> None:
+    async def scenario() -> None:
         async with connected(by_courier=True) as (_, client):
             courier, carried = client._shared.single_requests.courier, []
             for timeout_s in (4.0, 6.0):
@@ -276,44 +275,44 @@ def test_operation_with_short_timeout_avoids_fast_path(monkeypatch: pytest.Monke
                 carried.append(courier.paces()[0])
             assert carried == [0, 1]
 
-    story(told)
+    story(scenario)
 
 
 @lane
 @ways
 def test_departing_coordinator_still_answers_pending_put(by_courier: bool) -> None:
-    async def told() -> None:
+    async def scenario() -> None:
         async with connected(by_courier) as (one, client):
             (channel,) = client.session.channels.values()
             one.answer = lambda message: None
             put = asyncio.create_task(client.put("key", b"value"))
             await until(lambda: one.asked)
             client.session.channels.follow(View())
-            one.connection.reply(one.call, WELL.KIND, to_fields(WELL))
+            one.connection.reply(one.call, PUT_DONE.KIND, to_fields(PUT_DONE))
             assert (await put).context == b"context" and len(one.asked) == 1
             await until(lambda: not channel.connected)
 
-    story(told)
+    story(scenario)
 
 
 @lane
 @ways
 def test_cancelled_put_does_not_disturb_next_one(by_courier: bool) -> None:
-    async def told() -> None:
+    async def scenario() -> None:
         async with connected(by_courier) as (one, client):
             one.answer = lambda message: None
             gone = asyncio.create_task(client.put("key", b"value"))
             await asyncio.sleep(0.05)
             gone.cancel()
-            one.answer = lambda message: WELL
+            one.answer = lambda message: PUT_DONE
             assert (await client.put("key", b"value")).context == b"context"
 
-    story(told)
+    story(scenario)
 
 
 @lane
 def test_concurrent_puts_after_first_share_one_request() -> None:
-    async def told() -> None:
+    async def scenario() -> None:
         async with connected(by_courier=True) as (one, client):
             one.answer = lambda message: PutDone([b"context"] * len(message.keys))
             for _ in range(20):
@@ -321,12 +320,12 @@ def test_concurrent_puts_after_first_share_one_request() -> None:
             sizes = [len(message.keys) for message in one.asked]
             assert sizes == [1, 49] * 20
 
-    story(told)
+    story(scenario)
 
 
 @lane
 def test_client_of_other_event_loop_is_refused() -> None:
-    async def told() -> None:
+    async def scenario() -> None:
         async with connected(by_courier=True) as (one, client):
 
             async def strange() -> None:
@@ -336,57 +335,55 @@ def test_client_of_other_event_loop_is_refused() -> None:
                 await asyncio.to_thread(asyncio.run, strange())
             assert not one.asked
 
-    story(told)
+    story(scenario)
 
 
-class Line:
-    """What a courier needs of a connection."""
+class FakeConnection:
+    """A fake connection that records the last frame sent by the fast path."""
 
     def __init__(self) -> None:
-        self.said = b""
+        self.frame = b""
 
     def open_now(self) -> tuple[int, int]:
         return 7, 1000
 
     def send_now(self, frame: bytes, call: int) -> None:
-        self.said = frame
+        self.frame = frame
         assert call == 9
 
 
 @lane
 def test_fast_path_encodes_and_decodes_exactly_like_python() -> None:
-    """Whatever the answer: cut, bent, or another one."""
+    """Truncated and corrupted replies are either skipped or decoded as Python decodes them."""
 
-    async def told() -> None:
-        chance, line, odd = random.Random(3), Line(), []
+    async def scenario() -> None:
+        rng, line, odd = random.Random(3), FakeConnection(), []
         loop, compiled = asyncio.get_running_loop(), module()
         on_odd = lambda: odd.append(courier.left())  # noqa: E731
         courier = compiled.Courier(line, loop, time.monotonic, ignore, on_odd)
         courier.usual_s, courier.patience_s, courier.is_open = 2.0, 3.0, True
         good = 0
         for _ in range(20_000):
-            timeout_s = chance.choice((2.0, 1.0))
-            request = RequestOptions(chance.choice((0, 3, 200)), chance.random() < 0.5)
+            timeout_s = rng.choice((2.0, 1.0))
+            request = RequestOptions(rng.choice((0, 3, 200)), rng.random() < 0.5)
             options = BatchOptions(timeout_s, request)
-            key, is_put = chance.randbytes(chance.choice((1, 16, 300))), chance.random() < 0.5
-            value, context = chance.choice((b"", b"value", None)), chance.choice((b"", b"c", None))
-            row: Any = (key, value, context, b"i" * 16, chance.choice((0, 70_000)))
+            key, is_put = rng.randbytes(rng.choice((1, 16, 300))), rng.random() < 0.5
+            value, context = rng.choice((b"", b"value", None)), rng.choice((b"", b"c", None))
+            row: Any = (key, value, context, b"i" * 16, rng.choice((0, 70_000)))
             message: Any = ClientGet((key,), request)
-            reply: Any = GetDone(
-                [chance.choice((None, b"state"))], [b"seal"], chance.random() < 0.5
-            )
+            reply: Any = GetDone([rng.choice((None, b"state"))], [b"seal"], rng.random() < 0.5)
             if is_put:
                 columns = tuple((item,) for item in row)
                 message, reply = ClientPut(*columns, request), PutDone([b"context"])
             future = courier.ask(row if is_put else (key,), options)
-            assert line.said == pack(
+            assert line.frame == pack(
                 (9, message.KIND, 4000 if timeout_s == 2.0 else 2000, *to_fields(message))
             )
             payload = bytearray(pack((9, reply.KIND, *to_fields(reply)))[HEADER_BYTES:])
-            if chance.random() < 0.2:
-                del payload[chance.randint(0, len(payload)) :]
-            for _ in range(chance.choice((0, 0, 1, 3)) if payload else 0):
-                payload[chance.randrange(len(payload))] = chance.randrange(256)
+            if rng.random() < 0.2:
+                del payload[rng.randint(0, len(payload)) :]
+            for _ in range(rng.choice((0, 0, 1, 3)) if payload else 0):
+                payload[rng.randrange(len(payload))] = rng.randrange(256)
             if courier.take(payload):
                 good += 1
                 call, kind, *fields = msgpack.unpackb(payload)
@@ -402,12 +399,12 @@ def test_fast_path_encodes_and_decodes_exactly_like_python() -> None:
                 assert courier.left() or odd.pop()
         assert 5000 < good < 15_000
 
-    story(told)
+    story(scenario)
 
 
 @lane
 def test_embedded_coordinator_uses_fast_path(tmp_path: Path) -> None:
-    async def told() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
             channel = await embedded_channel(cluster.charter, cluster.secrets, cluster.view())
             client = AsyncClient(Session([], None, {"here": channel}))
@@ -419,12 +416,12 @@ def test_embedded_coordinator_uses_fast_path(tmp_path: Path) -> None:
                 await client.put(b"k" * 5000, b"value")
             found = await client.get("key")
             assert (found.value, found.context) == (b"second", written.context)
-            assert courier.paces()[0] == 2, "the put and the get"
+            assert courier.paces()[0] == 2, "expected one put and one get on the fast path"
             fairness = channel._server.coordinator._fairness
-            assert not fairness.is_shared(channel.connection, time.monotonic()), "it is one client"
+            assert not fairness.is_shared(channel.connection, time.monotonic()), "not one client"
             await client.close()
 
-    run(told())
+    run(scenario())
 
 
 @lane
@@ -433,7 +430,7 @@ def test_embedded_coordinator_reconnects_after_cluster_restart(
 ) -> None:
     monkeypatch.setattr(embedding, "LOOK_S", 0.05)
 
-    async def told() -> None:
+    async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=0) as cluster:
 
             async def here() -> EmbeddedChannel:
@@ -460,31 +457,30 @@ def test_embedded_coordinator_reconnects_after_cluster_restart(
             assert place.connection._server.requests == 1
             await client.close()
 
-    run(told())
+    run(scenario())
 
 
-class Way:
-    """To a coordinator."""
+class FakeChannel:
+    """A fake channel to a coordinator."""
 
     def __init__(self, connected: bool) -> None:
         self.connected = connected
 
 
 def test_connected_coordinators_take_turns_as_first_choice() -> None:
-    ways: Any = {name: Way(name != "c3") for name in ("c1", "c2", "c3")}
+    ways: Any = {name: FakeChannel(name != "c3") for name in ("c1", "c2", "c3")}
     channels = Channels(ways, None, 0)
     firsts = []
     for _ in range(4):
         firsts.append(channels.first())
-        assert channels.ordered()[0] is firsts[-1], "as in the slow path"
+        assert channels.ordered()[0] is firsts[-1], "the slow path should choose the same one"
     assert firsts == [ways["c2"], ways["c1"]] * 2
     channels.ask_last(ways["c1"], lambda: False)
-    assert channels.first() is None, "who is well the slow path finds out"
+    assert channels.first() is None, "the slow path should check the coordinators' health"
 
 
 @lane
 def test_operation_stays_pending_if_delivering_its_result_fails() -> None:
-    """There was no memory for it, say."""
 
     def fail() -> None:
         raise MemoryError
@@ -496,14 +492,14 @@ def test_operation_stays_pending_if_delivering_its_result_fails() -> None:
     courier.is_open = True
     assert courier.ask((b"key", b"value", None, bytes(16), 0), BatchOptions(1.0)) is future
     with pytest.raises(MemoryError):
-        courier.take(pack((2, WELL.KIND, *to_fields(WELL)))[HEADER_BYTES:])
+        courier.take(pack((2, PUT_DONE.KIND, *to_fields(PUT_DONE)))[HEADER_BYTES:])
     assert courier.left()[3] is future
 
 
 @lane
 @pytest.mark.parametrize("later", RequestOptions._field_defaults)
 def test_unknown_request_option_bypasses_fast_path(later: str) -> None:
-    """The compiled code does not know them, so that a new option needs no change there."""
+    """The C code skips options that it does not know, so adding one needs no change there."""
     connection = SimpleNamespace(open_now=lambda: (0, 5), send_now=ignore)
     loop = SimpleNamespace(create_future=SimpleNamespace)
     courier = module().Courier(connection, loop, time.monotonic, ignore, ignore)

@@ -1,4 +1,4 @@
-"""Operations that come together leave together, and none of them waits for longer than its time."""
+"""Tests that concurrent operations are sent in batches and that none waits beyond its timeout."""
 
 from __future__ import annotations
 
@@ -14,10 +14,13 @@ from dynamo_ray.core.messages.messages import Code, Refused
 
 
 class Line:
-    """What was sent, and how to answer it. `patient`: whose time begins when it leaves."""
+    """A fake sender that records batches and lets the test answer them.
+
+    If `patient` is true, a timeout starts when the batch is sent and not when it is queued.
+    """
 
     def __init__(self, timeout_s: float = 5.0, patient: bool = False) -> None:
-        self.sent: list[tuple[list[Any], float, Callable[[Any], None]]] = []  # with what is left
+        self.sent: list[tuple[list[Any], float, Callable[[Any], None]]] = []  # rows, timeout, reply
         self.room = True
         self.held: list[Callable[[], None]] = []
         self.waiting: list[Any] = []
@@ -67,7 +70,7 @@ class Line:
                 future.set_result(reply)
 
     async def fill(self) -> None:
-        """As many requests under way as there may be, of one operation each."""
+        """Send single operations until the maximum number of requests is in flight."""
         for number in range(MOST_IN_FLIGHT):
             self.batch.add((number,))
             await asyncio.sleep(0)
@@ -86,15 +89,15 @@ def now() -> float:
     return asyncio.get_running_loop().time()
 
 
-def story(told: Callable[[], Coroutine[Any, Any, None]]) -> None:
-    asyncio.run(asyncio.wait_for(told(), 10))
+def story(scenario: Callable[[], Coroutine[Any, Any, None]]) -> None:
+    asyncio.run(asyncio.wait_for(scenario(), 10))
 
 
 def test_first_operation_is_sent_at_once_and_next_ones_as_batch() -> None:
-    async def told() -> None:
+    async def scenario() -> None:
         line = Line()
         line.batch.add((b"first",))
-        assert line.sizes == [1], "before the turn of the loop has ended"
+        assert line.sizes == [1], "the first operation should be sent at once"
         for number in range(9):
             line.batch.add((number,))
         assert line.sizes == [1]
@@ -102,11 +105,11 @@ def test_first_operation_is_sent_at_once_and_next_ones_as_batch() -> None:
         await asyncio.sleep(0)
         assert line.sizes == [1, 9]
 
-    story(told)
+    story(scenario)
 
 
 def test_operations_wait_for_reply_if_too_many_are_in_flight() -> None:
-    async def told() -> None:
+    async def scenario() -> None:
         line = Line()
         futures = []
         for number in range(20):
@@ -118,11 +121,11 @@ def test_operations_wait_for_reply_if_too_many_are_in_flight() -> None:
         assert line.sizes == [1] * MOST_IN_FLIGHT + [20 - MOST_IN_FLIGHT]
         assert [future.done() for future in futures] == [False, True] + [False] * 18
 
-    story(told)
+    story(scenario)
 
 
 def test_batch_timeout_is_remaining_time_of_oldest_operation() -> None:
-    async def told() -> None:
+    async def scenario() -> None:
         line = Line(timeout_s=10.0)
         await line.fill()
         assert all(left_s == pytest.approx(10.0, abs=1.0) for _, left_s, _ in line.sent)
@@ -136,11 +139,11 @@ def test_batch_timeout_is_remaining_time_of_oldest_operation() -> None:
         assert rows == [("waits",), ("waits less",)]
         assert 7.0 < left_s < 9.71
 
-    story(told)
+    story(scenario)
 
 
 def test_operation_close_to_timeout_is_sent_separately() -> None:
-    async def told() -> None:
+    async def scenario() -> None:
         line = Line(timeout_s=1.0)
         await line.fill()
         line.batch.add(("old",))
@@ -153,14 +156,13 @@ def test_operation_close_to_timeout_is_sent_separately() -> None:
         assert (old[0], fresh[0]) == ([("old",)], [("fresh",)])
         assert old[1] < 0.51 and fresh[1] > 0.9
 
-    story(told)
+    story(scenario)
 
 
 @pytest.mark.parametrize("later", [False, True])
 def test_operation_that_cannot_be_sent_in_time_is_refused(later: bool) -> None:
-    """Behind requests that nobody answers it once waited for their time, and then for its own."""
 
-    async def told() -> None:
+    async def scenario() -> None:
         line = Line(timeout_s=1.0 if later else 0.1)
         await line.fill()
         waiting = line.batch.add(("waits",))
@@ -178,13 +180,13 @@ def test_operation_that_cannot_be_sent_in_time_is_refused(later: bool) -> None:
             await asyncio.sleep(0.01)
             assert line.sent[-1][0] == [("comes later",)]
 
-    story(told)
+    story(scenario)
 
 
 def test_patient_operation_waits_while_others_are_answered() -> None:
-    """And its time begins when it leaves."""
+    """With the default timeout, an operation's time starts only when it is sent."""
 
-    async def told() -> None:
+    async def scenario() -> None:
         line = Line(timeout_s=0.2, patient=True)
         await line.fill()
         waiting = [line.batch.add((number,)) for number in range(3)]
@@ -197,28 +199,28 @@ def test_patient_operation_waits_while_others_are_answered() -> None:
         rows, left_s, _ = line.sent[-1]
         assert (rows, left_s) == ([(0,), (1,), (2,)], 0.2)
 
-    story(told)
+    story(scenario)
 
 
 def test_operations_without_room_are_sent_later_in_order() -> None:
-    async def told() -> None:
+    async def scenario() -> None:
         line = Line()
         line.room = False
         futures = [line.batch.add((number,)) for number in range(5)]
         await asyncio.sleep(0.01)
         assert not line.sent and len(line.held) == 1
-        futures[0].cancel()  # its caller has gone: it is not sent any more
+        futures[0].cancel()  # a cancelled operation is not sent
         line.room = True
         line.held.pop()()
         assert [rows for rows, _, _ in line.sent] == [[(1,), (2,), (3,), (4,)]]
 
-    story(told)
+    story(scenario)
 
 
 def test_blocked_event_loop_does_not_time_out_waiting_operation() -> None:
-    """A program that submits very much holds it for longer than its operations may wait."""
+    """A program that submits many operations can block the loop for longer than their timeout."""
 
-    async def told() -> None:
+    async def scenario() -> None:
         line = Line(timeout_s=0.1, patient=True)
         await line.fill()
         waiting = line.batch.add(("waits",))
@@ -228,11 +230,11 @@ def test_blocked_event_loop_does_not_time_out_waiting_operation() -> None:
         await asyncio.sleep(0.2)
         assert line.sent[-1][0] == [("waits",)] and not waiting.done()
 
-    story(told)
+    story(scenario)
 
 
 def test_permanently_slow_event_loop_still_refuses_operation() -> None:
-    async def told() -> None:
+    async def scenario() -> None:
         line = Line(timeout_s=0.1)
         await line.fill()
         waiting = line.batch.add(("waits",))
@@ -241,4 +243,4 @@ def test_permanently_slow_event_loop_still_refuses_operation() -> None:
             time.sleep(0.08)
         assert waiting.result().code == Code.OVERLOADED
 
-    story(told)
+    story(scenario)

@@ -1,4 +1,4 @@
-"""The synchronous client in the places where programs use one: threads, loops, forks, pickles."""
+"""Tests of the synchronous client with threads, event loops, forks, signals and pickling."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def client(cluster: Threaded) -> Iterator[dynamo_ray.Client]:
 
 
 def loops() -> int:
-    """How many clients' threads there are."""
+    """Return the number of running client background threads."""
     return sum(thread.name == THREAD for thread in threading.enumerate())
 
 
@@ -58,7 +58,7 @@ def wait_for_loops(count: int) -> None:
 def test_repeated_updates_do_not_shift_expiry(
     client: dynamo_ray.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each update moved the end by what the clocks of client and nodes differ."""
+    """A difference between the system clocks of client and nodes must not add up over updates."""
     client.put("lease", b"0", ttl_s=100)
     ends_ms = client.get("lease").expiry_ms
     monkeypatch.setattr(client_module, "wall_ms", lambda: time.time_ns() // 1_000_000 - 500)
@@ -71,7 +71,7 @@ def test_repeated_updates_do_not_shift_expiry(
 def test_slow_concurrent_updates_of_one_key_all_succeed(
     client: dynamo_ray.Client,
 ) -> None:
-    """Each thread's turn comes later than its usual time-out."""
+    """Most threads wait longer than the default timeout for their turn to update."""
 
     def change(value: bytes | None) -> bytes:
         time.sleep(0.1)
@@ -99,7 +99,7 @@ def test_sixteen_threads_share_a_client(client: dynamo_ray.Client) -> None:
 
     with ThreadPoolExecutor(16) as pool:
         list(pool.map(work, range(16), timeout=20))
-    assert len(client.get(hot).values) == 1, "blind puts replace what the minting node holds"
+    assert len(client.get(hot).values) == 1, "blind puts should leave no siblings"
 
 
 def test_client_works_inside_running_event_loop(client: dynamo_ray.Client) -> None:
@@ -155,7 +155,7 @@ def test_client_works_in_forked_child_and_parent(client: dynamo_ray.Client) -> N
         os.kill(pid, 9)
         os.waitpid(pid, 0)
     assert ended == (pid, 0)
-    assert client.get(key).value == b"child", "the parent's connections still work"
+    assert client.get(key).value == b"child", "the child broke the parent's connections"
 
 
 def test_forked_child_may_close_inherited_client(client: dynamo_ray.Client) -> None:
@@ -180,7 +180,7 @@ def test_pickled_client_keeps_its_options(client: dynamo_ray.Client) -> None:
         back.put(key, b"b", dynamo_ray.CONCURRENT)
         assert back.get(key).value in (b"a", b"b")
         assert back._options["r"] == 3
-    assert client.get(key).found, "the one that was pickled is another one"
+    assert client.get(key).found, "closing the copy should not close the original"
 
 
 def test_client_without_connection_details_cannot_be_pickled(client: dynamo_ray.Client) -> None:
@@ -260,7 +260,7 @@ assert "ray" not in sys.modules and "pyarrow" not in sys.modules
 
 @pytest.mark.parametrize("end", ["", "client.close()", "del client"])
 def test_program_using_client_exits_without_warnings(cluster: Threaded, end: str) -> None:
-    """Also one that never closes its client; and none of this loads Ray or Arrow."""
+    """A program exits cleanly even if its client is open, and never imports Ray or Arrow."""
     done = subprocess.run(
         [sys.executable, "-X", "dev", "-W", "error", "-c", PROGRAM.format(end=end)]
         + [cluster.address[0], cluster.cluster.token],
@@ -277,13 +277,13 @@ def test_idle_async_client_runs_no_task(cluster: Threaded) -> None:
         where = {"address": cluster.address, "token": cluster.cluster.token}
         async with await dynamo_ray.connect_async(**where) as client:
             await client.put(fresh(), b"x")
-        await until(lambda: len(asyncio.all_tasks()) == 2)  # this one, and the one that bounds it
+        await until(lambda: len(asyncio.all_tasks()) == 2)  # this task and its timeout wrapper
 
     run(work())
 
 
 def test_clients_of_one_process_share_thread_and_connections(cluster: Threaded) -> None:
-    """Each has its own end, and its own options."""
+    """Each client can still be closed separately and has its own options."""
     gc.collect()
     before = loops()
     where = {"address": cluster.address, "token": cluster.cluster.token}
@@ -316,7 +316,6 @@ def test_closing_client_does_not_disturb_requests_of_others(cluster: Threaded) -
 
 
 def test_threads_that_update_one_key_take_turns(client: dynamo_ray.Client) -> None:
-    """None of them ever finds what another has not finished, so nobody makes a sibling."""
     key, number = fresh("hot"), 20
 
     def add(one: int) -> None:
@@ -334,11 +333,11 @@ def test_threads_that_update_one_key_take_turns(client: dynamo_ray.Client) -> No
         client.update(key, fail)
     began = time.monotonic()
     add(-1)
-    assert time.monotonic() - began < HOLD_S - 1, "who fails has had its turn"
+    assert time.monotonic() - began < HOLD_S - 1, "the failed update kept its turn"
 
 
 class Lazy(Mapping[str, Any]):
-    """A mapping that has its items from elsewhere, such as a shelf."""
+    """A mapping that calls `look` on each lookup and iteration, like one backed by storage."""
 
     def __init__(self, items: dict[str, Any], look: Callable[[], None]) -> None:
         self._items, self._look = items, look
@@ -356,7 +355,7 @@ class Lazy(Mapping[str, Any]):
 
 
 def test_lazy_arguments_are_read_in_calling_thread(client: dynamo_ray.Client) -> None:
-    """A slow generator would hold up all clients, and one that uses a client would never end."""
+    """In the shared client thread, a generator could block all clients or deadlock on one."""
     name, threads = fresh(), set()
     keys = [f"{name}:{number}" for number in range(3)]
 
@@ -364,7 +363,7 @@ def test_lazy_arguments_are_read_in_calling_thread(client: dynamo_ray.Client) ->
         client.get(keys[0])
         threads.add(threading.current_thread())
 
-    def given() -> Iterator[str]:
+    def generate_keys() -> Iterator[str]:
         look()
         yield from keys
 
@@ -374,14 +373,14 @@ def test_lazy_arguments_are_read_in_calling_thread(client: dynamo_ray.Client) ->
     written = client.put_many(by_key(b"1"))
     contexts = Lazy({key: one.context for key, one in written.items()}, look)
     client.put_many(by_key(b"2"), contexts=contexts)
-    assert [found.value for found in client.get_many(given()).values()] == [b"2"] * 3
-    client.delete_many(given(), contexts=by_key(dynamo_ray.CONCURRENT))
+    assert [found.value for found in client.get_many(generate_keys()).values()] == [b"2"] * 3
+    client.delete_many(generate_keys(), contexts=by_key(dynamo_ray.CONCURRENT))
     exact = client.exact
     versions = {key: one.version for key, one in exact.put_many(by_key(b"1")).items()}
     exact.put_many(by_key(b"2"), if_versions=Lazy(versions, look))
     assert exact.add_many(by_key(1)) == dict.fromkeys(keys, 3)
-    versions = {key: one.version for key, one in exact.get_many(given()).items()}
-    exact.delete_many(given(), if_versions=Lazy(versions, look))
+    versions = {key: one.version for key, one in exact.get_many(generate_keys()).items()}
+    exact.delete_many(generate_keys(), if_versions=Lazy(versions, look))
     assert threads == {threading.current_thread()}
 
 
@@ -408,12 +407,12 @@ def test_threads_that_share_a_range_get_each_key_once(client: dynamo_ray.Client)
 
 
 class TimeIsUp(Exception):
-    """What a signal handler raises, as at Ctrl-C."""
+    """The exception that the test's signal handler raises in place of KeyboardInterrupt."""
 
 
 @contextmanager
 def interrupted(after_s: float) -> Iterator[None]:
-    """The block is interrupted by a signal handler that raises."""
+    """Interrupt the block with a signal after `after_s` seconds, and assert that it was aborted."""
 
     def ring(*_: Any) -> None:
         raise TimeIsUp
@@ -508,7 +507,7 @@ del client
 
 @pytest.mark.parametrize("end", LATE_PROGRAMS.values(), ids=LATE_PROGRAMS)
 def test_client_use_at_interpreter_exit_prints_no_traceback(cluster: Threaded, end: str) -> None:
-    """And what is written then is written."""
+    """A put that is made during interpreter shutdown is also applied."""
     key = fresh()
     before = f"atexit.register(lambda: keep[0].put({key!r}, b'written'))" if not end.strip() else ""
     program = f"""
@@ -536,4 +535,4 @@ keep.append(client)
 def test_close_refuses_wait_time_that_is_no_number(client: dynamo_ray.Client) -> None:
     with pytest.raises(dynamo_ray.BadRequestError, match="wait_s must be a number of seconds"):
         client.close("1")  # type: ignore[arg-type]
-    assert client.get("key") is not None, "it is still open"
+    assert client.get("key") is not None, "the client should still be open"

@@ -1,4 +1,4 @@
-"""Writing a stream of items: in order per key, bounded, retried where it may help."""
+"""Tests of bulk writes: order per key, limits on data in flight, and retries."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from dynamo_ray.errors import (
 
 
 class Recording:
-    """A client that keeps what it was given, and fails as it is told to."""
+    """A fake client that stores the values it gets and raises the errors listed in `failures`."""
 
     def __init__(self) -> None:
         self.values: dict[bytes, list[bytes]] = {}
@@ -40,7 +40,7 @@ class Recording:
         self.most_bytes = 0
 
     async def put_many(
-        self, items: Mapping[bytes, bytes], *, contexts: Mapping[bytes, bytes], **manner: Any
+        self, items: Mapping[bytes, bytes], *, contexts: Mapping[bytes, bytes], **options: Any
     ) -> None:
         self.under_way += 1
         self.most_under_way = max(self.most_under_way, self.under_way)
@@ -55,29 +55,28 @@ class Recording:
             raise BatchError(failed)
 
 
-def poured(client: Recording, *items: Item | Refusal) -> Tally:
+def write_items(client: Recording, *items: Item | Refusal) -> Tally:
     return asyncio.run(write_all(client, items, WriteOptions(), lambda tally: None))  # type: ignore[arg-type]
 
 
 def test_last_value_of_duplicate_key_wins() -> None:
     client = Recording()
     items = [Item(b"k", str(i).encode()) for i in range(20)]
-    assert poured(client, *items).objects == 20
+    assert write_items(client, *items).objects == 20
     assert client.values == {b"k": [b"19"]}
 
 
 def test_retried_write_does_not_replace_later_write_of_same_key() -> None:
-    """The first write of k fails once and comes late; the second must still be the last."""
     client = Recording()
     client.failures[b"k"] = [UnavailableError(2, 1)]
     others = [Item(str(i).encode(), b"") for i in range(pouring.BATCH_KEYS)]
-    poured(client, Item(b"k", b"first"), *others, Item(b"k", b"last"))
+    write_items(client, Item(b"k", b"first"), *others, Item(b"k", b"last"))
     assert client.values[b"k"] == [b"last"]
 
 
 def test_siblings_are_written_after_their_first_value() -> None:
     client = Recording()
-    poured(client, Item(b"k", b"0"), Item(b"k", b"1", True), Item(b"k", b"2", True))
+    write_items(client, Item(b"k", b"0"), Item(b"k", b"1", True), Item(b"k", b"2", True))
     assert client.values == {b"k": [b"0", b"1", b"2"]}
 
 
@@ -88,7 +87,7 @@ def test_requests_and_bytes_in_flight_are_limited() -> None:
         for i in range(5000):
             yield Item(str(i).encode(), b"x" * 5000)
 
-    tally = poured(client, *items())
+    tally = write_items(client, *items())
     assert (tally.objects, tally.bytes) == (5000, 25_000_000)
     assert client.most_under_way <= pouring.AT_ONCE
     assert client.most_bytes <= pouring.BATCH_BYTES + 5000
@@ -97,24 +96,24 @@ def test_requests_and_bytes_in_flight_are_limited() -> None:
 def test_items_that_fail_as_unavailable_are_retried() -> None:
     client = Recording()
     client.failures[b"k"] = [UnavailableError(2, 1), UnavailableError(2, 1)]
-    tally = poured(client, Item(b"k", b"v"), Item(b"other", b"v"))
+    tally = write_items(client, Item(b"k", b"v"), Item(b"other", b"v"))
     assert (tally.objects, tally.retried, tally.refused) == (2, 2, 0)
 
 
 def test_permanent_failures_are_refused_without_retry(monkeypatch: pytest.MonkeyPatch) -> None:
     client = Recording()
     client.failures[b"k"] = [ValueTooLargeError(1, 2)] * 9
-    tally = poured(client, Item(b"k", b"v"), Refusal("line 2", "no"), Item(b"other", b"v"))
+    tally = write_items(client, Item(b"k", b"v"), Refusal("line 2", "no"), Item(b"other", b"v"))
     assert (tally.objects, tally.retried, tally.refused) == (1, 0, 2)
     assert {refusal.where for refusal in tally.refusals} == {"k", "line 2"}
     monkeypatch.setattr(pouring, "RETRY_FOR_S", -1.0)
     client.failures[b"k"] = [UnavailableError(2, 1)] * 9
-    assert poured(client, Item(b"k", b"v")).refused == 1
+    assert write_items(client, Item(b"k", b"v")).refused == 1
 
 
 def test_all_refusals_are_counted_but_only_some_are_kept(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pouring, "REFUSALS_KEPT", 3)
-    tally = poured(Recording(), *(Refusal(str(i), "no") for i in range(10)))
+    tally = write_items(Recording(), *(Refusal(str(i), "no") for i in range(10)))
     assert (tally.refused, len(tally.refusals)) == (10, 3)
 
 
@@ -124,16 +123,16 @@ def test_unexpected_error_of_client_is_raised() -> None:
             raise RuntimeError("gone")
 
     with pytest.raises(RuntimeError, match="gone"):
-        poured(Broken(), Item(b"k", b"v"))
+        write_items(Broken(), Item(b"k", b"v"))
 
 
 class Filling(Recording):
-    """Takes so many objects, and then nothing: the others have no room."""
+    """A fake client that accepts `room` keys and refuses all further ones."""
 
     room = 0
     lack: type[UnavailableError] = UnavailableError
 
-    async def put_many(self, items: Mapping[bytes, bytes], **manner: Any) -> None:
+    async def put_many(self, items: Mapping[bytes, bytes], **options: Any) -> None:
         await asyncio.sleep(0.001)
         full = list(items)[max(0, self.room - len(self.values)) :]
         self.values |= {key: [items[key]] for key in items if key not in full}
@@ -145,7 +144,7 @@ class Filling(Recording):
 
 
 class FullAndStrict(Filling):
-    """It also says of one key in a hundred that it never will be taken."""
+    """A fake client that fills up, and reports one in 100 refused keys as too large."""
 
     lack = ClusterFullError
 
@@ -173,7 +172,7 @@ def test_bulk_write_without_progress_stops_with_resume_position(
     assert type(tally.stopped) is client.lack and any(waits)
     assert time.monotonic() - begun < 10
     assert tally.objects == client.room and 1 <= tally.left <= pouring.AT_ONCE
-    # Whoever goes on behind what is passed leaves nothing out, and does little twice.
+    # Resuming at `passed` skips no item and repeats only a few.
     assert all(b"%d" % i in client.values for i in range(tally.passed))
     assert client.room - tally.passed <= pouring.AT_ONCE * pouring.BATCH_KEYS
 
@@ -184,22 +183,22 @@ def test_bulk_write_continues_while_some_items_succeed(monkeypatch: pytest.Monke
     client.failures[b"10"] = [ValueTooLargeError(1, 2)]
     for i in range(1000, 3000, 100):
         client.failures[b"%d" % i] = [UnavailableError(2, 1)] * 99
-    tally = poured(client, *(Item(b"%d" % i, b"v") for i in range(3000)))
+    tally = write_items(client, *(Item(b"%d" % i, b"v") for i in range(3000)))
     assert (tally.stopped, tally.objects, tally.refused, tally.left) == (None, 2979, 21, 20)
-    # Who goes on there tries again what may be written by then, and not what never will be.
+    # Resuming retries the temporary failures, but not the permanent one before them.
     assert 1000 - pouring.BATCH_KEYS < tally.passed <= 1000
 
 
 def test_items_refused_by_full_cluster_do_not_block_others(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """One in each batch: some are tried again beside the others, and nobody waits for the rest."""
+    """One key per batch is refused. Only some of these are retried, alongside new batches."""
     monkeypatch.setattr(pouring, "BATCH_KEYS", 10)
     monkeypatch.setattr(pouring, "RETRY_FOR_S", 0.5)
     client, count = Recording(), 100 * pouring.RETRIES_AT_ONCE
     new = [b"%d" % i for i in range(5, count, 10)]
     client.failures = {key: [ClusterFullError(2, 0)] * 99 for key in new}
-    tally = poured(client, *(Item(b"%d" % i, b"v") for i in range(count)))
+    tally = write_items(client, *(Item(b"%d" % i, b"v") for i in range(count)))
     assert (tally.stopped, tally.objects, tally.left) == (None, count - len(new), len(new))
     assert tally.passed == 0
     tries = [99 - len(left) for left in client.failures.values()]
@@ -207,12 +206,12 @@ def test_items_refused_by_full_cluster_do_not_block_others(
 
 
 def test_failure_found_before_sending_is_reported_with_key() -> None:
-    tally = poured(Recording(), Failure(b"k", ValueTooLargeError(1, 2)), Item(b"other", b"v"))
+    tally = write_items(Recording(), Failure(b"k", ValueTooLargeError(1, 2)), Item(b"other", b"v"))
     assert (tally.objects, tally.refused, list(tally.failures)) == (1, 1, [b"k"])
 
 
 def test_slow_source_does_not_block_event_loop() -> None:
-    """The source is silent until the loop has done something else; it could not, if it waited."""
+    """The source blocks until the event loop has run a callback, so it must be read in a thread."""
     awake = threading.Event()
 
     def slow() -> Iterator[Item]:

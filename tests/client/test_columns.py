@@ -1,4 +1,4 @@
-"""What clients do with many keys at once is the same in C, and with Python alone."""
+"""Tests that the client's helpers for batches give the same results in C and in Python."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def test_unpackable_value_raises_same_error_as_msgpack(wrong: Any) -> None:
         msgpack.packb([1, wrong])
     with pytest.raises(expected.type):
         pack([1, wrong])
-    assert pack([1, b"next"])[HEADER_BYTES:] == msgpack.packb([1, b"next"]), "nothing is left of it"
+    assert pack([1, b"next"])[HEADER_BYTES:] == msgpack.packb([1, b"next"]), "stale packer state"
 
 
 def test_recursive_list_is_refused() -> None:
@@ -88,8 +88,8 @@ def test_native_and_python_column_checks_agree(monkeypatch: pytest.MonkeyPatch) 
 def test_put_ids_are_unique(monkeypatch: pytest.MonkeyPatch, is_native: bool) -> None:
     if not is_native:
         monkeypatch.setattr(rows, "_native", None)
-    drawn = [put_id for count in (0, 1, 64, 3000, 3000) for put_id in rows._drawn(count)]
-    assert len(set(drawn)) == len(drawn) == 6065 and set(map(len, drawn)) == {16}
+    ids = [put_id for count in (0, 1, 64, 3000, 3000) for put_id in rows._drawn(count)]
+    assert len(set(ids)) == len(ids) == 6065 and set(map(len, ids)) == {16}
 
 
 @native
@@ -103,7 +103,7 @@ def test_put_ids_differ_after_counter_overflow() -> None:
 
 @pytest.mark.parametrize("of", [None, pytest.param(module(), marks=native)])
 def test_missing_values_count_as_zero_bytes(monkeypatch: pytest.MonkeyPatch, of: Any) -> None:
-    """A get of a key that nobody has is answered by no state."""
+    """A get of an absent key returns None as its state."""
     monkeypatch.setattr(rows, "_native", of)
     assert rows.size_of(([b"ab", None],)) == 2
     assert rows.size_of(([b"ab", b"c"], [None, b"defg"], [b"not counted"])) == 7

@@ -1,4 +1,4 @@
-"""Connecting: what is wrong with a name, an address, a token or an option is said in words."""
+"""Tests of `connect`, including its errors for a wrong name, address, token or option."""
 
 from __future__ import annotations
 
@@ -38,8 +38,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Threaded]:
 
 
 @pytest.fixture(autouse=True)
-def nobody_else(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """No Ray, no profiles of the user, and short patience."""
+def isolated(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    """Isolate the test from Ray and the user's profiles, and shorten the connect timeout."""
     monkeypatch.setattr(connecting, "CONNECT_S", SOON_S)
     monkeypatch.setattr(connecting, "is_connected", lambda: False)
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
@@ -59,10 +59,10 @@ def closed_port() -> str:
 
 
 @pytest.fixture
-def stranger() -> Iterator[Any]:
-    """A program that is none of ours: what it says to whoever connects can be set."""
+def foreign_server() -> Iterator[Any]:
+    """Run a foreign server, and yield a dict with its `address` and the `words` it sends."""
     listening = socket.create_server(("127.0.0.1", 0))
-    said = {"words": b""}
+    server = {"words": b""}
     held: list[socket.socket] = []
 
     def serve() -> None:
@@ -72,13 +72,13 @@ def stranger() -> Iterator[Any]:
             except OSError:
                 return
             held.append(one)
-            if said["words"]:
-                one.sendall(said["words"])
+            if server["words"]:
+                one.sendall(server["words"])
 
     thread = threading.Thread(target=serve, daemon=True)
     thread.start()
-    said["address"] = f"127.0.0.1:{listening.getsockname()[1]}"
-    yield said
+    server["address"] = f"127.0.0.1:{listening.getsockname()[1]}"
+    yield server
     listening.shutdown(socket.SHUT_RDWR)
     listening.close()
     for one in held:
@@ -87,13 +87,13 @@ def stranger() -> Iterator[Any]:
 
 
 @pytest.fixture
-def slow_way(cluster: Threaded) -> Iterator[str]:
-    """An address that leads to a member of the cluster, after a moment."""
+def slow_proxy(cluster: Threaded) -> Iterator[str]:
+    """Yield the address of a proxy that connects to a coordinator after a short delay."""
 
     async def pump(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with suppress(OSError):
-            while said := await reader.read(65_536):
-                writer.write(said)
+            while data := await reader.read(65_536):
+                writer.write(data)
         writer.close()
 
     async def lead(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -101,27 +101,26 @@ def slow_way(cluster: Threaded) -> Iterator[str]:
         inner, outer = await asyncio.open_connection(*cluster.cluster.addresses[0])
         await asyncio.gather(pump(reader, outer), pump(inner, writer))
 
-    async def open_door() -> asyncio.Server:
+    async def start_server() -> asyncio.Server:
         return await asyncio.start_server(lead, "127.0.0.1", 0)
 
-    async def close(door: asyncio.Server) -> None:
-        door.close()
+    async def close(server: asyncio.Server) -> None:
+        server.close()
 
-    door = cluster.run(open_door())
-    yield f"127.0.0.1:{door.sockets[0].getsockname()[1]}"
-    cluster.run(close(door))
+    server = cluster.run(start_server())
+    yield f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
+    cluster.run(close(server))
 
 
 def test_connect_ignores_refusal_by_member_of_other_cluster(
-    tmp_path: Path, token: str, slow_way: str
+    tmp_path: Path, token: str, slow_proxy: str
 ) -> None:
-    """Another cluster's member refuses our token at once; the others at our addresses do not.
+    """A quick refusal at one address does not stop `connect` from waiting for a slower address.
 
-    A coordinator that starts again listens elsewhere, and its old port may be anybody's. `connect`
-    once took the first refusal for an answer, if those that are ours took longer.
+    A restarted coordinator gets a new port, and another cluster may take over its old one.
     """
     with Threaded(tmp_path, nodes=3, coordinators=1) as other:
-        with connect(address=[*other.address, slow_way], token=token) as client:
+        with connect(address=[*other.address, slow_proxy], token=token) as client:
             client.put(fresh(), b"here")
         with pytest.raises(dynamo_ray.AuthenticationError):
             connect(address=[*other.address, closed_port()], token=token)
@@ -136,11 +135,11 @@ def test_connect_to_closed_port_raises_cluster_not_found(token: str) -> None:
 
 @pytest.mark.parametrize("words", [b"", b"HTTP/1.1 400 Bad Request\r\n\r\n", os.urandom(4096)])
 def test_connect_to_foreign_service_raises_cluster_not_found(
-    stranger: Any, token: str, words: bytes
+    foreign_server: Any, token: str, words: bytes
 ) -> None:
-    stranger["words"] = words
-    with pytest.raises(dynamo_ray.ClusterNotFoundError, match=stranger["address"]):
-        connect(address=stranger["address"], token=token)
+    foreign_server["words"] = words
+    with pytest.raises(dynamo_ray.ClusterNotFoundError, match=foreign_server["address"]):
+        connect(address=foreign_server["address"], token=token)
 
 
 def test_unresolvable_host_raises_cluster_not_found(token: str) -> None:
@@ -194,7 +193,6 @@ def test_malformed_address_is_refused(address: Any) -> None:
 
 
 def test_spaces_around_address_and_token_are_ignored(cluster: Threaded, token: str) -> None:
-    """With spaces between the addresses, and the last line of a file whole."""
     for pasted in (f" {closed_port()}, {cluster.address[0]}\n", [f" {cluster.address[0]} "]):
         with connect(address=pasted, token=f" {token}\n") as client:
             assert client.get(fresh()).value is None
@@ -234,16 +232,16 @@ def test_invalid_options_are_refused_before_connecting(token: str) -> None:
 
 
 def test_option_of_wrong_type_is_refused_with_clear_message(cluster: Threaded, token: str) -> None:
-    given = {"address": cluster.address, "token": token}
-    for wrong, words in (
+    options = {"address": cluster.address, "token": token}
+    for wrong, message in (
         ({"token": token.encode()}, "token must be a string"),
         ({"strict": "no"}, "strict must be True or False, not 'no'"),
         ({"resolver": "lww"}, r"as dynamo_ray\.last_write_wins, not 'lww'"),
     ):
-        with pytest.raises(dynamo_ray.WrongTypeError, match=words):
-            connect(**given | wrong)
+        with pytest.raises(dynamo_ray.WrongTypeError, match=message):
+            connect(**options | wrong)
     for strict in (1, 0, None, True):
-        with connect(**given, strict=strict, resolver=dynamo_ray.last_write_wins) as client:
+        with connect(**options, strict=strict, resolver=dynamo_ray.last_write_wins) as client:
             assert client.get(fresh()).value is None
 
 
@@ -294,7 +292,7 @@ SECRET = bytes(32)
 
 
 class RayElsewhere:
-    """What the Ray cluster at RAY_ADDRESS says when it is asked, and how often it was."""
+    """A fake Ray cluster at RAY_ADDRESS that answers lookups and counts them."""
 
     def __init__(self) -> None:
         self.asked = 0
@@ -331,12 +329,12 @@ def test_cluster_location_from_ray_is_remembered(
     for _ in range(2):
         with connect("carts") as client:
             assert client.get(fresh()).value is None
-    config._found.clear()  # as in a process that begins now
-    ray_elsewhere.known = None  # Ray's head is lost
+    config._found.clear()  # as in a new process
+    ray_elsewhere.known = None  # the Ray head is down
     with connect("carts") as client:
         assert client.get(fresh()).value is None
     assert ray_elsewhere.asked == 1
-    monkeypatch.setenv("RAY_ADDRESS", "192.0.2.2:6379")  # another Ray knows other clusters
+    monkeypatch.setenv("RAY_ADDRESS", "192.0.2.2:6379")  # the cache is per Ray cluster
     with pytest.raises(AssertionError):
         connect("carts")
 
@@ -365,7 +363,7 @@ def test_embedded_coordinator_needs_no_connection_to_ray(
 def test_local_cluster_unknown_to_connected_ray_is_found(
     cluster: Threaded, token: str, ray_elsewhere: RayElsewhere, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """`dynamo-ray start` begins a Ray of its own; a program may be connected to another one."""
+    """`dynamo-ray start` starts its own Ray cluster, and a program may be connected to another."""
 
     def unknown(name: str) -> None:
         raise ray_elsewhere.problem
@@ -397,7 +395,7 @@ def test_error_of_ray_lookup_is_raised(ray_elsewhere: RayElsewhere) -> None:
 def test_client_by_name_finds_cluster_restarted_on_new_ports(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Every member listens elsewhere, and the profile says where; not if another cluster has it."""
+    """The client reads the new ports from the profile, unless that belongs to another cluster."""
     monkeypatch.setattr(session, "FIND_S", 0.1)
 
     def know(cluster: Loopback, token: str) -> None:
@@ -412,7 +410,7 @@ def test_client_by_name_finds_cluster_restarted_on_new_ports(
                 know(before, before.token)
                 client = await dynamo_ray.connect_async("carts")
                 await client.put("key", b"x", w=3)
-                await running.enter_async_context(after)  # now, so that it gets other ports
+                await running.enter_async_context(after)  # start now to get different ports
             know(after, client_token(SECRET))
             with pytest.raises(dynamo_ray.DynamoError):
                 await client.put("key", b"y", timeout_s=3 * SOON_S)
@@ -430,7 +428,7 @@ def test_client_by_name_finds_cluster_restarted_on_new_ports(
 def test_embedded_coordinator_finds_cluster_restarted_on_new_ports(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ray_elsewhere: RayElsewhere
 ) -> None:
-    """No node is left that could tell it; Ray does, unless another cluster has the name by now."""
+    """The client gets the new addresses from Ray, and ignores another cluster of the same name."""
     monkeypatch.setattr(embedding, "LOOK_S", 0.05)
     monkeypatch.setattr(embedding, "DRAIN_S", 0.05)
     monkeypatch.setattr(connecting, "ASK_RAY_AGAIN_S", 0.1)
@@ -444,11 +442,11 @@ def test_embedded_coordinator_finds_cluster_restarted_on_new_ports(
                 ray_elsewhere.known = before
                 client = await dynamo_ray.connect_async("carts", coordination="client")
                 await client.put("key", b"x", w=3)
-                for cluster in (other, after):  # now, so that they get other ports
+                for cluster in (other, after):  # start now to get different ports
                     await running.enter_async_context(cluster)
             ray_elsewhere.known = None
-            ray_elsewhere.known, asked = other, ray_elsewhere.asked
-            await until(lambda: ray_elsewhere.asked > asked + 1, 20)
+            ray_elsewhere.known, lookups = other, ray_elsewhere.asked
+            await until(lambda: ray_elsewhere.asked > lookups + 1, 20)
             with pytest.raises(dynamo_ray.DynamoError):
                 await client.put("key", b"y")
             ray_elsewhere.known = after
@@ -457,8 +455,8 @@ def test_embedded_coordinator_finds_cluster_restarted_on_new_ports(
                     with suppress(dynamo_ray.DynamoError):
                         await client.put("key", b"y")
                         break
-                    await asyncio.sleep(0.05)  # as it refuses at once
-            assert not any(other.states_of(b"key").values()), "it is not written elsewhere"
+                    await asyncio.sleep(0.05)  # the put fails at once, so avoid a busy loop
+            assert not any(other.states_of(b"key").values()), "wrote to the wrong cluster"
             await client.close()
 
     run(story(), 90)
@@ -471,17 +469,16 @@ def test_error_distinguishes_stopped_from_unknown_cluster(tmp_path: Path) -> Non
         connect("two")
     with pytest.raises(dynamo_ray.ClusterNotFoundError, match="did you mean 'carts'"):
         connect("Cart")
-    save_profile(Profile("two", "", [closed_port()], client_token(SECRET)))  # nobody said goodbye
+    save_profile(Profile("two", "", [closed_port()], client_token(SECRET)))  # stale profile
     with pytest.raises(dynamo_ray.ClusterNotFoundError, match=r"`dynamo-ray start two`"):
         connect("two")
     with pytest.raises(dynamo_ray.ClusterNotFoundError, match=r"not connected to Ray; .* RAY_ADD"):
-        connect("two", coordination="client")  # whether it runs only Ray could tell
+        connect("two", coordination="client")  # only Ray knows whether the cluster runs
 
 
 def test_wrong_certificate_authority_is_explained(
     cluster: Threaded, token: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """And not that the cluster may be stopped: somebody answers, or nobody was asked."""
     create_or_read(config.data_dir_of("carts"), "carts", StartArguments({}, None, (), ()))
     save_profile(Profile("carts", "", cluster.address, token))
     path = tmp_path / "ca.crt"
@@ -513,9 +510,8 @@ def test_address_lookup_ignores_other_cluster_with_same_name() -> None:
 def test_address_lookup_uses_ray_if_there_is_no_profile(
     cluster: Threaded, token: str, ray_elsewhere: RayElsewhere
 ) -> None:
-    """The cluster was started on another machine: there is no profile of it here."""
     finder = connecting._Finder(connecting.Way("carts"), token)
     ray_elsewhere.known = cluster.cluster
     assert asyncio.run(finder()) == cluster.cluster.addresses
-    assert asyncio.run(finder()) == cluster.cluster.addresses, "as Ray said a moment ago"
+    assert asyncio.run(finder()) == cluster.cluster.addresses, "expected the cached addresses"
     assert ray_elsewhere.asked == 1

@@ -1,4 +1,4 @@
-"""The contract of contract.py over real sockets on this machine, for each kind of client."""
+"""Run the suite in contract.py with each kind of client over real sockets."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Threaded]:
 
 
 class Made:
-    """Makes clients of one kind, and closes them all."""
+    """A factory for one kind of client that can close all clients it has created."""
 
     def __init__(self, cluster: Threaded) -> None:
         self.cluster = cluster
@@ -59,7 +59,7 @@ class ByClient(Made):
 
 
 class ByItself(Made):
-    """Client-driven coordination (Dynamo §6.4): the coordinator runs here."""
+    """A factory for clients that run their own coordinator in-process (Dynamo §6.4)."""
 
     async def make(self, **options: Any) -> Any:
         loopback = self.cluster.cluster
@@ -72,11 +72,11 @@ class ByItself(Made):
 @pytest.mark.parametrize("kind", [ByAsyncClient, ByClient, ByItself])
 @pytest.mark.parametrize("clause", CLAUSES, ids=lambda clause: clause.__name__)
 def test_contract(cluster: Threaded, kind: type[Made], clause: Clause) -> None:
-    async def kept() -> None:
+    async def scenario() -> None:
         make = kind(cluster)
         try:
             await clause(make)
         finally:
             await make.close()
 
-    run(kept(), 20)
+    run(scenario(), 20)

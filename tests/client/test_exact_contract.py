@@ -1,4 +1,4 @@
-"""The contract of exact_contract.py over real sockets on this machine, for each kind of client."""
+"""Run the suite in exact_contract.py with each kind of client over real sockets."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Threaded]:
 @pytest.mark.parametrize("kind", [ByAsyncClient, ByClient, ByItself])
 @pytest.mark.parametrize("clause", CLAUSES, ids=lambda clause: clause.__name__)
 def test_exact_contract(cluster: Threaded, kind: type[Made], clause: Clause) -> None:
-    async def kept() -> None:
+    async def scenario() -> None:
         make = kind(cluster)
         try:
             await clause(make)
         finally:
             await make.close()
 
-    run(kept(), 60)
+    run(scenario(), 60)

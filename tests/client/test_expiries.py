@@ -1,4 +1,4 @@
-"""An updated value expires when it would have: nodes decide about that, and no client's clock."""
+"""Tests that an update keeps a value's expiry, whatever the client's system clock says."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def test_expiry_is_computed_from_duration_or_kept_end() -> None:
     assert expiry_of(1000, 5000) == 6000
     assert expiry_of(TTL_MAX_MS, 5000) == TTL_MAX_MS + 5000
     assert expiry_of(keeping(7000), 5000) == 7000
-    assert expiry_of(keeping(1000), 5000) == 1000, "it is over"
+    assert expiry_of(keeping(1000), 5000) == 1000, "a past expiry should be kept too"
 
 
 @pytest.mark.parametrize("off_ms", [-HOUR_MS, HOUR_MS])
@@ -58,7 +58,7 @@ def test_update_keeps_expiry_despite_wrong_client_clock(
 
 
 def of_an_earlier_release(monkeypatch: pytest.MonkeyPatch, members: str) -> None:
-    """These members, `nodes` or `coordinators`, know durations only."""
+    """Make the `nodes` or `coordinators` accept only TTLs, and no absolute expiry times."""
     if members == "coordinators":
         monkeypatch.setattr(encoding, "LONGEST_MS", TTL_MAX_MS)
         monkeypatch.setattr(encoding, "KEPT_MS", 0)
@@ -71,7 +71,7 @@ def of_an_earlier_release(monkeypatch: pytest.MonkeyPatch, members: str) -> None
 def test_update_keeps_expiry_with_members_of_earlier_release(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, members: str, off_ms: int
 ) -> None:
-    """And what others ask for at the same time is done."""
+    """Other operations that are sent at the same time also succeed."""
     of_an_earlier_release(monkeypatch, members)
     monkeypatch.setattr(async_client, "wall_ms", lambda: int(time.time() * 1000) + off_ms)
 

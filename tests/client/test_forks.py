@@ -1,4 +1,4 @@
-"""Clients in a process that was forked from one that is connected to Ray."""
+"""Tests of clients in a forked child of a process that is connected to Ray."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Threaded]:
 
 
 class ConnectedRay:
-    """Ray as this process is connected to it. After a fork its calls never return."""
+    """A fake connected Ray whose lookups hang in a forked child, as the real ones do."""
 
     def __init__(self, cluster: Threaded) -> None:
         self.cluster = cluster.cluster
@@ -44,13 +44,13 @@ class ConnectedRay:
         return SimpleNamespace(gcs_address=RAY)
 
     def locate(self, name: str) -> dict[str, Any]:
-        """As inquiry.locate in this process."""
+        """Look up the cluster in-process, in place of `inquiry.locate`. Hangs after a fork."""
         while os.getpid() != self.pid:
             time.sleep(1)
-        return self.told(name, RAY)
+        return self.ask(name, RAY)
 
-    def told(self, name: str, ray_address: str) -> dict[str, Any]:
-        """As inquiry.ask, by another process."""
+    def ask(self, name: str, ray_address: str) -> dict[str, Any]:
+        """Return the cluster's connection details, in place of the subprocess of `inquiry.ask`."""
         assert (name, ray_address) == ("carts", RAY)
         return {
             "charter": self.cluster.charter.to_dict(),
@@ -66,8 +66,8 @@ def ray(cluster: Threaded, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> C
     connected = ConnectedRay(cluster)
     monkeypatch.setitem(sys.modules, "ray", connected)  # type: ignore[arg-type]
     monkeypatch.setattr(inquiry, "locate", connected.locate)
-    monkeypatch.setattr(inquiry, "as_values", lambda told: told)
-    monkeypatch.setattr(inquiry, "ask", connected.told)
+    monkeypatch.setattr(inquiry, "as_values", lambda details: details)
+    monkeypatch.setattr(inquiry, "ask", connected.ask)
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
     monkeypatch.setenv("DYNAMO_RAY_HOME", str(tmp_path))
     monkeypatch.setattr(profiles, "_found", {})

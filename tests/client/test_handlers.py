@@ -1,7 +1,7 @@
-"""Signal handlers that use a client, wherever they interrupt the main thread.
+"""Tests that a signal handler can use a client wherever it interrupts the main thread.
 
-A handler runs between two lines of the main thread, and what that holds stays held meanwhile. Here
-one runs between any two lines of each kind of call, with a trace function in place of the signals.
+The interrupted code keeps its locks while the handler runs. These tests use a trace function
+instead of signals, to run the handler before every line of each kind of call.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What AsyncClient makes of answers, with a session that answers as it is told."""
+"""Tests of how AsyncClient batches requests and handles the replies of a scripted session."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ UNKNOWN, BUSY = Refused(Code.UNKNOWN, "?"), Refused(Code.OVERLOADED, "busy")
 
 
 class Told:
-    """A session whose answers are made by a function of the request."""
+    """A fake session that answers each request at once with `answer(request)`."""
 
     def __init__(self, answer: Callable[[Any], Any], **limits: int) -> None:
         self.settings = Settings(limits=Limits(**limits))
@@ -52,19 +52,19 @@ class Told:
 
 
 class Slow(Told):
-    """The same, with answers that take a turn of the loop, so that others wait meanwhile."""
+    """A fake session that answers after 10 ms, so that further operations queue meanwhile."""
 
     def ask(self, message: Any, timeout_s: float, on_answer: Callable[[Any], None]) -> None:
         self.asked.append(message)
         asyncio.get_running_loop().call_later(0.01, on_answer, self._answer(message))
 
 
-def story(told: Callable[[], Coroutine[Any, Any, None]]) -> None:
-    asyncio.run(asyncio.wait_for(told(), 10))
+def story(scenario: Callable[[], Coroutine[Any, Any, None]]) -> None:
+    asyncio.run(asyncio.wait_for(scenario(), 10))
 
 
 def states_of(size: int) -> Callable[[Any], Any]:
-    """Every key has a state of so many bytes; no answer is longer than two megabytes."""
+    """Return a reply function that gives each key `size` bytes and refuses oversized batches."""
 
     def answer(message: ClientGet) -> Any:
         count = len(message.keys)
@@ -85,7 +85,7 @@ def test_oversized_keys_and_values_are_never_sent() -> None:
             return GetDone([None] * count, [b""] * count)
         return PutDone([b"context"] * count)
 
-    async def told() -> None:
+    async def scenario() -> None:
         session = Told(answer, key_bytes=9, value_bytes=99)
         plain = AsyncClient(session)  # type: ignore[arg-type]
         for client in (plain, plain.exact):
@@ -105,7 +105,7 @@ def test_oversized_keys_and_values_are_never_sent() -> None:
                 await client.get_many(["a", "ten bytes!"])
             assert session.sizes == [2, 1]
 
-    story(told)
+    story(scenario)
 
 
 def test_concurrent_gets_of_same_key_are_merged() -> None:
@@ -115,7 +115,7 @@ def test_concurrent_gets_of_same_key_are_merged() -> None:
         count = len(message.keys)
         return GetDone([None] * count, [key + b"!" for key in message.keys], False, failures)
 
-    async def told() -> None:
+    async def scenario() -> None:
         session = Slow(answer)
         client = AsyncClient(session)  # type: ignore[arg-type]
         keys = [b"hot", b"cold", b"bad"] * 10
@@ -126,11 +126,11 @@ def test_concurrent_gets_of_same_key_are_merged() -> None:
         assert all(len(set(one.keys)) == len(one.keys) for one in session.asked)
         assert sum(session.sizes) < 10
 
-    story(told)
+    story(scenario)
 
 
 def test_concurrent_gets_of_large_value_are_merged() -> None:
-    async def told() -> None:
+    async def scenario() -> None:
         session = Slow(states_of(3 * BYTES_A_REQUEST))
         client = AsyncClient(session)  # type: ignore[arg-type]
         await client.get("large")
@@ -138,11 +138,11 @@ def test_concurrent_gets_of_large_value_are_merged() -> None:
         await asyncio.gather(*(client.get("large") for _ in range(20)))
         assert len(session.asked) <= 4
 
-    story(told)
+    story(scenario)
 
 
 def test_batch_get_size_adapts_to_value_size() -> None:
-    async def told() -> None:
+    async def scenario() -> None:
         session = Told(states_of(40_000))
         client = AsyncClient(session)  # type: ignore[arg-type]
         keys = [b"%d" % i for i in range(400)]
@@ -151,7 +151,7 @@ def test_batch_get_size_adapts_to_value_size() -> None:
         await client.get_many(keys)
         sizes = session.sizes
         assert max(sizes) * 40_000 <= BYTES_A_REQUEST and len(sizes) < 20, sizes
-        # Nor does it stay so when values are small again, even after some that fill a request.
+        # The batch size grows again when values get small, even after very large ones.
         session._answer = states_of(600_000)
         for _ in range(8):
             await client.get_many(keys[:8])
@@ -162,11 +162,11 @@ def test_batch_get_size_adapts_to_value_size() -> None:
         await client.get_many([b"%d" % i for i in range(2 * KEYS_A_REQUEST)])
         assert session.sizes == [KEYS_A_REQUEST] * 2
 
-    story(told)
+    story(scenario)
 
 
 def test_batch_put_sends_each_part_before_preparing_next() -> None:
-    """So the cluster works on it meanwhile."""
+    """Sending early lets the cluster process one part while the client prepares the next."""
 
     class Counting(Slow):
         left = 0
@@ -179,17 +179,17 @@ def test_batch_put_sends_each_part_before_preparing_next() -> None:
             turn_of(loop := asyncio.get_running_loop()).add(self, loop)
             super().ask(message, *rest)
 
-    async def told() -> None:
+    async def scenario() -> None:
         session = Counting(lambda message: PutDone([b""] * len(message.keys)))
         client = AsyncClient(session)  # type: ignore[arg-type]
         await client.put_many({b"%d" % i: b"" for i in range(1500)})
         assert session.left == len(session.sizes) > 2
 
-    story(told)
+    story(scenario)
 
 
 def test_failed_replies_do_not_change_size_estimate() -> None:
-    async def told() -> None:
+    async def scenario() -> None:
         session = Told(states_of(100_000))
         client = AsyncClient(session)  # type: ignore[arg-type]
         await client.get_many([b"a", b"b"])
@@ -198,12 +198,12 @@ def test_failed_replies_do_not_change_size_estimate() -> None:
         client._shared.gets.settled(GetDone([None, None], [b"", b""], False, failed), 2)
         assert client._shared.gets._bytes_a_key == before
 
-    story(told)
+    story(scenario)
 
 
 @pytest.mark.parametrize("is_exact", [False, True])
 def test_reads_go_on_after_any_number_of_missing_keys(is_exact: bool) -> None:
-    """2,000 reads halve an average of value sizes to a subnormal number, and then to 0."""
+    """2,000 misses decay the average value size to a subnormal number and then to 0."""
 
     def answer(message: Any) -> Any:
         count = len(message.keys)
@@ -212,7 +212,7 @@ def test_reads_go_on_after_any_number_of_missing_keys(is_exact: bool) -> None:
             return ExactDone([1] * count, [0] * count, found, [0] * count)
         return GetDone(found, [b""] * count, False, [])
 
-    async def told() -> None:
+    async def scenario() -> None:
         client = AsyncClient(Told(answer))  # type: ignore[arg-type]
         lane = client._shared.exact_gets if is_exact else client._shared.gets
         columns, options = ([b"there", b"missing"],), BatchOptions(5.0)
@@ -221,22 +221,22 @@ def test_reads_go_on_after_any_number_of_missing_keys(is_exact: bool) -> None:
             assert len(await lane.many(([b"a", b"b"],), options)) == 2
         assert len(await lane.many(columns, options)) == 2
 
-    story(told)
+    story(scenario)
 
 
 def test_batch_put_respects_batch_size_limit_of_cluster() -> None:
-    async def told() -> None:
+    async def scenario() -> None:
         session = Told(lambda m: PutDone([b"c"] * len(m.keys)), batch_bytes=10_000)
         client = AsyncClient(session)  # type: ignore[arg-type]
         await client.put_many({b"%d" % i: bytes(999) for i in range(30)})
         assert max(session.sizes) <= 10
 
-    story(told)
+    story(scenario)
 
 
 @pytest.mark.parametrize("after", [BUSY, Refused(Code.UNAVAILABLE, "nobody")])
 def test_update_after_unknown_outcome_is_reported_as_maybe_applied(after: Refused) -> None:
-    async def told() -> None:
+    async def scenario() -> None:
         for answers, error in (
             ([UNKNOWN, *[after] * UPDATE_TRIES], OperationTimeoutError),
             ([after], type_of(after)),
@@ -245,7 +245,7 @@ def test_update_after_unknown_outcome_is_reported_as_maybe_applied(after: Refuse
             left = list(answers)
             client = AsyncClient(Told(lambda _, left=left: left.pop(0)))  # type: ignore[arg-type]
             quick = TimeBudget(None)
-            quick.step = lambda: nullcontext(0.01)  # no time to try again by itself
+            quick.step = lambda: nullcontext(0.01)  # too short for an automatic retry
             writing = client.write_back(b"k", b"v", Found(None, b"seal", False), quick)
             if error is None:
                 assert (await writing).context == b"c"
@@ -254,7 +254,7 @@ def test_update_after_unknown_outcome_is_reported_as_maybe_applied(after: Refuse
                 await writing
             assert getattr(raised.value, "maybe_applied", False) is (len(answers) > 1)
 
-    story(told)
+    story(scenario)
 
 
 def type_of(refused: Refused) -> type[Exception]:
@@ -262,8 +262,8 @@ def type_of(refused: Refused) -> type[Exception]:
 
 
 def test_forked_process_uses_distinct_put_ids() -> None:
-    """Else the puts of two processes would be taken for one, tried again."""
-    put_row("key", b"value", None, None)  # more were drawn with its own
+    """If parent and child shared put ids, nodes would mistake a new put for a retry."""
+    put_row("key", b"value", None, None)  # fills the buffer of pregenerated ids
     reading, writing = os.pipe()
     child = os.fork()
     if not child:

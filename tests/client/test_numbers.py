@@ -1,4 +1,4 @@
-"""Numbers among a client's arguments: those of other libraries mean what Python's own do."""
+"""Tests that clients accept NumPy, Decimal and Fraction numbers like built-in ones."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ SPAN = np.timedelta64(60, "s")
 )
 def test_argument_that_is_no_number_is_refused(take: Any, given: Any) -> None:
     if given is None and take in (ttl_ms_of, limit_of):
-        return  # for ever, and as many as there are
+        return  # None is valid here and means no limit
     with pytest.raises(WrongTypeError, match=r"^\w+ .*must be an? (number.*|integer), not \w+$"):
         take(given)
 

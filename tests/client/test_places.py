@@ -1,7 +1,7 @@
-"""Each call ends in time, or is refused, wherever it comes from and whatever the cluster does.
+"""Tests that every client call finishes in time, whether the cluster is up, hung or down.
 
-The calls of the blocking clients come from all places of a program where one is used; those of an
-AsyncClient from its own event loop and from others.
+The blocking client is called from threads, event loops, signal handlers and forked children.
+AsyncClient is called from its own event loop and from others.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ T = TypeVar("T")
 
 TIMEOUT_S = 0.3
 LATE_S = TIMEOUT_S + 1
-TRIES = 5  # a busy machine makes some calls late, and not the same ones each time
+TRIES = 5  # a busy machine delays random calls, so late ones are repeated
 MANY = [f"many:{number}" for number in range(2000)]
 
 
@@ -36,7 +36,7 @@ def change(value: bytes | None) -> bytes:
     return b"changed"
 
 
-# Of a Client or an AsyncClient, by the name of the operation.
+# One call of each operation, for a Client or an AsyncClient.
 CALLS: dict[str, Callable[[Any], Any]] = {
     "get": lambda client: client.get("key"),
     "put": lambda client: client.put("key", b"value"),
@@ -78,7 +78,7 @@ def test_every_client_method_is_covered() -> None:
 
 
 def patiently(connect: Callable[[], T]) -> T:
-    """Connect, though a busy machine may not do it within TIMEOUT_S."""
+    """Call `connect` until it succeeds, because it may time out on a busy machine."""
     for _ in range(20):
         with suppress(dynamo_ray.ClusterNotFoundError):
             return connect()
@@ -86,7 +86,7 @@ def patiently(connect: Callable[[], T]) -> T:
 
 
 class Site:
-    """A cluster in some state, and clients that were connected before."""
+    """A cluster that is up, hung or down, with clients that connected while it was up."""
 
     def __init__(self, folder: Path, state: str) -> None:
         self.state = state
@@ -120,17 +120,17 @@ class Site:
 def site(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Site]:
-    made = Site(tmp_path_factory.mktemp("places"), request.param)
-    yield made
-    for client in made.clients:
+    instance = Site(tmp_path_factory.mktemp("places"), request.param)
+    yield instance
+    for client in instance.clients:
         client.close(0)
-    for awaited in made.awaited:
-        made.threaded.run(awaited.close(0))
-    made.threaded.__exit__()
+    for awaited in instance.awaited:
+        instance.threaded.run(awaited.close(0))
+    instance.threaded.__exit__()
 
 
 def in_a_handler(works: list[Work]) -> list[End]:
-    """One after another in a signal handler, which interrupts a call."""
+    """Run the functions in sequence inside a signal handler, and return their outcomes."""
     ends: list[End] = []
     with handler(lambda: ends.extend(map(end_of, works)), 0.05):
         time.sleep(0.1)
@@ -146,7 +146,7 @@ PLACES: dict[str, Callable[[list[Work]], list[End]]] = {
 
 
 def called(call: Callable[[Any], Any], client: Any) -> str:
-    """Make the call. What fails for each key alone is a result."""
+    """Make the call, and return the text of its BatchError or "". Other errors propagate."""
     try:
         call(client)
     except dynamo_ray.BatchError as error:
@@ -154,10 +154,10 @@ def called(call: Callable[[Any], Any], client: Any) -> str:
     return ""
 
 
-def judge(attempt: Callable[[list[str]], list[End]], names: Iterable[str] = CALLS) -> None:
-    """Each call ends in time, and in an error of ours if in any.
+def check(attempt: Callable[[list[str]], list[End]], names: Iterable[str] = CALLS) -> None:
+    """Assert that each named call finishes in time and raises nothing but a DynamoError.
 
-    All are made together. Those that the others or a busy machine made late are made again alone.
+    The calls first run concurrently. Late calls are then repeated alone, up to TRIES times.
     """
     some, tries = list(names), dict.fromkeys(names, 0)
     while some:
@@ -168,8 +168,8 @@ def judge(attempt: Callable[[list[str]], list[End]], names: Iterable[str] = CALL
         some = [name for name, late in tries.items() if late][:1]
 
 
-def judge_closing(attempt: Callable[[], list[End]]) -> None:
-    """The same, where each attempt takes a client: no call is late in all of them."""
+def check_closing(attempt: Callable[[], list[End]]) -> None:
+    """Assert that each call finishes in time at least once, and raises only DynamoError."""
     late = set(CALLS)
     for _ in range(TRIES):
         ends = dict(zip(CALLS, attempt(), strict=True))
@@ -183,14 +183,14 @@ def judge_closing(attempt: Callable[[], list[End]]) -> None:
 @pytest.mark.parametrize("place", PLACES)
 def test_each_call_ends_in_time(site: Site, place: str) -> None:
     client = site.clients[0]
-    judge(lambda names: PLACES[place]([partial(called, CALLS[name], client) for name in names]))
+    check(lambda names: PLACES[place]([partial(called, CALLS[name], client) for name in names]))
 
 
 @pytest.mark.parametrize("of", [lambda client: client, lambda client: client.exact])
 def test_an_update_ends_in_time_if_nodes_hang_after_its_read(
     tmp_path: Path, of: Callable[[dynamo_ray.Client], Any]
 ) -> None:
-    """All its steps and retries share one time-out."""
+    """The read, the write and all retries of an update share one timeout."""
     with Threaded(tmp_path, nodes=3) as threaded:
 
         async def hang() -> None:
@@ -207,8 +207,8 @@ def test_an_update_ends_in_time_if_nodes_hang_after_its_read(
 
 
 def test_connecting_and_closing_end_in_time(site: Site) -> None:
-    judge(lambda _: in_threads([lambda: site.connect().close()]), ["connect"])
-    judge(lambda _: in_threads([site.clients.pop().close]), ["close"])
+    check(lambda _: in_threads([lambda: site.connect().close()]), ["connect"])
+    check(lambda _: in_threads([site.clients.pop().close]), ["close"])
 
 
 def test_calls_after_close_are_refused_at_once(site: Site) -> None:
@@ -228,11 +228,11 @@ def test_calls_in_progress_end_soon_after_close(site: Site) -> None:
         finally:
             closing.join()
 
-    judge_closing(attempt)
+    check_closing(attempt)
 
 
 def test_client_calls_in_trace_function_are_refused(site: Site) -> None:
-    """They run in the thread that would have to serve it."""
+    """A trace function runs in the client's own thread, so a blocking call would deadlock."""
     if site.state != "answers":
         return
     client, ends = site.clients[0], list[End]()
@@ -266,11 +266,11 @@ async def together(names: Iterable[str], client: Any) -> list[End]:
 
 def test_each_awaited_call_ends_in_time(site: Site) -> None:
     client = site.awaited[0]
-    judge(lambda names: site.threaded.run(together(names, client)))
+    check(lambda names: site.threaded.run(together(names, client)))
 
 
 def test_async_client_is_refused_in_other_event_loops(site: Site) -> None:
-    """Also to those of a forked process."""
+    """Calls from a loop in another thread or in a forked child raise BadRequestError."""
     client = site.awaited[0]
     works = [lambda call=call: asyncio.run(call(client)) for call in CALLS.values()]
     works.append(lambda: asyncio.run(client.close()))
@@ -296,4 +296,4 @@ def test_async_calls_in_progress_end_soon_after_close(site: Site) -> None:
         await client.close(0.1)
         return await calls
 
-    judge(lambda names: site.threaded.run(both(names)))
+    check(lambda names: site.threaded.run(both(names)))

@@ -1,4 +1,4 @@
-"""Who changes one key takes turns."""
+"""Tests of the queue that serializes a client's updates of the same key."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.client.test_many import story
 
 
 def test_updates_of_one_key_queue_while_other_keys_proceed() -> None:
-    async def told() -> None:
+    async def scenario() -> None:
         turns, order = UpdateQueue(asyncio.get_running_loop()), []
 
         async def work(number: int) -> None:
@@ -29,46 +29,46 @@ def test_updates_of_one_key_queue_while_other_keys_proceed() -> None:
         assert order == [number for number in range(20) for _ in range(2)]
         assert not turns._waiting
 
-    story(told)
+    story(scenario)
 
 
 def test_cancelled_update_is_skipped_in_queue() -> None:
-    async def told() -> None:
+    async def scenario() -> None:
         turns = UpdateQueue(asyncio.get_running_loop())
         first = await turns.take(b"hot")
         waiting = [asyncio.ensure_future(turns.take(b"hot")) for _ in range(4)]
         await asyncio.sleep(0)
         waiting[0].cancel()
         first.end()
-        waiting[1].cancel()  # in the very moment in which its turn has come
+        waiting[1].cancel()  # cancelled just as its turn comes
         (await asyncio.wait_for(waiting[2], 0.5)).end()
         (await asyncio.wait_for(waiting[3], 0.5)).end()
         assert not turns._waiting
 
-    story(told)
+    story(scenario)
 
 
 def test_slow_update_loses_its_turn_after_time_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(update_queue, "HOLD_S", 0.05)
 
-    async def told() -> None:
+    async def scenario() -> None:
         turns = UpdateQueue(asyncio.get_running_loop())
         slow = await turns.take(b"hot")
         following = await asyncio.wait_for(turns.take(b"hot"), 1)
         third = asyncio.ensure_future(turns.take(b"hot"))
         await asyncio.sleep(0)
-        slow.end()  # long over: it does not end the turn of the one after it
+        slow.end()  # already expired, so it must not end the next turn
         await asyncio.sleep(0.01)
         assert not third.done()
         following.end()
         (await third).end()
         assert not turns._waiting
 
-    story(told)
+    story(scenario)
 
 
 def test_update_out_of_time_proceeds_without_turn() -> None:
-    async def told() -> None:
+    async def scenario() -> None:
         turns = UpdateQueue(asyncio.get_running_loop())
         with await turns.take(b"hot"):
             with await turns.take(b"hot", 0.01):
@@ -78,11 +78,11 @@ def test_update_out_of_time_proceeds_without_turn() -> None:
             assert not next_one.done()
         (await next_one).end()
 
-    asyncio.run(told())
+    asyncio.run(scenario())
 
 
 def test_turn_granted_to_interrupted_thread_is_released() -> None:
-    async def told() -> None:
+    async def scenario() -> None:
         turns = UpdateQueue(asyncio.get_running_loop())
 
         async def begin() -> tuple[UpdateTurn, str]:
@@ -97,4 +97,4 @@ def test_turn_granted_to_interrupted_thread_is_released() -> None:
         await asyncio.sleep(0.01)
         assert not turns._waiting
 
-    story(told)
+    story(scenario)

@@ -1,4 +1,4 @@
-"""How a client reads a range page by page: the pages here come from a dict."""
+"""Tests of how a client pages through a key range, using fake pages."""
 
 from __future__ import annotations
 
@@ -19,18 +19,21 @@ DEAD, ALIVE = 4500, 5500
 
 
 class Held:
-    """Many deleted keys, and then some that hold something; of those every third one goes."""
+    """A fake store with 4,500 deleted keys followed by 1,000 live ones.
+
+    Every third key is missing when its value is fetched.
+    """
 
     def __init__(self) -> None:
         self.asked = 0
 
-    async def page(self, session: Any, asked: ClientRange, *_: Any) -> RangeDone:
+    async def page(self, session: Any, request: ClientRange, *_: Any) -> RangeDone:
         self.asked += 1
-        start = int(asked.after) + 1 if asked.after else 0
-        looked_at = range(start, min(ALIVE, start + asked.most))
+        start = int(request.after) + 1 if request.after else 0
+        looked_at = range(start, min(ALIVE, start + request.most))
         keys = [b"%04d" % number for number in looked_at if number >= DEAD]
-        end = b"%04d" % looked_at[-1] if looked_at else asked.after
-        return RangeDone(keys, end, len(looked_at) < asked.most, 2, 3)
+        end = b"%04d" % looked_at[-1] if looked_at else request.after
+        return RangeDone(keys, end, len(looked_at) < request.most, 2, 3)
 
     async def get_many(self, keys: Sequence[bytes]) -> dict[bytes, Any]:
         return {key: SimpleNamespace(found=int(key) % 3 != 0, value=b"") for key in keys}
@@ -61,7 +64,7 @@ def test_live_keys_behind_many_deleted_ones_need_few_pages(
 
 
 class Pages:
-    """Numbers, ten a page. The page after the third one fails the first time."""
+    """A source of the numbers 0 to 99 in pages of ten, whose fourth page fails once."""
 
     def __init__(self) -> None:
         self.asked = self.failed = 0
@@ -80,14 +83,14 @@ def test_tasks_that_share_a_range_get_each_key_once() -> None:
     async def read() -> None:
         pages = Pages()
         rows = AsyncRange(Position(b"", None, None, False, None, None), pages.more)
-        given: list[int] = []
+        received: list[int] = []
         errors: list[UnavailableError] = []
 
         async def work() -> None:
             while True:
                 try:
                     async for row in rows:
-                        given.append(row)
+                        received.append(row)
                         await asyncio.sleep(0)
                 except UnavailableError as error:
                     errors.append(error)
@@ -96,10 +99,10 @@ def test_tasks_that_share_a_range_get_each_key_once() -> None:
 
         working = [asyncio.ensure_future(work()) for _ in range(4)]
         await asyncio.sleep(0.005)
-        working[0].cancel()  # it waits for the first page, which the others need
+        working[0].cancel()  # it waits for the first page, which the others also need
         await asyncio.gather(*working[1:])
-        assert given == list(range(100))
-        assert len(errors) == 3, "all that waited for a page hear that it failed"
+        assert received == list(range(100))
+        assert len(errors) == 3, "every waiting task should get the error"
 
     asyncio.run(asyncio.wait_for(read(), 10))
 
@@ -108,10 +111,10 @@ def test_tasks_that_share_a_range_get_each_key_once() -> None:
 def test_best_incomplete_range_reply_is_used(
     monkeypatch: pytest.MonkeyPatch, takes_part: bool
 ) -> None:
-    """The last one may have been given in a hurry."""
+    """The last retry has the least time left, so an earlier reply may be more complete."""
     best, hurried = (
-        RangeDone([b"a"], b"a", True, 2, told, lacking, old)
-        for told, lacking, old in ((1, 3, 2), (0, 9, 0))
+        RangeDone([b"a"], b"a", True, 2, answered, lacking, old)
+        for answered, lacking, old in ((1, 3, 2), (0, 9, 0))
     )
     replies = iter((best, hurried))
 
@@ -133,7 +136,7 @@ def test_best_incomplete_range_reply_is_used(
 def test_interrupted_range_read_can_continue(
     monkeypatch: pytest.MonkeyPatch, with_values: bool
 ) -> None:
-    """What he waited for goes on without him, to the end."""
+    """A page that finishes loading after a KeyboardInterrupt is not lost."""
     held, waited = Held(), 0
     monkeypatch.setattr(ranges, "_page", held.page)
 

@@ -1,4 +1,4 @@
-"""One request of a client whose own loop stands still for a while."""
+"""Tests of a single request while the client's event loop is blocked."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ DONE = PutDone([b"context"])
 
 
 class Coordinator:
-    """A channel to one that answers when it is told to."""
+    """A fake channel to a coordinator that replies when the test calls `answer`."""
 
     connected = True
 
@@ -46,7 +46,7 @@ class Coordinator:
 
 
 class Coordinators:
-    """A pool of one."""
+    """A fake pool with a single coordinator."""
 
     def __init__(self, one: Any) -> None:
         self.channels = Channels({"c1": one}, None, 0)
@@ -55,7 +55,7 @@ class Coordinators:
         self.mark_failed = self.mark_silent = lambda *_: None
 
 
-def asked(one: Coordinator, timeout_s: float) -> list[Any]:
+def send_put(one: Coordinator, timeout_s: float) -> list[Any]:
     replies: list[Any] = []
     Request(Coordinators(one), PUT, timeout_s, replies.append)
     return replies
@@ -63,11 +63,11 @@ def asked(one: Coordinator, timeout_s: float) -> list[Any]:
 
 @pytest.mark.parametrize("holds", [1, 2])
 def test_reply_received_during_blocked_event_loop_is_accepted(holds: int) -> None:
-    """The program submitted very much, or computed: its time-outs were over before it had read."""
+    """The timeout expires while the program blocks the loop and cannot read the reply."""
 
-    async def told() -> None:
+    async def scenario() -> None:
         one = Coordinator()
-        replies = asked(one, 0.1)
+        replies = send_put(one, 0.1)
         for _ in range(holds):
             await asyncio.sleep(0.01)
             time.sleep(0.5)
@@ -75,12 +75,12 @@ def test_reply_received_during_blocked_event_loop_is_accepted(holds: int) -> Non
         await asyncio.sleep(0.21)
         assert replies == [DONE]
 
-    story(told)
+    story(scenario)
 
 
 def test_unanswered_request_ends_soon_after_blocked_event_loop() -> None:
-    async def told() -> None:
-        replies = asked(Coordinator(), 0.1)
+    async def scenario() -> None:
+        replies = send_put(Coordinator(), 0.1)
         await asyncio.sleep(0.01)
         time.sleep(0.5)
         await asyncio.sleep(0.1)
@@ -89,19 +89,19 @@ def test_unanswered_request_ends_soon_after_blocked_event_loop() -> None:
             await asyncio.sleep(0.01)
         assert [reply.code for reply in replies] == [Code.UNKNOWN]
 
-    story(told)
+    story(scenario)
 
 
 def test_request_refused_as_expired_is_resent_after_clock_update() -> None:
-    """What it says of its clock was read late, so that every request seems to be old."""
+    """The coordinator's time was read late, so all deadlines derived from it are too early."""
 
-    async def told() -> None:
+    async def scenario() -> None:
         one = Coordinator()
-        replies = asked(one, 1.0)
+        replies = send_put(one, 1.0)
         one.answer(Refused(Code.EXPIRED, "late"))
         assert one.listened == 1
         await asyncio.sleep(0.1)
         one.answer(DONE)
         assert replies == [DONE]
 
-    story(told)
+    story(scenario)

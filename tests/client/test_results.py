@@ -1,4 +1,4 @@
-"""What a get gives, kept in C and kept in Python."""
+"""Tests that the C and Python implementations of Found and Written behave alike."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ KINDS = [FoundInPython, Found] if module() is not None else [FoundInPython]
 
 
 def state_of(*payloads: bytes | None) -> bytes:
-    """Siblings of these values; None is a tombstone."""
+    """Return an encoded state with one sibling per payload, where None stands for a tombstone."""
     versions = tuple(
         Version(
             Dot(writer, 5),
@@ -70,11 +70,11 @@ def test_written_result_is_same_in_python_and_native_code(
 ) -> None:
     if not is_native:
         monkeypatch.setattr(found_module, "_written_of", None)
-    made = list(written_of([b"one", b"two"]))
-    assert made == [Written(b"one"), Written(b"two")]
-    assert set(made) == {Written(b"one"), Written(b"two")}, "they are found by their hash"
-    assert {type(one) for one in made} == {Written} and made[1].context == b"two"
-    del made
+    results = list(written_of([b"one", b"two"]))
+    assert results == [Written(b"one"), Written(b"two")]
+    assert set(results) == {Written(b"one"), Written(b"two")}, "equal results should hash alike"
+    assert {type(one) for one in results} == {Written} and results[1].context == b"two"
+    del results
     gc.collect()
 
 
@@ -84,7 +84,6 @@ def test_found_result_can_be_pickled() -> None:
 
 
 def test_found_result_in_reference_cycle_is_freed() -> None:
-    """A resolver may hold what was found with it."""
 
     class Resolver:
         found: Any = None

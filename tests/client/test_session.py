@@ -1,4 +1,4 @@
-"""How a session finds its cluster again."""
+"""Tests that a session keeps working when its cluster is upgraded or restarts on new ports."""
 
 from __future__ import annotations
 
@@ -18,15 +18,14 @@ from tests.server.loopback import run_for_real as run
 
 
 def test_cluster_settings_of_later_version_do_not_stop_requests(tmp_path: Path) -> None:
-    """It has a setting that this version does not know."""
 
     async def story() -> None:
         async with Loopback(tmp_path, nodes=3) as cluster:
             client = await cluster.connect()
             session = client.session
-            told = cluster.charter.to_dict()
-            told["settings"]["times"]["of_tomorrow_s"] = 1.0
-            session.learn([session.view.to_rows(), json.dumps(told)])
+            charter = cluster.charter.to_dict()
+            charter["settings"]["times"]["of_tomorrow_s"] = 1.0
+            session.learn([session.view.to_rows(), json.dumps(charter)])
             await client.put("key", b"value")
             assert (await client.get("key")).value == b"value"
             with pytest.raises(ValueError, match="of_tomorrow_s"):
@@ -38,17 +37,17 @@ def test_cluster_settings_of_later_version_do_not_stop_requests(tmp_path: Path) 
 def test_session_looks_up_cluster_restarted_on_new_ports(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Nobody is where anybody was. A look-up that fails is no error, and is made again."""
+    """All members have new addresses. A failed lookup is repeated after a pause."""
     monkeypatch.setattr(sessions, "FIND_S", 0.2)
 
     async def story() -> None:
         before, after = Loopback(tmp_path / "before"), Loopback(tmp_path / "after")
         after.charter, after.secrets = before.charter, before.secrets
-        asked: list[float] = []
+        lookups: list[float] = []
 
         async def find() -> list[Address]:
-            asked.append(asyncio.get_running_loop().time())
-            if len(asked) == 1:
+            lookups.append(asyncio.get_running_loop().time())
+            if len(lookups) == 1:
                 raise OSError("nobody knows yet")
             return after.addresses
 
@@ -58,7 +57,7 @@ def test_session_looks_up_cluster_restarted_on_new_ports(
             await session.open(5)
             client = AsyncClient(session)
             await client.put("key", b"before")
-            assert not asked
+            assert not lookups
         async with after:
             assert not known & set(after.addresses)
             deadline = asyncio.get_running_loop().time() + 10
@@ -69,8 +68,8 @@ def test_session_looks_up_cluster_restarted_on_new_ports(
                 except DynamoError:
                     assert asyncio.get_running_loop().time() < deadline
                     await asyncio.sleep(0.05)
-            assert len(asked) >= 2
-            assert min(b - a for a, b in pairwise(asked)) >= 0.2
+            assert len(lookups) >= 2
+            assert min(b - a for a, b in pairwise(lookups)) >= 0.2
             await client.close()
 
     run(story())

@@ -1,4 +1,4 @@
-"""The synchronous clients look to programs, to help() and to mypy as if written out in full."""
+"""Tests of the synchronous clients' signatures at run time, in help() and in mypy."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ METHODS = [
 
 @pytest.mark.parametrize(("client", "name"), METHODS)
 def test_sync_method_has_same_parameters_as_coroutine(client: type, name: str) -> None:
-    """Not only by the signature that help() shows, which may be a copy."""
+    """The test inspects the code object, because the signature that help() shows may be copied."""
     shown, other = vars(client)[name], inspect.signature(vars(PAIRS[client])[name])
     code = FunctionType(shown.__code__, {}, name, shown.__defaults__)
     code.__kwdefaults__ = shown.__kwdefaults__
@@ -50,7 +50,7 @@ def test_help_shows_sync_method_under_its_own_class(client: type, name: str) -> 
 
 
 class Unconnected(Client):
-    """A client whose calls begin, and are not sent."""
+    """A client that creates each operation's coroutine but never runs it."""
 
     def __init__(self) -> None:
         pass
@@ -117,12 +117,12 @@ def test_mypy_knows_parameters_and_results(tmp_path: Path) -> None:
         text=True,
         timeout=120,
     )
-    said: dict[int, str] = {}
+    messages: dict[int, str] = {}
     for line in found.stdout.splitlines():
         if match := re.match(r".*program\.py:(\d+): \w+: (.*)", line):
-            said.setdefault(int(match[1]), re.sub(r"dynamo_ray\.[\w.]+\.", "", match[2]))
+            messages.setdefault(int(match[1]), re.sub(r"dynamo_ray\.[\w.]+\.", "", match[2]))
     for number, line in enumerate(PROGRAM.splitlines(), 1):
         code, _, expected = line.partition("  # ")
         if expected:
             wanted = f'Revealed type is "{expected}"' if "reveal_type" in code else expected
-            assert said[number].startswith(wanted), code
+            assert messages[number].startswith(wanted), code

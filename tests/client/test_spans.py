@@ -1,4 +1,4 @@
-"""Spans of operations: there for who has OpenTelemetry set up, and for nobody else."""
+"""Tests that operations create OpenTelemetry spans only if the program has set a provider."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ EXPORTER = InMemorySpanExporter()
 
 @pytest.fixture
 def spans(monkeypatch: pytest.MonkeyPatch) -> Iterator[InMemorySpanExporter]:
-    """A program that has set its provider; that can be done once, so it is undone by force."""
+    """Yield an exporter of a patched-in tracer provider, since a real one can be set only once."""
     provider = TracerProvider()
     provider.add_span_processor(SimpleSpanProcessor(EXPORTER))
     monkeypatch.setattr(trace, "get_tracer_provider", lambda: provider)
@@ -43,10 +43,10 @@ def named(spans: InMemorySpanExporter) -> dict[str, ReadableSpan]:
 def test_operations_create_spans_under_span_of_caller(
     tmp_path: Path, spans: InMemorySpanExporter
 ) -> None:
-    """Also from the thread of a program into that of the clients."""
+    """The span context crosses from the caller's thread to the client's background thread."""
     with Threaded(tmp_path) as threaded:
-        given = {"address": ",".join(threaded.address), "token": threaded.cluster.token}
-        with dynamo_ray.connect(**given) as client:
+        options = {"address": ",".join(threaded.address), "token": threaded.cluster.token}
+        with dynamo_ray.connect(**options) as client:
             with trace.get_tracer("shop").start_as_current_span("checkout"):
                 client.put("k", b"v")
                 assert client.get("k").value == b"v"
@@ -70,7 +70,7 @@ def test_operations_create_spans_under_span_of_caller(
     many = found["put_many loopback"].attributes or {}
     assert many["db.operation.name"] == "put_many" and many["dynamo_ray.keys"] == 2
     assert (found["get_many loopback"].attributes or {})["dynamo_ray.keys"] == 1
-    for one in spans.get_finished_spans():  # OpenTelemetry: several operands are no batch
+    for one in spans.get_finished_spans():  # multi-key is no batch in OpenTelemetry
         assert "db.operation.batch.size" not in (one.attributes or {})
 
 
@@ -82,15 +82,15 @@ def test_spans_show_error_type_and_steps_of_replicas(
             client = (await cluster.connect()).share()
             await client.with_options(trace=as_spans).put("k", b"v")
             put = named(spans)["put loopback"]
-            (asked,) = [s for s in spans.get_finished_spans() if s.parent == put.context]
-            steps = [s for s in spans.get_finished_spans() if s.parent == asked.context]
+            (attempt,) = [s for s in spans.get_finished_spans() if s.parent == put.context]
+            steps = [s for s in spans.get_finished_spans() if s.parent == attempt.context]
             owners = cluster.owners_of(b"k")
             assert [s.name for s in steps] == [
                 f"mint {owners[0]}",
                 f"merge {owners[1]}",
                 f"merge {owners[2]}",
             ]
-            assert put.start_time and asked.start_time and asked.start_time >= put.start_time
+            assert put.start_time and attempt.start_time and attempt.start_time >= put.start_time
             for name in owners[:2]:
                 await cluster.kill_node(name)
             with pytest.raises(UnavailableError):
@@ -106,12 +106,11 @@ def test_operations_are_not_traced_without_provider() -> None:
     line: Any = object()
     assert isinstance(trace.get_tracer_provider(), ProxyTracerProvider)
     assert spanned(line) is line and not isinstance(line, SpannedSession)
-    as_spans(None)  # type: ignore[arg-type]  # of which nobody would hear
+    as_spans(None)  # type: ignore[arg-type]  # ignored without a provider
 
 
 def test_opentelemetry_is_not_imported_by_package() -> None:
-    """Neither by the package nor by a client."""
-    asked = "import sys, dynamo_ray; dynamo_ray.connect; from dynamo_ray.client import spans;"
-    asked += "print([name for name in sys.modules if name.startswith('opentelemetry')])"
-    done = subprocess.run([sys.executable, "-c", asked], capture_output=True, text=True, check=True)
+    code = "import sys, dynamo_ray; dynamo_ray.connect; from dynamo_ray.client import spans;"
+    code += "print([name for name in sys.modules if name.startswith('opentelemetry')])"
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert done.stdout.strip() == "[]"

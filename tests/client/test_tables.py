@@ -1,4 +1,4 @@
-"""What the tasks of a dataset do, without Ray: a cluster's keys and values as Arrow tables."""
+"""Tests of reading and writing a cluster as Arrow tables, as Ray Data tasks do, but without Ray."""
 
 from __future__ import annotations
 
@@ -106,7 +106,7 @@ def test_codec_decodes_values(served: Threaded) -> None:
     partition = next(p for p in range(256) if rows_of(anything, [p]))
     with pytest.raises(ValueError) as caught:
         rows_of(read)
-    assert caught.value.__notes__ == ["This happened at the key b'young'."]  # whose "y" is no JSON
+    assert caught.value.__notes__ == ["This happened at the key b'young'."]  # "y" is not JSON
     assert all(type(value) is int for _, value in rows_of(read, [partition]))
 
 
@@ -121,32 +121,32 @@ def test_read_with_too_few_nodes_raises_unavailable_error(tmp_path: Path) -> Non
 
 def test_rows_are_written_and_counted(tmp_path: Path) -> None:
     with Threaded(tmp_path, nodes=3) as threaded:
-        given = [
+        data = [
             pa.table({"id": ["a", "b"], "v": [{"n": 1}, {"n": 2}], "more": [0, 0]}),
             pa.table({"id": ["c"], "v": [{"n": 3}]}),
         ]
-        told = write_tables(Writing(way(threaded), ("id", "v"), "json", WriteOptions()), given)
-        assert told == Tally(objects=3, bytes=21)
+        tally = write_tables(Writing(way(threaded), ("id", "v"), "json", WriteOptions()), data)
+        assert tally == Tally(objects=3, bytes=21)
         read = Reading(way(threaded), "error", "json")
         assert dict(rows_of(read)) == {b"a": {"n": 1}, b"b": {"n": 2}, b"c": {"n": 3}}
         large = [pa.table({"key": ["a", "b"], "value": [b"x" * (2 << 20), b"y"]})]
-        told = write_tables(Writing(way(threaded), ("key", "value"), None, WriteOptions()), large)
-        assert (told.objects, told.refused, set(told.failures)) == (1, 1, {b"a"})
+        tally = write_tables(Writing(way(threaded), ("key", "value"), None, WriteOptions()), large)
+        assert (tally.objects, tally.refused, set(tally.failures)) == (1, 1, {b"a"})
 
 
 def test_invalid_row_fails_alone_and_is_reported_by_key(tmp_path: Path) -> None:
     with Threaded(tmp_path, nodes=3) as threaded:
         raw = Writing(way(threaded), ("key", "value"), None, WriteOptions())
-        given = pa.table({"key": ["a", "b", None, "d"], "value": [b"1", None, b"3", b"4"]})
-        told = write_tables(raw, [given])
-        assert (told.objects, told.refused, set(told.failures)) == (2, 2, {b"b", None})
-        assert all(isinstance(error, WrongTypeError) for error in told.failures.values())
+        data = pa.table({"key": ["a", "b", None, "d"], "value": [b"1", None, b"3", b"4"]})
+        tally = write_tables(raw, [data])
+        assert (tally.objects, tally.refused, set(tally.failures)) == (2, 2, {b"b", None})
+        assert all(isinstance(error, WrongTypeError) for error in tally.failures.values())
         numbers = pa.table({"key": ["n", "m"], "value": [5, 6]})
-        told = write_tables(Writing(raw.way, raw.columns, "bytes", WriteOptions()), [numbers])
-        assert (told.objects, set(told.failures)) == (0, {b"n", b"m"})
+        tally = write_tables(Writing(raw.way, raw.columns, "bytes", WriteOptions()), [numbers])
+        assert (tally.objects, set(tally.failures)) == (0, {b"n", b"m"})
         floats = pa.table({"key": ["x", "y"], "value": [1.5, float("nan")]})
-        told = write_tables(Writing(raw.way, raw.columns, "json", WriteOptions()), [floats])
-        assert (told.objects, set(told.failures)) == (1, {b"y"})
+        tally = write_tables(Writing(raw.way, raw.columns, "json", WriteOptions()), [floats])
+        assert (tally.objects, set(tally.failures)) == (1, {b"y"})
         assert dict(rows_of(Reading(raw.way, "error", None))) == {
             b"a": b"1",
             b"d": b"4",
@@ -166,14 +166,14 @@ def test_invalid_row_fails_alone_and_is_reported_by_key(tmp_path: Path) -> None:
 def test_a_block_that_cannot_be_written_fails_alone(
     served: Threaded, block: dict[str, list[Any]], failed: set[bytes | None], why: str
 ) -> None:
-    """Ray Data gives each block the columns and types of its own rows."""
+    """Blocks of one dataset can differ, because Ray Data infers a schema for each block."""
     good = [pa.table({"key": [f"{n}"], "value": [b"good"]}) for n in range(2)]
     writing = Writing(way(served), ("key", "value"), None, WriteOptions(ttl_s=0.001))
-    told = write_tables(writing, [good[0], pa.table(block), good[1]])
-    assert (told.objects, told.refused, set(told.failures)) == (2, 2, failed)
-    assert all(why in str(error) for error in told.failures.values())
+    tally = write_tables(writing, [good[0], pa.table(block), good[1]])
+    assert (tally.objects, tally.refused, set(tally.failures)) == (2, 2, failed)
+    assert all(why in str(error) for error in tally.failures.values())
     with pytest.raises(BatchError, match=f"2 of 4 keys failed; first error: {why}"):
-        counted([told])
+        counted([tally])
 
 
 def test_write_ends_with_error_if_no_node_is_reachable(tmp_path: Path, monkeypatch: Any) -> None:
@@ -202,16 +202,16 @@ def test_invalid_read_options_are_refused_before_reading() -> None:
 
 
 class Dataset:
-    """One of Ray Data, as far as it is looked at before it is run."""
+    """A fake Ray Dataset that has a schema and fails if it is executed."""
 
     def __init__(self, columns: dict[str, Any] | None) -> None:
         self._columns = columns
 
     def __repr__(self) -> str:
-        return f"Dataset({self._columns})"  # the same in every process that collects the tests
+        return f"Dataset({self._columns})"  # a stable id in every process that collects tests
 
     def schema(self, fetch_if_missing: bool) -> Any:
-        assert not fetch_if_missing, "that would run a part of it"
+        assert not fetch_if_missing, "fetching the schema would run part of the dataset"
         if self._columns is None:
             return None
         return SimpleNamespace(names=list(self._columns), types=list(self._columns.values()))

@@ -1,4 +1,4 @@
-"""Traces as they are shown: every line fits, and says what happened."""
+"""Tests of how traces are rendered as text and JSON."""
 
 from __future__ import annotations
 
@@ -46,9 +46,9 @@ def test_trace_lines_fit_given_width(columns: int) -> None:
 
 def test_trace_with_binary_key_converts_to_json() -> None:
     trace = Trace("put", (b"\xff", b"k"), 0, 1.0, 2, 3, "", (ANSWERED,))
-    told = json.loads(json.dumps(trace.to_dict()))
-    assert told["keys"] == ["\\xff", "k"]
-    assert told["attempts"][0]["steps"][2]["behind"] == 1
+    data = json.loads(json.dumps(trace.to_dict()))
+    assert data["keys"] == ["\\xff", "k"]
+    assert data["attempts"][0]["steps"][2]["behind"] == 1
 
 
 def test_unknown_fields_of_later_version_are_ignored() -> None:

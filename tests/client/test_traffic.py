@@ -1,4 +1,4 @@
-"""More than a cluster takes in a moment takes as long as it takes; who is in a hurry hears."""
+"""Tests of client-side flow control: excess load queues, and only short timeouts fail."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ ONE_BUSY = Failure(0, Code.OVERLOADED, 2, 0, "busy")
 
 
 class Slow:
-    """A session to a cluster that does so many bytes a second, and takes so many at once."""
+    """A fake session that writes `pace` bytes a second and accepts up to `most` bytes at once."""
 
     def __init__(self, pace: float, most: int = 1 << 30, timeout_s: float = 0.2) -> None:
         self.settings = Settings(times=Times(timeout_s=timeout_s, timeout_max_s=5 * timeout_s))
@@ -64,9 +64,8 @@ class Slow:
 
 @pytest.mark.parametrize("most", [1 << 30, 300_000])
 def test_load_beyond_timeout_is_processed_without_errors(most: int) -> None:
-    """Five times as much as the cluster does in the time-out; in order, and nothing is refused."""
 
-    async def told() -> None:
+    async def scenario() -> None:
         session = Slow(pace=10e6, most=most)
         client = AsyncClient(session)  # type: ignore[arg-type]
         keys = [b"%d" % i for i in range(1000)]
@@ -77,11 +76,11 @@ def test_load_beyond_timeout_is_processed_without_errors(most: int) -> None:
         else:
             assert session.refused and sorted(session.order) == sorted(keys)
 
-    story(told)
+    story(scenario)
 
 
 def test_single_put_is_not_starved_by_batch_calls() -> None:
-    async def told() -> None:
+    async def scenario() -> None:
         session = Slow(pace=10e6)
         client = AsyncClient(session)  # type: ignore[arg-type]
         long = [
@@ -94,26 +93,26 @@ def test_single_put_is_not_starved_by_batch_calls() -> None:
         before = len(session.order)
         await client.put(b"key", b"small")
         await asyncio.gather(*long)
-        assert session.order.index(b"key") - before < 450, "half of what there is to do"
+        assert session.order.index(b"key") - before < 450, "the put waited for half of all keys"
 
-    story(told)
+    story(scenario)
 
 
 def test_batches_waiting_for_room_do_not_block_each_other() -> None:
-    """Two that wait sent each other to the end of the line, for ever, within one turn."""
+    """Two waiting batches must not requeue each other forever within one loop iteration."""
 
-    async def told() -> None:
+    async def scenario() -> None:
         client = AsyncClient(Slow(20_000_000))  # type: ignore[arg-type]
         both = [client.with_options(timeout_s=timeout_s) for timeout_s in (20.0, 30.0)]
         await asyncio.gather(
             *(one.put(b"%d" % i, bytes(10_000)) for i in range(300) for one in both)
         )
 
-    story(told)
+    story(scenario)
 
 
 def test_put_with_short_timeout_raises_overloaded_under_load() -> None:
-    async def told() -> None:
+    async def scenario() -> None:
         client = AsyncClient(Slow(pace=1e6))  # type: ignore[arg-type]
         flood = [asyncio.ensure_future(client.put(b"%d" % i, bytes(10_000))) for i in range(200)]
         await asyncio.sleep(0.01)
@@ -125,36 +124,36 @@ def test_put_with_short_timeout_raises_overloaded_under_load() -> None:
         assert asyncio.get_running_loop().time() - began < 5.0
         errors = [end for end in ends if isinstance(end, OverloadedError)]
         assert errors and errors[0].retryable
-        assert errors[0].retry_after_s >= 0.1, "as long as it has waited, or others do"
+        assert errors[0].retry_after_s >= 0.1, "the retry delay should cover the wait so far"
         for one in flood:
             one.cancel()
 
-    story(told)
+    story(scenario)
 
 
 def test_default_timeout_grows_while_replies_are_slow() -> None:
-    """A machine that is busy with something else is no lost one. Who names a time keeps it."""
+    """A slow cluster is not mistaken for a dead one. An explicit timeout is never extended."""
 
-    async def told() -> None:
-        session, given = Slow(pace=1e6), []
+    async def scenario() -> None:
+        session, timeouts = Slow(pace=1e6), []
         ask = session.ask
 
-        def noted(message: Any, timeout_s: float, on_answer: Callable[[Any], None]) -> None:
-            given.append(timeout_s)
+        def recording_ask(message: Any, timeout_s: float, on_answer: Callable[[Any], None]) -> None:
+            timeouts.append(timeout_s)
             ask(message, timeout_s, on_answer)
 
-        session.ask = noted  # type: ignore[method-assign]
+        session.ask = recording_ask  # type: ignore[method-assign]
         client = AsyncClient(session)  # type: ignore[arg-type]
         await client.put(b"first", bytes(150_000))
         await client.put(b"second", bytes(300_000))
         await client.put(b"third", b"small", timeout_s=0.3)
-        assert given[0] == 0.2 and given[1] >= 0.6 and given[2] <= 0.3
+        assert timeouts[0] == 0.2 and timeouts[1] >= 0.6 and timeouts[2] <= 0.3
 
-    story(told)
+    story(scenario)
 
 
 def test_unanswered_puts_all_fail_soon() -> None:
-    async def told() -> None:
+    async def scenario() -> None:
         session = Slow(pace=1e6)
         session.hangs = True
         client = AsyncClient(session)  # type: ignore[arg-type]
@@ -165,13 +164,13 @@ def test_unanswered_puts_all_fail_soon() -> None:
         assert asyncio.get_running_loop().time() - began < 5.0
         assert {type(end) for end in ends} == {OperationTimeoutError, OverloadedError}
 
-    story(told)
+    story(scenario)
 
 
 def test_waiting_time_under_load_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(traffic, "MOST_WAIT_S", 0.4)
 
-    async def told() -> None:
+    async def scenario() -> None:
         client = AsyncClient(Slow(pace=5e6))  # type: ignore[arg-type]
         ends = await asyncio.gather(
             *(client.put(b"%d" % i, bytes(10_000)) for i in range(500)), return_exceptions=True
@@ -180,7 +179,7 @@ def test_waiting_time_under_load_is_limited(monkeypatch: pytest.MonkeyPatch) -> 
         assert {type(error) for error in errors} == {OverloadedError}
         assert 50 < len(ends) - len(errors) < 450
 
-    story(told)
+    story(scenario)
 
 
 def test_client_of_other_event_loop_is_refused_and_sends_nothing() -> None:
@@ -201,7 +200,7 @@ def test_client_of_other_event_loop_is_refused_and_sends_nothing() -> None:
 
 
 def test_closed_client_raises_closed_error() -> None:
-    async def told() -> None:
+    async def scenario() -> None:
         session = Slow(pace=1e6)
         vars(session).update(drain=_soon, close=lambda: None, cluster_key=None)
         client = AsyncClient(session)  # type: ignore[arg-type]
@@ -209,7 +208,7 @@ def test_closed_client_raises_closed_error() -> None:
         with pytest.raises(ClosedError):
             await client.put(b"k", b"v")
 
-    story(told)
+    story(scenario)
 
 
 async def _soon(timeout_s: float) -> None:
@@ -217,23 +216,22 @@ async def _soon(timeout_s: float) -> None:
 
 
 def test_write_with_unknown_outcome_is_not_retried() -> None:
-    """Only what was refused before it began is sent again."""
 
-    async def told() -> None:
+    async def scenario() -> None:
         answers = [BUSY, Refused(Code.UNKNOWN, "late"), BUSY, BUSY]
         session = Told(lambda _: answers.pop(0))
         with pytest.raises(OperationTimeoutError) as caught:
             await AsyncClient(session).put(b"k", b"v")  # type: ignore[arg-type]
         assert caught.value.maybe_applied and len(session.asked) == 2
 
-    story(told)
+    story(scenario)
 
 
 @pytest.mark.parametrize("timeout_s", [None, 0.1])
 def test_unanswered_batch_call_fails_sent_and_unsent_keys(timeout_s: float | None) -> None:
-    """What was not sent by then is not sent any more."""
+    """Sent keys time out, and keys that are still queued then are refused without being sent."""
 
-    async def told() -> None:
+    async def scenario() -> None:
         session = Slow(pace=1e9)
         session.hangs = True
         client = AsyncClient(session)  # type: ignore[arg-type]
@@ -244,24 +242,24 @@ def test_unanswered_batch_call_fails_sent_and_unsent_keys(timeout_s: float | Non
         assert set(kinds) == {OperationTimeoutError, OverloadedError}
         assert kinds[0] == OperationTimeoutError and kinds[-1] == OverloadedError
 
-    story(told)
+    story(scenario)
 
 
 def test_batch_call_continues_while_replies_arrive() -> None:
-    """Unless it has a time-out of its own."""
+    """A batch call may outlast the default timeout, but not an explicit one."""
 
-    async def told() -> None:
+    async def scenario() -> None:
         client = AsyncClient(Slow(pace=5e6))  # type: ignore[arg-type]
         items = {b"%d" % number: bytes(100_000) for number in range(50)}
         assert len(await client.put_many(items)) == 50
         with pytest.raises(BatchError):
             await client.put_many(items, timeout_s=0.3)
 
-    story(told)
+    story(scenario)
 
 
 class Partly:
-    """A session to a cluster that has no room for some keys until it is told."""
+    """A fake session that refuses the keys in `busy` as overloaded and accepts all others."""
 
     def __init__(self, busy: set[bytes], then: Any = None, timeout_s: float = 2.0) -> None:
         self.settings = Settings(times=Times(timeout_s=timeout_s, timeout_max_s=5 * timeout_s))
@@ -286,9 +284,8 @@ class Partly:
 
 
 def test_only_keys_refused_for_overload_are_resent() -> None:
-    """The others hear at once what came of theirs."""
 
-    async def told() -> None:
+    async def scenario() -> None:
         session = Partly({b"1", b"3"})
         client = AsyncClient(session)  # type: ignore[arg-type]
         await client.put(b"first", b"alone, so that the others leave together")
@@ -297,17 +294,17 @@ def test_only_keys_refused_for_overload_are_resent() -> None:
         assert done == {puts[0], puts[2], puts[4]} and len(waiting) == 2
         session.busy.clear()
         assert [end.context for end in await asyncio.gather(*puts)] == [b"%d" % i for i in range(5)]
-        whole, *again = session.asked[2:]
-        assert len(again) > 1 and whole.keys == (b"1", b"2", b"3", b"4")
+        first, *again = session.asked[2:]
+        assert len(again) > 1 and first.keys == (b"1", b"2", b"3", b"4")
         for one in again:
             assert one.keys == [b"1", b"3"]
-            assert one.put_ids == [whole.put_ids[0], whole.put_ids[2]]
+            assert one.put_ids == [first.put_ids[0], first.put_ids[2]]
 
-    story(told)
+    story(scenario)
 
 
 def test_batch_calls_and_shared_gets_survive_partial_overload() -> None:
-    async def told() -> None:
+    async def scenario() -> None:
         session = Partly({b"1", b"3"})
         client = AsyncClient(session)  # type: ignore[arg-type]
         asyncio.get_running_loop().call_later(0.2, session.busy.clear)
@@ -318,7 +315,7 @@ def test_batch_calls_and_shared_gets_survive_partial_overload() -> None:
         assert [one.context for one in written.values()] == keys
         assert list(found) == keys and len(each) == 4
 
-    story(told)
+    story(scenario)
 
 
 @pytest.mark.parametrize(
@@ -331,7 +328,7 @@ def test_batch_calls_and_shared_gets_survive_partial_overload() -> None:
     ],
 )
 def test_error_of_resent_key_does_not_affect_other_keys(then: Any, kind: type[Exception]) -> None:
-    async def told() -> None:
+    async def scenario() -> None:
         session = Partly({b"1"}, then)
         client = AsyncClient(session)  # type: ignore[arg-type]
         with pytest.raises(BatchError) as caught:
@@ -339,9 +336,9 @@ def test_error_of_resent_key_does_not_affect_other_keys(then: Any, kind: type[Ex
         assert list(caught.value.results) == [b"0", b"2"]
         (error,) = caught.value.failures.values()
         assert type(error) is kind
-        assert getattr(error, "maybe_applied", True), "somebody may have applied it"
+        assert getattr(error, "maybe_applied", True), "the put may have been applied"
 
-    story(told)
+    story(scenario)
 
 
 def test_overloaded_cluster_is_retried_beyond_default_timeout(
@@ -349,7 +346,7 @@ def test_overloaded_cluster_is_retried_beyond_default_timeout(
 ) -> None:
     monkeypatch.setattr(traffic, "LOAD_S", 1.6)
 
-    async def told() -> None:
+    async def scenario() -> None:
         loop = asyncio.get_running_loop()
         session = Partly({b"k"}, timeout_s=0.4)
         client = AsyncClient(session)  # type: ignore[arg-type]
@@ -359,15 +356,15 @@ def test_overloaded_cluster_is_retried_beyond_default_timeout(
         began = loop.time()
         with pytest.raises(OverloadedError, match="busy; try again in") as caught:
             await client.put(b"k", b"v")
-        assert 1.0 <= caught.value.retry_after_s <= loop.time() - began + 0.1, "it waited so long"
+        assert 1.0 <= caught.value.retry_after_s <= loop.time() - began + 0.1, "not the time waited"
         with pytest.raises(OverloadedError):
             await client.put(b"k", b"v", timeout_s=0.05)
 
-    story(told)
+    story(scenario)
 
 
 class Deferred(Slow):
-    """The same, which begins to answer when it is told to."""
+    """A fake session that holds all requests until `begin` is called."""
 
     def __init__(self) -> None:
         super().__init__(pace=500e6, timeout_s=30.0)
@@ -382,8 +379,8 @@ class Deferred(Slow):
 
     def begin(self) -> None:
         self._begins = True
-        for asked in self._kept:
-            super().ask(*asked)
+        for args in self._kept:
+            super().ask(*args)
 
 
 def test_operations_over_memory_limit_of_client_are_refused(
@@ -391,7 +388,7 @@ def test_operations_over_memory_limit_of_client_are_refused(
 ) -> None:
     monkeypatch.setattr(traffic, "MOST_HELD", 5_000_000)
 
-    async def told() -> None:
+    async def scenario() -> None:
         session = Deferred()
         client = AsyncClient(session)  # type: ignore[arg-type]
         puts = []
@@ -405,17 +402,17 @@ def test_operations_over_memory_limit_of_client_are_refused(
         refused = [end for end in ends if isinstance(end, Exception)]
         assert 450 < len(refused) < 600 and {type(end) for end in refused} == {OverloadedError}
         assert "this process has queued 5 MB of operations; await some first" in str(refused[0])
-        assert not client._shared.traffic.held, "whoever was served or refused waits no more"
+        assert not client._shared.traffic.held, "finished operations still count as queued"
         at_once = (client.put(b"%d" % i, bytes(10_000)) for i in range(1000))
-        assert len(await asyncio.gather(*at_once)) == 1000, "what is there already may be sent"
+        assert len(await asyncio.gather(*at_once)) == 1000, "one burst should be accepted"
 
-    story(told)
+    story(scenario)
 
 
 def test_memory_count_of_waiting_operations_returns_to_zero() -> None:
-    """Also what was cancelled, and what nothing was sent for in its time."""
+    """Operations that are cancelled or time out in the queue are subtracted too."""
 
-    async def told() -> None:
+    async def scenario() -> None:
         client = AsyncClient(Slow(pace=1e6, timeout_s=5.0))  # type: ignore[arg-type]
         flood = [asyncio.ensure_future(client.put(b"%d" % i, bytes(10_000))) for i in range(200)]
         for _ in range(3):
@@ -429,17 +426,17 @@ def test_memory_count_of_waiting_operations_returns_to_zero() -> None:
         await client.put(b"k", b"v")
         assert not client._shared.traffic.held
 
-    story(told)
+    story(scenario)
 
 
 def test_few_concurrent_batch_calls_are_exempt_from_memory_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Many-key calls hold what their callers hold anyway, unless there are very many of them."""
+    """A batch call only references its caller's data, so it counts only if there are many."""
     monkeypatch.setattr(traffic, "MOST_HELD", 1_000_000)
     monkeypatch.setattr(operations, "FREE_CALLS", 8)
 
-    async def told() -> None:
+    async def scenario() -> None:
         client = AsyncClient(Slow(pace=50e6, timeout_s=5.0))  # type: ignore[arg-type]
         items = dict.fromkeys([b"%d" % i for i in range(30)], bytes(10_000))
         for calls, is_too_much in ((8, False), (40, True)):
@@ -448,4 +445,4 @@ def test_few_concurrent_batch_calls_are_exempt_from_memory_limit(
             assert any(isinstance(end, BatchError) for end in ends) is is_too_much
             assert not client._shared.traffic.held and not client._shared.traffic.calls
 
-    story(told)
+    story(scenario)

@@ -1,4 +1,4 @@
-"""A storage node's directory as another machine finds it, one that knows nothing of this boot."""
+"""Recover a storage node's directory as if it had been moved to another machine."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ from dynamo_ray.storage.store import Store
 
 
 def found_elsewhere(folder: Path) -> Recovery:
-    """What a start on that machine finds; the directory itself stays as it is."""
-    with tempfile.TemporaryDirectory() as made:
-        copy = Path(made) / "n"
+    """Recover a copy of the directory under a different boot id and return the result."""
+    with tempfile.TemporaryDirectory() as temporary:
+        copy = Path(temporary) / "n"
         shutil.copytree(folder, copy)
         disk = RealDisk(copy)
         identity = identities.load(disk)
         assert identity is not None
-        whose = identity.cluster_id, identity.node_id, bytes(8), identity.name
-        how = identity.partitions, identity.durability, "another boot", 0, False
-        store = Store.open(disk, Opening(*whose, *how))
+        node_fields = identity.cluster_id, identity.node_id, bytes(8), identity.name
+        options = identity.partitions, identity.durability, "another boot", 0, False
+        store = Store.open(disk, Opening(*node_fields, *options))
         try:
             return store.recover()
         finally:

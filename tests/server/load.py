@@ -1,8 +1,8 @@
-"""Load: writers and readers that go on until told to stop, and remember what they were told.
+"""A background workload that puts and gets keys and records which puts were acknowledged.
 
-Each writer owns its keys, so that it knows what may be in them: after every acknowledged put the
-value of that put or of a later one, and never more than one. It puts with the context of its last
-put, as a careful program does; then a put that was made twice shows as a sibling, in `doubled`.
+Each worker has its own keys and passes the latest context with every put. A key should therefore
+hold exactly one value, from the last acknowledged put or a later one. A put that was applied twice
+shows up as a sibling, and its key is recorded in `doubled`.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from dynamo_ray.errors import DynamoError
 
 
 class Load:
-    """Use as `async with Load(client) as load:`; inside, things happen to the cluster."""
+    """An async context manager that runs put and get workers for the duration of its block."""
 
     def __init__(self, client: Any, workers: int = 8, keys: int = 10, name: str = "load") -> None:
         self.client = client
@@ -26,8 +26,8 @@ class Load:
         self.errors: list[DynamoError] = []
         self.doubled: list[str] = []
         self.done: Counter[str] = Counter()
-        self.longest_gap_s = 0.0  # in which nobody's operation ended
-        self.slowest_s = 0.0  # operation of one worker
+        self.longest_gap_s = 0.0  # longest time in which no operation completed
+        self.slowest_s = 0.0  # duration of the slowest operation
         self._contexts: dict[str, bytes] = {}
         self._last_end = runtime.monotonic()
         self._going = True
@@ -43,7 +43,7 @@ class Load:
         await asyncio.gather(*self._tasks)
 
     async def more(self, operations: int = 100, timeout_s: float = 60.0) -> None:
-        """Wait until so many more have ended well."""
+        """Wait until `operations` more operations have succeeded."""
         wanted = self.done.total() + operations
         deadline = runtime.monotonic() + timeout_s
         while self.done.total() < wanted:
@@ -85,7 +85,7 @@ class Load:
         return now
 
     async def check(self, client: Any, siblings: bool = False) -> None:
-        """Nothing acknowledged is lost; without `siblings`, also nothing is there twice."""
+        """Assert that no acknowledged put is lost or, unless `siblings` is set, duplicated."""
         found = await client.get_many(self.acknowledged, r=3, strict=True, timeout_s=5)
         for key, number in self.acknowledged.items():
             values = [int(sibling.value) for sibling in found[key].siblings]

@@ -1,12 +1,11 @@
-"""Whole clusters of servers in one process, in virtual time or over real sockets, without Ray.
+"""Run a whole cluster in one process without Ray, in virtual time or over real sockets.
 
-`run` runs a test's coroutine in virtual time: connections, threads and clocks are simulated, logs
-are real files. `run_for_real` uses this machine's clocks, threads and sockets. `in_both_ways` gives
-a test one of them after the other.
+`run` runs a test's coroutine with simulated connections, threads and time, but real log files.
+`run_for_real` uses real time, threads and sockets. `in_both_ways` parametrizes a test over both.
 
-A node is killed by cutting its connections and closing its listener without a word, which is what
-the others see of a SIGKILL; its log keeps what was written, as the page cache would. The power
-never fails here, so nothing waits for this machine's disk: see `Powered`.
+Killing a node aborts its connections and closes its listener, which peers cannot tell from a
+SIGKILL. Its log keeps all that was written, as the page cache would. Power failures are not
+simulated, so fsync is skipped (see `Powered`).
 """
 
 from __future__ import annotations
@@ -42,12 +41,11 @@ HOST = "127.0.0.1"
 
 
 class Powered(RealDisk):
-    """A directory on a machine whose power never fails: a sync has nothing left to do.
+    """A real directory whose syncs skip the fsync system call.
 
-    Real files, and real threads that sync them when the server says so. Only the system's fsync is
-    left out: nothing here could show that it happened, five nodes and a pool of threads share one
-    disk, and its pace would decide whether their timeouts are met. That a sync reaches the disk is
-    shown in tests/storage, what a loss of power takes under the simulator.
+    These tests never lose power, so they could not observe an fsync. All nodes share one disk,
+    whose speed would otherwise decide whether timeouts are met. tests/storage checks that a sync
+    reaches the disk, and the simulator covers power loss.
     """
 
     def sync(self, path: str) -> None:
@@ -64,12 +62,12 @@ def _powered(folder: Path) -> Powered:
     return Powered(folder)
 
 
-# For every server that this process opens.
+# Applies to every server that this process opens.
 disks.disk_at = _powered
 
 
 class Loopback:
-    """A cluster of servers in the running loop."""
+    """A cluster whose storage nodes and coordinators all run in the current event loop."""
 
     def __init__(
         self,
@@ -118,7 +116,7 @@ class Loopback:
         await self.stop_all()
 
     async def settled(self) -> None:
-        """Until every running server is connected to every running node and suspects nobody."""
+        """Wait until every running server is connected to every running node and suspects none."""
         await until(self._is_settled)
 
     def _is_settled(self) -> bool:
@@ -148,7 +146,7 @@ class Loopback:
         return server
 
     async def kill_node(self, name: str) -> None:
-        """As SIGKILL: nothing is synced or said; what was written stays."""
+        """Stop a node as SIGKILL would, without an fsync and without notifying its peers."""
         server = self.nodes.pop(name)
         await _cut(server)
         server._exact_keys._registers.abandon()
@@ -158,28 +156,28 @@ class Loopback:
         await _cut(self.coordinators.pop(name))
 
     async def end_coordinator(self, name: str, timeout_s: float = 5.0) -> None:
-        """As a pool that shrinks does it."""
+        """Stop a coordinator gracefully, as when the pool shrinks."""
         server = self.coordinators[name]
         await server.leave(timeout_s)
         await server.close()
         del self.coordinators[name]
 
     async def kill_all(self) -> None:
-        """Every process at once, as when the power of a machine with a good disk fails."""
+        """Kill all coordinators and nodes. Data that was written to their logs survives."""
         for name in tuple(self.coordinators):
             await self.kill_coordinator(name)
         for name in tuple(self.nodes):
             await self.kill_node(name)
 
     async def stop_all(self) -> None:
-        """Every server closes in order."""
+        """Stop all coordinators and nodes gracefully."""
         servers: list[Any] = [*self.coordinators.values(), *self.nodes.values()]
         await asyncio.gather(*(server.close() for server in servers))
         self.coordinators.clear()
         self.nodes.clear()
 
     async def start_all(self) -> None:
-        """Start whoever does not run."""
+        """Start all members that are not running, and wait until they are connected."""
         for member in self.charter.members:
             if member.name not in self.nodes:
                 await self.start_node(member.name)
@@ -191,20 +189,20 @@ class Loopback:
         await self.settled()
 
     def hang(self, name: str) -> None:
-        """As SIGSTOP: its sockets stay open, and nothing that arrives there is heeded."""
+        """Freeze a server as SIGSTOP would, so that its sockets stay open but are not read."""
         for transport in self._transports(name):
             transport.pause_reading()
         listener = (self.nodes.get(name) or self.coordinators[name]).listener
         if listener is not None:
             vars(listener).update(bear=_ignore_stranger, meet=_ignore_stranger)
-        if name in self.coordinators:  # nor does it notice, or tell, that it hears nobody
+        if name in self.coordinators:  # a frozen process runs no timers and sends nothing
             vars(self.coordinators[name].ordinary)["perform"] = _do_nothing
             vars(self.coordinators[name])["on_tick"] = _do_nothing
             vars(self.coordinators[name].exact)["perform"] = _do_nothing
-            vars(self.coordinators[name].detector)["on_tick"] = _judge_nobody
+            vars(self.coordinators[name].detector)["on_tick"] = _suspect_no_node
 
     def wake(self, name: str) -> None:
-        """As SIGCONT: what has arrived meanwhile is heeded now."""
+        """Resume a frozen server as SIGCONT would, so that it handles the queued messages."""
         for transport in self._transports(name):
             if not transport.is_closing():
                 transport.resume_reading()
@@ -225,7 +223,7 @@ class Loopback:
         return [connection._transport for connection in [*listening, *dialled]]
 
     async def connect(self, nodes_too: bool = False, **options: Any) -> AsyncClient:
-        """A client; `nodes_too`: as by name, it knows every member's address."""
+        """Connect a client through the coordinators, and also through the nodes if `nodes_too`."""
         seeds = self.addresses
         if nodes_too:
             seeds += [(record.host, record.port) for record in self.view().nodes().values()]
@@ -236,7 +234,7 @@ class Loopback:
         return client
 
     def states_of(self, key: bytes) -> dict[str, bytes | None]:
-        """What each running node holds of a key."""
+        """Return each running node's state of the key, by node name."""
         partition = partition_of(key, self.charter.settings.partitions)
         return {
             name: server.node.replica.maps[partition].get(key)
@@ -244,11 +242,11 @@ class Loopback:
         }
 
     async def compared(self) -> None:
-        """Until no node has anything left to compare: from then on none does so by itself."""
+        """Wait until no anti-entropy comparison is running or pending at any node."""
         await until(self._is_compared)
 
     def _is_compared(self) -> bool:
-        """What follows counts, too: who saw another come late compares what that one leads."""
+        """Return whether all comparisons are done, including those due after a peer's downtime."""
         rounds = [server.node.rounds for server in self.nodes.values()]
         others = [other for one in rounds for other in one._others.values()]
         return not any(one._running for one in rounds) and all(
@@ -258,7 +256,7 @@ class Loopback:
         )
 
     def differing(self, keys: Iterable[bytes]) -> list[bytes]:
-        """The keys whose owners do not all hold the same bytes."""
+        """Return the keys whose states differ between their owners."""
         differing = []
         for key in keys:
             states = self.states_of(key)
@@ -267,7 +265,7 @@ class Loopback:
         return differing
 
     def hints(self) -> int:
-        """How many copies are kept for others, in the whole cluster."""
+        """Return the number of hinted copies in the whole cluster."""
         kept = [server.node.replica.hints for server in self.nodes.values()]
         return sum(hints.count_for(owner) for hints in kept for owner in hints.owners())
 
@@ -279,16 +277,19 @@ class Loopback:
 
 
 def _do_nothing(*effects: Any) -> None:
-    """What a killed server makes of anything."""
+    pass
 
 
-def _judge_nobody(now: float) -> frozenset[bytes]:
-    """What a stopped process makes of the silence."""
+def _suspect_no_node(now: float) -> frozenset[bytes]:
+    """Replace a failure detector's tick with one that suspects no node."""
     return frozenset()
 
 
 def _ignore_stranger(stranger: Any, *_: Any) -> None:
-    """Taken in by the kernel, and not met. Its transport begins to read when this has returned."""
+    """Leave a new connection unread, as if only the kernel had accepted it.
+
+    The pause is deferred because the transport starts reading after this call returns.
+    """
     if hasattr(stranger, "transport"):
         asyncio.get_running_loop().call_soon(stranger.transport.pause_reading)
 
@@ -310,7 +311,6 @@ async def _cut(server: Any) -> None:
 
 
 async def until(condition: Any, timeout_s: float = 60.0) -> None:
-    """Wait until the condition holds."""
     deadline = asyncio.get_running_loop().time() + timeout_s
     while not condition():
         if asyncio.get_running_loop().time() > deadline:
@@ -319,17 +319,17 @@ async def until(condition: Any, timeout_s: float = 60.0) -> None:
 
 
 def is_in_thread() -> bool:
-    """True unless an event loop calls."""
+    """Return whether the caller runs outside an event loop."""
     return asyncio._get_running_loop() is None
 
 
 def rest(seconds: float) -> None:
-    """Sleep in a thread, whether it is simulated or real."""
+    """Block the calling thread for `seconds` of virtual or real time."""
     runtime.Event().wait(seconds)
 
 
 class Gate:
-    """Threads wait until it is set. Unlike a `runtime.Event`, it may be made before `run`."""
+    """An event for threads that, unlike `runtime.Event`, can be created before `run` starts."""
 
     def __init__(self) -> None:
         self._is_set = True
@@ -346,26 +346,26 @@ class Gate:
 
 
 def leap(seconds: float) -> None:
-    """Let the clock of the simulated process jump ahead. Timers are not affected."""
+    """Advance the monotonic time of the simulated process without affecting its timers."""
     process: Any = asyncio.get_running_loop()
     process.monotonic_offset_s += seconds
 
 
 def run(work: Coroutine[Any, Any, Any], timeout_s: float = 3600.0) -> Any:
-    """Run a test's coroutine in a simulated process. The time-out is in virtual seconds."""
+    """Run a test's coroutine in a simulated process. The timeout is in virtual seconds."""
     world = World(1)
     with simulated(world, None):
         process = Network(world).join(world.process("test", HOST))
         try:
             result = world.call(process, work, timeout_s)
-            world.call(process, _end_others())
+            world.call(process, _cancel_remaining_tasks())
             return result
         finally:
             world.close()
 
 
-async def _end_others() -> None:
-    """Cancel the tasks that a test has left, as asyncio.run does."""
+async def _cancel_remaining_tasks() -> None:
+    """Cancel all tasks that the test left running, as asyncio.run does."""
     others = asyncio.all_tasks() - {asyncio.current_task()}
     for task in others:
         task.cancel()
@@ -388,7 +388,7 @@ in_both_ways = pytest.mark.parametrize(
 
 
 class Threaded:
-    """A loopback cluster in a thread of its own, for tests of synchronous code."""
+    """An in-process cluster that runs in a background thread, for tests of synchronous code."""
 
     def __init__(self, folder: Path, **options: Any) -> None:
         self.loop = uvloop.new_event_loop()

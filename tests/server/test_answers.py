@@ -1,4 +1,4 @@
-"""What a coordinator tells of the requests that it has answered."""
+"""Tests of a coordinator's metrics on client requests."""
 
 from __future__ import annotations
 
@@ -31,9 +31,9 @@ BUSY, UNSURE = Failure(1, Code.OVERLOADED, 2, 0), Failure(1, Code.UNKNOWN, 2, 1)
 GETS = ClientGet((b"a", b"b"))
 
 
-def counted(told: dict[str, Any]) -> dict[tuple[str, str], int]:
-    """The operations by how they ended, without those that never did so."""
-    rows = told["dynamo_operations_total"]
+def counted(metrics: dict[str, Any]) -> dict[tuple[str, str], int]:
+    """Return the non-zero operation counts, keyed by operation and outcome."""
+    rows = metrics["dynamo_operations_total"]
     return {(op, outcome): count for op, outcome, count in rows if count}
 
 
@@ -58,15 +58,15 @@ def test_outcome_is_given_for_each_key_and_is_never_unknown_for_get(
 
 
 def test_request_not_from_a_client_is_answered_but_not_counted() -> None:
-    answers, heard = ClientMetrics(), list[Any]()
-    answers.awaiting(Mint([], [], [], [], [], []), 0.0, heard.append)(LEAVES)
-    assert heard == [LEAVES] and not counted(answers.metrics(None))
+    answers, replies = ClientMetrics(), list[Any]()
+    answers.awaiting(Mint([], [], [], [], [], []), 0.0, replies.append)(LEAVES)
+    assert replies == [LEAVES] and not counted(answers.metrics(None))
 
 
 def test_metric_series_exists_before_its_first_failure() -> None:
-    """Prometheus would not see it rise."""
-    told = ClientMetrics().metrics(None)["dynamo_operations_total"]
-    assert ["get", "failed", 0] in told and ["put", "unknown", 0] in told
+    """A failure counter starts at 0, or Prometheus would miss its first increase."""
+    rows = ClientMetrics().metrics(None)["dynamo_operations_total"]
+    assert ["get", "failed", 0] in rows and ["put", "unknown", 0] in rows
 
 
 def test_client_operations_are_counted_by_key_and_timed_by_request(tmp_path: Path) -> None:
@@ -86,8 +86,8 @@ def test_client_operations_are_counted_by_key_and_timed_by_request(tmp_path: Pat
             await client.exact.get("n")
             return dict(cluster.coordinators["c1"].status()["metrics"])
 
-    told = run(story())
-    assert counted(told) == {
+    metrics = run(story())
+    assert counted(metrics) == {
         ("put", "ok"): 21,
         ("put", "invalid"): 1,
         ("get", "ok"): 1,
@@ -98,15 +98,15 @@ def test_client_operations_are_counted_by_key_and_timed_by_request(tmp_path: Pat
         ("exact_add", "ok"): 1,
         ("exact_get", "ok"): 1,
     }
-    took = {op: histogram_from(row) for op, row in told["dynamo_request_seconds"]}
+    took = {op: histogram_from(row) for op, row in metrics["dynamo_request_seconds"]}
     counts = {op: one.count for op, one in took.items()}
     assert counts == {"put": 4, "get": 1, "keys": 1, "exact_put": 3, "exact_get": 1}
     assert all(0 < one.total_s < 60 for one in took.values())
-    assert told.keys() <= FAMILIES.keys()
+    assert metrics.keys() <= FAMILIES.keys()
 
 
 def test_older_client_gets_one_degraded_flag_for_all_keys() -> None:
-    """They take `degraded` for a bool; then a key too many is marked, and none too few."""
+    """Older clients read `degraded` as a bool, so it is true if any key is degraded."""
     sent: list[Any] = []
     partial = GetDone([b"a", b"b"], [b"", b""], [1])
     for knows_rows, done in ((True, partial), (False, partial), (False, GetDone([], []))):

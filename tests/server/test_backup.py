@@ -1,4 +1,4 @@
-"""Backups of real nodes, and restoring by merge: nothing newer is lost, nothing deleted returns."""
+"""Tests of backup and restore. A restore merges, so it keeps newer writes and deletes."""
 
 from __future__ import annotations
 
@@ -32,19 +32,19 @@ from tests.server.loopback import Loopback, run
 SMALL = Settings(partitions=8)
 
 
-def silent(*_: int) -> None:
+def ignore(*_: int) -> None:
     pass
 
 
 async def back_up(cluster: Loopback, where: Path) -> Path:
     client = await cluster.connect()
-    made = await create(client.session, cluster.credentials, str(where), "1.2.3", silent)
-    return where / made.name
+    info = await create(client.session, cluster.credentials, str(where), "1.2.3", ignore)
+    return where / info.name
 
 
 async def restored(cluster: Loopback, where: Path, dry_run: bool = False) -> Restored:
     inside = Inside(cluster.charter, cluster.view(), cluster.secrets)
-    return await restore(inside, *opened(str(where)), silent, dry_run)
+    return await restore(inside, *opened(str(where)), ignore, dry_run)
 
 
 def reseal(where: Path, **changes: Any) -> None:
@@ -65,18 +65,18 @@ def test_backup_manifest_records_contents_and_origin(tmp_path: Path) -> None:
             await client.put("k0", b"other", context=CONCURRENT, w=3)
             await client.delete("k1", w=3)
             where = await back_up(cluster, tmp_path / "backups")
-            folder, made = opened(str(where))
-            assert (made.counts.keys, made.counts.values, made.counts.tombstones) == (500, 500, 1)
-            assert made.bytes == sum(file.stat().st_size for file in where.glob("*.arrow"))
-            origin = made.origin
+            folder, info = opened(str(where))
+            assert (info.counts.keys, info.counts.values, info.counts.tombstones) == (500, 500, 1)
+            assert info.bytes == sum(file.stat().st_size for file in where.glob("*.arrow"))
+            origin = info.origin
             assert (origin.cluster, origin.version) == ("loopback", "1.2.3")
             assert origin.cluster_id == cluster.charter.cluster_id.hex()
             assert (origin.n, origin.r, origin.w, origin.partitions) == (3, 2, 2, 8)
             assert origin.complete == ["n1", "n2", "n3", "n4", "n5"] and not origin.missing
             assert abs(origin.created_ms / 1000 - runtime.wall_s()) < 60
-            assert verify(folder, made, silent) == {}
+            assert verify(folder, info, ignore) == {}
             [listed] = listing(str(tmp_path / "backups"))
-            assert (listed.name, listed.state, listed.backup) == (where.name, "whole", made)
+            assert (listed.name, listed.state, listed.backup) == (where.name, "whole", info)
             again = await back_up(cluster, tmp_path / "backups")
             assert again.name != where.name and len(listing(str(tmp_path / "backups"))) == 2
 
@@ -113,7 +113,7 @@ def test_backup_is_restored_into_cluster_of_another_size(
                 assert {name for name, state in states.items() if state is not None} == owners
             compared = await restored(cluster, where, dry_run=True)
             assert compared.comparison == Comparison(covered=302)
-            for key, value in values.items():  # whoever was in the backup mints on top of it
+            for key, value in values.items():  # new puts replace the restored versions
                 await client.put(key, value + b"+")
             found = await client.get_many(list(values), strict=True)
             assert {key: found[key].value for key in values} == {
@@ -172,10 +172,10 @@ def test_restore_dry_run_counts_new_newer_concurrent_and_covered_keys(tmp_path: 
 
 
 def test_put_after_restore_is_not_lost_at_node_that_forgot_the_key(tmp_path: Path) -> None:
-    """The node forgot the key's later events, and the backup brings its earlier ones back.
+    """A put after a restore must not reuse a dot that the node minted before it lost the key.
 
-    Were it to go on counting there, another owner that still has the later events would take the
-    new event for one of those.
+    The backup brings back an early version. If the node continued counting from that version,
+    another owner that still has the later dots would discard the new write as already seen.
     """
 
     async def story() -> None:
@@ -185,16 +185,16 @@ def test_put_after_restore_is_not_lost_at_node_that_forgot_the_key(tmp_path: Pat
             where = await back_up(cluster, tmp_path / "backups")
             for value in (b"2", b"3", b"4"):
                 await client.put("k", value, w=3)
-            await cluster.compared()  # or another owner gives back what is forgotten here
+            await cluster.compared()  # otherwise anti-entropy restores the deleted key
             state = next(iter(cluster.states_of(b"k").values()))
             [version] = decode(state or b"").versions
             minter = next(s for s in cluster.nodes.values() if version.dot.writer.startswith(s.me))
             replica = minter.node.replica
-            del replica.maps[partition_of(b"k", 8)][b"k"]  # as when it is reaped, or moved away
+            del replica.maps[partition_of(b"k", 8)][b"k"]  # as if the key was reaped or moved away
             replica.lives.forget(b"k")
             await restored(cluster, where)
             held = decode(replica.maps[partition_of(b"k", 8)][b"k"])
-            assert [v.payload for v in held.versions] == [b"1"], "or the test shows nothing"
+            assert [v.payload for v in held.versions] == [b"1"], "old value not restored"
             await client.put("k", b"after", w=3)
             found = await client.get("k", r=3, strict=True)
             assert b"after" in found.values
@@ -238,11 +238,11 @@ def test_restore_retries_only_temporary_refusals(
             where = await back_up(cluster, tmp_path / "backups")
             refusals = [Refused(code, "not now") for code in (Code.OVERLOADED, Code.NOT_READY)]
             server = cluster.nodes["n1"]
-            whole = server._judge_envelope
+            original = server._judge_envelope
 
             def judge(connection: Any, kind: int, fields: list[Any]) -> Refused | None:
                 now = kind == Merge.KIND and refusals
-                return refusals.pop() if now else whole(connection, kind, fields)
+                return refusals.pop() if now else original(connection, kind, fields)
 
             monkeypatch.setattr(server, "_judge_envelope", judge)
             assert await restored(cluster, where) == Restored(1, []) and not refusals
@@ -274,7 +274,7 @@ def test_backup_stays_unfinished_if_w_nodes_are_missing(tmp_path: Path) -> None:
 def test_an_interrupted_backup_ends_at_once_and_is_unfinished(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Threads that write wait for what the loop reads: they must not wait for ever."""
+    """Cancelling a backup also releases its writer threads, which wait for pages from the loop."""
     read_page = Reader._page
 
     async def slowly(reader: Reader, *args: Any) -> Any:
@@ -299,7 +299,7 @@ def test_an_interrupted_backup_ends_at_once_and_is_unfinished(
 
 
 @pytest.fixture(scope="module")
-def made(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def source(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("made")
 
     async def story() -> Path:
@@ -312,8 +312,8 @@ def made(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture
-def copy(made: Path, tmp_path: Path) -> Path:
-    return Path(shutil.copytree(made, tmp_path / "backups" / made.name))
+def copy(source: Path, tmp_path: Path) -> Path:
+    return Path(shutil.copytree(source, tmp_path / "backups" / source.name))
 
 
 def test_damaged_backup_file_is_named_and_nothing_is_restored(copy: Path, tmp_path: Path) -> None:
@@ -322,7 +322,7 @@ def test_damaged_backup_file_is_named_and_nothing_is_restored(copy: Path, tmp_pa
     content[len(content) // 2] ^= 1
     file.write_bytes(content)
     path = f"{copy.name}/{file.name}"
-    assert verify(*opened(str(copy)), silent).keys() == {path}
+    assert verify(*opened(str(copy)), ignore).keys() == {path}
 
     async def story() -> None:
         async with Loopback(tmp_path / "b", nodes=3, settings=SMALL) as cluster:
@@ -334,12 +334,12 @@ def test_damaged_backup_file_is_named_and_nothing_is_restored(copy: Path, tmp_pa
     run(story())
 
 
-def test_missing_or_linked_backup_file_is_reported_as_damaged(copy: Path, made: Path) -> None:
+def test_missing_or_linked_backup_file_is_reported_as_damaged(copy: Path, source: Path) -> None:
     first, second = sorted(copy.glob("p*.arrow"))[:2]
     first.unlink()
-    first.symlink_to(a_file(made))  # the same bytes, but elsewhere
+    first.symlink_to(a_file(source))  # same content, but outside the backup
     second.unlink()
-    damaged = verify(*opened(str(copy)), silent)
+    damaged = verify(*opened(str(copy)), ignore)
     assert damaged.keys() == {f"{copy.name}/{first.name}", f"{copy.name}/{second.name}"}
 
 
@@ -409,9 +409,9 @@ def test_path_without_backup_is_reported_as_not_found(copy: Path, tmp_path: Path
         listing("nothing://at/all")
 
 
-def test_a_backup_that_is_a_link_is_refused(copy: Path, made: Path) -> None:
+def test_a_backup_that_is_a_link_is_refused(copy: Path, source: Path) -> None:
     link = copy.parent / "linked-20260101T000000Z"
-    link.symlink_to(made)
+    link.symlink_to(source)
     with pytest.raises((BackupError, BackupNotFoundError)):
         opened(str(link))
     assert {one.name: one.state for one in listing(str(copy.parent))}[link.name] == "damaged"
@@ -419,7 +419,7 @@ def test_a_backup_that_is_a_link_is_refused(copy: Path, made: Path) -> None:
 
 @pytest.mark.parametrize("change", ["key", "order", "state", "hint"])
 def test_invalid_backup_record_is_damage_even_if_checksum_matches(copy: Path, change: str) -> None:
-    """A file whose checksum fits may still hold what must not be merged in."""
+    """Verification rejects a misplaced key, unsorted keys, an invalid state and a hint."""
     from dynamo_ray.storage.codec import Record
     from dynamo_ray.storage.places import open_place
     from dynamo_ray.storage.snapshot import write_arrow
@@ -442,10 +442,10 @@ def test_invalid_backup_record_is_damage_even_if_checksum_matches(copy: Path, ch
     assert written is not None
     files = {f"p{p:05d}.arrow": list(s) for p, s in {**backup.files, partition: written}.items()}
     reseal(copy, files=files)
-    assert verify(*opened(str(copy)), silent).keys() == {backup.path(partition)}
+    assert verify(*opened(str(copy)), ignore).keys() == {backup.path(partition)}
 
 
-def test_backup_to_unwritable_place_raises_backup_error(made: Path, tmp_path: Path) -> None:
+def test_backup_to_unwritable_place_raises_backup_error(source: Path, tmp_path: Path) -> None:
     (tmp_path / "file").write_text("x")
 
     async def story() -> None:

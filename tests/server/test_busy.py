@@ -1,6 +1,7 @@
-"""Storage nodes that take nothing more for the moment, and full lines to them, are load.
+"""Tests of backpressure from busy storage nodes and full connections to them.
 
-Nobody is away: who may wait waits, and who may not hears what it is.
+A busy node is not treated as down. A request waits if it has time, and otherwise fails with
+OverloadedError.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from tests.server.loopback import Loopback, run
 
 
 async def refused(call: Callable[[], Awaitable[Any]]) -> OverloadedError:
-    """How it ends where there is too much; on a busy machine an answer to that may be late."""
+    """Return the OverloadedError that the call raises, retrying if it times out instead."""
     while True:
         with suppress(OperationTimeoutError):
             with pytest.raises(OverloadedError) as caught:
@@ -29,16 +30,16 @@ async def refused(call: Callable[[], Awaitable[Any]]) -> OverloadedError:
             return caught.value
 
 
-def lines_of(cluster: Loopback) -> Iterator[Any]:
-    """Each coordinator's connection to each node."""
+def connections_of(cluster: Loopback) -> Iterator[Any]:
+    """Yield every connection from a coordinator to a node."""
     for coordinator in cluster.coordinators.values():
         yield from (peer.connection for peer in coordinator.peers.values())
 
 
 def fill(cluster: Loopback, is_full: bool = True) -> None:
-    """No line takes another call, or each does again."""
-    for line in lines_of(cluster):
-        line._max_in_flight = 0 if is_full else 1024
+    """Make all connections to nodes refuse further calls, or accept them if `is_full` is false."""
+    for connection in connections_of(cluster):
+        connection._max_in_flight = 0 if is_full else 1024
 
 
 @pytest.mark.parametrize("strict", [False, True])
@@ -62,7 +63,7 @@ def test_requests_wait_while_connections_to_nodes_are_full(tmp_path: Path, stric
 
 @pytest.mark.parametrize("waits", ["in the client", "to be sent again"])
 def test_put_cancelled_while_it_waits_is_not_written(tmp_path: Path, waits: str) -> None:
-    """Somebody else may have written or deleted the key since."""
+    """A cancelled put is never sent later, when it could overwrite a newer write or delete."""
 
     async def story() -> None:
         async with Loopback(tmp_path, nodes=3) as cluster:
@@ -81,7 +82,7 @@ def test_put_cancelled_while_it_waits_is_not_written(tmp_path: Path, waits: str)
             for given_up in (puts[1], many):
                 assert given_up.cancel()
             if not others:
-                await asyncio.sleep(0.3)  # what was on its way just then is refused
+                await asyncio.sleep(0.3)  # let requests already in flight be refused
             fill(cluster, False)
             await asyncio.gather(puts[0], puts[2], *others)
             await client.put("afterwards", b"v")
@@ -97,15 +98,15 @@ def test_explicit_timeout_counts_from_the_call_unlike_the_default(tmp_path: Path
         async with Loopback(tmp_path, nodes=3, settings=settings) as cluster:
             client = await cluster.connect()
             fill(cluster)
-            given, not_given = (
+            explicit, default = (
                 asyncio.ensure_future(client.put(f"{options}", b"v", **options))
                 for options in ({"timeout_s": 0.5}, {})
             )
-            await asyncio.wait([given, not_given], return_when=asyncio.FIRST_COMPLETED)
-            assert given.done() and not not_given.done()
-            assert isinstance(given.exception(), OverloadedError | OperationTimeoutError)
+            await asyncio.wait([explicit, default], return_when=asyncio.FIRST_COMPLETED)
+            assert explicit.done() and not default.done()
+            assert isinstance(explicit.exception(), OverloadedError | OperationTimeoutError)
             fill(cluster, False)
-            await not_given
+            await default
 
     run(story())
 
@@ -125,7 +126,6 @@ def test_busy_client_does_not_block_another_client_of_the_program(tmp_path: Path
 
 
 def test_request_with_short_timeout_is_refused_as_overload(tmp_path: Path) -> None:
-    """It once said that no node can be reached."""
 
     async def story() -> None:
         async with Loopback(tmp_path, nodes=3) as cluster:
@@ -148,8 +148,8 @@ def test_request_with_short_timeout_is_refused_as_overload(tmp_path: Path) -> No
 def test_put_is_not_minted_while_send_queues_lack_room_for_copies(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Else lines that are full of new values leave what was begun without its quorum."""
-    monkeypatch.setenv(ENVIRONMENT, "0")  # the fast path leaves all alone that has to queue
+    """New values must not fill the send queues, or minted puts could not reach their quorum."""
+    monkeypatch.setenv(ENVIRONMENT, "0")  # the fast path skips requests that must queue
     settings = settings_from({"limits": {"queued_bytes": 3 * MIB}})
 
     async def story() -> None:
@@ -158,10 +158,10 @@ def test_put_is_not_minted_while_send_queues_lack_room_for_copies(
             await client.put("k", b"old")
             lines = [coordinator.ordinary for coordinator in cluster.coordinators.values()]
             for line in lines:
-                assert line._most_unsent == MIB, "a third, where three nodes get each value"
+                assert line._most_unsent == MIB, "expected a third of the queue limit, as N is 3"
                 line._most_unsent = -1
             await refused(lambda: client.put("k", b"new", timeout_s=0.5))
-            assert (await client.get("k", r=3)).value == b"old", "only new values wait"
+            assert (await client.get("k", r=3)).value == b"old", "a get should not wait"
             for line in lines:
                 line._most_unsent = MIB
             await client.put("k", b"new", w=3)
@@ -172,8 +172,8 @@ def test_put_is_not_minted_while_send_queues_lack_room_for_copies(
 def test_put_is_retried_with_same_id_until_an_owner_has_room(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """While one has room it mints; where none has, the same put is done once there is some."""
-    monkeypatch.setenv(ENVIRONMENT, "0")  # who refuses here is put in the machine's place
+    """A put succeeds if any owner has capacity. If none has, it is retried with its put id."""
+    monkeypatch.setenv(ENVIRONMENT, "0")  # the patched refusal is on the slow path only
 
     async def story() -> None:
         async with Loopback(tmp_path, nodes=3) as cluster:
@@ -189,7 +189,7 @@ def test_put_is_retried_with_same_id_until_an_owner_has_room(
             for room in rooms[1:]:
                 vars(room)["on_mint"] = refuse
             await client.put_many({f"key:{i}": b"1" for i in range(50)})
-            assert minting, "the first of some keys' owners had none"
+            assert minting, "no key had a busy node as its first owner"
             vars(rooms[0])["on_mint"] = refuse
             await refused(lambda: client.put("key:0", b"never", timeout_s=0.5))
             minting.clear()

@@ -1,4 +1,4 @@
-"""Nodes that come and go in whole clusters over loopback, while clients read and write."""
+"""Tests of adding, removing and replacing nodes while clients read and write."""
 
 from __future__ import annotations
 
@@ -24,19 +24,19 @@ from dynamo_ray.server.node_storage import NodeStorage
 from tests.server.load import Load
 from tests.server.loopback import HOST, Loopback, run, until
 
-# Who is late on a busy machine is not taken for dead: that would refuse requests.
+# Long timeouts, so that a slow node on a busy machine is not suspected and requests do not fail.
 SETTINGS = Settings(partitions=32, times=Times(repair_s=2.0, suspect_s=2.0, timeout_s=5.0))
 KEYS = {f"key:{i}": b"%d" % i * 20 for i in range(600)}
 
 
 async def join(cluster: Loopback, name: str) -> NodeServer:
-    """A new node starts, of which nobody has heard."""
+    """Start a new node with the given name and let it join the cluster."""
     known = next(iter(cluster.nodes.values())).view
     return await start(cluster, Member(os.urandom(8), name), known)
 
 
 async def start(cluster: Loopback, member: Member, known: View) -> NodeServer:
-    """A node that the charter does not know."""
+    """Start a node that is not in the charter, with `known` as its initial view."""
     folder = str(cluster.folder / member.name)
     args = cluster.charter, cluster.secrets, member, folder, HOST, known
     server = await open_node(*args, first_start=False)
@@ -45,7 +45,7 @@ async def start(cluster: Loopback, member: Member, known: View) -> NodeServer:
 
 
 async def balanced(cluster: Loopback, timeout_s: float = 30.0) -> None:
-    """Commit until nothing has to move, and everybody knows."""
+    """Request slot moves until the ring is balanced and all members have the same epoch."""
 
     def is_balanced() -> bool:
         members = [*cluster.nodes.values(), *cluster.coordinators.values()]
@@ -75,7 +75,7 @@ def test_a_node_joins_under_load_and_gets_its_share(tmp_path: Path) -> None:
                 await balanced(cluster)
                 await load.more(50)
             assert load.errors == []
-            await load.check(client, siblings=True)  # a retry may have made one
+            await load.check(client, siblings=True)  # a retry may have created a sibling
             assert owned(cluster)["n6"] == 16
             found = await client.get_many(list(KEYS))
             assert {key: one.value for key, one in found.items()} == KEYS
@@ -102,7 +102,7 @@ def test_node_is_drained_and_removed_under_load(tmp_path: Path) -> None:
                 await cluster.kill_node("n2")
                 await load.more(50)
             assert load.errors == []
-            await load.check(client, siblings=True)  # a retry may have made one
+            await load.check(client, siblings=True)  # a retry may have created a sibling
             found = await client.get_many(list(KEYS), r=3, strict=True)
             assert {key: one.value for key, one in found.items()} == KEYS
 
@@ -132,22 +132,22 @@ def test_former_owner_deletes_data_of_partitions_it_gave_away(tmp_path: Path) ->
 def test_new_owners_reach_all_members_without_gossip_digests(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each request to an owner of before is refused, and waits until both know the same.
+    """New owners are pushed to all members, so that no request goes to a former owner.
 
-    There are few enough here that chance leaves nobody out.
+    The cluster is small enough that the random choice of peers reaches every member.
     """
 
     async def main() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1, settings=SETTINGS) as cluster:
-            monkeypatch.setattr(Gossiping, "on_tick", lambda self, now_s: None)  # no digests
+            monkeypatch.setattr(Gossiping, "on_tick", lambda self, now_s: None)  # disable digests
             await join(cluster, "n4")
             await cluster.settled()
-            asked: list[bytes] = []  # after a refusal: who knows what
-            monkeypatch.setattr(cluster.coordinators["c1"], "exchange", asked.append)
+            exchanges: list[bytes] = []  # view exchanges, which follow a refusal
+            monkeypatch.setattr(cluster.coordinators["c1"], "exchange", exchanges.append)
             await balanced(cluster, 10)
             assert owned(cluster)["n4"] == 24
             await (await cluster.connect()).put_many(KEYS)
-            assert asked == []
+            assert exchanges == []
 
     run(main())
 
@@ -181,7 +181,7 @@ def test_a_dead_node_is_replaced_under_load(tmp_path: Path) -> None:
 
 
 def test_slot_transfer_does_not_wait_for_the_periodic_fsync(tmp_path: Path) -> None:
-    """Its partition is closed meanwhile. It asks for one though nothing is left to append."""
+    """A transfer requests its own fsync, because the partition refuses writes until then."""
 
     async def main() -> None:
         settings = Settings(n=1, r=1, w=1, partitions=16, times=Times(sync_s=600.0))
@@ -198,22 +198,22 @@ def test_slot_transfer_does_not_wait_for_the_periodic_fsync(tmp_path: Path) -> N
 def test_transfer_promises_are_persisted_in_batches(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Their partitions take no writes until it is there."""
+    """The promises of several transfers share a disk write, as their partitions wait for it."""
 
     async def main() -> None:
         settings = Settings(n=1, r=1, w=1, partitions=32)
         async with Loopback(tmp_path, nodes=1, settings=settings) as cluster:
-            noted: list[int] = []
-            whole = NodeStorage.grant
+            batch_sizes: list[int] = []
+            original = NodeStorage.grant
 
             def grant(storage: NodeStorage, promises: Sequence[Grant]) -> bool:
-                noted.append(len(promises))
-                return whole(storage, promises)
+                batch_sizes.append(len(promises))
+                return original(storage, promises)
 
             monkeypatch.setattr(NodeStorage, "grant", grant)
             await join(cluster, "n2")
             await balanced(cluster, 20)
-            assert sum(noted) == 16 and len(noted) < 8
+            assert sum(batch_sizes) == 16 and len(batch_sizes) < 8
 
     run(main())
 
@@ -221,9 +221,10 @@ def test_transfer_promises_are_persisted_in_batches(
 def test_inherited_partitions_stay_doubted_after_a_restart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It has said that the slots are its own, and copied nothing of them yet: rule proven-copies.
+    """An heir that restarts before it has copied its slots still doubts them (rule proven-copies).
 
-    A node that had given such a partition away, or promised to keep it, has no doubt of it on disk.
+    The doubt must be persisted, because the disk records none for a partition that the node once
+    gave away or promised to keep.
     """
 
     async def main() -> None:
@@ -241,7 +242,7 @@ def test_inherited_partitions_stay_doubted_after_a_restart(
             again = await cluster.start_node("n4", first_start=False)
             assert again.node.replica.in_doubt == doubted
             monkeypatch.undo()
-            nodes = cluster.nodes.values()  # the others have inherited, too
+            nodes = cluster.nodes.values()  # the other nodes inherited slots too
             await until(lambda: not any(one.node.replica.in_doubt for one in nodes), 20)
             await cluster.settled()
             found = await client.get_many(list(KEYS), r=2, strict=True)
@@ -251,7 +252,7 @@ def test_inherited_partitions_stay_doubted_after_a_restart(
 
 
 class Giver:
-    """Who sealed, and is dead when the answer comes."""
+    """A fake connection from a slot's giver that records the replies sent to it."""
 
     role = "peer"
 
@@ -259,16 +260,16 @@ class Giver:
         self.answers: list[Any] = []
 
     def reply(self, *answer: object) -> None:
-        """Nobody hears it."""
         self.answers.append(answer)
 
 
 def test_late_transfer_promise_does_not_clear_doubt_of_inherited_slot(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It took a seal, its disk stalled, and its giver died after it had gone on: it is the heir.
+    """A receiver that inherits a slot keeps doubting it when its earlier promise reaches the disk.
 
-    The promise, once on disk, would say that the partition is complete, in memory and at a start.
+    The receiver's disk stalls after `Seal`, and the giver dies meanwhile. The delayed promise must
+    not mark the partition as complete, either in memory or after a restart.
     """
 
     async def main() -> None:
@@ -288,7 +289,7 @@ def test_late_transfer_promise_does_not_clear_doubt_of_inherited_slot(
 
             async def late(*acts: Any) -> Any:
                 waiting.append(None)
-                if len(waiting) == 1:  # the promise, until the doubt is on disk
+                if len(waiting) == 1:  # delay the promise until the doubt is on disk
                     await until(lambda: slot // 3 in heir.storage._store.doubted, 10)
                 return await in_turn(*acts)
 
@@ -313,20 +314,20 @@ def test_late_transfer_promise_does_not_clear_doubt_of_inherited_slot(
 def test_transfer_promise_is_refused_if_it_was_not_persisted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """One of two did not stand when they were noted, and does again once the note is on disk."""
+    """A promise that was invalid during the disk write is refused even if it is valid later."""
 
     async def main() -> None:
         async with Loopback(tmp_path, nodes=1, settings=Settings(n=1, r=1, w=1)) as cluster:
             receiver, giver = await join(cluster, "n2"), Giver()
-            machine, whole = receiver.node.receiver, receiver.storage.grant
-            is_noted: list[int] = []
+            machine, original = receiver.node.receiver, receiver.storage.grant
+            persisted: list[int] = []
 
             def grant(promises: Sequence[Grant]) -> bool:
-                is_noted.extend(one.slot for one in promises)
-                return whole(promises)
+                persisted.extend(one.slot for one in promises)
+                return original(promises)
 
             monkeypatch.setattr(receiver.storage, "grant", grant)
-            monkeypatch.setattr(machine, "stands", lambda one: one.slot == 1 or bool(is_noted))
+            monkeypatch.setattr(machine, "stands", lambda one: one.slot == 1 or bool(persisted))
             for slot in (0, 1):
                 (offered,) = machine.on_offer("", Offer(slot, slot, 1), monotonic_ms())
                 seal = Seal(slot, slot, 1, offered.message.token)
@@ -335,7 +336,7 @@ def test_transfer_promise_is_refused_if_it_was_not_persisted(
                 )
             await until(lambda: len(giver.answers) == 2, 10)
             kinds = {call: kind for call, kind, _ in giver.answers}
-            assert is_noted == [1] and kinds == {0: Refused.KIND, 1: Sealed.KIND}
+            assert persisted == [1] and kinds == {0: Refused.KIND, 1: Sealed.KIND}
 
     run(main())
 

@@ -1,4 +1,4 @@
-"""The process beside a node: what it does when the node is killed, closes, or is started again."""
+"""Tests of the watchdog process that syncs a node's log if the node is killed."""
 
 from __future__ import annotations
 
@@ -46,13 +46,13 @@ time.sleep(60)
 
 @pytest.fixture
 def node(tmp_path: Path) -> subprocess.Popen[str]:
-    """A process that has a directory, some records in it, and a closer."""
+    """Start a process that opens a data directory, appends records and starts a watchdog."""
     command = [sys.executable, "-c", NODE, str(tmp_path / "n")]
     pipe = subprocess.PIPE
     return subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True)
 
 
-def pid_of_closer(node: subprocess.Popen[str]) -> int:
+def pid_of_watchdog(node: subprocess.Popen[str]) -> int:
     assert node.stdout is not None
     return int(node.stdout.readline())
 
@@ -74,15 +74,14 @@ def until(condition: Callable[[], bool]) -> None:
 def test_watchdog_survives_signals_and_records_end_of_killed_node(
     node: subprocess.Popen[str], tmp_path: Path
 ) -> None:
-    """Whoever ends programs may tell its closer, too: that stays until the node has ended."""
-    closer = pid_of_closer(node)
+    watchdog = pid_of_watchdog(node)
     for sign in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-        os.kill(closer, sign)
+        os.kill(watchdog, sign)
     time.sleep(0.1)
-    assert is_running(closer) and not (tmp_path / "n" / ENDED).exists()
+    assert is_running(watchdog) and not (tmp_path / "n" / ENDED).exists()
     node.kill()
     node.communicate()
-    until(lambda: not is_running(closer))
+    until(lambda: not is_running(watchdog))
     disk = RealDisk(tmp_path / "n")
     assert has_ended(disk)
     disk.lock(LOCK)
@@ -92,9 +91,9 @@ def test_watchdog_survives_signals_and_records_end_of_killed_node(
 def test_watchdog_records_end_of_node_whose_children_are_killed(
     node: subprocess.Popen[str], tmp_path: Path
 ) -> None:
-    closer = pid_of_closer(node)
+    watchdog = pid_of_watchdog(node)
     node.communicate("leave\n")
-    until(lambda: not is_running(closer))
+    until(lambda: not is_running(watchdog))
     disk = RealDisk(tmp_path / "n")
     assert has_ended(disk)
     disk.close()
@@ -103,12 +102,12 @@ def test_watchdog_records_end_of_node_whose_children_are_killed(
 def test_watchdog_exits_without_end_record_if_node_closes_its_log(
     node: subprocess.Popen[str], tmp_path: Path
 ) -> None:
-    closer = pid_of_closer(node)
+    watchdog = pid_of_watchdog(node)
     assert node.stdin is not None and node.stdout is not None
     node.stdin.write("close\n")
     node.stdin.flush()
     assert node.stdout.readline() == "closed\n"
-    until(lambda: not is_running(closer))
+    until(lambda: not is_running(watchdog))
     node.kill()
     node.communicate()
     assert not (tmp_path / "n" / ENDED).exists()

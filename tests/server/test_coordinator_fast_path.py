@@ -1,4 +1,4 @@
-"""The fast path of a coordinator: what it does is what the machines do, whatever happens."""
+"""Tests that a coordinator's fast path behaves exactly like its slow path."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ TWO = RequestOptions(2, False)
 
 
 class Clock:
-    """What time it is for the coordinator."""
+    """A fake source of monotonic and wall time for the coordinator."""
 
     def __init__(self) -> None:
         self.now = NOW_MS / 1000
@@ -54,7 +54,7 @@ class Clock:
 
 
 class Wire:
-    """The transport of a connection to a node: it keeps what is written."""
+    """A fake transport that records the bytes written to it."""
 
     def __init__(self) -> None:
         self.written: list[bytes] = []
@@ -73,7 +73,7 @@ class Wire:
 
 
 class Cluster:
-    """A coordinator and four nodes in one turn of a loop. Messages wait to be passed on."""
+    """A coordinator and four nodes whose messages are queued until the test delivers them."""
 
     def __init__(self, clock: Clock, with_fast_path: bool) -> None:
         self.clock = clock
@@ -81,17 +81,17 @@ class Cluster:
         self.server = CoordinatorServer(CHARTER, [b"s" * 32], b"c" * 8, View())
         if not with_fast_path:
             self.server._fast_path = None
-        # The fast path counts requests, the slow path groups. So let nobody wait for a turn.
+        # The fast path counts requests and the slow path groups, so disable the concurrency limit.
         self.server.coordinator._limit.size = 1 << 40
         self.suspected: frozenset[bytes] = frozenset()
         self.server.detector = SimpleNamespace(  # type: ignore[assignment]
             silence_of=lambda node, now: SimpleNamespace(silence_s=10.0)
         )
         self.answers: list[tuple[int, Any]] = []
-        # All messages to nodes, but for their calls, and for when they expire.
+        # All messages sent to nodes, without their call ids and deadlines.
         self.said: list[tuple[bytes, bytes]] = []
         self.expiries: list[int] = []
-        # Those that did not reach them yet; then the call, and the frame as it is.
+        # Undelivered messages, as (node, message, call id, frame).
         self.waiting: list[tuple[bytes, bytes, int, bytes]] = []
         self.server.exchange = ignore  # type: ignore[method-assign]
         self.begun = self.framed = self.left = 0
@@ -109,33 +109,33 @@ class Cluster:
             self.connect(node)
 
     def _count(self) -> None:
-        """How many requests the fast path begins, and leaves."""
+        """Wrap the coordinator to count the requests that the fast path starts and hands over."""
         machine: Any = self.server.coordinator
         on_begun, take_over = machine.on_begun, machine.take_over
 
-        def begun(told: Any) -> Any:
+        def begun(info: Any) -> Any:
             self.begun += 1
-            self.framed += told.message is None
-            return on_begun(told)
+            self.framed += info.message is None
+            return on_begun(info)
 
-        def left(begun: Any, is_answered: bool, told: Any, *when: Any) -> Any:
+        def left(begun: Any, is_answered: bool, info: Any, *when: Any) -> Any:
             self.left += 1
-            heard = take_over(begun, is_answered, told, *when)
-            assert not told, "what a node was asked, or has answered, is forgotten"
-            return heard
+            effects = take_over(begun, is_answered, info, *when)
+            assert not info, "the handover should consume all calls and replies"
+            return effects
 
         machine.on_begun, machine.take_over = begun, left
 
     def connect(self, node: bytes) -> None:
-        told = Welcome(Identity(bytes(16), node, bytes(14)), NOW_MS, 1, 1 << 26)
-        connection = Connection(told, "peer", ignore, options=Options(), clock=self.clock.monotonic)
+        info = Welcome(Identity(bytes(16), node, bytes(14)), NOW_MS, 1, 1 << 26)
+        connection = Connection(info, "peer", ignore, options=Options(), clock=self.clock.monotonic)
         connection.connection_made(Wire())  # type: ignore[arg-type]
         peer = SimpleNamespace(connection=connection, start=ignore)
         self.server.peers[node] = peer  # type: ignore[assignment]
         self.suspect(self.suspected - {node})
 
     def lose(self, node: bytes) -> None:
-        """Its connection is lost, and it is suspected at once."""
+        """Drop the connection to the node and suspect the node at once."""
         peer = self.server.peers[node]
         connection, peer.connection = peer.connection, None
         assert connection is not None
@@ -155,13 +155,13 @@ class Cluster:
         self.gather_all()
 
     def ask_by_wire(
-        self, asked: Sequence[tuple[int, Any]], cut: int = 0, timeout_s: float = 1.0
+        self, requests: Sequence[tuple[int, Any]], cut: int = 0, timeout_s: float = 1.0
     ) -> None:
-        """These requests come as clients send them, in one chunk or cut in two."""
+        """Send requests as client frames, in one chunk or split in two at byte `cut`."""
         expires_ms = int((self.clock.now + timeout_s) * 1000)
         frames = [
             pack((2 * number + 1, message.KIND, expires_ms, *to_fields(message)))
-            for number, message in asked
+            for number, message in requests
         ]
         sent = b"".join(frames)
         for chunk in (sent[:cut], sent[cut:]):
@@ -170,7 +170,7 @@ class Cluster:
         self.gather_all()
 
     def _hear(self) -> None:
-        """What the client is answered."""
+        """Decode and record the replies that the coordinator has sent to the client."""
         self.client.flush()
         wire: Any = self.client._transport
         frames, wire.written = b"".join(wire.written), []
@@ -194,10 +194,13 @@ class Cluster:
             self.said.append((node, pack(message[1:2] + message[3:])))
             self.expiries.append(message[2])
             self.waiting.append((node, self.said[-1][1], message[0], pack(message)))
-        self.waiting.sort()  # several may come at once, in any order
+        self.waiting.sort()  # the order of simultaneous messages is arbitrary
 
     def pass_on(self, picked: Sequence[int], how: str) -> None:
-        """These messages reach their nodes, and the answers come back in one chunk each."""
+        """Deliver the queued messages at the `picked` indexes, and return each node's replies.
+
+        The replies of one node arrive in one chunk. A non-empty `how` names a fault to inject.
+        """
         chunks: dict[bytes, bytes] = {}
         for at in sorted(picked, reverse=True):
             node, _, call, frame = self.waiting.pop(at)
@@ -226,72 +229,71 @@ class Cluster:
         self.gather_all()
 
 
-def request(chance: random.Random, keys: list[bytes], contexts: list[bytes], plain: float) -> Any:
-    """Such a share of the puts is plain; they may hold anything all the same."""
-    some = tuple(chance.choices(keys, k=chance.choice((1, 1, 1, 2, 7, 30))))
-    quorum, strict = chance.choice((0, 0, 0, 1, 2, 3, 4)), chance.random() < 0.2
-    if chance.random() < 0.4:
+def request(rng: random.Random, keys: list[bytes], contexts: list[bytes], plain: float) -> Any:
+    """Return a random get or put. `plain` is the share of puts without context, TTL or delete."""
+    some = tuple(rng.choices(keys, k=rng.choice((1, 1, 1, 2, 7, 30))))
+    quorum, strict = rng.choice((0, 0, 0, 1, 2, 3, 4)), rng.random() < 0.2
+    if rng.random() < 0.4:
         return ClientGet(some, RequestOptions(quorum, strict))
-    is_plain = chance.random() < plain
-    values = [
-        chance.randbytes(chance.choice((0, 3, 100, 20_000 if plain < 1 else 9000))) for _ in some
-    ]
+    is_plain = rng.random() < plain
+    values = [rng.randbytes(rng.choice((0, 3, 100, 20_000 if plain < 1 else 9000))) for _ in some]
     return ClientPut(
         some,
-        tuple(one if is_plain or chance.random() < 0.8 else None for one in values),
-        tuple(None if is_plain else chance.choice([None, b"", *contexts]) for _ in some),
-        tuple(chance.randbytes(16) for _ in some),
-        tuple(0 if is_plain else chance.choice((0, 5000)) for _ in some),
+        tuple(one if is_plain or rng.random() < 0.8 else None for one in values),
+        tuple(None if is_plain else rng.choice([None, b"", *contexts]) for _ in some),
+        tuple(rng.randbytes(16) for _ in some),
+        tuple(0 if is_plain else rng.choice((0, 5000)) for _ in some),
         RequestOptions(quorum, strict),
     )
 
 
 def play(seed: int, clock: Clock, with_fast_path: bool, plain: float, faults: float) -> Cluster:
-    """One history. What is drawn hangs on how many messages wait, and so on all that was said.
+    """Run 60 steps of random requests and faults, and return the resulting cluster.
 
-    The fast path handles its own replies in a chunk first. So several replies come together only
-    if all requests are simple, and nobody reads what is being written.
+    The random choices depend on the number of queued messages, so any difference between the paths
+    changes the rest of the run. The fast path handles its own replies in a chunk first. Replies are
+    therefore batched only if all requests are simple and no get overlaps a put.
     """
     clock.now = NOW_MS / 1000
-    chance, cluster = random.Random(seed), Cluster(clock, with_fast_path)
-    keys = [b"key %d" % i for i in range(chance.choice((2, 20, 200)))]
+    rng, cluster = random.Random(seed), Cluster(clock, with_fast_path)
+    keys = [b"key %d" % i for i in range(rng.choice((2, 20, 200)))]
     contexts: list[bytes] = []
     for number in range(60):
         clock.wall_ms = WALL_MS + 1000 * number  # some values expire
-        message = request(chance, keys, contexts, plain)
+        message = request(rng, keys, contexts, plain)
         if plain == 1 and isinstance(message, ClientGet):
             cluster.drain(together=True)
-        if chance.random() < 0.3:
+        if rng.random() < 0.3:
             cluster.ask(number, message)
         else:
-            asked = [(number, message)]
-            while plain < 1 and chance.random() < 0.3:
+            requests = [(number, message)]
+            while plain < 1 and rng.random() < 0.3:
                 number += 100
-                asked.append((number, request(chance, keys, contexts, plain)))
-            timeout_s = 0.0 if faults and chance.random() < 0.1 else 1.0
-            cluster.ask_by_wire(asked, chance.choice((0, 0, 5, 12, 100)), timeout_s)
+                requests.append((number, request(rng, keys, contexts, plain)))
+            timeout_s = 0.0 if faults and rng.random() < 0.1 else 1.0
+            cluster.ask_by_wire(requests, rng.choice((0, 0, 5, 12, 100)), timeout_s)
         if plain == 1 and isinstance(message, ClientGet):
             cluster.drain(together=True)
-        while cluster.waiting and chance.random() < 0.9:
-            count = min(len(cluster.waiting), chance.choice((1, 1, 3, 20)) if plain == 1 else 1)
-            picked = chance.sample(range(len(cluster.waiting)), count)
+        while cluster.waiting and rng.random() < 0.9:
+            count = min(len(cluster.waiting), rng.choice((1, 1, 3, 20)) if plain == 1 else 1)
+            picked = rng.sample(range(len(cluster.waiting)), count)
             ways = ("refused", "expired", "nonsense", "lost")
-            cluster.pass_on(picked, chance.choice(ways) if chance.random() < faults else "")
-        if chance.random() < faults:
-            clock.now += chance.choice((0.01, 0.11, 0.3, 1.5))
+            cluster.pass_on(picked, rng.choice(ways) if rng.random() < faults else "")
+        if rng.random() < faults:
+            clock.now += rng.choice((0.01, 0.11, 0.3, 1.5))
             cluster.tick()
-        if chance.random() < faults / 2:
-            node = chance.choice(NODES)
+        if rng.random() < faults / 2:
+            node = rng.choice(NODES)
             (cluster.connect if node in cluster.suspected else cluster.lose)(node)
-        told = [getattr(done, "contexts", ()) for _, done in cluster.answers[-3:]]
-        contexts = [one for column in told for one in column if one]
+        returned = [getattr(done, "contexts", ()) for _, done in cluster.answers[-3:]]
+        contexts = [one for column in returned for one in column if one]
     cluster.drain(together=plain == 1)
     return cluster
 
 
 def outcome(cluster: Cluster) -> tuple[Any, ...]:
     answers = sorted(cluster.answers, key=lambda one: one[0])
-    # Later on it matters how quick nodes were, of which the fast path tells at each tick.
+    # Later deadlines depend on node latencies, which the fast path reports only at each tick.
     expiries = sorted(cluster.expiries[:20])
     return (
         answers,
@@ -303,9 +305,9 @@ def outcome(cluster: Cluster) -> tuple[Any, ...]:
 
 
 def counted(cluster: Cluster) -> dict[str, Any]:
-    """What it tells of its clients' requests."""
-    told = cluster.server.answers.metrics(cluster.server._fast_path)
-    return {family: sorted(rows) for family, rows in told.items()}
+    """Return the coordinator's metrics on client requests, with sorted rows."""
+    metrics = cluster.server.answers.metrics(cluster.server._fast_path)
+    return {family: sorted(rows) for family, rows in metrics.items()}
 
 
 @pytest.fixture
@@ -322,25 +324,25 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
 def test_coordinator_gives_same_results_with_and_without_fast_path(
     clock: Clock, plain: float, faults: float
 ) -> None:
-    async def played() -> None:
+    async def scenario() -> None:
         begun = framed = left = 0
         for seed in range(12):
             with_it, without = (play(seed, clock, one, plain, faults) for one in (True, False))
             assert outcome(with_it) == outcome(without), seed
             begun, left = begun + with_it.begun, left + with_it.left
             framed += with_it.framed
-        assert begun > 12 * (20 if faults < 0.2 else 2), "the fast path was not tried much"
-        assert begun > framed > begun / 3, "by the wire, or within this process"
-        assert (left > 20) == (plain < 1), "nor what it leaves"
+        assert begun > 12 * (20 if faults < 0.2 else 2), "too few requests took the fast path"
+        assert begun > framed > begun / 3, "expected both framed and in-process requests"
+        assert (left > 20) == (plain < 1), "expected handovers only with non-simple puts"
 
-    asyncio.run(played())
+    asyncio.run(scenario())
 
 
 @compiled
 def test_fast_path_hashes_keys_and_values_of_any_length_like_python(clock: Clock) -> None:
-    """Short ones several at a time, where the processor can: owners and contexts hang on it."""
+    """The C code hashes short inputs in batches, which must not change owners or contexts."""
 
-    async def played(order: random.Random) -> None:
+    async def scenario(order: random.Random) -> None:
         short, mixed = [*range(1, 56)], [*range(50, 140), *30 * [16]]
         sizes = order.sample(short, len(short)) + order.sample(mixed, len(mixed))
         keys = tuple(dict.fromkeys(order.randbytes(size) for size in sizes))
@@ -364,16 +366,16 @@ def test_fast_path_hashes_keys_and_values_of_any_length_like_python(clock: Clock
         assert outcomes[0] == outcomes[1]
 
     for seed in range(4):
-        asyncio.run(played(random.Random(seed)))
+        asyncio.run(scenario(random.Random(seed)))
 
 
 @compiled
 def test_fast_path_hands_over_a_late_mint_but_not_a_slow_get(
     clock: Clock,
 ) -> None:
-    """To hand over all that takes long would make a busy coordinator busier."""
+    """Handing every slow request to the slow path would make a busy coordinator busier."""
 
-    async def waited() -> None:
+    async def scenario() -> None:
         cluster = Cluster(clock, with_fast_path=True)
         cluster.ask(0, ClientGet((b"key",), TWO))
         cluster.ask(
@@ -383,17 +385,17 @@ def test_fast_path_hands_over_a_late_mint_but_not_a_slow_get(
         for after_s, mints, left in ((0.1, 1, 0), (0.3, 1, 1), (0.36, 2, 1), (0.8, 2, 1)):
             clock.now = NOW_MS / 1000 + after_s
             cluster.tick()
-            asked = [frame for _, frame in cluster.said if frame[HEADER_BYTES + 1] == Mint.KIND]
-            assert (len(asked), cluster.left) == (mints, left), after_s
-        clock.now += 0.2  # its time is over
+            sent = [frame for _, frame in cluster.said if frame[HEADER_BYTES + 1] == Mint.KIND]
+            assert (len(sent), cluster.left) == (mints, left), after_s
+        clock.now += 0.2  # past the deadline
         cluster.tick()
         assert cluster.left == 2
 
-    asyncio.run(waited())
+    asyncio.run(scenario())
 
 
 def overwritten(clock: Clock, with_fast_path: bool) -> Any:
-    """A put waits for a minter that is taken for slow meanwhile; what is read after another put."""
+    """Overwrite a key while its first owner is slow, and return the values that remain."""
     begin = clock.now = NOW_MS / 1000
     cluster, ids = Cluster(clock, with_fast_path), iter(range(99))
 
@@ -437,18 +439,18 @@ def overwritten(clock: Clock, with_fast_path: bool) -> Any:
 
 @compiled
 def test_overwritten_value_does_not_return_if_its_minter_was_slow(clock: Clock) -> None:
-    """After the fast path had given up a put, another owner was asked first, without the mint."""
+    """When the fast path hands over a put, the slow path must know of the mint already sent."""
 
-    async def played() -> None:
+    async def scenario() -> None:
         assert overwritten(clock, with_fast_path=False) == [b"second"]
         assert overwritten(clock, with_fast_path=True) == [b"second"]
 
-    asyncio.run(played())
+    asyncio.run(scenario())
 
 
 @compiled
 def test_error_in_an_answer_callback_does_not_block_other_answers(clock: Clock) -> None:
-    async def told() -> None:
+    async def scenario() -> None:
         cluster, keys = Cluster(clock, with_fast_path=True), [b"key"]
 
         def fail(number: int, reply: Any) -> None:
@@ -462,15 +464,15 @@ def test_error_in_an_answer_callback_does_not_block_other_answers(clock: Clock) 
         assert sorted(number for number, _ in cluster.answers) == list(range(5))
         assert cluster.begun == 5 and not cluster.left
 
-    asyncio.run(told())
+    asyncio.run(scenario())
 
 
 @compiled
 @pytest.mark.parametrize("by_frame", [False, True], ids=["message", "frame"])
 def test_request_made_in_an_answer_callback_is_answered(clock: Clock, by_frame: bool) -> None:
-    """As in a client that coordinates for itself: what waited for room there leaves at once."""
+    """An embedded coordinator's client sends queued requests from inside the callback."""
 
-    async def asked() -> None:
+    async def scenario() -> None:
         cluster, waiting = Cluster(clock, with_fast_path=True), list(range(21, 41, 2))
         inside = Inside(cluster.server)
         inside.interceptor = SimpleNamespace(begin=lambda size: False)
@@ -480,12 +482,12 @@ def test_request_made_in_an_answer_callback_is_answered(clock: Clock, by_frame: 
             message, expires = ClientGet((key,), RequestOptions(2, strict)), clock.now + 1
             if by_frame:
                 fields = int(expires * 1000), *to_fields(message)
-                inside.await_call(call, partial(heard, call), ignore, 1.0)
+                inside.await_call(call, partial(on_answer, call), ignore, 1.0)
                 inside.send_now(pack((call, message.KIND, *fields)), call)
             else:
-                cluster.server.ask(message, expires, partial(heard, call), inside)
+                cluster.server.ask(message, expires, partial(on_answer, call), inside)
 
-        def heard(call: int, *reply: Any) -> None:
+        def on_answer(call: int, *reply: Any) -> None:
             answered.append(call)
             if waiting:
                 ask(waiting.pop(), b"other %d" % call, strict=False)
@@ -499,13 +501,13 @@ def test_request_made_in_an_answer_callback_is_answered(clock: Clock, by_frame: 
         third = [at for at, message in enumerate(cluster.waiting) if message[0] == owners[2]]
         cluster.pass_on(third, "")
         assert not answered
-        cluster.lose(owners[1])  # now nobody is left who could be the second to answer
+        cluster.lose(owners[1])  # now a quorum of two is impossible
         ask(11, b"key", strict=False)
         cluster.gather_all()
         cluster.drain(together=False)
         assert sorted(answered) == [*range(1, 13, 2), *range(21, 41, 2)]
 
-    asyncio.run(asked())
+    asyncio.run(scenario())
 
 
 @compiled
@@ -513,7 +515,7 @@ def test_request_made_in_an_answer_callback_is_answered(clock: Clock, by_frame: 
 def test_answer_over_the_clients_frame_limit_is_refused_as_too_long(
     clock: Clock, with_fast_path: bool
 ) -> None:
-    async def told() -> None:
+    async def scenario() -> None:
         cluster = Cluster(clock, with_fast_path)
         put = ClientPut((b"key",), (b"v" * 9000,), (None,), (b"i" * 16,), (0,), TWO)
         cluster.ask_by_wire([(0, put)])
@@ -527,11 +529,11 @@ def test_answer_over_the_clients_frame_limit_is_refused_as_too_long(
         ends = [row for row in counted(cluster)["dynamo_operations_total"] if row[-1]]
         assert ends == [["get", "invalid", 1], ["put", "ok", 1]]
 
-    asyncio.run(told())
+    asyncio.run(scenario())
 
 
 def puts(*sizes: int, key: bytes = b"key") -> ClientPut:
-    """Values of these sizes."""
+    """Return a put with one value of each of the given sizes."""
     count = len(sizes)
     keys = tuple(key + b"+" * i for i in range(count))
     ids, values = tuple(bytes([i]) * 16 for i in range(count)), tuple(b"v" * one for one in sizes)
@@ -556,12 +558,12 @@ BEYOND = {
 def test_fast_path_leaves_requests_over_a_limit_to_the_state_machine(
     clock: Clock, monkeypatch: pytest.MonkeyPatch, message: Any
 ) -> None:
-    """The nodes here would take it."""
+    """The coordinator must enforce the limit itself, because the test's nodes would not."""
     limits = Limits(key_bytes=20, value_bytes=100, batch_keys=3, batch_bytes=250)
     charter = replace(CHARTER, settings=replace(SETTINGS, limits=limits))
     monkeypatch.setitem(globals(), "CHARTER", charter)
 
-    async def told() -> None:
+    async def scenario() -> None:
         answers = []
         for with_fast_path in (True, False):
             cluster = Cluster(clock, with_fast_path)
@@ -570,16 +572,16 @@ def test_fast_path_leaves_requests_over_a_limit_to_the_state_machine(
             assert len(cluster.answers) == 2
             answers.append([reply for number, reply in cluster.answers if number == 0])
             cluster.ask_by_wire([(2, puts(100, 100, 50, key=b"k" * 18))])
-            assert cluster.framed == with_fast_path, "only what is within all bounds"
+            assert cluster.framed == with_fast_path, "only the valid put should take the fast path"
         assert answers[0] == answers[1]
 
-    asyncio.run(told())
+    asyncio.run(scenario())
 
 
 @compiled
 @pytest.mark.parametrize("with_fast_path", [True, False], ids=["C", "Python"])
 def test_stopping_coordinator_refuses_new_requests(clock: Clock, with_fast_path: bool) -> None:
-    async def told() -> None:
+    async def scenario() -> None:
         cluster = Cluster(clock, with_fast_path)
         cluster.server.leaving = True
         put = ClientPut((b"key",), (b"value",), (None,), (b"i" * 16,), (0,), TWO)
@@ -587,64 +589,64 @@ def test_stopping_coordinator_refuses_new_requests(clock: Clock, with_fast_path:
         assert cluster.answers == [(0, coordinator.LEAVES), (1, coordinator.LEAVES)]
         assert not cluster.waiting
 
-    asyncio.run(told())
+    asyncio.run(scenario())
 
 
 @compiled
 def test_fast_path_reads_damaged_requests_like_python_or_skips_them(clock: Clock) -> None:
-    """Cut, bent, and longer than it says."""
+    """Each truncated or corrupted request is either skipped or decoded as Python decodes it."""
 
-    async def tried() -> None:
-        chance, begun, left = random.Random(7), 0, 0
+    async def scenario() -> None:
+        rng, begun, left = random.Random(7), 0, 0
         keys = [b"key %d" % i for i in range(30)]
         for _ in range(40):
             cluster = Cluster(clock, with_fast_path=True)
             line: Any = cluster.client.interceptor
             for number in range(1, 100):
-                message = request(chance, keys, [], 1.0)
+                message = request(rng, keys, [], 1.0)
                 expires_ms = int(clock.now * 1000) + 1000
                 frame = pack((number, message.KIND, expires_ms, *to_fields(message)))
                 payload = bytearray(frame[HEADER_BYTES:])
-                if chance.random() < 0.2:
-                    del payload[chance.randint(0, len(payload)) :]
-                for _ in range(chance.choice((0, 1, 3)) if payload else 0):
-                    payload[chance.randrange(min(len(payload), 80))] = chance.randrange(256)
+                if rng.random() < 0.2:
+                    del payload[rng.randint(0, len(payload)) :]
+                for _ in range(rng.choice((0, 1, 3)) if payload else 0):
+                    payload[rng.randrange(min(len(payload), 80))] = rng.randrange(256)
                 assert line.begin(len(frame))
                 is_begun = line.take(memoryview(payload))
                 line.end(cluster.client)
                 begun, left = begun + is_begun, left + (not is_begun)
                 cluster.waiting.clear()
                 cluster.gather_all()
-                asked = [msgpack.unpackb(one[HEADER_BYTES:])[4] for *_, one in cluster.waiting]
-                assert is_begun == bool(asked)
+                columns = [msgpack.unpackb(one[HEADER_BYTES:])[4] for *_, one in cluster.waiting]
+                assert is_begun == bool(columns)
                 if is_begun:
                     _, kind, _, *fields = msgpack.unpackb(payload)
                     read = from_fields(kind, fields)
-                    assert {key for column in asked for key in column} == set(read.keys)
+                    assert {key for column in columns for key in column} == set(read.keys)
         assert begun > 1000 and left > 1000
 
-    asyncio.run(tried())
+    asyncio.run(scenario())
 
 
 @compiled
 def test_coordinator_fast_path_survives_damaged_replies(clock: Clock) -> None:
-    """Cut, bent, and longer than they say: never more than a request that it lets go of."""
+    """A truncated or corrupted reply at worst makes the fast path hand over its request."""
 
-    async def tried() -> None:
-        chance, taken, left = random.Random(5), 0, 0
+    async def scenario() -> None:
+        rng, taken, left = random.Random(5), 0, 0
         keys = [b"key %d" % i for i in range(30)]
         for _ in range(400):
             cluster = Cluster(clock, with_fast_path=True)
             coordinator_fast_path: Any = cluster.server._fast_path
             for number in range(4):
-                cluster.ask(number, request(chance, keys, [], 1.0))
+                cluster.ask(number, request(rng, keys, [], 1.0))
             while cluster.waiting and coordinator_fast_path.under_way:
                 node, _, _, frame = cluster.waiting.pop()
                 payload = bytearray(cluster.nodes[node].ask(frame)[HEADER_BYTES:])
-                if chance.random() < 0.3:
-                    del payload[chance.randint(0, len(payload)) :]
-                for _ in range(chance.choice((0, 1, 3)) if payload else 0):
-                    payload[chance.randrange(min(len(payload), 80))] = chance.randrange(256)
+                if rng.random() < 0.3:
+                    del payload[rng.randint(0, len(payload)) :]
+                for _ in range(rng.choice((0, 1, 3)) if payload else 0):
+                    payload[rng.randrange(min(len(payload), 80))] = rng.randrange(256)
                 coordinator_fast_path._compiled.begin(clock.now, WALL_MS)
                 is_taken = coordinator_fast_path._compiled.take(
                     coordinator_fast_path._lines[node], payload
@@ -659,15 +661,15 @@ def test_coordinator_fast_path_survives_damaged_replies(clock: Clock) -> None:
             assert not coordinator_fast_path.under_way
         assert taken > 100 and left > 100
 
-    asyncio.run(tried())
+    asyncio.run(scenario())
 
 
 @compiled
 def test_request_is_answered_or_handed_over_if_an_allocation_fails(clock: Clock) -> None:
-    """Each allocation of a put, of what follows and of the answer fails once."""
+    """Each allocation during a put, from request to answer, is made to fail in turn."""
     memory = pytest.importorskip("_testcapi")
 
-    async def tried() -> None:
+    async def scenario() -> None:
         keys = tuple(b"key %d" % i for i in range(12))
         columns = keys, keys, (None,) * 12, tuple(bytes([i]) * 16 for i in range(12)), (0,) * 12
         failed: list[bool] = []
@@ -675,11 +677,11 @@ def test_request_is_answered_or_handed_over_if_an_allocation_fails(clock: Clock)
             cluster = Cluster(clock, with_fast_path=True)
             coordinator_fast_path: Any = cluster.server._fast_path
             coordinator_fast_path._know()
-            front, given = coordinator_fast_path._compiled, SimpleNamespace(deadline=clock.now + 1)
+            front, ticket = coordinator_fast_path._compiled, SimpleNamespace(deadline=clock.now + 1)
             front.begin(clock.now, WALL_MS)
             memory.set_nomemory(failing, failing + 1)
             try:
-                is_begun = front.ask(given, columns, True, False, 1)
+                is_begun = front.ask(ticket, columns, True, False, 1)
             except MemoryError:
                 is_begun = False
             memory.remove_mem_hooks()
@@ -703,9 +705,9 @@ def test_request_is_answered_or_handed_over_if_an_allocation_fails(clock: Clock)
             failed.append(not answers)
             if not any(failed[-10:]):
                 break
-        assert any(failed) and not any(failed[-10:]), "not every allocation was tried"
+        assert any(failed) and not any(failed[-10:]), "the loop ended before the last allocation"
 
-    asyncio.run(tried())
+    asyncio.run(scenario())
 
 
 @compiled
@@ -713,19 +715,19 @@ def test_request_is_answered_or_handed_over_if_an_allocation_fails(clock: Clock)
 def test_call_is_sent_or_its_connection_closed_if_an_allocation_fails(
     clock: Clock,
 ) -> None:
-    """Each allocation fails once. Else the next call would have its number, and get its answer."""
+    """If an unsent call left the connection open, the next call would reuse its id."""
     memory = pytest.importorskip("_testcapi")
 
-    async def tried() -> None:
+    async def scenario() -> None:
         closed = 0
         for failing in range(40):
             cluster = Cluster(clock, with_fast_path=True)
             coordinator_fast_path: Any = cluster.server._fast_path
             coordinator_fast_path._know()
-            front, given = coordinator_fast_path._compiled, SimpleNamespace(deadline=clock.now + 1)
+            front, ticket = coordinator_fast_path._compiled, SimpleNamespace(deadline=clock.now + 1)
             connections = [cluster.server.peers[node].connection for node in NODES]
             front.begin(clock.now, WALL_MS)
-            assert front.ask(given, (tuple(b"key %d" % i for i in range(99)),), False, False, 2)
+            assert front.ask(ticket, (tuple(b"key %d" % i for i in range(99)),), False, False, 2)
             with contextlib.suppress(MemoryError):
                 memory.set_nomemory(failing, failing + 1)
                 front.end()
@@ -737,20 +739,20 @@ def test_call_is_sent_or_its_connection_closed_if_an_allocation_fails(
                 closed += connection.closed_by is not None
         assert closed
 
-    asyncio.run(tried())
+    asyncio.run(scenario())
 
 
 @compiled
 def test_retried_put_is_minted_with_the_retry_flag(clock: Clock) -> None:
-    """However it comes; the compiled code knows only first tries."""
+    """The C code handles only first attempts, so a retry must keep its flag on the slow path."""
 
-    async def told() -> None:
+    async def scenario() -> None:
         cluster = Cluster(clock, with_fast_path=True)
         again = RequestOptions(0, False, again=True)
         put = ClientPut((b"key",), (b"value",), (None,), (b"i" * 16,), (0,), again)
         cluster.ask(0, put)
         cluster.ask_by_wire([(1, put)])
-        mints = [msgpack.unpackb(said[HEADER_BYTES:]) for _, said in cluster.said]
+        mints = [msgpack.unpackb(frame[HEADER_BYTES:]) for _, frame in cluster.said]
         assert [mint[-1] for mint in mints] == [True, True]
 
-    asyncio.run(told())
+    asyncio.run(scenario())

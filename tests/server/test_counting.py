@@ -1,4 +1,4 @@
-"""What members count of the trouble they meet: copies for others, repairs, retries, slow nodes."""
+"""Tests of the counters for hinted copies, read repairs, retried puts and speculative mints."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from tests.server.test_coordinator_fast_path import puts
 
 
 def total(members: Any, family: str, label: str = "") -> int:
-    """Of all these members together."""
-    told = (one.status()["metrics"][family] for one in members.values())
-    return sum(row[-1] for rows in told for row in rows if not label or row[0] == label)
+    """Return the sum of a metric over all given members, optionally for one label only."""
+    metrics = (one.status()["metrics"][family] for one in members.values())
+    return sum(row[-1] for rows in metrics for row in rows if not label or row[0] == label)
 
 
 def test_hinted_copies_are_counted_when_kept_and_when_delivered(tmp_path: Path) -> None:
@@ -65,7 +65,7 @@ def test_retried_put_is_counted_as_recognised(tmp_path: Path) -> None:
 
 def test_speculative_mint_for_a_slow_node_is_counted(tmp_path: Path) -> None:
     async def story() -> None:
-        patient = Settings(times=Times(suspect_s=3.0))  # it is slow, and not taken for lost
+        patient = Settings(times=Times(suspect_s=3.0))  # so the node is slow but not suspected
         async with Loopback(tmp_path, coordinators=1, settings=patient) as cluster:
             client = await cluster.connect()
             cluster.hang(cluster.owners_of(b"key")[0])

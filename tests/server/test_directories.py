@@ -1,4 +1,4 @@
-"""Whose a data directory is, and where a node listens when its old port is taken."""
+"""Tests of data directory ownership, and of a node's port and view after a restart."""
 
 from __future__ import annotations
 
@@ -110,7 +110,6 @@ def test_node_gets_new_port_if_taken_and_all_members_learn_it(tmp_path: Path) ->
 
 
 def test_node_keeps_its_port_after_restart(tmp_path: Path) -> None:
-    """So that addresses which others remember stay good."""
 
     async def story() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
@@ -124,7 +123,7 @@ def test_node_keeps_its_port_after_restart(tmp_path: Path) -> None:
 
 
 def test_node_finds_other_members_after_restart_with_empty_view(tmp_path: Path) -> None:
-    """Started with an empty view, as by Ray: it finds them by what it kept, and they find it."""
+    """Ray restarts a node with an empty view, so the node must use the view on its disk."""
 
     async def story() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:

@@ -1,4 +1,4 @@
-"""When an acknowledgement may leave, at each durability level, and what a failing disk does."""
+"""Tests of when writes are acknowledged at each durability level, and of disk failures."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ ONE = {"nodes": 1, "coordinators": 1}
 
 
 def hold_log(node: NodeServer) -> runtime.Event:
-    """Keep the log's thread busy until the event is set."""
+    """Block the node's log thread until the returned event is set."""
     held = runtime.Event()
     node.spawn(node.with_the_log(held.wait, 30))
     return held
@@ -61,7 +61,7 @@ def test_put_waits_for_fsync_at_durability_synced(
             assert not put.done() and storage.synced < storage.appended
             gate.set()
             await asyncio.gather(put, read, *more)
-            assert storage.synced == storage.appended, "every answer waited for its fsync"
+            assert storage.synced == storage.appended, "a put was answered before its fsync"
 
     run(story())
 
@@ -77,7 +77,7 @@ def test_concurrent_puts_share_fsyncs_at_durability_synced(
 
             def counted() -> None:
                 count[0] += 1
-                rest(0.005)  # as a disk that has to work for it
+                rest(0.005)  # simulate the latency of a real disk
                 real()
 
             monkeypatch.setattr(storage, "sync", counted)
@@ -107,7 +107,7 @@ def test_put_waits_only_for_log_append_at_durability_written(
             await until(lambda: node._appends)
             read = asyncio.ensure_future(client.get("key"))
             await asyncio.sleep(0.05)
-            assert not put.done() and not read.done(), "nor is it shown before it is in the log"
+            assert not put.done() and not read.done(), "neither should finish before the append"
             held.set()
             await put
             assert (await read).value == b"y"
@@ -130,7 +130,7 @@ def test_log_is_fsynced_in_background_at_durability_written(tmp_path: Path) -> N
 def test_error_after_an_fsync_is_logged_and_later_fsyncs_continue(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Every hint, every move and every proof at this node would wait for ever."""
+    """If fsyncs stopped, hint deliveries and slot moves at this node would wait forever."""
 
     async def story() -> None:
         async with Loopback(tmp_path, settings=one_node("written"), **ONE) as cluster:
@@ -153,7 +153,6 @@ def test_error_after_an_fsync_is_logged_and_later_fsyncs_continue(
 def test_hint_is_kept_until_the_owner_has_fsynced_the_copy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Before anyone gives up a copy, it is durable elsewhere, whatever the level."""
 
     async def story() -> None:
         async with Loopback(tmp_path) as cluster:
@@ -174,7 +173,7 @@ def test_hint_is_kept_until_the_owner_has_fsynced_the_copy(
             await until(begun.is_set)
             await until(lambda: sum(map(len, owner.node.replica.maps)) >= kept)
             await asyncio.sleep(0.3)
-            assert cluster.hints() == kept, "delivered, and not yet durable"
+            assert cluster.hints() == kept, "hints were deleted before the owner's fsync"
             gate.set()
             await until(lambda: cluster.hints() == 0)
 
@@ -184,7 +183,7 @@ def test_hint_is_kept_until_the_owner_has_fsynced_the_copy(
 def test_loopback_cluster_never_calls_fsync(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Or timeouts would be met on one machine and not on the next (tests/server/loopback.py)."""
+    """Real fsyncs would make the timeouts in these tests depend on the speed of the disk."""
     fsyncs: list[int] = []
     monkeypatch.setattr(disk_module, "_sync", fsyncs.append)
     monkeypatch.setattr(os, "fsync", fsyncs.append)
@@ -213,14 +212,17 @@ def test_put_does_not_wait_for_the_log_at_durability_memory(
             held = hold_log(node)
             await client.put("key", b"x")
             assert (await client.get("key")).value == b"x"
-            assert node._appends, "the log has not got it yet"
+            assert node._appends, "the append should still be pending"
             held.set()
 
     run(story())
 
 
 class FullDisk:
-    """Appends and writes of one node's directory fail as on a full disk, while `on`."""
+    """Makes appends to one directory fail with ENOSPC while `on` is true.
+
+    With `small_too`, writes of whole files fail as well.
+    """
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, folder: Path, small_too: bool) -> None:
         self.on = False
@@ -279,7 +281,7 @@ def test_a_cluster_starts_on_full_disks_and_serves_what_it_has(
 def test_a_full_disk_makes_a_node_read_only(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, durability: str
 ) -> None:
-    """The cluster goes on without a failed request; with space it is a new incarnation."""
+    """No request fails while the disk is full. Later the node resumes as a new incarnation."""
     monkeypatch.setattr(node_module, "RENEW_EVERY_S", 0.05)
     full = FullDisk(monkeypatch, tmp_path / "n1", small_too=True)
 
@@ -306,7 +308,7 @@ def test_a_full_disk_makes_a_node_read_only(
             await cluster.start_node("n1")
             await cluster.settled()
             for key, states in held.items():
-                assert cluster.states_of(key)["n1"] == states["n1"], "its log and its map are one"
+                assert cluster.states_of(key)["n1"] == states["n1"], "the log and the map differ"
             await load.check(client)
 
     run(story())
@@ -334,7 +336,6 @@ def test_single_put_is_undone_if_the_log_append_fails(
 def test_puts_are_refused_and_reads_served_while_all_disks_are_full(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Refused by every receiver: unavailable, and nothing applied; reads go on."""
     monkeypatch.setattr(node_module, "RENEW_EVERY_S", 0.05)
     disks = [FullDisk(monkeypatch, tmp_path / f"n{i}", small_too=True) for i in (1, 2, 3)]
 
@@ -363,9 +364,9 @@ def test_puts_are_refused_and_reads_served_while_all_disks_are_full(
 def test_a_failed_fsync_ends_the_node(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, where: str
 ) -> None:
-    """Bytes that the system dropped cannot be promised, and a second try proves nothing.
+    """The node exits after a failed fsync, because the kernel may have dropped the data.
 
-    An append may meet it, too: where it starts a new segment of the log.
+    Retrying the fsync would prove nothing. An append also calls fsync when it starts a new segment.
     """
     ended = list[int]()
 
@@ -395,10 +396,9 @@ def test_a_failed_fsync_ends_the_node(
 
 
 def test_snapshot_under_load_loses_no_write_after_restart(tmp_path: Path) -> None:
-    """Writes go on meanwhile; a start from the snapshot and the log finds all of them."""
 
     async def story() -> None:
-        settings = Settings(partitions=4)  # each is a file with an fsync of its own
+        settings = Settings(partitions=4)  # each partition is a file with its own fsync
         async with Loopback(tmp_path, nodes=3, settings=settings) as cluster:
             client = await cluster.connect()
             await client.put_many({f"old:{i}": b"x" for i in range(500)})
@@ -411,7 +411,7 @@ def test_snapshot_under_load_loses_no_write_after_restart(tmp_path: Path) -> Non
                 await load.more(50)
             assert load.errors == []
             for name in cluster.nodes:
-                assert list((tmp_path / name).glob("snap-*")), "it is there, under its own name"
+                assert list((tmp_path / name).glob("snap-*")), "no snapshot directory was created"
             await cluster.kill_all()
             await cluster.start_all()
             client = await cluster.connect()
@@ -428,7 +428,7 @@ def test_snapshot_under_load_loses_no_write_after_restart(tmp_path: Path) -> Non
 
 
 def test_large_log_appends_run_in_a_thread(tmp_path: Path) -> None:
-    """They go to a thread, and what comes meanwhile keeps its place in the log's order."""
+    """Large appends leave the event loop, and writes that arrive meanwhile keep their order."""
 
     async def story() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
@@ -456,18 +456,18 @@ def test_large_log_appends_run_in_a_thread(tmp_path: Path) -> None:
 def test_large_fast_path_batches_are_appended_in_a_thread(tmp_path: Path) -> None:
     async def story() -> None:
         async with Loopback(tmp_path, settings=one_node("written"), **ONE) as cluster:
-            node, in_threads, told = cluster.nodes["n1"], list[int](), list[bytes]()
+            node, in_threads, replies = cluster.nodes["n1"], list[int](), list[bytes]()
             await (await cluster.connect()).put("key", b"x")
             _count(node, in_threads)
-            asking: Any = SimpleNamespace(reply_frames=told.append, reply_now=told.append)
+            asking: Any = SimpleNamespace(reply_frames=replies.append, reply_now=replies.append)
             for rows, is_large in ((100, False), (110, True)):
                 changes = Changes()
                 for row in range(rows):
                     changes.add(0, b"%d" % row, None, bytes(10_000), b"")
                 node.on_fast_path(asking, FastResults(b"", [], b"answer", [1], changes))
-                assert bool(told) is not is_large
-                await until(lambda: told)
-                assert told.pop() == b"answer" and bool(in_threads) is is_large
+                assert bool(replies) is not is_large
+                await until(lambda: replies)
+                assert replies.pop() == b"answer" and bool(in_threads) is is_large
 
     run(story())
 

@@ -1,4 +1,4 @@
-"""Exact keys of real nodes, listed, compared, backed up and restored."""
+"""Tests of listing, comparing, backing up and restoring exact keys on real nodes."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ SMALL = Settings(partitions=4)
 KEYS = {f"k{i}": b"v%d" % i for i in range(200)}
 
 
-def silent(*_: int) -> None:
+def ignore(*_: int) -> None:
     pass
 
 
@@ -47,13 +47,13 @@ async def scanned(cluster: Loopback, client: AsyncClient) -> list[bytes]:
 
 
 async def back_up(cluster: Loopback, client: AsyncClient, where: Path) -> Path:
-    made = await create(client.session, cluster.credentials, str(where), "1.2.3", silent)
-    return where / made.name
+    backup = await create(client.session, cluster.credentials, str(where), "1.2.3", ignore)
+    return where / backup.name
 
 
 async def restored(cluster: Loopback, where: Path, dry_run: bool = False) -> ExactRestored | None:
     inside = Inside(cluster.charter, cluster.view(), cluster.secrets)
-    return (await restore(inside, *opened(str(where)), silent, dry_run)).exact
+    return (await restore(inside, *opened(str(where)), ignore, dry_run)).exact
 
 
 def test_exact_scan_lists_each_key_once_while_a_minority_is_down(
@@ -80,7 +80,7 @@ def test_exact_scan_lists_each_key_once_while_a_minority_is_down(
 def test_exact_scan_misses_no_key_while_partitions_move(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each key is at two of its three owners, and one of these gives it away."""
+    """Each key is at only two of its three owners, and one of those gives its slot away."""
     monkeypatch.setattr("dynamo_ray.core.node.exact_pages.PAGE_KEYS", 7)
 
     async def story() -> None:
@@ -117,7 +117,7 @@ def test_exact_keys_are_restored_into_cluster_of_another_size(tmp_path: Path) ->
             client = await cluster.connect(timeout_s=20)
             found = await client.exact.get_many([*KEYS, "lease", "gone"])
             assert {key: found[key].value for key in KEYS} == KEYS
-            assert found["k0"].version > before.version, "no version is given twice"
+            assert found["k0"].version > before.version, "a version number was reused"
             assert 0 < (found["lease"].left_s or 0) <= 1000 and not found["gone"].found
             assert (await client.get("ordinary")).value == b"o"
 
@@ -141,7 +141,7 @@ def test_restore_keeps_exact_keys_changed_since_the_backup(tmp_path: Path) -> No
 
 
 def test_backup_without_majority_works_only_without_exact_keys(tmp_path: Path) -> None:
-    """Here W is 3, so all other keys can be read from a single node."""
+    """With W=3, a single node has all ordinary keys, but exact keys still need a majority."""
 
     async def story() -> None:
         settings = Settings(partitions=4, w=3)
@@ -152,9 +152,9 @@ def test_backup_without_majority_works_only_without_exact_keys(tmp_path: Path) -
                 await cluster.kill_node(name)
             session, to = client.session, str(tmp_path / "backups")
             with pytest.raises(UnavailableError, match="listed their exact keys"):
-                await create(session, cluster.credentials, to, "1", silent)
-            made = await create(session, cluster.credentials, to, "1", silent, exact=False)
-            assert (made.counts.keys, made.exact_keys) == (1, 0)
+                await create(session, cluster.credentials, to, "1", ignore)
+            backup = await create(session, cluster.credentials, to, "1", ignore, exact=False)
+            assert (backup.counts.keys, backup.exact_keys) == (1, 0)
 
     run(story())
 
@@ -167,14 +167,14 @@ def test_backup_needs_no_majority_if_there_are_no_exact_keys(tmp_path: Path) -> 
             await client.put("ordinary", b"o")
             for name in ("n1", "n2"):
                 await cluster.kill_node(name)
-            _, made = opened(str(await back_up(cluster, client, tmp_path / "backups")))
-            assert (made.counts.keys, made.exact_keys, made.exact_lost) == (1, 0, [])
+            _, backup = opened(str(await back_up(cluster, client, tmp_path / "backups")))
+            assert (backup.counts.keys, backup.exact_keys, backup.exact_lost) == (1, 0, [])
 
     run(story())
 
 
 def test_backup_succeeds_and_lists_partitions_with_lost_exact_keys(tmp_path: Path) -> None:
-    """A cluster that never had any is backed up as ever after such a loss."""
+    """Losing two of three disks does not prevent a backup of a cluster without exact keys."""
 
     async def story() -> None:
         async with Loopback(tmp_path / "a", nodes=3, settings=SMALL) as cluster:
@@ -190,8 +190,8 @@ def test_backup_succeeds_and_lists_partitions_with_lost_exact_keys(tmp_path: Pat
                 lambda: not any(node.status()["doubted"] for node in cluster.nodes.values())
             )
             where = await back_up(cluster, client, tmp_path / "backups")
-            _, made = opened(str(where))
-            assert (made.counts.keys, made.exact_lost) == (1, [0, 1, 2, 3])
+            _, backup = opened(str(where))
+            assert (backup.counts.keys, backup.exact_lost) == (1, [0, 1, 2, 3])
 
     run(story())
 
@@ -204,7 +204,7 @@ def test_damaged_exact_backup_file_is_named_by_verify(tmp_path: Path) -> None:
         content = bytearray(file.read_bytes())
         content[-100] ^= 1
         file.write_bytes(content)
-        assert list(verify(*opened(str(where)), silent)) == [f"{where.name}/{file.name}"]
+        assert list(verify(*opened(str(where)), ignore)) == [f"{where.name}/{file.name}"]
         async with Loopback(tmp_path / "b", nodes=3, settings=SMALL) as cluster:
             with pytest.raises(BackupRefusedError, match=file.name):
                 await restored(cluster, where)
@@ -228,7 +228,6 @@ def test_backup_without_exact_keys_keeps_the_original_format(tmp_path: Path) -> 
 
 
 def test_backup_with_exact_keys_is_readable_by_earlier_versions(tmp_path: Path) -> None:
-    """All that an earlier version looks at in a manifest has the form that it always had."""
 
     async def story() -> None:
         async with Loopback(tmp_path / "a", nodes=3, settings=SMALL) as cluster:
@@ -243,7 +242,7 @@ def test_backup_with_exact_keys_is_readable_by_earlier_versions(tmp_path: Path) 
         (where / "MANIFEST").write_bytes(seal(content))
         [listed] = listing(str(tmp_path / "backups"))
         assert listed.state == "whole" and listed.backup is not None
-        assert listed.backup.counts.keys == 1 and verify(*opened(str(where)), silent) == {}
+        assert listed.backup.counts.keys == 1 and verify(*opened(str(where)), ignore) == {}
 
     run(story())
 
@@ -256,12 +255,12 @@ def test_votes_on_an_exact_key_show_each_owners_version(tmp_path: Path) -> None:
             found = await compare(session, credentials)
             assert (found.keys, found.split, found.is_whole) == (201, 0, True)
             await cluster.kill_node("n3")
-            for key in ("k0", "k0\0", "k0\xff"):  # the last byte decides where its page begins
+            for key in ("k0", "k0\0", "k0\xff"):  # the last byte affects the page's start
                 written = await client.exact.put(key, b"again")
                 _, votes = await votes_on(session, credentials, key.encode())
-                told = {vote.name: (vote.version, vote.votes, vote.latest) for vote in votes}
-                assert told["n1"] == told["n2"] == (written.version, True, True)
-                assert told["n3"] == (None, False, False)
+                by_node = {vote.name: (vote.version, vote.votes, vote.latest) for vote in votes}
+                assert by_node["n1"] == by_node["n2"] == (written.version, True, True)
+                assert by_node["n3"] == (None, False, False)
             found = await compare(session, credentials)
             assert found.lacking == {partition: ["n3"] for partition in range(4)}
             await cluster.start_node("n3", first_start=False)

@@ -1,4 +1,4 @@
-"""Exact counters on whole clusters over loopback, while members are lost, come and go."""
+"""Tests of exact counters while members crash, hang, join and leave."""
 
 from __future__ import annotations
 
@@ -19,7 +19,11 @@ WORKERS = 6
 
 @contextlib.asynccontextmanager
 async def counting(client: AsyncClient) -> AsyncIterator[Counter[str]]:
-    """Add to all keys meanwhile. In the end each has what was told, and no more than was tried."""
+    """Increment all keys in the background, and yield the counts of acknowledged increments.
+
+    On exit, assert that each counter includes every acknowledged increment and otherwise only
+    increments whose outcome is unknown.
+    """
     done: Counter[str] = Counter()
     unknown: Counter[str] = Counter()
     is_over = asyncio.Event()
@@ -45,11 +49,11 @@ async def counting(client: AsyncClient) -> AsyncIterator[Counter[str]]:
     found = await client.exact.get_many(KEYS, timeout_s=9)
     held = {key: int(one.value or b"0") for key, one in found.items()}
     wrong = {k: n for k, n in held.items() if not done[k] <= n <= done[k] + unknown[k]}
-    assert not wrong, f"{wrong}, of which {done} were told and {unknown} are unknown"
+    assert not wrong, f"wrong counters: {wrong}, acknowledged: {done}, unknown: {unknown}"
 
 
 async def more(done: Counter[str]) -> None:
-    """Until some more were counted, so that it goes on."""
+    """Wait until 50 more increments have been acknowledged."""
     goal = done.total() + 50
     async with asyncio.timeout(60):
         while done.total() < goal:

@@ -1,4 +1,4 @@
-"""Exact keys between a client and their owners while members are lost: once done, once counted."""
+"""Tests that an operation on an exact key is applied once even if members fail meanwhile."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def test_exact_operation_is_retried_at_next_owner_if_first_hangs(tmp_path: Path)
             others, node = cluster.coordinators.values(), cluster.nodes[hung].me
             await until(lambda: all(node in one.detector.suspected for one in others))
             assert await client.exact.add("n") == 3
-            assert registers.asked[-1].again is False, "nobody else was asked"
+            assert registers.asked[-1].again is False, "the suspected owner should be skipped"
 
     run(story())
 

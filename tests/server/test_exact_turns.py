@@ -1,4 +1,4 @@
-"""A busy client of exact keys leaves room for the others, in a real cluster."""
+"""Tests that a busy client of exact keys does not crowd out other clients."""
 
 from __future__ import annotations
 
@@ -14,7 +14,6 @@ MANY = 250
 
 
 def test_busy_exact_client_does_not_cause_refusals_for_others(tmp_path: Path) -> None:
-    """It asks for more than the coordinator takes, while the owners are slow."""
 
     async def main() -> None:
         settings = Settings(partitions=1, limits=Limits(in_flight=40))

@@ -1,7 +1,7 @@
-"""Clusters under load while their parts are killed, hung and started again (Dynamo §4.6, §4.8).
+"""Tests of clusters under load while members crash, hang and restart (Dynamo §4.6, §4.8).
 
-The stories run over real sockets and real logs in one process; what the others see of a killed or
-hung server is what they would see of a killed or stopped process.
+All members run in one process, with real log files. To its peers, a killed or hung server looks
+like a process after SIGKILL or SIGSTOP.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from dynamo_ray.errors import BatchError
 from tests.server.load import Load
 from tests.server.loopback import Loopback, run, until
 
-GAP_S = 1.5  # of silence that a dead or hung node may cost everybody together
+GAP_S = 1.5  # longest pause in all traffic that a dead or hung node may cause
 
 
 def all_keys(load: Load) -> list[bytes]:
@@ -25,12 +25,11 @@ def all_keys(load: Load) -> list[bytes]:
 
 
 def are_connected(client: Any) -> bool:
-    """Whether the client has a connection to every coordinator that it knows."""
+    """Return whether the client is connected to every coordinator that it knows."""
     return all(channel.connected for channel in client.session._channels.values())
 
 
 def test_owner_killed_under_load_causes_no_error_or_data_loss(tmp_path: Path) -> None:
-    """No request fails; stand-ins take its place, and give it everything back."""
 
     async def story() -> None:
         async with Loopback(tmp_path) as cluster:
@@ -45,7 +44,7 @@ def test_owner_killed_under_load_causes_no_error_or_data_loss(tmp_path: Path) ->
             assert load.errors == []
             assert load.longest_gap_s < GAP_S
             back = await cluster.start_node("n1")
-            assert back.storage.recovery["records"] > 0, "what it had is in its log"
+            assert back.storage.recovery["records"] > 0, "no records were recovered from the log"
             await cluster.settled()
             await until(lambda: cluster.hints() == 0, 10)
             assert cluster.differing(all_keys(load)) == []
@@ -55,7 +54,7 @@ def test_owner_killed_under_load_causes_no_error_or_data_loss(tmp_path: Path) ->
 
 
 def test_put_and_get_work_with_two_of_three_owners_down_unless_strict(tmp_path: Path) -> None:
-    """A sloppy quorum goes on with stand-ins; a strict one says that it cannot."""
+    """A sloppy quorum uses stand-ins, whereas a strict request raises UnavailableError."""
 
     async def story() -> None:
         async with Loopback(tmp_path) as cluster:
@@ -104,7 +103,7 @@ def test_put_and_get_work_with_two_of_three_owners_down_unless_strict(tmp_path: 
 
 
 def test_get_of_absent_key_is_unavailable_with_two_owners_down(tmp_path: Path) -> None:
-    """A stand-in's "I hold nothing" never counts: unavailable, not absent."""
+    """A stand-in that lacks the key does not count towards R, so absence cannot be confirmed."""
 
     async def story() -> None:
         async with Loopback(tmp_path) as cluster:
@@ -119,9 +118,9 @@ def test_get_of_absent_key_is_unavailable_with_two_owners_down(tmp_path: Path) -
 
 
 def test_killed_coordinators_cause_no_failed_or_duplicate_put(tmp_path: Path) -> None:
-    """The client goes to another one with the same put ids: nothing fails, nothing is there twice.
+    """The client retries at another coordinator with the same put ids.
 
-    A put that both coordinators had made would show as a second version of the same value.
+    A put that both coordinators applied would show up as a sibling with the same value.
     """
 
     async def story() -> None:
@@ -145,7 +144,6 @@ def test_killed_coordinators_cause_no_failed_or_duplicate_put(tmp_path: Path) ->
 
 
 def test_client_finds_new_coordinators_after_all_were_replaced(tmp_path: Path) -> None:
-    """The new ones have other addresses; a client that knows only the old ones finds them."""
 
     async def story() -> None:
         async with Loopback(tmp_path) as cluster:
@@ -173,7 +171,6 @@ def test_client_finds_new_coordinators_after_all_were_replaced(tmp_path: Path) -
 
 
 def test_node_gets_a_new_incarnation_at_each_start(tmp_path: Path) -> None:
-    """A new incarnation, later than the last, at every start; killed or closed alike."""
 
     async def story() -> None:
         async with Loopback(tmp_path, nodes=3) as cluster:
@@ -190,22 +187,22 @@ def test_node_gets_a_new_incarnation_at_each_start(tmp_path: Path) -> None:
                 seen.append(cluster.nodes["n1"].incarnation)
             assert len(set(seen)) == 3 and sorted(seen) == seen
 
-            def heard() -> set[bytes]:
+            def known_incarnations() -> set[bytes]:
                 me, pool = cluster.nodes["n1"].me, cluster.coordinators.values()
                 return {one.view.nodes()[me].incarnation for one in pool}
 
-            # At the same port the connections are there before the news is.
-            await until(lambda: heard() == {seen[-1]})
+            # The port is unchanged, so peers reconnect before they learn the new incarnation.
+            await until(lambda: known_incarnations() == {seen[-1]})
             assert (await client.get("key", r=3, strict=True)).value == b"close"
 
     run(story())
 
 
 def test_hung_node_causes_no_failed_request_before_it_is_suspected(tmp_path: Path) -> None:
-    """It closes nothing and answers nothing; others mint long before silence makes it suspected.
+    """Another owner mints in place of a hung node without waiting for the failure detector.
 
-    Here silence never does, however slow this machine is, so whoever waited for that would fail.
-    Many more requests than may be in flight: what goes on after an answer is in nobody's way.
+    The suspicion timeout is so long that a request that waited for it would fail. The test sends
+    far more requests than the in-flight limit, so answered requests must not keep their capacity.
     """
     times = {"heartbeat_s": 100.0, "suspect_s": 1000.0}
     settings = settings_from({"times": times, "limits": {"in_flight": 32}})
@@ -233,7 +230,7 @@ def test_hung_node_causes_no_failed_request_before_it_is_suspected(tmp_path: Pat
 
 
 def test_resumed_node_does_not_mint_puts_done_elsewhere(tmp_path: Path) -> None:
-    """What waited in its socket was minted elsewhere and replaced; it would stand beside that."""
+    """A mint that waited in a hung node's socket must not return as a sibling of newer values."""
     settings = settings_from({"times": {"suspect_s": 3.0}})
 
     async def story() -> None:
@@ -253,7 +250,7 @@ def test_resumed_node_does_not_mint_puts_done_elsewhere(tmp_path: Path) -> None:
 
 
 def test_hung_coordinator_causes_no_error_and_only_a_short_delay(tmp_path: Path) -> None:
-    """Its sockets stay open and it says nothing; one request finds that out for all the others."""
+    """Once one request has detected the hung coordinator, later requests avoid it."""
 
     async def story() -> None:
         async with Loopback(tmp_path) as cluster:
@@ -271,7 +268,7 @@ def test_hung_coordinator_causes_no_error_and_only_a_short_delay(tmp_path: Path)
                 begun = loop.time()
                 await alone.put("single", b"%d" % i)
                 slow += loop.time() - begun > 0.2
-            assert slow <= 2, f"{slow} of 20 requests waited for the coordinator that hangs"
+            assert slow <= 2, f"{slow} of 20 requests waited for the hung coordinator"
             cluster.wake("c1")
             await cluster.settled()
             await load.check(client, siblings=True)
@@ -280,7 +277,6 @@ def test_hung_coordinator_causes_no_error_and_only_a_short_delay(tmp_path: Path)
 
 
 def test_coordinator_cut_off_from_nodes_causes_no_failed_request(tmp_path: Path) -> None:
-    """Clients reach it, it suspects everybody, and the other one does not."""
 
     async def story() -> None:
         async with Loopback(tmp_path) as cluster:
@@ -291,7 +287,8 @@ def test_coordinator_cut_off_from_nodes_causes_no_failed_request(tmp_path: Path)
             for peer in cut.peers.values():
                 peer.connection._transport.pause_reading()
             await until(lambda: len(cut.detector.suspected) == 5, 10)
-            # The cut lasts: where it dials anew, after some five seconds, nobody is heard either.
+            # Keep the nodes suspected even after the coordinator reconnects, about five seconds
+            # later.
             vars(cut.detector)["on_heard"] = lambda node, at: False
             async with Load(client) as load:
                 await load.more(300)
@@ -305,10 +302,10 @@ def test_coordinator_cut_off_from_nodes_causes_no_failed_request(tmp_path: Path)
 
 
 def test_resumed_coordinator_does_not_apply_expired_puts(tmp_path: Path) -> None:
-    """Another coordinator did it long ago, it was replaced, and its put id is forgotten.
+    """A put that waited in a hung coordinator's socket must not overwrite newer values.
 
-    Requests to a coordinator once had a time-out that began when they were read: the coordinator
-    put the old value over newer ones, and nobody was told.
+    Another coordinator has applied the put, and the nodes have since forgotten its put id. Only a
+    deadline that counts from when the client sent the put can stop it.
     """
     settings = settings_from({"limits": {"remembered_puts": 2}})
 
@@ -317,9 +314,7 @@ def test_resumed_coordinator_does_not_apply_expired_puts(tmp_path: Path) -> None
             client = await cluster.connect(timeout_s=0.8)
             await until(lambda: len(client.session._channels) == 2 and are_connected(client))
             cluster.hang("c1")
-            for i in range(
-                4
-            ):  # the first of them goes to the coordinator that hangs, or the second
+            for i in range(4):  # the first or the second put goes to the hung coordinator
                 await client.put("key", b"old %d" % i)
             for i in range(20):
                 await client.put("key", b"new %d" % i)
@@ -327,7 +322,7 @@ def test_resumed_coordinator_does_not_apply_expired_puts(tmp_path: Path) -> None
             cluster.wake("c1")
             await cluster.settled()
             await asyncio.sleep(0.2)
-            assert cluster.coordinators["c1"].requests > 0, "it did read what waited"
+            assert cluster.coordinators["c1"].requests > 0, "the queued requests were not read"
             assert (await client.get("key")).values == (b"new 19",)
 
     run(story())
@@ -356,8 +351,8 @@ def test_late_replies_are_counted_and_ignored(tmp_path: Path) -> None:
 
 
 def test_put_that_reaches_nodes_after_its_timeout_is_not_applied(tmp_path: Path) -> None:
-    """A mint that waited in hung nodes' sockets until its caller had given up makes no dot."""
-    settings = Settings(n=3, r=1, w=1, times=Times(suspect_s=5.0))  # they are late, not away
+    """A node refuses a mint whose deadline passed while the node was hung."""
+    settings = Settings(n=3, r=1, w=1, times=Times(suspect_s=5.0))  # slow, not suspected
 
     async def story() -> None:
         async with Loopback(tmp_path, nodes=3, settings=settings) as cluster:
@@ -405,7 +400,6 @@ def test_cluster_keeps_all_data_after_orderly_restart(tmp_path: Path) -> None:
 
 
 def test_acknowledged_writes_survive_if_all_members_are_killed(tmp_path: Path) -> None:
-    """What was acknowledged was with the operating system, so it is there again."""
 
     async def story() -> None:
         async with Loopback(tmp_path) as cluster:
@@ -437,7 +431,7 @@ def test_cluster_of_one_node_serves_and_recovers(tmp_path: Path) -> None:
             assert all(one.found for one in found.values())
             await cluster.kill_node("n1")
             (coordinator,) = cluster.coordinators.values()
-            await until(lambda: coordinator.detector.suspected)  # else it is sent, and may be done
+            await until(lambda: coordinator.detector.suspected)  # or the put may be applied
             (refused,) = await asyncio.gather(client.put("key", b"x"), return_exceptions=True)
             assert type(refused).__name__ == "UnavailableError"
             await cluster.start_node("n1")
@@ -448,7 +442,7 @@ def test_cluster_of_one_node_serves_and_recovers(tmp_path: Path) -> None:
 
 
 def test_coordinator_connects_to_live_nodes_before_it_serves_clients(tmp_path: Path) -> None:
-    """Else its first puts would go to stand-ins; and it does not wait for the dead for long."""
+    """Serving earlier would send puts to stand-ins. The wait for a dead node is short."""
 
     async def story() -> None:
         async with Loopback(tmp_path, nodes=3) as cluster:

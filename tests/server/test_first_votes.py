@@ -1,4 +1,4 @@
-"""The first votes of a node, while its disk cannot store the note that votes exist."""
+"""Tests of a node's first votes on exact keys while its VOTED file cannot be written."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ ALONE = replace(Settings(), n=1, r=1, w=1, partitions=8)
 
 
 async def retried(operation):
-    """Return the result of an operation once it is not refused any more."""
+    """Retry the operation until it stops raising UnavailableError, and return its result."""
     async with asyncio.timeout(30):
         while True:
             try:
@@ -31,7 +31,7 @@ async def retried(operation):
 
 
 class FullDisk:
-    """Lets the next `failures` notes fail, once the gate is open."""
+    """Controls writes of the VOTED file, which wait for `gate` and fail `failures` times."""
 
     def __init__(self):
         self.failures, self.gate = 0, Gate()
@@ -86,7 +86,7 @@ def driver_of(registers, confirmed) -> ExactKeyDriver:
 
 
 def test_no_vote_is_logged_before_the_note_that_votes_exist() -> None:
-    """If the note fails, the vote is refused. A restart must not find it then."""
+    """If the VOTED file cannot be written, the vote is refused and must not be in the log."""
     founded, vote, learned = (
         Record(position, [0], [key], [b"state"])
         for position, key in enumerate((MEMORY, b"key", MEMORY), start=1)

@@ -1,4 +1,4 @@
-"""A version that is hidden, because its put was replaced under another dot, reaches no reader."""
+"""Tests that reads hide a version whose put was minted twice and then replaced."""
 
 from __future__ import annotations
 
@@ -14,7 +14,6 @@ REPLACED, DELETED = merge(replaced_by(SECOND), FIRST), merge(replaced_by(SECOND,
 
 
 def test_hidden_version_is_not_shown_by_any_read(tmp_path: Path) -> None:
-    """Neither the fast paths in C nor others."""
 
     async def story() -> None:
         async with Loopback(tmp_path, nodes=3) as cluster:

@@ -1,6 +1,6 @@
-"""Damaged bytes by the million, at whatever of the fast path reads what came from elsewhere.
+"""Fuzz tests that feed corrupted input to the C parsers of the fast path.
 
-Little is asserted here: `make sanitize` notices each byte that is read beside them.
+They assert little themselves. Under `make sanitize`, any out-of-bounds read fails the test.
 """
 
 from __future__ import annotations
@@ -27,25 +27,25 @@ pytestmark = [
 EDGES = (0, 1, 0x7F, 0x80, 0x90, 0x9F, 0xC0, 0xC4, 0xC6, 0xCF, 0xDC, 0xDD, 0xFF)
 
 
-def damaged(chance: random.Random, whole: bytes, most: int = 80) -> array[int]:
-    """Cut, or bent near its beginning, in a piece of memory that has just its size."""
-    if chance.random() < 0.2:
-        return array("B", whole[: chance.randrange(len(whole))])
-    bad = array("B", whole)
-    for _ in range(chance.choice((1, 1, 2, 8))):
-        value = chance.choice(EDGES) if chance.random() < 0.5 else chance.randrange(256)
-        bad[chance.randrange(min(len(bad), most))] = value
+def damaged(rng: random.Random, intact: bytes, most: int = 80) -> array[int]:
+    """Return an exact-size copy that is truncated or corrupted in its first `most` bytes."""
+    if rng.random() < 0.2:
+        return array("B", intact[: rng.randrange(len(intact))])
+    bad = array("B", intact)
+    for _ in range(rng.choice((1, 1, 2, 8))):
+        value = rng.choice(EDGES) if rng.random() < 0.5 else rng.randrange(256)
+        bad[rng.randrange(min(len(bad), most))] = value
     return bad
 
 
 def test_node_fast_path_survives_a_million_damaged_requests() -> None:
-    chance, taken = random.Random(1), 0
+    rng, taken = random.Random(1), 0
     frames = list(history(0, Served(NODES[1]), Served(), 400))
     payloads = [frame[HEADER_BYTES:] for frame in frames if len(frame) < 2000]
     for _ in range(1000):
         lane = Served(with_fast_path=True).fast_path
         lane.begin(RING, NOW_MS, WALL_MS)
-        taken += sum(lane.take(damaged(chance, one)) for one in chance.choices(payloads, k=1000))
+        taken += sum(lane.take(damaged(rng, one)) for one in rng.choices(payloads, k=1000))
         lane.end()
     assert 10_000 < taken < 500_000
 
@@ -71,7 +71,7 @@ def test_client_fast_path_survives_a_million_damaged_answers() -> None:
         def create_future(self) -> Future:
             return Future()
 
-    chance, answered = random.Random(2), 0
+    rng, answered = random.Random(2), 0
     courier = module().Courier(Connection(), Loop(), lambda: 1.0, lambda: None, lambda: None)
     courier.is_open = True
     put = (b"key", b"value", None, bytes(16), 0), PutDone([b"c" * 69])
@@ -81,23 +81,23 @@ def test_client_fast_path_survives_a_million_damaged_answers() -> None:
         for _ in range(1000):
             if not courier.is_waiting:
                 assert courier.ask(row, (2.0, (0, False))) is not None
-            answered += courier.take(damaged(chance, payload, 30))
+            answered += courier.take(damaged(rng, payload, 30))
     assert 10_000 < answered < 900_000
 
 
 @pytest.mark.parametrize("most", [400, 2000])
 def test_log_replay_survives_damaged_records_with_valid_checksums(most: int) -> None:
-    """As a disk does not bend them, but somebody who wrote the file might."""
-    chance, read = random.Random(3), 0
+    """Records are corrupted before they are checksummed, so the parser sees the damage."""
+    rng, read = random.Random(3), 0
     for _ in range(100_000):
-        rows = chance.choice((1, 1, 2, 9))
-        keys = [chance.randbytes(chance.randint(0, 9)) for _ in range(rows)]
-        states = [b"\x01" + chance.randbytes(chance.choice((0, 12, 110))) for _ in range(rows)]
+        rows = rng.choice((1, 1, 2, 9))
+        keys = [rng.randbytes(rng.randint(0, 9)) for _ in range(rows)]
+        states = [b"\x01" + rng.randbytes(rng.choice((0, 12, 110))) for _ in range(rows)]
         payload = encode_columns(Columns([0] * rows, keys, states, ()))
-        bent = damaged(chance, payload, most).tobytes() if chance.random() < 0.9 else payload
-        log = array("B", frame_of_log(7, 3, 0, 1, [0], bent, BATCH))
+        corrupted = damaged(rng, payload, most).tobytes() if rng.random() < 0.9 else payload
+        log = array("B", frame_of_log(7, 3, 0, 1, [0], corrupted, BATCH))
         maps, older = [new_map()], dict[bytes, Any]()
-        told = module().replay(log, 0, 7, 3, 0, 0, 2**63, 10, maps, {}, older, None)
-        read += told[0]
+        replayed = module().replay(log, 0, 7, 3, 0, 0, 2**63, 10, maps, {}, older, None)
+        read += replayed[0]
         assert len(maps[0].items() - {}.items()) == len(maps[0])
     assert 10_000 < read < 90_000

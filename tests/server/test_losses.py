@@ -1,4 +1,4 @@
-"""Exact keys of which a majority of owners has lost its votes: refused until somebody decides."""
+"""Tests that exact keys whose votes are lost are refused until an operator accepts the loss."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def test_exact_keys_are_served_again_once_the_loss_is_accepted(tmp_path: Path) -
             await cluster.settled()
             inside = Inside(cluster.charter, cluster.view(), cluster.secrets)
             lost = Losses({"n1": 8, "n2": 8})
-            for _ in range(400):  # who has no votes looks first if all others know of votes
+            for _ in range(400):  # a node without votes first checks whether its peers have any
                 if await losses(inside) == lost:
                     break
                 await asyncio.sleep(0.05)
@@ -75,6 +75,6 @@ def test_exact_keys_are_served_again_once_the_loss_is_accepted(tmp_path: Path) -
             assert await accept_losses(inside) == Losses({})
             found = await exact.get_many([f"k{number}" for number in range(20)])
             assert [one.value for one in found.values()] == [b"%d" % n for n in range(20)]
-            assert (await exact.put("k1", b"more")).version > LEAP  # above all that were given
+            assert (await exact.put("k1", b"more")).version > LEAP  # above every earlier version
 
     run(story())

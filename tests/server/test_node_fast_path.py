@@ -1,4 +1,4 @@
-"""The fast path: byte for byte what the machine does, and never more than a simple request."""
+"""Tests that a node's fast path takes only simple requests and matches the slow path exactly."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ INCARNATION = b"\x00\x01" + b"i" * 12
 
 
 class Served:
-    """A node between a frame and its answers, with the fast path or without it."""
+    """A storage node without I/O that answers request frames, with or without the fast path."""
 
     def __init__(
         self,
@@ -69,7 +69,7 @@ class Served:
         self._out: list[bytes] = []
 
     def ask(self, frame: bytes) -> bytes:
-        """The frames of its answers."""
+        """Handle a request frame and return the reply frames."""
         if self.fast_path is None or not self._take(frame):
             for call, kind, *fields in FrameReader().feed(frame):
                 self._general(call, from_fields(kind, fields[2:]), fields[0], fields[1])
@@ -77,7 +77,7 @@ class Served:
         return b"".join(out)
 
     def records(self) -> tuple[Any, ...]:
-        """All that a later request may depend on, and the log."""
+        """Return the node's in-memory data and its log, for comparison with another node."""
         puts, lives = self.replica.puts.generations, self.replica.lives
         return self.maps, puts, lives.ended, lives.last, self.replica.queue.held, self.log
 
@@ -85,7 +85,7 @@ class Served:
         assert self.fast_path.begin(self.ring, NOW_MS, WALL_MS)
         is_taken = self.fast_path.take(memoryview(frame)[HEADER_BYTES:])
         done = self.fast_path.end()
-        assert is_taken or done == (b"", [], b"", [], None), "it left traces"
+        assert is_taken or done == (b"", [], b"", [], None), "a rejected request had effects"
         self.taken += is_taken
         record = self.node.record_ahead(done) if self.logs_first else None
         shown = self.node.reads_now(done) if self.logs_first else b""
@@ -125,18 +125,18 @@ class Served:
 
 
 def record_columns(record: Persist) -> tuple[Any, ...]:
-    """As the log is given them: not yet lists, where the fast path has made them."""
+    """Return a record's partitions, keys and states without converting them to lists."""
     return record.partitions, record.keys, record.states
 
 
 def log_frame(*columns: Any) -> bytes:
-    """The log's frame for them."""
-    made: bytes | None = module().record_frame(*columns, 5, 6, 72, 7, 1 << 24)
-    return made or b""
+    """Return the log frame that the C code builds for the columns, or b"" if it builds none."""
+    frame: bytes | None = module().record_frame(*columns, 5, 6, 72, 7, 1 << 24)
+    return frame or b""
 
 
 def rows_of(done: FastResults) -> list[tuple[int, bytes, bytes | None]]:
-    """What the fast path has changed: partition, key and new state of each row."""
+    """Return the partition, key and new state of each row that the fast path changed."""
     changes = done[-1]
     if changes is None:
         return []
@@ -149,53 +149,53 @@ def frame_of(call: int, message: Any, expires_ms: int = NOW_MS + 1000) -> bytes:
 
 
 def history(seed: int, other: Served, held: Served, length: int) -> Iterator[bytes]:
-    """Requests as coordinators send them: mostly plain, about few keys, some of them repeated.
+    """Yield random request frames, mostly simple ones, with repeated keys and put ids.
 
-    Those of odd seeds have hints, too.
+    With an odd seed, some requests also carry hints.
     """
-    chance = random.Random(seed)
-    keys = [b"key %d" % i for i in range(chance.choice((3, 30, 300)))]
-    ids = [chance.randbytes(16) for _ in range(50)]
-    values = [chance.randbytes(chance.choice((0, 1, 100, 300, 5000, 20_000))) for _ in range(20)]
+    rng = random.Random(seed)
+    keys = [b"key %d" % i for i in range(rng.choice((3, 30, 300)))]
+    ids = [rng.randbytes(16) for _ in range(50)]
+    values = [rng.randbytes(rng.choice((0, 1, 100, 300, 5000, 20_000))) for _ in range(20)]
     states: dict[bytes, list[bytes]] = {}
     contexts = [b""]
     for call in range(1, 2 * length, 2):
-        some = chance.choices(keys, k=chance.choice((1, 1, 1, 2, 5, 40)))
+        some = rng.choices(keys, k=rng.choice((1, 1, 1, 2, 5, 40)))
         at = dict(zip(some, partitions_of(some, SETTINGS.partitions), strict=True))
         route = RING.epoch_of(at[some[0]])
         some = [key for key in some if RING.epoch_of(at[key]) == route]
-        where, stand_in = [at[key] for key in some], chance.random() < 0.03 * (seed % 2)
-        hint_for, what, is_plain = NODES[2] * stand_in, chance.random(), chance.random() < 0.7
+        where, stand_in = [at[key] for key in some], rng.random() < 0.03 * (seed % 2)
+        hint_for, what, is_plain = NODES[2] * stand_in, rng.random(), rng.random() < 0.7
         message: Any = Fetch(some, where)
         if what < 0.5:
             message = Mint(
                 some,
                 where,
-                [None if not is_plain and chance.random() < 0.2 else chance.choice(values)
+                [None if not is_plain and rng.random() < 0.2 else rng.choice(values)
                  for _ in some],
-                [None if is_plain or chance.random() < 0.5 else chance.choice(contexts)
+                [None if is_plain or rng.random() < 0.5 else rng.choice(contexts)
                  for _ in some],
-                [chance.choice(ids) if chance.random() < 0.2 else chance.randbytes(16)
+                [rng.choice(ids) if rng.random() < 0.2 else rng.randbytes(16)
                  for _ in some],
-                [0 if is_plain or chance.random() < 0.8 else 5000 for _ in some],
+                [0 if is_plain or rng.random() < 0.8 else 5000 for _ in some],
                 hint_for,
             )  # fmt: skip
-            if chance.random() < 0.5:
+            if rng.random() < 0.5:
                 for _, kind, *fields in FrameReader().feed(other.ask(frame_of(call, message))):
                     for key, state in zip(some, fields[0], strict=True) if kind == 20 else ():
                         states.setdefault(key, []).extend([state] if state else [])
         elif what < 0.75 and (known := [key for key in some if states.get(key)]):
-            merged = [chance.choice(states[key]) for key in known]
-            is_durable = chance.random() < 0.05
+            merged = [rng.choice(states[key]) for key in known]
+            is_durable = rng.random() < 0.05
             message = Merge(known, [at[key] for key in known], merged, hint_for, is_durable)
-        yield frame_of(call, message, chance.choice((NOW_MS + 1000,) * 6 + (0, NOW_MS - 5)))
+        yield frame_of(call, message, rng.choice((NOW_MS + 1000,) * 6 + (0, NOW_MS - 5)))
         contexts += map(clock_of, list(held.maps[where[0]].values())[:2])
         del contexts[:-5]
 
 
 @compiled
 def test_node_gives_same_bytes_with_and_without_fast_path() -> None:
-    taken = asked = logged_first = 0
+    taken = requests = logged_first = 0
     for seed in range(30):
         plain = Served()
         fast, ahead = Served(with_fast_path=True), Served(with_fast_path=True, logs_first=True)
@@ -204,16 +204,16 @@ def test_node_gives_same_bytes_with_and_without_fast_path() -> None:
         for frame in history(seed, Served(NODES[1]), plain, 200):
             assert plain.ask(frame) == fast.ask(frame) == ahead.ask(frame), seed
             assert plain.records() == fast.records() == ahead.records(), seed
-            asked += 1
+            requests += 1
         taken += fast.taken
         logged_first += ahead.logged_first
-    assert 0.3 * asked < taken < 0.9 * asked, "neither of the two ways was tried much"
-    assert logged_first > 250, "nor was the log often ahead of the machine"
+    assert 0.3 * requests < taken < 0.9 * requests, "one of the two paths was rarely used"
+    assert logged_first > 250, "too few records were logged ahead of the state machine"
 
 
 @compiled
 def test_fast_path_leaves_only_moving_partitions_to_the_state_machine() -> None:
-    """It takes no writes. What else comes meanwhile must not become slow."""
+    """A moving partition refuses writes, but other partitions must stay on the fast path."""
     node, (keys, (partition, other)) = (
         Served(with_fast_path=True),
         of_one_route_and_two_partitions(),
@@ -230,20 +230,20 @@ def test_fast_path_leaves_only_moving_partitions_to_the_state_machine() -> None:
 
 @compiled
 def test_chunk_of_frames_gives_same_results_as_single_frames() -> None:
-    """Up to the first frame that is not plain, damaged, or not all there."""
-    chance, all_taken = random.Random(3), 0
+    """The fast path consumes a chunk up to the first non-simple, damaged or incomplete frame."""
+    rng, all_taken = random.Random(3), 0
     for seed in range(30):
         one_by_one, at_once = Served(with_fast_path=True), Served(with_fast_path=True)
         frames = list(history(seed, Served(NODES[1]), one_by_one, 60))
         frames = [frame for frame in frames if len(frame) < LONG_BYTES]
         while frames:
-            some, frames = frames[: (count := chance.choice((1, 2, 9)))], frames[count:]
-            if chance.random() < 0.2:
+            some, frames = frames[: (count := rng.choice((1, 2, 9)))], frames[count:]
+            if rng.random() < 0.2:
                 bad = bytearray(some[-1])
-                bad[chance.randrange(len(bad))] ^= 1 << chance.randrange(8)
+                bad[rng.randrange(len(bad))] ^= 1 << rng.randrange(8)
                 some[-1] = bytes(bad)
-            elif chance.random() < 0.2:
-                some[-1] = some[-1][: chance.randrange(len(some[-1]))]
+            elif rng.random() < 0.2:
+                some[-1] = some[-1][: rng.randrange(len(some[-1]))]
             expected = 0
             for served in (one_by_one, at_once):
                 served.fast_path.begin(RING, NOW_MS, WALL_MS)
@@ -272,51 +272,51 @@ def test_fast_path_checksums_match_zlib_at_any_length() -> None:
     for size in range(1, 700):
         frame = frame_of(2 * size + 1, Fetch([bytes([size % 251]) * size], partitions))
         assert node.fast_path.take_frames(frame) == len(frame)
-    answers, asked, *_ = node.fast_path.end()
-    assert len(FrameReader().feed(answers)) == len(asked) == 699
+    answers, requests, *_ = node.fast_path.end()
+    assert len(FrameReader().feed(answers)) == len(requests) == 699
     keys, partitions = of_one_route(20)
     for size in range(1, 700, 7):  # answers of all lengths
         node.ask(frame_of(1, mint_of(keys, partitions, bytes([size % 251]) * size)))
-        (told,) = FrameReader().feed(
+        (reply,) = FrameReader().feed(
             node.ask(frame_of(3, Fetch(keys[: size % 20 or 1], partitions[: size % 20 or 1])))
         )
-        assert told[2][0].endswith(bytes([size % 251]) * size)
+        assert reply[2][0].endswith(bytes([size % 251]) * size)
 
 
 def frames_prefix(length: int) -> bytes:
-    """How a frame of so many bytes begins."""
+    """Return the first 8 header bytes of a frame whose payload has the given length."""
     return b"DR\x01\x00" + max(0, length).to_bytes(4, "big")
 
 
 @compiled
 def test_fast_path_changes_nothing_for_a_damaged_payload_it_rejects() -> None:
-    """Cut, bent, and longer than they say: refused, or taken as the message that they still are."""
-    chance = random.Random(7)
+    """A corrupted payload is either rejected without effect or handled as on the slow path."""
+    rng = random.Random(7)
     for seed in range(20):
         held, plain, fast = Served(), Served(), Served(with_fast_path=True)
         for frame in history(seed, Served(NODES[1]), held, 100):
             payload = bytearray(frame[HEADER_BYTES:])
             for _ in range(30):
-                bad = payload[: chance.randint(0, len(payload))]
-                if bad and chance.random() < 0.8:
+                bad = payload[: rng.randint(0, len(payload))]
+                if bad and rng.random() < 0.8:
                     bad = bytearray(payload)
-                    for _ in range(chance.choice((1, 1, 2, 8))):
-                        bad[chance.randrange(min(len(bad), 60))] = chance.randrange(256)
-                bent = frames_prefix(len(bad)) + crc32(bad).to_bytes(4, "big") + bad
+                    for _ in range(rng.choice((1, 1, 2, 8))):
+                        bad[rng.randrange(min(len(bad), 60))] = rng.randrange(256)
+                invalid = frames_prefix(len(bad)) + crc32(bad).to_bytes(4, "big") + bad
                 before = [dict(of) for of in fast.maps]
-                if not fast._take(bent):
+                if not fast._take(invalid):
                     assert fast.maps == before
                     continue
-                assert plain.ask(bent) == b"".join(fast._out)
+                assert plain.ask(invalid) == b"".join(fast._out)
                 assert plain.records() == fast.records()
-                # It was a request after all, and another one: what it wrote may be no state.
+                # The payload was a valid request and may have stored an invalid state, so reset.
                 plain, fast = Served(), Served(with_fast_path=True)
             held.ask(frame)
             assert plain.ask(frame) == fast.ask(frame)
 
 
 def of_one_route(count: int) -> tuple[list[bytes], list[int]]:
-    """Keys that one request may be about, and their partitions."""
+    """Return `count` keys that have the same owners, and the partition of each."""
     keys = [b"key %d" % i for i in range(20 * count)]
     rows = list(zip(keys, partitions_of(keys, SETTINGS.partitions), strict=True))
     route = RING.epoch_of(rows[0][1])
@@ -325,7 +325,7 @@ def of_one_route(count: int) -> tuple[list[bytes], list[int]]:
 
 
 def of_one_route_and_two_partitions() -> tuple[list[bytes], tuple[int, int]]:
-    """Two keys of one route whose partitions differ."""
+    """Return two keys with the same owners but different partitions, and those partitions."""
     keys, partitions = of_one_route(20)
     second = next(i for i, at in enumerate(partitions) if at != partitions[0])
     return [keys[0], keys[second]], (partitions[0], partitions[second])
@@ -338,7 +338,7 @@ def mint_of(keys: list[bytes], partitions: list[int], value: bytes) -> Mint:
 
 @compiled
 def test_fast_path_takes_no_request_once_its_answers_are_too_long() -> None:
-    """It sends no more than its other side takes; all at once would be gigabytes, and seconds."""
+    """Replies are limited to the batch size, or one chunk of requests could produce gigabytes."""
     node, most = Served(with_fast_path=True), SETTINGS.limits.batch_bytes
     keys, partitions = of_one_route(5)
     node.ask(frame_of(1, mint_of(keys, partitions, bytes(most // 200))))
@@ -347,8 +347,8 @@ def test_fast_path_takes_no_request_once_its_answers_are_too_long() -> None:
     assert not node.fast_path.take(frame_of(3, all_of_them)[HEADER_BYTES:])
     taken = [node.fast_path.take(frame_of(call, one)[HEADER_BYTES:]) for call in range(5, 1005, 2)]
     assert taken == [True] * 198 + [False] * 302
-    answers, asked, *_ = node.fast_path.end()
-    assert len(FrameReader().feed(answers)) == len(asked) == 198
+    answers, requests, *_ = node.fast_path.end()
+    assert len(FrameReader().feed(answers)) == len(requests) == 198
 
 
 @compiled
@@ -362,11 +362,11 @@ def test_fetch_reports_doubted_or_unowned_partition_as_incomplete() -> None:
         set[int](),
     ):
         node.replica.doubted = doubted  # type: ignore[assignment]
-        (told,) = FrameReader().feed(node.ask(frame_of(1, Fetch(keys, partitions))))
-        assert told[3] is not bool(doubted)
+        (reply,) = FrameReader().feed(node.ask(frame_of(1, Fetch(keys, partitions))))
+        assert reply[3] is not bool(doubted)
     node.replica.owned = frozenset()
-    (told,) = FrameReader().feed(node.ask(frame_of(1, Fetch(keys, partitions))))
-    assert told[3] is False and node.taken == 6
+    (reply,) = FrameReader().feed(node.ask(frame_of(1, Fetch(keys, partitions))))
+    assert reply[3] is False and node.taken == 6
 
 
 @compiled
@@ -405,7 +405,7 @@ def test_fast_path_skips_requests_whose_epoch_does_not_fit_all_keys() -> None:
 
 
 def test_fast_path_request_does_not_overtake_a_general_message() -> None:
-    """A ping is none: it comes before whatever else is said, and hangs on nothing."""
+    """After a slow-path message, later frames take the slow path too. A ping is exempt."""
     frames = [
         pack((call, kind)) for call, kind in ((7, PING), (1, 12), (3, 99), (9, PING), (5, 12))
     ]
@@ -426,7 +426,7 @@ def test_fast_path_request_does_not_overtake_a_general_message() -> None:
 
 @compiled
 def test_answer_waits_until_the_log_holds_the_values_it_shows() -> None:
-    """And for nothing else. If the log fails all who wait are told, or they would wait on."""
+    """A read of another key does not wait. If the append fails, all waiting calls are refused."""
     node, (keys, partitions) = Served(with_fast_path=True), of_one_route(2)
     mint = mint_of(keys[:1], partitions[:1], b"value")
     new, other = (Fetch(keys[at : at + 1], partitions[at : at + 1]) for at in (0, 1))
@@ -441,7 +441,7 @@ def test_answer_waits_until_the_log_holds_the_values_it_shows() -> None:
 
 @compiled
 def test_maps_match_the_log_if_an_allocation_fails() -> None:
-    """Each allocation fails once. Unfinished requests are undone, and no partial answer is sent."""
+    """Each allocation fails in turn. Unfinished requests are undone and get no partial answer."""
     memory = pytest.importorskip("_testcapi")
     every, where = of_one_route(15)
     keys, partitions = every[:12], where[:12]
@@ -473,7 +473,7 @@ def test_maps_match_the_log_if_an_allocation_fails() -> None:
         memory.remove_mem_hooks()
         if done is not None and (
             done[0] or done[2]
-        ):  # else the log gets nothing: server/node_fast_path.py
+        ):  # otherwise nothing is logged, as in server/node_fast_path.py
             for at, key, after in rows_of(done):
                 logged[at][key] = after
             FrameReader().feed(done[0] + done[2])
@@ -481,7 +481,7 @@ def test_maps_match_the_log_if_an_allocation_fails() -> None:
         failed.append(has_failed)
         if failing > 10 and not any(failed[-10:]):
             break
-    assert sum(failed) > 50 and not any(failed[-10:]), "not every allocation was tried"
+    assert sum(failed) > 50 and not any(failed[-10:]), "the loop ended before the last allocation"
 
 
 @compiled
@@ -502,7 +502,7 @@ def test_fast_path_column_behaves_like_a_list() -> None:
 
 @compiled
 def test_compiled_merkle_trees_equal_those_of_python() -> None:
-    """Simple states and others, of all sizes, in buckets of several keys."""
+    """The trees cover simple and other states of many sizes, with several keys per bucket."""
     plain = Served()
     for seed in range(8):
         for frame in history(seed, Served(NODES[1]), plain, 100):
@@ -528,25 +528,25 @@ def test_compiled_merkle_trees_equal_those_of_python() -> None:
 
 @compiled
 def test_compiled_hashing_marks_same_buckets_stale_as_python() -> None:
-    chance = random.Random(9)
+    rng = random.Random(9)
     for _ in range(200):
         marks: list[Mark] = []
-        for _ in range(chance.randrange(5)):
-            keys = [chance.randbytes(chance.randrange(40)) for _ in range(chance.randrange(20))]
-            marks.append(([chance.randrange(6) for _ in keys], tuple(keys)))
+        for _ in range(rng.randrange(5)):
+            keys = [rng.randbytes(rng.randrange(40)) for _ in range(rng.randrange(20))]
+            marks.append(([rng.randrange(6) for _ in keys], tuple(keys)))
         general, fast = ({at: bytearray(BUCKETS) for at in (0, 1, 4)} for _ in range(2))
-        if made := [mark for mark in marks if mark[1]]:  # as the fast path has them, too
+        if nonempty := [mark for mark in marks if mark[1]]:  # also test the fast path's own columns
             keys, partitions = of_one_route(20)
             node = Served(with_fast_path=True)
             node.fast_path.begin(RING, NOW_MS, WALL_MS)
             node.fast_path.take(frame_of(1, mint_of(keys, partitions, b"v"))[HEADER_BYTES:])
             changes = node.fast_path.end()[-1]
             assert changes is not None
-            marks += [made[0], (changes.partitions, changes.keys)]
+            marks += [nonempty[0], (changes.partitions, changes.keys)]
         Hashing().mark_stale(general, marks)
         CompiledHashing(module()).mark_stale(fast, marks)
         assert general == fast
-    for stale, bent in (
+    for stale, invalid in (
         ({0: bytearray(BUCKETS)}, ([0], [b"a", b"b"])),
         ({0: bytearray(BUCKETS)}, ([0], ["text"])),
         ({0: bytearray(BUCKETS)}, ([None], [b"a"])),
@@ -556,27 +556,26 @@ def test_compiled_hashing_marks_same_buckets_stale_as_python() -> None:
         ({}, (5, [b"a"])),
     ):
         with pytest.raises((TypeError, ValueError)):
-            module().mark_stale(stale, [bent])
+            module().mark_stale(stale, [invalid])
 
 
 @compiled
 def test_compiled_log_frames_equal_those_of_python() -> None:
-    chance = random.Random(5)
+    rng = random.Random(5)
     for _ in range(500):
-        rows = chance.choice((1, 1, 2, 7, 8, 9, 50, 200))
-        partitions = [chance.randrange(chance.choice((4, 256, 10_000))) for _ in range(rows)]
-        keys = [chance.randbytes(chance.randint(1, 40)) for _ in range(rows)]
+        rows = rng.choice((1, 1, 2, 7, 8, 9, 50, 200))
+        partitions = [rng.randrange(rng.choice((4, 256, 10_000))) for _ in range(rows)]
+        keys = [rng.randbytes(rng.randint(1, 40)) for _ in range(rows)]
         forms = [STATE, STATE, DELTA] if rows < 9 else [STATE]
         states = [
-            chance.choice(forms) + chance.randbytes(chance.choice((0, 96, 100, 333)))
-            for _ in range(rows)
+            rng.choice(forms) + rng.randbytes(rng.choice((0, 96, 100, 333))) for _ in range(rows)
         ]
         kind = DELTAS if any(map(is_delta, states)) else BATCH
-        place = chance.randrange(2**32), chance.randrange(2**40), 72, chance.randrange(2**50)
+        place = rng.randrange(2**32), rng.randrange(2**40), 72, rng.randrange(2**50)
         payload = encode_columns(Columns(partitions, keys, states, ()))
         general = frame_of_log(*place, sorted(set(partitions)), payload, kind)
         assert module().record_frame(partitions, keys, states, *place, 1 << 20) == general
-    for bent in (
+    for invalid in (
         ([70_000], [b"key"], [b"state"]),
         ([1], [b"key", b"more"], [b"state"]),
         ([1], [b"key"], [None]),
@@ -584,7 +583,7 @@ def test_compiled_log_frames_equal_those_of_python() -> None:
         ([1], [b"key"], [bytes(10**6)]),
         ([], [], []),
     ):
-        assert module().record_frame(*bent, 0, 0, 0, 0, 10**6) is None
+        assert module().record_frame(*invalid, 0, 0, 0, 0, 10**6) is None
 
 
 @compiled
@@ -592,23 +591,23 @@ def test_compiled_node_raises_errors_for_invalid_arguments() -> None:
     compiled = module().Node
     with pytest.raises(TypeError, match="tables"):
         compiled([new_map(), {}], FastResults)
-    made = compiled([new_map(), new_map()], FastResults)
-    for early in (made.end, lambda: made.take(b"")):
+    node = compiled([new_map(), new_map()], FastResults)
+    for early in (node.end, lambda: node.take(b"")):
         with pytest.raises(RuntimeError, match="begin"):
             early()
     one, few = array("Q", [0]), (b"",)
     rest = (set(), new_map(), new_map(), frozenset(), frozenset())
     with pytest.raises(ValueError, match="not what a node has"):
-        made.begin(b"", one, *rest, few, {}, 0, 0, 0, 0)
+        node.begin(b"", one, *rest, few, {}, 0, 0, 0, 0)
     with pytest.raises(ValueError, match="not what a node has"):
-        made.begin(b"short", one, *rest, few * 2, {}, 0, 0, 0, 0)
+        node.begin(b"short", one, *rest, few * 2, {}, 0, 0, 0, 0)
     with pytest.raises(ValueError, match="64 bits"):
-        made.begin(b"", array("B", [0]), *rest, (bytes(8),) * 2, {}, 0, 0, 0, 0)
+        node.begin(b"", array("B", [0]), *rest, (bytes(8),) * 2, {}, 0, 0, 0, 0)
 
 
 @compiled
 def test_undone_fast_path_request_leaks_no_memory() -> None:
-    """Of two puts the second is not plain: what is held of its key was written by another node."""
+    """The request is undone at its second key, whose state was written by another node."""
     node, other = Served(with_fast_path=True), Served(NODES[1])
     keys, partitions = of_one_route(2)
     other.ask(frame_of(1, mint_of(keys, partitions, b"other")))
@@ -659,7 +658,7 @@ def test_fast_path_is_unavailable_if_turned_off(monkeypatch: pytest.MonkeyPatch)
 def test_fast_path_built_from_other_sources_is_not_used(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Who pulls a checkout has new sources and an old library until `make setup` has run."""
+    """After a `git pull`, the library is older than its sources until `make setup` runs."""
     assert native.found.__wrapped__() == (module(), "")
     monkeypatch.setattr(native, "checksum_of", lambda folder: module().SOURCES + 1)
     assert native.found.__wrapped__()[0] is None
@@ -669,7 +668,7 @@ def test_fast_path_built_from_other_sources_is_not_used(
 def test_reason_for_a_missing_fast_path_is_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """pip shows nothing of what happened when the wheel was built."""
+    """The reason must be available at run time, because pip hides the output of the build."""
     monkeypatch.setattr(native, "FOLDER", tmp_path)
     for error, name, text, why in (
         (ModuleNotFoundError(), "", "", "it was not built during installation"),

@@ -1,4 +1,4 @@
-"""What a storage node tells of the requests that it has answered: the same with the fast path."""
+"""Tests of a storage node's request metrics, with and without the fast path."""
 
 from __future__ import annotations
 
@@ -57,8 +57,8 @@ def test_each_request_is_timed_once_by_its_kind(
     nodes = run(story())
     took = [counts_of(node["dynamo_node_request_seconds"]) for node in nodes]
     total = {kind: sum(one.get(kind, 0) for one in took) for kind in ("mint", "merge", "fetch")}
-    # The last ones may still be under way when their client has its answer; and where one is slow,
-    # another one mints as well.
+    # The last requests may still be in flight when the client has its answer, and a slow node
+    # causes a second mint.
     assert 10 <= total["mint"] <= 13 and 10 <= total["merge"] <= 26 and 40 <= total["fetch"] <= 60
     assert any("operate" in one for one in took) and any("vote" in one for one in took)
     fsyncs = [counts_of(node["dynamo_fsync_seconds"]) for node in nodes]
@@ -70,19 +70,19 @@ def test_each_request_is_timed_once_by_its_kind(
 def test_fast_path_metrics_count_each_answer_by_its_kind() -> None:
     total: Counter[str] = Counter()
     for seed in range(6, 60):
-        node, asked = Node(with_fast_path=True), Counter[str]()
+        node, expected = Node(with_fast_path=True), Counter[str]()
         served = NodeMetrics(node.fast_path)
         for frame in history(seed, Node(NODES[1]), node, 60):
             before, answer = node.taken, node.ask(frame)
             if node.taken > before:
                 served.on_left(answer + answer, 0.002)
-                served.on_left(answer[:-1], 0.5)  # nothing that a node sends
+                served.on_left(answer[:-1], 0.5)  # a truncated frame is not counted
                 ((_, kind, *_),) = FrameReader().feed(answer)
-                asked[FAST[kind - Minted.KIND]] += 2
-        told = served.metrics()["dynamo_node_request_seconds"]
-        assert counts_of(told) == asked, seed
-        assert all(histogram_from(row).quantile(1) == 0.0022 for _, row in told)
-        total += asked
+                expected[FAST[kind - Minted.KIND]] += 2
+        rows = served.metrics()["dynamo_node_request_seconds"]
+        assert counts_of(rows) == expected, seed
+        assert all(histogram_from(row).quantile(1) == 0.0022 for _, row in rows)
+        total += expected
     assert min(total[kind] for kind in FAST) > 10
 
 
@@ -95,9 +95,9 @@ def test_refused_requests_are_counted_but_not_timed() -> None:
         (Fetch([], []), 1),
     ):
         served.on_answer(served.asked(None, 1, message), answer)
-    told = served.metrics()
-    assert counts_of(told["dynamo_node_request_seconds"]) == {"delivery": 1, "fetch": 1}
-    refused = dict(told["dynamo_node_refused_total"])
+    metrics = served.metrics()
+    assert counts_of(metrics["dynamo_node_request_seconds"]) == {"delivery": 1, "fetch": 1}
+    refused = dict(metrics["dynamo_node_refused_total"])
     assert (refused["overloaded"], refused["read_only"], refused["no_memory"]) == (1, 2, 0)
 
 
@@ -110,9 +110,9 @@ def test_member_metrics_are_declared_and_small(tmp_path: Path) -> None:
             members: list[Any] = [*cluster.nodes.values(), *cluster.coordinators.values()]
             return [one.status()["metrics"] for one in members]
 
-    for told in run_for_real(story()):
-        assert len(json.dumps(told)) < 8000
-        for name, rows in told.items():
+    for metrics in run_for_real(story()):
+        assert len(json.dumps(metrics)) < 8000
+        for name, rows in metrics.items():
             family = FAMILIES[name]
             assert all(len(row) == len(family.labels) + 1 for row in rows), name
             numbers = [row[-1] for row in rows]
@@ -121,13 +121,13 @@ def test_member_metrics_are_declared_and_small(tmp_path: Path) -> None:
             else:
                 assert all(one >= 0 for one in numbers)
             assert name.endswith("_total") == (family.kind == COUNTER)
-        (built,) = told["dynamo_build_info"]
+        (built,) = metrics["dynamo_build_info"]
         assert built[0].count(".") == 2 and built[-1] == 1
         (busy,), (starved,) = (
-            told[f"dynamo_loop_{what}_seconds_total"][0] for what in ("busy", "starved")
+            metrics[f"dynamo_loop_{what}_seconds_total"][0] for what in ("busy", "starved")
         )
         assert 0 <= starved <= busy
-        assert told["process_start_time_seconds"][0][0] > 0
+        assert metrics["process_start_time_seconds"][0][0] > 0
 
 
 @pytest.mark.skipif(module() is None, reason="the C library is not built")

@@ -1,4 +1,4 @@
-"""A pool of coordinators that grows and shrinks under load, seen by the clients that hold it."""
+"""Tests of clients while the pool of coordinators grows and shrinks under load."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ def size(client: Any) -> int:
     return len(client.session._channels)
 
 
-def at_work(cluster: Loopback) -> list[str]:
-    """The coordinators that have something in flight."""
+def busy_coordinators(cluster: Loopback) -> list[str]:
+    """Return the names of the coordinators that have requests in flight."""
     return [name for name, one in cluster.coordinators.items() if one.in_flight]
 
 
@@ -35,7 +35,7 @@ def names(view: View) -> list[str]:
 
 
 @pytest.fixture(autouse=True)
-def a_view_is_asked_for_often(monkeypatch: pytest.MonkeyPatch) -> None:
+def frequent_view_refresh(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sessions, "REFRESH_S", 0.5)
 
 
@@ -50,7 +50,7 @@ def test_coordinator_pool_resizes_under_load_without_errors(tmp_path: Path) -> N
                 await until(lambda: size(client) == 3)
                 await load.more(300)
                 assert all(server.requests > 20 for server in cluster.coordinators.values())
-                for name in ("c3", "c1"):  # the one that the client began with, too
+                for name in ("c3", "c1"):  # c1 is the client's initial coordinator
                     await cluster.end_coordinator(name)
                 await load.more(200)
                 await until(lambda: size(client) == 1)
@@ -62,7 +62,7 @@ def test_coordinator_pool_resizes_under_load_without_errors(tmp_path: Path) -> N
 
 
 def test_stopped_coordinator_is_dropped_by_clients_nodes_and_status(tmp_path: Path) -> None:
-    """Not the client at its channel, nor at the address it was given; not `status`; no node."""
+    """The client drops both its channel and its seed address for the stopped coordinator."""
 
     async def story() -> None:
         async with Loopback(tmp_path, nodes=3) as cluster:
@@ -103,7 +103,6 @@ def test_removed_coordinator_stays_removed_after_full_restart(tmp_path: Path) ->
 
 
 def test_stopping_coordinator_finishes_puts_in_flight(tmp_path: Path) -> None:
-    """A put waits at a node that hangs; meanwhile its coordinator is told to leave."""
     settings = settings_from({"n": 1, "r": 1, "w": 1, "times": PATIENT})
 
     async def story() -> None:
@@ -111,11 +110,11 @@ def test_stopping_coordinator_finishes_puts_in_flight(tmp_path: Path) -> None:
             client = await cluster.connect()
             await until(lambda: size(client) == 2)
             await client.put("key", b"before")
-            await until(lambda: not at_work(cluster))
+            await until(lambda: not busy_coordinators(cluster))
             cluster.hang("n1")
             putting = asyncio.create_task(client.put("key", b"meanwhile", timeout_s=5))
-            await until(lambda: at_work(cluster))
-            [busy] = at_work(cluster)
+            await until(lambda: busy_coordinators(cluster))
+            [busy] = busy_coordinators(cluster)
             ending = asyncio.create_task(cluster.end_coordinator(busy))
             await asyncio.sleep(0.4)
             assert not ending.done() and busy in cluster.coordinators
@@ -128,24 +127,24 @@ def test_stopping_coordinator_finishes_puts_in_flight(tmp_path: Path) -> None:
 
 
 def test_stopping_coordinator_waits_no_longer_than_its_timeout(tmp_path: Path) -> None:
-    """What is cut off then is asked another one with the same put id: it was done, and is once."""
+    """The interrupted put is retried at another coordinator with its put id and applied once."""
 
     async def story() -> None:
         async with Loopback(tmp_path, nodes=3) as cluster:
             client = await cluster.connect(timeout_s=10)
             await until(lambda: size(client) == 2)
             found = await client.put("key", b"before")
-            await until(lambda: not at_work(cluster))
-            for server in cluster.coordinators.values():  # what nodes answer does not arrive
+            await until(lambda: not busy_coordinators(cluster))
+            for server in cluster.coordinators.values():  # drop the replies of the nodes
                 vars(server.ordinary).update(_on_end=lambda *_: None, _wake=lambda: None)
             putting = asyncio.create_task(client.put("key", b"after", found.context))
-            await until(lambda: at_work(cluster))
-            [busy] = at_work(cluster)
+            await until(lambda: busy_coordinators(cluster))
+            [busy] = busy_coordinators(cluster)
             for server in cluster.coordinators.values():
                 vars(server.ordinary).pop("_on_end")
             begun = asyncio.get_running_loop().time()
             await cluster.end_coordinator(busy, timeout_s=0.4)
-            assert asyncio.get_running_loop().time() - begun < 3.0, "it would have taken ten"
+            assert asyncio.get_running_loop().time() - begun < 3.0, "waited for the put's timeout"
             await putting
             found = await client.get("key", r=3, strict=True)
             assert [sibling.value for sibling in found.siblings] == [b"after"]
@@ -154,7 +153,7 @@ def test_stopping_coordinator_waits_no_longer_than_its_timeout(tmp_path: Path) -
 
 
 def test_coordinator_that_refuses_at_once_gets_few_requests(tmp_path: Path) -> None:
-    """It never has anything outstanding; and it has not said that it leaves."""
+    """Clients avoid a coordinator that refuses everything, although it always looks idle."""
 
     async def story() -> None:
         async with Loopback(tmp_path, nodes=3) as cluster:
@@ -165,13 +164,13 @@ def test_coordinator_that_refuses_at_once_gets_few_requests(tmp_path: Path) -> N
             async with Load(client, workers=4) as load:
                 await load.more(400)
             assert load.errors == [] and size(client) == 2
-            assert refusing.requests < 60, "a few each 0.2 s"
+            assert refusing.requests < 60, "expected only a few per 0.2 s"
 
     run(story())
 
 
 def test_coordinator_overrides_removal_record_of_an_earlier_run(tmp_path: Path) -> None:
-    """By a clock that is far ahead; the last word of its own run it obeys."""
+    """A coordinator overrides the removal of an earlier run, but obeys that of its current run."""
 
     async def story() -> None:
         async with Loopback(tmp_path, nodes=3) as cluster:
@@ -189,11 +188,11 @@ def test_coordinator_overrides_removal_record_of_an_earlier_run(tmp_path: Path) 
     run(story())
 
 
-# ---- whom a client asks
+# ---- how a client chooses a coordinator
 
 
-class Way:
-    """A channel that does nothing by itself."""
+class FakeChannel:
+    """A fake channel to a coordinator that counts how often it is closed."""
 
     connected = True
 
@@ -208,7 +207,7 @@ class Way:
 
 
 def test_channels_are_ordered_by_load_with_unhealthy_ones_last() -> None:
-    a, b = Way(), Way()
+    a, b = FakeChannel(), FakeChannel()
     channels = Channels({"a": a, "b": b}, None, 0)
     assert [channels.ordered()[0] for _ in range(4)] == [b, a, b, a]
     channels.begun(a, 100)
@@ -216,10 +215,10 @@ def test_channels_are_ordered_by_load_with_unhealthy_ones_last() -> None:
     assert [channels.ordered()[0] for _ in range(4)] == [b] * 4
     channels.ended(a, 100)
     assert [channels.ordered()[0] for _ in range(4)] == [a] * 4
-    channels.ask_last(a, lambda: well)
-    well = False
+    channels.ask_last(a, lambda: is_healthy)
+    is_healthy = False
     assert [channels.ordered() for _ in range(2)] == [[b, a]] * 2
-    well = True
+    is_healthy = True
     assert channels.ordered() == [a, b]
     a.connected = False
     assert channels.ordered() == [b, a]
@@ -229,7 +228,7 @@ def test_channel_of_removed_coordinator_closes_after_last_answer(tmp_path: Path)
     from tests.core.test_pool import NOW_MS, record
 
     view = View().with_records([record("c1"), record("c2")])
-    channels = Channels({}, Way, 0)
+    channels = Channels({}, FakeChannel, 0)
     channels.follow(view)
     one, other = channels.values()
     channels.begun(one, 3)

@@ -1,4 +1,4 @@
-"""Keys that begin alike, asked of whole clusters of which members are away, old, or changing."""
+"""Tests of prefix queries while members are down, run an older release or move slots."""
 
 from __future__ import annotations
 
@@ -41,9 +41,9 @@ def test_prefix_query_needs_r_owners_unless_partial(tmp_path: Path) -> None:
             await cluster.kill_node("n2")
             with pytest.raises(
                 UnavailableError, match="32 partitions have fewer than 2 owners"
-            ) as told:
+            ) as caught:
                 [key async for key in client.keys("user:", timeout_s=2)]
-            assert (told.value.required, told.value.alive) == (2, 1)
+            assert (caught.value.required, caught.value.alive) == (2, 1)
             assert [key async for key in client.keys("user:", r=1)] == KEYS
             rest = client.keys("user:", partial=True)
             assert [key async for key in rest] == KEYS and rest.degraded
@@ -70,11 +70,11 @@ def test_coordinator_limits_concurrent_prefix_queries(tmp_path: Path) -> None:
             line = cluster.coordinators["c1"]._ranges
             read, under_way, most = line._read, 0, 0
 
-            async def counted(*asked: Any) -> None:
+            async def counted(*args: Any) -> None:
                 nonlocal under_way, most
                 under_way += 1
                 most = max(most, under_way)
-                await read(*asked)
+                await read(*args)
                 under_way -= 1
 
             line._read = counted  # type: ignore[method-assign]
@@ -150,7 +150,7 @@ def test_prefix_query_treats_older_nodes_as_unavailable(
 
 
 def test_exact_key_page_is_sent_only_after_the_fsync(tmp_path: Path) -> None:
-    """Of one partition, as whoever lists them all asks for it, and of all that begin alike."""
+    """Both a listing of one partition and a prefix query wait until the votes are durable."""
 
     class Asker:
         role = PEER
@@ -165,8 +165,8 @@ def test_exact_key_page_is_sent_only_after_the_fsync(tmp_path: Path) -> None:
             registers = server._exact_keys.owner.registers
             record = registers.put([(0, b"k", Register().to_bytes())])
             server.on_message(asker, 1, LIST, [0, b""])
-            asked = (0, server.ring.epoch, *to_fields(Range(b"", b"", 9, exact=True)))
-            server.on_message(asker, 2, Range.KIND, list(asked))
+            args = (0, server.ring.epoch, *to_fields(Range(b"", b"", 9, exact=True)))
+            server.on_message(asker, 2, Range.KIND, list(args))
             assert asker.answers == {}
             server.perform(server.node.on_votes_synced(record.position))
             assert asker.answers == {1: [b"k"], 2: [b"k"]}

@@ -1,4 +1,4 @@
-"""What is dead leaves memory and disk of a running cluster, and not while a member is away."""
+"""Tests that deleted and expired keys are removed from memory and disk once all nodes are up."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from dynamo_ray.core.versions.version import Kind, decode
 from dynamo_ray.server.node import NodeServer
 from tests.server.loopback import Loopback, run, until
 
-# A copy that a slow moment left out has no hint once the linger is over: owners compare. Nothing is
-# reaped while one is away, so who is late on a busy machine is not to be taken for dead.
+# A copy that is still missing after `linger_s` gets no hint, so anti-entropy must run often.
+# Reaping stops while a node is suspected, so `suspect_s` is long enough for a busy machine.
 TIMES = Times(
     timeout_s=1.0,
     timeout_max_s=1.0,
@@ -29,21 +29,21 @@ KEYS = [f"key:{i}" for i in range(60)]
 
 
 def held(cluster: Loopback, key: str) -> list[bytes]:
-    """What the nodes hold of a key."""
+    """Return the key's state from each node that has one."""
     of = (found for node in cluster.nodes.values() for found in node.node.replica.maps)
     return [found[key.encode()] for found in of if key.encode() in found]
 
 
 def what_is_left(cluster: Loopback) -> str:
-    """Who still holds what, for a failure to tell: whom each suspects, and what it doubts."""
-    told = []
+    """Describe each node's remaining keys, hints, doubts and reaper, for a failure message."""
+    lines = []
     for name, server in cluster.nodes.items():
         replica, reaper = server.node.replica, server.node.reaper
         left = sorted(key for found in replica.maps for key in found)
         doubts, suspects = sorted(replica.doubted), len(server.detector.suspected)
         asking = reaper._request is not None, reaper.is_busy, len(reaper._candidates)
-        told.append(f"{name}: {left} hints {len(replica.hints)} {doubts=} {suspects=} {asking=}")
-    return "\n".join(told)
+        lines.append(f"{name}: {left} hints {len(replica.hints)} {doubts=} {suspects=} {asking=}")
+    return "\n".join(lines)
 
 
 def is_logged(server: NodeServer) -> bool:
@@ -63,10 +63,10 @@ def test_deleted_and_expired_keys_are_removed_from_all_nodes(tmp_path: Path) -> 
             except TimeoutError:
                 pytest.fail(what_is_left(cluster))
             assert held(cluster, "stays")
-            # A new life begins where the old one was forgotten (rule new-lives).
+            # Writing the reaped key again starts a new life (rule new-lives).
             await client.put(KEYS[0], b"again", w=3)
             assert (await client.get(KEYS[0], r=3, strict=True)).value == b"again"
-            # The maps are ahead of the logs; what a log does not have yet a kill may take back.
+            # Wait for the logs to catch up with the maps, or the kill could roll back a removal.
             await until(lambda: all(map(is_logged, cluster.nodes.values())))
             await cluster.kill_all()
             for name in ("n1", "n2", "n3", "n4", "n5"):
@@ -93,7 +93,7 @@ def test_only_expired_values_are_removed_while_a_node_is_down(tmp_path: Path) ->
             await until(is_purged, 10)
             await asyncio.sleep(
                 2 * (TIMES.message_s + 0.2)
-            )  # twice what it takes when all are there
+            )  # twice the time that reaping takes when all nodes are up
             assert all(held(cluster, key) for key in KEYS)
             await cluster.start_node("n5", first_start=False)
             await until(lambda: not any(held(cluster, key) for key in KEYS), 20)

@@ -1,4 +1,4 @@
-"""A node whose log cannot be proved complete counts for reads again once others were compared."""
+"""Tests that a node with doubted partitions counts for reads again after copying from its peers."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def test_nodes_are_compared_and_count_again_after_a_power_loss(tmp_path: Path, m
 
 
 def test_rebuild_of_many_partitions_waits_without_connections(tmp_path: Path) -> None:
-    """Each question ended at once, inside the one before it: too deep for Python."""
+    """Requests that fail at once must not recurse, or 2,048 partitions would overflow the stack."""
 
     async def story() -> None:
         settings = settings_from({"partitions": 2048})
@@ -75,8 +75,8 @@ def test_node_with_lost_disk_copies_data_before_it_counts(tmp_path: Path) -> Non
 
 
 def test_rebuild_copies_large_states_in_pages_that_fit_a_frame(tmp_path: Path) -> None:
-    # Pages were counted in keys only: one longer than a frame was never answered, and so the
-    # partition never counted again.
+    # Pages must be limited in bytes as well as keys. A page longer than a frame is never sent, so
+    # the partition would stay doubted.
     limits = {"value_bytes": 4096, "sibling_bytes": 8192, "batch_bytes": 8192, "frame_bytes": 16384}
     settings = settings_from({"partitions": 1, "limits": limits})
 
@@ -95,7 +95,7 @@ def test_rebuild_copies_large_states_in_pages_that_fit_a_frame(tmp_path: Path) -
 
 
 def test_empty_node_does_not_clear_doubt_of_another_empty_node(tmp_path: Path) -> None:
-    """With W of 3 the empty page of one other owner once was enough, though it knew nothing."""
+    """With W=3 one other owner's data is enough, but only if that owner has no doubt itself."""
     settings = settings_from({"partitions": 4, "w": 3, "r": 1})
 
     async def story() -> None:

@@ -1,4 +1,4 @@
-"""What a server refuses: strangers, garbage, clients where peers belong, other rings, too much."""
+"""Tests that servers refuse unauthorized, malformed, misrouted, expired and excess requests."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ def test_node_refuses_client_requests_except_partition_pages(tmp_path: Path) -> 
             page = await client.request(COPY, (mint.partitions[0], b""), 2.0)
             assert page == (COPIED, [[KEY], [state], COPY_KEYS, True])
             for name in set(cluster.nodes) - {owner}:
-                await cluster.kill_node(name)  # or it would soon be compared, and sure again
+                await cluster.kill_node(name)  # otherwise a rebuild would soon clear the doubt
             node.node.replica.doubted |= {mint.partitions[0]}
             page = await client.request(COPY, (mint.partitions[0], b""), 2.0)
             assert page == (COPIED, [[KEY], [state], COPY_KEYS, False])
@@ -107,7 +107,6 @@ def test_coordinator_refuses_requests_meant_for_nodes(tmp_path: Path) -> None:
 
 
 def test_client_may_read_the_view_but_not_change_it(tmp_path: Path) -> None:
-    """It may ask for the view; news and digests are for members."""
 
     async def story() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
@@ -133,7 +132,7 @@ def test_client_may_read_the_view_but_not_change_it(tmp_path: Path) -> None:
 
 
 def test_request_with_another_epoch_is_refused(tmp_path: Path) -> None:
-    """Rule same-ring: no silent misplacement."""
+    """A node refuses a request that assumes other owners, and stores nothing (rule same-ring)."""
 
     async def story() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
@@ -151,7 +150,7 @@ def test_request_with_another_epoch_is_refused(tmp_path: Path) -> None:
 
 
 def test_expired_requests_are_refused(tmp_path: Path) -> None:
-    """By the node's own clock; and a mint must say when it expires, not too far from now."""
+    """A node also refuses a mint whose deadline is missing or too far in the future."""
 
     async def story() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
@@ -172,7 +171,6 @@ def test_expired_requests_are_refused(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("kind", [0xFFFF, SCAN, COPY, WHERE, Mint.KIND, Fetch.KIND, 40, 41])
 def test_malformed_requests_are_refused_without_a_timeout(tmp_path: Path, kind: int) -> None:
-    """An answer, and soon: whoever asks nonsense must not wait for a time-out."""
     nonsense: list[list[Any]] = [
         [],
         [None],
@@ -199,10 +197,10 @@ def test_malformed_requests_are_refused_without_a_timeout(tmp_path: Path, kind: 
     run(story())
 
 
-async def say(address: tuple[str, int], words: bytes) -> bytes:
-    """Say the words to a port; all that comes back until it hangs up, bounded."""
+async def send_raw(address: tuple[str, int], data: bytes) -> bytes:
+    """Send raw bytes to the address and return the first response, or b"" if the server closes."""
     reader, writer = await asyncio.open_connection(*address)
-    writer.write(words)
+    writer.write(data)
     try:
         return await asyncio.wait_for(reader.read(100_000), 5)
     except ConnectionError:
@@ -218,15 +216,15 @@ def test_garbage_closes_only_its_own_connection(tmp_path: Path) -> None:
             node = cluster.nodes["n1"]
             assert node.listener is not None
             huge = b"DR" + struct.pack(">BBII", 1, 0, 0xFFFFFFFF, 0)
-            for words in (b"GET / HTTP/1.1\r\n\r\n", os.urandom(100_000), huge, huge * 1000):
-                await say((HOST, node.listener.port), words)
+            for data in (b"GET / HTTP/1.1\r\n\r\n", os.urandom(100_000), huge, huge * 1000):
+                await send_raw((HOST, node.listener.port), data)
             known = await caller(cluster, "n1", client_credentials(cluster.token))
-            for words in (huge, b"DR" + os.urandom(1000), pack((2, 30, 0))[:-1] + b"x"):
+            for data in (huge, b"DR" + os.urandom(1000), pack((2, 30, 0))[:-1] + b"x"):
                 garbler = await caller(cluster, "n1", client_credentials(cluster.token))
-                garbler._transport.write(words + bytes(20))
+                garbler._transport.write(data + bytes(20))
                 await until(lambda garbler=garbler: garbler.closed_by is not None)
             assert node.listener.counts["garbage"] >= 5
-            assert known.connected, "others are not disturbed"
+            assert known.connected, "another connection was closed too"
             known.close()
             await client.put("key", b"x", w=3)
             assert not any(node.detector.suspected for node in cluster.nodes.values())
@@ -242,7 +240,7 @@ def test_unauthenticated_connection_is_closed_after_a_timeout(tmp_path: Path) ->
             assert 0 < listener.options.handshake_s <= 10
             listener.options = dataclasses.replace(listener.options, handshake_s=0.2)
             began = runtime.monotonic()
-            assert await say((HOST, listener.port), b"") == b""
+            assert await send_raw((HOST, listener.port), b"") == b""
             assert 0.1 < runtime.monotonic() - began < 3
             await until(lambda: not listener.strangers)
 
@@ -250,9 +248,9 @@ def test_unauthenticated_connection_is_closed_after_a_timeout(tmp_path: Path) ->
 
 
 def test_overloaded_coordinator_refuses_quickly(tmp_path: Path) -> None:
-    """Two nodes hang, so requests stay in flight, and the bound is reached.
+    """Two nodes hang, so requests pile up until the coordinator reaches its in-flight limit.
 
-    Who has little time hears that it is load; the others wait, and are let in when there is room.
+    A request with a short timeout then raises OverloadedError. The others wait for capacity.
     """
     settings = settings_from({"limits": {"in_flight": 8}, "times": {"suspect_s": 5.0}})
 
@@ -273,7 +271,7 @@ def test_overloaded_coordinator_refuses_quickly(tmp_path: Path) -> None:
             began = runtime.monotonic()
             with pytest.raises(OverloadedError) as caught:
                 await late.put("key", b"refused", timeout_s=0.3)
-            assert runtime.monotonic() - began < 2.9, "before who hangs hears anything"
+            assert runtime.monotonic() - began < 2.9, "refused only after the others timed out"
             assert caught.value.retryable and caught.value.retry_after_s > 0
             for name in ("n1", "n2"):
                 cluster.wake(name)
@@ -288,7 +286,6 @@ def test_overloaded_coordinator_refuses_quickly(tmp_path: Path) -> None:
 
 
 def test_many_large_values_at_once_stay_within_the_frame_limit(tmp_path: Path) -> None:
-    """Hundreds of the largest values at once, single and together: no frame grows too long."""
 
     limits = {"frame_bytes": 6 << 20, "batch_bytes": 5 << 20, "sibling_bytes": 3 << 20}
 
@@ -309,11 +306,11 @@ def test_many_large_values_at_once_stay_within_the_frame_limit(tmp_path: Path) -
 
 
 def test_client_that_meets_busy_members_tries_again(tmp_path: Path) -> None:
-    """They refuse the connection, but not the token."""
+    """A member at its connection limit refuses the client, which is not an authentication error."""
 
     async def story() -> None:
         async with Loopback(tmp_path, nodes=3) as cluster:
-            await cluster.connect()  # it has a connection to each coordinator
+            await cluster.connect()  # uses the only connection that each coordinator will allow
             listeners = [one.listener for one in cluster.coordinators.values()]
             usual = listeners[0].options
             for listener in listeners:

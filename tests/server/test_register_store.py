@@ -1,4 +1,4 @@
-"""Where exact registers are kept: what is told as synced is there, and what is lost is doubted."""
+"""Tests that the store of exact registers keeps synced data and doubts lost data."""
 
 from __future__ import annotations
 
@@ -38,9 +38,9 @@ FORMAT1 = Path(__file__).parents[1] / "stored" / "format1" / "data"
 
 
 class Watched(RealDisk):
-    """A directory whose syncs can be counted and made to fail, and that can be full.
+    """A directory that records its syncs and can simulate a failed sync or a full disk.
 
-    Whatever is done to the log waits for the gate.
+    Every write and sync of a log file waits for `gate`.
     """
 
     syncs: list[str]
@@ -86,7 +86,7 @@ def disk(monkeypatch: pytest.MonkeyPatch) -> type[Watched]:
 
 
 class Home:
-    """A node's directory, and what its store said last."""
+    """A node's directory, with the sync position and the failures that its store has reported."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -96,9 +96,9 @@ class Home:
         self.failures: list[bool] = []
 
     def start(self, first_start: bool = True) -> RegisterStore:
-        """As a node does it: first its storage, which knows whether the disk was lost."""
-        who = self.charter, self.member, str(self.folder), first_start, RecoveryProgress("n1")
-        open_storage(*who).abandon()
+        """Open the register store as a node does, after its main storage has been opened."""
+        args = self.charter, self.member, str(self.folder), first_start, RecoveryProgress("n1")
+        open_storage(*args).abandon()
         store = open_registers(str(self.folder), self.charter, self.member)
         store.on_synced = self.on_synced
         store.on_failed = self.failures.append
@@ -109,7 +109,7 @@ class Home:
         self.synced = position
 
     def put(self, store: RegisterStore, **registers: bytes | None) -> None:
-        """Change the maps as the machine does, and have that logged."""
+        """Change registers in memory and log the change, as the state machine does."""
         self.put_rows(store, [(len(k) % Q, k.encode(), of) for k, of in registers.items()])
 
     def put_rows(self, store: RegisterStore, rows: list[tuple[int, bytes, bytes | None]]) -> None:
@@ -126,7 +126,7 @@ class Home:
         await until(lambda: self.synced == self.position)
 
     async def begin(self, store: RegisterStore) -> None:
-        """A memory record for each partition, then the note that votes may follow."""
+        """Log each partition's initial record, then write the VOTED file that allows voting."""
         self.put_rows(store, [(partition, MEMORY, BEGUN.to_bytes()) for partition in range(Q)])
         await self.all_synced()
         store.begin()
@@ -173,7 +173,7 @@ def test_closed_register_store_still_reports_its_status(home: Home) -> None:
 
 
 def test_records_written_together_share_one_fsync(home: Home, disk: type[Watched]) -> None:
-    """And so do all that come while a write is under way."""
+    """Records that arrive during a write also share the next fsync."""
 
     async def story() -> None:
         store = home.start()
@@ -199,41 +199,41 @@ def test_records_written_together_share_one_fsync(home: Home, disk: type[Watched
 
 
 def test_synced_registers_survive_a_kill_at_any_moment(home: Home) -> None:
-    """Each register is the number of the record that wrote it: never older than what was told."""
-    chance = random.Random(1)
+    """After each kill, every register is at least as new as its last write reported as synced."""
+    rng = random.Random(1)
 
-    async def life(told: dict[bytes, int]) -> None:
+    async def life(synced: dict[bytes, int]) -> None:
         store = home.start()
         for partition, of in enumerate(store.maps):
             for key, register in of.items():
                 assert partition == key[0] % Q
-                assert told.get(key, 0) <= int(register) <= home.position
-        assert told.keys() <= {key for of in store.maps for key in of}
+                assert synced.get(key, 0) <= int(register) <= home.position
+        assert synced.keys() <= {key for of in store.maps for key in of}
         assert not store.doubted
-        given: dict[int, bytes] = {}
+        written: dict[int, bytes] = {}
 
         async def put() -> None:
-            key = bytes([chance.randrange(40)])
-            given[home.position + 1] = key
+            key = bytes([rng.randrange(40)])
+            written[home.position + 1] = key
             home.put_rows(store, [(key[0] % Q, key, b"%d" % (home.position + 1))])
-            if chance.random() < 0.5:
+            if rng.random() < 0.5:
                 await asyncio.sleep(0)
 
-        for _ in range(chance.randrange(4)):  # syncs, however long the disk takes for each
+        for _ in range(rng.randrange(4)):  # wait for up to three syncs, however slow the disk is
             before = home.synced
             while home.synced == before:
                 await put()
-        for _ in range(chance.randrange(100)):
+        for _ in range(rng.randrange(100)):
             await put()
         store.abandon()
-        told |= {key: position for position, key in given.items() if position <= home.synced}
+        synced |= {key: position for position, key in written.items() if position <= home.synced}
         home.synced = home.position
 
     async def story() -> None:
-        told: dict[bytes, int] = {}
+        synced: dict[bytes, int] = {}
         for _ in range(25):
-            await life(told)
-        assert len(told) == 40
+            await life(synced)
+        assert len(synced) == 40
 
     run_for_real(story())
 
@@ -259,7 +259,7 @@ def test_full_disk_fails_only_the_writes_in_progress(home: Home, disk: type[Watc
 
 
 def test_records_queued_behind_a_failed_append_fail_too(home: Home, disk: type[Watched]) -> None:
-    """It was made on top of what is undone."""
+    """A queued record may depend on the change that the failed append rolls back."""
 
     async def story() -> None:
         store = home.start()
@@ -307,7 +307,7 @@ def test_register_store_on_a_full_disk_writes_once_there_is_space(
 def test_register_store_opens_without_disk_space_for_its_folder(
     home: Home, disk: type[Watched]
 ) -> None:
-    """As after an upgrade: it takes nothing, and begins by itself once there is room."""
+    """After an upgrade on a full disk, writes fail until there is space and then succeed."""
 
     async def story() -> None:
         await home.start().close()
@@ -364,7 +364,7 @@ def test_a_register_that_begins_like_a_delta_is_refused(home: Home) -> None:
     run(story())
 
 
-# ---- who has voted
+# ---- whether the node has voted
 
 
 def test_register_store_is_new_until_voting_begins(home: Home) -> None:
@@ -401,7 +401,7 @@ def _remove_disk(home: Home) -> None:
 def test_register_store_that_lost_its_votes_is_doubted_and_not_new(
     home: Home, lose: Callable[[Home], None]
 ) -> None:
-    """At all later starts, until it has said anew what its registers are worth."""
+    """A partition stays doubted across restarts until its initial record is written again."""
 
     async def story() -> None:
         store = home.start()
@@ -488,7 +488,7 @@ def test_damaged_log_bytes_make_only_their_partition_doubted(home: Home) -> None
         store = home.start()
         assert store.doubted == {1} and store.maps[2][b"key"] == b"\0 another one"
         assert store.maps[2][MEMORY] == BEGUN.to_bytes()
-        assert store.maps[1][MEMORY] == BEGUN._replace(held=b"").to_bytes(), "it has no votes"
+        assert store.maps[1][MEMORY] == BEGUN._replace(held=b"").to_bytes(), "votes should be lost"
         await store.close()
 
     run(story())
@@ -500,19 +500,19 @@ def test_damaged_log_bytes_make_only_their_partition_doubted(home: Home) -> None
 def test_snapshots_under_load_shorten_the_log_and_lose_no_register(
     home: Home, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A start then finds exactly what was held, and reads little."""
+    """After a restart the store has exactly the same registers, and the log is short."""
     monkeypatch.setattr(node_storage, "SNAPSHOT_BYTES", 100_000)
     monkeypatch.setattr(snapshots, "SLICE_KEYS", 32)
-    chance = random.Random(2)
+    rng = random.Random(2)
 
     async def story() -> None:
         store = home.start()
         await home.begin(store)
         while not any(path.parent.name > "snap-0000000000000002" for path in _manifests(home)):
-            rows = [(key % Q, b"key%d" % key, chance.randbytes(199)) for key in range(1, 800)]
-            for row in chance.sample(rows, 100):
+            rows = [(key % Q, b"key%d" % key, rng.randbytes(199)) for key in range(1, 800)]
+            for row in rng.sample(rows, 100):
                 partition, key, register = row
-                gone = chance.random() < 0.2
+                gone = rng.random() < 0.2
                 home.put_rows(store, [(partition, key, None if gone else b"\0" + register)])
                 await asyncio.sleep(0)
             await home.all_synced()
@@ -530,7 +530,7 @@ def test_snapshots_under_load_shorten_the_log_and_lose_no_register(
 def test_snapshot_is_valid_only_once_the_log_has_its_contents(
     home: Home, disk: type[Watched], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Until then it may be undone, and then there is none."""
+    """If the append of a change that the snapshot contains fails, the snapshot is discarded."""
     monkeypatch.setattr(node_storage, "SNAPSHOT_BYTES", 1)
     real, copied_at = snapshots.slice_of, list[int]()
 
@@ -562,7 +562,7 @@ def test_snapshot_is_valid_only_once_the_log_has_its_contents(
 
 
 def _manifests(home: Home) -> list[Path]:
-    """Of the snapshots that are finished."""
+    """Return the manifest paths of all finished snapshots."""
     return list((home.folder / "exact").glob("snap-*/MANIFEST"))
 
 
@@ -591,9 +591,9 @@ def test_register_store_status_reports_its_sizes(home: Home) -> None:
         await home.begin(store)
         home.put(store, **{f"key{i}": b"\0" * 100 for i in range(100)})
         await home.all_synced()
-        told = store.status()
-        assert told["keys"] == 100 and 8_000 < told["bytes"] < 12_000
-        assert told["log_bytes"] > 10_000 and told["fsync_ms"] >= 0
+        status = store.status()
+        assert status["keys"] == 100 and 8_000 < status["bytes"] < 12_000
+        assert status["log_bytes"] > 10_000 and status["fsync_ms"] >= 0
         await store.close()
 
     run(story())
@@ -602,7 +602,7 @@ def test_register_store_status_reports_its_sizes(home: Home) -> None:
 def test_node_closed_before_its_first_vote_writes_no_voted_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The note waits for the view to be kept, and comes to a closed directory."""
+    """The write of the VOTED file waits for the view file, and the node closes meanwhile."""
     keep_view, closed, kept = NodeStorage.keep_view, Gate(), list[bool]()
 
     def late(of: NodeStorage, view: View) -> bool:
@@ -616,7 +616,7 @@ def test_node_closed_before_its_first_vote_writes_no_voted_file(
         closed.clear()
         cluster = Loopback(tmp_path, nodes=3)
         server = await cluster.start_node("n1")
-        note = asyncio.ensure_future(server._exact_keys._note())  # as at the end of the first fsync
+        note = asyncio.ensure_future(server._exact_keys._note())  # as after the first fsync
         await server.close()
         closed.set()
         await note

@@ -1,4 +1,4 @@
-"""Comparisons in a running cluster: after a node came back, by command, and what `verify` sees."""
+"""Tests of anti-entropy after a restart, and of the `repair` and `verify` commands."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ from dynamo_ray.server.node import NodeServer
 from dynamo_ray.wire.greeting import connect
 from tests.server.loopback import Loopback, run, until
 
-# Who is late on a busy machine is not taken for dead: who is back again compares by itself.
+# A slow node on a busy machine must not be suspected, or its return would trigger a comparison.
 SETTINGS = Settings(partitions=8, times=Times(timeout_s=0.5, tick_s=0.02, suspect_s=2.0))
 KEYS = [f"key:{i}" for i in range(200)]
 
 
 def copies(cluster: Loopback) -> list[list[bytes | None]]:
-    """Per key what each of its owners holds."""
+    """Return, for each key, the states that its running owners hold."""
     ring, found = cluster.charter.ring(), []
     nodes = {server.me: server for server in cluster.nodes.values()}
     for key in KEYS:
@@ -40,7 +40,7 @@ def are_equal(cluster: Loopback) -> bool:
 
 
 def forget(server: NodeServer, count: int) -> int:
-    """The node loses keys, and nobody is told: as if it had missed the writes."""
+    """Silently delete up to `count` keys from the node, and return how many were deleted."""
     gone = 0
     for partition, of in enumerate(server.node.replica.maps):
         keys = list(of)[: count - gone]
@@ -53,7 +53,7 @@ def forget(server: NodeServer, count: int) -> int:
 
 def test_node_that_missed_writes_gets_them_without_reads(tmp_path: Path) -> None:
     async def story() -> None:
-        # No hint is kept: as where the stand-ins are full, or die too.
+        # No hints are kept, as if the stand-ins were full or had died too.
         settings = Settings(partitions=8, times=SETTINGS.times, limits=Limits(hint_bytes=1))
         async with Loopback(tmp_path, nodes=4, settings=settings) as cluster:
             client = await cluster.connect(timeout_s=10)
@@ -83,13 +83,13 @@ def test_repair_command_restores_copies_and_reports_its_work(tmp_path: Path) -> 
             assert sum(one.keys for one in before.differences) == 30
             assert all(one.lacking["n2"] == one.keys for one in before.differences)
             assert all(one.examples for one in before.differences)
-            heard: list[int] = []
+            progress: list[int] = []
             done = await repair(
                 client.session,
                 cluster.credentials,
-                moved=lambda left, total, keys: heard.append(left),
+                moved=lambda left, total, keys: progress.append(left),
             )
-            assert done.is_whole and heard[-1] == 0
+            assert done.is_whole and progress[-1] == 0
             assert sum(one.comparisons for one in done.nodes) >= 8 * 3
             moved = sum(one.keys_received + one.keys_sent for one in done.nodes)
             assert 30 <= moved <= 2 * 30
@@ -160,7 +160,6 @@ def test_client_may_compare_copies_but_not_send_confirm(tmp_path: Path) -> None:
 
 
 def test_verify_ignores_differences_that_soon_disappear(tmp_path: Path) -> None:
-    """As a write under way does: it has reached one owner and not yet the others."""
 
     async def story() -> None:
         async with Loopback(tmp_path, settings=SETTINGS) as cluster:

@@ -1,4 +1,4 @@
-"""A cluster whose nodes run out of memory or disk: what is refused, what goes on, what is said."""
+"""Tests of a cluster whose nodes run out of memory or disk, and of how limits are determined."""
 
 from __future__ import annotations
 
@@ -21,18 +21,18 @@ from tests.server.loopback import Loopback, rest, run, run_for_real, until
 
 VALUE = bytes(10_000)
 ONE, THREE = Settings(n=1, r=1, w=1, partitions=8), Settings(partitions=8)
-PATIENT = {"timeout_s": 9.0}  # on a busy machine, too
+PATIENT = {"timeout_s": 9.0}  # long enough for a busy machine
 
 
-def little_memory(monkeypatch: pytest.MonkeyPatch, given: str) -> None:
-    """Each node may take so much; the process that they share here counts for none."""
-    monkeypatch.setenv(ENVIRONMENT, given)
+def little_memory(monkeypatch: pytest.MonkeyPatch, limit: str) -> None:
+    """Set each node's memory limit, and report the memory of the shared test process as 0."""
+    monkeypatch.setenv(ENVIRONMENT, limit)
     for module in (host, housekeeping):
         monkeypatch.setattr(module, "resident", lambda: 0)
 
 
 async def fill(client: object, first: int = 0) -> int:
-    """Write until nobody takes more; how many keys there are."""
+    """Put new keys until the cluster is full, and return the number of the first refused key."""
     for number in range(first, first + 2000):
         try:
             await client.put(f"key:{number}", VALUE)  # type: ignore[attr-defined]
@@ -41,7 +41,7 @@ async def fill(client: object, first: int = 0) -> int:
     raise AssertionError("it was never full")
 
 
-async def told(cluster: Loopback, client: object) -> Status:
+async def status_of(cluster: Loopback, client: object) -> Status:
     return await status(client.session, cluster.credentials)  # type: ignore[attr-defined]
 
 
@@ -55,7 +55,7 @@ def test_a_full_cluster_refuses_new_data_and_nothing_else(
             client = await cluster.connect(**PATIENT)
             count = await fill(client)
             assert 100 < count < 200
-            found = await told(cluster, client)
+            found = await status_of(cluster, client)
             assert {node.state for node in found.nodes} == {"full"} and not found.healthy
             for node in found.nodes:
                 assert node.memory["bound"] == 2_000_000 <= node.memory["used"] < 2_200_000
@@ -68,11 +68,11 @@ def test_a_full_cluster_refuses_new_data_and_nothing_else(
                 await client.put_many({"new": VALUE, "newer": VALUE})
             assert not failed.value.retryable and len(failed.value.failures) == 2
             puts = (client.put(f"many:{i}", VALUE) for i in range(3000))
-            heard = await asyncio.gather(*puts, return_exceptions=True)
-            assert {type(one) for one in heard} == {ClusterFullError}, "and not that it is load"
+            errors = await asyncio.gather(*puts, return_exceptions=True)
+            assert {type(one) for one in errors} == {ClusterFullError}, "wrong error type"
             await client.delete_many([f"key:{number}" for number in range(1, 50)])
             await until(lambda: not any(n.node.room.shortage for n in cluster.nodes.values()))
-            assert (await told(cluster, client)).healthy
+            assert (await status_of(cluster, client)).healthy
             await client.put("new", VALUE)
 
     run_for_real(story())
@@ -94,7 +94,7 @@ def test_node_over_its_memory_bound_after_restart_serves_reads(
             with pytest.raises(ClusterFullError):
                 await client.put("new", VALUE)
             await client.delete("key:0")
-            assert {n.state for n in (await told(cluster, client)).nodes} == {"full"}
+            assert {n.state for n in (await status_of(cluster, client)).nodes} == {"full"}
 
     run(story())
 
@@ -114,7 +114,7 @@ def test_other_nodes_take_writes_that_a_full_node_refuses(
                 await client.put(f"key:{number}", VALUE)
             assert small.node.room.memory.is_over and small.node.room.shortage == "memory"
             assert small.node.room.memory.used < 2_000_000
-            # Of one message it does what takes no more, and others the rest.
+            # The full node accepts the rows that need no more memory, and other nodes the rest.
             shorter = {f"key:{number}": b"short" for number in range(0, 250, 50)}
             await client.put_many(shorter | {f"new:{number}": VALUE for number in range(100)})
             await client.put_many({key: VALUE for key in shorter})
@@ -128,13 +128,13 @@ def test_other_nodes_take_writes_that_a_full_node_refuses(
 def test_overwrites_never_fill_a_small_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, pause_s: float
 ) -> None:
-    """The log is shortened before a snapshot no longer fits, put ids or not."""
+    """Old log segments are deleted before the disk gets too full for a snapshot."""
     total = 30 * MIB
     write = RealDisk.write
 
     def room(disk: RealDisk) -> tuple[int, int]:
         used = 0
-        for folder, _, files in os.walk(tmp_path):  # which bears that files and folders go
+        for folder, _, files in os.walk(tmp_path):  # tolerates concurrent deletions
             for name in files:
                 with suppress(FileNotFoundError):
                     used += os.stat(os.path.join(folder, name)).st_size
@@ -174,10 +174,10 @@ def test_put_ids_are_read_back_unless_their_file_is_damaged(tmp_path: Path) -> N
     content = bytearray((tmp_path / "PUTS").read_bytes())
     content[100] ^= 1
     (tmp_path / "PUTS").write_bytes(content)
-    assert load_puts(disk) == {}, "damaged: none of them can be trusted"
+    assert load_puts(disk) == {}, "a damaged file should be ignored entirely"
 
 
-# How much a node may take.
+# ---- resource limits
 
 
 @pytest.mark.parametrize(
@@ -213,7 +213,7 @@ def test_core_count_respects_container_limits(
     monkeypatch.setattr(host, "memory", lambda: 0)  # unknown
     assert host.cores() == wanted
     monkeypatch.setattr(host, "memory", lambda: 2**30)
-    assert host.cores() == min(wanted, 2), "each wants half a GiB"
+    assert host.cores() == min(wanted, 2), "each core needs 0.5 GiB"
 
 
 def test_default_memory_bound_is_divided_among_nodes_on_a_machine(
@@ -227,15 +227,15 @@ def test_default_memory_bound_is_divided_among_nodes_on_a_machine(
     monkeypatch.setenv(ENVIRONMENT, "300 MB")
     assert Budget().bound(9) == 300 * 10**6
     monkeypatch.delenv(ENVIRONMENT)
-    assert Budget().bound(10**6) > LEAST, "an empty cluster works on any machine"
+    assert Budget().bound(10**6) > LEAST, "the limit should fit an empty node"
     monkeypatch.setattr(host, "memory", lambda: 0)
     assert Budget().bound(3) == 0
 
 
-@pytest.mark.parametrize("given", ["much", "0", "0%", "120%", "-1GB", "5 XB", "1 GB or so", "5i"])
-def test_invalid_memory_limit_is_refused_with_an_example(given: str) -> None:
+@pytest.mark.parametrize("limit", ["much", "0", "0%", "120%", "-1GB", "5 XB", "1 GB or so", "5i"])
+def test_invalid_memory_limit_is_refused_with_an_example(limit: str) -> None:
     with pytest.raises(ValueError, match="like 2GB or 50%"):
-        Budget(given)
+        Budget(limit)
 
 
 @pytest.mark.parametrize(
@@ -255,11 +255,11 @@ def test_memory_size_respects_container_limits(
     limits: dict[str, str],
     least: int | None,
 ) -> None:
-    whole = host.os.sysconf("SC_PHYS_PAGES") * host.PAGE
+    physical = host.os.sysconf("SC_PHYS_PAGES") * host.PAGE
     for name, limit in limits.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(limit)
     (tmp_path / "own").write_text(groups)
     monkeypatch.setattr(host, "GROUPS", tmp_path)
     monkeypatch.setattr(host, "OWN_GROUPS", tmp_path / "own")
-    assert host.memory() == (least or whole)
+    assert host.memory() == (least or physical)

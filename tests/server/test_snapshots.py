@@ -1,4 +1,4 @@
-"""Snapshots while serving: what is in one whatever happens between slices, when one is taken."""
+"""Tests of when a node takes snapshots, and of what they contain under concurrent writes."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ ONE = Settings(n=1, r=1, w=1, partitions=1)
 
 
 def in_last_snapshot(node: NodeServer, partitions: int = 1) -> dict[bytes, tuple[bytes, bytes]]:
-    """What the node's last snapshot holds: state and hints by key."""
+    """Return the state and hints of each key in the node's latest snapshot."""
     number = node.status()["snapshot"]["generation"]
     held: dict[bytes, tuple[bytes, bytes]] = {}
     for partition in range(partitions):
@@ -42,7 +42,7 @@ def in_last_snapshot(node: NodeServer, partitions: int = 1) -> dict[bytes, tuple
 
 
 def between_slices(monkeypatch: pytest.MonkeyPatch, act: Callable[[int], None]) -> None:
-    """Do something on the loop before each slice is copied; it gets the slice's number."""
+    """Call `act` with the slice number before each slice of a snapshot is copied."""
     real, number = slice_of, [0]
 
     def copy(replica: Replica, partition: int, keys: list[bytes]) -> tuple[Columns, int]:
@@ -56,7 +56,7 @@ def between_slices(monkeypatch: pytest.MonkeyPatch, act: Callable[[int], None]) 
 def test_snapshot_holds_all_keys_that_stay_while_others_come_and_go(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A stand-in's dict, while copies go home: deletions move what an iterator has not reached."""
+    """Deleting and adding keys between slices must not make the snapshot skip other keys."""
     monkeypatch.setattr(snapshots, "SLICE_KEYS", 16)
 
     async def story() -> None:
@@ -68,9 +68,9 @@ def test_snapshot_holds_all_keys_that_stay_while_others_come_and_go(
             before = dict(of)
 
             def churn(number: int) -> None:
-                for key in list(of)[:5]:  # forgotten, as after a hint was delivered
+                for key in list(of)[:5]:  # as after a hint delivery
                     del of[key]
-                for i in range(40):  # enough to make the dict move what it has
+                for i in range(40):  # enough to make the dict resize
                     of[b"new:%d:%d" % (number, i)] = before[b"old:0"]
                 of[b"old:399"] = before[b"old:398"]
 
@@ -79,9 +79,9 @@ def test_snapshot_holds_all_keys_that_stay_while_others_come_and_go(
             assert written["files"] == 1 and written["records"] > 200
             held = in_last_snapshot(node)
             stayed = {key for key in before if key in of}
-            assert stayed <= held.keys() <= before.keys(), "all that did not go, and nothing new"
+            assert stayed <= held.keys() <= before.keys(), "expected all kept keys and no new ones"
             assert 100 < len(stayed) < 400
-            assert held[b"old:399"] == (before[b"old:398"], b""), "as it was at its slice"
+            assert held[b"old:399"] == (before[b"old:398"], b""), "expected the newer value"
 
     run(story())
 
@@ -136,11 +136,11 @@ def test_snapshot_slices_together_equal_the_partition() -> None:
 
 
 def test_background_pause_limits_cpu_disk_time_and_byte_rate() -> None:
-    assert rest_s(0.001, 0.001, 10) == pytest.approx(0.003), "a quarter of a core at most"
-    assert rest_s(0.008, 0.001, 10) == pytest.approx(0.008), "half of the time with the disk"
+    assert rest_s(0.001, 0.001, 10) == pytest.approx(0.003), "limit: a quarter of a core"
+    assert rest_s(0.008, 0.001, 10) == pytest.approx(0.008), "limit: half of the disk's time"
     tenth = BYTES_A_SECOND // 10
-    assert rest_s(0.001, 0.001, tenth) == pytest.approx(0.099), "and so many bytes a second"
-    assert rest_s(60.0, 0.0, 1) == rest_s(0.0, 0.0, 2**40) == LONGEST_S, "and is done one day"
+    assert rest_s(0.001, 0.001, tenth) == pytest.approx(0.099), "limit: the byte rate"
+    assert rest_s(60.0, 0.0, 1) == rest_s(0.0, 0.0, 2**40) == LONGEST_S, "the pause is capped"
     assert rest_s(0.0, 0.0, 0) == 0
 
 
@@ -161,13 +161,13 @@ def test_snapshot_pauses_after_each_slice(tmp_path: Path, monkeypatch: pytest.Mo
             await client.put_many({f"key:{i}": bytes(100) for i in range(1000)})
             written = await node.snapshot()
             assert written["seconds"] > 0.02 * len(sizes) and len(sizes) == 10
-            assert sum(sizes) > 1000 * 100, "the bytes that were written"
+            assert sum(sizes) > 1000 * 100, "the sizes should cover all written bytes"
 
     run_for_real(story())
 
 
 def test_event_loop_runs_between_slices_of_a_large_snapshot(tmp_path: Path) -> None:
-    """Beside 60,000 keys in one partition others get their turn: the longest hold is told."""
+    """A partition of 60,000 keys is copied in short slices, and the longest one is reported."""
 
     async def story() -> None:
         async with Loopback(tmp_path, nodes=1, coordinators=1, settings=ONE) as cluster:
@@ -181,13 +181,13 @@ def test_event_loop_runs_between_slices_of_a_large_snapshot(tmp_path: Path) -> N
                 turns += 1
             written = taking.result()
             assert written["records"] == 60_000 and turns > 60_000 / snapshots.SLICE_KEYS
-            assert 0 < written["hold_ms"] < 100, "a bound for a busy machine; benchmarks tell more"
+            assert 0 < written["hold_ms"] < 100, "a slice blocked the event loop for too long"
             assert node.status()["longest_hold_ms"] >= written["hold_ms"] - 0.1
 
     run_for_real(story())
 
 
-# ---- when
+# ---- when a snapshot is taken
 
 
 def test_snapshot_is_taken_by_age_only_after_new_appends(
@@ -204,15 +204,15 @@ def test_snapshot_is_taken_by_age_only_after_new_appends(
             await until(lambda: node.status()["snapshot"])
             assert node.status()["snapshot"]["records"] == 1 and node.storage.log_bytes == 0
             await client.put("key", b"y")
-            assert not node.storage.wants_snapshot(None), "it is young"
+            assert not node.storage.wants_snapshot(None), "the last snapshot is recent"
             await node.snapshot()
             leap(2000)
-            assert not node.storage.wants_snapshot(None), "nothing since"
+            assert not node.storage.wants_snapshot(None), "nothing was appended since the snapshot"
             await cluster.stop_all()
             await cluster.start_all()
             node = cluster.nodes["n1"]
             leap(2000)
-            assert not node.storage.wants_snapshot(None), "a stop and a start are nothing to hold"
+            assert not node.storage.wants_snapshot(None), "a restart alone needs no snapshot"
 
     run(story())
 
@@ -249,8 +249,8 @@ def test_log_segment_is_deleted_once_no_retry_can_need_it(
             await client.put("key", b"y")
             old = tmp_path / "n1" / "log-0000000000000001.dynr"
             await asyncio.sleep(0.3)
-            assert old.exists(), "put ids are remembered from it (rule known-outcomes)"
-            leap(15)  # a mark of how far the log is comes every ten seconds
+            assert old.exists(), "the segment is needed for its put ids (rule known-outcomes)"
+            leap(15)  # the log position is recorded every ten seconds
             await until(lambda: len(node.storage._marks) > 1)
             assert old.exists()
             leap(130)
@@ -275,7 +275,7 @@ def test_concurrent_snapshot_requests_share_one_snapshot(tmp_path: Path) -> None
     run(story())
 
 
-# ---- when it cannot be finished
+# ---- snapshots that cannot be finished
 
 
 def test_snapshot_voided_by_a_failed_append_is_deleted(
@@ -309,7 +309,7 @@ def test_snapshot_voided_by_a_failed_append_is_deleted(
 def test_closing_node_discards_snapshot_and_waits_for_its_thread(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, when: str
 ) -> None:
-    """Nobody may write in the directory any more once another process may open it."""
+    """No thread may write to the directory after close, when another process may open it."""
     real = NewSnapshot.abandon
 
     def abandon_slowly(taking: NewSnapshot) -> None:
@@ -332,7 +332,7 @@ def test_closing_node_discards_snapshot_and_waits_for_its_thread(
             await node.close()
             assert runtime.monotonic() - began < 4
             assert taking.done() and "closing" in taking.result()["problem"]
-            assert not list((tmp_path / "n1").glob("snap-*")), "what was begun is gone"
+            assert not list((tmp_path / "n1").glob("snap-*")), "partial snapshot remains"
 
     run(story())
 
@@ -354,7 +354,6 @@ def test_snapshot_gives_up_if_the_event_loop_does_not_answer(
 
 
 def test_snapshot_includes_values_of_maximum_size(tmp_path: Path) -> None:
-    """A value of a megabyte is a slice of its own."""
 
     async def story() -> None:
         settings = Settings(n=1, r=1, w=1, partitions=1, limits=Limits())

@@ -1,4 +1,4 @@
-"""Staleness as a program asks for it, of real servers."""
+"""Tests of `staleness()` against real servers."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from tests.server.loopback import Loopback, Threaded, run_for_real
 
 
 async def some_left_out(client: AsyncClient) -> Staleness:
-    """What is measured as soon as there were keys of both kinds, however slow the machine is."""
+    """Repeat the measurement until it has both probed and skipped keys, and return it."""
     while True:
-        with suppress(UnavailableError):  # none was whole
+        with suppress(UnavailableError):  # no key had all its owners up
             found = await client.staleness(0.5)
             if found.left_out:
                 return found
@@ -60,13 +60,12 @@ def test_staleness_leaves_out_keys_of_a_node_that_is_down(tmp_path: Path) -> Non
 
 def test_synchronous_client_measures_staleness(tmp_path: Path) -> None:
     with Threaded(tmp_path) as threaded:
-        given = {"address": ",".join(threaded.address), "token": threaded.cluster.token}
-        with dynamo_ray.connect(**given) as client:
+        options = {"address": ",".join(threaded.address), "token": threaded.cluster.token}
+        with dynamo_ray.connect(**options) as client:
             assert client.staleness(0.1).probes
 
 
 def test_coordinator_counts_each_read_once(tmp_path: Path) -> None:
-    """In the fast path as well, and once each."""
 
     async def story() -> None:
         async with Loopback(tmp_path, coordinators=1) as cluster:

@@ -1,4 +1,4 @@
-"""A node that is stopped in order finishes what it has begun, and leaves a complete log."""
+"""Tests that a node that stops gracefully finishes accepted writes and leaves a complete log."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def alone(durability: str) -> Settings:
 
 
 class SlowDisk:
-    """Appends to the main log wait for `gate`; `most` is how many were under way at a time."""
+    """A disk whose log appends wait for `gate`. `most` is their peak concurrency."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.gate = Gate()
@@ -60,7 +60,7 @@ def disk(monkeypatch: pytest.MonkeyPatch) -> SlowDisk:
 
 
 async def stopped(cluster: Loopback, disk: SlowDisk) -> NodeServer:
-    """Stop the node, whose disk is slow, from two sides; the one that starts after it."""
+    """Close the node twice at once while its disk is blocked, and return the restarted node."""
     node = cluster.nodes["n1"]
     ends = [asyncio.ensure_future(node.close()) for _ in range(2)]
     await asyncio.sleep(0.05)
@@ -72,7 +72,7 @@ async def stopped(cluster: Loopback, disk: SlowDisk) -> NodeServer:
 
 
 async def begun(cluster: Loopback, disk: SlowDisk) -> list[asyncio.Future[Any]]:
-    """A put that the disk holds up, and three that wait behind it."""
+    """Start one put that blocks on the disk and three behind it, and return their futures."""
     node, clients = cluster.nodes["n1"], [await cluster.connect() for _ in range(4)]
     disk.gate.clear()
     puts = [asyncio.ensure_future(clients[0].put("0", b"v"))]
@@ -83,7 +83,7 @@ async def begun(cluster: Loopback, disk: SlowDisk) -> list[asyncio.Future[Any]]:
 
 
 def found_by(node: NodeServer) -> dict[str, Any]:
-    """What a start says of the log that it has found."""
+    """Return the number of doubted partitions and the notes from the node's recovery."""
     return {"doubted": node.status()["doubted"], "notes": node.storage.recovery["notes"]}
 
 
@@ -99,8 +99,8 @@ def test_stopping_node_answers_and_persists_accepted_puts(
     durability: str,
     begins_segment: bool,
 ) -> None:
-    """The first append after a start begins a segment, except at the level `memory`."""
-    monkeypatch.setattr(node_module, "INLINE_BYTES", 0)  # so the thread makes all of them
+    """The stop is tested both during an append that starts a log segment and during a later one."""
+    monkeypatch.setattr(node_module, "INLINE_BYTES", 0)  # run every append in the log thread
 
     async def story() -> None:
         async with Loopback(tmp_path, 1, 1, alone(durability)) as cluster:
@@ -157,7 +157,7 @@ def test_put_to_a_stopping_node_is_refused_and_not_applied(tmp_path: Path, disk:
 def test_unlogged_put_is_written_at_stop_or_its_partition_doubted(
     tmp_path: Path, disk: SlowDisk, monkeypatch: pytest.MonkeyPatch, is_full_to_the_end: bool
 ) -> None:
-    monkeypatch.setattr(node_module, "RENEW_EVERY_S", 60.0)  # so nothing is logged again earlier
+    monkeypatch.setattr(node_module, "RENEW_EVERY_S", 60.0)  # no retry before the stop
 
     async def story() -> None:
         async with Loopback(tmp_path, 1, 1, alone("memory")) as cluster:

@@ -1,4 +1,4 @@
-"""What members tell of themselves: status and scan, with everybody there and with some missing."""
+"""Tests of `status` and `scan`, with all members up and with some down or hung."""
 
 from __future__ import annotations
 
@@ -85,7 +85,6 @@ def test_status_reports_down_and_silent_nodes(tmp_path: Path) -> None:
 def test_status_shows_lost_connection_as_down_and_timeout_as_silent(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, failure: str, state: str
 ) -> None:
-    """So one whose connection is lost has ended, though it was just there."""
 
     async def request(*_: Any) -> None:
         raise CallError(Failure[failure])
@@ -101,7 +100,7 @@ def test_status_shows_lost_connection_as_down_and_timeout_as_silent(
 
 
 def test_node_with_a_full_accept_queue_counts_as_listening() -> None:
-    """As a process that was stopped long ago: nobody takes from the queue at its port."""
+    """The accept queue of a process that has been hung for a long time is full."""
 
     async def story() -> None:
         with ExitStack() as stack:
@@ -140,7 +139,7 @@ def test_scan_finds_every_key_once(tmp_path: Path) -> None:
             await cluster.settled()
             await cluster.kill_node("n1")
             keys = [key async for page in scan(client.session, credentials) for key in page]
-            assert set(keys) == wanted | {b"only"}, "two owners of everything are left"
+            assert set(keys) == wanted | {b"only"}, "every key should still have two owners"
             for name in ("n2", "n3", "n4", "n5"):
                 await cluster.kill_node(name)
             with pytest.raises(
@@ -168,7 +167,6 @@ def test_scan_pages_through_a_large_partition(
 
 
 def test_status_and_scan_work_with_an_address_and_a_token(tmp_path: Path) -> None:
-    """As the command line does it, with no loop running and no Ray."""
     with Threaded(tmp_path, nodes=3) as threaded:
         token = threaded.cluster.token
         with clusters.client_at(threaded.address, token, timeout_s=5) as client:
@@ -207,7 +205,7 @@ def test_status_returns_in_time_if_all_nodes_hang(tmp_path: Path) -> None:
 
 
 def test_status_and_scan_may_be_called_inside_a_running_loop(tmp_path: Path) -> None:
-    """As in a notebook: the caller's loop cannot run another coroutine meanwhile."""
+    """In a notebook, the blocking call occupies the caller's event loop."""
     with Threaded(tmp_path, nodes=3) as threaded:
 
         async def notebook() -> tuple[str, list[bytes]]:

@@ -1,4 +1,4 @@
-"""A whole partition is read from real nodes: what is promised, and when it is refused."""
+"""Tests that a read of a whole partition returns every key or else fails."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ def test_doubted_node_does_not_count_for_a_partition_read(tmp_path: Path) -> Non
             assert await read_all(cluster)
             cluster.nodes["n2"].node.replica.doubted = frozenset({0})
             await asyncio.sleep(5)
-            assert cluster.nodes["n2"].node.replica.doubted, "one other owner proves nothing"
+            assert cluster.nodes["n2"].node.replica.doubted, "one peer should not clear the doubt"
             with pytest.raises(UnavailableError, match="1 of 3 nodes"):
                 await read_all(cluster)
 
@@ -107,7 +107,7 @@ def test_node_that_rejoins_is_used_for_the_next_partition(
                 await cluster.start_node("n1")
                 await cluster.settled()
                 await cluster.kill_node("n2")
-                assert not [rows async for rows in reader.states(1)], "or two would be missing"
+                assert not [rows async for rows in reader.states(1)], "n1 should be used again"
 
     run(story())
 
@@ -132,10 +132,10 @@ def test_large_states_come_in_pages_that_fit_a_frame(tmp_path: Path) -> None:
 def test_partition_read_misses_no_key_while_hints_are_delivered(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, page_keys: int, when: int
 ) -> None:
-    """A stand-in lets go of what it kept at the worst moment: between two questions.
+    """Stand-ins deliver and delete their copies between two page requests of the reader.
 
-    Before the `when`-th: after the stand-ins were read and before the owners, or between windows,
-    when the owners had their keys in order already.
+    The delivery precedes request round `when`. That is either after the stand-ins were read and
+    before the owners, or between pages, when the owners have already sorted their keys.
     """
     monkeypatch.setattr(pages, "COPY_KEYS", page_keys)
 
@@ -173,7 +173,7 @@ def test_partition_read_misses_no_key_while_hints_are_delivered(
 
             monkeypatch.setattr(Reader, "_page", page)
             assert sorted(await read_all(cluster)) == sorted(keys + before)
-            assert cluster.hints() == 0, "or the test shows nothing"
+            assert cluster.hints() == 0, "the hints should have been delivered during the read"
 
     def hold(deliver: Any, cluster: Loopback, *args: Any) -> list[Any]:
         return deliver(*args) if "home" in vars(cluster) else []
@@ -193,21 +193,21 @@ def test_prefix_read_returns_only_matching_keys_with_older_nodes_too(
         async with Loopback(tmp_path, nodes=4, settings=ONE) as cluster:
             client = await cluster.connect()
             await client.put_many(dict.fromkeys(keys, b"x"), w=3)
-            asked: list[int] = []
+            field_counts: list[int] = []
             for name in ("n1", "n2"):
                 server = cluster.nodes[name]
-                monkeypatch.setattr(server, "_list", partial(as_before, server._list, asked))
+                monkeypatch.setattr(server, "_list", partial(as_before, server._list, field_counts))
             async with reading(client.session, cluster.credentials) as reader:
                 found = [key async for rows in reader.states(0, prefix) for key in rows.keys]
             assert found == sorted(key for key in keys if key.startswith(prefix))
-            assert asked.count(4) == 2, "who refused once is asked as before"
+            assert field_counts.count(4) == 2, "each old node should get the new request only once"
 
     run(story())
 
 
 def as_before(
-    answer: Any, asked: list[int], connection: Any, call: int, kind: int, fields: list[Any]
+    answer: Any, field_counts: list[int], connection: Any, call: int, kind: int, fields: list[Any]
 ) -> None:
-    """A node of an earlier version."""
-    asked.append(len(fields))
+    """Handle a page request as an earlier release does, which refuses the prefix field."""
+    field_counts.append(len(fields))
     answer(connection, call, kind, fields if len(fields) < 4 else [None])

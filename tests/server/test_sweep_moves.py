@@ -1,7 +1,7 @@
-"""Partitions change hands while a whole cluster is read: nothing is missed, nothing is false.
+"""Tests of scans, backups, repairs and restores while slots move between nodes.
 
-Where a key is at W nodes only, a sweep that misses one of these and cannot reach the other has
-missed the key.
+The keys are stored at only W nodes. A reader that overlooks one of them and cannot reach the other
+misses the key.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ Move = Callable[[], Awaitable[None]]
 
 
 def forget(server: NodeServer) -> None:
-    """It never took the writes: W others acknowledged them."""
+    """Delete all keys from the node, as if it had missed writes that W other nodes acknowledged."""
     held = server.node.replica.maps[0]
     keys = list(held)
     held.clear()
@@ -46,9 +46,9 @@ def forget(server: NodeServer) -> None:
 
 
 async def with_two_copies(cluster: Loopback) -> tuple[Session, list[NodeServer]]:
-    """A session, and the owners of the one partition: two have all keys, and the third none.
+    """Return a session and the three owners of the only partition, of which the third is empty.
 
-    From now on the session hears of nothing by itself.
+    The session's background refresh of its view is turned off.
     """
     client = await cluster.connect()
     await client.put_many(dict.fromkeys(KEYS, b"v"), w=3)
@@ -62,7 +62,7 @@ async def with_two_copies(cluster: Loopback) -> tuple[Session, list[NodeServer]]
 
 
 async def newcomer(cluster: Loopback, name: str) -> NodeServer:
-    """A node that everybody knows by now."""
+    """Start a new node and wait until all members are connected to it."""
     new = await join(cluster, name)
     others = [*cluster.nodes.values(), *cluster.coordinators.values()]
     await until(lambda: all(new.me in one.peers for one in others if one is not new))
@@ -71,7 +71,7 @@ async def newcomer(cluster: Loopback, name: str) -> NodeServer:
 
 
 async def move(cluster: Loopback, giver: NodeServer, receiver: NodeServer) -> None:
-    """The giver's slot goes to the receiver; all know, and the giver has let go of everything."""
+    """Move the giver's slot, and wait until all nodes know and the giver has deleted its data."""
     slot = giver.ring.slots.index(giver.me)
     giver.learn(giver.placement.with_transfer_requests([(slot, receiver.me)], os.urandom(8)))
     others = list(cluster.nodes.values())
@@ -82,7 +82,10 @@ async def move(cluster: Loopback, giver: NodeServer, receiver: NodeServer) -> No
 def before_question(
     monkeypatch: pytest.MonkeyPatch, is_it: Callable[[RequestPage], bool], act: Move
 ) -> list[int]:
-    """Do it once, before the first question that is meant; how often it was done."""
+    """Run `act` once, before the first page request that matches `is_it`.
+
+    Return a list that becomes non-empty when `act` is called.
+    """
     read_page, done = Reader._page, list[int]()
 
     async def page(reader: Reader, kind: int, partition: int, ask: RequestPage) -> Any:
@@ -98,7 +101,7 @@ def before_question(
 def test_partition_read_follows_moves_since_the_reader_was_opened(
     tmp_path: Path,
 ) -> None:
-    """Two joined whom the reader does not know, and both copies went there. Nothing failed."""
+    """Both copies move to new nodes that the reader does not know yet."""
 
     async def story() -> None:
         async with Loopback(tmp_path, nodes=3, settings=ONE) as cluster:
@@ -119,7 +122,7 @@ def test_partition_read_follows_moves_since_the_reader_was_opened(
 def test_partition_read_is_complete_if_a_slot_moves_meanwhile(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: int, is_new: bool
 ) -> None:
-    """In the middle of its pages, after the receiver was read, and the other copy is away."""
+    """The slot moves between two pages, and the node with the other copy then dies."""
     monkeypatch.setattr(pages, "COPY_KEYS", 7)
     monkeypatch.setattr(pages, "SCAN_KEYS", 7)
 
@@ -148,7 +151,7 @@ def test_partition_read_is_complete_if_a_slot_moves_meanwhile(
 def test_partition_read_includes_hints_at_a_node_that_just_joined(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It keeps one of two copies, and who opens the reader has not heard of it."""
+    """The new node holds one of the two copies and is missing from the reader's view."""
 
     async def story() -> None:
         async with Loopback(tmp_path, nodes=3, settings=ONE) as cluster:
@@ -167,7 +170,7 @@ def test_partition_read_includes_hints_at_a_node_that_just_joined(
             await cluster.kill_node(names[1])
             async with reading(client.session, cluster.credentials) as reader:
                 assert (await all_of(reader)).keys() == set(KEYS)
-            assert cluster.hints() == len(KEYS), "or the test shows nothing"
+            assert cluster.hints() == len(KEYS), "the copies should still be hinted"
 
     run(story())
 
@@ -187,11 +190,11 @@ def test_backup_is_complete_if_a_partition_moves_meanwhile(
 
             done = before_question(monkeypatch, lambda ask: ask.after >= b"k20", act)
             where, credentials = str(tmp_path / "backups"), cluster.credentials
-            made = await create(session, credentials, where, "1", lambda *_: None)
-            assert done and made.counts.keys == len(KEYS)
-            folder, made = opened(f"{where}/{made.name}")
-            assert backups.verify(folder, made, lambda *_: None) == {}
-            assert made.origin.complete == ["n1", "n2", "n3", "n4", "n5", "n6"]
+            backup = await create(session, credentials, where, "1", lambda *_: None)
+            assert done and backup.counts.keys == len(KEYS)
+            folder, backup = opened(f"{where}/{backup.name}")
+            assert backups.verify(folder, backup, lambda *_: None) == {}
+            assert backup.origin.complete == ["n1", "n2", "n3", "n4", "n5", "n6"]
 
     run(story())
 
@@ -199,7 +202,6 @@ def test_backup_is_complete_if_a_partition_moves_meanwhile(
 def test_replacement_node_is_read_once_it_has_copied_all_data(
     tmp_path: Path,
 ) -> None:
-    """Until then it counts as missing, as it is in doubt."""
 
     async def story() -> None:
         async with Loopback(tmp_path, nodes=4, settings=ONE) as cluster:
@@ -222,7 +224,6 @@ def test_replacement_node_is_read_once_it_has_copied_all_data(
 def test_owner_with_an_outdated_ring_counts_as_missing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Owners that know other owners than everybody else are no proof of anything."""
     monkeypatch.setattr("dynamo_ray.core.reading.following.TRIES", 3)
 
     async def story() -> None:
@@ -265,15 +266,15 @@ def test_verify_reports_no_false_difference_if_a_partition_moves(
             new = await newcomer(cluster, "n5")
             ask, done = _Comparison._ask, list[int]()
 
-            async def asked(look: _Comparison, node: bytes, message: Any) -> Any:
+            async def patched_ask(comparison: _Comparison, node: bytes, message: Any) -> Any:
                 if isinstance(message, step) and node == first.me and not done:
                     done.append(1)
                     await move(cluster, first, new)
                     third.node.replica.maps[0].update(second.node.replica.maps[0])
                     third.node.replica._mark([0] * len(KEYS), KEYS)
-                return await ask(look, node, message)
+                return await ask(comparison, node, message)
 
-            monkeypatch.setattr(_Comparison, "_ask", asked)
+            monkeypatch.setattr(_Comparison, "_ask", patched_ask)
             found = await verify(session, cluster.credentials)
             assert done and found.are_equal and not found.doubted
 
@@ -281,7 +282,7 @@ def test_verify_reports_no_false_difference_if_a_partition_moves(
 
 
 async def repaired(cluster: Loopback, session: Session, act: Move) -> Repaired:
-    """A repair of everything, while something happens once it has begun."""
+    """Run a full repair and return its result. `act` starts at the first progress report."""
     done = []
 
     def moved(left: int, total: int, keys: int) -> None:
@@ -294,16 +295,16 @@ async def repaired(cluster: Loopback, session: Session, act: Move) -> Repaired:
 
 
 def test_repair_compares_the_owners_after_a_move(tmp_path: Path) -> None:
-    """The first owner, who was to compare, has given the partition away before it came to it."""
+    """The owner that should lead the comparison gives its slot away before it starts."""
 
     async def story() -> None:
         async with Loopback(tmp_path, nodes=4, settings=ONE) as cluster:
             session, (first, second, third) = await with_two_copies(cluster)
             forget(second)
             new = await newcomer(cluster, "n5")
-            first.node.rounds.next = lambda: None  # it never comes to it
+            first.node.rounds.next = lambda: None  # never starts a comparison
             for one in cluster.nodes.values():
-                one.node.rounds._due = lambda other: None  # only what is demanded
+                one.node.rounds._due = lambda other: None  # only requested comparisons run
             found = await repaired(cluster, session, lambda: move(cluster, first, new))
             assert found.is_whole and [node.name for node in found.nodes][-1] == "n5"
             assert len({len(one.node.replica.maps[0]) for one in (new, second, third)}) == 1
@@ -314,7 +315,7 @@ def test_repair_compares_the_owners_after_a_move(tmp_path: Path) -> None:
 def test_verify_waits_longer_for_a_partition_that_is_about_to_move(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Closed for a cut-over it takes no writes, for longer than a write is under way."""
+    """A partition refuses writes during a handover, so its copies may differ for longer."""
     monkeypatch.setattr("dynamo_ray.admin.verify.SETTLE_S", 0.2)
 
     async def story(is_on_its_way: bool) -> bool:
@@ -324,7 +325,7 @@ def test_verify_waits_longer_for_a_partition_that_is_about_to_move(
                 [spare] = cluster.nodes.keys() - set(cluster.owners_of(b"k"))
                 receiver = cluster.nodes[spare].me
                 for one in cluster.nodes.values():
-                    one.node.handover.on_tick = lambda *_: []  # as if it took its time
+                    one.node.handover.on_tick = lambda *_: []  # stall the transfer
                 view = first.placement.with_transfer_requests([(0, receiver)], os.urandom(8))
                 first.learn(view)
 
@@ -341,18 +342,17 @@ def test_verify_waits_longer_for_a_partition_that_is_about_to_move(
 def test_verify_names_a_node_that_stops_answering_midway(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Whoever is left holds the same: that is no proof of anything."""
 
     async def story() -> None:
         async with Loopback(tmp_path, nodes=3, settings=ONE) as cluster:
             session, (_, _, third) = await with_two_copies(cluster)
             ask = _Comparison._ask
 
-            async def asked(look: _Comparison, node: bytes, message: Any) -> Any:
+            async def patched_ask(comparison: _Comparison, node: bytes, message: Any) -> Any:
                 is_lost = isinstance(message, Descend) and node == third.me
-                return None if is_lost else await ask(look, node, message)
+                return None if is_lost else await ask(comparison, node, message)
 
-            monkeypatch.setattr(_Comparison, "_ask", asked)
+            monkeypatch.setattr(_Comparison, "_ask", patched_ask)
             found = await verify(session, cluster.credentials)
             name = cluster.owners_of(b"k")[2]
             assert not found.are_equal and found.unread == {0: [name]}
@@ -364,14 +364,14 @@ def test_verify_names_a_node_that_stops_answering_midway(
 def test_restore_uses_the_current_owners(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, dry_run: bool
 ) -> None:
-    """Two owners are others than whoever restores believes, and a third is away."""
+    """Two slots have moved since the restore's view was taken, and the third owner is down."""
     monkeypatch.setattr("dynamo_ray.admin.restore.RETRY_FOR_S", 0.5)
 
     async def story() -> None:
         async with Loopback(tmp_path / "a", nodes=4, settings=ONE) as cluster:
             session, (first, second, _) = await with_two_copies(cluster)
             where, view = str(tmp_path / "backups"), cluster.view()
-            made = await create(session, cluster.credentials, where, "1", lambda *_: None)
+            backup = await create(session, cluster.credentials, where, "1", lambda *_: None)
             new = await newcomer(cluster, "n5")
             await move(cluster, first, new)
             [spare] = cluster.nodes.keys() - {*cluster.owners_of(b"k"), "n5"}
@@ -380,7 +380,7 @@ def test_restore_uses_the_current_owners(
             for one in (new, cluster.nodes[spare]):
                 forget(one)
             inside = Inside(cluster.charter, view, cluster.secrets)
-            archived = opened(f"{where}/{made.name}")
+            archived = opened(f"{where}/{backup.name}")
             done = await restore(inside, *archived, lambda *_: None, dry_run)
             name = cluster.owners_of(b"k")[2]
             assert done.keys == len(KEYS) and done.behind == [name]

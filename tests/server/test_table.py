@@ -1,4 +1,4 @@
-"""The fast path's table: to whoever uses it a dict of bytes, whatever is put there."""
+"""Tests that the fast path's C hash table behaves like a dict from bytes to bytes."""
 
 from __future__ import annotations
 
@@ -42,12 +42,12 @@ def simple(
     wall_ms: int = 1_766_000_000_000,
     expiry_ms: int = 0,
 ) -> bytes:
-    """A state as a put leaves it."""
+    """Return an encoded state with a single version, as one put creates it."""
     version = Version(Dot(writer, counter), kind, wall_ms, expiry_ms, b"put id of 16 b..", value)
     return encode(State(clock({writer: counter}), (version,)))
 
 
-# Of all sizes at which something else is done, and of numbers that are too long for the short form.
+# Sizes and numbers on both sides of each threshold, including those of the compact form.
 NUMBERS = st.sampled_from((0, 1, 2**32 - 1, 2**32, 2**48 - 1, 2**48, 2**64 - 1))
 WRITERS = st.tuples(st.sampled_from((b"n" * 22, b"m" * 22)), NUMBERS).map(
     lambda one: one[0] + one[1].to_bytes(8, "big")
@@ -63,13 +63,13 @@ STATES = st.builds(
 )
 
 
-# What is remembered of a put: its writer, and a counter.
+# The value stored for a put id: a writer id and a counter.
 DOTS = st.builds(lambda writer, counter: writer + counter.to_bytes(8, "big"), WRITERS, NUMBERS)
 
 
 @given(STATES | DOTS, st.sampled_from((1, 2, 255)))
 def test_table_returns_exactly_the_bytes_that_were_stored(state: bytes, bits: int) -> None:
-    """Also of what is no state at all, or one that says something wrong of itself."""
+    """The table stores valid states, corrupted states and truncated states without change."""
     wrong = [
         state[:at] + bytes((state[at] ^ bits,)) + state[at + 1 :]
         for at in range(min(len(state), PAYLOAD_AT))
@@ -99,7 +99,7 @@ CHANGES: dict[str, Callable[[Any, bytes, bytes], Any]] = {
 
 
 def outcome(of: Map, name: str, key: bytes, state: bytes) -> Any:
-    """What it gave or raised."""
+    """Apply the named operation, and return its result or a description of its KeyError."""
     try:
         return CHANGES[name](of, key, state)
     except KeyError as error:
@@ -112,7 +112,7 @@ def test_table_behaves_like_a_dict(changes: list[tuple[str, bytes, bytes]]) -> N
     for name, key, state in changes:
         assert outcome(table, name, key, state) == outcome(twin, name, key, state)
         assert table == twin and twin == table and (table != twin) is False
-        assert list(table.items()) == list(twin.items()), "in the same order"
+        assert list(table.items()) == list(twin.items()), "the order differs"
     assert list(table) == list(twin) and list(table.values()) == list(twin.values())
     assert (table.keys(), table.items()) == (twin.keys(), twin.items())
     assert table.copy() == dict(table) == twin
@@ -125,12 +125,12 @@ def test_table_behaves_like_a_dict(changes: list[tuple[str, bytes, bytes]]) -> N
 
 @pytest.mark.parametrize("keys", [10, 1000, 30_000])
 def test_table_behaves_like_a_dict_while_it_grows_and_shrinks(keys: int) -> None:
-    chance, table, twin = random.Random(keys), new_map(), dict[bytes, bytes]()
-    states = [simple(chance.randbytes(chance.randrange(300))) for _ in range(20)]
-    for share in (0.9, 0.5, 0.1, 0.0, 0.8):  # of keys that come, not go
-        for key in (b"%d" % chance.randrange(keys) for _ in range(2 * keys)):
-            if chance.random() < share:
-                table[key] = twin[key] = chance.choice(states)
+    rng, table, twin = random.Random(keys), new_map(), dict[bytes, bytes]()
+    states = [simple(rng.randbytes(rng.randrange(300))) for _ in range(20)]
+    for share in (0.9, 0.5, 0.1, 0.0, 0.8):  # share of inserts among the operations
+        for key in (b"%d" % rng.randrange(keys) for _ in range(2 * keys)):
+            if rng.random() < share:
+                table[key] = twin[key] = rng.choice(states)
             else:
                 assert table.pop(key, None) == twin.pop(key, None)
         assert list(table.items()) == list(twin.items()) and size_of([table]) == size_of([twin])
@@ -159,7 +159,7 @@ def test_table_raises_error_if_its_keys_change_during_iteration() -> None:
     table = new_map()
     table.update((b"%d" % number, b"") for number in range(10))
     for key in table:
-        table[key] = simple()  # no other key: nothing is wrong with that
+        table[key] = simple()  # replacing a value is allowed
     assert set(table.values()) == {simple()}
     for view in (table, table.keys(), table.values(), table.items()):
         with pytest.raises(RuntimeError, match="changed size during iteration"):
@@ -168,7 +168,7 @@ def test_table_raises_error_if_its_keys_change_during_iteration() -> None:
     looking = iter(table)
     next(looking)
     first, *rest = list(table)
-    for key in rest * 2:  # as many as before in the end, and all at other places
+    for key in rest * 2:  # same size in the end, but the keys have moved
         table[key] = table.pop(key, b"")
     with pytest.raises(RuntimeError):
         list(looking)
@@ -200,7 +200,7 @@ def test_table_accepts_only_bytes() -> None:
 
 
 def filled(of: Map, count: int) -> Map:
-    """With as many keys, each of another life of one writer."""
+    """Add `count` keys to the map, each with a different writer id, and return the map."""
     state = simple(bytes(100))
     for number in range(count):
         of[b"key-%012d" % number] = state[:LIFE_AT] + number.to_bytes(8, "big") + state[COUNTER_AT:]
@@ -208,7 +208,7 @@ def filled(of: Map, count: int) -> Map:
 
 
 def traced(act: Callable[[], Any]) -> tuple[Any, int]:
-    """What it gives, and how many bytes stay allocated for that."""
+    """Call `act`, and return its result and the number of bytes that stay allocated."""
     tracemalloc.start()
     before = tracemalloc.get_traced_memory()[0]
     try:
@@ -218,12 +218,15 @@ def traced(act: Callable[[], Any]) -> tuple[Any, int]:
 
 
 def left_by(act: Callable[[], Any]) -> tuple[Any, int]:
-    """Likewise, of what lines of this file allocate: other threads have some bytes, too."""
+    """Call `act`, and return its result and the bytes still allocated by code in this file.
+
+    The filter excludes allocations by other threads.
+    """
     tracemalloc.start()
     try:
-        made = act()
+        result = act()
         own = tracemalloc.take_snapshot().filter_traces([tracemalloc.Filter(True, __file__)])
-        return made, sum(trace.size for trace in own.traces)
+        return result, sum(trace.size for trace in own.traces)
     finally:
         tracemalloc.stop()
 
@@ -277,7 +280,7 @@ def written_by(runs: int) -> Iterator[tuple[bytes, bytes]]:
 
 
 def test_table_holds_more_writers_than_it_can_number() -> None:
-    """The rest are held as they came; and numbers that nobody needs any more are given again."""
+    """States of further writers are stored uncompressed, and unused numbers are reused."""
     most = 1 << 16
     for _ in range(2):
         table, few = new_map(), new_map()
@@ -287,11 +290,10 @@ def test_table_holds_more_writers_than_it_can_number() -> None:
         beyond = few.__sizeof__()
         table.clear()
         few.update(list(few.items()))
-        assert few.__sizeof__() < beyond, "there are numbers for them now"
+        assert few.__sizeof__() < beyond, "the freed numbers should be reused"
 
 
 def test_table_is_consistent_if_an_allocation_fails() -> None:
-    """Each allocation fails once."""
     memory = pytest.importorskip("_testcapi")
     state, long = simple(), simple(bytes(5000), writer=b"w" * 30)
     assert is_simple(state)
@@ -308,9 +310,9 @@ def test_table_is_consistent_if_an_allocation_fails() -> None:
             except MemoryError:
                 has_failed = True
             memory.remove_mem_hooks()
-            whole = [*before, (b"one", state), (b"two", long)]
-            assert list(table.items()) == whole[: len(table)]
-            assert has_failed or len(table) == len(whole)
+            expected = [*before, (b"one", state), (b"two", long)]
+            assert list(table.items()) == expected[: len(table)]
+            assert has_failed or len(table) == len(expected)
             failed += has_failed
     assert failed > 5
 

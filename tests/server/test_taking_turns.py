@@ -1,4 +1,4 @@
-"""A busy client of a real cluster leaves the others' pace as it is. Work is counted, not time."""
+"""Tests that a busy client does not slow down other clients. Delay is measured in keys written."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ KEYS = 6000
 
 
 def held(cluster: Loopback) -> int:
-    """How many copies the nodes hold: what has been done so far."""
+    """Return the total number of copies on all nodes."""
     return sum(len(one) for node in cluster.nodes.values() for one in node.node.replica.maps)
 
 
 async def _done_meanwhile(cluster: Loopback, busy: Any, other: Any) -> list[int]:
-    """For each put of the other client: how many of the busy one's were done meanwhile."""
+    """Return, for each put of `other`, how many keys `busy` wrote while that put was in flight."""
     batches = [{b"%d:%d" % (n, i): b"v" for i in range(KEYS)} for n in range(AT_ONCE)]
     work = asyncio.gather(*(busy.put_many(batch) for batch in batches))
     await until(lambda: held(cluster) > AT_ONCE * KEYS // 2)
@@ -34,7 +34,6 @@ async def _done_meanwhile(cluster: Loopback, busy: Any, other: Any) -> list[int]
 def test_single_put_is_answered_before_most_keys_of_a_busy_client(
     tmp_path: Path,
 ) -> None:
-    """All that a client may have under way is thousands of keys; one put waits for a part of it."""
 
     async def main() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:

@@ -1,4 +1,4 @@
-"""Traced requests against real servers: the result is the same, and the trace is what happened."""
+"""Tests that tracing a request records its steps and does not change its result."""
 
 from __future__ import annotations
 
@@ -48,13 +48,13 @@ def test_trace_shows_a_hung_node_and_its_stand_in(tmp_path: Path) -> None:
             await traced.put("k", b"v")
             last = cluster.owners_of(b"k")[2]
             cluster.hang(last)
-            await traced.put("k", b"w")  # and waits until it is suspected
+            await traced.put("k", b"w")  # tracing waits until the node is suspected
             cluster.wake(last)
             steps = {step.node: step for step in traces[-1].attempts[0].steps}
             assert steps[last].suspected_ms is not None
             (stand_in,) = [step for step in steps.values() if step.hint_for]
             assert stand_in.hint_for == last and stand_in.said == "merged"
-            assert traces[-1].took_ms < steps[last].suspected_ms  # its caller need not have waited
+            assert traces[-1].took_ms < steps[last].suspected_ms  # the quorum was reached earlier
 
     run(story())
 
@@ -66,7 +66,7 @@ def test_trace_shows_retry_at_another_coordinator_if_one_hangs(tmp_path: Path) -
             traced = (await cluster.connect()).with_options(trace=traces.append)
             await traced.put("k", b"v")
             cluster.hang("c1")
-            for _ in range(2):  # one of them begins there
+            for _ in range(2):  # one of the gets goes to c1 first
                 await traced.get("k")
             cluster.wake("c1")
             tries = [[one.coordinator for one in trace.attempts] for trace in traces]
@@ -121,7 +121,7 @@ def test_trace_covers_exact_keys_and_an_embedded_coordinator(tmp_path: Path) -> 
     async def story() -> None:
         async with Loopback(tmp_path) as cluster:
             await cluster.settled()
-            # Nodes look once in a tick who can be reached: until then they refuse exact keys.
+            # Nodes refuse exact keys until their next tick finds their peers reachable.
             exact = [node.node.exact for node in cluster.nodes.values()]
             await until(lambda: not any(one._proposer._unreachable for one in exact))
             traces = list[Trace]()
@@ -131,8 +131,8 @@ def test_trace_covers_exact_keys_and_an_embedded_coordinator(tmp_path: Path) -> 
                 await traced.exact.put("k", b"v")
                 await traced.put("k", b"v")
                 assert (await traced.exact.get("k")).value == b"v"
-            asked = [[step.asks for step in one.attempts[0].steps] for one in traces]
-            assert asked == [["operate"], ["mint", "merge", "merge"], ["operate"]]
+            kinds = [[step.asks for step in one.attempts[0].steps] for one in traces]
+            assert kinds == [["operate"], ["mint", "merge", "merge"], ["operate"]]
             assert [one.operation for one in traces] == ["exact put", "put", "exact get"]
 
     run(story())
@@ -141,8 +141,8 @@ def test_trace_covers_exact_keys_and_an_embedded_coordinator(tmp_path: Path) -> 
 def test_synchronous_client_reports_traces(tmp_path: Path) -> None:
     with Threaded(tmp_path) as threaded:
         traces = list[Trace]()
-        given = {"address": ",".join(threaded.address), "token": threaded.cluster.token}
-        with dynamo_ray.connect(**given) as client:
+        options = {"address": ",".join(threaded.address), "token": threaded.cluster.token}
+        with dynamo_ray.connect(**options) as client:
             client.with_options(trace=traces.append).update("k", lambda value: b"v")
             with pytest.raises(WrongTypeError, match="must be a callback function, not bool"):
                 client.with_options(trace=True)  # type: ignore[arg-type]
@@ -150,7 +150,7 @@ def test_synchronous_client_reports_traces(tmp_path: Path) -> None:
 
 
 def test_concurrent_operations_have_a_trace_each(tmp_path: Path) -> None:
-    """Others share requests; with one trace for several nobody could tell which was slow."""
+    """Traced operations are not batched, so that each trace shows one operation's latency."""
 
     async def story() -> None:
         async with Loopback(tmp_path) as cluster:
@@ -184,12 +184,12 @@ def test_unsupported_request_gets_the_same_error_with_a_trace(tmp_path: Path) ->
             client = await cluster.connect()
             for server in cluster.coordinators.values():
                 vars(server._levelling)["is_missing"] = lambda level: True
-            said = []
+            messages = []
             for one in (client, client.with_options(trace=lambda trace: None)):
                 with pytest.raises(dynamo_ray.DynamoError) as raised:
                     await one.exact.put("k", b"v")
-                said.append(str(raised.value))
-            assert said[0] == said[1]
+                messages.append(str(raised.value))
+            assert messages[0] == messages[1]
 
     run(story())
 
@@ -200,8 +200,8 @@ def test_traced_requests_are_counted_in_the_metrics(tmp_path: Path) -> None:
             traced = (await cluster.connect()).with_options(trace=lambda trace: None)
             await traced.put("k", b"v")
             await traced.get("k")
-            told = cluster.coordinators["c1"].status()["metrics"]["dynamo_operations_total"]
-            counts = {(op, outcome): count for op, outcome, count in told}
+            rows = cluster.coordinators["c1"].status()["metrics"]["dynamo_operations_total"]
+            counts = {(op, outcome): count for op, outcome, count in rows}
             assert counts["put", "ok"] == counts["get", "ok"] == 1
 
     run(story())

@@ -1,4 +1,4 @@
-"""VIEW, where a node remembers the others: read only as it was written, and never much of it."""
+"""Tests that a node reads back its VIEW file, and ignores a damaged or oversized one."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_view_file_is_read_back(storage: NodeStorage) -> None:
 
 
 def test_view_file_with_any_changed_byte_is_ignored(storage: NodeStorage, tmp_path: Path) -> None:
-    """A flip in an incarnation would hide that member until its incarnations came up to it."""
+    """A flipped bit could raise a member's incarnation and so hide its later records."""
     content = (tmp_path / "VIEW").read_bytes()
     for at in range(len(content)):
         for changed in (

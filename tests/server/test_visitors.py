@@ -1,4 +1,4 @@
-"""Of two nodes that watch each other one asks, and each sees what becomes of the other."""
+"""Tests that only one node of each pair sends pings, and that both detect the other's failure."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from tests.server.loopback import Loopback, run, until
 
 
 def spared(cluster: Loopback) -> set[tuple[bytes, bytes]]:
-    """Who is asked by whom, and need not ask."""
+    """Return the pairs (node, peer) in which the node relies on the peer's pings to it."""
     found = set()
     for server in cluster.nodes.values():
         assert server.listener is not None
-        asked = [one.on_pinged for one in server.listener.connections]
+        callbacks = [one.on_pinged for one in server.listener.connections]
         found |= {
-            (server.me, node) for node, peer in server.peers.items() if peer._on_pinged in asked
+            (server.me, node) for node, peer in server.peers.items() if peer._on_pinged in callbacks
         }
     return found
 
@@ -57,8 +57,8 @@ def test_all_nodes_suspect_a_hung_node_until_it_resumes(tmp_path: Path) -> None:
 
 
 def test_node_address_is_read_only_from_the_status_of_a_node() -> None:
-    told = {"role": "node", "address": "127.0.0.1:7"}
-    assert _node_at([json.dumps(told)]) == "127.0.0.1:7"
+    status = {"role": "node", "address": "127.0.0.1:7"}
+    assert _node_at([json.dumps(status)]) == "127.0.0.1:7"
     for other in (
         [],
         [b"\xff"],
@@ -66,14 +66,13 @@ def test_node_address_is_read_only_from_the_status_of_a_node() -> None:
         ["{"],
         ["[]"],
         ["{}"],
-        [json.dumps({**told, "role": "coordinator"})],
-        [json.dumps({**told, "role": ""})],
+        [json.dumps({**status, "role": "coordinator"})],
+        [json.dumps({**status, "role": ""})],
     ):
         assert _node_at(other) == ""
 
 
 def test_one_way_connection_loss_is_detected_by_both_nodes(tmp_path: Path) -> None:
-    """Whichever of the two asks: who is heard and does not hear is as good as gone."""
 
     async def story() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
@@ -99,7 +98,7 @@ def test_one_way_connection_loss_is_detected_by_both_nodes(tmp_path: Path) -> No
 
 
 def wires_between(speaker: NodeServer, deaf: NodeServer) -> list[Any]:
-    """By which `deaf` hears what the other says, on its own connection and on the other's."""
+    """Return the two transports on which `deaf` receives data from `speaker`."""
     own, others = deaf.peers[speaker.me].connection, speaker.peers[deaf.me].connection
     assert own is not None and others is not None and deaf.listener is not None
     place = others._transport.get_extra_info("sockname")

@@ -1,4 +1,4 @@
-"""A node loads what takes long before it serves, not at its first batch."""
+"""Tests that a node does its slow imports at startup and not during its first batch."""
 
 from __future__ import annotations
 

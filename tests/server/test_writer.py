@@ -1,4 +1,4 @@
-"""The writer of a log: one thing at a time, in order, and to its end."""
+"""Tests that the log writer runs appends and other operations one at a time and in order."""
 
 from __future__ import annotations
 
@@ -20,13 +20,17 @@ def size_of(record: str) -> int:
 
 
 class Log:
-    """What was written, and done, in order. A thread waits for the gate; `S…` the loop writes."""
+    """A fake log that records writes and operations in order.
+
+    Records that start with "S" are written in the event loop. All other work runs in a thread,
+    which waits for `gate`.
+    """
 
     def __init__(self) -> None:
         self.gate = runtime.Event()
         self.gate.set()
         self.done: list[Any] = []
-        self.told: list[Any] = []
+        self.results: list[Any] = []
         self.problem: AppendFailedError | None = None
         self._is_in_use = False
         self.writer = Writer[str](
@@ -43,7 +47,7 @@ class Log:
         return self.problem
 
     def act(self, what: Any) -> Any:
-        assert not self._is_in_use, "two at a time"
+        assert not self._is_in_use, "two operations overlap"
         self._is_in_use = True
         assert not is_in_thread() or self.gate.wait(30)
         self.done.append(what)
@@ -55,7 +59,7 @@ class Log:
         self.gate.set()
 
     def on_written(self, records: list[str], size: int, problem: AppendFailedError | None) -> None:
-        self.told.append((records, problem))
+        self.results.append((records, problem))
 
 
 def test_records_given_in_one_loop_iteration_are_written_together() -> None:
@@ -64,7 +68,7 @@ def test_records_given_in_one_loop_iteration_are_written_together() -> None:
         log.give("a")
         log.give("b", "c")
         await log.writer.written()
-        assert log.told == [(["a", "b", "c"], None)]
+        assert log.results == [(["a", "b", "c"], None)]
         await log.writer.close(lambda: None)
 
     run(story())
@@ -75,17 +79,17 @@ def test_short_records_are_written_at_once_unless_the_thread_is_busy() -> None:
         log = Log()
         log.give("S1")
         log.writer.go_on()
-        assert log.told == [(["S1"], None)]
+        assert log.results == [(["S1"], None)]
         log.gate.clear()
         log.give("long")
         log.writer.go_on()
         log.give("S2")
         log.writer.go_on()
         await asyncio.sleep(0.02)
-        assert log.writer.is_busy and log.told == [(["S1"], None)]
+        assert log.writer.is_busy and log.results == [(["S1"], None)]
         log.gate.set()
         await log.writer.written()
-        assert log.told == [(["S1"], None), (["long"], None), (["S2"], None)]
+        assert log.results == [(["S1"], None), (["long"], None), (["S2"], None)]
         await log.writer.close(lambda: None)
 
     run(story())
@@ -143,7 +147,7 @@ def test_only_records_queued_behind_a_failed_write_are_dropped() -> None:
         log.problem = None
         log.give("new")
         await log.writer.written()
-        assert log.told == [(["lost"], FULL), (["new"], None)]
+        assert log.results == [(["lost"], FULL), (["new"], None)]
         await log.writer.close(lambda: None)
 
     run(story())
@@ -222,6 +226,6 @@ def test_abandoned_writer_reports_no_results() -> None:
         log.writer.abandon()
         await opening
         await until(act.cancelled)
-        assert log.done == [["a"]] and log.told == []
+        assert log.done == [["a"]] and log.results == []
 
     run(story())

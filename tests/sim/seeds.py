@@ -1,14 +1,14 @@
-"""Finds the seed whose run shows that a guard is gone."""
+"""Search for a simulator seed that fails once a safeguard has been removed."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 
-MOST = 40  # runs, and not seconds: how quick a machine is must not decide a test
+MOST = 40  # a number of runs, so that results do not depend on the machine's speed
 
 
 def first_seed(fails: Callable[[int], bool], first: int) -> int:
-    """The first seed from `first` on whose run fails."""
+    """Return the first seed from `first` on for which `fails` is true."""
     seed = next((seed for seed in range(first, first + MOST) if fails(seed)), None)
     assert seed is not None, f"seeds {first} to {first + MOST - 1} all passed without the guard"
     return seed

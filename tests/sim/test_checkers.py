@@ -1,7 +1,7 @@
-"""Corrupting visitors: a sound history, damaged in one place, must be caught by the right checker.
+"""Tests that the simulator's checkers catch a corrupted history and accept a legitimate one.
 
-A checker that never complains proves nothing (reliability: "the checker itself is tested"). Each
-visitor below damages what clients were told, or what the nodes hold, in the way of a real bug.
+Each visitor corrupts a valid history in one place, as a real bug would. It changes either a result
+that a client received or the final data of the nodes.
 """
 
 from __future__ import annotations
@@ -195,7 +195,7 @@ def test_a_lost_element_of_a_set_is_caught(set_of_elements: History) -> None:
     assert "elements_kept" in complaints(damaged)
 
 
-# ---- what the history notices by itself
+# ---- violations that the history detects while it records
 
 
 def test_another_version_under_one_dot_is_noticed(sound: History) -> None:
@@ -206,7 +206,7 @@ def test_another_version_under_one_dot_is_noticed(sound: History) -> None:
     assert {breach.rule for breach in damaged.breaches} == {"dots"}
 
 
-def test_a_retry_minted_where_it_was_known_is_noticed(sound: History) -> None:
+def test_retry_minted_again_by_the_same_node_is_detected(sound: History) -> None:
     damaged = copy.deepcopy(sound)
     minted = damaged.mints[0]
     write = next(write for write in damaged.writes if write.number == minted.write)
@@ -233,11 +233,11 @@ def test_too_few_copies_at_the_acknowledgement_are_noticed(sound: History) -> No
     assert [breach.rule for breach in damaged.breaches] == ["quorum"]
 
 
-# ---- and what may be
+# ---- which losses are allowed
 
 
 def test_a_delete_that_was_reaped_before_its_answer_came_is_acknowledged(sound: History) -> None:
-    """Found as seed 260: a repeat of the delete found it everywhere, and its answer was slow."""
+    """A retry completed the delete, and the tombstone was reaped before the reply arrived."""
     changed = copy.deepcopy(sound)
     write = next(w for w in changed.writes if w.outcome == OK and w.w == 2)
     dots = changed._dots_of(write.key)[write.number]
@@ -254,7 +254,7 @@ def _tombstone(dot: Dot) -> Version:
     return Version(dot, int(Kind.TOMBSTONE), 0, 0, bytes(16), b"")
 
 
-def test_a_write_whose_end_is_unknown_may_be_lost(sound: History) -> None:
+def test_write_with_unknown_outcome_may_be_lost(sound: History) -> None:
     changed = copy.deepcopy(sound)
     for write in changed.writes:
         write.outcome = UNKNOWN
@@ -263,26 +263,26 @@ def test_a_write_whose_end_is_unknown_may_be_lost(sound: History) -> None:
 
 
 def forget(history: History, at: int, at_owners: tuple[bytes | None, ...] = ()) -> None:
-    """A node stopped and found nothing of the key again; others hold what is said."""
+    """Record that a node lost the key at time `at`, while the owners held `at_owners`."""
     state = next(iter(history.finals[key_of(history)].values()))
     history.on_forgotten(key_of(history), at, (state, None), at_owners, at_owners)
 
 
-def test_what_went_with_its_last_copy_may_be_lost(sound: History) -> None:
+def test_write_may_be_lost_with_its_last_copy(sound: History) -> None:
     changed = copy.deepcopy(sound)
     forget(changed, at=10**9)
     every_copy_vanishes(changed)
     assert "nothing_lost" not in complaints(changed)
 
 
-def test_what_somebody_still_held_may_not_be_lost(sound: History) -> None:
+def test_write_may_not_be_lost_while_an_owner_holds_it(sound: History) -> None:
     changed = copy.deepcopy(sound)
     forget(changed, 10**9, (next(iter(changed.finals[key_of(changed)].values())),))
     every_copy_vanishes(changed)
     assert "nothing_lost" in complaints(changed)
 
 
-def test_what_arrives_after_all_is_not_lost(sound: History) -> None:
+def test_write_may_not_be_lost_once_it_is_logged_again(sound: History) -> None:
     changed = copy.deepcopy(sound)
     forget(changed, at=10**9)
     state = next(iter(changed.finals[key_of(changed)].values()))
@@ -292,7 +292,7 @@ def test_what_arrives_after_all_is_not_lost(sound: History) -> None:
 
 
 @pytest.mark.parametrize("at_read, is_due", [(False, True), (True, False)])
-def test_a_read_may_miss_only_what_was_gone_before_it(
+def test_read_may_miss_only_writes_that_were_lost_before_it(
     sound: History, at_read: bool, is_due: bool
 ) -> None:
     changed = copy.deepcopy(sound)
@@ -303,8 +303,8 @@ def test_a_read_may_miss_only_what_was_gone_before_it(
     assert ("reads_see_writes" in complaints(changed)) is is_due
 
 
-def test_a_read_may_not_miss_what_one_of_w_owners_forgot(sound: History) -> None:
-    """It is the very thing that rebuilding is for, unless fewer than W had been asked for."""
+def test_read_may_not_miss_a_write_that_only_one_of_w_owners_lost(sound: History) -> None:
+    """A read may miss a write that one owner lost only if the write used a lowered W."""
     changed = copy.deepcopy(sound)
     a_strict_read_finds_nothing(changed)
     read = [r for r in changed.reads if r.outcome == OK and r.state is None][-1]
@@ -315,7 +315,7 @@ def test_a_read_may_not_miss_what_one_of_w_owners_forgot(sound: History) -> None
     assert "reads_see_writes" not in complaints(changed)
 
 
-def test_a_degraded_read_promises_nothing(sound: History) -> None:
+def test_degraded_read_may_miss_writes(sound: History) -> None:
     changed = copy.deepcopy(sound)
     a_strict_read_finds_nothing(changed)
     for read in changed.reads:
@@ -323,8 +323,8 @@ def test_a_degraded_read_promises_nothing(sound: History) -> None:
     assert "reads_see_writes" not in complaints(changed)
 
 
-def test_what_was_let_go_of_on_purpose_is_none_of_what_must_be_found() -> None:
-    """But what was synced must be found, whatever came after it."""
+def test_deliberately_deleted_data_is_not_expected_after_a_restart() -> None:
+    """After a restart, all synced data must be present unless it was deleted on purpose."""
     one, other = b"1" * 30, b"2" * 30
 
     def held(vector: dict[bytes, int], *dots: Dot) -> bytes:

@@ -1,4 +1,4 @@
-"""Real clients on a simulated cluster, step by step."""
+"""Scripted scenarios with real clients on a simulated cluster."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ from dynamo_ray.virtual.world import World
 
 
 def connected(cluster: Cluster, name: str, coordinates: bool = False) -> Program:
-    """Return a program that has connected."""
+    """Return a simulated client program that is connected to the cluster."""
     program = Program(cluster, name)
     program.coordinates = coordinates
     cluster.world.call(program.process, program.connect())
     return program
 
 
-def test_a_client_that_coordinates_ends_each_operation_when_nodes_are_lost() -> None:
-    """Its window is full when a node is lost without which no quorum is possible."""
+def test_embedded_coordinator_finishes_every_operation_when_nodes_are_lost() -> None:
+    """The client's request window is full when a node that its quorums need is lost."""
     world = World(1)
     plan = Plan(nodes=6, coordinators=0, partitions=256, timeout_ms=2000, native=True)
     cluster = Cluster(world, plan)
@@ -37,7 +37,7 @@ def test_a_client_that_coordinates_ends_each_operation_when_nodes_are_lost() -> 
         first.stop()
         world.run(3)
         assert second.process is not None
-        second.process.pause()  # it hangs for a moment, and then it is gone
+        second.process.pause()  # it hangs briefly before it is killed
 
         async def work() -> int:
             of_both = [key for key in keys if owned[key] == 2][:2500]

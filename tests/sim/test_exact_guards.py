@@ -1,8 +1,8 @@
-"""For each rule of exact keys: without its guard the judge finds a wrong history, and with it none.
+"""Tests that removing any safeguard of exact keys produces a non-linearizable history.
 
-As test_guards.py does for the other keys: the guard is taken from the machines that ship, and the
-tape is a few faults around the owners of one key. What each rule consists of, and why, the smaller
-world of tests/exact/ shows; here it goes through coordinators, logs and clients that try again.
+As in test_guards.py, each test patches a guard out of the production code and injects a few faults
+at the owners of one key. tests/exact/ checks the same rules on the state machines alone. These runs
+add coordinators, logs and client retries.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ Patch = pytest.MonkeyPatch
 
 @dataclass(frozen=True)
 class Guard:
-    """A rule's guard: how to remove it, and where that shows."""
+    """A safeguard of a rule, with the patch that removes it and the scenario that then fails."""
 
     rule: str
     name: str
@@ -65,11 +65,11 @@ def one_is_enough(patch: Patch) -> None:
 def promises_are_not_kept(patch: Patch) -> None:
     vote = Acceptor._vote
 
-    def accepts_all(self: Any, place: Any, memory: Any, asked: Any, *more: Any) -> Any:
+    def accepts_all(self: Any, place: Any, memory: Any, request: Any, *more: Any) -> Any:
         register = self.register(*place)
         self.register = lambda *place: register._replace(promised=NO_BALLOT)
         try:
-            return vote(self, place, memory, asked, *more)
+            return vote(self, place, memory, request, *more)
         finally:
             del self.register
 
@@ -80,12 +80,12 @@ def votes_do_not_wait(patch: Patch) -> None:
     patch.setattr(Registers, "reply", lambda self, to, message, shown: [Reply(to, message)])
 
 
-def nobody_knows_what_was_done(patch: Patch) -> None:
+def operation_ids_forgotten(patch: Patch) -> None:
     patch.setattr(content, "_remembering", lambda changed, *operation: changed)
 
 
 def one_is_behind_and_another_loses_its_disk(roles: Roles) -> list[Fault]:
-    """Who knows the latest is out of reach when the third one is asked what there was."""
+    """Wipe one owner while the up-to-date owner is cut off and the third one is behind."""
     first, second, third = roles[:3]
     return [
         Fault("split", third, at_us=20 * MS, for_us=280 * MS),
@@ -99,7 +99,7 @@ def the_first_owner_hangs(roles: Roles) -> list[Fault]:
 
 
 def the_two_that_voted_lose_power(roles: Roles) -> list[Fault]:
-    """At the moment at which the one has the other's vote; the third is out of reach."""
+    """Cut the power of two owners just as one gets the other's vote, while the third is cut off."""
     first, second, third = roles[:3]
     return [Fault("split", third, at_us=10 * MS, for_us=800 * MS)] + [
         Fault("power", role, for_us=20 * MS, after=(first, "Voted", count))
@@ -142,7 +142,7 @@ GUARDS = (
     Guard(
         "known-outcomes",
         "an operation is known by its id",
-        nobody_knows_what_was_done,
+        operation_ids_forgotten,
         HOT,
         coordinators_die,
         seed=1,
@@ -151,7 +151,7 @@ GUARDS = (
 
 
 def found_by(guard: Guard, seed: int) -> set[str]:
-    """The checkers that complain about one run of the guard's world and tape."""
+    """Run the guard's scenario with one seed and return the names of the checkers that fail."""
     with Run(seed, guard.plan, ()) as run:
         run.tape = tuple(guard.tape(run.cluster.order(run.exact.keys[0])))
         run.begin()
@@ -161,15 +161,15 @@ def found_by(guard: Guard, seed: int) -> set[str]:
 
 
 @pytest.mark.parametrize("guard", GUARDS, ids=str)
-def test_without_its_guard_a_history_is_wrong_and_with_it_none_is(guard: Guard) -> None:
+def test_history_is_linearizable_only_with_its_guard(guard: Guard) -> None:
     with pytest.MonkeyPatch.context() as patch:
         guard.remove(patch)
         seed = first_seed(lambda seed: "linearizable" in found_by(guard, seed), guard.seed)
     assert found_by(guard, seed) == set()
 
 
-def test_owners_that_forget_the_same_key_keep_nobody_from_writing(monkeypatch: Patch) -> None:
-    """By an old clock all of them may forget it at once; if they did, none could."""
+def test_concurrent_removal_of_a_key_does_not_block_writes(monkeypatch: Patch) -> None:
+    """With skewed clocks, all owners may try to remove a tombstone at once and block writers."""
     world = replace(
         HOT,
         exact_keys=4,
@@ -179,20 +179,20 @@ def test_owners_that_forget_the_same_key_keep_nobody_from_writing(monkeypatch: P
         weather=Weather(delay_us=3000, slow_share=0.2, slow_us=200 * MS),
     )
 
-    def is_silent(seed: int) -> bool:
+    def is_stuck(seed: int) -> bool:
         found = run_seed(seed, world, (), ladder=False)
         return [one.checker for one in found.verdicts if not one.ok] == ["exact_answers"]
 
     with monkeypatch.context() as patch:
         patch.setattr(Sweep, "_may_try", lambda self, key, now_ms: True)
-        seed = first_seed(is_silent, 0)
+        seed = first_seed(is_stuck, 0)
     assert run_seed(seed, world, ()).ok
 
 
-def test_owners_whose_clocks_differ_take_the_same_ids() -> None:
-    """What one of them had forgotten, by its clock, was of a time that the next one did not take.
+def test_owners_with_skewed_clocks_accept_the_same_operation_ids() -> None:
+    """Owners must not judge an operation id's age by their own system clocks.
 
-    So the key could not be written any more. What is old the ids say themselves since.
+    Otherwise one owner forgets ids up to a time that the next rejects, and the key is unwritable.
     """
     world, tape = Plan(skew_ms=3_600_000, exact_clients=4), [Fault("crash", "n2", at_us=8524)]
     assert run_seed(2917, world, tape).ok

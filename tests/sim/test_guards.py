@@ -1,9 +1,9 @@
-"""For each rule that can be simulated: without its guard a directed tape fails.
+"""Tests that removing the safeguard of any rule makes a scripted simulation fail.
 
-A guard is removed here, by replacing a function for the length of a test; the code that ships has
-no switches. The tape is a few faults around one hot key, written in roles (the key's first owner,
-its first stand-in), on a small world. Without the guard one of a few seeds must fail, within two
-seconds of work, and say so by the checker that is meant for it; with it the same seed must pass.
+Each test removes a guard by patching a function, so the production code needs no switches. A tape
+is a short list of faults around one hot key in a small cluster. It names nodes by role, such as the
+key's first owner. Without the guard, one of a few seeds must fail in an expected checker. With the
+guard, the same seed must pass.
 """
 
 from __future__ import annotations
@@ -83,13 +83,13 @@ from dynamo_ray.storage.store import Store
 from tests.sim.seeds import first_seed
 
 MS = 1000
-Roles = tuple[str, ...]  # the key's owners, then its stand-ins, by name
+Roles = tuple[str, ...]  # node names: the key's owners, then its stand-ins
 Patch = pytest.MonkeyPatch
 
 
 @dataclass(frozen=True)
 class Guard:
-    """A rule's guard: how to remove it, where that shows, and which checkers must say so."""
+    """A rule's safeguard, the patch that removes it, and the scenario that then fails."""
 
     rule: str
     name: str
@@ -97,7 +97,7 @@ class Guard:
     plan: Plan
     tape: Callable[[Roles], list[Fault]]
     caught_by: tuple[str, ...]
-    # The seed to begin with: one that is known to find it, where many do not.
+    # The first seed to try. Set it to a known failing seed if most seeds pass.
     seed: int = 0
 
     def __str__(self) -> str:
@@ -113,23 +113,23 @@ def point(kind: str, role: str, host: str, event: str, count: int, for_ms: int =
 
 
 def no_marks(patch: Patch) -> None:
-    """A clock does not say which puts may have been minted twice."""
+    """Stop recording in a key's clock which puts may have been minted twice."""
     for module in (replica, minted_keys):
         patch.setattr(module, "with_mark", lambda state, mark: state)
 
 
 def parts_of_a_put_are_shown(patch: Patch) -> None:
-    """Of a put that was minted twice only the version that was seen is out of sight."""
+    """When a put that was minted twice is replaced, hide only the version that was read."""
     patch.setattr(merging, "_replaced_puts", lambda *args: set())
 
 
 def replaced_puts_forgotten(patch: Patch) -> None:
-    """A node does not look if it has replaced a put already under another dot."""
+    """Stop nodes from checking whether they have already replaced a put under another dot."""
     patch.setattr(Replica, "_replaced_of", lambda self, held, state: set())
 
 
 def refused_and_applied(patch: Patch) -> None:
-    """Who is told that there is no room finds his value all the same."""
+    """Apply a put even though it is refused for lack of capacity."""
     on_mint = Room.on_mint
 
     def applied(self: Room, to: object, message: Mint, wall_ms: int) -> Sequence[object]:
@@ -143,7 +143,7 @@ def refused_and_applied(patch: Patch) -> None:
 
 
 def answers_of_other_keys(patch: Patch) -> None:
-    """Of what one message asks for, the first keys get the answers of those that had room."""
+    """Assign the results of a partly accepted batch to its first keys, not the accepted ones."""
     widened = room._widened
 
     def in_a_row(effect: object, rows: Sequence[int], count: int, code: int) -> object:
@@ -152,11 +152,11 @@ def answers_of_other_keys(patch: Patch) -> None:
     patch.setattr(room, "_widened", in_a_row)
 
 
-# ---- worlds: one hot key, few clients
+# ---- plans: one hot key, few clients
 
 HOT = Plan(clients=3, operations=10, think_us=30 * MS, tick_s=0.1, suspect_s=0.3, strict_share=0.0)
 ONE_COPY = replace(HOT, nodes=2, n=1, r=1, w=1, context_share=0.2, delete_share=0.0)
-# Many keys in one call, some of them deleted: of one message a part has room.
+# Batches of puts and deletes, so that a full node accepts only part of a message.
 SEVERAL = replace(
     ONE_COPY, nodes=1, keys=4, styles=("mixed",) * 4, partitions=1, many_share=1.0, delete_share=0.5
 )
@@ -173,7 +173,7 @@ def no_fault(roles: Roles) -> list[Fault]:
 
 
 def first_owner_crashes_three_times(roles: Roles) -> list[Fault]:
-    """The first owner is away three times, so its stand-in mints, hands home and forgets."""
+    """Crash the first owner three times, so that its stand-in mints, hands off and deletes."""
     return [down(roles[0], at, 250) for at in (10, 600, 1200)]
 
 
@@ -189,7 +189,7 @@ def third_owner_is_down_at_the_end(roles: Roles) -> list[Fault]:
 
 
 def third_owner_hangs_at_the_end(roles: Roles) -> list[Fault]:
-    """It was compared with before, and hangs from then on."""
+    """Pause the third owner for the rest of the run, after it has taken part in a comparison."""
     return [down(roles[2], 2600, 60_000, "pause")]
 
 
@@ -206,7 +206,7 @@ def disks_are_full(roles: Roles) -> list[Fault]:
 
 
 def first_owner_is_short_of_memory(roles: Roles) -> list[Fault]:
-    """The owner that mints has little memory most of the time."""
+    """Keep the first owner, which mints, short of memory most of the time."""
     return [replace(down(roles[0], at, 280, "crowded"), other="memory") for at in (20, 320, 620)]
 
 
@@ -223,32 +223,32 @@ def coordinators_crash(roles: Roles) -> list[Fault]:
 
 
 def first_owner_is_paused_at_mints(roles: Roles) -> list[Fault]:
-    """The owner that mints is paused: a late mint, and a second one by the next candidate."""
+    """Pause the first owner at a mint, so that the next owner mints the same put as well."""
     return [point("pause", roles[0], roles[0], "Mint", n, 450) for n in (1, 3, 5)]
 
 
 def first_owner_is_cut_off_after_a_mint(roles: Roles) -> list[Fault]:
-    """Cut off right after a mint, the first owner is back when nobody remembers put ids."""
+    """Cut off the first owner right after a mint, until all nodes have forgotten the put id."""
     return [point("split", roles[0], roles[0], "Mint", 1, 4500)]
 
 
 def first_owner_is_paused_three_times(roles: Roles) -> list[Fault]:
-    """The first owner is paused for a little longer than coordinators wait for it."""
+    """Pause the first owner for a little longer than coordinators wait for it."""
     return [down(roles[0], at, 400, "pause") for at in (250, 900, 1500)]
 
 
 def answers_to_one_coordinator_are_held_back(roles: Roles) -> list[Fault]:
-    """One coordinator gets no answer from the first owner, and lets another one mint as well."""
+    """Hold back the first owner's replies to one coordinator, which then asks another to mint."""
     return [Fault("cut", roles[0], at_us=20 * MS, for_us=1200 * MS, other="c1")]
 
 
 def disk_is_full_after_a_restart(roles: Roles) -> list[Fault]:
-    """The owner is back, and its disk is full when the copies are delivered."""
+    """Restart the first owner, and fill its disk while its hinted copies are delivered."""
     return [down(roles[0], 10, 300), point("full", roles[0], roles[0], "incarnation", 1, 600)]
 
 
 def disk_is_full_again_and_again(roles: Roles) -> list[Fault]:
-    """The owner is back, and its disk is full so often and briefly that it does not notice."""
+    """Restart the first owner, then fill its disk many times for 45 ms each."""
     moments = [down(roles[0], at, 45, "full") for at in range(600, 2000, 97)]
     return [down(roles[0], 10, 500), *moments]
 
@@ -258,19 +258,19 @@ def power_loss_after_hint_delivery(roles: Roles) -> list[Fault]:
 
 
 def power_loss_at_one_of_two_owners_with_a_write(roles: Roles) -> list[Fault]:
-    """One of the two owners that acknowledged a write loses it; the other is away later."""
+    """Make one of two owners that acknowledged a write lose it, then cut off the other."""
     third, other = down(roles[2], 0, 230, "split"), down(roles[1], 235, 2000, "split")
     return [third, down(roles[0], 225, 20, "power"), other]
 
 
 def power_loss_at_two_of_three_owners(roles: Roles) -> list[Fault]:
-    """Two owners lose what all three had acknowledged, while the third is out of reach."""
+    """Make two owners lose a write that all three acknowledged, while the third is cut off."""
     away = down(roles[2], 240, 4000, "split")
     return [away, *(down(role, 250, 20, "power") for role in roles[:2])]
 
 
 def failed_fsync_then_power_loss(roles: Roles) -> list[Fault]:
-    """The power loss comes when the other owners get the writes that the fsync was for."""
+    """Fail the minting node's fsync, and cut its power when another owner receives the write."""
     minter, other = roles[:2]
     return [
         point(kind, minter, host, event, count, 50)
@@ -291,13 +291,13 @@ def files_are_damaged_while_a_node_is_down(roles: Roles) -> list[Fault]:
 
 
 def snapshot_is_damaged(roles: Roles) -> list[Fault]:
-    """The first snapshots are taken after 700 ms."""
+    """Flip bits in the first snapshot, which is taken after 700 ms, then crash the node."""
     bits = replace(down(roles[0], 775, 20, "flip"), other="snap-0000000000000001/p")
     return [bits, down(roles[0], 780, 60)]
 
 
 def power_loss_and_a_damaged_log(roles: Roles) -> list[Fault]:
-    """The last frame that was synced is damaged when the power comes back."""
+    """Cut the power right after an fsync, and damage the last synced frame of the log."""
     bit = replace(point("flip", roles[0], roles[0], "synced", 1, 20), other="log-")
     return [point("power", roles[0], roles[0], "synced", 1, 100), *[bit] * 3]
 
@@ -307,13 +307,13 @@ def files_are_unreadable_at_a_start(roles: Roles) -> list[Fault]:
 
 
 def both_owners_with_a_write_crash(roles: Roles) -> list[Fault]:
-    """One owner lacks writes that the two others acknowledged; then these crash."""
+    """Cut off one owner during some writes, then crash the two that acknowledged them."""
     away = down(roles[2], 0, 200, "split")
     return [away, down(roles[0], 210, 500), down(roles[1], 210, 500)]
 
 
 def coordinators_and_the_only_node_crash(roles: Roles) -> list[Fault]:
-    """The coordinator, and then the only node, right after a mint was sent and applied."""
+    """Crash a coordinator right after it sends a mint, and the only node after it applies one."""
     deaths = [point("crash", roles[0], roles[0], "Mint", count, 300) for count in (2, 4, 6, 8)]
     for name in ("c1", "c2"):
         deaths += [point("coordinator", name, name, "ClientPut", count) for count in (2, 4, 6)]
@@ -321,14 +321,14 @@ def coordinators_and_the_only_node_crash(roles: Roles) -> list[Fault]:
 
 
 def coordinator_is_paused_and_the_only_node_crashes(roles: Roles) -> list[Fault]:
-    """A coordinator is stopped after it has sent a mint, and the only node once it is applied."""
+    """Pause a coordinator after it sends a mint, and crash the only node once that is applied."""
     points = [(name, "ClientPut", count) for name in ("c1", "c2") for count in (1, 5)]
     hangs = [point("pause", *at[:1], *at, 1500) for at in points]
     return [*hangs, *(Fault("crash", roles[0], 5 * MS, 1500 * MS, after=at) for at in points)]
 
 
 def hint_cannot_be_delivered(roles: Roles) -> list[Fault]:
-    """The link between one owner and its stand-in is cut, so a hint waits."""
+    """Crash an owner repeatedly and cut its link to its stand-in, so that a hint stays pending."""
     link = [
         Fault("cut", a, at_us=0, for_us=9000 * MS, other=b)
         for a, b in ((roles[1], roles[3]), (roles[3], roles[1]))
@@ -337,7 +337,7 @@ def hint_cannot_be_delivered(roles: Roles) -> list[Fault]:
 
 
 def second_owner_is_cut_off_from_coordinators(roles: Roles) -> list[Fault]:
-    """Coordinators cannot reach one owner, but all nodes can, so it lacks the latest writes."""
+    """Cut the second owner off from coordinators but not from nodes, so that it misses writes."""
     return [
         Fault("cut", a, at_us=1200 * MS, for_us=9000 * MS, other=b)
         for name in ("c1", "c2")
@@ -350,14 +350,14 @@ def one_owner_crashes_and_another_is_cut_off(roles: Roles) -> list[Fault]:
 
 
 def owner_and_stand_in_crash(roles: Roles) -> list[Fault]:
-    """One owner is away, and then its stand-in is, with a hint that it could not deliver."""
+    """Crash an owner, and later its stand-in, which still holds an undelivered hint."""
     owner, stand_in = roles[1], roles[3]
     link = [Fault("cut", a, for_us=14_000 * MS, other=b) for a, b in both(owner, stand_in)]
     return [*link, down(owner, 100, 2000), down(stand_in, 2200, 9000)]
 
 
 def removal_messages_are_late(roles: Roles) -> list[Fault]:
-    """Messages from the first owner to the second are delayed after each `Confirm`."""
+    """Delay messages from the first owner to the second after each `Confirm`."""
     return [
         Fault("cut", roles[0], for_us=110 * MS, other=roles[1], after=(roles[1], "Confirm", count))
         for count in range(2, 60)
@@ -365,7 +365,7 @@ def removal_messages_are_late(roles: Roles) -> list[Fault]:
 
 
 def copies_are_late(roles: Roles) -> list[Fault]:
-    """Messages from one coordinator to the second owner are delayed."""
+    """Delay messages from one coordinator to the second owner."""
     return [
         Fault("cut", "c2", for_us=300 * MS, other=roles[1], after=("c2", "ClientPut", count))
         for count in range(1, 90, 4)
@@ -373,28 +373,28 @@ def copies_are_late(roles: Roles) -> list[Fault]:
 
 
 def coordinator_is_paused_for_long(roles: Roles) -> list[Fault]:
-    """It has sent a mint, and gets the answer when the nodes have removed the tombstone."""
+    """Pause a coordinator after it sends a mint, until the nodes have removed the tombstone."""
     return [point("pause", "c1", "c1", "ClientPut", count, 2600) for count in (1, 3, 5, 7)]
 
 
 def power_loss_during_a_removal(roles: Roles) -> list[Fault]:
-    """One owner loses power when another one gets `Reap`."""
+    """Cut the power of one owner when another one receives `Reap`."""
     return [point("power", roles[1], roles[2], "Reap", count, 100) for count in range(1, 7)]
 
 
 def only_owner_gives_its_slot_and_leaves(roles: Roles) -> list[Fault]:
-    """A new node joins, and the only owner gives it all its data."""
+    """Add a node and remove the only owner, which must hand over all its data."""
     return [Fault("join", "n1", at_us=20 * MS), Fault("leave", "n1", at_us=120 * MS)]
 
 
 def receiver_loses_power(roles: Roles) -> list[Fault]:
-    """The power loss comes right after the receiver became the owner."""
+    """Move the only slot, and cut the receiver's power right after it becomes the owner."""
     lost = point("power", "n2", "n1", "published", 1, 100)
     return [*only_owner_gives_its_slot_and_leaves(roles), lost]
 
 
 def receiver_loses_power_and_is_cut_off(roles: Roles) -> list[Fault]:
-    """It has promised to keep the slot, and does not get the view that makes it the owner."""
+    """Cut off and restart a slot's receiver after `Sealed`, before it learns that it owns it."""
     at = ("n1", "Sealed", 1)
     links = [(a, b) for one in ("n1", "c1", "c2") for a, b in ((one, "n2"), ("n2", one))]
     cuts = [Fault("cut", a, for_us=3000 * MS, other=b, after=at) for a, b in links]
@@ -406,7 +406,7 @@ def receiver_loses_power_and_is_cut_off(roles: Roles) -> list[Fault]:
 
 
 def giver_loses_power(roles: Roles) -> list[Fault]:
-    """It gave its slot away, and then only a coordinator with the old view can reach it."""
+    """Cut the giver's power after a move, and let only a coordinator with the old view reach it."""
     sealed, published = ("n1", "Sealed", 1), ("n1", "published", 1)
     return [
         *only_owner_gives_its_slot_and_leaves(roles),
@@ -425,13 +425,13 @@ def owner_is_replaced_while_a_hint_waits(roles: Roles) -> list[Fault]:
 
 
 def one_owner_lacks_writes_and_another_is_replaced(roles: Roles) -> list[Fault]:
-    """The third owner lacks writes; of the two that have them, one is replaced and one cut off."""
+    """Let one owner miss writes, then replace a second owner and cut off the remaining one."""
     behind = down(roles[2], 0, 300, "split")
     return [behind, Fault("replace", roles[0], at_us=290 * MS), down(roles[1], 292, 500, "split")]
 
 
 def running_owner_is_replaced_while_cut_off(roles: Roles) -> list[Fault]:
-    """The first owner, the third one and a coordinator are cut off from all others."""
+    """Replace the first owner while it, the third owner and a coordinator are partitioned off."""
     here, there = (roles[0], roles[2], "c2"), (roles[1], "n4", "c1")
     pairs = [pair for a in here for b in there for pair in ((a, b), (b, a))]
     cuts = [Fault("cut", a, at_us=150 * MS + 1, for_us=900 * MS, other=b) for a, b in pairs]
@@ -439,17 +439,17 @@ def running_owner_is_replaced_while_cut_off(roles: Roles) -> list[Fault]:
 
 
 def owner_is_replaced_by_two_commands(roles: Roles) -> list[Fault]:
-    """Two commands replace the first owner, the second one with a view from before the first."""
+    """Replace the first owner twice, the second time using a view from before the first."""
     return [Fault("oust", roles[0], at_us=at * MS) for at in (300, 340)]
 
 
 def replaced_owner_is_reached_by_one_coordinator(
     roles: Roles, late_ms: int, for_ms: int
 ) -> list[Fault]:
-    """The first owner is replaced, and only one coordinator reaches it, who knows nothing of that.
+    """Replace the first owner, and leave it reachable only by a coordinator with the old view.
 
-    What that one sends the second owner is late. The other coordinator reaches the heir and the
-    third owner.
+    That coordinator's messages to the second owner are delayed by `late_ms`. The other coordinator
+    reaches the heir and the third owner.
     """
     old, second, third = roles[:3]
     far = [(a, b) for a in (old, "c1") for b in (second, third, "n4", "c2")]
@@ -462,21 +462,22 @@ def replaced_owner_is_reached_by_one_coordinator(
 
 
 def owner_is_replaced_while_a_copy_is_late(roles: Roles) -> list[Fault]:
-    """The copy arrives after the heir has copied all that the second owner held."""
+    """Replace an owner, and delay a write to another until the heir has copied that one's data."""
     return replaced_owner_is_reached_by_one_coordinator(roles, 1300, 4000)
 
 
 def owner_is_replaced_while_a_read_is_late(roles: Roles) -> list[Fault]:
-    """Meanwhile the heir and the third owner take writes that do not reach the second one."""
+    """Replace an owner, and delay a read while newer writes reach only the heir and third owner."""
     links = [pair for other in ("n4", roles[2]) for pair in both(other, roles[1])]
     cuts = [Fault("cut", a, 1000 * MS, 6000 * MS, b) for a, b in links]
     return [*replaced_owner_is_reached_by_one_coordinator(roles, 1950, 6000), *cuts]
 
 
 def slot_is_moved_and_its_giver_replaced(roles: Roles, parted: tuple[str, str, int]) -> list[Fault]:
-    """The first owner gives n4 its slot, who alone hears of it, and dies; n5 takes its place.
+    """Move the first owner's slot to n4 unnoticed by the others, then replace the giver with n5.
 
-    From `parted` on both may take themselves for the owner, beside another one and a coordinator.
+    At the event `parted` the network splits. Both n4 and n5 may then act as the slot's owner, each
+    together with another owner and a coordinator.
     """
     giver, second, third = roles[:3]
     alone = [
@@ -495,7 +496,7 @@ def slot_is_moved_and_its_giver_replaced(roles: Roles, parted: tuple[str, str, i
 
 
 def split_before_a_replacement_is_published(roles: Roles) -> list[Fault]:
-    """The split comes when all owners have confirmed the replacement, before it is published."""
+    """Split the network after all owners confirm a replacement but before it is published."""
     return slot_is_moved_and_its_giver_replaced(roles, ("n5", "Heard", 2))
 
 
@@ -514,7 +515,7 @@ def cuts_of(
 
 
 def stand_in_was_just_removed(roles: Roles) -> list[Fault]:
-    """The stand-in was just removed, and some members still have the old view."""
+    """Remove the stand-in, then crash the owner while some members still have the old view."""
     return [Fault("leave", roles[1], at_us=20 * MS), down(roles[0], 352, 4000)]
 
 
@@ -530,9 +531,9 @@ def no_undo(patch: Patch) -> None:
 
 
 def undo_all(patch: Patch) -> None:
-    whole = Unpersisted.undo
+    original = Unpersisted.undo
     patch.setattr(
-        Unpersisted, "undo", lambda self, maps, puts, hints, n: whole(self, maps, puts, hints, 0)
+        Unpersisted, "undo", lambda self, maps, puts, hints, n: original(self, maps, puts, hints, 0)
     )
 
 
@@ -546,33 +547,33 @@ def same_incarnation(patch: Patch) -> None:
 
 def same_life(patch: Patch) -> None:
     def begin(self: lives.Lives, incarnation: bytes) -> None:
-        whole(self, incarnation)
+        original(self, incarnation)
         self.last[0] = 0
 
     def next_dot(self: lives.Lives, key: bytes, held: bytes | None) -> object:
         self.last[0] = 0
         return dotted(self, key, held)
 
-    whole, dotted = lives.Lives.begin, lives.Lives.next_dot
+    original, dotted = lives.Lives.begin, lives.Lives.next_dot
     patch.setattr(lives.Lives, "begin", begin)
     patch.setattr(lives.Lives, "next_dot", next_dot)
 
 
 def blind_replaces_nothing(patch: Patch) -> None:
     def blind(state: bytes | None, dot: object, context: bytes | None, body: object) -> object:
-        return whole(state, dot, mint.CONCURRENT if context is None else context, body)
+        return original(state, dot, mint.CONCURRENT if context is None else context, body)
 
-    whole = replica.mint
+    original = replica.mint
     patch.setattr(replica, "mint", blind)
 
 
 def context_of_the_state(patch: Patch) -> None:
     def wide(state: bytes | None, dot: object, context: bytes | None, body: object) -> object:
-        minted = whole(state, dot, context, body)
+        minted = original(state, dot, context, body)
         seen = decode(clock_of(minted.state)).clock
         return minted._replace(delta=encode(State(seen, decode(minted.delta).versions)))
 
-    whole = replica.mint
+    original = replica.mint
     patch.setattr(replica, "mint", wide)
 
 
@@ -598,9 +599,9 @@ def put_ids_forgotten(patch: Patch) -> None:
 def unknown_is_failed(patch: Patch) -> None:
     def certain(self: put.Put, code: Code, received: int, close: bool = False) -> object:
         known = Code.UNAVAILABLE if code == Code.UNKNOWN else code
-        return whole(self, known, received, close or code == Code.UNKNOWN)
+        return original(self, known, received, close or code == Code.UNKNOWN)
 
-    whole = put.Put._end
+    original = put.Put._end
     patch.setattr(put.Put, "_end", certain)
 
 
@@ -608,14 +609,14 @@ def later_refusal_believed(patch: Patch) -> None:
     patch.setattr(Attempts, "_honest", lambda self, reply: reply)
 
 
-def silent_counts_for_nothing(patch: Patch) -> None:
+def unanswered_attempt_ignored(patch: Patch) -> None:
     def careless(self: Attempts, silent: object, known: Sequence[object] = ()) -> object:
         before = self._maybe_applied
-        effects = whole(self, silent, known)
+        effects = original(self, silent, known)
         self._maybe_applied = before
         return effects
 
-    whole = Attempts.on_silence
+    original = Attempts.on_silence
     patch.setattr(Attempts, "on_silence", careless)
 
 
@@ -624,10 +625,10 @@ def answer_at_once(patch: Patch) -> None:
 
 
 def handoff_not_durable(patch: Patch) -> None:
-    def persist(self: replica.Replica, *given: object, durable: bool = False) -> object:
-        return whole(self, *given[:4])  # type: ignore[arg-type]
+    def persist(self: replica.Replica, *args: object, durable: bool = False) -> object:
+        return original(self, *args[:4])  # type: ignore[arg-type]
 
-    whole = replica.Replica._persist
+    original = replica.Replica._persist
     patch.setattr(replica.Replica, "_persist", persist)
 
 
@@ -635,50 +636,50 @@ def missed_records_forgotten(patch: Patch) -> None:
     patch.setattr(Unlogged, "on_append_failed", lambda self: None)
 
 
-def nothing_counts(patch: Patch) -> None:
+def stand_in_without_key_counts(patch: Patch) -> None:
     def on_fetched(self: get.Get, name: bytes, fetched: Fetched) -> object:
         if name not in self._answers:
             self._counted.add(name)
-        return whole(self, name, fetched)
+        return original(self, name, fetched)
 
-    whole = get.Get.on_fetched
+    original = get.Get.on_fetched
     patch.setattr(get.Get, "on_fetched", on_fetched)
 
 
 def nothing_doubted(patch: Patch) -> None:
     def hand_over(self: NodeStorage, to: Replica) -> None:
-        whole(self, to)
+        original(self, to)
         to.doubted = frozenset()
 
-    whole = NodeStorage.hand_over
+    original = NodeStorage.hand_over
     patch.setattr(NodeStorage, "hand_over", hand_over)
 
 
-def everybody_counts(patch: Patch) -> None:
+def doubting_owner_counts(patch: Patch) -> None:
     def on_fetched(self: get.Get, name: bytes, fetched: Fetched) -> object:
         is_owner = name in self._route.owners
-        return whole(self, name, replace(fetched, complete=fetched.complete or is_owner))
+        return original(self, name, replace(fetched, complete=fetched.complete or is_owner))
 
-    whole = get.Get.on_fetched
+    original = get.Get.on_fetched
     patch.setattr(get.Get, "on_fetched", on_fetched)
 
 
-def everybody_proves(patch: Patch) -> None:
-    def on_page(self: rebuild.Rebuild, name: bytes, asked: Copy, page: Copied) -> object:
-        return whole(self, name, asked, replace(page, complete=True))
+def doubting_owner_ends_doubt(patch: Patch) -> None:
+    def on_page(self: rebuild.Rebuild, name: bytes, request: Copy, page: Copied) -> object:
+        return original(self, name, request, replace(page, complete=True))
 
-    whole = rebuild.Rebuild.on_page
+    original = rebuild.Rebuild.on_page
     patch.setattr(rebuild.Rebuild, "on_page", on_page)
 
 
 def fsync_is_tried_again(patch: Patch) -> None:
     def sync(self: Store) -> None:
         try:
-            whole(self)
+            original(self)
         except SyncFailedError:
-            whole(self)
+            original(self)
 
-    whole = Store.sync
+    original = Store.sync
     patch.setattr(Store, "_give_up", lambda self, error: None)
     patch.setattr(Store, "sync", sync)
 
@@ -689,10 +690,10 @@ def tail_is_believed(patch: Patch) -> None:
 
 def damage_is_skipped(patch: Patch) -> None:
     def run(self: recovery.Replay) -> None:
-        whole(self)
+        original(self)
         self.found.quarantined, self.found.suspect = frozenset(), False
 
-    whole = recovery.Replay.run
+    original = recovery.Replay.run
     patch.setattr(recovery.Replay, "run", run)
 
 
@@ -709,14 +710,14 @@ def any_checksum_fits(patch: Patch) -> None:
 
 def any_end_is_torn(patch: Patch) -> None:
     def run(self: recovery.Replay) -> None:
-        whole(self)
+        original(self)
         self.ends_unclear = False
 
-    whole = recovery.Replay.run
+    original = recovery.Replay.run
     patch.setattr(recovery.Replay, "run", run)
 
 
-def less_is_enough(patch: Patch) -> None:
+def unreadable_segment_skipped(patch: Patch) -> None:
     def content(self: recovery.Replay, number: int) -> bytes | None:
         with suppress(StorageError):
             return self._disk.read(segment_path(number))
@@ -726,14 +727,14 @@ def less_is_enough(patch: Patch) -> None:
 
 
 def hint_beside_the_copy(patch: Patch) -> None:
-    whole = replica.Replica.record
+    original = replica.Replica.record
     patch.setattr(
-        replica.Replica, "record", lambda self, changes: replace(whole(self, changes), hints=())
+        replica.Replica, "record", lambda self, changes: replace(original(self, changes), hints=())
     )
 
 
 def edge_triggered(patch: Patch) -> None:
-    """Hints go home when an owner is seen to come back, and only then."""
+    """Deliver hints only at the moment when their owner becomes reachable again."""
 
     def on_tick(
         self: node.Node, now_ms: int, wall_ms: int, unreachable: frozenset[bytes]
@@ -741,10 +742,10 @@ def edge_triggered(patch: Patch) -> None:
         back = getattr(self, "was_away", frozenset()) - unreachable
         away[id(self)] = unreachable
         others = frozenset(self.replica.hints.owners()) - back
-        return whole(self, now_ms, wall_ms, unreachable | others)
+        return original(self, now_ms, wall_ms, unreachable | others)
 
     away: dict[int, frozenset[bytes]] = {}
-    whole = node.Node.on_tick
+    original = node.Node.on_tick
     patch.setattr(
         node.Node, "was_away", property(lambda self: away.get(id(self), frozenset())), False
     )
@@ -757,26 +758,26 @@ def expired_shown(patch: Patch) -> None:
 
 def expired_dropped(patch: Patch) -> None:
     def drop(state: bytes, now_ms: int) -> bytes:
-        whole = decode(state)
-        kept = tuple(v for v in whole.versions if not is_expired(v, now_ms))
-        return encode(State(whole.clock, kept))
+        original = decode(state)
+        kept = tuple(v for v in original.versions if not is_expired(v, now_ms))
+        return encode(State(original.clock, kept))
 
     patch.setattr(requests, "shown", drop)
 
 
 def _holding(always: Callable[[replica.Replica, int], bool]) -> Callable[[Patch], None]:
-    """A node that says yes where `always` says so, whatever it holds."""
+    """Return a patch that makes a node confirm any state wherever `always` returns true."""
 
     def remove(patch: Patch) -> None:
         def holds(self: replica.Replica, key: bytes, partition: int, known: bytes) -> bool:
-            return always(self, partition) or whole(self, key, partition, known)
+            return always(self, partition) or original(self, key, partition, known)
 
         def confirm(self: replica.Replica, to: object, message: Confirm, limit_ms: int) -> object:
             with pytest.MonkeyPatch.context() as inside:
                 inside.setattr(forget, "_holds", holds)
                 return confirmed(self, to, message, limit_ms)
 
-        whole, confirmed = forget._holds, forget.confirm
+        original, confirmed = forget._holds, forget.confirm
         patch.setattr(node, "confirm", confirm)
 
     return remove
@@ -786,49 +787,49 @@ owners_not_asked = _holding(lambda self, partition: partition in self.owned)
 others_not_asked = _holding(lambda self, partition: partition not in self.owned)
 
 
-def reaped_whatever_it_is_now(patch: Patch) -> None:
+def changed_state_reaped(patch: Patch) -> None:
     def reap(self: replica.Replica, to: object, message: Reap) -> object:
         with pytest.MonkeyPatch.context() as inside:
             inside.setattr(forget, "_holds", lambda self, key, p, known: key in self.maps[p])
-            return whole(self, to, message)
+            return original(self, to, message)
 
-    whole = forget.reap
+    original = forget.reap
     patch.setattr(node, "reap", reap)
 
 
-def the_absent_not_asked(patch: Patch) -> None:
+def unreachable_nodes_not_asked(patch: Patch) -> None:
     def on_tick(
         self: reap.Reaper, now_ms: int, wall_ms: int, unreachable: frozenset[bytes]
     ) -> object:
         everybody = self._members
         self._members = [member for member in everybody if member not in unreachable]
-        effects = whole(self, now_ms, wall_ms, frozenset())
+        effects = original(self, now_ms, wall_ms, frozenset())
         self._members = everybody
         return effects
 
-    whole = reap.Reaper.on_tick
+    original = reap.Reaper.on_tick
     patch.setattr(reap.Reaper, "on_tick", on_tick)
 
 
-def young_enough(patch: Patch) -> None:
+def grace_period_ignored(patch: Patch) -> None:
     for module in (reap, forget):
         patch.setattr(module, "may_leave", lambda state, limit_ms: may_leave(state, 1 << 62))
 
 
-def whatever_it_is_by_now(patch: Patch) -> None:
+def unconfirmed_state_reaped(patch: Patch) -> None:
     class Same(bytes):
         def __eq__(self, other: object) -> bool:
             return True
 
         __hash__ = bytes.__hash__
 
-    def tell(self: reap.Reaper, batch: reap.Batch) -> object:
+    def patched_reap(self: reap.Reaper, batch: reap.Batch) -> object:
         with pytest.MonkeyPatch.context() as inside:
             inside.setattr(reap, "digest", lambda state: Same())
-            return whole(self, batch)
+            return original(self, batch)
 
-    whole = reap.Reaper._reap
-    patch.setattr(reap.Reaper, "_reap", tell)
+    original = reap.Reaper._reap
+    patch.setattr(reap.Reaper, "_reap", patched_reap)
 
 
 def operations_never_end(patch: Patch) -> None:
@@ -844,22 +845,22 @@ def purged_too_soon(patch: Patch) -> None:
 def asked_once(patch: Patch) -> None:
     def agreed(self: reap.Reaper) -> reap.Batch:
         self._confirming.is_confirmed = True
-        return whole(self)
+        return original(self)
 
-    whole = reap.Reaper._agreed
+    original = reap.Reaper._agreed
     patch.setattr(reap.Reaper, "_agreed", agreed)
 
 
 def confirmed_before_the_fsync(patch: Patch) -> None:
     def confirm(self: replica.Replica, to: object, message: Confirm, limit_ms: int) -> object:
-        (reply,) = whole(self, to, message, limit_ms)
+        (reply,) = original(self, to, message, limit_ms)
         return [replace(reply, durable=False)]
 
-    whole = forget.confirm
+    original = forget.confirm
     patch.setattr(node, "confirm", confirm)
 
 
-def whatever_differs_is_left(patch: Patch) -> None:
+def differences_ignored(patch: Patch) -> None:
     def on_compared(self: sync.Sync, current: Comparison, reply: Compared) -> bool:
         current.is_compared = True
         return True
@@ -876,27 +877,27 @@ def nothing_is_marked(patch: Patch) -> None:
     patch.setattr(forest.Forest, "mark", lambda *rest: None)
 
 
-def nobody_was_ever_away(patch: Patch) -> None:
+def downtime_ignored(patch: Patch) -> None:
     def on_tick(self: rounds.Rounds, now_ms: int, unreachable: frozenset[bytes]) -> None:
-        whole(self, now_ms, unreachable)
+        original(self, now_ms, unreachable)
         for other in self._others.values():
             other.away_ms = 0
 
-    whole = rounds.Rounds.on_tick
+    original = rounds.Rounds.on_tick
     patch.setattr(rounds.Rounds, "on_tick", on_tick)
 
 
-def what_came_is_kept_for_later(patch: Patch) -> None:
-    """A machine that keeps states from one message to the next, and merges them some day."""
+def fetched_states_merged_late(patch: Patch) -> None:
+    """Keep the states fetched in a comparison and merge them again 1.5 seconds later."""
 
-    def take_in(
+    def on_fetched(
         self: sync.Sync, current: Comparison, question: Fetch, reply: Fetched
     ) -> Sequence[object]:
         kept.setdefault(id(self), []).append((self._now_ms, question, reply.states))
-        return whole_take_in(self, current, question, reply)
+        return original_on_fetched(self, current, question, reply)
 
     def on_tick(self: sync.Sync, now_ms: int) -> list[object]:
-        effects: list[object] = list(whole_on_tick(self, now_ms))
+        effects: list[object] = list(original_on_tick(self, now_ms))
         for at_ms, question, states in kept.get(id(self), []):
             if at_ms + 1_500 <= now_ms and question.keys[0] not in self._replica.maps[0]:
                 late = Merge(question.keys[:1], question.partitions[:1], states[:1])
@@ -904,34 +905,34 @@ def what_came_is_kept_for_later(patch: Patch) -> None:
         return effects
 
     kept: dict[int, list[tuple[int, Fetch, Sequence[bytes]]]] = {}
-    whole_take_in, whole_on_tick = sync.Sync._on_fetched, sync.Sync.on_tick
-    patch.setattr(sync.Sync, "_on_fetched", take_in)
+    original_on_fetched, original_on_tick = sync.Sync._on_fetched, sync.Sync.on_tick
+    patch.setattr(sync.Sync, "_on_fetched", on_fetched)
     patch.setattr(sync.Sync, "on_tick", on_tick)
 
 
-def anybody_may(patch: Patch) -> None:
-    patch.setattr(node, "judge", lambda *asked: None)
+def epoch_not_checked(patch: Patch) -> None:
+    patch.setattr(node, "judge", lambda *args: None)
 
 
 def published_at_once(patch: Patch) -> None:
-    """As if the receiver had said that it has all, when it said that it will take it."""
+    """Publish a slot's new owner as soon as it accepts the offer, before it has the data."""
 
     def on_peer(self: handover.SlotTransfer, request: object, reply: object, now_ms: int) -> object:
-        effects = whole(self, request, reply, now_ms)
+        effects = original(self, request, reply, now_ms)
         if isinstance(request, Offer) and isinstance(reply, Offered):
             self.close(now_ms)
             self.step = handover.Step.SEALED
         return effects
 
-    whole = handover.SlotTransfer.on_peer
+    original = handover.SlotTransfer.on_peer
     patch.setattr(handover.SlotTransfer, "on_peer", on_peer)
 
 
 def never_compared_again(patch: Patch) -> None:
     def begin(self: handover.SlotTransfer, step: handover.Step) -> None:
-        whole(self, handover.Step.SEALING if step is handover.Step.FINISHING else step)
+        original(self, handover.Step.SEALING if step is handover.Step.FINISHING else step)
 
-    whole = handover.SlotTransfer._begin
+    original = handover.SlotTransfer._begin
     patch.setattr(handover.SlotTransfer, "_begin", begin)
 
 
@@ -947,7 +948,7 @@ def sealed_before_the_fsync(patch: Patch) -> None:
     patch.setattr(receive.Receiver, "on_granted", granted)
 
 
-def nobody_asks_who_has_it(patch: Patch) -> None:
+def unowned_copies_dropped(patch: Patch) -> None:
     def let_go(
         self: receive.Receiver, partition: int, key: bytes, state: bytes, changes: Changes
     ) -> None:
@@ -957,16 +958,16 @@ def nobody_asks_who_has_it(patch: Patch) -> None:
     patch.setattr(receive.Receiver, "_keep_for_owners", let_go)
 
 
-def whatever_is_not_owned_goes(patch: Patch) -> None:
+def unowned_partitions_deleted(patch: Patch) -> None:
     def on_tick(self: receive.Receiver, now_ms: int) -> object:
         owned = self._replica.owned
         with pytest.MonkeyPatch.context() as inside:
             inside.setattr(receive.Receiver, "_may_remove", lambda self, p: p not in owned)
-            return whole(self, now_ms)
+            return original(self, now_ms)
 
-    whole = receive.Receiver.on_tick
+    original = receive.Receiver.on_tick
     patch.setattr(receive.Receiver, "on_tick", on_tick)
-    nobody_asks_who_has_it(patch)  # or the owners would get it first
+    unowned_copies_dropped(patch)  # otherwise the data would be delivered to the owners first
 
 
 def promises_forgotten(patch: Patch) -> None:
@@ -976,23 +977,23 @@ def promises_forgotten(patch: Patch) -> None:
         return node.Node(of, settings, placement, {})
 
     patch.setattr(servers, "Node", minted_keys)
-    nobody_asks_who_has_it(patch)  # or the owners would get what was promised
+    unowned_copies_dropped(patch)  # otherwise the data would be delivered to the owners
 
 
-def given_and_forgotten(patch: Patch) -> None:
+def new_owner_not_stored(patch: Patch) -> None:
     def keep_view(self: NodeStorage, view: View) -> bool:
-        return whole(self, replace(view, slots={}))
+        return original(self, replace(view, slots={}))
 
-    whole = NodeStorage.keep_view
+    original = NodeStorage.keep_view
     patch.setattr(NodeStorage, "keep_view", keep_view)
 
 
-def the_removed_serve(patch: Patch) -> None:
+def removed_nodes_serve(patch: Patch) -> None:
     def on_placement(self: node.Node, placement: Placement) -> None:
-        whole(self, placement)
+        original(self, placement)
         self._is_removed = False
 
-    whole = node.Node.on_placement
+    original = node.Node.on_placement
     patch.setattr(node.Node, "on_placement", on_placement)
 
 
@@ -1004,36 +1005,36 @@ def heirs_follow_the_line_before(patch: Patch) -> None:
     patch.setattr(slots, "LINE", 1)
 
 
-def heirs_are_open_once_they_said_so(patch: Patch) -> None:
+def heirs_open_once_published(patch: Patch) -> None:
     def on_placement(self: inheriting.Inheriting, at: Placement, doubted: frozenset[int]) -> None:
-        whole(self, at, doubted)
+        original(self, at, doubted)
         for slot, owned in list(self.slots.items()):
             if self._is_published(slot, owned):
                 del self.slots[slot]
 
-    whole = inheriting.Inheriting.on_placement
+    original = inheriting.Inheriting.on_placement
     patch.setattr(inheriting.Inheriting, "on_placement", on_placement)
 
 
-def copies_of_the_gone_count(patch: Patch) -> None:
+def copies_of_removed_nodes_count(patch: Patch) -> None:
     patch.setattr(put.Put, "on_removed", lambda self, nodes: [])
 
 
-def answers_of_the_gone_count(patch: Patch) -> None:
+def answers_of_removed_nodes_count(patch: Patch) -> None:
     patch.setattr(get.Get, "on_removed", lambda self, nodes: [])
 
 
-def hints_for_who_is_gone(patch: Patch) -> None:
+def hints_not_redirected(patch: Patch) -> None:
     patch.setattr(hints.Hints, "on_ring", lambda *rest: None)
 
 
 def newcomers_count(patch: Patch) -> None:
     def on_placement(self: handover.Handover, placement: Placement) -> None:
         doubted = self._replica.doubted
-        whole(self, placement)
+        original(self, placement)
         self._replica.doubted = doubted
 
-    whole = handover.Handover.on_placement
+    original = handover.Handover.on_placement
     patch.setattr(handover.Handover, "on_placement", on_placement)
     nothing_doubted(patch)
     everything = property(lambda self: frozenset(range(1000)))
@@ -1043,16 +1044,16 @@ def newcomers_count(patch: Patch) -> None:
 SYNCED = replace(ONE_COPY, durability="synced", sync_us=20 * MS)
 MIXED = replace(THREE, context_share=0.5, repeats=2)
 STRICT = replace(THREE, strict_share=1.0, r=2, w=2)
-# What an owner misses, nobody brings it later; and few changes are fsynced.
+# No stand-in delivers the writes that an owner misses, and fsyncs are rare.
 NO_STAND_IN = replace(STRICT, nodes=3, operations=40, sync_s=5.0)
-# Puts are minted twice, as messages and answers are late, and then replaced or deleted.
+# Slow messages make puts get minted twice. They are then replaced or deleted.
 REPEATED = replace(
     MIXED,
     weather=Weather(slow_share=0.15, slow_us=400 * MS),
     context_share=0.8,
     delete_share=0.3,
 )
-# Nobody writes after the second mint of a put, which would replace all that is shown.
+# One write per client, because a write after a put's second mint would replace all siblings.
 ONCE_EACH = replace(
     THREE,
     clients=8,
@@ -1078,9 +1079,9 @@ REAPING = replace(
     delete_share=0.6,
     context_share=0.2,
 )
-# The hot key goes on living, and its clock forgets.
+# The hot key is never deleted, so old writers are pruned from its clock.
 PRUNING = replace(REAPING, delete_share=0.0)
-# Many keys, each at rest for a while and then touched, and every message takes its time.
+# Several keys that are idle for a while between writes, on a slow network.
 BUSY = replace(
     REAPING,
     keys=6,
@@ -1092,7 +1093,7 @@ BUSY = replace(
     weather=Weather(delay_us=30 * MS),
 )
 REAL = replace(STRICT, real_storage=True)
-# Most of a snapshot is data, and what is put later adds to that.
+# Siblings accumulate, so that most of a snapshot is data that later puts do not replace.
 SIBLINGS = replace(
     REAL,
     partitions=1,
@@ -1105,10 +1106,10 @@ SIBLINGS = replace(
 )
 REAL_SYNCED = replace(REAL, durability="synced", sync_us=500, partitions=1, delete_share=0.0)
 
-# Nobody stands in, and the third owner misses the last writes: only a comparison can tell.
+# There is no stand-in, so only anti-entropy can find the writes that the third owner misses.
 COMPARING = replace(HOT, n=3, w=2, repair_s=0.2)
 
-# One slot goes from a node to another; one owner of three is replaced.
+# Plans in which one slot moves to another node, or one of three owners is replaced.
 MOVING = replace(
     ONE_COPY, nodes=1, newcomers=1, partitions=1, strict_share=1.0, operations=40, repeats=2
 )
@@ -1119,7 +1120,7 @@ REPLACING = replace(STRICT, nodes=3, newcomers=1, partitions=1, operations=20, s
 OUSTING = replace(REPLACING, operations=25, timeout_ms=300, sync_s=1.0)
 OUSTED_TWICE = replace(ONE_COPY, nodes=4, newcomers=2, partitions=1, operations=25)
 OUSTING_LATE = replace(OUSTING, timeout_ms=1500, suspect_s=1.5, weather=Weather(kept_by_cut=1.0))
-# Many clients, as most of them soon wait for the coordinator that is cut off.
+# Many clients, because most of them soon block on the coordinator that is cut off.
 ASKING_LATE = replace(
     OUSTING_LATE,
     timeout_ms=3000,
@@ -1134,7 +1135,7 @@ ASKING_LATE = replace(
 GIVEN_TWICE = replace(
     OUSTING, nodes=3, newcomers=2, operations=60, timeout_ms=1000, think_us=30 * MS
 )
-# The clients still work when the process of the removed node has ended.
+# The clients keep working after the removed node's process has exited.
 LEAVING = replace(
     ONE_COPY,
     nodes=2,
@@ -1238,7 +1239,7 @@ GUARDS = (
     Guard(
         "known-outcomes",
         "a request to a coordinator that does not answer may have been applied",
-        silent_counts_for_nothing,
+        unanswered_attempt_ignored,
         LONE,
         coordinator_is_paused_and_the_only_node_crashes,
         ("nothing_invented",),
@@ -1295,7 +1296,7 @@ GUARDS = (
     Guard(
         "proven-copies",
         "a missing key at a stand-in does not count towards R",
-        nothing_counts,
+        stand_in_without_key_counts,
         replace(STRICT, nodes=6, strict_share=0.5, weather=LOSSY),
         both_owners_with_a_write_crash,
         ("reads_see_writes",),
@@ -1311,7 +1312,7 @@ GUARDS = (
     Guard(
         "proven-copies",
         "an owner that doubts a partition does not count towards R",
-        everybody_counts,
+        doubting_owner_counts,
         NO_STAND_IN,
         power_loss_at_one_of_two_owners_with_a_write,
         ("reads_see_writes",),
@@ -1319,7 +1320,7 @@ GUARDS = (
     Guard(
         "proven-copies",
         "an owner that doubts a partition does not end another owner's doubt",
-        everybody_proves,
+        doubting_owner_ends_doubt,
         replace(STRICT, nodes=3, r=1, w=3, operations=40, sync_s=5.0),
         power_loss_at_two_of_three_owners,
         ("reads_see_writes",),
@@ -1359,7 +1360,7 @@ GUARDS = (
     Guard(
         "copy-with-hint",
         "a hint is delivered to the present owner",
-        hints_for_who_is_gone,
+        hints_not_redirected,
         replace(THREE, newcomers=1, operations=25),
         owner_is_replaced_while_a_hint_waits,
         ("copies_equal",),
@@ -1375,7 +1376,7 @@ GUARDS = (
     Guard(
         "level-triggered",
         "copies become equal without reads",
-        whatever_differs_is_left,
+        differences_ignored,
         COMPARING,
         third_owner_is_down_at_the_end,
         ("copies_equal",),
@@ -1399,7 +1400,7 @@ GUARDS = (
     Guard(
         "level-triggered",
         "a node that was away is compared soon after its return",
-        nobody_was_ever_away,
+        downtime_ignored,
         replace(COMPARING, think_us=400 * MS, repair_s=50.0),
         third_owner_hangs_at_the_end,
         ("copies_equal",),
@@ -1423,7 +1424,7 @@ GUARDS = (
     Guard(
         "joint-removal",
         "no tombstone is removed while a node is away",
-        the_absent_not_asked,
+        unreachable_nodes_not_asked,
         replace(REAPING, operations=12, think_us=1000 * MS),
         owner_and_stand_in_crash,
         ("no_breach", "nothing_revived"),
@@ -1431,7 +1432,7 @@ GUARDS = (
     Guard(
         "joint-removal",
         "a node removes a tombstone only if it still has the confirmed state",
-        reaped_whatever_it_is_now,
+        changed_state_reaped,
         replace(BUSY, partitions=1, weather=Weather(kept_by_cut=1.0)),
         removal_messages_are_late,
         ("no_breach", "nothing_lost"),
@@ -1447,7 +1448,7 @@ GUARDS = (
     Guard(
         "joint-removal",
         "the tombstone is older than `times.grace_s`",
-        young_enough,
+        grace_period_ignored,
         replace(REAPING, grace_s=30.0, ttl_share=0.5),
         no_fault,
         ("no_breach",),
@@ -1455,7 +1456,7 @@ GUARDS = (
     Guard(
         "joint-removal",
         "the coordinating owner removes only the state that was confirmed",
-        whatever_it_is_by_now,
+        unconfirmed_state_reaped,
         BUSY,
         no_fault,
         ("no_breach",),
@@ -1479,7 +1480,7 @@ GUARDS = (
     Guard(
         "joint-removal",
         "states from a comparison are merged at once or dropped",
-        what_came_is_kept_for_later,
+        fetched_states_merged_late,
         replace(REAPING, nodes=3, partitions=1, repair_s=0.2),
         third_owner_crashes_three_times,
         ("nothing_revived",),
@@ -1519,7 +1520,7 @@ GUARDS = (
     Guard(
         "single-writer",
         "the giver stores the new owner before it publishes it",
-        given_and_forgotten,
+        new_owner_not_stored,
         replace(MOVING, operations=100, weather=Weather(kept_by_cut=1.0)),
         giver_loses_power,
         (
@@ -1531,7 +1532,7 @@ GUARDS = (
     Guard(
         "single-writer",
         "a removed node is no stand-in",
-        the_removed_serve,
+        removed_nodes_serve,
         LEAVING,
         stand_in_was_just_removed,
         ("nothing_lost",),
@@ -1539,7 +1540,7 @@ GUARDS = (
     Guard(
         "single-writer",
         "a replaced node does not delete its data",
-        whatever_is_not_owned_goes,
+        unowned_partitions_deleted,
         OUSTING,
         running_owner_is_replaced_while_cut_off,
         ("no_breach",),
@@ -1547,7 +1548,7 @@ GUARDS = (
     Guard(
         "same-ring",
         "a node refuses requests for a slot that it gave away",
-        anybody_may,
+        epoch_not_checked,
         MOVING,
         only_owner_gives_its_slot_and_leaves,
         (
@@ -1602,7 +1603,7 @@ GUARDS = (
     Guard(
         "sealed-handover",
         "the receiver keeps copies of slots that it does not own yet",
-        whatever_is_not_owned_goes,
+        unowned_partitions_deleted,
         BUSILY,
         only_owner_gives_its_slot_and_leaves,
         (
@@ -1641,7 +1642,7 @@ GUARDS = (
     Guard(
         "sealed-handover",
         "a replacement does not count towards R until all other owners have its entry",
-        heirs_are_open_once_they_said_so,
+        heirs_open_once_published,
         GIVEN_TWICE,
         split_before_a_replacement_is_published,
         ("reads_see_writes",),
@@ -1649,7 +1650,7 @@ GUARDS = (
     Guard(
         "sealed-handover",
         "a copy at a replaced node does not count towards W",
-        copies_of_the_gone_count,
+        copies_of_removed_nodes_count,
         replace(OUSTING_LATE, operations=40, think_us=60 * MS, suspect_s=3.0),
         owner_is_replaced_while_a_copy_is_late,
         ("reads_see_writes",),
@@ -1658,7 +1659,7 @@ GUARDS = (
     Guard(
         "sealed-handover",
         "an answer of a replaced node does not count towards R",
-        answers_of_the_gone_count,
+        answers_of_removed_nodes_count,
         ASKING_LATE,
         owner_is_replaced_while_a_read_is_late,
         ("reads_see_writes",),
@@ -1666,7 +1667,7 @@ GUARDS = (
     Guard(
         "sealed-handover",
         "a node that never became the owner delivers its copies to the owners",
-        nobody_asks_who_has_it,
+        unowned_copies_dropped,
         OUSTED_TWICE,
         owner_is_replaced_by_two_commands,
         ("no_breach", "nothing_lost"),
@@ -1715,7 +1716,7 @@ GUARDS = (
     Guard(
         "checked-bytes",
         "a log segment that cannot be read is not treated as missing",
-        less_is_enough,
+        unreadable_segment_skipped,
         REAL,
         files_are_unreadable_at_a_start,
         ("no_breach",),
@@ -1724,18 +1725,18 @@ GUARDS = (
 
 
 def found_by(guard: Guard, seed: int) -> set[str]:
-    """The checkers that complain about one run of the guard's world and tape."""
+    """Run the guard's scenario with one seed and return the names of the checkers that fail."""
     with Run(seed, guard.plan, ()) as run:
         run.tape = tuple(guard.tape(run.cluster.order(run.keys[0])))
         run.begin()
-        with suppress(MalformedStateError):  # what is read without a checksum need not be a state
+        with suppress(MalformedStateError):  # without checksums, a damaged state can be loaded
             run.work()
             run.calm()
         return {verdict.checker for verdict in run.result().verdicts if not verdict.ok}
 
 
 @pytest.mark.parametrize("guard", GUARDS, ids=str)
-def test_without_its_guard_the_tape_fails_and_with_it_it_passes(guard: Guard) -> None:
+def test_tape_passes_only_with_its_guard(guard: Guard) -> None:
     with pytest.MonkeyPatch.context() as patch:
         guard.remove(patch)
         seed = first_seed(
@@ -1744,7 +1745,7 @@ def test_without_its_guard_the_tape_fails_and_with_it_it_passes(guard: Guard) ->
     assert found_by(guard, seed) == set()
 
 
-def test_every_checker_of_a_rule_is_used() -> None:
+def test_every_simulated_rule_has_a_guard() -> None:
     assert {guard.rule for guard in GUARDS} >= {
         "persist-first",
         "fresh-ids",
@@ -1770,8 +1771,8 @@ def test_every_checker_of_a_rule_is_used() -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(0)
-def test_the_random_hunt_finds_most_of_them_too(capsys: pytest.CaptureFixture[str]) -> None:
-    """How many drawn seeds it takes, guard by guard: the table that says what the hunt is worth."""
+def test_random_seeds_detect_most_removed_guards(capsys: pytest.CaptureFixture[str]) -> None:
+    """Print how many random seeds it takes to detect each removed guard. Most need under 400."""
     needed = {str(guard): seeds_needed(guard, 400) for guard in GUARDS}
     with capsys.disabled():
         for name, seeds in needed.items():
@@ -1780,7 +1781,7 @@ def test_the_random_hunt_finds_most_of_them_too(capsys: pytest.CaptureFixture[st
 
 
 def seeds_needed(guard: Guard, most: int) -> int:
-    """How many seeds of the hunt it takes to notice that a guard is gone; 0 if they do not."""
+    """Return how many random seeds run until one fails without the guard, or 0 if none does."""
     with pytest.MonkeyPatch.context() as patch:
         guard.remove(patch)
         found = (not run_seed(seed, ladder=False).ok for seed in range(most))

@@ -1,7 +1,7 @@
-"""For each rule of mixed releases: without its guard a run of an upgrade fails, and with it none.
+"""Tests that removing any safeguard for mixed releases makes a simulated upgrade fail.
 
-Members begin with the first release (sim/releases.py); one is upgraded, taken back, and upgraded
-again with all others, while requests run.
+All members start on the first release (sim/releases.py). While requests run, one node is upgraded,
+rolled back, and upgraded again together with all others.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ Patch = pytest.MonkeyPatch
 
 @dataclass(frozen=True)
 class Guard:
-    """A rule's guard: how to remove it, and the words of the breach."""
+    """A safeguard, with the patch that removes it, the faults to inject and the expected error."""
 
     name: str
     remove: Callable[[Patch], None]
@@ -51,7 +51,7 @@ MIXED = Plan(
     exact_keys=2,
     release=Level.FIRST,
 )
-# n1 and n2 start with the new release, and the last one is not heard of for a while.
+# Upgrade n1, roll it back, and upgrade it again.
 BACK_AND_FORTH = (
     Fault("upgrade", "n1", at_us=50 * MS),
     Fault("take back", "n1", at_us=1500 * MS),
@@ -76,17 +76,17 @@ def deltas_at_once(patch: Patch) -> None:
     patch.setattr(NodeFeatureNegotiation, "__init__", logs_them)
 
 
-def anybody_knows_all(patch: Patch) -> None:
+def every_level_supported(patch: Patch) -> None:
     patch.setattr(Levels, "all_support", lambda self, level, view, nodes: True)
 
 
 def votes_at_once(patch: Patch) -> None:
-    """As a coordinator does not know yet that a node is old, and takes requests."""
+    """Let nodes vote on exact keys before all nodes support them."""
     patch.setattr(NodeStorage, "is_held_back", False)
 
 
 def longer_rows(patch: Patch) -> None:
-    """Nobody can read them, so do not wait for long until all is well."""
+    """Add a field that old nodes cannot read to membership records, and shorten the run."""
     for limit in ("STORM_S_MAX", "CALM_S_MAX", "UPGRADE_S_MAX"):
         patch.setattr(run, limit, 2.0)
     patch.setattr(exact, "PATIENCE_S", 2.0)
@@ -96,19 +96,19 @@ def longer_rows(patch: Patch) -> None:
 
 GUARDS = (
     Guard("no deltas while one may be taken back", deltas_at_once, "deltas", BACK_AND_FORTH, 9),
-    Guard("a level begins when all know it", anybody_knows_all, "begins with", BACK_AND_FORTH),
+    Guard("a level begins when all know it", every_level_supported, "begins with", BACK_AND_FORTH),
     Guard("nobody votes before that", votes_at_once, "votes on exact keys with", UNHEARD),
     Guard("views stay legible", longer_rows, "a view that it cannot read", BACK_AND_FORTH),
 )
 
 
 def breaches(guard: Guard, seed: int) -> list[str]:
-    """What was seen in one run that must never be."""
-    with Run(seed, MIXED, guard.tape) as made:
-        made.begin()
-        made.work()
-        made.calm()
-        return [text for verdict in made.result().verdicts for text in verdict.evidence]
+    """Run the guard's faults with one seed and return the descriptions of all violations."""
+    with Run(seed, MIXED, guard.tape) as simulation:
+        simulation.begin()
+        simulation.work()
+        simulation.calm()
+        return [text for verdict in simulation.result().verdicts for text in verdict.evidence]
 
 
 @pytest.mark.parametrize("guard", GUARDS, ids=str)

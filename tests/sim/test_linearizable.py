@@ -1,7 +1,7 @@
-"""The judge of exact keys, on histories known to be right and wrong, and beside a naive judge.
+"""Tests of the linearizability checker, against known histories and a brute-force checker.
 
-The naive judge tries every order, every moment of vanishing and every version that could have been
-made, one by one, so it shares neither the search nor the bounds on versions with the real one.
+The brute-force checker tries every order, expiry time and version number. It shares neither the
+search nor the limits on versions with the real one.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ def put(called, answered, value, version=None, end=DONE, **more) -> Operation:
 
 
 def get(called, answered, shown=None, version=None) -> Operation:
-    """With neither a value nor a version: there was nothing."""
+    """Return a completed get. Without a value and a version, it found the key absent."""
     version = 0 if shown is None and version is None else version
     return Operation("c", Kind.GET, called, answered, end=DONE, version=version, shown=shown)
 
@@ -224,14 +224,17 @@ KNOWN = {
 def test_known_histories(name: str) -> None:
     expected, *history = KNOWN[name]
     assert judge(history).finding is expected
-    assert naive(history) is (expected is RIGHT), "the naive judge sees it in another way"
+    assert naive(history) is (expected is RIGHT), "the brute-force checker disagrees"
 
 
-# --- the naive judge --------------------------------------------------------------------------
+# --- the brute-force checker ------------------------------------------------------------------
 
 
 def naive(history: list[Operation]) -> bool:
-    """Try every order. A state is (value, version, may end at, the time of the last step)."""
+    """Return whether the history is linearizable, by trying every order of its operations.
+
+    A state is (value, version, earliest expiry time, time of the last step).
+    """
     history = [one for one in history if one.end is not NOT_DONE]
     numbers = [n for one in history for n in (one.version, one.condition) if n is not None]
     top = max([0, *numbers]) + 2 * len(history) + 1
@@ -261,7 +264,7 @@ def naive(history: list[Operation]) -> bool:
 
 
 def steps(one: Operation, value, version: int, ends: float, top: int) -> Iterator[tuple]:
-    """What may be there afterwards, if the operation can have ended so here."""
+    """Yield each (value, version, expiry) that can follow the operation and fits its result."""
     seen = 0 if value is None else version
     fits = one.condition in (None, seen)
     is_number = value is None or (value.isdigit() and len(value) < 19)
@@ -285,19 +288,19 @@ def steps(one: Operation, value, version: int, ends: float, top: int) -> Iterato
         new_ends = new_ends if value is None else ends
         if one.shown not in (None, new):
             return
-    for made in range(version + 1, top):
-        if one.version in (None, made):
-            yield new, made, new_ends
+    for new_version in range(version + 1, top):
+        if one.version in (None, new_version):
+            yield new, new_version, new_ends
 
 
 # --- a real register --------------------------------------------------------------------------
 
 
-def recorded(chance: Random, count: int, overlap: float, told: float = 1.0) -> list[Operation]:
-    """A history of a register that does one thing after the other, at random moments.
+def recorded(rng: Random, count: int, overlap: float, told: float = 1.0) -> list[Operation]:
+    """Return a random, linearizable history of a sequential register.
 
-    `overlap`: how long calls and answers take, in steps of the register. `told`: how often clients
-    are told versions and values that they could do without.
+    `overlap` is the longest delay of a call or a reply, in steps of the register. `told` is the
+    probability that a reply includes optional versions and values.
     """
     history, value, version, ends = [], None, 0, inf
     late: list[tuple[float, Operation]] = []
@@ -308,20 +311,20 @@ def recorded(chance: Random, count: int, overlap: float, told: float = 1.0) -> l
             now, one = late.pop()
         else:
             (now, _), one = moments.pop(0), None
-        if value is not None and now > ends and chance.random() < 0.7:
+        if value is not None and now > ends and rng.random() < 0.7:
             value, version, ends = None, version + 1, inf
         seen = 0 if value is None else version
         if one is None:
-            one = drawn(chance, now - chance.random() * overlap, seen)
-            if one.kind is not Kind.GET and chance.random() < 0.1:
+            one = random_operation(rng, now - rng.random() * overlap, seen)
+            if one.kind is not Kind.GET and rng.random() < 0.1:
                 history.append(one)
-                if chance.random() < 0.6:
-                    late.append((now + chance.expovariate(0.3), one))
+                if rng.random() < 0.6:
+                    late.append((now + rng.expovariate(0.3), one))
                 continue
             is_open = False
         else:
             is_open = True
-        end, shown, made = DONE, value, seen
+        end, shown, new_version = DONE, value, seen
         if one.condition not in (None, seen):
             end = REFUSED
         elif one.kind is Kind.ADD and value is not None and not value.isdigit():
@@ -329,56 +332,56 @@ def recorded(chance: Random, count: int, overlap: float, told: float = 1.0) -> l
         elif one.kind is Kind.DELETE:
             if value is not None:
                 value, version, ends = None, version + 1, inf
-                made = version
+                new_version = version
             shown = None
         elif one.kind is not Kind.GET:
             is_sum = one.kind is Kind.ADD
             value = b"%d" % (int(value or 0) + int(one.value)) if is_sum else one.value
-            version += 1 if chance.random() < 0.9 else 3
-            if not is_sum or made == 0:
+            version += 1 if rng.random() < 0.9 else 3
+            if not is_sum or new_version == 0:
                 ends = one.called + one.ttl if one.ttl else inf
-            made, shown = version, value if is_sum else None
+            new_version, shown = version, value if is_sum else None
         if not is_open:
             history.append(
                 replace(
                     one,
-                    answered=now + chance.random() * overlap,
+                    answered=now + rng.random() * overlap,
                     end=end,
-                    version=made if chance.random() < told or shown is None else None,
-                    shown=shown if chance.random() < max(told, 0.5) else None,
+                    version=new_version if rng.random() < told or shown is None else None,
+                    shown=shown if rng.random() < max(told, 0.5) else None,
                 )
             )
     return history
 
 
-def drawn(chance: Random, called: float, seen: int) -> Operation:
-    kind = chance.choice([Kind.GET, Kind.GET, Kind.PUT, Kind.PUT, Kind.ADD, Kind.DELETE])
-    value = {Kind.PUT: chance.choice([b"1", b"2", b"a"]), Kind.ADD: b"1"}.get(kind)
+def random_operation(rng: Random, called: float, seen: int) -> Operation:
+    kind = rng.choice([Kind.GET, Kind.GET, Kind.PUT, Kind.PUT, Kind.ADD, Kind.DELETE])
+    value = {Kind.PUT: rng.choice([b"1", b"2", b"a"]), Kind.ADD: b"1"}.get(kind)
     condition = None
-    if kind is not Kind.GET and chance.random() < 0.5:
-        condition = chance.choice([0, seen, seen, max(seen - 1, 0)])
-    ttl = chance.choice([0, 0, 2]) if kind in (Kind.PUT, Kind.ADD) else 0
+    if kind is not Kind.GET and rng.random() < 0.5:
+        condition = rng.choice([0, seen, seen, max(seen - 1, 0)])
+    ttl = rng.choice([0, 0, 2]) if kind in (Kind.PUT, Kind.ADD) else 0
     return Operation("c", kind, called, None, value, condition, ttl)
 
 
 def in_time(one: Operation) -> Operation:
-    """The same without its answer, if it was a write that was done."""
+    """Turn a successful write into one with an unknown result. Leave other operations unchanged."""
     if one.end is not DONE or one.kind is Kind.GET:
         return one
     return replace(one, end=IN_TIME, version=None, shown=None)
 
 
-def damaged(chance: Random, history: list[Operation]) -> list[Operation]:
-    """The same with one answer changed."""
-    told = [i for i, one in enumerate(history) if one.end is not UNKNOWN]
-    if not told:
+def damaged(rng: Random, history: list[Operation]) -> list[Operation]:
+    """Return a copy of the history in which one random result is altered."""
+    answered = [i for i, one in enumerate(history) if one.end is not UNKNOWN]
+    if not answered:
         return history
-    index = chance.choice(told)
+    index = rng.choice(answered)
     one = history[index]
-    if one.shown is not None and chance.random() < 0.5:
-        other = replace(one, shown=chance.choice([v for v in (b"1", b"2", b"a") if v != one.shown]))
-    elif one.version and chance.random() < 0.7:
-        other = replace(one, version=one.version + chance.choice([-1, 1]))
+    if one.shown is not None and rng.random() < 0.5:
+        other = replace(one, shown=rng.choice([v for v in (b"1", b"2", b"a") if v != one.shown]))
+    elif one.version and rng.random() < 0.7:
+        other = replace(one, version=one.version + rng.choice([-1, 1]))
     elif one.condition is not None:
         other = replace(one, end=REFUSED if one.end is DONE else DONE)
     else:
@@ -387,15 +390,15 @@ def damaged(chance: Random, history: list[Operation]) -> list[Operation]:
 
 
 @pytest.mark.parametrize("told", [1.0, 0.5, 0.0])
-def test_short_histories_are_judged_as_the_naive_judge_does(told: float) -> None:
-    chance = Random(f"short {told}")
+def test_checker_agrees_with_brute_force_on_short_histories(told: float) -> None:
+    rng = Random(f"short {told}")
     count = {True: 0, False: 0}
     for _ in range(1500):
-        history = recorded(chance, chance.randint(2, 5), chance.choice([0.5, 2, 5]), told)
-        for _ in range(chance.randint(0, 2)):
-            history = damaged(chance, history)
-        if chance.random() < 0.3:
-            history = [in_time(one) if chance.random() < 0.5 else one for one in history]
+        history = recorded(rng, rng.randint(2, 5), rng.choice([0.5, 2, 5]), told)
+        for _ in range(rng.randint(0, 2)):
+            history = damaged(rng, history)
+        if rng.random() < 0.3:
+            history = [in_time(one) if rng.random() < 0.5 else one for one in history]
         expected = naive(history)
         count[expected] += 1
         finding = judge(history).finding
@@ -405,37 +408,35 @@ def test_short_histories_are_judged_as_the_naive_judge_does(told: float) -> None
 
 @pytest.mark.parametrize("overlap", [0.4, 3, 8])
 @pytest.mark.parametrize("told", [1.0, 0.7])
-def test_what_a_register_did_is_accepted_and_a_changed_answer_mostly_not(
-    overlap: float, told: float
-) -> None:
-    chance = Random(f"law {overlap} {told}")
+def test_valid_histories_pass_and_most_altered_ones_fail(overlap: float, told: float) -> None:
+    rng = Random(f"law {overlap} {told}")
     refused = 0
     for _ in range(40):
-        history = recorded(chance, 50, overlap, told)
+        history = recorded(rng, 50, overlap, told)
         assert judge(history).finding is RIGHT, "\n".join(map(str, history))
-        refused += judge(damaged(chance, history)).finding is WRONG
+        refused += judge(damaged(rng, history)).finding is WRONG
     assert refused >= 28
 
 
 def sequence(count: int) -> list[Operation]:
-    """Puts and gets by turns, one after the other."""
+    """Return a history of `count` alternating puts and gets that do not overlap."""
     history = []
     for n in range(1, count // 2 + 1):
         history += [put(4 * n, 4 * n + 1, b"%d" % n, n), get(4 * n + 2, 4 * n + 3, b"%d" % n, n)]
     return history
 
 
-def test_the_work_for_a_long_history_grows_with_its_length_only() -> None:
+def test_work_grows_linearly_with_history_length() -> None:
     history = sequence(10_000)
     assert judge(history, work=20_000).finding is RIGHT
-    # With some that nobody answered, and 64 clients that add at the same time.
+    # Also with unanswered puts, and with 64 clients that add concurrently.
     lost = [put(40 * n, None, b"%d" % n, end=UNKNOWN) for n in range(300)]
     assert judge(history + lost, work=60_000).finding is RIGHT
     adds = [add(n, n + 64, b"%d" % (n + 1), version=n + 1) for n in range(2000)]
     assert judge(adds, work=2000 * 66).finding is RIGHT
 
 
-def test_a_search_that_is_broken_off_is_not_decided() -> None:
+def test_search_that_exceeds_its_work_limit_is_undecided() -> None:
     judgement = judge(sequence(100), work=50)
     assert judgement.finding is Finding.UNDECIDED
     assert "50" in judgement.text
@@ -452,7 +453,7 @@ def test_a_wrong_history_explains_itself_in_a_few_lines() -> None:
     ]
 
 
-def test_an_explanation_begins_where_the_trouble_does() -> None:
+def test_explanation_starts_at_the_first_conflicting_operation() -> None:
     adds = [add(2 * n, 2 * n + 1, b"%d" % (n + 1)) for n in range(400)]
     adds[300] = replace(adds[300], shown=b"200")
     assert judge(adds).text.splitlines() == [
@@ -479,6 +480,6 @@ def test_each_key_is_judged_by_itself() -> None:
     assert list(judge_all({b"right": right, b"wrong": wrong})) == [b"wrong"]
 
 
-def test_what_cannot_be_judged_is_refused() -> None:
+def test_history_with_a_restore_is_refused() -> None:
     with pytest.raises(ValueError, match="leave out"):
         judge([Operation("c", Kind.RESTORE, 0, 1, b"a", end=DONE)])

@@ -1,7 +1,7 @@
-"""For each rule of keys that begin alike: without its guard a page is wrong, and with it none is.
+"""Tests that removing any safeguard of prefix queries produces a wrong page of keys.
 
-As test_guards.py does for reads: the guard is taken from the machines that ship, and the tape is a
-few faults around the owners of one key.
+As in test_guards.py, each test patches a guard out of the production code and injects a few faults
+at the owners of one key.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ Patch = pytest.MonkeyPatch
 
 @dataclass(frozen=True)
 class Guard:
-    """What a page promises, how to break that in the machines, and where it shows."""
+    """A prefix query safeguard, the patch that removes it, and the scenario that then fails."""
 
     name: str
     remove: Callable[[Patch], None]
@@ -55,7 +55,7 @@ HOT = Plan(
     delete_share=0.4,
     prefix_clients=2,
 )
-# Each node has some of the keys, so their pages end at different ones.
+# Each node has only some of the keys, so the nodes' pages end at different keys.
 SPREAD = replace(HOT, nodes=6, partitions=8, keys=9, delete_share=0.1)
 MOVING = replace(
     HOT,
@@ -75,20 +75,20 @@ EXACT = replace(
 REAL = replace(EXACT, real_storage=True)
 
 
-def nothing(roles: Roles) -> list[Fault]:
+def no_fault(roles: Roles) -> list[Fault]:
     return []
 
 
 def owners_miss_some(roles: Roles) -> list[Fault]:
-    """One after the other is out of reach for a while, and behind when it is back."""
+    """Cut off each owner in turn for 150 ms, so that it misses writes."""
     return [
         Fault("split", role, at_us=at * MS, for_us=150 * MS)
         for at, role in zip(range(50, 1500, 200), roles * 3, strict=False)
     ]
 
 
-def two_are_away(roles: Roles) -> list[Fault]:
-    """One owner misses what the two others acknowledged; then these are away."""
+def two_owners_crash(roles: Roles) -> list[Fault]:
+    """Cut off one owner during some writes, then crash the two that acknowledged them."""
     away = Fault("split", roles[2], for_us=200 * MS)
     return [away, *(Fault("crash", role, at_us=210 * MS, for_us=600 * MS) for role in roles[:2])]
 
@@ -100,7 +100,7 @@ def two_lose_power(roles: Roles) -> list[Fault]:
 
 
 def wiped_and_behind(roles: Roles) -> list[Fault]:
-    """Who knows the latest is out of reach when one has an empty disk, and one is behind."""
+    """Wipe one owner while the up-to-date owner is cut off and the third one is behind."""
     first, second, third = roles[:3]
     return [
         Fault("split", third, at_us=20 * MS, for_us=280 * MS),
@@ -109,31 +109,31 @@ def wiped_and_behind(roles: Roles) -> list[Fault]:
     ]
 
 
-def it_hands_over_and_goes(roles: Roles) -> list[Fault]:
+def only_owner_leaves(roles: Roles) -> list[Fault]:
     return [Fault("join", "n1", at_us=20 * MS), Fault("leave", "n1", at_us=120 * MS)]
 
 
 def one_is_enough(patch: Patch) -> None:
-    """However few owners told, no partition lacks any."""
-    whole = Ranging._coverage
-    patch.setattr(Ranging, "_coverage", lambda self, pages: (whole(self, pages)[0], 0))
+    """Treat every partition as covered, however few of its owners replied."""
+    original = Ranging._coverage
+    patch.setattr(Ranging, "_coverage", lambda self, pages: (original(self, pages)[0], 0))
 
 
-def everybody_is_sure(patch: Patch) -> None:
+def nothing_doubted(patch: Patch) -> None:
     patch.setattr(ranges.Ranges, "_doubted", lambda self, is_exact: frozenset())
 
 
-def anybody_may_tell(patch: Patch) -> None:
-    whole = agreeing.judge
+def epoch_not_checked(patch: Patch) -> None:
+    original = agreeing.judge
 
-    def judge(*given: Any) -> Any:
-        return None if isinstance(given[3], Range) else whole(*given)
+    def judge(*args: Any) -> Any:
+        return None if isinstance(args[3], Range) else original(*args)
 
     patch.setattr(node, "judge", judge)
 
 
 def any_value_counts(patch: Patch) -> None:
-    """Of what two owners hold that is taken which has a value."""
+    """Prefer the owner's state that has a value, instead of merging the two states."""
     patch.setattr(ranging, "merge", lambda a, b: a if has_value(a, 0) else b)
 
 
@@ -142,11 +142,11 @@ def up_to_the_longest_page(patch: Patch) -> None:
 
 
 def ends_with_the_limit(patch: Patch) -> None:
-    """A page ends where the node's does, though it has fewer keys than were found."""
-    whole = Ranging._end
+    """Extend a page's range to the last key that any node returned, which skips keys in between."""
+    original = Ranging._end
 
     def end(self: Ranging) -> Any:
-        span = whole(self)
+        span = original(self)
         last = max((page.keys[-1] for page in self._pages.values() if page.keys), default=span.end)
         return replace(span, end=max(span.end, last))
 
@@ -154,20 +154,20 @@ def ends_with_the_limit(patch: Patch) -> None:
 
 
 def from_the_key_itself(patch: Patch) -> None:
-    """The next page begins with the last key of the one before."""
-    whole = ranges.Ranges.on_request
+    """Start each page before the last key of the previous page, so that keys repeat."""
+    original = ranges.Ranges.on_request
 
     def on_request(self: Any, to: Any, message: Range, now_ms: int) -> Any:
-        return whole(self, to, replace(message, after=message.after[:-1]), now_ms)
+        return original(self, to, replace(message, after=message.after[:-1]), now_ms)
 
     patch.setattr(ranges.Ranges, "on_request", on_request)
 
 
 def pages_do_not_wait(patch: Patch) -> None:
-    whole = ranges.Ranges._answer
+    original = ranges.Ranges._answer
 
-    def answer(self: Any, *given: Any) -> Any:
-        return [replace(reply, after=0) for reply in whole(self, *given)]
+    def answer(self: Any, *args: Any) -> Any:
+        return [replace(reply, after=0) for reply in original(self, *args)]
 
     patch.setattr(ranges.Ranges, "_answer", answer)
 
@@ -182,18 +182,18 @@ def the_earlier_vote(patch: Patch) -> None:
 
 
 GUARDS = (
-    Guard("R owners of each partition must tell", one_is_enough, HOT, two_are_away),
-    Guard("who may lack something does not count", everybody_is_sure, HOT, two_lose_power, seed=32),
-    Guard("all tell under one ring", anybody_may_tell, MOVING, it_hands_over_and_goes, seed=2),
+    Guard("R owners of each partition must tell", one_is_enough, HOT, two_owners_crash),
+    Guard("who may lack something does not count", nothing_doubted, HOT, two_lose_power, seed=32),
+    Guard("all tell under one ring", epoch_not_checked, MOVING, only_owner_leaves, seed=2),
     Guard("what owners hold is merged", any_value_counts, HOT, owners_miss_some),
-    Guard("a page ends where the shortest does", up_to_the_longest_page, SPREAD, nothing, seed=4),
-    Guard("the next page goes on where one ends", ends_with_the_limit, SPREAD, nothing),
-    Guard("and not with the same key", from_the_key_itself, HOT, nothing),
+    Guard("a page ends where the shortest does", up_to_the_longest_page, SPREAD, no_fault, seed=4),
+    Guard("the next page goes on where one ends", ends_with_the_limit, SPREAD, no_fault),
+    Guard("and not with the same key", from_the_key_itself, HOT, no_fault),
     Guard(
         "a page waits for the log",
         pages_do_not_wait,
         replace(HOT, append_us=20 * MS),
-        nothing,
+        no_fault,
         "no_breach",
     ),
     Guard("of exact keys who has all votes counts", all_have_votes, REAL, wiped_and_behind, seed=5),
@@ -202,7 +202,7 @@ GUARDS = (
 
 
 def found_by(guard: Guard, seed: int) -> set[str]:
-    """The checkers that complain about one run of the guard's world and tape."""
+    """Run the guard's scenario with one seed and return the names of the checkers that fail."""
     with Run(seed, guard.plan, ()) as run:
         key = run.exact.keys[0] if guard.plan.exact_clients else run.keys[0]
         run.tape = tuple(guard.tape(run.cluster.order(key)))

@@ -1,4 +1,4 @@
-"""Worlds and tapes that once failed, with their stories: seeds die with a change, tapes stay."""
+"""Regression tests that replay the exact faults of simulations that once failed."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ MS = 1000
 
 @dataclass(frozen=True)
 class Story:
-    """A run that once broke a rule."""
+    """A simulator run that once broke a rule, with a description of the bug."""
 
     name: str
     seed: int
@@ -66,8 +66,9 @@ STORIES = (
             Fault("full", "n2", at_us=410_950, for_us=591_830),
             Fault("power", "n1", at_us=1_341_807, for_us=280_299),
         ),
-        "Under the level synced a mint waited for its fsync when the next append failed. The undo "
-        "took it from the map although the log had it; then it was synced and acknowledged.",
+        "At durability `synced`, a mint was waiting for its fsync when the next append failed. "
+        "The rollback removed it from memory although it was logged, and it was then "
+        "acknowledged.",
     ),
     Story(
         "refused by the second coordinator",
@@ -97,8 +98,9 @@ STORIES = (
             Fault("coordinator", "c1", after=("c1", "ClientPut", 1), for_us=52_940),
             Fault("crash", "n1", after=("n1", "Mint", 1), for_us=86_221),
         ),
-        "A coordinator died after it had sent a mint, and the node after it had logged it. The "
-        "next coordinator found nobody and said that nothing was applied; the client believed it.",
+        "A coordinator crashed after sending a mint, and the node after logging it. The next "
+        "coordinator reached no node and reported the put as not applied, which the client passed "
+        "on.",
     ),
     Story(
         "a copy without a hint for ever",
@@ -130,8 +132,8 @@ STORIES = (
             Fault("full", "n2", at_us=800_000, for_us=150_000),
             Fault("full", "n1", after=("n2", "Merge", 1), for_us=364_408),
         ),
-        "A stand-in had handed a copy home when its own disk was full, so that letting go was "
-        "undone: the copy came back and its hint did not, and nobody would ever have let go of it.",
+        "A stand-in delivered a copy while its own disk was full, so the deletion was rolled "
+        "back. The copy was restored without its hint and would never have been deleted.",
     ),
     Story(
         "nothing in the log, and sure of it",
@@ -141,16 +143,16 @@ STORIES = (
             Fault("full", "n1", at_us=1, for_us=700 * MS),
             Fault("power", "n1", at_us=500 * MS, for_us=50 * MS),
         ),
-        "At the level memory a node had acknowledged while its disk took nothing. After its end "
-        "the log was as empty as that of a node that never ran, and nothing was doubted.",
+        "At durability `memory`, a node acknowledged writes while its disk was full. After a "
+        "power loss its log was as empty as a new node's, so it doubted no partition.",
     ),
     Story(
         "torn, or not read whole",
         4,
         replace(DISKS, nodes=4, clients=3, operations=10, think_us=30 * MS),
         tuple(Fault("unreadable", "n1", at_us=at * MS, for_us=60 * MS) for at in (150, 350, 550)),
-        "A start was given less of the newest segment than it holds, which looked like the torn "
-        "tail of a crash: it was cut, acknowledged records with it, and nothing was doubted.",
+        "Recovery got a short read of the newest segment and mistook it for a torn tail. It "
+        "truncated acknowledged records and doubted no partition.",
     ),
     Story(
         "a coordinator that knew nobody who was left",
@@ -161,8 +163,9 @@ STORIES = (
             Fault("replace", "n1", at_us=600 * MS),
             Fault("coordinator", "c2", at_us=1500 * MS, for_us=500 * MS),
         ),
-        "It started again with what it was given when it was made, and all nodes of that time had "
-        "gone: it found nobody, for ever. Each command teaches coordinators; here it did not.",
+        "A coordinator restarted with its original view, whose nodes had all been removed, and "
+        "never found the cluster. Commands should update the coordinators' views, but did not "
+        "here.",
     ),
     Story(
         "replaced twice, and told of it piece by piece",
@@ -183,8 +186,9 @@ STORIES = (
             suspect_s=0.3,
         ),
         tuple(Fault("oust", "n1", at_us=at * MS) for at in (300, 340)),
-        "A node that was replaced heard whose its slots were by now, and not yet that it had been "
-        "replaced. So it let go of all it had, as if it had given that away; nobody else had it.",
+        "A replaced node learned the new owners of its slots before it learned of its "
+        "replacement. It deleted its data as if it had handed them over, although no other node "
+        "had a copy.",
     ),
     Story(
         "a promise that stood in the way",
@@ -219,8 +223,9 @@ STORIES = (
             Fault("split", "n5", at_us=486_214, for_us=51_852),
             Fault("oust", "n3", at_us=96_025),
         ),
-        "A slot had been promised to be kept, then its wish was overtaken by one for an owner of "
-        "that partition. Nobody took the promise back: the node refused other slots for ever.",
+        "A node promised to keep a slot, but the transfer request was superseded by one for an "
+        "owner of that partition. The promise was never withdrawn, so the node refused other "
+        "slots forever.",
     ),
     Story(
         "given to one that had been replaced",
@@ -259,8 +264,8 @@ STORIES = (
             Fault("full", "n1", at_us=545_708, for_us=345_803),
             Fault("power", "n1", at_us=561_867, for_us=315_706),
         ),
-        "A node that did not know that another had been replaced gave it a partition, with N=1. "
-        "It heard of that, and let go of its own copy as of one that its receiver has.",
+        "With N=1, a node gave a partition to a node that had already been replaced. When it "
+        "learned of the replacement, it still deleted its own copy.",
     ),
     Story(
         "an owner of whom nobody had heard",
@@ -299,8 +304,8 @@ STORIES = (
             Fault("pause", "n1", for_us=1_373_833, after=("n1", "appended", 2)),
             Fault("split", "n1", at_us=3_270_252, for_us=6_996_165),
         ),
-        "A node heard that a slot was another's by now, and not yet who that is. The slot fell to "
-        "itself for want of an owner, and it took writes of which the owner knew nothing.",
+        "A node learned that a slot had a new owner before it had that owner's record. It treated "
+        "the slot as its own and accepted writes that the real owner never saw.",
     ),
     Story(
         "let go of, and not synced",
@@ -333,8 +338,8 @@ STORIES = (
             Fault("split", "n1", at_us=5_688_287, for_us=1_820_552),
             Fault("crash", "n1", at_us=6_766_200, for_us=2_647_334),
         ),
-        "A node had let a clock's old writer go, on purpose, and was killed before the next fsync. "
-        "The simulator took what was replaced long ago for a write that the start had lost.",
+        "A node pruned an old writer from a clock and was killed before the next fsync. The "
+        "simulator mistook a long-replaced version for a write that recovery had lost.",
     ),
     Story(
         "replaced by what came before",
@@ -357,8 +362,8 @@ STORIES = (
             real_storage=True,
         ),
         (Fault("crash", "n1", at_us=690 * MS, for_us=200 * MS),),
-        "A snapshot had a state that was written after the log's first record of its key. The next "
-        "start read that record, and remembered the newer put as one that it had replaced.",
+        "A snapshot held a state that was newer than the key's first record in the log. Recovery "
+        "replayed that record and remembered the newer put as replaced.",
     ),
     Story(
         "power lost on the way of an answer",
@@ -410,9 +415,9 @@ STORIES = (
             Fault("oust", "n2", at_us=1951129, for_us=634502),
             Fault("split", "n2", at_us=222837, for_us=578350),
         ),
-        "A machine lost its power after its answer and before the client's, over links of 900 "
-        "ms. At the level `written` it may forget then what it logged; the checker called that "
-        "a broken quorum.",
+        "A node lost power after replying but before the client got its answer, over 900 ms "
+        "links. Durability `written` allows it to lose that write, but the checker reported a "
+        "broken quorum.",
     ),
     Story(
         "power lost on the way of an answer, with exact keys",
@@ -457,7 +462,7 @@ STORIES = (
             Fault("power", "n6", for_us=712907, after=("c1", "ClientExact", 8)),
             Fault("pause", "n1", for_us=1164950, after=("c1", "ClientExact", 1)),
         ),
-        "As above, and owners of exact keys are stopped at the same time.",
+        "A node lost power while its reply was in flight, and owners of exact keys were paused.",
     ),
     Story(
         "judged by what it means",
@@ -514,8 +519,8 @@ STORIES = (
             Fault("pause", "n4", for_us=453892, after=("n4", "Merged", 4)),
             Fault("pause", "n3", for_us=233824, after=("c1", "Minted", 3)),
         ),
-        "A snapshot told a purge in other steps than the log. No write was missing, but the "
-        "simulator compared states, and reported a loss.",
+        "A snapshot and the log recorded a purge in different steps. No write was missing, but "
+        "the simulator compared the states and reported a loss.",
     ),
     Story(
         "a clock's writer was let go of",
@@ -569,7 +574,8 @@ STORIES = (
             Fault("crash", "n1", for_us=1459091, after=("n1", "Inherited", 5)),
             Fault("full", "n1", for_us=485934, after=("n1", "noted", 11)),
         ),
-        "As above, with a clock that had forgotten a writer whose versions were all replaced.",
+        "The simulator reported a loss after a clock was pruned of a writer whose versions had "
+        "all been replaced.",
     ),
     Story(
         "a read in the middle of a reap",
@@ -615,8 +621,9 @@ STORIES = (
             Fault("power", "n1", at_us=1299431, for_us=3737204),
             Fault("power", "n3", at_us=1838675, for_us=4421666),
         ),
-        "The last read fetched a tombstone from owners that let go of it a moment later, and "
-        "repaired the one that already had: for a while it alone held it.",
+        "The last read fetched a tombstone from owners that were about to remove it. Read repair "
+        "then restored it at an owner that had already removed it, which briefly held the only "
+        "copy.",
     ),
     Story(
         "offered to a node that has just started",
@@ -658,9 +665,8 @@ STORIES = (
             Fault("leave", "n3", at_us=1026706, for_us=2455938),
             Fault("crowded", "n4", at_us=5674502, for_us=1128438, other="memory"),
         ),
-        "A slot was offered before the first tick, so as at the time 0, and the next look at "
-        "the clock found that nobody had been heard of for long. The copies then came to a node "
-        "that expected none.",
+        "A slot was offered before the receiver's first tick, so the offer was dated at time 0 "
+        "and expired at once. The copies then arrived at a node that expected none.",
     ),
     Story(
         "a put by a slow clock",
@@ -708,9 +714,9 @@ STORIES = (
             Fault("full", "n3", for_us=56349, after=("n3", "noted", 1)),
             Fault("full", "n4", for_us=21315, after=("c1", "ExactDone", 4)),
         ),
-        "Others' clocks were an hour ahead, so its id was too old to be remembered. An owner "
-        "that had accepted it had to ask again, did not know it any more, and the client never "
-        "heard its end.",
+        "Other system clocks were an hour ahead, so an operation id was too old to be remembered. "
+        "An owner that had accepted it had to retry, no longer knew it, and never answered the "
+        "client.",
     ),
     Story(
         "what the only copy had replaced",
@@ -760,23 +766,24 @@ STORIES = (
             Fault("take back", "n1", at_us=8806202),
             Fault("upgrade", "n1", at_us=11125455),
         ),
-        "Its clock had forgotten an old writer when the disk was wiped, so the simulator missed "
-        "what that had written, though it had been replaced long before.",
+        "An old writer had been pruned from a clock when the disk was wiped. The simulator "
+        "reported that writer's versions as lost, although they had been replaced long before.",
     ),
 )
 
 
 @pytest.mark.parametrize("story", STORIES, ids=lambda story: story.name)
-def test_what_once_failed(story: Story) -> None:
+def test_past_failure_does_not_recur(story: Story) -> None:
     result = run_seed(story.seed, story.plan, story.tape)
     assert result.ok, f"{story.story}\n{result.report()}"
 
 
-def test_a_retry_is_not_acknowledged_with_another_branch() -> None:
-    """A stand-in had minted, handed home and forgotten; then another branch came, then the retry.
+def test_retry_is_not_acknowledged_with_a_concurrent_state() -> None:
+    """A retried put ends as unknown if the stand-in's state no longer contains that put.
 
-    It remembered the put id, held a state that knew nothing of the put, and answered ok with it:
-    the coordinator would have spread that, and counted copies of what they did not hold.
+    The stand-in mints, hands off and deletes the key, and then receives a concurrent version. It
+    still remembers the put id. If it acknowledged the retry with its present state, the coordinator
+    would count copies that do not contain the put.
     """
     settings = Settings(partitions=1)
     stand_in, other = (_replica(name, settings) for name in (b"stand-in", b"other..."))
@@ -795,9 +802,10 @@ def test_a_retry_is_not_acknowledged_with_another_branch() -> None:
     assert list(reply.message.codes) == [Code.UNKNOWN]
 
 
-def test_who_joins_in_the_middle_of_an_upgrade_does_not_stop_it() -> None:
-    """A node came with the new release, and asked the others for their votes on exact keys. Old
-    nodes give none, and the upgrade waited until it had them: for ever.
+def test_node_that_joins_during_an_upgrade_does_not_block_it() -> None:
+    """A new node waits for votes on exact keys that old nodes cannot send.
+
+    The upgrade must not wait for that node, or neither would ever finish.
     """
     old = Plan(operations=30, exact_clients=2, newcomers=1, release=Level.FIRST)
     tape = Fault("upgrade", "n1", at_us=50 * MS), Fault("join", "n1", at_us=400 * MS)
@@ -810,16 +818,16 @@ def _replica(name: bytes, settings: Settings) -> Replica:
     return replica
 
 
-def test_failed_fsync_during_start_is_no_fault_of_the_node() -> None:
-    """The disk fails at some time while the node recovers, and the next sync meets that."""
+def test_failed_fsync_during_recovery_breaks_no_rule() -> None:
+    """The disk fails at various moments of the node's recovery, and the next fsync reports it."""
     plan, crash = replace(DISKS, sync_us=5 * MS), Fault("crash", "n1", 300 * MS, 100 * MS)
     for at_ms in range(400, 440, 4):
         result = run_seed(1, plan, (crash, Fault("fsync", "n1", at_ms * MS)), ladder=False)
         assert result.ok, result.report()
 
 
-def test_orderly_end_on_a_full_disk_may_leave_records_out() -> None:
-    """The next start doubts the log then, which is no fault."""
+def test_graceful_stop_on_a_full_disk_may_leave_records_unlogged() -> None:
+    """A node that cannot log at its stop doubts its data after the restart, which is no error."""
     plan = replace(DISKS, durability="memory", operations=20)
     for seed in range(4):
         tape = Fault("full", "n1", 200 * MS, 1500 * MS), Fault("stop", "n1", 400 * MS, 400 * MS)

@@ -1,4 +1,4 @@
-"""Storm, then calm, over many seeds: whatever a seed draws, every rule holds."""
+"""Tests that every rule holds in simulations with random faults, over many seeds."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ from dynamo_ray.sim.soak import soak
 
 @pytest.mark.timeout(0)
 def test_every_seed_keeps_every_rule(seeds: range) -> None:
-    """It is one run under any hash seed, too, and really works the cluster.
+    """Every seed passes, is deterministic under any hash seed, and acknowledges most writes.
 
-    One test, because all of it is seen in the same runs, and they take the longest of all.
+    These checks share one test because they use the same runs, which are the slowest of the suite.
     """
     soaked = soak(seeds, jobs=2)
     assert not soaked.failed, soaked.report()
@@ -33,10 +33,10 @@ def test_every_seed_keeps_every_rule(seeds: range) -> None:
     assert soaked.differed == [], soaked.report()
     assert soaked.repeated >= soaked.seeds // 25
     assert soaked.acknowledged > soaked.writes / 2
-    assert soaked.acknowledged < soaked.writes, "a storm in which nothing fails is none"
+    assert soaked.acknowledged < soaked.writes, "the faults should make some writes fail"
 
 
-def test_a_seed_twice_here_is_one_run_and_another_seed_another() -> None:
+def test_same_seed_gives_same_run_and_other_seed_differs() -> None:
     first, again, other = run_seed(3), run_seed(3), run_seed(4)
     assert (first.digest, first.events) == (again.digest, again.events)
     assert first.digest != other.digest
@@ -44,7 +44,7 @@ def test_a_seed_twice_here_is_one_run_and_another_seed_another() -> None:
 
 @pytest.mark.skipif(module() is None, reason="the fast path is not built")
 def test_a_run_is_the_same_with_the_fast_path_and_without_it() -> None:
-    """By what clients see: the fast path answers several requests in one chunk of bytes."""
+    """Only the clients' results are compared, because the fast path batches its replies."""
     plan = Plan(clients=1, operations=20, keys=3, styles=("set", "cart", "mixed"))
     for seed in range(4):
         seen = []
@@ -59,8 +59,7 @@ def test_a_run_is_the_same_with_the_fast_path_and_without_it() -> None:
         assert seen[0] == seen[1]
 
 
-def test_members_that_are_stopped_in_order_find_whole_logs() -> None:
-    """The checkers compare the log that a start finds with what was written (`Witness`)."""
+def test_gracefully_stopped_members_recover_complete_logs() -> None:
     plan = Plan(clients=3, operations=30, append_us=2000, faults=frozenset({"stop"}), native=True)
     for seed in range(4):
         tape = draw_tape(replace(plan, fault_count=6), Random(seed))
@@ -104,7 +103,7 @@ def test_an_error_in_the_simulator_fails_its_seed_and_no_other(monkeypatch, caps
     assert "KeyError: 'broken engine'" in found.report()
 
 
-def test_a_run_can_draw_itself() -> None:
+def test_run_renders_a_sequence_diagram() -> None:
     tape = (Fault("crash", "n1", at_us=1000),)
     with Run(1, Plan(clients=1, operations=3), tape, trace=True) as run:
         run.begin()
@@ -116,10 +115,10 @@ def test_a_run_can_draw_itself() -> None:
     assert any("ClientPut" in line for line in picture)
 
 
-def test_nor_does_it_matter_that_requests_wait_for_their_turn(
+def test_rules_hold_while_requests_queue_at_coordinators(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Where coordinators have no more than one key under way, nearly everything waits there."""
+    """Coordinators are limited to one key in flight, so nearly every request queues."""
     monkeypatch.setattr(concurrency_limit, "QUEUED", concurrency_limit.KEY_COST)
     monkeypatch.setattr(concurrency_limit, "ALONE", 1)
     monkeypatch.setattr(fairness, "LIGHT", 0)
@@ -127,8 +126,8 @@ def test_nor_does_it_matter_that_requests_wait_for_their_turn(
     assert [result.report() for result in results if not result.ok] == []
 
 
-def test_nor_that_keys_are_put_in_order_while_others_come(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Where a node orders one partition at a time, keys that begin alike come late."""
+def test_rules_hold_while_nodes_sort_keys_in_small_slices(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Nodes sort one partition at a time, so prefix queries overlap with more writes."""
     monkeypatch.setattr(orders, "KEYS_A_SLICE", 1)
     results = [run_seed(seed, prefix_clients=3) for seed in range(12)]
     assert [result.report() for result in results if not result.ok] == []

@@ -1,4 +1,4 @@
-"""Predicted against what happens, in virtual time: a cluster where one node gets copies late."""
+"""Tests of predicted against observed staleness, in a simulated cluster with one slow node."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ PROBES = 40 * KEYS
 
 
 class Probing:
-    """Writes through one coordinator, and reads through the other a moment later."""
+    """A simulated cluster where probes write through one coordinator and read through another."""
 
     def __init__(self, seed: int, late: str) -> None:
         self.world = World(seed)
@@ -47,19 +47,19 @@ class Probing:
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        """Start the cluster. Copies come late to n3, or its answers do, each by another while."""
-        whole = NodeServer.on_message
+        """Start the cluster, randomly delaying the copies sent to n3 or its acknowledgements."""
+        original = NodeServer.on_message
 
         def on_message(
             server: NodeServer, connection: Any, call: int, kind: int, fields: list[Any]
         ) -> None:
             here = self.cluster.here()
             if kind != Merge.KIND or here.name != "n3":
-                whole(server, connection, call, kind, fields)
+                original(server, connection, call, kind, fields)
             elif self._late == "answers":
-                whole(server, self._slow(connection), call, kind, fields)
+                original(server, self._slow(connection), call, kind, fields)
             else:
-                self._later(partial(whole, server, connection, call, kind, fields))
+                self._later(partial(original, server, connection, call, kind, fields))
 
         with pytest.MonkeyPatch.context() as patch, self.cluster.running():
             patch.setattr(NodeServer, "on_message", on_message)
@@ -72,7 +72,7 @@ class Probing:
         self.world.after(delay_s, self.world.current, act)
 
     def _slow(self, connection: Any) -> Any:
-        """The connection, on which answers leave late."""
+        """Return a wrapper of the connection that sends each reply after a random delay."""
 
         def reply(*answer: Any) -> None:
             self._later(partial(connection.reply, *answer))
@@ -80,7 +80,7 @@ class Probing:
         return SimpleNamespace(role=connection.role, reply=reply)
 
     def probe(self, turn: int, into: Probes) -> None:
-        """One pair; a read of all owners says at once what any R would have shown."""
+        """Run one put and one get, and record each owner's reply so that any R can be evaluated."""
         key, put_id = self._keys[turn % KEYS], turn.to_bytes(16, "big")
         put = ClientPut([key], [b"%d" % turn], [None], [put_id], [0])
         began = self.world.now
@@ -118,13 +118,13 @@ class Probing:
 
 
 def missed(observations: list[Observation], w: int, r: int) -> tuple[float, list[float]]:
-    """Which share of reads missed what was acknowledged before them, and how old that was."""
+    """Return the share of reads that missed an acknowledged write, and the ages of the writes."""
     after = [one for one in observations if 0 <= one.age(w) < LATE_MS]
     return sum(one.is_missed(r) for one in after) / len(after), [one.age(w) for one in after]
 
 
 def test_the_prediction_is_what_happens_to_other_reads() -> None:
-    """Copies come late to a node. From half of the probes it is predicted what the others met."""
+    """A prediction from half of the probes matches the stale reads seen by the other half."""
     probing, first, second = Probing(1, "copies"), Probes(), Probes()
     with probing.running():
         for turn in range(PROBES):
@@ -138,8 +138,8 @@ def test_the_prediction_is_what_happens_to_other_reads() -> None:
         assert missed(second.observations, *pair)[0] == share_above(found[pair], 0.0) == 0.0
 
 
-def test_a_copy_is_not_late_because_its_acknowledgement_is() -> None:
-    """The round trips are the same as above, and after some ms no read misses anything."""
+def test_late_acknowledgements_do_not_count_as_staleness() -> None:
+    """Slow acknowledgements lengthen round trips as slow copies do, but cause no stale reads."""
     probing, probes = Probing(1, "answers"), Probes()
     with probing.running():
         for turn in range(PROBES // 4):
