@@ -2,30 +2,30 @@
 
 #include "prefixes.h"
 
-/* `kind` of a block: the kind of the version (state.h), with EXPIRES if it has an expiry;
- * AS_IT_IS; or A_DOT if the state is only a dot, as for remembered puts. */
+/* A block's `kind` is AS_IT_IS for a reference to a Python object, A_DOT for a packed dot, or else
+ * the version's kind (state.h), with the EXPIRES bit set if the version has an expiry. */
 enum { AS_IT_IS = 3, KIND = 3, EXPIRES = 4, A_DOT = 8 };
 enum { LONG_VALUE = 2048, EXPIRY_SIZE = 8 };
 
 struct Block {
-    uint8_t kind, key_size[4], key[]; /* followed by a Packed and the value, or by a reference */
+    uint8_t kind, key_size[4], key[]; /* then the packed state, or a PyObject pointer */
 };
 
-/* Each number has only its last bytes, as many as are needed. An expiry may follow. */
+/* A packed simple state. Numbers keep only their low bytes. An expiry, if set, follows. */
 typedef struct {
     uint8_t prefix[2], value_size[2], life[6], counter[4], wall_ms[6], put_id[16];
 } Packed;
 
-/* The same for a dot. With a put id as its key, a block has 32 bytes. */
+/* A packed dot. With a put id as the key, the whole block takes 32 bytes. */
 enum { DOT_LIFE = 5, DOT_COUNTER = 4 };
 typedef struct {
     uint8_t prefix[2], life[DOT_LIFE], counter[DOT_COUNTER];
 } PackedDot;
 
-/* The positions of the numbers in a dot. */
+/* End offsets of the life number and the counter in an unpacked dot. */
 enum { DOT_LIFE_END = PREFIX_SIZE + 8, DOT_END = DOT_SIZE };
 
-/* The positions of the fields in a state. */
+/* Field offsets in an unpacked simple state. */
 enum {
     LIFE_END = LIFE_AT + 8,
     COUNTER_END = COUNTER_AT + 8,
@@ -39,7 +39,7 @@ static const uint8_t ZEROS[EXPIRY_SIZE];
 
 static bool is_zero(const uint8_t *at, size_t size) { return memcmp(at, ZEROS, size) == 0; }
 
-/* True if a Packed contains all information in this state. */
+/* Return whether the state can be packed without losing information. */
 static bool may_pack(Piece state) {
     const uint8_t *at = state.at;
     return is_simple(at, state.size) && state.size - PAYLOAD_AT <= LONG_VALUE &&
@@ -98,7 +98,7 @@ static Block *dot_block(Piece key, Piece dot, uint16_t prefix) {
 
 Block *new_block(Piece key, Piece state, PyObject *object) {
     if (key.size > UINT32_MAX) {
-        PyErr_SetString(PyExc_OverflowError, "a key of 4 GiB");
+        PyErr_SetString(PyExc_OverflowError, "a key must be smaller than 4 GiB");
         return NULL;
     }
     bool is_dot = may_pack_dot(state);
@@ -135,7 +135,6 @@ static Packed packed_in(const Block *block) {
 
 static uint16_t number_in(const uint8_t *at) { return (uint16_t)(at[0] << 8 | at[1]); }
 
-/* The size of the whole block in bytes. */
 static size_t size_of_block(const Block *block) {
     size_t head = sizeof(Block) + read_u32(block->key_size);
     if (block->kind == AS_IT_IS) return head + sizeof(PyObject *);
@@ -161,7 +160,7 @@ void free_block(Block *block) {
     if (block->kind == AS_IT_IS)
         Py_DECREF(object_in(block));
     else
-        release_prefix(number_in(after_key(block))); /* all packed forms begin with the prefix number */
+        release_prefix(number_in(after_key(block))); /* packed data starts with the prefix number */
     PyMem_Free(block);
 }
 
@@ -244,8 +243,7 @@ size_t content_of(const Block *block) {
     return key + PAYLOAD_AT + number_in(packed_in(block).value_size);
 }
 
-/* Python allocates small objects in steps of 16 bytes. The C library adds 8 bytes to larger
- * ones. */
+/* Python rounds allocations up to 16 bytes. Above 512 bytes, malloc adds an 8-byte header. */
 static size_t allocated(size_t size) { return (size + (size > 512 ? 8 : 0) + 15) & ~(size_t)15; }
 
 size_t memory_of(const Block *block) {

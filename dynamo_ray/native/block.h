@@ -1,15 +1,13 @@
-/* A key and its state in one piece of memory.
+/* A Block stores a key and its state in a single allocation, with this layout:
  *
- *     kind · key's size (4 bytes) · key · packed state
+ *     kind (1 byte) · key size (4 bytes) · key · packed state
  *
- * A simple state (state.h) is stored without the bytes that follow from the others: the writer's
- * prefix is replaced by a number, numbers are short, and an expiry is stored only if there is one.
- * The same holds for a dot in the place of a state, as for remembered puts. Any other state, and a
- * long one, stays the Python object that was given. That takes little extra memory, and reading it
- * needs no copy.
+ * A state with one writer and one version is packed to save memory: the writer id's prefix becomes
+ * a small number, leading zero bytes are dropped, and the expiry is omitted if unset. Blocks that
+ * map a put id to a dot pack the dot in the same way. Any other state, or a large one, is stored as
+ * a reference to a Python bytes object, so reading it needs no copy.
  *
- * Law: reading a block returns exactly the bytes that were stored.
- */
+ * Reading a block always returns exactly the bytes that were stored. */
 #ifndef DYNAMO_RAY_BLOCK_H
 #define DYNAMO_RAY_BLOCK_H
 
@@ -20,16 +18,15 @@
 
 typedef struct Block Block;
 
-/* The bytes of a state: `head`, then `rest`. The head of a simple state has PAYLOAD_AT bytes.
- * Valid until the block is freed; must not be copied by assignment. */
+/* A state read from a block, as two byte ranges: `head` followed by `rest`. It is valid until the
+ * block is freed. Do not copy the struct, because `head` may point into `unpacked`. */
 typedef struct {
     const uint8_t *head, *rest;
     size_t head_size, rest_size;
     uint8_t unpacked[PAYLOAD_AT];
 } Held;
 
-/* Create a block. Returns NULL with an error set. `object` is the state as a Python object, or
- * NULL. */
+/* Create a block, or return NULL and set an exception. `object` is `state` as bytes, or NULL. */
 Block *new_block(Piece key, Piece state, PyObject *object);
 Block *copy_block(const Block *block);
 void free_block(Block *block);
@@ -37,17 +34,17 @@ void free_block(Block *block);
 Piece key_in(const Block *block);
 void read_state(const Block *block, Held *held);
 
-/* Return the put id in the state; its `at` is NULL if the block does not store it in one piece. */
+/* Return the put id of a packed state. For any other block, the result's `at` is NULL. */
 Piece put_id_of(const Block *block);
 
-/* Both return a new reference, or NULL with an error set. */
+/* Return the block's key or state as a new bytes object, or NULL with an exception set. */
 PyObject *key_object(const Block *block);
 PyObject *state_object(const Block *block);
 
-/* The size of key and state together in bytes. */
+/* Return the combined size of the key and the unpacked state, in bytes. */
 size_t content_of(const Block *block);
 
-/* The estimated memory of a block, including its Python object and the allocator's overhead. */
+/* Estimate the bytes that a block uses, including its Python object and allocator overhead. */
 size_t memory_of(const Block *block);
 
 static inline size_t size_of(const Held *held) { return held->head_size + held->rest_size; }

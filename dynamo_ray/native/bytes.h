@@ -1,7 +1,5 @@
-/* Helpers for bytes: big-endian numbers, pieces of a buffer, and a growing buffer.
- *
- * All memory here comes from Python (PyMem_Malloc), so that tests can make any allocation
- * fail. */
+/* Helpers for big-endian numbers, byte ranges and growable buffers. All memory comes from Python's
+ * allocator, so that tests can make any allocation fail. */
 #ifndef DYNAMO_RAY_BYTES_H
 #define DYNAMO_RAY_BYTES_H
 
@@ -13,10 +11,10 @@
 #include <stdint.h>
 #include <string.h>
 
-/* For more bytes than this, Python's own modules (zlib, hashlib) are faster. */
+/* Inputs larger than this are left to Python, whose zlib and hashlib are faster for them. */
 enum { LONG_BYTES = 1 << 14 };
 
-/* Bytes that belong to another object; `at` is NULL if there are none. */
+/* A borrowed range of bytes. `at` is NULL for an absent value. */
 typedef struct {
     const uint8_t *at;
     size_t size;
@@ -39,16 +37,15 @@ static inline void write_u64(uint8_t *at, uint64_t number) {
     write_u32(at + 4, (uint32_t)number);
 }
 
-/* A growing buffer. After an allocation has failed, `failed` stays set and nothing more is
- * written. */
+/* A growable buffer. Once an allocation fails, `failed` stays set and writes are ignored. */
 typedef struct {
     uint8_t *at;
     size_t size, room;
     bool failed;
 } Buffer;
 
-/* Return a pointer to room for `size` more bytes at the end; NULL if there is no memory. The
- * caller adds what it has written to `size`. */
+/* Reserve `size` bytes at the end of the buffer and return a pointer to them, or NULL if out of
+ * memory. After writing, the caller must advance `buffer->size`. */
 static inline uint8_t *room_for(Buffer *buffer, size_t size) {
     if (buffer->failed) return NULL;
     if (buffer->room - buffer->size < size) {

@@ -1,4 +1,4 @@
-/* The calls in flight to one node: finds the request to which a reply belongs. */
+/* Tracks a coordinator's pending calls to one node, to match each reply with its request. */
 #ifndef DYNAMO_RAY_CALLS_H
 #define DYNAMO_RAY_CALLS_H
 
@@ -7,15 +7,15 @@
 typedef struct Group Group;
 
 typedef struct {
-    uint64_t number; /* 0: this cell is free */
+    uint64_t number; /* the call id, or 0 if this cell is free */
     Group *group;
     uint32_t place; /* index of the called owner in the route */
 } Call;
 
-/* A hash table with open addressing. Call numbers rise by two, so collisions are rare. */
+/* An open-addressing hash table. Call ids increase in steps of two, so collisions are rare. */
 typedef struct {
     Call *at;
-    size_t count, room; /* `room` is a power of two, and at least twice `count` */
+    size_t count, room; /* the capacity `room` is a power of two, at least 2 * `count` */
 } Calls;
 
 static inline size_t home_of(const Calls *calls, uint64_t number) {
@@ -37,7 +37,7 @@ static inline void place_call(Calls *calls, Call call) {
     calls->count++;
 }
 
-/* Returns False if there is no memory. */
+/* Record a pending call. Returns false if out of memory. */
 static inline bool note_call(Calls *calls, uint64_t number, Group *group, uint32_t place) {
     if (2 * (calls->count + 1) > calls->room) {
         Calls larger = {NULL, 0, calls->room ? 2 * calls->room : 64};
@@ -58,7 +58,7 @@ static inline void forget_call(Calls *calls, uint64_t number) {
     size_t mask = calls->room - 1, gap = (size_t)(found - calls->at);
     for (size_t i = (gap + 1) & mask; calls->at[i].number; i = (i + 1) & mask) {
         size_t home = home_of(calls, calls->at[i].number);
-        if (((i - home) & mask) >= ((i - gap) & mask)) { /* it was moved here past the gap */
+        if (((i - home) & mask) >= ((i - gap) & mask)) { /* probing passed over the gap */
             calls->at[gap] = calls->at[i];
             gap = i;
         }

@@ -82,16 +82,17 @@ static void changes_dealloc(Changes *changes) {
 }
 
 static PyMemberDef changes_members[] = {
-    {"growth", T_LONGLONG, offsetof(Changes, growth), READONLY, "The change in bytes held, positive or negative."},
+    {"growth", T_LONGLONG, offsetof(Changes, growth), READONLY,
+     "The net change in the size of the stored keys and states, in bytes."},
     {NULL, 0, 0, 0, NULL},
 };
 
 static PyGetSetDef changes_attributes[] = {
     {"partitions", changes_column, NULL, "The partition of each key.", (void *)PARTITIONS},
     {"keys", changes_column, NULL, "The changed keys.", (void *)KEYS},
-    {"before", changes_column, NULL, "The states before the change.", (void *)BEFORE},
-    {"after", changes_column, NULL, "The states after the change.", (void *)AFTER},
-    {"owners", changes_column, NULL, "The owners for which hints say that copies are kept.", (void *)OWNERS},
+    {"before", changes_column, NULL, "Each key's old state, or None.", (void *)BEFORE},
+    {"after", changes_column, NULL, "Each key's new state.", (void *)AFTER},
+    {"owners", changes_column, NULL, "The owners named in each key's hints.", (void *)OWNERS},
     {"size", (getter)changes_size, NULL, "The size of the new states in bytes.", NULL},
     {NULL, NULL, NULL, NULL, NULL},
 };

@@ -1,8 +1,8 @@
-/* The changes that one chunk of requests made on the fast path of a node, one row for each key.
+/* Records the changes that a node's fast path made for a batch of requests, one row per change.
  *
- * The frame of the log is made from these rows, and they say which buckets of Merkle trees are
- * stale. In Python they are the Changes of core/replica/unpersisted.py. Their columns become
- * lists only when they are read, which is rare. */
+ * The rows are used to write the log frame and to mark Merkle tree buckets as stale. Python sees
+ * them as columns, like Changes in core/replica/unpersisted.py. A column is converted to a list
+ * only when Python reads it, which is rare. */
 #ifndef DYNAMO_RAY_CHANGES_H
 #define DYNAMO_RAY_CHANGES_H
 
@@ -10,10 +10,10 @@
 
 typedef struct {
     Table *table;
-    Block *before;              /* removed from the table; NULL if the key is new */
-    Block *dot_before;          /* what was remembered for the put id of `before`; NULL if nothing */
-    size_t key_end, state_end;  /* offsets in the buffers */
-    uint32_t partition, hash;   /* `hash` is the key's */
+    Block *before;              /* the replaced block, or NULL if the key is new */
+    Block *dot_before;          /* the dot previously stored under `before`'s put id, or NULL */
+    size_t key_end, state_end;  /* end offsets in Changes.keys and Changes.states */
+    uint32_t partition, hash;   /* of the key */
     bool is_remembered, was_ended;
 } Change;
 
@@ -21,19 +21,19 @@ typedef struct {
     PyObject_HEAD
     Change *rows;
     size_t count, room;
-    Buffer keys, states; /* all keys, and all new states, without gaps */
-    int64_t growth;      /* change in the bytes of keys and states held */
-    PyObject *hints;     /* by key: the owners for which a copy is kept */
+    Buffer keys, states; /* the concatenated keys, and the concatenated new states */
+    int64_t growth;      /* net change in the size of the stored keys and states, in bytes */
+    PyObject *hints;     /* maps a key to the owners for which this node is a stand-in */
 } Changes;
 
 typedef enum { PARTITIONS, KEYS, BEFORE, AFTER, OWNERS } ChangePart;
 
 extern PyTypeObject ChangesType;
 
-/* Create changes without rows. Returns NULL with an error set. */
+/* Create an empty Changes object. Returns NULL with an exception set on failure. */
 Changes *new_changes(PyObject *hints);
 
-/* Return the changes to which this column belongs; NULL if it is not that column of any. */
+/* If `column` is the column `part` of a Changes object, return that object. Else return NULL. */
 const Changes *changes_in(PyObject *column, ChangePart part);
 
 static inline size_t key_start(const Changes *changes, size_t row) { return row ? changes->rows[row - 1].key_end : 0; }
@@ -46,7 +46,6 @@ static inline Piece changed_key(const Changes *changes, size_t row) {
     return (Piece){changes->keys.at + start, changes->rows[row].key_end - start};
 }
 
-/* The new state of the key. */
 static inline Piece changed_state(const Changes *changes, size_t row) {
     size_t start = state_start(changes, row);
     return (Piece){changes->states.at + start, changes->rows[row].state_end - start};

@@ -1,4 +1,4 @@
-/* CRC-32 by folding or with eight tables ("slicing by 8"), BLAKE2b as in RFC 7693, and MD5. */
+/* Implements CRC-32 (by carry-less multiplication or "slicing by 8"), BLAKE2b and MD5. */
 #include "checks.h"
 
 #include <string.h>
@@ -25,7 +25,7 @@ static inline uint32_t read_little(const uint8_t *at) {
 }
 
 #if defined(__x86_64__)
-/* Processes sixteen bytes at once by carry-less multiplication, if the processor supports it:
+/* Computes the CRC 16 bytes at a time by carry-less multiplication ("folding"), as described in
  * "Fast CRC Computation for Generic Polynomials Using PCLMULQDQ Instruction", Intel 2009. */
 #include <immintrin.h>
 
@@ -38,8 +38,8 @@ BY_FOLDING static inline __m128i folded(__m128i before, __m128i keys, __m128i ne
     return _mm_xor_si128(_mm_xor_si128(low, high), next);
 }
 
-/* `all` is the folded value of all earlier bytes. `size` is a multiple of FOLDED. The checksum
- * is inverted. */
+/* Fold `size` more bytes (a multiple of FOLDED) into the accumulator `all`, and reduce it to the
+ * CRC. The result still needs its final bit inversion. */
 BY_FOLDING static uint32_t fold_rest(__m128i all, const uint8_t *at, size_t size) {
     const __m128i by_one = _mm_set_epi64x(0x00CCAA009E, 0x01751997D0);
     const __m128i to_64 = _mm_set_epi64x(0, 0x0163CD6124);
@@ -55,8 +55,8 @@ BY_FOLDING static uint32_t fold_rest(__m128i all, const uint8_t *at, size_t size
     return (uint32_t)_mm_extract_epi32(_mm_xor_si128(all, rest), 1);
 }
 
-/* `size` is at least LEAST and a multiple of FOLDED. `crc` is inverted, in the argument and the
- * result. */
+/* Update `crc` with `size` bytes, which must be at least LEAST and a multiple of FOLDED. The caller
+ * inverts the bits of the CRC before and after the call. */
 BY_FOLDING static uint32_t fold(uint32_t crc, const uint8_t *at, size_t size) {
     const __m128i by_four = _mm_set_epi64x(0x01C6E41596, 0x0154442BD4);
     const __m128i by_one = _mm_set_epi64x(0x00CCAA009E, 0x01751997D0);
@@ -84,8 +84,8 @@ static uint32_t fold(uint32_t crc, const uint8_t *at, size_t size) {
 static bool can_fold(void) { return false; }
 #endif
 
-#if defined(__x86_64__) && (defined(__clang__) || __GNUC__ >= 8) /* older compilers do not support it */
-/* The same for processors that multiply two pairs at once; for at least LEAST_WIDE bytes. */
+#if defined(__x86_64__) && (defined(__clang__) || __GNUC__ >= 8) /* for vpclmulqdq */
+/* Folds 32 bytes at a time on CPUs with VPCLMULQDQ. The input needs at least LEAST_WIDE bytes. */
 enum { WIDE = 2 * FOLDED, LEAST_WIDE = 4 * WIDE };
 #define BY_WIDE __attribute__((target("avx2,pclmul,vpclmulqdq")))
 
@@ -185,7 +185,7 @@ static void compress(uint64_t state[8], const uint8_t block[BLOCK], uint64_t has
     }
     v[12] ^= hashed;
     if (is_last) v[14] = ~v[14];
-/* Unrolled, so that the compiler knows the position of each word. */
+/* The rounds are unrolled so that each word index is a compile-time constant. */
 #define WORD(round, i) m[ORDER[(round) % 10][i]]
 #define ROUND(r)                                                       \
     mix(&v[0], &v[4], &v[8], &v[12], WORD(r, 0), WORD(r, 1));          \
@@ -274,7 +274,7 @@ static void hash_one(uint8_t out[16], const Sealing *sealing, const uint8_t bloc
 #if defined(__x86_64__)
 #define BY_FOUR __attribute__((target("avx2")))
 
-/* One word of each of the four messages. */
+/* One 64-bit word from each of four messages. x86 is little-endian, like BLAKE2b. */
 typedef __m256i Words;
 
 BY_FOUR static inline void mix_four(Words *a, Words *b, Words *c, Words *d, Words x, Words y) {
@@ -291,13 +291,13 @@ BY_FOUR static inline void mix_four(Words *a, Words *b, Words *c, Words *d, Word
     *b = _mm256_or_si256(_mm256_srli_epi64(*b, 63), _mm256_add_epi64(*b, *b));
 }
 
-/* Hash the last block of each of the four messages; `hashed` bytes were hashed before. */
+/* Hash the final block of four messages. `state` already covers the first `hashed` bytes. */
 BY_FOUR static void finish_four(uint8_t out[HASH_LANES][16], const uint64_t state[8], uint64_t hashed,
                                 const uint8_t blocks[HASH_LANES][HASH_BLOCK], const size_t size[HASH_LANES]) {
     uint64_t words[16][HASH_LANES], digests[2][HASH_LANES];
     Words m[16], v[16];
     for (int lane = 0; lane < HASH_LANES; lane++)
-        for (int i = 0; i < 16; i++) memcpy(&words[i][lane], blocks[lane] + 8 * i, 8); /* little-endian here */
+        for (int i = 0; i < 16; i++) memcpy(&words[i][lane], blocks[lane] + 8 * i, 8);
     memcpy(m, words, sizeof m);
     for (int i = 0; i < 8; i++) {
         v[i] = _mm256_set1_epi64x((long long)state[i]);
@@ -415,7 +415,7 @@ void md5_16(uint8_t out[16], const uint8_t *at, size_t size) {
 }
 
 #if defined(__x86_64__)
-/* One word of each of the eight messages. */
+/* One 32-bit word from each of eight messages. x86 is little-endian, like MD5. */
 typedef uint32_t Eight __attribute__((vector_size(4 * MD5_LANES)));
 
 #define BY_EIGHT __attribute__((target("avx2")))
@@ -429,7 +429,7 @@ BY_EIGHT static void digest_eight(uint8_t out[MD5_LANES][16], const uint8_t bloc
     for (int lane = 0; lane < MD5_LANES; lane++)
         for (int i = 0; i < 16; i++) words[i][lane] = read_little(blocks[lane] + 4 * i);
     memcpy(m, words, sizeof m);
-/* Unrolled, so that the compiler knows the position of each word, and each rotation. */
+/* The steps are unrolled so that word indexes and rotations are compile-time constants. */
 #define STEP(i, mixed, word)                                     \
     f = (mixed) + a + SINES[i] + m[(word) % 16];                 \
     a = d;                                                       \
@@ -453,7 +453,7 @@ BY_EIGHT static void digest_eight(uint8_t out[MD5_LANES][16], const uint8_t bloc
     const Eight state[4] = {start[0] + a, start[1] + b, start[2] + c, start[3] + d};
     memcpy(digests, state, sizeof digests);
     for (int lane = 0; lane < MD5_LANES; lane++)
-        for (int i = 0; i < 4; i++) memcpy(out[lane] + 4 * i, &digests[i][lane], 4); /* these processors are little-endian */
+        for (int i = 0; i < 4; i++) memcpy(out[lane] + 4 * i, &digests[i][lane], 4);
 }
 
 void md5_16_of_8(uint8_t out[MD5_LANES][16], const uint8_t *const at[MD5_LANES], const size_t size[MD5_LANES]) {

@@ -9,31 +9,29 @@
 /* Must be called once before crc32_of. */
 void prepare_crc32(void);
 
-/* True if crc32_of is faster than zlib for inputs of any size. */
+/* True if the CPU has instructions that make crc32_of faster than zlib for any input size. */
 extern bool is_crc32_quick;
 
-/* zlib's CRC-32. `before` is the checksum of the preceding bytes, or 0. */
+/* Compute the same CRC-32 as zlib. `before` is the checksum of the preceding bytes, or 0. */
 uint32_t crc32_of(uint32_t before, const uint8_t *at, size_t size);
 
-/* BLAKE2b without a key, with a digest of 16 bytes, of `head` (at most 128 bytes) followed by
- * `body`. */
+/* Compute the unkeyed 16-byte BLAKE2b digest of `head` (at most 128 bytes) followed by `body`. */
 void blake2b_16(uint8_t out[16], const uint8_t *head, size_t head_size, const uint8_t *body,
                 size_t body_size);
 
-/* The state of a keyed BLAKE2b after it has processed the key, which has at most 64 bytes. */
+/* The precomputed state of a keyed BLAKE2b hash. The key has at most 64 bytes. */
 typedef struct {
     uint64_t state[8];
 } Sealing;
 
 void prepare_sealing(Sealing *sealing, const uint8_t *key, size_t size);
 
-/* Keyed BLAKE2b with a digest of 16 bytes, of these pieces one after the other. At least one of
- * them must not be empty. */
+/* Compute the keyed 16-byte BLAKE2b digest of the concatenated pieces (not all may be empty). */
 void seal_16(uint8_t out[16], const Sealing *sealing, const uint8_t *const *pieces,
              const size_t *sizes, int count);
 
-/* Either hash for four messages at once, which is faster if the processor supports it. Each
- * message is one block: `size` bytes, then zeros. Without a `sealing` there is no key. */
+/* Compute the 16-byte BLAKE2b digests of four messages, using SIMD if available. Each message is
+ * zero-padded to one block. If `sealing` is NULL, the hash is unkeyed. */
 enum { HASH_LANES = 4, HASH_BLOCK = 128 };
 void hash_16_of_4(uint8_t out[HASH_LANES][16], const Sealing *sealing, const uint8_t blocks[HASH_LANES][HASH_BLOCK],
                   const size_t size[HASH_LANES]);
@@ -41,8 +39,7 @@ void hash_16_of_4(uint8_t out[HASH_LANES][16], const Sealing *sealing, const uin
 /* MD5, as in RFC 1321. */
 void md5_16(uint8_t out[16], const uint8_t *at, size_t size);
 
-/* MD5 of eight messages at once, each at most MD5_SHORT bytes long. It is faster if the
- * processor supports it. */
+/* Compute the MD5 of eight messages of at most MD5_SHORT bytes each, using SIMD if available. */
 enum { MD5_LANES = 8, MD5_SHORT = 55 };
 void md5_16_of_8(uint8_t out[MD5_LANES][16], const uint8_t *const at[MD5_LANES], const size_t size[MD5_LANES]);
 

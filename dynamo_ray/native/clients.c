@@ -7,7 +7,7 @@ static bool make_room(ClientRequest *request, const Bounds *bounds, size_t count
     return true;
 }
 
-/* True if no piece exceeds its limit, nor all values together theirs. */
+/* Return whether each key, each value and the total size of the values are within the limits. */
 static bool is_within(const ClientRequest *request, const Bounds *bounds) {
     size_t size = 0;
     for (size_t i = 0; i < request->count; i++) {
@@ -19,7 +19,7 @@ static bool is_within(const ClientRequest *request, const Bounds *bounds) {
     return request->count == 1 || size <= bounds->batch_bytes;
 }
 
-/* ---- from a frame */
+/* ---- parsing a frame */
 
 static void read_puts(ClientRequest *request, Reader *reader) {
     Row *rows = request->rows;
@@ -31,7 +31,7 @@ static void read_puts(ClientRequest *request, Reader *reader) {
     }
     if (read_array(reader) != count) reader->bad = true;
     for (size_t i = 0; !reader->bad && i < count; i++)
-        if (read_bytes(reader).at != NULL) reader->bad = true; /* a context */
+        if (read_bytes(reader).at != NULL) reader->bad = true; /* contexts need the slow path */
     if (read_array(reader) != count) reader->bad = true;
     for (size_t i = 0; !reader->bad && i < count; i++) {
         rows[i].put_id = read_bytes(reader);
@@ -39,7 +39,7 @@ static void read_puts(ClientRequest *request, Reader *reader) {
     }
     if (read_array(reader) != count) reader->bad = true;
     for (size_t i = 0; !reader->bad && i < count; i++)
-        if (read_uint(reader) != 0) reader->bad = true; /* a lifetime */
+        if (read_uint(reader) != 0) reader->bad = true; /* TTLs need the slow path */
 }
 
 bool read_client_frame(ClientRequest *request, const Bounds *bounds, const uint8_t *payload,
@@ -65,7 +65,7 @@ bool read_client_frame(ClientRequest *request, const Bounds *bounds, const uint8
            is_within(request, bounds);
 }
 
-/* ---- from columns */
+/* ---- parsing Python columns */
 
 static bool is_bytes(PyObject *given, Piece *piece) {
     if (!PyBytes_CheckExact(given)) return false;

@@ -11,7 +11,7 @@ PyObject *new_column(PyObject *of, int part, Py_ssize_t count, ListOf list_of) {
     return (PyObject *)column;
 }
 
-/* Return a borrowed reference to the list; NULL with an error set. */
+/* Build the list on first use, and return a borrowed reference to it, or NULL on error. */
 static PyObject *list_in(Column *column) {
     if (column->list == NULL) column->list = column->list_of(column->of, column->part);
     return column->list;
@@ -69,7 +69,7 @@ static PyMappingMethods column_mapping = {
 PyTypeObject ColumnType = {
     PyVarObject_HEAD_INIT(NULL, 0)
     .tp_name = "dynamo_ray.native._compiled.Column",
-    .tp_doc = "A list that is created when it is first read.",
+    .tp_doc = "A read-only list whose items are created on first access.",
     .tp_basicsize = sizeof(Column),
     .tp_flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_DISALLOW_INSTANTIATION,
     .tp_dealloc = (destructor)column_dealloc,

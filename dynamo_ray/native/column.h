@@ -1,12 +1,12 @@
-/* A list that is created when it is first read. Python code mostly only passes such columns on,
- * and then no object is created for the rows. */
+/* A lazily built Python list. Python code usually passes such a column on without reading it, which
+ * avoids creating an object per row. */
 #ifndef DYNAMO_RAY_COLUMN_H
 #define DYNAMO_RAY_COLUMN_H
 
 #define PY_SSIZE_T_CLEAN
 #include <Python.h>
 
-/* Return column `part` of `of` as a new list; NULL with an error set. */
+/* A callback that builds column `part` of the object `of` as a new list, or NULL on error. */
 typedef PyObject *(*ListOf)(PyObject *of, int part);
 
 typedef struct {
@@ -19,8 +19,8 @@ typedef struct {
 
 extern PyTypeObject ColumnType;
 
-/* Create a column. Returns NULL with an error set. It is never part of a reference cycle,
- * because `of` holds nothing that refers to it. */
+/* Create a column, or return NULL with an exception set. Columns have no GC support, so `of` must
+ * not hold a reference to the column. */
 PyObject *new_column(PyObject *of, int part, Py_ssize_t count, ListOf list_of);
 
 #endif

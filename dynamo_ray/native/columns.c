@@ -1,16 +1,14 @@
-/* Operations on many keys and values at once, for clients. The Python versions in
- * dynamo_ray/client/rows.py and wire/frames.py give the same results, but need a call for each
- * item. */
+/* Helpers that process a client's whole batch of keys or values in one call. They give the same
+ * results as the slower Python code in client/rows.py and wire/frames.py. */
 #include "functions.h"
 
 #include "frames.h"
 
 enum { SEED_SIZE = 16, COUNTED = 4, DEEPEST = 8 };
 
-/* types_of(some): the types of all items, like set(map(type, some)). */
 static PyObject *types_of(PyObject *module, PyObject *some) {
     PyObject *types = PySet_New(NULL), *each = types == NULL ? NULL : PyObject_GetIter(some), *one;
-    PyTypeObject *last = NULL; /* already in the set: most items have the same type */
+    PyTypeObject *last = NULL; /* skips the set insertion while the type repeats */
     (void)module;
     while (each != NULL && (one = PyIter_Next(each)) != NULL) {
         PyTypeObject *type = Py_TYPE(one);
@@ -23,11 +21,10 @@ static PyObject *types_of(PyObject *module, PyObject *some) {
     return types;
 }
 
-/* length_of(column): the total size of the items of a list or tuple in bytes; None counts as 0. */
 static PyObject *length_of(PyObject *module, PyObject *column) {
     Py_ssize_t size = 0;
     (void)module;
-    PyObject *items = PySequence_Fast(column, "a column is a list");
+    PyObject *items = PySequence_Fast(column, "a column must be a sequence");
     for (Py_ssize_t i = 0; items != NULL && i < PySequence_Fast_GET_SIZE(items); i++) {
         PyObject *item = PySequence_Fast_GET_ITEM(items, i);
         Py_ssize_t length = PyBytes_CheckExact(item) ? PyBytes_GET_SIZE(item) : item == Py_None ? 0 : PyObject_Size(item);
@@ -38,14 +35,15 @@ static PyObject *length_of(PyObject *module, PyObject *column) {
     return items == NULL ? NULL : PyLong_FromSsize_t(size);
 }
 
-/* put_ids(seed, count): create different put ids from a random seed of the same length. */
+/* put_ids(seed, count): derive each id by adding its index to the seed's last four bytes. */
 static PyObject *put_ids(PyObject *module, PyObject *args) {
     const char *seed;
     Py_ssize_t size, count;
     (void)module;
     if (!PyArg_ParseTuple(args, "y#n", &seed, &size, &count)) return NULL;
     if (size != SEED_SIZE || count < 0 || count > UINT32_MAX) {
-        PyErr_SetString(PyExc_ValueError, "a seed of 16 bytes, and how many");
+        PyErr_SetString(PyExc_ValueError,
+            "put_ids() needs a 16-byte seed and a count from 0 to 2**32 - 1");
         return NULL;
     }
     uint32_t first = read_u32((const uint8_t *)seed + SEED_SIZE - COUNTED);
@@ -86,7 +84,7 @@ static bool put_int(Buffer *out, PyObject *number) {
     return true;
 }
 
-/* Returns False for items that Python's packer must handle, or that cannot be packed. */
+/* Append `item` as msgpack. Returns false if it is of a type or size that Python must handle. */
 static bool put_item(Buffer *out, PyObject *item, int depth) {
     if (PyBytes_CheckExact(item)) {
         if (PyBytes_GET_SIZE(item) > UINT32_MAX) return false;
@@ -114,28 +112,27 @@ static bool put_item(Buffer *out, PyObject *item, int depth) {
     return true;
 }
 
-/* pack(fields): return the message's frame; None if Python must pack it. */
 static PyObject *pack(PyObject *module, PyObject *fields) {
-    static Buffer out; /* no other Python code runs while it is used */
+    static Buffer out; /* safe to share: no Python code runs while it is in use */
     (void)module;
     if (room_for(&out, FRAME_HEAD) != NULL) out.size = FRAME_HEAD;
     bool is_packed = put_item(&out, fields, 0) && out.size - FRAME_HEAD <= UINT32_MAX && end_frame(&out, 0);
-    PyErr_Clear(); /* Python will report what is wrong with the item */
+    PyErr_Clear(); /* the Python packer will raise its own error for the item */
     PyObject *frame = is_packed ? PyBytes_FromStringAndSize((const char *)out.at, (Py_ssize_t)out.size) : Py_NewRef(Py_None);
     clear_buffer(&out);
     return frame;
 }
 
 static PyMethodDef functions[] = {
-    {"types_of", types_of, METH_O, "The types of all items of an iterable."},
-    {"length_of", length_of, METH_O, "The total size of a column in bytes."},
-    {"put_ids", put_ids, METH_VARARGS, "Create different put ids from a random seed."},
+    {"types_of", types_of, METH_O, "Return the set of the types of an iterable's items."},
+    {"length_of", length_of, METH_O, "Return the total length of the items; None counts as 0."},
+    {"put_ids", put_ids, METH_VARARGS, "Return `count` distinct put ids from a random seed."},
     {NULL, NULL, 0, NULL},
 };
 
-/* If Python's checksum is faster, so is its packer. */
+/* `pack` is exported only if the C checksum is fast. Otherwise Python's packer is faster. */
 static PyMethodDef if_quick[] = {
-    {"pack", pack, METH_O, "Return a message's frame; None if Python must pack it."},
+    {"pack", pack, METH_O, "Encode a message as a frame, or return None if Python must do it."},
     {NULL, NULL, 0, NULL},
 };
 

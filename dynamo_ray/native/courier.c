@@ -1,12 +1,9 @@
-/* Sends a single simple operation of a client to a coordinator, and receives its answer.
+/* A client's fast path: sends one put or get to a coordinator, and receives the reply.
  *
- *     ask ─► frame ─► take(the answer) ─► future
- *                └─ anything unusual ─► left() ─► dynamo_ray/client/single_requests.py
- *
- * A program that awaits each operation has only one in flight. Nothing has to be decided for it, so it
- * needs no queue and no accounting. If other operations are in flight, or anything unusual happens,
- * the operation takes the slow path.
- */
+ * A program that awaits each operation has only one in flight, so it needs no queue or accounting.
+ * `ask` sends the request and returns a future, which `take` resolves when the reply arrives. If
+ * anything unusual happens, client/single_requests.py calls `left` to move the operation to the
+ * slow path. Operations also take the slow path while others are in flight. */
 #include "functions.h"
 
 #include <structmember.h>
@@ -14,24 +11,24 @@
 #include "clients.h"
 #include "frames.h"
 
-enum { ALWAYS_SENT = 2 }; /* of the RequestOptions in core/messages/options.py */
+enum { ALWAYS_SENT = 2 }; /* the fast path supports only the first two RequestOptions */
 
 typedef struct {
     PyObject_HEAD
     PyObject *connection, *loop, *clock;
-    PyObject *on_first, *on_odd; /* called at the first use, and after an unusual answer */
-    double usual_s;      /* the time-out that clients use by default; stands for `patience_s` */
+    PyObject *on_first, *on_odd; /* callbacks for the first use and for an unusual reply */
+    double usual_s;      /* the client's default time-out, which `patience_s` replaces */
     double patience_s;
     double least_s;      /* operations with a shorter time-out take the slow path */
-    char is_open;        /* True if nothing else is in flight */
-    char in_order;       /* False: answers may be processed in any order */
-    char is_used;        /* True once `on_first` was called */
-    char is_waiting;     /* True while the answer to `call` is awaited */
-    char is_odd;         /* True if the answer has arrived, but is for the slow path */
+    char is_open;        /* true if no other operation is in flight */
+    char in_order;       /* always false: replies may be processed in any order */
+    char is_used;        /* true once `on_first` has been called */
+    char is_waiting;     /* true until the reply to `call` arrives */
+    char is_odd;         /* true if the reply has arrived but needs the slow path */
     char is_put;
     uint64_t call;
     PyObject *future, *row, *options;
-    double sent_at, slowest_s, quickest_s; /* the latter two since the last `paces` */
+    double sent_at, slowest_s, quickest_s; /* latency extremes since the last `paces` call */
     uint64_t answered;
     Buffer out;
 } Courier;
@@ -45,7 +42,7 @@ static void forget(Courier *courier) {
     Py_CLEAR(courier->options);
 }
 
-/* ---- asking */
+/* ---- sending */
 
 static double now_of(Courier *courier) {
     PyObject *now = PyObject_CallNoArgs(courier->clock);
@@ -54,8 +51,8 @@ static double now_of(Courier *courier) {
     return seconds;
 }
 
-/* Read the number for the next call, and the other side's clock. Returns False if nothing can be
- * sent now. */
+/* Get the next call id and the coordinator's current time from the connection. Returns false if the
+ * connection cannot send right now. */
 static bool open_call(Courier *courier, long long *clock_ms) {
     unsigned long long last;
     PyObject *told = PyObject_CallMethodNoArgs(courier->connection, open_now);
@@ -106,7 +103,7 @@ static bool say(Courier *courier) {
     return said != NULL;
 }
 
-/* True for a short row from rows.put_row, or for the key of a get. */
+/* Return whether `row` is a small put (see rows.put_row) or a 1-tuple with the key of a get. */
 static bool is_row(PyObject *row) {
     if (!PyTuple_CheckExact(row)) return false;
     Py_ssize_t count = PyTuple_GET_SIZE(row), size = 0;
@@ -119,8 +116,8 @@ static bool is_row(PyObject *row) {
     return size <= LONG_BYTES && (count == 1 || PyLong_CheckExact(PyTuple_GET_ITEM(row, 4)));
 }
 
-/* Read the RequestOptions of an operation. Returns False if one is set that only the slow path
- * knows, or with an error set. */
+/* Extract the quorum and the strict flag from RequestOptions. Returns false on error, or if another
+ * option is set, which requires the slow path. */
 static bool read_options(PyObject *options, uint32_t *quorum, bool *is_strict) {
     for (Py_ssize_t i = ALWAYS_SENT; i < PyTuple_GET_SIZE(options); i++)
         if (PyObject_IsTrue(PyTuple_GET_ITEM(options, i))) return false;
@@ -129,8 +126,7 @@ static bool read_options(PyObject *options, uint32_t *quorum, bool *is_strict) {
     return !PyErr_Occurred();
 }
 
-/* ask(row, options): send an operation and return its future; None if it must take the slow
- * path. The options are the BatchOptions of client/batching.py. */
+/* ask(row, options): `options` is a BatchOptions tuple from client/batching.py. */
 static PyObject *courier_ask(Courier *courier, PyObject *const *args, Py_ssize_t count) {
     PyObject *request;
     uint32_t wanted;
@@ -139,7 +135,7 @@ static PyObject *courier_ask(Courier *courier, PyObject *const *args, Py_ssize_t
     long long clock_ms = 0;
     unsigned long long ttl_ms = 0;
     if (count != 2) {
-        PyErr_SetString(PyExc_TypeError, "ask(row, options)");
+        PyErr_SetString(PyExc_TypeError, "ask() takes 2 arguments: row and options");
         return NULL;
     }
     PyObject *row = args[0], *options = args[1], *future = NULL;
@@ -184,9 +180,8 @@ static PyObject *courier_ask(Courier *courier, PyObject *const *args, Py_ssize_t
     return future;
 }
 
-/* ---- answers: a Lane as defined in wire/connections.py */
+/* ---- receiving: the interface through which wire/connections.py offers incoming frames */
 
-/* Read a column that has one item. */
 static Piece read_one(Reader *reader) {
     if (read_array(reader) != 1) reader->bad = true;
     return read_bytes(reader);
@@ -197,8 +192,8 @@ static PyObject *shown(Piece piece) {
     return PyBytes_FromStringAndSize((const char *)piece.at, (Py_ssize_t)piece.size);
 }
 
-/* Return a put's context, or a get's result. Returns NULL for any other message, perhaps with an
- * error set. */
+/* Decode the awaited reply into a put's context or a get's (state, seal, degraded). Returns NULL
+ * for any other message, and on error, in which case an exception is set. */
 static PyObject *result_in(Courier *courier, const uint8_t *payload, size_t size) {
     Reader reader = {payload, payload + size, false};
     size_t fields = read_array(&reader);
@@ -215,8 +210,8 @@ static PyObject *result_in(Courier *courier, const uint8_t *payload, size_t size
     return Py_BuildValue("NNO", shown(first), shown(seal), is_degraded ? Py_True : Py_False);
 }
 
-/* Set the future's result, unless the future is done. Returns False with an error set; the
- * operation then stays in flight for the slow path. */
+/* Record the latency and resolve the future, unless it is already done. On error, returns false
+ * with an exception set, and leaves the operation in flight for the slow path. */
 static bool settle(Courier *courier, PyObject *result) {
     PyObject *future = Py_NewRef(courier->future), *told = NULL;
     double took_s = now_of(courier) - courier->sent_at;
@@ -233,7 +228,7 @@ static bool settle(Courier *courier, PyObject *result) {
     return told != NULL;
 }
 
-/* Returns 1 for the awaited answer, 0 for any other message, -1 with an error set. */
+/* Process one message. Returns 1 if it was the awaited reply, 0 if not, and -1 on error. */
 static int take(Courier *courier, const uint8_t *payload, size_t size) {
     if (!courier->is_waiting) return 0;
     PyObject *result = result_in(courier, payload, size);
@@ -273,8 +268,8 @@ static PyObject *courier_end(Courier *courier, PyObject *connection) {
 
 /* ---- handing over to the slow path */
 
-/* left() -> (is it a put, row, options, future, call, time of sending) of the operation in
- * flight, which the caller takes over; None if there is none. */
+/* left(): stop tracking the operation in flight, so that the slow path can take it over. Returns
+ * (is_put, row, options, future, call id, send time), or None if there is no operation. */
 static PyObject *courier_left(Courier *courier, PyObject *unused) {
     (void)unused;
     if (!courier->is_waiting) Py_RETURN_NONE;
@@ -285,8 +280,6 @@ static PyObject *courier_left(Courier *courier, PyObject *unused) {
     return left;
 }
 
-/* paces() -> (number of answers since the last call, shortest latency, longest latency), in
- * seconds. */
 static PyObject *courier_paces(Courier *courier, PyObject *unused) {
     (void)unused;
     PyObject *paces = Py_BuildValue("Kdd", (unsigned long long)courier->answered,
@@ -340,25 +333,33 @@ static void courier_dealloc(Courier *courier) {
 }
 
 static PyMethodDef courier_methods[] = {
-    {"ask", (PyCFunction)(void (*)(void))courier_ask, METH_FASTCALL, "Send an operation; None: not now."},
-    {"begin", (PyCFunction)courier_begin, METH_O, "Begin a chunk; False if no answer is awaited."},
-    {"take", (PyCFunction)courier_take, METH_O, "Process an answer; False if it is for another receiver."},
-    {"take_frames", (PyCFunction)courier_take_frames, METH_O, "The same for a frame; its size in bytes."},
-    {"end", (PyCFunction)courier_end, METH_O, "End a chunk."},
-    {"left", (PyCFunction)courier_left, METH_NOARGS, "Hand the operation in flight over to the slow path."},
-    {"paces", (PyCFunction)courier_paces, METH_NOARGS, "Return the latencies of answers."},
+    {"ask", (PyCFunction)(void (*)(void))courier_ask, METH_FASTCALL,
+     "Send an operation and return its future, or None if it needs the slow path."},
+    {"begin", (PyCFunction)courier_begin, METH_O, "Return whether a reply is awaited."},
+    {"take", (PyCFunction)courier_take, METH_O,
+     "Consume a payload if it is the awaited reply, and return whether it was."},
+    {"take_frames", (PyCFunction)courier_take_frames, METH_O,
+     "Consume the first frame if it is the awaited reply. Return the bytes consumed."},
+    {"end", (PyCFunction)courier_end, METH_O, "Call `on_odd` if the reply needs the slow path."},
+    {"left", (PyCFunction)courier_left, METH_NOARGS, "Return and forget the operation in flight."},
+    {"paces", (PyCFunction)courier_paces, METH_NOARGS,
+     "Return (reply count, shortest latency, longest latency) since the last call, in seconds."},
     {NULL, NULL, 0, NULL},
 };
 
 static PyMemberDef courier_members[] = {
-    {"is_open", T_BOOL, offsetof(Courier, is_open), 0, "Nothing else is in flight."},
-    {"in_order", T_BOOL, offsetof(Courier, in_order), READONLY, "Part of the Lane protocol."},
-    {"is_used", T_BOOL, offsetof(Courier, is_used), 0, "The first use was reported."},
-    {"is_waiting", T_BOOL, offsetof(Courier, is_waiting), READONLY, "True while an answer is awaited."},
-    {"sent_at", T_DOUBLE, offsetof(Courier, sent_at), READONLY, "Time of the last operation."},
-    {"usual_s", T_DOUBLE, offsetof(Courier, usual_s), 0, "The default time-out of clients."},
-    {"patience_s", T_DOUBLE, offsetof(Courier, patience_s), 0, "The time-out used in its place."},
-    {"least_s", T_DOUBLE, offsetof(Courier, least_s), 0, "The shortest time-out that it accepts."},
+    {"is_open", T_BOOL, offsetof(Courier, is_open), 0, "True if no other operation is in flight."},
+    {"in_order", T_BOOL, offsetof(Courier, in_order), READONLY,
+     "Always False: replies may be processed in any order."},
+    {"is_used", T_BOOL, offsetof(Courier, is_used), 0, "True once `on_first` was called."},
+    {"is_waiting", T_BOOL, offsetof(Courier, is_waiting), READONLY,
+     "True while a reply is awaited."},
+    {"sent_at", T_DOUBLE, offsetof(Courier, sent_at), READONLY, "When the last request was sent."},
+    {"usual_s", T_DOUBLE, offsetof(Courier, usual_s), 0, "The client's default time-out."},
+    {"patience_s", T_DOUBLE, offsetof(Courier, patience_s), 0,
+     "The time-out that is sent for operations with the default time-out."},
+    {"least_s", T_DOUBLE, offsetof(Courier, least_s), 0,
+     "Operations with a time-out below this take the slow path."},
     {NULL, 0, 0, 0, NULL},
 };
 

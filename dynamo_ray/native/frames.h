@@ -1,4 +1,4 @@
-/* Frames of the wire protocol, written in place; wire/frames.py describes their layout. */
+/* Reads and writes frames of the wire protocol, whose layout wire/frames.py describes. */
 #ifndef DYNAMO_RAY_FRAMES_H
 #define DYNAMO_RAY_FRAMES_H
 
@@ -8,8 +8,8 @@
 enum { FRAME_HEAD = 12 };
 static const uint8_t FRAME_PREFIX[4] = {'D', 'R', 1, 0};
 
-/* Begin a frame: leave room for its head, and write the first fields. Returns the start of the
- * frame. */
+/* Start a frame: reserve its header, and write the field count, call id and message kind. Returns
+ * the frame's offset in the buffer, which must be passed to `end_frame`. */
 static inline size_t begin_frame(Buffer *buffer, size_t fields, uint64_t call, uint64_t kind) {
     size_t start = buffer->size;
     if (room_for(buffer, FRAME_HEAD) != NULL) buffer->size += FRAME_HEAD;
@@ -19,8 +19,7 @@ static inline size_t begin_frame(Buffer *buffer, size_t fields, uint64_t call, u
     return start;
 }
 
-/* End a frame: everything written since `start` is its payload. Returns False if there was no
- * memory. */
+/* Fill in the header of the frame that begins at `start`. Returns false if out of memory. */
 static inline bool end_frame(Buffer *buffer, size_t start) {
     if (buffer->failed) return false;
     uint8_t *head = buffer->at + start, *payload = head + FRAME_HEAD;
@@ -31,10 +30,8 @@ static inline bool end_frame(Buffer *buffer, size_t start) {
     return true;
 }
 
-/* Return the payload of the frame at `at`; its `at` is NULL if the frame is incomplete or
- * invalid.
- *
- * Python handles invalid frames, and also long ones if its zlib is faster. */
+/* Return the payload of the frame at `at`. The result's `at` is NULL if Python must handle the
+ * frame: it is incomplete, invalid, or so large that zlib computes its checksum faster. */
 static inline Piece payload_at(const uint8_t *at, size_t size) {
     Piece none = {NULL, 0};
     if (size < FRAME_HEAD || memcmp(at, FRAME_PREFIX, sizeof FRAME_PREFIX) != 0) return none;
@@ -45,7 +42,7 @@ static inline Piece payload_at(const uint8_t *at, size_t size) {
     return (Piece){at + FRAME_HEAD, length};
 }
 
-/* Empty a buffer, and free its memory if it was large. */
+/* Empty a buffer, and free its memory if it has grown large. */
 static inline void clear_buffer(Buffer *buffer) {
     enum { KEPT_BYTES = 1 << 20 };
     buffer->size = 0;

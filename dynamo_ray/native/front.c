@@ -1,12 +1,11 @@
-/* The fast path of a coordinator: simple puts and gets, from a client's frame to the answer's frame.
+/* A coordinator's fast path: handles simple puts and gets, from the client's request to the answer.
  *
- *     begin ─► ask, ask_frames ───► Mint, Fetch ─┐
- *     begin ─► take(a node's reply) ─────────────┴─► Merge … ─► end() ─► answers, and requests left
+ * The `ask` methods send Mint or Fetch messages to the owners. The `take` methods process the
+ * owners' replies, and send Merge messages after a mint. `end` returns the answers for clients.
  *
- * It does the work of core/coordination/coordinator.py for the normal case, in which all owners are
- * healthy and reply as expected. If anything else happens, it gives the whole request up: `end`
- * reports what was sent and answered so far, and the state machines continue from there.
- */
+ * This replaces core/coordination/coordinator.py while the owners are healthy and reply as
+ * expected. Otherwise the request is handed over to the slow path: `end` reports the messages sent
+ * and received so far, and the state machines continue from there. */
 #include "functions.h"
 
 #include <structmember.h>
@@ -23,22 +22,22 @@ static const uint8_t EMPTY_CLOCK[CLOCK_AT] = {1};
 /* The route of a key: its healthy owners, in order. Keys with the same owners share a route. */
 typedef struct {
     uint8_t epoch[EPOCH_SIZE];
-    uint32_t copies, owners[MOST_COPIES]; /* indexes of lines; the first owner mints */
-    enum { GETS, SLOPPY, ALL } takes;     /* which requests are simple: gets; also puts that are not strict; all */
+    uint32_t copies, owners[MOST_COPIES]; /* indexes into Front.lines; the first owner mints */
+    enum { GETS, SLOPPY, ALL } takes;     /* accepts only gets, sloppy puts too, or all requests */
 } Route;
 
-/* The connection to a node. Messages of one loop iteration are sent together at its end. */
+/* The connection to one node. Messages are buffered, and sent together by `end`. */
 typedef struct {
-    PyObject *connection; /* NULL while there is none */
+    PyObject *connection; /* NULL while disconnected */
     Buffer out;
     Calls calls;
-    uint64_t last;     /* number of the last call, while `is_open` */
-    int64_t clock_ms;  /* the node's clock now */
-    /* Time-outs for a mint: `begin_s` is how soon it must begin at the node, and after `late_s`
-     * it counts as late. core/coordination/speculation.py computes them. */
+    uint64_t last;     /* id of the last call; valid while `is_open` */
+    int64_t clock_ms;  /* the node's current time */
+    /* The node must start a mint within `begin_s` seconds, and the reply counts as late after
+     * `late_s` seconds. core/coordination/speculation.py computes both. */
     double begin_s, late_s;
     bool is_open;
-    uint32_t minted;   /* mints since the last `paces`, and the latencies of the first ones */
+    uint32_t minted;   /* mints since the last `paces` call; `took_s` has the first latencies */
     float took_s[MOST_PACES];
 } Line;
 
@@ -50,8 +49,8 @@ struct Group {
     const Route *route;
     const uint32_t *rows;
     size_t count;
-    PyObject *reply; /* the first reply's payload, into which the states of the rows point */
-    size_t said_at;  /* offset in it where the part begins that all Fetched must have in common */
+    PyObject *reply; /* the first reply's payload; the rows' states point into it */
+    size_t said_at;  /* offset in `reply` from which all Fetched replies must be identical */
     uint32_t sent, replies;
     struct {
         uint64_t call;
@@ -61,15 +60,15 @@ struct Group {
 
 struct Asked {
     Asked *before, *after;
-    PyObject *given, *source; /* passed back with the answer; the object into which the rows point */
-    uint64_t call;            /* the client's call if the request came in a frame: then the answer is a frame, too */
-    Piece payload;            /* of the request's frame */
+    PyObject *given, *source; /* caller's handle for the request; owner of the rows' bytes */
+    uint64_t call;            /* the client's call id, or 0 if the request was not a frame */
+    Piece payload;            /* the request's encoded payload, if it came as a frame */
     double began, deadline, answered_at;
     bool is_put, is_answered, is_left;
     uint32_t wanted;
-    size_t open, unfinished; /* groups without a quorum; groups without all replies */
+    size_t open, unfinished; /* groups that still lack a quorum; groups that lack any reply */
     size_t count, group_count;
-    Row *rows; /* `value` becomes the state when there is one */
+    Row *rows; /* each row's `value` is replaced by the state that an owner returns */
     uint32_t *order;
     Group groups[];
 };
@@ -78,8 +77,8 @@ typedef struct {
     Asked *first, *last;
 } Chain;
 
-/* Metrics of all gets, or of all puts: answered keys, latencies, and the start times of the
- * requests whose answers are sent at the next `end`. */
+/* Metrics for either gets or puts. `begun` holds the start times of answered requests until `end`
+ * records their latencies in `took`. */
 typedef struct {
     uint64_t keys;
     Times took;
@@ -92,19 +91,19 @@ typedef struct {
     size_t line_count;
     Route *routes;
     size_t route_count;
-    uint32_t *route_of, partitions; /* the route of each partition */
-    uint32_t *met, *in_order;       /* for the current request: rows by route, and its routes in order */
+    uint32_t *route_of, partitions; /* `route_of` maps a partition to its route */
+    uint32_t *met, *in_order;       /* current request: row count per route; routes in use */
     Sealing sealing;
     uint8_t seal_head[2];
     Bounds bounds;
-    uint32_t usual_r, usual_w; /* default numbers of answers */
+    uint32_t usual_r, usual_w; /* default quorum sizes */
     double linger_s, now;
     uint64_t wall_ms;
     Chain open, left;
     size_t under_way, unanswered;
     Ends gets, puts;
     PyObject *answers;
-    PyObject *clock, *wall, *tell; /* clocks; the function to which `end_chunk` passes the result of `end` */
+    PyObject *clock, *wall, *tell; /* time sources; callback for the result of `end` */
     ClientRequest looked_at;
     Buffer body, seals;
 } Front;
@@ -142,17 +141,16 @@ static void drop(Front *front, Asked *asked) {
     PyMem_Free(asked);
 }
 
-/* Give a request up, because something unusual happened. The state machines take it over after
- * `end`. */
+/* Queue a request for handover to the slow path, which happens at the next `end`. */
 static void leave(Front *front, Asked *asked) {
     asked->is_left = true;
     unlink_from(&front->open, asked);
     link_last(&front->left, asked);
 }
 
-/* ---- lines */
+/* ---- connections to nodes */
 
-/* Returns False if nothing can be sent to the node now, or with an error set. */
+/* Prepare a connection for sending. Returns false if it is busy or closed, or on error. */
 static bool open_line(Line *line) {
     if (line->is_open) return true;
     if (line->connection == NULL) return false;
@@ -171,9 +169,8 @@ static bool open_line(Line *line) {
     return line->is_open;
 }
 
-/* Send all waiting messages. If that fails, the connection is closed, because the numbers of its
- * calls are used up and must not be used again. The state machines learn that these calls were
- * not sent. */
+/* Flush the buffered messages to all nodes. If a send fails, abort that connection, because its
+ * call ids must not be reused. The state machines then learn that the calls were not sent. */
 static bool close_lines(Front *front) {
     bool is_well = true;
     for (size_t i = 0; i < front->line_count; i++) {
@@ -201,7 +198,7 @@ static bool close_lines(Front *front) {
     return is_well;
 }
 
-/* Begin a message to an owner, up to its keys. The owner drops it after `timeout_s`. */
+/* Write the fields of a message that precede its keys. The message expires after `timeout_s`. */
 static size_t begin_message(Line *line, Group *group, size_t fields, uint64_t kind,
                             double timeout_s) {
     size_t start = begin_frame(&line->out, fields, line->last + 2, kind);
@@ -210,7 +207,7 @@ static size_t begin_message(Line *line, Group *group, size_t fields, uint64_t ki
     return start;
 }
 
-/* Returns False if there was no memory; then nothing is sent. */
+/* Finish a message and record its call. If out of memory, discard it and return false. */
 static bool end_message(Line *line, Group *group, uint32_t place, size_t start) {
     if (!end_frame(&line->out, start) || !note_call(&line->calls, line->last + 2, group, place)) {
         line->out.size = start;
@@ -237,7 +234,7 @@ static void put_keys(Buffer *out, const Group *group) {
     for (size_t i = 0; i < group->count; i++) put_uint(out, rows[group->rows[i]].partition);
 }
 
-/* Write the values to mint, or the states to merge. */
+/* Write each row's `value`, which is a value for a Mint and a state for a Merge. */
 static void put_values(Buffer *out, const Group *group) {
     const Row *rows = group->asked->rows;
     put_array(out, group->count);
@@ -263,7 +260,7 @@ static bool send_mint(Front *front, Group *group) {
     for (size_t i = 0; i < group->count; i++)
         put_bytes(out, group->asked->rows[group->rows[i]].put_id.at, PUT_ID_SIZE);
     put_array(out, group->count);
-    for (size_t i = 0; i < group->count; i++) put_uint(out, 0); /* no lifetime */
+    for (size_t i = 0; i < group->count; i++) put_uint(out, 0); /* no TTL */
     put_bytes(out, EMPTY_CLOCK, 0);                             /* no hint */
     return end_message(line, group, 0, start);
 }
@@ -332,8 +329,7 @@ static void seal_row(uint8_t out[16], const Front *front, const Row *row) {
     seal_16(out, &front->sealing, pieces, sizes, 4);
 }
 
-/* Copy the bytes that `seal_row` hashes into one block. Returns their number, or 0 if they do
- * not fit. */
+/* Copy the input of a row's seal into a hash block. Returns its size, or 0 if it is too long. */
 static size_t fill_block(uint8_t block[HASH_BLOCK], const Row *row) {
     Clock clock = clock_of(&row->value);
     size_t size = 4 + row->key.size + CLOCK_AT + clock.rest.size;
@@ -346,8 +342,7 @@ static size_t fill_block(uint8_t block[HASH_BLOCK], const Row *row) {
     return size;
 }
 
-/* Write the seal of each row into `seals`, SEAL_SIZE bytes each. Returns False with an error
- * set. */
+/* Compute each row's seal, a MAC of its key and clock, into `front->seals`. False on error. */
 static bool seal_rows(Front *front, const Asked *asked) {
     uint8_t blocks[HASH_LANES][HASH_BLOCK], made[HASH_LANES][16];
     size_t sizes[HASH_LANES];
@@ -371,7 +366,7 @@ static bool seal_rows(Front *front, const Asked *asked) {
 
 static const uint8_t *seal_of(const Front *front, size_t row) { return front->seals.at + row * SEAL_SIZE; }
 
-/* The complete context for the next put of a key: the seal, then the clock. */
+/* Return the size of the context that a client receives: a seal followed by the clock. */
 static size_t token_size(const Clock *clock) { return SEAL_SIZE + CLOCK_AT + clock->rest.size; }
 
 static void write_token(uint8_t *at, const uint8_t *seal, const Clock *clock) {
@@ -380,7 +375,7 @@ static void write_token(uint8_t *at, const uint8_t *seal, const Clock *clock) {
     if (clock->rest.size) memcpy(at + SEAL_SIZE + CLOCK_AT, clock->rest.at, clock->rest.size);
 }
 
-/* Return a context as a Python object; for a get, only its seal. */
+/* Return the whole context (seal and clock) as bytes if `is_whole`, otherwise only the seal. */
 static PyObject *shown_token(const uint8_t *seal, const Piece *state, bool is_whole) {
     if (!is_whole) return PyBytes_FromStringAndSize((const char *)seal, SEAL_SIZE);
     Clock clock = clock_of(state);
@@ -445,7 +440,7 @@ static PyObject *answer_frame(Front *front, const Asked *asked) {
     return PyBytes_FromStringAndSize((const char *)out->at, (Py_ssize_t)out->size);
 }
 
-/* Return (given, bytes found, number of keys, answer) for a request. */
+/* Return the tuple (caller's handle, bytes of states read, key count, answer) for a request. */
 static PyObject *answer_of(Front *front, const Asked *asked) {
     size_t found = 0;
     for (size_t i = 0; !asked->is_put && i < asked->count; i++) found += asked->rows[i].value.size;
@@ -455,8 +450,8 @@ static PyObject *answer_of(Front *front, const Asked *asked) {
                                         (Py_ssize_t)asked->count, done);
 }
 
-/* True if a clock marks a put as replaced, so that versions may be hidden (versions/repeats.py).
- * Marks look like writers whose node is zero, so they come first. */
+/* Return whether a clock marks a put as replaced, which can hide versions (versions/repeats.py).
+ * Marks are encoded as writers with an all-zero node id, so they sort first. */
 static bool may_hide(const uint8_t *state, size_t end) {
     enum { NODE_SIZE = 8, ENDING_AT = 24, ENDING_SIZE = 6 };
     static const uint8_t no_node[NODE_SIZE], replaced[] = {255, 255, 255, 255, 255, 255};
@@ -467,7 +462,7 @@ static bool may_hide(const uint8_t *state, size_t end) {
     return false;
 }
 
-/* True if the whole state is visible: none of its versions is hidden or has expired. */
+/* Return whether a state can go to the client unfiltered: no version is hidden or expired. */
 static bool shows_all(const uint8_t *state, size_t size, uint64_t wall_ms) {
     size_t at = clock_end(state, size);
     if (at == 0 || may_hide(state, at)) return false;
@@ -495,7 +490,7 @@ static void note_end(Front *front, const Asked *asked) {
     Ends *ends = asked->is_put ? &front->puts : &front->gets;
     uint8_t *at = room_for(&ends->begun, sizeof asked->began);
     ends->keys += asked->count;
-    if (at == NULL) { /* no memory: measure it now, which is accurate enough */
+    if (at == NULL) { /* out of memory: record the latency now, which is close enough */
         ends->begun.failed = false;
         note_times(&ends->took, front->now - asked->began, 1);
         return;
@@ -513,7 +508,7 @@ static void time_ends(Ends *ends, double now) {
     ends->begun.size = 0;
 }
 
-/* Measure the latencies of the answers that are sent now. */
+/* Record the latencies of the requests whose answers are about to be sent. */
 static void note_leaving(Front *front) {
     PyObject *told = front->clock == NULL ? NULL : PyObject_CallNoArgs(front->clock);
     double now = told == NULL ? front->now : PyFloat_AsDouble(told);
@@ -526,8 +521,8 @@ static void note_leaving(Front *front) {
     time_ends(&front->puts, now);
 }
 
-/* Note that a group has its quorum, and create the answer after the last group. Returns False if
- * the state machines must answer, perhaps with an error set. */
+/* Record that a group has reached its quorum, and build the answer once all groups have. Returns
+ * false if the slow path must answer instead; an exception may then be set. */
 static bool answer(Front *front, Asked *asked) {
     if (--asked->open) return true;
     PyObject *told = NULL;
@@ -545,9 +540,9 @@ static bool answer(Front *front, Asked *asked) {
     return true;
 }
 
-/* ---- replies. 1: as expected; 0: for the state machines; -1: the same, with an error set */
+/* ---- replies: handlers return 1 if done, 0 if the slow path is needed, and -1 on error */
 
-/* Copy a reply, and let the states of the rows point into the copy. */
+/* Copy a reply's payload, and redirect the rows' state pointers into the copy. */
 static bool keep(Group *group, const uint8_t *payload, size_t size) {
     group->reply = PyBytes_FromStringAndSize((const char *)payload, (Py_ssize_t)size);
     if (group->reply == NULL) return false;
@@ -566,7 +561,7 @@ static int on_minted(Front *front, Group *group, Reader *reader, const uint8_t *
         if (reader->bad || state.at == NULL || clock_end(state.at, state.size) == 0) return 0;
         group->asked->rows[group->rows[i]].value = state;
     }
-    /* The contexts are omitted, because each is the clock of its state; and no key was refused. */
+    /* Expect no contexts (each equals its state's clock) and no refused keys. */
     if (read_array(reader) != 0 || read_array(reader) != 0) return 0;
     if (reader->bad || reader->at != reader->end) return 0;
     for (uint32_t i = 1; i < group->route->copies; i++)
@@ -588,7 +583,8 @@ static int on_fetched(Group *group, Reader *reader, const uint8_t *payload) {
         if (state.at != NULL && clock_end(state.at, state.size) == 0) return 0;
         group->asked->rows[group->rows[i]].value = state;
     }
-    if (!read_bool(reader) || reader->bad || reader->at != reader->end) return 0; /* its data may be incomplete */
+    /* The flag is false if the node may lack some of the partition's data. */
+    if (!read_bool(reader) || reader->bad || reader->at != reader->end) return 0;
     group->said_at = said_at;
     return keep(group, payload, said_at + size) ? 1 : -1;
 }
@@ -598,7 +594,7 @@ static void note_pace(Front *front, Line *line, const Asked *asked) {
     line->minted++;
 }
 
-/* Process a node's reply to `call`. The reader is behind the call's number. */
+/* Process a node's reply to `call`. The reader is positioned just after the call id. */
 static int on_reply(Front *front, Line *line, Call call, size_t fields, Reader *reader,
                     const uint8_t *payload) {
     Group *group = call.group;
@@ -621,7 +617,7 @@ static int on_reply(Front *front, Line *line, Call call, size_t fields, Reader *
         is_well = send_merges(front, group);
     }
     if (is_well && group->replies == asked->wanted) is_well = answer(front, asked);
-    if (!is_well) { /* the state machines get this reply, and do the rest */
+    if (!is_well) { /* the slow path continues the request, including this reply */
         PyErr_Clear();
         leave(front, asked);
     } else if (group->replies == group->route->copies && --asked->unfinished == 0) {
@@ -645,13 +641,14 @@ static int take(Front *front, Line *line, const uint8_t *payload, size_t size) {
     return done;
 }
 
-/* Read the arguments of both functions below: the index of a line, and received bytes. */
+/* Parse the arguments of `take` and `take_frames`: a connection index and the received bytes. */
 static Line *line_and_bytes(Front *front, PyObject *const *args, Py_ssize_t count,
                             Py_buffer *bytes) {
     size_t at = count == 2 ? PyLong_AsSize_t(args[0]) : front->line_count;
     if (PyErr_Occurred()) return NULL;
     if (at >= front->line_count) {
-        PyErr_SetString(PyExc_IndexError, "there is no such line");
+        PyErr_SetString(PyExc_IndexError,
+            "expected a valid connection index and the received bytes");
         return NULL;
     }
     return PyObject_GetBuffer(args[1], bytes, PyBUF_SIMPLE) ? NULL : &front->lines[at];
@@ -682,9 +679,9 @@ static PyObject *front_take_frames(Front *front, PyObject *const *args, Py_ssize
     return done < 0 ? NULL : PyLong_FromSize_t(taken);
 }
 
-/* ---- requests: one group for each route, in the order of the first keys */
+/* ---- starting requests: keys are grouped by route, in order of first appearance */
 
-/* The partition of a key: its MD5 as a fraction, multiplied by the number of partitions. */
+/* Map a key's MD5 digest to its partition: floor(digest / 2^128 * number of partitions). */
 static uint32_t partition_of(const Front *front, const uint8_t digest[16]) {
     uint64_t carry = 0;
     for (int i = 12; i >= 0; i -= 4)
@@ -710,8 +707,8 @@ static void find_partitions(const Front *front, Row *rows, size_t count) {
     }
 }
 
-/* Count the rows of the current request by route. Returns the number of routes; 0 if one has no
- * owners. */
+/* Count the current request's keys per route. Returns the number of routes in use, or 0 if one of
+ * them has no healthy owner. */
 static size_t route_rows(Front *front) {
     size_t groups = 0;
     for (size_t r = 0; r < front->route_count; r++) front->met[r] = 0;
@@ -724,7 +721,7 @@ static size_t route_rows(Front *front) {
     return groups;
 }
 
-/* Create a request with its groups; NULL if there is no memory. */
+/* Allocate the current request and group its rows by route. Returns NULL if out of memory. */
 static Asked *asked_of(const Front *front, size_t groups) {
     size_t count = front->looked_at.count;
     size_t head = sizeof(Asked) + groups * sizeof(Group);
@@ -745,7 +742,7 @@ static Asked *asked_of(const Front *front, size_t groups) {
         group->rows = next;
         group->count = front->met[route];
         next += group->count;
-        front->met[route] = (uint32_t)(group->rows - asked->order); /* the position of its next row */
+        front->met[route] = (uint32_t)(group->rows - asked->order); /* now a write cursor */
     }
     for (size_t i = 0; i < count; i++)
         asked->order[front->met[front->route_of[asked->rows[i].partition]]++] = (uint32_t)i;
@@ -760,7 +757,7 @@ static bool send_all(Front *front, Asked *asked) {
     return true;
 }
 
-/* Create the current request. Returns NULL if it is not simple, perhaps with an error set. */
+/* Build the request that was just parsed. Returns NULL if it needs the slow path, or on error. */
 static Asked *prepare(Front *front, uint64_t *weight) {
     const ClientRequest *request = &front->looked_at;
     uint32_t usual = request->is_put ? front->usual_w : front->usual_r;
@@ -785,8 +782,8 @@ static Asked *prepare(Front *front, uint64_t *weight) {
     return asked;
 }
 
-/* Start a request. `given` contains its deadline and is passed back with the answer. Returns
- * False with an error set if there is no valid deadline. */
+/* Send a request's first messages. `given` is the caller's handle, which is returned with the
+ * answer. Returns false with an exception set if `given.deadline` is not a number. */
 static bool start(Front *front, Asked *asked, PyObject *given, PyObject *source) {
     PyObject *until = PyObject_GetAttr(given, deadline);
     asked->deadline = until == NULL ? -1 : PyFloat_AsDouble(until);
@@ -800,12 +797,12 @@ static bool start(Front *front, Asked *asked, PyObject *given, PyObject *source)
     front->under_way++;
     front->unanswered++;
     link_last(&front->open, asked);
-    if (!send_all(front, asked)) leave(front, asked); /* no memory: the state machines send the rest */
+    if (!send_all(front, asked)) leave(front, asked); /* out of memory: use the slow path */
     return true;
 }
 
-/* ask(given, columns, is_put, is_strict, wanted): start a request and return its weight; 0 if it
- * is not simple and was not started. */
+/* ask(given, columns, is_put, is_strict, wanted): the returned weight, for admission control, is
+ * KEY_COST per key plus the size of the values. */
 static PyObject *front_ask(Front *front, PyObject *args) {
     PyObject *given, *columns;
     int is_put, is_strict;
@@ -828,8 +825,7 @@ static PyObject *front_ask(Front *front, PyObject *args) {
     return told;
 }
 
-/* Returns 1 if the request was started, 0 if it is for the state machines, -1 for the same with
- * an error set. */
+/* Start the request in `payload`. Returns 1 if started, 0 for the slow path, and -1 on error. */
 static int ask_frame(Front *front, PyObject *admit, PyObject *source, Piece payload) {
     ClientRequest *request = &front->looked_at;
     uint64_t weight = 0;
@@ -841,7 +837,7 @@ static int ask_frame(Front *front, PyObject *admit, PyObject *source, Piece payl
     PyObject *given = PyObject_CallFunction(
         admit, "KOKK", (unsigned long long)request->call, request->is_put ? Py_True : Py_False,
         (unsigned long long)weight, (unsigned long long)request->expires_ms);
-    if (given == NULL || given == Py_None) { /* it must wait for its turn, or has expired */
+    if (given == NULL || given == Py_None) { /* not admitted yet, or expired */
         PyMem_Free(asked);
         Py_XDECREF(given);
         return given == NULL ? -1 : 0;
@@ -851,11 +847,11 @@ static int ask_frame(Front *front, PyObject *admit, PyObject *source, Piece payl
     return is_well ? 1 : -1;
 }
 
-/* ask_frames(admit, chunk): start the first requests of a chunk, as long as they are simple and
- * `admit` does not return None. Returns their size in bytes. */
+/* ask_frames(admit, chunk): stops at the first request that is not simple, or for which the
+ * callback `admit` returns None. */
 static PyObject *front_ask_frames(Front *front, PyObject *const *args, Py_ssize_t count) {
     if (count != 2 || !PyBytes_CheckExact(args[1])) {
-        PyErr_SetString(PyExc_TypeError, "ask_frames(admit, bytes)");
+        PyErr_SetString(PyExc_TypeError, "ask_frames() takes a callable and a bytes object");
         return NULL;
     }
     const uint8_t *begin = (const uint8_t *)PyBytes_AS_STRING(args[1]), *at = begin;
@@ -869,11 +865,10 @@ static PyObject *front_ask_frames(Front *front, PyObject *const *args, Py_ssize_
     return done < 0 ? NULL : PyLong_FromSize_t((size_t)(at - begin));
 }
 
-/* ask_payload(admit, payload): the same for one payload whose checksum is right. Returns False
- * if the request was not started. */
+/* ask_payload(admit, payload): the caller must have verified the frame's checksum. */
 static PyObject *front_ask_payload(Front *front, PyObject *const *args, Py_ssize_t count) {
     if (count != 2) {
-        PyErr_SetString(PyExc_TypeError, "ask_payload(admit, payload)");
+        PyErr_SetString(PyExc_TypeError, "ask_payload() takes 2 arguments: admit and payload");
         return NULL;
     }
     PyObject *copy = PyBytes_FromObject(args[1]);
@@ -891,7 +886,7 @@ static PyObject *front_begin(Front *front, PyObject *const *args, Py_ssize_t cou
     unsigned long long wall_ms = count == 2 ? PyLong_AsUnsignedLongLong(args[1]) : 0;
     if (PyErr_Occurred()) return NULL;
     if (count != 2 || !(now > 0)) {
-        PyErr_SetString(PyExc_ValueError, "begin(now, wall_ms)");
+        PyErr_SetString(PyExc_ValueError, "begin() takes 2 arguments: now (> 0) and wall_ms");
         return NULL;
     }
     front->now = now;
@@ -899,9 +894,9 @@ static PyObject *front_begin(Front *front, PyObject *const *args, Py_ssize_t cou
     Py_RETURN_NONE;
 }
 
-/* Return the messages of a request that was given up. Each has the index of the node's line, the
- * kind, the first key, the call, the time of the reply (0: none yet), and its payload (None for
- * a Merge, whose replies are all equal). */
+/* List the messages sent for a request that is being handed over to the slow path. Each is
+ * (connection index, kind, first key, call id, reply time or 0, reply payload or None). The payload
+ * is always None for a Merge, because all its replies are identical. */
 static PyObject *messages_of(const Asked *asked) {
     PyObject *messages = PyList_New(0);
     for (size_t g = 0; messages != NULL && g < asked->group_count; g++) {
@@ -921,9 +916,9 @@ static PyObject *messages_of(const Asked *asked) {
     return messages;
 }
 
-/* end() -> (answers, requests given up); None if there are neither. Each request given up has
- * the given object, whether it was answered, its messages, and the payload of its frame if it
- * came in one. */
+/* end(): flush the messages to nodes, and return (answers, requests for the slow path), or None if
+ * both are empty. Each request is (caller's handle, is answered, messages sent, payload or
+ * None). */
 static PyObject *front_end(Front *front, PyObject *unused) {
     (void)unused;
     if (!close_lines(front)) return NULL;
@@ -940,7 +935,7 @@ static PyObject *front_end(Front *front, PyObject *unused) {
     }
     PyObject *told = is_well ? PyTuple_Pack(2, front->answers, left) : NULL;
     Py_XDECREF(left);
-    if (told == NULL) { /* the next `end` returns all of it */
+    if (told == NULL) { /* nothing is lost: the next `end` returns these results */
         Py_XDECREF(fresh);
         return NULL;
     }
@@ -953,9 +948,9 @@ static PyObject *front_end(Front *front, PyObject *unused) {
     return told;
 }
 
-/* ---- the part of a Lane (wire/connections.py) that is the same for all nodes */
+/* ---- hooks that wire/connections.py calls around each chunk of bytes received from a node */
 
-/* serve(monotonic, wall_ms, tell): set the functions that the two functions below call. */
+/* serve(monotonic, wall_ms, tell): `end_chunk` passes the result of `end` to `tell`. */
 static PyObject *front_serve(Front *front, PyObject *args) {
     PyObject *clock, *wall, *tell;
     if (!PyArg_ParseTuple(args, "OOO", &clock, &wall, &tell)) return NULL;
@@ -965,7 +960,6 @@ static PyObject *front_serve(Front *front, PyObject *args) {
     Py_RETURN_NONE;
 }
 
-/* begin_chunk(size): begin a chunk. Returns False if no reply is awaited. */
 static PyObject *front_begin_chunk(Front *front, PyObject *size) {
     (void)size;
     if (front->under_way == 0) Py_RETURN_FALSE;
@@ -979,7 +973,6 @@ static PyObject *front_begin_chunk(Front *front, PyObject *size) {
     return begun == NULL ? NULL : Py_NewRef(Py_True);
 }
 
-/* end_chunk(connection): send all messages, and pass the result of `end` on. */
 static PyObject *front_end_chunk(Front *front, PyObject *connection) {
     (void)connection;
     PyObject *ended = front_end(front, NULL);
@@ -989,14 +982,13 @@ static PyObject *front_end_chunk(Front *front, PyObject *connection) {
     return told;
 }
 
-/* leave(): give up all requests in flight, so that `end` hands them over to the state machines. */
 static PyObject *front_leave(Front *front, PyObject *unused) {
     (void)unused;
     while (front->open.first != NULL) leave(front, front->open.first);
     Py_RETURN_NONE;
 }
 
-/* True if another owner may soon have to mint, because the first one is late. */
+/* Return whether a mint is overdue at time `now`, so that another owner should be tried. */
 static bool is_mint_late(const Front *front, const Asked *asked, double now) {
     for (size_t g = 0; asked->is_put && g < asked->group_count; g++) {
         const Group *group = &asked->groups[g];
@@ -1006,9 +998,8 @@ static bool is_mint_late(const Front *front, const Asked *asked, double now) {
     return false;
 }
 
-/* leave_late(now, tick_s): give up the requests that need any action before the next tick.
- * Requests that are merely slow stay here, because handing them over would slow a busy
- * coordinator down. */
+/* leave_late(now, tick_s): requests that are merely slow stay on the fast path, because handing
+ * them over would slow a busy coordinator down further. */
 static PyObject *front_leave_late(Front *front, PyObject *args) {
     double now, tick_s;
     if (!PyArg_ParseTuple(args, "dd", &now, &tick_s)) return NULL;
@@ -1021,8 +1012,6 @@ static PyObject *front_leave_late(Front *front, PyObject *args) {
     Py_RETURN_NONE;
 }
 
-/* paces() -> for each node with mints since the last call: (line, number of mints, some
- * latencies). */
 static PyObject *front_paces(Front *front, PyObject *unused) {
     (void)unused;
     PyObject *paces = PyList_New(0);
@@ -1044,23 +1033,20 @@ static PyObject *front_paces(Front *front, PyObject *unused) {
     return paces;
 }
 
-/* ends() -> (gets, puts), each with the number of answered keys and a histogram of latencies:
- * its counts and their sum. */
 static PyObject *front_ends(Front *front, PyObject *unused) {
     (void)unused;
     return Py_BuildValue("(KN)(KN)", (unsigned long long)front->gets.keys, told_times(&front->gets.took),
                          (unsigned long long)front->puts.keys, told_times(&front->puts.took));
 }
 
-/* connect(line, connection or None, begin_s, late_s): set a node's connection and the time-outs
- * for its mints. */
+/* connect(index, connection or None, begin_s, late_s): see Line for the two time-outs. */
 static PyObject *front_connect(Front *front, PyObject *args) {
     unsigned int at;
     PyObject *connection;
     double begin_s, late_s;
     if (!PyArg_ParseTuple(args, "IOdd", &at, &connection, &begin_s, &late_s)) return NULL;
     if (at >= 1 << 16) {
-        PyErr_SetString(PyExc_ValueError, "there are not so many nodes");
+        PyErr_SetString(PyExc_ValueError, "the connection index must be below 65536");
         return NULL;
     }
     if (at >= front->line_count) {
@@ -1072,7 +1058,7 @@ static PyObject *front_connect(Front *front, PyObject *args) {
     }
     Line *line = &front->lines[at];
     if (connection != line->connection && (line->is_open || line->calls.count)) {
-        PyErr_SetString(PyExc_RuntimeError, "there are calls under way on this line");
+        PyErr_SetString(PyExc_RuntimeError, "cannot replace a connection that has calls in flight");
         return NULL;
     }
     Py_XSETREF(line->connection, connection == Py_None ? NULL : Py_NewRef(connection));
@@ -1100,13 +1086,14 @@ static bool read_route(Front *front, Route *route, PyObject *given) {
         return false;
     size_t copies = (size_t)PyTuple_GET_SIZE(owners);
     memset(route, 0, sizeof *route);
-    if (epoch_size != EPOCH_SIZE || copies > MOST_COPIES) return true; /* no request is simple on this route */
+    if (epoch_size != EPOCH_SIZE || copies > MOST_COPIES) return true; /* slow path only */
     memcpy(route->epoch, epoch, EPOCH_SIZE);
     for (size_t i = 0; i < copies; i++) {
         size_t line = PyLong_AsSize_t(PyTuple_GET_ITEM(owners, (Py_ssize_t)i));
         if (PyErr_Occurred()) return false;
         if (line >= front->line_count) {
-            PyErr_SetString(PyExc_IndexError, "an owner's line is not known");
+            PyErr_SetString(PyExc_IndexError,
+                "a route has an unknown connection index; call connect() first");
             return false;
         }
         route->owners[i] = (uint32_t)line;
@@ -1116,13 +1103,13 @@ static bool read_route(Front *front, Route *route, PyObject *given) {
     return true;
 }
 
-/* know(route of each partition, routes): set the routes. A route has an epoch, the lines of its
- * healthy owners, and the requests that are simple on it. No request may be in flight. */
+/* know(route index per partition, routes): each route is (epoch, connection indexes of the healthy
+ * owners, kinds of requests accepted). No request may be in flight. */
 static PyObject *front_know(Front *front, PyObject *args) {
     PyObject *of, *routes;
     if (!PyArg_ParseTuple(args, "O!O!", &PyTuple_Type, &of, &PyTuple_Type, &routes)) return NULL;
     if (front->open.first != NULL || front->left.first != NULL) {
-        PyErr_SetString(PyExc_RuntimeError, "there are requests under way");
+        PyErr_SetString(PyExc_RuntimeError, "cannot change routes while requests are in flight");
         return NULL;
     }
     size_t partitions = (size_t)PyTuple_GET_SIZE(of), count = (size_t)PyTuple_GET_SIZE(routes);
@@ -1142,7 +1129,8 @@ static PyObject *front_know(Front *front, PyObject *args) {
     }
     if (!is_well) {
         forget_routes(front);
-        if (!PyErr_Occurred()) PyErr_SetString(PyExc_IndexError, "a partition has no route");
+        if (!PyErr_Occurred()) PyErr_SetString(PyExc_IndexError,
+            "a partition's route index is out of range");
         return NULL;
     }
     front->route_count = count;
@@ -1161,7 +1149,9 @@ static int front_init(Front *front, PyObject *args, PyObject *names) {
         return -1;
     if (front->answers != NULL || key_size < 1 || key_size > 64 ||
         head_size != sizeof front->seal_head) {
-        PyErr_SetString(PyExc_ValueError, "a key of up to 64 bytes and a head of 2; only once");
+        PyErr_SetString(PyExc_ValueError,
+            "Front needs a seal key of 1 to 64 bytes and a 2-byte seal header, and can be "
+            "initialized only once");
         return -1;
     }
     prepare_sealing(&front->sealing, (const uint8_t *)key, (size_t)key_size);
@@ -1220,39 +1210,49 @@ static void front_dealloc(Front *front) {
 }
 
 static PyMethodDef front_methods[] = {
-    {"know", (PyCFunction)front_know, METH_VARARGS, "Set the routes of all keys."},
-    {"connect", (PyCFunction)front_connect, METH_VARARGS, "Set a node's connection."},
-    {"begin", (PyCFunction)(void (*)(void))front_begin, METH_FASTCALL, "Set the time until `end`."},
-    {"ask", (PyCFunction)front_ask, METH_VARARGS, "Start a request; its weight, 0 if it is not simple."},
+    {"know", (PyCFunction)front_know, METH_VARARGS, "Set the route of each partition."},
+    {"connect", (PyCFunction)front_connect, METH_VARARGS, "Set a node's connection and time-outs."},
+    {"begin", (PyCFunction)(void (*)(void))front_begin, METH_FASTCALL,
+     "Set the current time, which is used until the next call."},
+    {"ask", (PyCFunction)front_ask, METH_VARARGS,
+     "Start a request and return its admission cost, or 0 if it needs the slow path."},
     {"ask_frames", (PyCFunction)(void (*)(void))front_ask_frames, METH_FASTCALL,
-     "Start the first requests of a client's chunk; their size in bytes."},
+     "Start the leading simple requests in a client's bytes. Return the bytes consumed."},
     {"ask_payload", (PyCFunction)(void (*)(void))front_ask_payload, METH_FASTCALL,
-     "Start a client's request; False if it is not simple or must wait."},
+     "Start a client's request. Return False if it needs the slow path or was not admitted."},
     {"take", (PyCFunction)(void (*)(void))front_take, METH_FASTCALL,
-     "Process a reply; False if it is for another receiver."},
+     "Process a node's reply. Return False if the slow path must handle it."},
     {"take_frames", (PyCFunction)(void (*)(void))front_take_frames, METH_FASTCALL,
-     "Process the first frames of a chunk; their size in bytes."},
-    {"serve", (PyCFunction)front_serve, METH_VARARGS, "Set the functions for chunks."},
-    {"begin_chunk", (PyCFunction)front_begin_chunk, METH_O, "Begin a chunk; False: take none of it."},
-    {"end_chunk", (PyCFunction)front_end_chunk, METH_O, "End a chunk: send messages and answers."},
-    {"leave", (PyCFunction)front_leave, METH_NOARGS, "Give up all requests in flight."},
-    {"leave_late", (PyCFunction)front_leave_late, METH_VARARGS, "Give up late requests."},
-    {"end", (PyCFunction)front_end, METH_NOARGS, "Return the answers, and the requests that were given up."},
-    {"paces", (PyCFunction)front_paces, METH_NOARGS, "Return the latencies of mints."},
-    {"ends", (PyCFunction)front_ends, METH_NOARGS, "Return the number of answered keys, and latencies."},
+     "Process a node's reply frames until one needs the slow path. Return the bytes consumed."},
+    {"serve", (PyCFunction)front_serve, METH_VARARGS, "Set the time sources and result callback."},
+    {"begin_chunk", (PyCFunction)front_begin_chunk, METH_O,
+     "Prepare for bytes received from a node. Return False if no reply is awaited."},
+    {"end_chunk", (PyCFunction)front_end_chunk, METH_O,
+     "Call `end` and pass its result to the callback set by `serve`."},
+    {"leave", (PyCFunction)front_leave, METH_NOARGS, "Hand all requests over to the slow path."},
+    {"leave_late", (PyCFunction)front_leave_late, METH_VARARGS,
+     "Hand requests that need a retry or time-out before the next tick over to the slow path."},
+    {"end", (PyCFunction)front_end, METH_NOARGS,
+     "Send the buffered messages. Return (answers, requests for the slow path), or None."},
+    {"paces", (PyCFunction)front_paces, METH_NOARGS,
+     "Return (connection index, mint count, sample latencies) per node since the last call."},
+    {"ends", (PyCFunction)front_ends, METH_NOARGS,
+     "Return the metrics (gets, puts), each as (keys answered, latency histogram)."},
     {NULL, NULL, 0, NULL},
 };
 
 static PyMemberDef front_members[] = {
-    {"under_way", T_PYSSIZET, offsetof(Front, under_way), READONLY, "Requests that lack a reply."},
-    {"unanswered", T_PYSSIZET, offsetof(Front, unanswered), READONLY, "Requests without an answer."},
+    {"under_way", T_PYSSIZET, offsetof(Front, under_way), READONLY,
+     "The number of requests that still await a node's reply."},
+    {"unanswered", T_PYSSIZET, offsetof(Front, unanswered), READONLY,
+     "The number of requests whose client has no answer yet."},
     {NULL, 0, 0, 0, NULL},
 };
 
 static PyTypeObject FrontType = {
     PyVarObject_HEAD_INIT(NULL, 0)
     .tp_name = "dynamo_ray.native._compiled.Front",
-    .tp_doc = "Processes the simple requests at one coordinator.",
+    .tp_doc = "A coordinator's fast path for simple puts and gets.",
     .tp_basicsize = sizeof(Front),
     .tp_flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_HAVE_GC,
     .tp_new = PyType_GenericNew,

@@ -1,4 +1,4 @@
-/* The other parts of the module. The method table in node.c describes each function. */
+/* Declares the functions and types that the other C files add to the extension module. */
 #ifndef DYNAMO_RAY_FUNCTIONS_H
 #define DYNAMO_RAY_FUNCTIONS_H
 
@@ -7,32 +7,33 @@
 
 #include "bytes.h"
 
-/* For Merkle trees: core/replica/forest.py. */
+/* Merkle tree hashing for core/replica/forest.py. The docstrings are in node.c. */
 PyObject *mark_stale(PyObject *module, PyObject *args);
 PyObject *find_stale(PyObject *module, PyObject *args);
 PyObject *entries(PyObject *module, PyObject *args);
 
-/* For the log: storage/log.py and storage/recovery.py. */
+/* Log writing and recovery for storage/log.py and storage/recovery.py. */
 PyObject *record_frame(PyObject *module, PyObject *args);
 PyObject *replay(PyObject *module, PyObject *args);
 PyObject *fill(PyObject *module, PyObject *args);
 
-/* Add the type of a node's maps (mapping.c). Returns -1 on an error. */
+/* Each function below adds to the module, and returns -1 on error.
+ * Add Table, the map from keys to states (mapping.c). */
 int add_table(PyObject *module);
 
-/* Add the type of a coordinator's fast path (front.c). Returns -1 on an error. */
+/* Add Front, a coordinator's fast path (front.c). */
 int add_front(PyObject *module);
 
-/* Add the type of clients' results (kept.c). Returns -1 on an error. */
+/* Add Kept, the base class for the results of gets (kept.c). */
 int add_kept(PyObject *module);
 
-/* Add the functions for many keys at once (columns.c). Returns -1 on an error. */
+/* Add the client's helpers for batches of keys (columns.c). */
 int add_columns(PyObject *module);
 
-/* Add the checksum of frames, if it is faster than Python's (sums.c). Returns -1 on an error. */
+/* Add crc32, if it is faster than zlib's on this CPU (sums.c). */
 int add_sums(PyObject *module);
 
-/* Add the type that sends single operations (courier.c). Returns -1 on an error. */
+/* Add Courier, a client's fast path for single operations (courier.c). */
 int add_courier(PyObject *module);
 
 #endif

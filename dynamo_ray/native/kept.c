@@ -1,5 +1,4 @@
-/* The base of the results in dynamo_ray/client/results.py: fast to create in large numbers, and
- * to read. */
+/* Speeds up creating and reading the result objects of client/results.py. */
 #include "functions.h"
 
 #include <structmember.h>
@@ -12,7 +11,7 @@ typedef struct {
     char degraded;
 } Kept;
 
-static PyObject *chosen; /* the method that reads states that are not simple */
+static PyObject *chosen; /* name of the Python method that decodes non-simple states */
 
 static void keep(Kept *kept, PyObject *state, PyObject *seal, PyObject *resolver, bool degraded) {
     Py_XSETREF(kept->state, Py_NewRef(state));
@@ -31,7 +30,7 @@ static int kept_init(Kept *kept, PyObject *args, PyObject *names) {
     return 0;
 }
 
-/* all_of(results, resolver): create an object for each (state, seal, degraded) in a list. */
+/* all_of(results, resolver): `results` is a list of (state, seal, degraded) tuples. */
 static PyObject *kept_all_of(PyObject *type, PyObject *args) {
     PyObject *results, *resolver;
     if (!PyArg_ParseTuple(args, "O!O", &PyList_Type, &results, &resolver)) return NULL;
@@ -39,7 +38,7 @@ static PyObject *kept_all_of(PyObject *type, PyObject *args) {
     for (Py_ssize_t i = 0; all != NULL && i < PyList_GET_SIZE(results); i++) {
         PyObject *one = PyList_GET_ITEM(results, i);
         if (!PyTuple_CheckExact(one) || PyTuple_GET_SIZE(one) != 3) {
-            PyErr_SetString(PyExc_TypeError, "a result is a state, its seal, and if it is degraded");
+            PyErr_SetString(PyExc_TypeError, "each result must be a tuple (state, seal, degraded)");
             Py_CLEAR(all);
             break;
         }
@@ -92,7 +91,8 @@ static void kept_dealloc(Kept *kept) {
 }
 
 static PyMethodDef kept_methods[] = {
-    {"all_of", kept_all_of, METH_VARARGS | METH_CLASS, "Create an object for each result."},
+    {"all_of", kept_all_of, METH_VARARGS | METH_CLASS,
+     "Return a list with one instance per (state, seal, degraded) tuple."},
     {NULL, NULL, 0, NULL},
 };
 
@@ -106,8 +106,8 @@ static PyMemberDef kept_members[] = {
 
 static PyGetSetDef kept_properties[] = {
     {"value", (getter)kept_value, NULL, 
-     "The value. If there are several, what the client's resolver returns for them.\n\n"
-     "Raises ConflictError if there are several and no resolver.",
+     "The key's value, or None if the key does not exist.\n\nConcurrent values are merged by the "
+     "client's resolver. Without one, raises ConflictError.",
      NULL},
     {NULL, NULL, NULL, NULL, NULL},
 };
@@ -128,8 +128,8 @@ static PyTypeObject KeptType = {
     .tp_getset = kept_properties,
 };
 
-/* Create a tuple of this type with one item. Since Python 3.14 a tuple caches its hash, which
- * only its own __new__ initializes. */
+/* Create a one-item instance of a tuple subclass. Since Python 3.14 this must go through
+ * tuple.__new__, which initializes the cached hash. */
 static PyObject *single_of(PyTypeObject *type, PyObject *item) {
 #if PY_VERSION_HEX >= 0x030E0000
     PyObject *items = PyTuple_Pack(1, item), *made = NULL;
@@ -141,19 +141,17 @@ static PyObject *single_of(PyTypeObject *type, PyObject *item) {
     PyObject *made = type->tp_alloc(type, 1);
     if (made != NULL) PyTuple_SET_ITEM(made, 0, Py_NewRef(item));
 #endif
-    if (made != NULL && PyBytes_CheckExact(item)) PyObject_GC_UnTrack(made); /* it cannot be part of a cycle */
+    if (made != NULL && PyBytes_CheckExact(item)) PyObject_GC_UnTrack(made); /* no cycle possible */
     return made;
 }
 
-/* written_of(type, contexts): create a tuple of this type for each context, with the context as
- * its only item. */
 static PyObject *written_of(PyObject *module, PyObject *args) {
     PyTypeObject *type;
     PyObject *contexts;
     (void)module;
     if (!PyArg_ParseTuple(args, "O!O!", &PyType_Type, &type, &PyList_Type, &contexts)) return NULL;
     if (!PyType_IsSubtype(type, &PyTuple_Type)) {
-        PyErr_SetString(PyExc_TypeError, "a type of tuples");
+        PyErr_SetString(PyExc_TypeError, "written_of() needs a subclass of tuple");
         return NULL;
     }
     PyObject *all = PyList_New(PyList_GET_SIZE(contexts));
@@ -169,7 +167,8 @@ static PyObject *written_of(PyObject *module, PyObject *args) {
 }
 
 static PyMethodDef functions[] = {
-    {"written_of", written_of, METH_VARARGS, "Create a tuple for each context."},
+    {"written_of", written_of, METH_VARARGS,
+     "Wrap each context in a one-item instance of the given tuple subclass."},
     {NULL, NULL, 0, NULL},
 };
 

@@ -10,7 +10,7 @@ PyObject *listing_of(const Table *table) {
     for (Block *block; listing->ends != NULL && (block = next_block(table, &place)) != NULL; place++) {
         Piece key = key_in(block);
         size_t wanted = key.size + 1; /* at least one byte, even for an empty key */
-        if (listing->count == 0) { /* most keys are as long as the first one, so this reserves room for all */
+        if (listing->count == 0) { /* reserve for all keys, assuming they are this long */
             wanted *= table->count;
             if (wanted > table->content) wanted = table->content + 1;
         }
@@ -37,7 +37,7 @@ static Py_ssize_t listing_length(Listing *listing) { return (Py_ssize_t)listing-
 
 static PyObject *listing_item(Listing *listing, Py_ssize_t at) {
     if (at < 0 || at >= (Py_ssize_t)listing->count) {
-        PyErr_SetString(PyExc_IndexError, "there is no such key");
+        PyErr_SetString(PyExc_IndexError, "key index out of range");
         return NULL;
     }
     Piece key = key_at(listing, (size_t)at);
@@ -75,7 +75,7 @@ static PyMappingMethods listing_mapping = {
 PyTypeObject ListingType = {
     PyVarObject_HEAD_INIT(NULL, 0)
     .tp_name = "dynamo_ray.native._compiled.Listing",
-    .tp_doc = "The keys of a table at one moment.",
+    .tp_doc = "An immutable snapshot of a table's keys.",
     .tp_basicsize = sizeof(Listing),
     .tp_flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_DISALLOW_INSTANTIATION,
     .tp_dealloc = (destructor)listing_dealloc,

@@ -1,6 +1,5 @@
-/* All keys of a table at one moment; later changes of the table do not affect them. In Python
- * this is a sequence of bytes. It is stored in one piece of memory, which is much faster than
- * creating an object for each key. */
+/* An immutable snapshot of a table's keys, which Python sees as a sequence of bytes objects. The
+ * keys share one buffer, which is much faster than creating an object per key. */
 #ifndef DYNAMO_RAY_LISTING_H
 #define DYNAMO_RAY_LISTING_H
 
@@ -9,12 +8,12 @@
 typedef struct {
     PyObject_HEAD
     Buffer keys;
-    size_t count, *ends; /* the end of each key */
+    size_t count, *ends; /* `ends` holds each key's end offset in `keys` */
 } Listing;
 
 extern PyTypeObject ListingType;
 
-/* Create a listing. Returns NULL with an error set. */
+/* Take a snapshot of the table's keys. Returns NULL with an exception set on failure. */
 PyObject *listing_of(const Table *table);
 
 static inline Piece key_at(const Listing *listing, size_t at) {

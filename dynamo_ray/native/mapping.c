@@ -1,16 +1,13 @@
-/* The Python type of a table. It behaves like dict[bytes, bytes], as far as the code in core/
- * needs it.
+/* The Python type Table, which implements the parts of dict[bytes, bytes] that core/ uses.
  *
- * Each access creates new objects for keys and states, except for states that are stored as
- * Python objects (block.h). So they must be compared by ==, never by `is`. */
+ * Most reads create new bytes objects, so compare keys and states with ==, never with `is`. */
 #include "functions.h"
 #include "listing.h"
 #include "order.h"
 
 typedef enum { KEYS, VALUES, ITEMS } Part;
 
-/* The result of keys(), values() and items(); and an iterator over it, whose position is
- * `place`. */
+/* The object that keys(), values() and items() return. */
 typedef struct {
     PyObject_HEAD
     Table *table;
@@ -19,7 +16,7 @@ typedef struct {
 
 typedef struct {
     PyObject_HEAD
-    Table *table; /* NULL at the end */
+    Table *table; /* NULL once the iterator is exhausted */
     Part part;
     uint32_t place, count, moves;
 } Iterator;
@@ -28,7 +25,7 @@ static PyTypeObject ViewType, IteratorType;
 
 static bool are_bytes(PyObject *key, PyObject *state) {
     if (PyBytes_CheckExact(key) && (state == NULL || PyBytes_CheckExact(state))) return true;
-    PyErr_SetString(PyExc_TypeError, "keys and states are bytes");
+    PyErr_SetString(PyExc_TypeError, "a Table's keys and states must be bytes");
     return false;
 }
 
@@ -80,7 +77,7 @@ static Py_ssize_t table_length(Table *table) { return table->count; }
 /* Read the arguments of `get`, `pop` and `setdefault`: a key and an optional default. */
 static bool read_arguments(const char *name, PyObject *const *given, Py_ssize_t count, PyObject **otherwise) {
     if (count < 1 || count > 2) {
-        PyErr_Format(PyExc_TypeError, "%s takes a key, and what else to give", name);
+        PyErr_Format(PyExc_TypeError, "%s takes a key and an optional default", name);
         return false;
     }
     if (count == 2) *otherwise = given[1];
@@ -137,9 +134,11 @@ static int take_all(Table *table, PyObject *given) {
     if (Py_IS_TYPE(given, &TableType)) return take_blocks(table, (const Table *)given);
     PyObject *items = PyObject_HasAttrString(given, "keys") ? PyMapping_Items(given) : PySequence_List(given);
     for (Py_ssize_t i = 0; items != NULL && i < PyList_GET_SIZE(items); i++) {
-        PyObject *item = PySequence_Fast(PyList_GET_ITEM(items, i), "an item is a key and a state");
+        PyObject *item = PySequence_Fast(PyList_GET_ITEM(items, i),
+            "each item must be a (key, state) pair");
         bool is_pair = item != NULL && PySequence_Fast_GET_SIZE(item) == 2;
-        if (item != NULL && !is_pair) PyErr_SetString(PyExc_ValueError, "an item is a key and a state");
+        if (item != NULL && !is_pair) PyErr_SetString(PyExc_ValueError,
+            "each item must be a (key, state) pair");
         if (!is_pair || set_item(table, PySequence_Fast_GET_ITEM(item, 0), PySequence_Fast_GET_ITEM(item, 1)))
             Py_CLEAR(items);
         Py_XDECREF(item);
@@ -169,7 +168,7 @@ static PyObject *table_copy(Table *table, PyObject *unused) {
     return PyObject_CallOneArg((PyObject *)&TableType, (PyObject *)table);
 }
 
-/* True if the other mapping has the same keys with the same states. */
+/* Return 1 if `other` has the same keys and states as the table, 0 if not, and -1 on error. */
 static int is_equal(Table *table, PyObject *other) {
     uint32_t place = 0;
     int is_same = PyObject_Size(other) == (Py_ssize_t)table->count;
@@ -302,7 +301,7 @@ static PyObject *table_content(Table *table, void *unused) {
 static int table_init(Table *table, PyObject *given, PyObject *names) {
     PyObject *all = NULL;
     if (names != NULL && PyDict_GET_SIZE(names)) {
-        PyErr_SetString(PyExc_TypeError, "Table takes no names");
+        PyErr_SetString(PyExc_TypeError, "Table() takes no keyword arguments");
         return -1;
     }
     if (!PyArg_ParseTuple(given, "|O:Table", &all)) return -1;
@@ -318,21 +317,23 @@ static PyMethodDef table_methods[] = {
     {"get", (PyCFunction)(void (*)(void))table_get, METH_FASTCALL, "Return the state of a key, or a default."},
     {"pop", (PyCFunction)(void (*)(void))table_pop, METH_FASTCALL, "Remove a key and return its state."},
     {"setdefault", (PyCFunction)(void (*)(void))table_setdefault, METH_FASTCALL,
-     "Return the state of a key, after setting it to the default if there was none."},
-    {"update", (PyCFunction)table_update, METH_O, "Add the keys and states of a mapping, or of pairs."},
+     "Insert the default if the key is absent, and return the key's state."},
+    {"update", (PyCFunction)table_update, METH_O,
+     "Add the items of a mapping or of an iterable of (key, state) pairs."},
     {"clear", (PyCFunction)table_clear, METH_NOARGS, "Remove all keys."},
     {"copy", (PyCFunction)table_copy, METH_NOARGS, "Return a copy."},
-    {"keys", (PyCFunction)table_keys, METH_NOARGS, "A view of the keys."},
-    {"values", (PyCFunction)table_values, METH_NOARGS, "A view of the states."},
-    {"items", (PyCFunction)table_items, METH_NOARGS, "A view of both."},
-    {"listed", (PyCFunction)table_listed, METH_NOARGS, "Return the present keys as an immutable sequence."},
+    {"keys", (PyCFunction)table_keys, METH_NOARGS, "Return a view of the keys."},
+    {"values", (PyCFunction)table_values, METH_NOARGS, "Return a view of the states."},
+    {"items", (PyCFunction)table_items, METH_NOARGS, "Return a view of the (key, state) pairs."},
+    {"listed", (PyCFunction)table_listed, METH_NOARGS, "Return an immutable snapshot of the keys."},
     {"arrange", (PyCFunction)table_arrange, METH_O,
-     "Sort about this many more keys, or all of them if that is faster; how many are left."},
-    {"unarranged", (PyCFunction)table_unarranged, METH_NOARGS, "Discard the order of keys until it is needed again."},
+     "Extend the sorted index by roughly the given number of keys. Return how many remain."},
+    {"unarranged", (PyCFunction)table_unarranged, METH_NOARGS,
+     "Free the sorted index. The next range query rebuilds it."},
     {"ranged", tables_ranged, METH_VARARGS | METH_STATIC,
-     "Return the first keys of several tables, in order, that have a prefix and follow a key: (tables, prefix, after, "
-     "most, with_states); a list of keys, and one of states."},
-    {"__sizeof__", (PyCFunction)table_sizeof, METH_NOARGS, "Return the memory used, including all entries."},
+     "ranged(tables, prefix, after, most, with_states): return (keys, states) for up to `most` "
+     "keys that start with `prefix` and sort after `after`, in key order."},
+    {"__sizeof__", (PyCFunction)table_sizeof, METH_NOARGS, "Return the memory used, in bytes."},
     {NULL, NULL, 0, NULL},
 };
 
@@ -351,7 +352,7 @@ static PySequenceMethods table_sequence = {.sq_contains = (objobjproc)table_cont
 PyTypeObject TableType = {
     PyVarObject_HEAD_INIT(NULL, 0)
     .tp_name = "dynamo_ray.native._compiled.Table",
-    .tp_doc = "Keys and states, in a third of the memory of a dict.",
+    .tp_doc = "A map from keys to states that needs a third of the memory of a dict.",
     .tp_basicsize = sizeof(Table),
     .tp_flags = Py_TPFLAGS_DEFAULT,
     .tp_new = PyType_GenericNew,
@@ -385,7 +386,7 @@ static PyTypeObject ViewType = {
 };
 
 static PyMethodDef iterator_methods[] = {
-    {"__length_hint__", (PyCFunction)iterator_hint, METH_NOARGS, "Return how many items follow, about."},
+    {"__length_hint__", (PyCFunction)iterator_hint, METH_NOARGS, "Estimate the remaining items."},
     {NULL, NULL, 0, NULL},
 };
 

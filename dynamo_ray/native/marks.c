@@ -1,5 +1,5 @@
-/* Marks stale buckets of Merkle trees, with the same results as core/replica/forest.py, which
- * describes them. */
+/* Marks the Merkle tree buckets of changed keys as stale, exactly as core/replica/forest.py
+ * does. */
 #include "functions.h"
 
 #include "changes.h"
@@ -7,13 +7,12 @@
 
 enum { BUCKETS = 1024 };
 
-/* Mark the bucket of a changed key. Partitions without a tree are ignored. Returns False with an
- * error set. */
+/* Mark a key's bucket as stale if its partition has a tree. Returns false on error. */
 static bool mark(PyObject *stale, PyObject *partition, Piece key) {
     PyObject *buckets = PyDict_GetItemWithError(stale, partition);
     if (buckets == NULL) return !PyErr_Occurred();
     if (!PyByteArray_CheckExact(buckets) || PyByteArray_GET_SIZE(buckets) != BUCKETS) {
-        PyErr_SetString(PyExc_ValueError, "a byte for each bucket");
+        PyErr_SetString(PyExc_ValueError, "stale flags must be a bytearray of 1024 bytes");
         return false;
     }
     PyByteArray_AS_STRING(buckets)[crc32_of(0, key.at, key.size) % BUCKETS] = 1;
@@ -23,7 +22,7 @@ static bool mark(PyObject *stale, PyObject *partition, Piece key) {
 static bool mark_object(PyObject *stale, PyObject *partition, PyObject *key) {
     if (PyLong_CheckExact(partition) && PyBytes_CheckExact(key))
         return mark(stale, partition, (Piece){(const uint8_t *)PyBytes_AS_STRING(key), (size_t)PyBytes_GET_SIZE(key)});
-    PyErr_SetString(PyExc_TypeError, "a partition is a number, and a key is bytes");
+    PyErr_SetString(PyExc_TypeError, "partitions must be int and keys must be bytes");
     return false;
 }
 
@@ -37,11 +36,10 @@ static bool mark_changes(PyObject *stale, const Changes *changes) {
     return true;
 }
 
-/* Mark the keys in the columns of one message. */
 static bool mark_columns(PyObject *stale, PyObject *partitions, PyObject *keys) {
     Py_ssize_t count = PySequence_Fast_GET_SIZE(keys);
     if (PySequence_Fast_GET_SIZE(partitions) != count) {
-        PyErr_SetString(PyExc_ValueError, "a partition for each key");
+        PyErr_SetString(PyExc_ValueError, "partitions and keys must have the same length");
         return false;
     }
     for (Py_ssize_t i = 0; i < count; i++)
@@ -58,7 +56,7 @@ PyObject *mark_stale(PyObject *module, PyObject *args) {
     for (Py_ssize_t i = 0; is_done && i < PyList_GET_SIZE(marks); i++) {
         PyObject *columns = PyList_GET_ITEM(marks, i);
         if (!PyTuple_Check(columns) || PyTuple_GET_SIZE(columns) != 2) {
-            PyErr_SetString(PyExc_TypeError, "a mark is partitions and keys");
+            PyErr_SetString(PyExc_TypeError, "each change must be a tuple (partitions, keys)");
             return NULL;
         }
         const Changes *changes = changes_in(PyTuple_GET_ITEM(columns, 0), PARTITIONS);
@@ -66,8 +64,10 @@ PyObject *mark_stale(PyObject *module, PyObject *args) {
             is_done = mark_changes(stale, changes);
             continue;
         }
-        PyObject *partitions = PySequence_Fast(PyTuple_GET_ITEM(columns, 0), "a column is a list");
-        PyObject *keys = PySequence_Fast(PyTuple_GET_ITEM(columns, 1), "a column is a list");
+        PyObject *partitions = PySequence_Fast(PyTuple_GET_ITEM(columns, 0),
+            "a column must be a sequence");
+        PyObject *keys = PySequence_Fast(PyTuple_GET_ITEM(columns, 1),
+            "a column must be a sequence");
         is_done = partitions != NULL && keys != NULL && mark_columns(stale, partitions, keys);
         Py_XDECREF(partitions);
         Py_XDECREF(keys);

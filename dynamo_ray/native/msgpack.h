@@ -1,8 +1,7 @@
-/* The part of msgpack that simple requests and their answers use.
+/* Reads and writes the subset of msgpack that the fast path needs.
  *
- * After any other input, or at the end of the bytes, a reader is `bad`, and all further reads
- * return nothing. So callers need to check `bad` only once, at the end. Lengths are checked
- * before anything is read or allocated. */
+ * Unsupported or truncated input sets the reader's `bad` flag. Further reads are then harmless, so
+ * callers need to check the flag only once, at the end. Lengths are validated before use. */
 #ifndef DYNAMO_RAY_MSGPACK_H
 #define DYNAMO_RAY_MSGPACK_H
 
@@ -23,7 +22,7 @@ static inline uint8_t read_byte(Reader *reader) {
     return *reader->at++;
 }
 
-/* Read a big-endian number with this many bytes. */
+/* Read a big-endian number that is `bytes` bytes long. */
 static inline uint64_t read_number(Reader *reader, size_t bytes) {
     uint64_t number = 0;
     if (reader->bad || left(reader) < bytes) {
@@ -34,7 +33,7 @@ static inline uint64_t read_number(Reader *reader, size_t bytes) {
     return number;
 }
 
-/* Read the number of items that follow. Each takes at least one byte. */
+/* Read an array header and return its item count, which cannot exceed the remaining bytes. */
 static inline size_t read_array(Reader *reader) {
     uint8_t form = read_byte(reader);
     size_t items = 0;
@@ -53,7 +52,7 @@ static inline size_t read_array(Reader *reader) {
     return items;
 }
 
-/* Read bytes; `at` is NULL for nil. */
+/* Read a bytes field. The result's `at` is NULL if the field is nil. */
 static inline Piece read_bytes(Reader *reader) {
     Piece piece = {NULL, 0};
     uint8_t form = read_byte(reader);
@@ -73,7 +72,6 @@ static inline Piece read_bytes(Reader *reader) {
     return piece;
 }
 
-/* Read a non-negative number. */
 static inline uint64_t read_uint(Reader *reader) {
     uint8_t form = read_byte(reader);
     if (form < 0x80) return form;
@@ -88,7 +86,7 @@ static inline bool read_bool(Reader *reader) {
     return form == 0xC3;
 }
 
-/* ---- writing: numbers and lengths in their shortest form, like the Python packer */
+/* ---- writing: always use the shortest encoding, as Python's msgpack does */
 
 static inline void put_byte(Buffer *buffer, uint8_t byte) {
     uint8_t *at = room_for(buffer, 1);
@@ -130,7 +128,7 @@ static inline void put_uint(Buffer *buffer, uint64_t number) {
 
 static inline void put_bool(Buffer *buffer, bool is_true) { put_byte(buffer, is_true ? 0xC3 : 0xC2); }
 
-/* Write the head of a bytes field with this size. */
+/* Write only the header of a bytes field. The caller appends the `size` bytes. */
 static inline void put_bytes_head(Buffer *buffer, size_t size) {
     int form = size < 1u << 8 ? 0 : size < 1u << 16 ? 1 : 2;
     put_byte(buffer, (uint8_t)(0xC4 + form));

@@ -1,12 +1,10 @@
-/* The fast path of a storage node: processes simple requests, from the frame to map and answer.
+/* A storage node's fast path: handles simple Mint, Merge and Fetch requests directly from frames.
  *
- *     begin(present settings) ─► take(payload), take(payload), … ─► end() ─► answers, changes
+ * For each batch, call `begin`, then `take` per request, then `end` to get the replies and changes.
  *
- * It gives the same results as the slow path (core/replica/replica.py), byte for byte, without
- * creating a Python object for each message and column. It works on the maps of the node's state
- * machine, which are tables (table.h), and on its dicts. A request that needs the slow path changes
- * nothing here.
- */
+ * The results are byte for byte those of the slow path (core/replica/replica.py), but no Python
+ * object is created per message. The code works directly on the state machine's tables (table.h)
+ * and dicts. A request that turns out to need the slow path leaves them unchanged. */
 #include "changes.h"
 #include "column.h"
 #include "frames.h"
@@ -14,17 +12,17 @@
 #include "requests.h"
 #include "timing.h"
 
-/* The keys that answers show, by request: `read_keys` in core/replica/fast_path.py. */
+/* A request that changed nothing: one item of FastResults.read_keys (core/replica/fast_path.py). */
 typedef struct {
     uint64_t call;
-    size_t end, keys; /* where its answer ends in all answers; number of keys shown */
+    size_t end, keys; /* end offset of its reply in Node.reads; number of keys read */
 } ShownRequest;
 
 typedef struct {
     PyObject_HEAD
     ShownRequest *requests;
     size_t count, room;
-    Buffer keys; /* each after its size in four bytes */
+    Buffer keys; /* each key is preceded by its 4-byte length */
 } Shown;
 
 /* A put id as it is stored (operation_id in core/versions/mint.py), and its hash. */
@@ -35,23 +33,23 @@ typedef struct {
 
 typedef struct {
     PyObject_HEAD
-    PyObject *maps, *results; /* `results`: FastResults in core/replica/fast_path.py */
-    /* Set from `begin` to `end`. */
+    PyObject *maps, *results; /* `results` is the class FastResults */
+    /* The following fields are valid only between `begin` and `end`. */
     PyObject *ended, *owned, *doubted, *epochs, *hints;
-    Table *young, *old; /* remembered puts */
+    Table *young, *old; /* two generations of {put id: dot}, for recognising retries */
     Py_buffer lives;
     uint64_t now_ms, wall_ms, mint_most_ms, batch_bytes;
-    uint8_t own[LIFE_AT]; /* the first bytes of each state made by this incarnation */
+    uint8_t own[LIFE_AT]; /* the prefix of every state that this incarnation mints */
     bool has_begun, may_mint;
     Request request;
-    PyObject *sure_owned, *sure_doubted; /* the frozen sets from which `sure` was computed; kept after `end` */
-    uint8_t *sure;                       /* by partition */
+    PyObject *sure_owned, *sure_doubted; /* the frozensets that `sure` was computed from */
+    uint8_t *sure;                       /* caches `is_sure` per partition, across batches */
     Operation *operations; /* one for each row of a mint */
     size_t operation_room;
-    Changes *changes;      /* NULL while there are none */
-    Shown *read_keys;      /* the requests answered in `reads`; NULL while there are none */
-    PyObject *write_calls; /* the calls answered in `writes` */
-    Buffer reads, writes;  /* answers to requests that changed nothing, and to the others */
+    Changes *changes;      /* NULL until the first write request */
+    Shown *read_keys;      /* the requests answered in `reads`, or NULL */
+    PyObject *write_calls; /* the ids of the calls answered in `writes` */
+    Buffer reads, writes;  /* replies to requests that changed nothing; all other replies */
     Times took[3];         /* latencies of mints, merges and fetches */
 } Node;
 
@@ -63,7 +61,7 @@ static uint64_t *last_life(Node *node) { return node->lives.buf; }
 
 static size_t change_count(const Node *node) { return node->changes != NULL ? node->changes->count : 0; }
 
-/* Make room for this many more rows, and bytes of their states. Returns False with an error set. */
+/* Reserve space for `rows` more changes with `bytes` bytes of states. Returns false on error. */
 static bool may_change(Node *node, size_t rows, size_t bytes) {
     if (node->changes == NULL) node->changes = new_changes(node->hints);
     Changes *changes = node->changes;
@@ -78,7 +76,7 @@ static bool may_change(Node *node, size_t rows, size_t bytes) {
         changes->rows = grown;
         changes->room = room;
     }
-    if (room_for(&changes->states, bytes + 1) != NULL) return true; /* + 1: never NULL without an error */
+    if (room_for(&changes->states, bytes + 1) != NULL) return true; /* 0 bytes could return NULL */
     PyErr_NoMemory();
     return false;
 }
@@ -90,14 +88,14 @@ static Key key_at(const Changes *changes, size_t row) {
 /* Return the put id of a simple state. */
 static Piece put_id_in(const Held *held) { return (Piece){held->head + PUT_ID_AT, PUT_ID_SIZE}; }
 
-/* Undo `remember`: restore what was remembered for the put id of the replaced state. */
+/* Undo `remember`: restore the dot, if any, that was stored under the replaced state's put id. */
 static void forget(Node *node, const Change *change) {
     Held held;
     read_state(change->before, &held);
     Key id = key_of(put_id_in(&held));
     Block *dot;
     if (change->dot_before != NULL)
-        put_block(node->young, id, change->dot_before, &dot); /* replacing needs no memory */
+        put_block(node->young, id, change->dot_before, &dot); /* no malloc */
     else
         dot = take_block(node->young, id);
     if (dot != NULL) free_block(dot);
@@ -107,7 +105,7 @@ static PyObject *object_of(Piece bytes) {
     return PyBytes_FromStringAndSize((const char *)bytes.at, (Py_ssize_t)bytes.size);
 }
 
-/* Undo all changes from row `first` on, the latest first. An error that is set stays set. */
+/* Roll back the changes from row `first` on, newest first. Preserves a pending exception. */
 static void undo(Node *node, size_t first) {
     PyObject *type, *value, *trace;
     Changes *changes = node->changes;
@@ -119,7 +117,7 @@ static void undo(Node *node, size_t first) {
         Block *after;
         size_t content = change->table->content;
         if (change->before != NULL)
-            put_block(change->table, key_at(changes, row), change->before, &after); /* replacing needs no memory */
+            put_block(change->table, key_at(changes, row), change->before, &after); /* no malloc */
         else
             after = take_block(change->table, key_at(changes, row));
         if (after != NULL) free_block(after);
@@ -143,8 +141,8 @@ static Table *table_at(Node *node, uint32_t partition) {
     return (Table *)PyList_GET_ITEM(node->maps, partition);
 }
 
-/* Returns 1 if the key's life at this node has ended (core/replica/lives.py), -1 with an error
- * set. */
+/* Return 1 if this node deleted the key, so that its next mint needs a new writer id
+ * (core/replica/lives.py). Returns 0 if not, and -1 on error. */
 static int is_ended(Node *node, Piece key) {
     if (PySet_GET_SIZE(node->ended) == 0) return 0;
     PyObject *object = object_of(key);
@@ -160,7 +158,7 @@ static bool begin_again(Node *node, Piece key) {
     return is_done >= 0;
 }
 
-/* Remember the dot of the replaced state under its put id. */
+/* Store the replaced state's dot under its put id, so that a retry of that put is recognised. */
 static bool remember(Node *node, Change *change, const Held *before) {
     Piece id = put_id_in(before);
     Block *dot = new_block(id, (Piece){before->head + WRITER_AT, DOT_SIZE}, NULL);
@@ -170,15 +168,15 @@ static bool remember(Node *node, Change *change, const Held *before) {
     return change->is_remembered;
 }
 
-/* Store a new state for the key: the last `size` bytes in the buffer of states. `place` is the
- * position of the old state, which `before` shows; both are NULL if there was none. Returns
- * False with an error set; `undo` then reverts what was done. */
+/* Store a key's new state, which the caller wrote just past the end of `changes->states`. `place`
+ * and `before` are the old table entry and state, or NULL for a new key. On error, returns false,
+ * and the caller must call `undo`. */
 static bool change(Node *node, const Row *row, Key key, Block **place, const Held *before, size_t size) {
     Changes *changes = node->changes;
     Table *table = table_at(node, row->partition);
     Piece state = {changes->states.at + changes->states.size, size};
     int was_ended = before == NULL ? is_ended(node, row->key) : 0;
-    uint8_t *copy = was_ended < 0 ? NULL : room_for(&changes->keys, row->key.size + 1); /* as above */
+    uint8_t *copy = was_ended < 0 ? NULL : room_for(&changes->keys, row->key.size + 1);
     if (copy == NULL) {
         if (!PyErr_Occurred()) PyErr_NoMemory();
         return false;
@@ -203,7 +201,7 @@ static bool change(Node *node, const Row *row, Key key, Block **place, const Hel
     return was_ended == 0 || begin_again(node, row->key);
 }
 
-/* ---- answers, each a frame */
+/* ---- reply frames */
 
 static size_t begin_answer(Buffer *buffer, size_t fields, const Request *request, uint64_t kind) {
     return begin_frame(buffer, fields, request->call, kind);
@@ -215,7 +213,7 @@ static bool end_answer(Buffer *buffer, size_t start) {
     return false;
 }
 
-/* Copy a state from its block into the answer. */
+/* Append a state that was read from a block to a reply, as a msgpack bytes field. */
 static void put_held(Buffer *buffer, const Held *held) {
     size_t size = size_of(held);
     put_bytes_head(buffer, size);
@@ -233,11 +231,11 @@ static bool note_call(Node *node, const Request *request) {
     return is_noted;
 }
 
-/* ---- the three requests. 1: done; 0: for the slow path, nothing was changed; -1: an error is set */
+/* ---- Mint, Merge and Fetch: return 1 if done, 0 if the slow path is needed, and -1 on error */
 
 static Key key_of_row(const Row *row) { return (Key){row->key, row->hash}; }
 
-/* Prefetch the index cells of all rows, because they are scattered in memory. */
+/* Hash each row's key and prefetch its index cell, to overlap the cache misses. */
 static void expect_rows(Node *node, Request *request) {
     for (size_t i = 0; i < request->count; i++) {
         Row *row = &request->rows[i];
@@ -246,7 +244,7 @@ static void expect_rows(Node *node, Request *request) {
     }
 }
 
-/* Prefetch the index cells for the put ids that will be remembered when the rows are replaced. */
+/* Prefetch the index cells that `remember` will need for the put ids of the replaced states. */
 static void expect_to_remember(Node *node, const Request *request) {
     for (size_t i = 0; i < request->count; i++) {
         const Row *row = &request->rows[i];
@@ -258,13 +256,14 @@ static void expect_to_remember(Node *node, const Request *request) {
 
 enum { OPERATION_HEAD = PUT_ID_SIZE + 7 };
 
-/* Write the part of a put that is hashed before its value. */
+/* Write the header that operation_id (core/versions/mint.py) hashes before a put's value. */
 static void write_head(uint8_t head[OPERATION_HEAD], const Row *row) {
     memcpy(head, row->put_id.at, PUT_ID_SIZE);
-    memcpy(head + PUT_ID_SIZE, "0.0.-1.", 7); /* a value without an expiry and without a context */
+    memcpy(head + PUT_ID_SIZE, "0.0.-1.", 7); /* kind VALUE, no TTL, no context */
 }
 
-/* Compute the put ids of the first rows; several at once if they are short. Returns how many. */
+/* Compute the stored put id of the first row, or of the first four rows if their values are small.
+ * Returns the number of rows done. */
 static size_t hash_puts(Operation *operations, const Row *rows, size_t count) {
     uint8_t blocks[HASH_LANES][HASH_BLOCK], made[HASH_LANES][PUT_ID_SIZE], head[OPERATION_HEAD];
     size_t sizes[HASH_LANES];
@@ -306,8 +305,8 @@ static bool find_operations(Node *node, const Request *request) {
     return true;
 }
 
-/* Write the state that a put creates. Its dot follows the one of the old state `held`, or begins
- * a new life of the key if there is no old state. */
+/* Encode the state that a put creates. Its dot is the successor of the dot in the old state `held`.
+ * If `held` is NULL, the dot gets a new writer id and counter 1. */
 static void write_state(Node *node, uint8_t *state, const Row *row, const Held *held,
                         const uint8_t operation[PUT_ID_SIZE]) {
     uint64_t counter = 1;
@@ -345,15 +344,13 @@ static int mint_row(Node *node, const Row *row, const Operation *operation) {
     return change(node, row, key, place, before, PAYLOAD_AT + row->value.size) ? 1 : -1;
 }
 
-/* The total size of all values or states of a request. */
 static size_t values_size(const Request *request) {
     size_t size = 0;
     for (size_t i = 0; i < request->count; i++) size += request->rows[i].value.size;
     return size;
 }
 
-/* Write the answer to a mint, whose changes begin at row `first`. Returns False with an error
- * set. */
+/* Write the reply to a mint whose changes start at row `first`. Returns false on error. */
 static bool answer_mint(Node *node, const Request *request, size_t first) {
     const Changes *changes = node->changes;
     size_t start = begin_answer(&node->writes, 5, request, MINTED);
@@ -363,7 +360,7 @@ static bool answer_mint(Node *node, const Request *request, size_t first) {
         put_bytes(&node->writes, state.at, state.size);
     }
     put_array(&node->writes, 0); /* no contexts: each is the clock of its state */
-    put_array(&node->writes, 0); /* no codes: all keys succeeded */
+    put_array(&node->writes, 0); /* no error codes: all keys succeeded */
     return end_answer(&node->writes, start) && note_call(node, request);
 }
 
@@ -378,14 +375,14 @@ static int mint(Node *node, Request *request) {
     for (size_t i = 0; done == 1 && i < request->count; i++)
         done = mint_row(node, &request->rows[i], &node->operations[i]);
     if (done == 1 && !answer_mint(node, request, first)) done = -1;
-    if (done != 1) { /* the log gets only the changes of answered requests */
+    if (done != 1) { /* roll back, so that only answered requests are logged */
         undo(node, first);
         *last_life(node) = life;
     }
     return done;
 }
 
-/* The same results as for requests; also 2 if the node already holds exactly this state. */
+/* Merge one key. Returns 1 if stored, 2 if already present, 0 for the slow path, -1 on error. */
 static int merge_row(Node *node, const Row *row) {
     const uint8_t *state = row->value.at;
     size_t size = row->value.size;
@@ -407,7 +404,7 @@ static int merge_row(Node *node, const Row *row) {
     return change(node, row, key, place, place != NULL ? &held : NULL, size) ? 1 : -1;
 }
 
-/* Note that the last answer in `shown` belongs to this request and shows its keys. */
+/* Record the call id and keys of the request whose reply was just appended to `node->reads`. */
 static bool note_shown(Node *node, const Request *request) {
     Shown *asked = node->read_keys;
     if (asked == NULL) {
@@ -439,7 +436,7 @@ static bool note_shown(Node *node, const Request *request) {
     return true;
 }
 
-/* Return the next `count` keys from `at` on. */
+/* Decode `count` length-prefixed keys at `*at` into a list, and advance `*at` past them. */
 static PyObject *next_keys(const uint8_t **at, size_t count) {
     PyObject *keys = PyList_New((Py_ssize_t)count);
     for (size_t i = 0; keys != NULL && i < count; i++) {
@@ -481,8 +478,7 @@ static PyTypeObject ShownType = {
     .tp_dealloc = (destructor)shown_dealloc,
 };
 
-/* Write the answer to a merge, whose changes begin at row `first`. Returns False with an error
- * set. */
+/* Write the reply to a merge whose changes start at row `first`. Returns false on error. */
 static bool answer_merge(Node *node, const Request *request, size_t first) {
     bool has_changed = node->changes->count > first;
     Buffer *answers = has_changed ? &node->writes : &node->reads;
@@ -502,7 +498,7 @@ static int merge(Node *node, Request *request) {
     return done;
 }
 
-/* Returns 1 if the node owns the partition and surely holds all of it, -1 with an error set. */
+/* Return 1 if the node owns the partition and does not doubt it, 0 if not, and -1 on error. */
 static int is_sure(Node *node, uint32_t partition) {
     enum { UNKNOWN, NO, YES };
     uint8_t *known = node->sure != NULL ? &node->sure[partition] : NULL;
@@ -517,7 +513,7 @@ static int is_sure(Node *node, uint32_t partition) {
     return is_so;
 }
 
-/* Reset `sure` if the sets have changed, or are not frozen and may change. */
+/* Clear the cache of `is_sure` if the owned or doubted set has changed or is mutable. */
 static void forget_sure(Node *node) {
     size_t partitions = (size_t)PyList_GET_SIZE(node->maps);
     if (node->sure != NULL && node->sure_owned == node->owned && node->sure_doubted == node->doubted) return;
@@ -561,7 +557,7 @@ static int fetch(Node *node, Request *request) {
 
 /* ---- the interface for Python */
 
-/* True if the request has not expired, and its epochs match the owners known here. */
+/* Return whether a request passes the checks for deadline, partitions and epochs. */
 static bool is_welcome(Node *node, const Request *request) {
     uint64_t expires_ms = request->expires_ms;
     if (request->call % 2 == 0) return false; /* a one-way message, or a reply: wire/calls.py */
@@ -576,19 +572,19 @@ static bool is_welcome(Node *node, const Request *request) {
         if (partition >= partitions) return false;
         if (!Py_IS_TYPE(PyList_GET_ITEM(node->maps, partition), &TableType)) return false;
         PyObject *epoch = PyTuple_GET_ITEM(node->epochs, partition);
-        if (epoch == Py_None) return false; /* the partition changes hands */
+        if (epoch == Py_None) return false; /* a slot of this partition is moving */
         if (memcmp(PyBytes_AS_STRING(epoch), request->epoch.at, EPOCH_SIZE) != 0) return false;
     }
     return true;
 }
 
-/* Returns 1 if done, 0 if it needs the slow path, -1 with an error set. */
+/* Process one request. Returns 1 if done, 0 if it needs the slow path, and -1 on error. */
 static int take(Node *node, const uint8_t *payload, size_t size) {
     Request *request = &node->request;
     size_t reads = node->reads.size, writes = node->writes.size;
     int done = 0;
-    /* If the answers are longer than this, the slow path sends them one by one, as fast as the
-     * other side takes them. */
+    /* Once the buffered replies exceed `batch_bytes`, leave further requests to the slow path,
+     * which applies flow control. */
     if (reads + writes <= node->batch_bytes &&
         read_request(request, payload, size) && is_welcome(node, request))
         done = request->kind == MINT    ? mint(node, request)
@@ -603,7 +599,7 @@ static int take(Node *node, const uint8_t *payload, size_t size) {
 
 static bool get_buffer(Node *node, PyObject *given, Py_buffer *bytes) {
     if (node->has_begun) return PyObject_GetBuffer(given, bytes, PyBUF_SIMPLE) == 0;
-    PyErr_SetString(PyExc_RuntimeError, "take comes between begin and end");
+    PyErr_SetString(PyExc_RuntimeError, "take() must be called between begin() and end()");
     return false;
 }
 
@@ -661,7 +657,9 @@ static PyObject *node_begin(Node *node, PyObject *args) {
                 PyAnySet_Check(doubted) &&
                 PyTuple_GET_SIZE(epochs) == PyList_GET_SIZE(node->maps);
     if (!fits) {
-        PyErr_SetString(PyExc_ValueError, "not what a node has");
+        PyErr_SetString(PyExc_ValueError,
+            "begin() needs an empty or 22-byte writer prefix, sets of owned and doubted "
+            "partitions, and one epoch per partition");
         return NULL;
     }
     drop_all(node);
@@ -669,7 +667,8 @@ static PyObject *node_begin(Node *node, PyObject *args) {
     node->write_calls = PyList_New(0);
     if (node->write_calls == NULL || node->lives.len != sizeof(uint64_t)) {
         drop_all(node);
-        if (!PyErr_Occurred()) PyErr_SetString(PyExc_ValueError, "lives are one number of 64 bits");
+        if (!PyErr_Occurred()) PyErr_SetString(PyExc_ValueError,
+            "the life counter must be a buffer of 64 bits");
         return NULL;
     }
     node->ended = Py_NewRef(ended);
@@ -698,7 +697,7 @@ static PyObject *bytes_of(const Buffer *buffer) {
 static PyObject *node_end(Node *node, PyObject *unused) {
     (void)unused;
     if (!node->has_begun) {
-        PyErr_SetString(PyExc_RuntimeError, "end comes after begin");
+        PyErr_SetString(PyExc_RuntimeError, "end() was called without begin()");
         return NULL;
     }
     PyObject *read_keys = node->read_keys == NULL
@@ -707,16 +706,16 @@ static PyObject *node_end(Node *node, PyObject *unused) {
     PyObject *results = PyObject_CallFunction(node->results, "NNNOO", bytes_of(&node->reads), read_keys,
                                               bytes_of(&node->writes), node->write_calls,
                                               change_count(node) ? (PyObject *)node->changes : Py_None);
-    if (results == NULL) undo(node, 0); /* otherwise the maps would contain changes that are not logged */
+    if (results == NULL) undo(node, 0); /* the maps must not keep unlogged changes */
     drop_all(node);
     return results;
 }
 
-/* note_left(answers, seconds): count answers that were sent, with the time since their requests. */
 static PyObject *node_note_left(Node *node, PyObject *const *args, Py_ssize_t count) {
     uint64_t counts[3] = {0, 0, 0};
     if (count != 2 || !PyBytes_CheckExact(args[0])) {
-        PyErr_SetString(PyExc_TypeError, "note_left(bytes, seconds)");
+        PyErr_SetString(PyExc_TypeError,
+            "note_left() takes the reply frames as bytes, and seconds");
         return NULL;
     }
     double seconds = PyFloat_AsDouble(args[1]);
@@ -748,7 +747,7 @@ static int node_init(Node *node, PyObject *args, PyObject *names) {
     if (!PyArg_ParseTuple(args, "O!O", &PyList_Type, &maps, &results)) return -1;
     for (Py_ssize_t i = 0; i < PyList_GET_SIZE(maps); i++)
         if (!Py_IS_TYPE(PyList_GET_ITEM(maps, i), &TableType)) {
-            PyErr_SetString(PyExc_TypeError, "the maps are tables");
+            PyErr_SetString(PyExc_TypeError, "all maps must be native tables");
             return -1;
         }
     Py_XSETREF(node->maps, Py_NewRef(maps));
@@ -771,21 +770,25 @@ static void node_dealloc(Node *node) {
 }
 
 static PyMethodDef node_methods[] = {
-    {"begin", (PyCFunction)node_begin, METH_VARARGS, "Set the state of the node until `end`."},
-    {"take", (PyCFunction)node_take, METH_O, "Process the request in a frame's payload; False if it needs the slow path."},
+    {"begin", (PyCFunction)node_begin, METH_VARARGS,
+     "Start a batch with the node's current state."},
+    {"take", (PyCFunction)node_take, METH_O,
+     "Process the request in a frame's payload. Return False if it needs the slow path."},
     {"take_frames", (PyCFunction)node_take_frames, METH_O,
-     "Process the first requests of a chunk; their size in bytes."},
-    {"end", (PyCFunction)node_end, METH_NOARGS, "Return the answers and changes: FastResults in core/replica/fast_path.py."},
+     "Process request frames until one needs the slow path. Return the bytes consumed."},
+    {"end", (PyCFunction)node_end, METH_NOARGS,
+     "Finish the batch, and return its replies and changes as FastResults."},
     {"note_left", (PyCFunction)(void (*)(void))node_note_left, METH_FASTCALL,
-     "Count answers that were sent, with the seconds since their requests."},
-    {"took", (PyCFunction)node_took, METH_NOARGS, "Return latencies: (mints, merges, fetches)."},
+     "Record the given latency, in seconds, for each of the given reply frames."},
+    {"took", (PyCFunction)node_took, METH_NOARGS,
+     "Return the latency histograms of mints, merges and fetches."},
     {NULL, NULL, 0, NULL},
 };
 
 static PyTypeObject NodeType = {
     PyVarObject_HEAD_INIT(NULL, 0)
     .tp_name = "dynamo_ray.native._compiled.Node",
-    .tp_doc = "Processes simple requests to one storage node.",
+    .tp_doc = "A storage node's fast path for simple mints, merges and fetches.",
     .tp_basicsize = sizeof(Node),
     .tp_flags = Py_TPFLAGS_DEFAULT,
     .tp_new = PyType_GenericNew,
@@ -795,22 +798,26 @@ static PyTypeObject NodeType = {
 };
 
 static PyMethodDef functions[] = {
-    {"mark_stale", mark_stale, METH_VARARGS, "Mark the buckets of keys that have changed."},
-    {"find_stale", find_stale, METH_VARARGS, "Return (bucket, key) for each key in one of the given buckets."},
+    {"mark_stale", mark_stale, METH_VARARGS, "Mark the Merkle buckets of changed keys as stale."},
+    {"find_stale", find_stale, METH_VARARGS,
+     "Return (bucket, key) for each key in a slice whose Merkle bucket is flagged."},
     {"entries", entries, METH_VARARGS,
-     "Return the input of a digest up to the first state that is not simple; the position of that state; the size."},
+     "Encode keys and state digests for Merkle hashing, stopping at a large or non-simple state. "
+     "Return (encoded bytes, index of the next key, bytes of states hashed)."},
     {"record_frame", record_frame, METH_VARARGS,
-     "Return the log's frame for records without hints; None if they need Python or are too long."},
-    {"fill", fill, METH_VARARGS, "Load keys and states of a partition's file into a table; False if they need Python."},
+     "Encode records without hints as a log frame, or return None if Python must do it."},
+    {"fill", fill, METH_VARARGS,
+     "Load a partition's snapshot columns into a table. Return False if Python must do it."},
     {"replay", replay, METH_VARARGS,
-     "Replay frames up to the first that needs Python; (frames, new records, end, last new position, last position)."},
+     "Replay log frames until one needs Python. Return (frames read, records applied, end offset,"
+     " last position applied, last position read)."},
     {NULL, NULL, 0, NULL},
 };
 
 static PyModuleDef module = {
     PyModuleDef_HEAD_INIT,
     .m_name = "_compiled",
-    .m_doc = "The parts of dynamo_ray that are written in C.",
+    .m_doc = "The C implementation of dynamo_ray's fast paths.",
     .m_size = -1,
     .m_methods = functions,
 };

@@ -1,16 +1,16 @@
 #include "order.h"
 
-/* Keys are sorted by eight bytes at a time, as numbers. So each step reads a key only once. */
+/* Keys are sorted eight bytes at a time, compared as integers, so each pass reads a key once. */
 enum { HEAD_SIZE = 8, LONGER = HEAD_SIZE + 1, AHEAD = 12 };
 
-/* Fewer than MANY items are sorted by comparison. New runs at the end are filled only up to
- * FILLED, to leave room for keys that are inserted later. Merging a key into an existing order
- * costs about MERGED times as much as sorting it with all others. */
+/* Radix sort is used for MANY items or more. A run at the end of the index is filled only up to
+ * FILLED, to leave space for later inserts. Merging a key into the index costs about MERGED times
+ * as much as sorting it in a full rebuild. */
 enum { MANY = 500, FILLED = RUN_PLACES / 8 * 7, MERGED = 4 };
 
 typedef struct {
     uint64_t head;        /* the next bytes of the key, padded with zeros */
-    uint32_t rest, place; /* number of bytes left, at most LONGER; and the place of its block */
+    uint32_t rest, place; /* remaining key length, capped at LONGER; index of the block */
 } Item;
 
 static Piece key_of_place(const Table *table, uint32_t place) { return key_in(table->blocks[place]); }
@@ -33,7 +33,7 @@ static uint64_t head_of(const uint8_t *at, size_t size) {
     return head;
 }
 
-/* Return how many bytes all keys have in common from `depth` on. */
+/* Return the length of the items' common key prefix, ignoring the first `depth` bytes. */
 static size_t common_of(const Table *table, const Item *items, size_t count, size_t depth) {
     Piece first = key_of_place(table, items[0].place);
     size_t common = first.size - depth;
@@ -47,14 +47,13 @@ static size_t common_of(const Table *table, const Item *items, size_t count, siz
     return common;
 }
 
-/* Return the byte of an item by which column number `column` sorts: `rest` first, then the bytes
- * of the head from the last to the first. */
+/* Return an item's digit for radix pass `column`: pass 0 uses `rest`, and the later passes use the
+ * bytes of `head`, least significant first. */
 static uint8_t column_of(const Item *item, int column) {
     return column == 0 ? (uint8_t)item->rest : (uint8_t)(item->head >> (8 * (column - 1)));
 }
 
-/* Sort in the order of compare_items, but without comparisons: a radix sort by one column after
- * the other, which is stable. `spare` has room for as many items. */
+/* Radix-sort items in the order of compare_items. `spare` is scratch space for `count` items. */
 static void sort_by_columns(Item *items, Item *spare, size_t count) {
     uint32_t starts[HEAD_SIZE + 1][256] = {{0}};
     for (size_t i = 0; i < count; i++)
@@ -62,7 +61,7 @@ static void sort_by_columns(Item *items, Item *spare, size_t count) {
     Item *from = items, *to = spare;
     for (int column = 0; column <= HEAD_SIZE; column++) {
         uint32_t *start = starts[column], before = 0;
-        if (start[column_of(items, column)] == count) continue; /* all items are equal in this column */
+        if (start[column_of(items, column)] == count) continue; /* all digits are equal */
         for (int byte = 0; byte < 256; byte++) {
             uint32_t with_it = start[byte];
             start[byte] = before;
@@ -76,8 +75,7 @@ static void sort_by_columns(Item *items, Item *spare, size_t count) {
     if (from != items) memcpy(items, from, count * sizeof *items);
 }
 
-/* Sort items by their keys, which are all equal up to `depth`. `spare` has room for as many
- * items. */
+/* Sort items whose keys share the first `depth` bytes. `spare` is scratch space of equal size. */
 static void sort_items(const Table *table, Item *items, Item *spare, size_t count, size_t depth) {
     depth += common_of(table, items, count, depth);
     for (size_t i = 0; i < count; i++) {
@@ -95,13 +93,12 @@ static void sort_items(const Table *table, Item *items, Item *spare, size_t coun
     }
 }
 
-/* The position of a key in the order, or where it would be inserted: a run, and an index in it.
- * Behind the last key, `run` is the number of runs. */
+/* A position in the sorted index: a run and an offset in it. At the end, `run` is `run_count`. */
 typedef struct {
     uint32_t run, at;
 } Spot;
 
-/* True if the key at a place is less than `key`, or equal to it if `after` is set. */
+/* Return whether the key at `place` is < `key`, or <= `key` if `after` is set. */
 static bool is_before(const Table *table, uint32_t place, Piece key, bool after) {
     int told = compare_keys(key_of_place(table, place), key);
     return told < 0 || (after && told == 0);
@@ -111,11 +108,10 @@ static bool ends_before(const Table *table, uint32_t run, Piece key, bool after)
     return is_before(table, table->runs[run]->places[table->runs[run]->count - 1], key, after);
 }
 
-/* Find the first key that is not less than `key`; or, if `after` is set, greater than it. The
- * search begins at run `low`. */
+/* Find the first key that is >= `key`, or > `key` if `after` is set, starting at run `low`. */
 static Spot find_spot(const Table *table, uint32_t low, Piece key, bool after) {
     uint32_t high = table->run_count;
-    if (low < high && !ends_before(table, low, key, after)) high = low; /* fast path for keys in order */
+    if (low < high && !ends_before(table, low, key, after)) high = low; /* shortcut: in run `low` */
     while (low < high) {
         uint32_t middle = low + (high - low) / 2;
         if (ends_before(table, middle, key, after)) low = middle + 1;
@@ -131,7 +127,7 @@ static Spot find_spot(const Table *table, uint32_t low, Piece key, bool after) {
     return spot;
 }
 
-/* Insert an empty run at index `at`. Returns NULL if there was no memory. */
+/* Insert an empty run at index `at` and return it, or NULL if out of memory. */
 static Run *add_run(Table *table, uint32_t at) {
     if (table->run_count == table->run_room) {
         uint32_t room = table->run_room + table->run_room / 4 + 1;
@@ -159,10 +155,9 @@ static void shift_places(Run *from, Run *to, uint32_t count) {
     to->count += count;
 }
 
-/* Insert a place at its spot, and split the run if it is full. Returns False if there was no
- * memory. */
+/* Insert `place` into the index at `spot`, splitting a full run. False if out of memory. */
 static bool insert_place(Table *table, Spot spot, uint32_t place) {
-    if (spot.run == table->run_count) { /* behind the last key */
+    if (spot.run == table->run_count) { /* append after the last key */
         if (spot.run == 0 || table->runs[spot.run - 1]->count >= FILLED) {
             if (add_run(table, spot.run) == NULL) return false;
         } else {
@@ -229,14 +224,14 @@ bool arrange(Table *table, uint32_t most) {
     Spot spot = {0, 0};
     for (uint32_t i = 0; is_good && i < count; i++) {
         if (spot.run < table->run_count) spot = find_spot(table, spot.run, key_of_place(table, items[i].place), false);
-        bool is_behind = spot.run == table->run_count; /* behind all keys, and so are the following ones */
+        bool is_behind = spot.run == table->run_count; /* if so, all later keys are appended too */
         is_good = insert_place(table, spot, items[i].place);
         if (is_behind) spot.run = table->run_count;
     }
     PyMem_Free(items);
     table->arranged = place;
     if (!is_good) {
-        forget_order(table); /* the order would be incomplete */
+        forget_order(table); /* the index would be incomplete */
         PyErr_NoMemory();
     }
     return is_good;
@@ -251,14 +246,13 @@ PyObject *table_arrange(Table *table, PyObject *given) {
 
 /* ---- reading a range of several tables */
 
-/* The requested range: keys with this prefix that are not less than `start`, or greater than it
- * if `after` is set. */
+/* A range query: the keys with `prefix` that are >= `start`, or > `start` if `after` is set. */
 typedef struct {
     Piece prefix, start;
     bool after;
 } Wanted;
 
-/* The position of a reader in a table's order. The next run follows after `end`. */
+/* A cursor in a table's sorted index. `order` and `end` are the current run's places and count. */
 typedef struct {
     const Table *table;
     const uint32_t *order;
@@ -279,7 +273,7 @@ static void go_on(Cursor *cursor) {
     cursor->end = table->runs[cursor->run]->count;
 }
 
-/* Restore the order of the heap by moving the item at index `at` down. */
+/* Restore the min-heap property by sifting the item at index `at` down. */
 static void sink(Cursor *heap, size_t count, size_t at) {
     Cursor sinking = heap[at];
     for (size_t next; (next = 2 * at + 1) < count; at = next) {
@@ -290,12 +284,12 @@ static void sink(Cursor *heap, size_t count, size_t at) {
     heap[at] = sinking;
 }
 
-/* True if the cursor has a key with this prefix. */
+/* Return whether the cursor points at a key that starts with `prefix`. */
 static bool is_within(Cursor cursor, Piece prefix) {
     return cursor.at < cursor.end && begins_with(key_at_cursor(cursor), prefix);
 }
 
-/* Add a cursor for a table, after sorting all of its keys. Returns False with an error set. */
+/* Update a table's sorted index, and append a cursor if any key is in range. False on error. */
 static bool add_cursor(Table *table, const Wanted *wanted, Cursor *cursors, size_t *count) {
     if (!arrange(table, UINT32_MAX)) return false;
     Spot start = find_spot(table, 0, wanted->start, wanted->after);
@@ -312,7 +306,7 @@ static bool add_object(PyObject *list, PyObject *object) {
     return is_added;
 }
 
-/* Collect the first keys of all tables, with their states if `states` is a list. */
+/* Merge the cursors, appending up to `most` keys to `keys`, and their states to `states` if set. */
 static bool collect(Cursor *heap, size_t count, Piece prefix, Py_ssize_t most, PyObject *keys, PyObject *states) {
     for (size_t at = count / 2; at-- > 0;) sink(heap, count, at);
     while (count && PyList_GET_SIZE(keys) < most) {

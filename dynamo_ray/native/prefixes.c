@@ -1,8 +1,5 @@
-/* A table of prefixes. A prefix is found by its bytes through hash chains, or directly by its
- * number.
- *
- * There is one for each run of each node, so they are few. Numbers that are no longer used are
- * assigned again first. */
+/* The table of interned writer id prefixes: an array indexed by number, with hash chains for lookup
+ * by content. It stays small, because each incarnation of a node has only one prefix. */
 #define PY_SSIZE_T_CLEAN
 #include <Python.h>
 
@@ -13,7 +10,7 @@ enum { CHAINS = 1024, MOST = UINT16_MAX, ROOM_AT_FIRST = 16 };
 typedef struct {
     uint64_t holders;
     uint8_t bytes[PREFIX_SIZE];
-    uint16_t next; /* in its chain, or in the list of free numbers */
+    uint16_t next; /* the next number in the hash chain or the free list */
 } Prefix;
 
 static Prefix *prefixes; /* the first entry is unused, because number 0 ends a chain */
@@ -25,7 +22,7 @@ static uint16_t *chain_of(const uint8_t *prefix) {
     return &chains[(mixed * 0x9E3779B97F4A7C15u) >> 54];
 }
 
-/* Return an unused number, or NO_PREFIX. */
+/* Return an unused number, preferably a freed one, or NO_PREFIX if none can be allocated. */
 static uint16_t new_number(void) {
     uint16_t number = free_ones;
     if (number != NO_PREFIX) {

@@ -1,22 +1,22 @@
-/* Prefixes of writer ids (node and incarnation). Many writer ids share one, so it is stored once
- * for all keys. */
+/* Interns the prefixes of writer ids (node and incarnation) as reference-counted 16-bit numbers.
+ * Many keys share a prefix, so this saves memory. */
 #ifndef DYNAMO_RAY_PREFIXES_H
 #define DYNAMO_RAY_PREFIXES_H
 
 #include "state.h"
 
-/* Return the number of these PREFIX_SIZE bytes, and count one more reference. Returns NO_PREFIX
- * if there is no room for it. */
+/* Intern a prefix of PREFIX_SIZE bytes, take a reference to it, and return its number. Returns
+ * NO_PREFIX if memory or numbers have run out. */
 enum { NO_PREFIX = 0 };
 uint16_t hold_prefix(const uint8_t *prefix);
 
-/* Count one more reference to a number in use. */
+/* Take another reference to an interned prefix. */
 void hold_again(uint16_t number);
 
-/* Return the bytes of a number in use. */
+/* Return the bytes of an interned prefix. */
 const uint8_t *prefix_of(uint16_t number);
 
-/* Drop a reference. After the last one, the number can be assigned to another prefix. */
+/* Release a reference. After the last one, the number can be reused for another prefix. */
 void release_prefix(uint16_t number);
 
 #endif

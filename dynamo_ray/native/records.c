@@ -1,5 +1,4 @@
-/* Creates a frame of the log for records without hints, with the same bytes as storage/frames.py
- * and storage/codec.py. */
+/* Encodes hint-free records as a log frame, byte for byte like storage/frames.py and codec.py. */
 #define PY_SSIZE_T_CLEAN
 #include <Python.h>
 
@@ -12,8 +11,8 @@ enum { MOST_PARTITIONS = 16384 };
 
 const uint8_t FRAME_MAGIC[4] = {0xD7, 'D', 'R', 0x1E};
 
-/* The constant parts of the flatbuffer tables of a RecordBatch message with 4 columns and 11
- * buffers. The numbers are written between them. */
+/* The constant parts of the header of an Arrow RecordBatch with 4 columns and 11 buffers.
+ * `write_message_head` writes the sizes and offsets between them. */
 static const uint8_t MESSAGE[40] = {
     0xFF, 0xFF, 0xFF, 0xFF, 0x48, 1, 0, 0, 0x14, 0, 0, 0, 0, 0, 0, 0, 0x0C, 0, 0x16, 0,
     6,    0,    5,    0,    8,    0, 12, 0, 12,  0, 0, 0, 0, 3, 4, 0, 0x18, 0, 0,    0,
@@ -55,7 +54,7 @@ void write_message_head(uint8_t *at, const Body *body) {
         body->state_ends, 0, body->state_ends, ends, body->states, body->states_size,
         body->hint_bits, (rows + 7) / 8, body->hint_ends, ends, body->size, 0,
     };
-    const uint64_t columns[8] = {rows, 0, rows, 0, rows, 0, rows, rows}; /* number of rows and of nulls */
+    const uint64_t columns[8] = {rows, 0, rows, 0, rows, 0, rows, rows}; /* rows, nulls */
     at = put_constant(at, MESSAGE, sizeof MESSAGE);
     at = put_little(at, body->size, 8);
     at = put_constant(at, BATCH, sizeof BATCH);
@@ -66,14 +65,14 @@ void write_message_head(uint8_t *at, const Body *body) {
     for (int i = 0; i < 8; i++) at = put_little(at, columns[i], 8);
 }
 
-/* The input of a frame: three Python columns, or the changes of the fast path. */
+/* The records to encode: either three Python columns, or the fast path's Changes object. */
 typedef struct {
     PyObject *partitions, *keys, *states;
     const Changes *changes; /* if not NULL, the columns are not set */
     size_t rows;
 } Source;
 
-/* Write a column of bytes: the end of each item, and the content. */
+/* Write an Arrow binary column: the offsets to `ends`, and the concatenated items to `content`. */
 static void lay_out(uint8_t *ends, uint8_t *content, PyObject *column, size_t rows) {
     uint64_t end = 0;
     ends = put_little(ends, 0, 4);
@@ -86,7 +85,7 @@ static void lay_out(uint8_t *ends, uint8_t *content, PyObject *column, size_t ro
     }
 }
 
-/* Write zeros to the gaps: up to 7 bytes after each column, and the column of hints. */
+/* Zero the alignment padding after each buffer, and the all-null hints column. */
 static void clear_gaps(uint8_t *content, const Body *body) {
     const uint64_t ends[] = {body->key_ends, body->keys, body->state_ends, body->states, body->hint_bits};
     for (size_t i = 0; i < sizeof ends / sizeof *ends; i++) memset(content + ends[i] - 8, 0, 8);
@@ -112,14 +111,14 @@ static void lay_out_all(uint8_t *content, const Body *body, const Source *from) 
     for (size_t i = 0; i < from->rows; i++) {
         const Change *change = &changes->rows[i];
         put_little(content + 4 * i, change->partition, 4);
-        put_little(key_ends + 4 * i + 4, change->key_end, 4); /* behind the first end, which is 0 */
+        put_little(key_ends + 4 * i + 4, change->key_end, 4); /* skip the leading 0 */
         put_little(state_ends + 4 * i + 4, change->state_end, 4);
     }
     memcpy(content + body->keys, changes->keys.at, changes->keys.size);
     memcpy(content + body->states, changes->states.at, changes->states.size);
 }
 
-/* Return the total size of the items; -1 if one of them is not bytes. */
+/* Return the total size of a column's items, or -1 if any item is not a bytes object. */
 static int64_t size_of_column(PyObject *column) {
     int64_t size = 0;
     for (Py_ssize_t i = 0; i < PySequence_Fast_GET_SIZE(column); i++) {
@@ -135,8 +134,7 @@ static Piece state_at(const Source *from, size_t row) {
     return (Piece){(const uint8_t *)PyBytes_AS_STRING(state), (size_t)PyBytes_GET_SIZE(state)};
 }
 
-/* Return the kind of the frame: 2 if one of the states is a delta (core/versions/deltas.py),
- * else 0. */
+/* Return the frame's kind byte: 2 if any state is a delta (core/versions/deltas.py), else 0. */
 static uint8_t kind_of(const Source *from) {
     for (size_t i = 0; i < from->rows; i++) {
         Piece state = state_at(from, i);
@@ -145,8 +143,8 @@ static uint8_t kind_of(const Source *from) {
     return 0;
 }
 
-/* Write the different partitions of the rows to `places`, in order. Returns their number, or -1
- * if one is too large. */
+/* Write the rows' distinct partitions to `places` in ascending order. Returns their count, or -1 if
+ * a partition is invalid or too large. */
 static int64_t places_of(const Source *from, uint32_t *places) {
     uint64_t seen[MOST_PARTITIONS / 64] = {0};
     int64_t count = 0;
@@ -154,7 +152,7 @@ static int64_t places_of(const Source *from, uint32_t *places) {
         unsigned long partition =
             from->changes != NULL ? from->changes->rows[i].partition
                                   : PyLong_AsUnsignedLong(PySequence_Fast_GET_ITEM(from->partitions, (Py_ssize_t)i));
-        if (partition >= MOST_PARTITIONS) return -1; /* or not a number; then an error is set */
+        if (partition >= MOST_PARTITIONS) return -1; /* a failed conversion also ends up here */
         seen[partition / 64] |= (uint64_t)1 << partition % 64;
     }
     for (uint32_t word = 0; word < MOST_PARTITIONS / 64; word++)
@@ -163,7 +161,7 @@ static int64_t places_of(const Source *from, uint32_t *places) {
     return count;
 }
 
-/* Return the frame; None if the rows need Python. */
+/* Encode the log frame. Returns None if the rows exceed `most` bytes or Python must encode them. */
 static PyObject *frame_of(const Source *from, uint32_t seed, uint64_t segment, uint64_t offset, uint64_t position,
                           int64_t most) {
     const Changes *changes = from->changes;
@@ -221,7 +219,7 @@ PyObject *record_frame(PyObject *module, PyObject *args) {
     }
     bool are_there = true;
     for (int i = 0; i < 3 && are_there; i++) {
-        columns[i] = PySequence_Fast(given[i], "a column is a list");
+        columns[i] = PySequence_Fast(given[i], "a column must be a sequence");
         are_there = columns[i] != NULL;
     }
     if (are_there) {

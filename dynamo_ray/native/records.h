@@ -1,5 +1,5 @@
-/* The layout of the log's records without hints, the same as in storage/frames.py and
- * storage/codec.py. */
+/* The layout of a log frame whose records have no hints. The frame contains an Arrow IPC message,
+ * and must match storage/frames.py and storage/codec.py. */
 #ifndef DYNAMO_RAY_RECORDS_H
 #define DYNAMO_RAY_RECORDS_H
 
@@ -9,7 +9,7 @@ enum { FRAME_SIZE = 46, MESSAGE_HEAD = 336 };
 
 extern const uint8_t FRAME_MAGIC[4];
 
-/* The offsets of the columns' buffers in the body of the message. */
+/* The offsets and sizes of the column buffers in the body of the Arrow message. */
 typedef struct {
     uint64_t rows, places, key_ends, keys, keys_size, state_ends, states, states_size, hint_bits,
         hint_ends, size;
@@ -17,7 +17,7 @@ typedef struct {
 
 Body body_of(uint64_t rows, uint64_t keys_size, uint64_t states_size);
 
-/* Write the MESSAGE_HEAD bytes before the body. */
+/* Write the Arrow message's header (MESSAGE_HEAD bytes), which precedes the body. */
 void write_message_head(uint8_t *at, const Body *body);
 
 #endif

@@ -1,8 +1,8 @@
-/* Recovery: loads records with a state and without hints from the log into the maps.
+/* Speeds up recovery by loading log frames and snapshot files directly into tables.
  *
- * It gives the same results as storage/filling.py with storage/frames.py and storage/codec.py.
- * It stops before the first frame that is anything else: damaged, closing the log, containing
- * deltas, or out of order. */
+ * The results match storage/filling.py. Replay stops at the first frame that Python must handle:
+ * one that is damaged, out of order or closes the log, or that has hints, deltas or dropped
+ * keys. */
 #define PY_SSIZE_T_CLEAN
 #include <Python.h>
 
@@ -30,8 +30,7 @@ static uint32_t little_u32(const uint8_t *at) {
 
 static uint64_t little_u64(const uint8_t *at) { return (uint64_t)little_u32(at + 4) << 32 | little_u32(at); }
 
-/* True if the offsets of a column begin at 0, end at the size of its content, and never
- * decrease. */
+/* Return whether an Arrow column's offsets start at 0, never decrease, and end at `size`. */
 static bool is_whole(const uint8_t *ends, uint64_t rows, uint64_t size) {
     uint32_t last = little_u32(ends);
     if (last != 0 || little_u32(ends + 4 * rows) != size) return false;
@@ -43,7 +42,7 @@ static bool is_whole(const uint8_t *ends, uint64_t rows, uint64_t size) {
     return true;
 }
 
-/* Read a message whose records all have a state, no hints, and a partition below `partitions`. */
+/* Parse an Arrow message. Fails if a record has a hint, no state or an invalid partition. */
 static bool read_message(LogFrame *frame, const uint8_t *at, uint64_t size, uint64_t partitions) {
     uint8_t head[MESSAGE_HEAD];
     if (size < MESSAGE_HEAD) return false;
@@ -75,8 +74,8 @@ static bool read_frame(LogFrame *frame, const Segment *log, uint64_t at, uint64_
            read_message(frame, message, size, partitions);
 }
 
-/* The result of recovery so far, as in storage/filling.py. `told` is None if replaced states are
- * not needed. */
+/* The recovery state, mirroring Filling in storage/filling.py. `told` is a list that collects
+ * replaced states, or None if the caller does not need them. */
 typedef struct {
     PyObject *maps, *hints, *older, *told;
 } Filling;
@@ -90,8 +89,8 @@ static PyObject *bytes_of(Piece piece) {
     return PyBytes_FromStringAndSize((const char *)piece.at, (Py_ssize_t)piece.size);
 }
 
-/* Add (key, before, after) to `told` if a record replaces another state. Takes over the
- * reference `before`, which may be NULL. */
+/* Append (key, before, after) to `told` if the state changed. Steals `before`, which may be
+ * NULL. */
 static int tell(const Filling *filling, PyObject *key, PyObject *before, PyObject *after) {
     int failed = 0;
     if (filling->told != Py_None && before != NULL) {
@@ -104,8 +103,8 @@ static int tell(const Filling *filling, PyObject *key, PyObject *before, PyObjec
     return failed;
 }
 
-/* Remove and return a key's last state in the log records that the snapshot covers. Returns a
- * new reference, or NULL. */
+/* Pop the key's last state from `older`, which tracks log records that the snapshot already covers.
+ * Returns a new reference, or NULL. */
 static PyObject *pop_older(const Filling *filling, PyObject *key) {
     if (PyDict_GET_SIZE(filling->older) == 0) return NULL;
     PyObject *word = PyDict_GetItemWithError(filling->older, key); /* (partition, state) */
@@ -115,7 +114,7 @@ static PyObject *pop_older(const Filling *filling, PyObject *key) {
     return state;
 }
 
-/* Put a state into the table. `before` gets the replaced block, which the caller frees. */
+/* Store a state in the table. `*before` receives the replaced block, which the caller frees. */
 static int put(Table *table, Piece key, Piece state, Block **before) {
     Block *block = new_block(key, state, NULL);
     if (block == NULL) return -1;
@@ -124,8 +123,7 @@ static int put(Table *table, Piece key, Piece state, Block **before) {
     return -1;
 }
 
-/* Update hints, `older` and `told` after a record was put into its table. Nearly always there is
- * nothing to do. */
+/* After storing a record, drop the key's hints and report the state that the record replaced. */
 static int follow(const Filling *filling, Piece name, Piece record, const Block *replaced) {
     bool is_told = filling->told != Py_None && replaced != NULL;
     if (!is_told && PyDict_GET_SIZE(filling->older) == 0 && PyDict_GET_SIZE(filling->hints) == 0) return 0;
@@ -186,7 +184,7 @@ static int take(const Filling *filling, const LogFrame *frame, bool is_covered) 
 static bool are_tables(PyObject *maps) {
     for (Py_ssize_t i = 0; i < PyList_GET_SIZE(maps); i++)
         if (!Py_IS_TYPE(PyList_GET_ITEM(maps, i), &TableType)) {
-            PyErr_SetString(PyExc_TypeError, "the maps are tables");
+            PyErr_SetString(PyExc_TypeError, "all maps must be native tables");
             return false;
         }
     return true;
@@ -229,10 +227,10 @@ PyObject *replay(PyObject *module, PyObject *args) {
     return failed ? NULL : Py_BuildValue("KKKKK", frames, records, at, position, last);
 }
 
-/* Load a partition's file, whose columns are in Arrow's format without nulls. Returns False if a
- * row belongs to another partition. */
+/* Load a partition's snapshot file, given as Arrow buffers without nulls, into a table. Returns
+ * False and loads nothing if the buffers are inconsistent or a row is from another partition. */
 PyObject *fill(PyObject *module, PyObject *args) {
-    Py_buffer columns[5]; /* partitions, ends of keys, keys, ends of states, states */
+    Py_buffer columns[5]; /* partitions, key offsets, keys, state offsets, states */
     PyObject *into;
     unsigned long long partition, rows;
     (void)module;

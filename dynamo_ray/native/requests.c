@@ -11,7 +11,6 @@ bool make_rows(Row **rows, size_t *room, size_t count) {
     return true;
 }
 
-/* Create a row for each key. */
 static bool read_keys(Request *request, Reader *reader) {
     size_t count = read_array(reader);
     if (reader->bad || count == 0 || count > MOST_ROWS) return false;
@@ -44,7 +43,7 @@ static bool read_values(Request *request, Reader *reader) {
     return true;
 }
 
-/* Check the contexts and lifetimes of a mint, and read its put ids. */
+/* Read a mint's put ids. Returns false if any put has a context or a TTL. */
 static bool read_simple_puts(Request *request, Reader *reader) {
     if (read_array(reader) != request->count) return false;
     for (size_t i = 0; i < request->count; i++)
@@ -77,7 +76,7 @@ bool read_request(Request *request, const uint8_t *payload, size_t size) {
         if (is_mint && !read_simple_puts(request, &reader)) return false;
         Piece hint_for = read_bytes(&reader);
         if (hint_for.at == NULL || hint_for.size != 0) return false;
-        if (is_merge && read_bool(&reader)) return false; /* durable */
+        if (is_merge && read_bool(&reader)) return false; /* the merge requests an fsync */
     }
     return !reader.bad && reader.at == reader.end;
 }

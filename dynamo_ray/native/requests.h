@@ -1,5 +1,5 @@
-/* Simple requests to a storage node, as rows that point into the frame. core/messages/messages.py
- * defines the columns. */
+/* Parses a Mint, Merge or Fetch request (core/messages/messages.py) into one row per key. The rows
+ * point into the received frame. */
 #ifndef DYNAMO_RAY_REQUESTS_H
 #define DYNAMO_RAY_REQUESTS_H
 
@@ -11,7 +11,7 @@ enum { PUT_ID_SIZE = 16, EPOCH_SIZE = 8 };
 typedef struct {
     Piece key, value, put_id; /* `value` is the value to mint, or the state to merge */
     uint32_t partition;
-    uint32_t hash; /* of the key, used by nodes: table.h */
+    uint32_t hash; /* the key's hash (table.h), set only on storage nodes */
 } Row;
 
 typedef struct {
@@ -21,13 +21,12 @@ typedef struct {
     size_t count, room;
 } Request;
 
-/* Read a frame's payload. Returns False for all that is not simple: other kinds of messages,
- * contexts, deletes, lifetimes, copies with hints, merges that must be durable, long values, and
- * invalid messages. */
+/* Parse a frame's payload. Returns false if the message needs the slow path: it is invalid or of
+ * another kind, or it has a context, delete, TTL, hint, large value or request for an fsync. */
 bool read_request(Request *request, const uint8_t *payload, size_t size);
 
-/* Make room for `count` rows; `room` is the present number. Returns False if there is no memory,
- * and then nothing has changed. */
+/* Grow `rows` to hold `count` rows, and update its capacity `room`. Returns false and changes
+ * nothing if out of memory. */
 bool make_rows(Row **rows, size_t *room, size_t count);
 
 #endif

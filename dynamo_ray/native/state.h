@@ -1,5 +1,5 @@
-/* A simple state has one writer and one version, which is the writer's last event.
- * core/versions/version.py describes the layout. */
+/* Field offsets and checks for encoded states (layout: core/versions/version.py). A state is
+ * "simple" if it has one writer and one version, and that version is the writer's latest event. */
 #ifndef DYNAMO_RAY_STATE_H
 #define DYNAMO_RAY_STATE_H
 
@@ -14,13 +14,12 @@ enum {
     PUT_ID_AT = 80,
     LENGTH_AT = 96,
     PAYLOAD_AT = 100,
-    LIFE_AT = 35, /* part of the writer id: the number of the life */
+    LIFE_AT = 35, /* the life number, which is the last part of the writer id */
     DOT_SIZE = 38,
     PREFIX_SIZE = LIFE_AT - WRITER_AT,
 };
 enum { VALUE = 0, PURGED = 2 }; /* kinds of versions */
-/* For any state. Its clock consists of the head, without the number of versions, and of the
- * writers. */
+/* These constants apply to every state, whereas the offsets above are for simple states only. */
 enum { VERSIONS_AT = 9, CLOCK_AT = 13, WRITER_SIZE = 38, BEYOND_SIZE = 12 };
 enum { VERSION_SIZE = 49, EXPIRY_IN_VERSION = 21, LENGTH_IN_VERSION = 45 };
 
@@ -31,7 +30,7 @@ static inline bool is_simple(const uint8_t *state, size_t size) {
            memcmp(state + COUNTER_AT, state + DOT_COUNTER_AT, 8) == 0;
 }
 
-/* Return where a state's versions begin; 0 if the state is shorter than its head says. */
+/* Return the offset at which a state's versions begin, or 0 if the state is malformed. */
 static inline size_t clock_end(const uint8_t *state, size_t size) {
     if (size < CLOCK_AT || state[0] != SIMPLE_HEAD[0]) return 0;
     uint64_t end = CLOCK_AT + (uint64_t)read_u32(state + 1) * WRITER_SIZE +

@@ -1,5 +1,4 @@
-/* crc32(data): the same as zlib's, for wire/frames.py. It is many times as fast if the processor
- * supports it. */
+/* Exports crc32(data), a much faster replacement for zlib.crc32, if the CPU supports it. */
 #include "checks.h"
 #include "functions.h"
 
@@ -13,7 +12,7 @@ static PyObject *crc32_in(PyObject *module, PyObject *data) {
 }
 
 static PyMethodDef functions[] = {
-    {"crc32", crc32_in, METH_O, "Return the CRC-32 of some bytes."},
+    {"crc32", crc32_in, METH_O, "Return the CRC-32 of a bytes-like object."},
     {NULL, NULL, 0, NULL},
 };
 

@@ -1,20 +1,18 @@
 #include "order.h"
 
-/* The index uses linear probing. A cell is 0 if it is free. Else its low bits are a place,
- * counted from 1, and its other bits are those of the key's hash. So a block is hardly ever read
- * in vain. */
+/* The index uses linear probing, and 0 marks a free cell. A used cell holds place + 1 in its low
+ * bits and the key's hash in its high bits, so a lookup rarely reads the wrong block. */
 
 enum { LEAST_BITS = 3, MOST_BITS = 31, LEAST_ROOM = 4, MANY = 64, AHEAD = 16 };
 
 Key key_of(Piece bytes) {
-    /* Python's hash function, which is seeded, so that nobody can choose keys that collide. */
+    /* Python's hash is randomly seeded, so an attacker cannot choose keys that collide. */
     return (Key){bytes, (uint32_t)PyHash_GetFuncDef()->hash(bytes.at, (Py_ssize_t)bytes.size)};
 }
 
 static uint32_t mask_of(const Table *table) { return ((uint32_t)1 << table->bits) - 1; }
 
-/* Return the cell of a key, or the free cell for it if the key is missing. There must be an
- * index. */
+/* Return the key's cell, or the free cell where it would be inserted. The index must exist. */
 static uint32_t find_cell(const Table *table, Key key) {
     uint32_t mask = mask_of(table), at = key.hash & mask, cell;
     while ((cell = table->index[at]) != 0) {
@@ -39,13 +37,13 @@ static void enter(Table *table, uint32_t place) {
     table->index[at] = (hash & ~mask) | (place + 1);
 }
 
-/* Close the gaps between blocks, and create an index with `bits` bits. Returns False if there is
- * no memory, and then nothing has changed. */
+/* Compact `blocks`, and rebuild the index with 1 << `bits` cells. Returns false and changes nothing
+ * if out of memory. */
 static bool rebuild(Table *table, uint8_t bits) {
     uint32_t *index = table->index, *moved = table->index, place = 0;
     if (bits != table->bits && (index = PyMem_Malloc(sizeof(uint32_t) << bits)) == NULL) return false;
     for (uint32_t from = 0; from < table->used; from++) {
-        moved[from] = place; /* the old index is not needed any more, and has room for this */
+        moved[from] = place; /* reuse the old index as scratch space */
         if (table->blocks[from] == NULL) continue;
         table->blocks[place] = table->blocks[from];
         table->hashes[place++] = table->hashes[from];
@@ -75,8 +73,7 @@ static bool resize(Table *table, uint32_t room) {
     return true;
 }
 
-/* Ensure that there is a free place, and that a quarter of the cells is free. Gaps of removed
- * keys are reused first. */
+/* Make space for one more key, by compacting the table if it has many gaps, or else growing it. */
 static bool make_room(Table *table) {
     uint32_t most = table->bits ? ((uint32_t)1 << table->bits) / 4 * 3 : 0;
     if (table->used < table->room && table->used < most) return true;
@@ -87,8 +84,7 @@ static bool make_room(Table *table) {
     return bits <= MOST_BITS && rebuild(table, bits);
 }
 
-/* Release memory after many keys were removed. If there is no memory for the smaller arrays,
- * nothing changes. */
+/* Shrink the table if most of its keys were removed. A failed allocation is harmless here. */
 static void give_back(Table *table) {
     if (table->count >= table->used / 4 || table->used < MANY) return;
     uint8_t bits = table->bits;
@@ -133,7 +129,7 @@ bool put_block(Table *table, Key key, Block *block, Block **before) {
     return place != NULL || add_block(table, key, block);
 }
 
-/* Free a cell, and move up later cells that could not be found otherwise. */
+/* Free an index cell, and shift later cells back so that linear probing still finds them. */
 static void free_cell(Table *table, uint32_t at) {
     uint32_t mask = mask_of(table), next = at, cell;
     while ((cell = table->index[next = (next + 1) & mask]) != 0) {

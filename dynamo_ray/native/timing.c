@@ -1,4 +1,4 @@
-/* Histograms, with the bounds from core/metrics/histogram.py. */
+/* Latency histograms, with the bucket boundaries from core/metrics/histogram.py. */
 #include "timing.h"
 
 static double bounds[MOST_BOUNDS];
@@ -8,7 +8,8 @@ int prepare_timing(void) {
     PyObject *histogram = PyImport_ImportModule("dynamo_ray.core.metrics.histogram");
     PyObject *given = histogram == NULL ? NULL : PyObject_GetAttrString(histogram, "BOUNDS");
     Py_ssize_t count = given == NULL ? -1 : PySequence_Size(given);
-    if (count > MOST_BOUNDS) PyErr_SetString(PyExc_ValueError, "there are more bounds than C has room for");
+    if (count > MOST_BOUNDS) PyErr_SetString(PyExc_ValueError,
+        "histogram.BOUNDS has more than 63 entries; raise MOST_BOUNDS in timing.h");
     for (Py_ssize_t i = 0; i < count && !PyErr_Occurred(); i++) {
         PyObject *bound = PySequence_GetItem(given, i);
         if (bound != NULL) bounds[i] = PyFloat_AsDouble(bound);

@@ -1,4 +1,4 @@
-/* Latency histograms, with the same bounds as core/metrics/histogram.py. */
+/* Latency histograms, with the same buckets as core/metrics/histogram.py. */
 #ifndef DYNAMO_RAY_TIMING_H
 #define DYNAMO_RAY_TIMING_H
 
@@ -13,13 +13,13 @@ typedef struct {
     double total_s;
 } Times;
 
-/* Read the bounds. Returns -1 with an error set. */
+/* Load the bucket boundaries from Python. Returns -1 with an exception set on failure. */
 int prepare_timing(void);
 
-/* Count `count` events that took `seconds` each. */
+/* Record `count` events that took `seconds` each. */
 void note_times(Times *times, double seconds, uint64_t count);
 
-/* Return the data of a Histogram: its counts and their sum. */
+/* Return the histogram as a Python tuple: (count per bucket, total seconds). */
 PyObject *told_times(const Times *times);
 
 #endif

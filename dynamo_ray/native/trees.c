@@ -7,8 +7,8 @@
 
 enum { BUCKETS = 1024, HASH_SIZE = 16 };
 
-/* The same as digest in core/versions/version.py: a value and its hash in its place have equal
- * digests. */
+/* Compute a simple state's digest, matching `digest` in core/versions/version.py. The value is
+ * replaced by its hash first, so that purging the value does not change the digest. */
 static void digest_of(uint8_t digest[HASH_SIZE], const Held *state) {
     if (state->head[KIND_AT] != VALUE) {
         blake2b_16(digest, state->head, PAYLOAD_AT, state->rest, state->rest_size);
@@ -29,7 +29,8 @@ PyObject *find_stale(PyObject *module, PyObject *args) {
     (void)module;
     if (!PyArg_ParseTuple(args, "O!nny*", &ListingType, &keys, &start, &stop, &taken)) return NULL;
     if (taken.len != BUCKETS || start < 0)
-        PyErr_SetString(PyExc_ValueError, "a byte for each bucket, and a slice of the keys");
+        PyErr_SetString(PyExc_ValueError,
+            "find_stale() needs 1024 bytes of bucket flags and a non-negative start");
     else
         found = PyList_New(0);
     const Listing *listing = (const Listing *)keys;
