@@ -1,1 +1,1 @@
-"""Benchmarks: what the store costs, beside its floor and beside what people use instead."""
+"""Benchmarks that compare dynamo_ray with minimal baselines and with other stores."""

@@ -1,4 +1,4 @@
-"""`python -m benchmarks` (or `make bench`): the store beside its floor and its peers."""
+"""Runs the main benchmark, which compares dynamo_ray with minimal baselines and other stores."""
 
 from __future__ import annotations
 

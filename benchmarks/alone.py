@@ -1,11 +1,7 @@
-"""Storage nodes in a separate process, and a client that coordinates itself. No Ray.
+"""Runs storage nodes in a child process, without Ray, for benchmarks.
 
-    this process                     the nodes' process
-    client + coordinator ── wire ──► NodeServer, its log, its snapshots
-             └─ a line on stdin ───► a command, or close; the answer is a line of JSON on stdout
-
-`Apart` has any number of nodes; the module that they run answers the commands. `Alone` is one node,
-as in production: it shows what a node's disk, log and snapshots cost.
+The benchmark process holds the client and an embedded coordinator. It controls the child by writing
+one command per line to its stdin, and reads each reply as a line of JSON from its stdout.
 """
 
 from __future__ import annotations
@@ -42,7 +38,10 @@ REACH_S = 5.0
 
 
 class Apart(Served):
-    """Nodes and their client, as a contestant of workloads.py."""
+    """A benchmark contestant whose storage nodes run in a child process.
+
+    The child runs `module`, which must call `serve` to answer the benchmark's commands.
+    """
 
     in_flight = 1
     verbs: Sequence[str] = ("put",)
@@ -57,31 +56,31 @@ class Apart(Served):
         self._node: asyncio.subprocess.Process | None = None
 
     async def start(self) -> None:
-        """Start the nodes, in a new folder or in the one that they have, and connect."""
+        """Start the nodes and connect a client. A restart reuses the previous data directory."""
         self.folder = self.folder or tempfile.mkdtemp(prefix="dra", dir="/tmp")
-        given = {
+        config = {
             "charter": self.charter.to_dict(),
             "secrets": [secret.hex() for secret in self._secrets],
             "folder": self.folder,
         }
         self._node = await begin(self._module, SERVE)
-        told = await self.ask(json.dumps(given))
-        session = await self.open_session(view_from(msgpack.unpackb(bytes.fromhex(told))))
+        view = await self.ask(json.dumps(config))
+        session = await self.open_session(view_from(msgpack.unpackb(bytes.fromhex(view))))
         await session.open(5.0)
         self._client = AsyncClient(session).with_options(timeout_s=5.0)
 
     async def open_session(self, view: View) -> Session:
-        """Open the client's session: the client coordinates itself."""
+        """Create the client's session, with a coordinator embedded in this process."""
         channel = await embedded_channel(self.charter, self._secrets, view)
         return Session([], None, {"here": channel})
 
     async def ask(self, line: str) -> Any:
-        """Send a command to the nodes' process, and return the answer."""
+        """Send a command to the child process and return its decoded JSON reply."""
         assert self._node is not None
         return await ask(self._node, line)
 
     async def stop(self) -> None:
-        """Close the nodes; their folder stays."""
+        """Stop the client and the nodes, but keep the data directory."""
         if self._client is not None:
             await self._client.close()
         if self._node is not None:
@@ -90,13 +89,13 @@ class Apart(Served):
         self._client = self._node = None
 
     async def close(self) -> None:
-        """Close the nodes and remove their folder."""
+        """Stop the client and the nodes, and delete the data directory."""
         await self.stop()
         shutil.rmtree(self.folder, ignore_errors=True)
 
 
 class Alone(Apart):
-    """A single node, which has the only copy of each key."""
+    """A single storage node (N=1) in a child process, for measuring its log and snapshots."""
 
     def __init__(self, name: str, durability: str = "written", partitions: int = 256) -> None:
         settings = Settings(n=1, r=1, w=1, partitions=partitions, durability=durability)
@@ -104,7 +103,7 @@ class Alone(Apart):
 
 
 async def begin(module: str, flag: str) -> asyncio.subprocess.Process:
-    """Start a module in a process that answers the lines on its stdin."""
+    """Run `python -m module flag` as a child process, with pipes for its stdin and stdout."""
     return await asyncio.create_subprocess_exec(
         sys.executable,
         "-m",
@@ -118,7 +117,7 @@ async def begin(module: str, flag: str) -> asyncio.subprocess.Process:
 
 
 async def ask(process: asyncio.subprocess.Process, line: str) -> Any:
-    """Send a line to a process, and return the answer."""
+    """Write a command to a child process's stdin and return its decoded JSON reply."""
     assert process.stdin is not None and process.stdout is not None
     process.stdin.write(line.encode() + b"\n")
     return json.loads(await asyncio.wait_for(process.stdout.readline(), ANSWER_S))
@@ -130,23 +129,23 @@ async def load(node: Apart, space: workloads.Keyspace) -> None:
         await node.put_many(batch)
 
 
-# ---- in the nodes' process
+# ---- code that runs in the child process
 
 
 def resident_bytes() -> int:
-    """Return how much memory this process uses now."""
+    """Return the resident memory (RSS) of this process."""
     pages = int(Path("/proc/self/statm").read_text().split()[1])
     return pages * os.sysconf("SC_PAGE_SIZE")
 
 
 def block_bytes() -> int:
-    """Return how many bytes this process has caused to be written to the disk so far, in pages."""
+    """Return the bytes that this process has written to disk, according to /proc/self/io."""
     lines = Path("/proc/self/io").read_text().splitlines()
     return next(int(line.split()[1]) for line in lines if line.startswith("write_bytes"))
 
 
 async def asked() -> asyncio.StreamReader:
-    """Return a reader for the lines on stdin."""
+    """Return an asyncio stream that reads this process's stdin."""
     loop = asyncio.get_running_loop()
     lines = asyncio.StreamReader(limit=2**24)
     await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(lines), sys.stdin)
@@ -154,12 +153,15 @@ async def asked() -> asyncio.StreamReader:
 
 
 async def serve(answer: Callable[[list[NodeServer], str], Awaitable[Any]]) -> None:
-    """Open the nodes that the first line on stdin describes, and answer lines until `close`."""
+    """Run storage nodes in this process, and pass each command on stdin to `answer`.
+
+    The first line of stdin is the cluster's configuration as JSON. `close` stops the nodes.
+    """
     lines = await asked()
-    given = json.loads(await lines.readline())
-    nodes = await _opened(given)
+    config = json.loads(await lines.readline())
+    nodes = await _opened(config)
     gc.freeze()
-    gc.set_threshold(50_000, 20, 50)  # as actors/hosting.py
+    gc.set_threshold(50_000, 20, 50)  # the same GC settings as in actors/hosting.py
     tell(msgpack.packb(nodes[0].view.to_rows()).hex())
     while (line := (await lines.readline()).decode().strip()) not in ("", "close"):
         tell(await answer(nodes, line))
@@ -168,14 +170,14 @@ async def serve(answer: Callable[[list[NodeServer], str], Awaitable[Any]]) -> No
     tell("closed")
 
 
-async def _opened(given: dict[str, Any]) -> list[NodeServer]:
-    """Open the nodes, and connect them with each other."""
-    charter = charter_from(given["charter"])
-    secrets = [bytes.fromhex(one) for one in given["secrets"]]
+async def _opened(config: dict[str, Any]) -> list[NodeServer]:
+    """Start the nodes listed in the configuration, and connect them to each other."""
+    charter = charter_from(config["charter"])
+    secrets = [bytes.fromhex(one) for one in config["secrets"]]
     nodes: list[NodeServer] = []
     for member in charter.members:
-        place = str(Path(given["folder"]) / member.name)
-        nodes.append(await open_node(charter, secrets, member, place, "127.0.0.1", View()))
+        data_dir = str(Path(config["folder"]) / member.name)
+        nodes.append(await open_node(charter, secrets, member, data_dir, "127.0.0.1", View()))
     for node in nodes:
         for other in nodes:
             node.learn(other.view)
@@ -187,12 +189,12 @@ async def _answer(nodes: list[NodeServer], line: str) -> Any:
     (node,) = nodes
     if line == "snapshot":
         return await node.snapshot()
-    node.longest_hold_s, told = 0.0, node.status()
-    return {**told, "resident": resident_bytes(), "blocks": block_bytes()}
+    node.longest_hold_s, status = 0.0, node.status()
+    return {**status, "resident": resident_bytes(), "blocks": block_bytes()}
 
 
 def tell(what: Any) -> None:
-    """Answer the last line on stdin."""
+    """Send a reply to the parent process, as one line of JSON on stdout."""
     print(json.dumps(what), flush=True)
 
 

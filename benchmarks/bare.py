@@ -1,11 +1,10 @@
-"""Bare actors: the hops and bytes of a quorum request, with a dict update at the end.
+"""Minimal stores on Ray actors that show the lowest possible cost of a quorum request.
 
-They have no versions, log, deadlines or failures. A put goes client → coordinator → first replica →
-back → the two others, and is answered at the second acknowledgement. A get goes to three replicas,
-and is answered at the second reply. The third reply is read and dropped. `WireFloor` uses streams
-between Ray actors (length-prefixed msgpack on asyncio streams and uvloop, calls multiplexed by
-number), `RayFloor` uses Ray actor calls (a threaded coordinator and single-threaded replicas). Both
-are contestants as described in workloads.py.
+They send the same messages as dynamo_ray but only update a dict: there are no versions, log,
+deadlines or failure handling. The coordinator sends a put to one replica and then to the other two,
+and sends a get to all three. It answers the client after the second reply.
+
+`WireFloor` sends length-prefixed msgpack over asyncio streams. `RayFloor` uses Ray actor calls.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ HOST = "127.0.0.1"
 LENGTH = struct.Struct(">I")
 # Larger than a frame of 1,000 keys, so that flow control never pauses the reading of a frame.
 STREAM_LIMIT = 2**20
-# Task events are reports to Ray's dashboard. They are off, as for the store's actors.
+# Disable task events (reports to Ray's dashboard), as dynamo_ray does for its own actors.
 ACTOR = {"num_cpus": 0, "enable_task_events": False}
 
 
@@ -37,27 +36,27 @@ def frame(*fields: object) -> bytes:
 
 
 async def read_frames(reader: asyncio.StreamReader, on_frame: Callable[[list[Any]], None]) -> None:
-    """Read chunks, and handle all frames in each: one wake-up for everything that has arrived."""
-    held = b""
+    """Call `on_frame` with each decoded frame until the stream closes. Reads in large chunks."""
+    buffer = b""
     while chunk := await reader.read(STREAM_LIMIT):
-        held = held + chunk if held else chunk
+        buffer = buffer + chunk if buffer else chunk
         at = 0
-        while len(held) - at >= LENGTH.size:
+        while len(buffer) - at >= LENGTH.size:
             begin = at + LENGTH.size
-            end = begin + LENGTH.unpack_from(held, at)[0]
-            if end > len(held):
+            end = begin + LENGTH.unpack_from(buffer, at)[0]
+            if end > len(buffer):
                 break
-            on_frame(msgpack.unpackb(held[begin:end]))
+            on_frame(msgpack.unpackb(buffer[begin:end]))
             at = end
-        held = held[at:]
+        buffer = buffer[at:]
 
 
 class Listener:
-    """A stream server on a Ray actor's own loop (uvloop, if Ray finds it)."""
+    """Base class for Ray actors that serve requests over TCP on the actor's own uvloop."""
 
     async def listen(self) -> int:
         if type(asyncio.get_running_loop()).__module__.split(".")[0] != "uvloop":
-            raise RuntimeError("this actor's loop is not uvloop")
+            raise RuntimeError("the actor must run on uvloop; install it with `pip install uvloop`")
         self._server = await asyncio.start_server(self._accept, HOST, 0, limit=STREAM_LIMIT)
         port: int = self._server.sockets[0].getsockname()[1]
         return port
@@ -70,7 +69,7 @@ class Listener:
 
 
 class WireReplica(Listener):
-    """A dict behind a stream."""
+    """A replica that serves a plain dict over TCP."""
 
     def __init__(self) -> None:
         self._map: dict[bytes, bytes] = {}
@@ -89,19 +88,19 @@ class WireReplica(Listener):
 
 
 class Flying:
-    """A request in the coordinator: the client that waits for it, and the number of replies."""
+    """The coordinator's record of a request in flight: its client and its reply count."""
 
     __slots__ = ("call", "client", "replies", "request")
 
     def __init__(self, client: asyncio.StreamWriter, call: int, request: bytes | None) -> None:
         self.client = client
         self.call = call
-        self.request = request  # what the other two replicas get after the first; None for a get
+        self.request = request  # the put to forward to the other two replicas; None for a get
         self.replies = 0
 
 
 class WireCoordinator(Listener):
-    """Counts replies, with callbacks instead of a task per request: there is nothing to await."""
+    """A coordinator that forwards requests to three replicas and answers after two replies."""
 
     async def attach(self, ports: list[int]) -> None:
         self._calls = count(1)
@@ -192,7 +191,7 @@ class WireFloor:
 
 
 class RayReplica:
-    """A dict behind Ray calls. Lists of bytes are faster there than one packed string."""
+    """A replica that serves a plain dict through Ray actor calls."""
 
     def __init__(self) -> None:
         self._map: dict[bytes, bytes] = {}
@@ -211,7 +210,7 @@ class RayReplica:
 
 
 class RayCoordinator:
-    """Makes blocking calls in 16 threads, which was a quarter faster than asyncio (README)."""
+    """A coordinator that makes blocking Ray calls in threads, which is faster than asyncio."""
 
     def __init__(self, replicas: list[Any]) -> None:
         self._replicas = replicas
@@ -222,8 +221,8 @@ class RayCoordinator:
         ray.wait([other.remote(*fields) for other in others], num_returns=1)
 
     def read(self, verb: str, *fields: Any) -> Any:
-        asked = [getattr(replica, verb).remote(*fields) for replica in self._replicas]
-        replied, _ = ray.wait(asked, num_returns=2)
+        refs = [getattr(replica, verb).remote(*fields) for replica in self._replicas]
+        replied, _ = ray.wait(refs, num_returns=2)
         return ray.get(replied[0])
 
 

@@ -1,8 +1,4 @@
-"""Chooses how a contestant is encrypted.
-
-That is by the cluster's secret if this Python supports it, else with certificates that are made for
-the run.
-"""
+"""Sets up TLS for the benchmarks that measure an encrypted cluster."""
 
 from __future__ import annotations
 
@@ -19,7 +15,11 @@ HOST = "127.0.0.1"
 
 @contextmanager
 def encryption() -> Iterator[str]:
-    """Provide the value for `start(encrypt=...)`. Raises Missing."""
+    """Yield the value to pass as `dynamo_ray.start(encrypt=...)`.
+
+    This selects TLS with the cluster's secret if this Python supports it. Otherwise it is a
+    directory of temporary certificates, and Missing is raised if `trustme` is not installed.
+    """
     if HAS_SECRET_WAY:
         yield SECRET
         return
@@ -28,11 +28,11 @@ def encryption() -> Iterator[str]:
     except ImportError as error:
         raise Missing("pip install trustme") from error
     authority = trustme.CA()
-    one = authority.issue_cert(HOST)
+    certificate = authority.issue_cert(HOST)
     with tempfile.TemporaryDirectory(prefix="drb") as folder:
         for name, content in (
-            ("tls.crt", one.cert_chain_pems[0]),
-            ("tls.key", one.private_key_pem),
+            ("tls.crt", certificate.cert_chain_pems[0]),
+            ("tls.key", certificate.private_key_pem),
             ("ca.crt", authority.cert_pem),
         ):
             (Path(folder) / name).write_bytes(content.bytes())

@@ -1,13 +1,13 @@
-"""Measures the cost of marks in Merkle trees, and of comparing two owners. Needs no Ray.
+"""Measures the cost of maintaining Merkle trees and of anti-entropy repair, without Ray.
 
     python -m benchmarks.entropy
 
-Upkeep: the same puts go through a node's state machine (core/node/node.py; no disk, no network) in
-turns with trees of all partitions, and with marking switched off. A second run with marking shows
-the noise. How large a part of a whole put this is, upkeep.py measures.
+The first part sends puts to a node's state machine, without disk or network. It alternates between
+marking changed Merkle buckets as stale and not marking them, and repeats the first run to show the
+noise. upkeep.py measures the same overhead for a complete put.
 
-Comparison: two node servers on loopback own the same partitions, and one of them has newer states
-of some keys. All partitions are compared, and the cost of that is printed.
+The second part runs two nodes on loopback, gives one of them newer states for some keys, and
+measures how long it takes to compare and repair all partitions.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ def keys_of(count: int) -> list[bytes]:
 
 
 class Puts:
-    """A node's state machine with `count` keys and a tree for each partition."""
+    """Sends puts to a node's state machine that is preloaded with keys and Merkle trees."""
 
     def __init__(self, count: int) -> None:
         member = Member(b"n" * 8, "n1")
@@ -61,7 +61,7 @@ class Puts:
             hash_all(self.node.replica.forest, partition)
 
     def put(self, at: int, count: int) -> None:
-        """Put `count` keys in one message."""
+        """Put `count` keys, starting at index `at`, in one Mint message."""
         keys, partitions = self.keys[at : at + count], self.partitions[at : at + count]
         n = len(keys)
         ids = [os.urandom(16) for _ in range(n)]
@@ -71,7 +71,7 @@ class Puts:
                 self.node.on_appended(effect.position)
 
     def took_us(self, puts: int, batch: int) -> float:
-        """Return microseconds of processor time per key, including a tick's work on the marks."""
+        """Run `puts` puts in batches and one tick, and return the CPU microseconds per key."""
         began = time.process_time()
         for i in range(puts // batch):
             self.put(i * batch % (len(self.keys) - batch), batch)
@@ -80,7 +80,7 @@ class Puts:
 
 
 def _nothing(*_: Any) -> None:
-    """Replaces marking."""
+    """Do nothing. Patched over `Forest.mark` to disable the marking of stale buckets."""
 
 
 def hash_all(forest: Forest, partition: int) -> None:
@@ -123,8 +123,8 @@ async def compare(count: int, different: int) -> None:
         secrets = [os.urandom(32)]
         servers = []
         for member in members:
-            place = str(Path(folder) / member.name)
-            server = await open_node(charter, secrets, member, place, "127.0.0.1", View(), True)
+            data_dir = str(Path(folder) / member.name)
+            server = await open_node(charter, secrets, member, data_dir, "127.0.0.1", View(), True)
             servers.append(server)
         for server in servers:
             for other in servers:
@@ -141,7 +141,7 @@ async def compare(count: int, different: int) -> None:
 
 
 async def fill(servers: list[NodeServer], count: int) -> None:
-    """Put the first `count` keys on all servers, with equal states, newer than earlier ones."""
+    """Write a new version of the first `count` keys, and give every server the same states."""
     keys = keys_of(count)
     source = Puts(1000)
     maps = servers[0].node.replica.maps
@@ -160,7 +160,7 @@ async def fill(servers: list[NodeServer], count: int) -> None:
 
 
 class Ignored:
-    """A sender that needs no answer."""
+    """A stub connection that discards replies."""
 
     role = b""
 
@@ -171,18 +171,18 @@ class Ignored:
 def count_messages(servers: list[NodeServer]) -> list[int]:
     sent = [0]
     for server in servers:
-        whole = server._send
+        send = server._send
 
-        def counted(node: bytes, message: Any, whole: Any = whole) -> None:
+        def counted(node: bytes, message: Any, send: Any = send) -> None:
             sent[0] += 1
-            whole(node, message)
+            send(node, message)
 
         server._send = counted  # type: ignore[method-assign]
     return sent
 
 
 async def told(servers: list[NodeServer], what: str, sent: list[int]) -> None:
-    """Compare all partitions, and print what it took."""
+    """Run anti-entropy on all partitions, and print its duration, CPU time and traffic."""
     moved = sum(server.node.sync.status()["bytes"] for server in servers)
     messages = sent[0]
     cpu, began = time.process_time(), time.perf_counter()
@@ -207,9 +207,9 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=101)
     parser.add_argument("--keys", type=int, default=100_000)
     parser.add_argument("--different", type=int, default=1_000)
-    given = parser.parse_args()
-    upkeep(given.rounds)
-    asyncio.run(compare(given.keys, given.different))
+    options = parser.parse_args()
+    upkeep(options.rounds)
+    asyncio.run(compare(options.keys, options.different))
 
 
 if __name__ == "__main__":

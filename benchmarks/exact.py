@@ -1,9 +1,9 @@
-"""Measures exact keys beside strict requests for ordinary keys, and beside Redis.
+"""Compares exact keys with strict requests for ordinary keys, and with Redis.
 
     python -m benchmarks.exact [the options of floor.py]
 
-One cluster with durability `synced` holds both kinds of key. Exact keys always wait for fsync, so
-strict puts and Redis do here, too. `make bench` runs this after the other contestants.
+Exact keys always wait for fsync. For a fair comparison, the cluster therefore uses durability
+`synced`, and Redis uses `appendfsync always`. `make bench` runs this after the main benchmark.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ WORKLOADS = [
 
 
 class Strict(Store):
-    """Ordinary keys; every request is strict."""
+    """The contestant that reads and writes ordinary keys with strict quorums."""
 
     verbs: Sequence[str] = ("put_new", "put", "get")
 
@@ -39,17 +39,15 @@ class Strict(Store):
         self.numbers = itertools.count()
 
     async def start(self) -> None:
-        """Start the cluster."""
         await super().start()
         self._client = self.client.with_options(strict=True)
 
     async def put_new(self, value: bytes) -> None:
-        """Put a new key."""
         await self.put(new_key(self.numbers), value)
 
 
 class StrictAgain(Strict):
-    """The same contestant again, in the same cluster: the difference is noise."""
+    """Repeats the strict-quorum measurements on the same cluster, to show the noise."""
 
     def __init__(self, first: Strict) -> None:
         super().__init__("strict request again")
@@ -57,15 +55,14 @@ class StrictAgain(Strict):
         self.numbers = first.numbers
 
     async def start(self) -> None:
-        """Use the first contestant's cluster."""
         self._client = self._first.client
 
     async def close(self) -> None:
-        """Do nothing: the first contestant closes the cluster."""
+        """Do nothing, because the shared cluster belongs to another contestant."""
 
 
 class Exact:
-    """The exact keys of the same cluster."""
+    """The contestant that reads and writes exact keys, on the cluster of the strict contestant."""
 
     name = "exact key"
     in_flight = 1
@@ -79,66 +76,56 @@ class Exact:
         self.added = 0
 
     async def start(self) -> None:
-        """Use the strict contestant's cluster."""
         self._keys = self._cluster.client.exact
 
     async def put(self, key: bytes, value: bytes) -> None:
-        """Put one key, whatever it holds."""
         await self._keys.put(key, value)
 
     async def put_new(self, value: bytes) -> None:
-        """Put a new key; this would raise if anybody had written it."""
         await self._keys.put(new_key(self._numbers), value, if_absent=True)
 
     async def get(self, key: bytes) -> bytes | None:
-        """Get one key."""
         return (await self._keys.get(key)).value
 
     async def add(self, _: bytes) -> None:
-        """Add 1 to the counter."""
         await self._keys.add(self.counter)
         self.added += 1
 
     async def put_many(self, mapping: Mapping[bytes, bytes]) -> None:
-        """Put many keys."""
         await self._keys.put_many(mapping)
 
     async def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
-        """Get many keys."""
         found = await self._keys.get_many(keys)
         return [found[key].value for key in keys]
 
     async def close(self) -> None:
-        """Do nothing: the strict contestant closes the cluster."""
+        """Do nothing, because the shared cluster belongs to another contestant."""
 
 
 class ExactApart(Exact):
-    """The same with 64 clients, each with its own connections and one call at a time."""
+    """The contestant in which 64 separately connected clients increment one exact counter."""
 
     name = "exact key, 64 clients"
     verbs: Sequence[str] = ("add",)
     counter = b"counter of many"
 
     async def start(self) -> None:
-        """Connect all clients."""
         await super().start()
         self._clients = [await self._cluster.connect() for _ in range(CLIENTS)]
 
     async def add(self, _: bytes) -> None:
-        """Add 1 to the counter."""
         client = self._clients.pop()
         await client.exact.add(self.counter)
         self._clients.append(client)
         self.added += 1
 
     async def close(self) -> None:
-        """Close all clients."""
         for client in self._clients:
             await client.close()
 
 
 class RedisSynced(peers.RedisHiredis):
-    """Redis that waits for fsync, at its master and at the replica that acknowledges."""
+    """The Redis contestant with an fsync for every write, on both the master and the replicas."""
 
     name = "Redis, fsync always"
     verbs: Sequence[str] = ("put_new", "put", "get", "add")
@@ -150,33 +137,33 @@ class RedisSynced(peers.RedisHiredis):
         self.added = 0
 
     async def put_new(self, value: bytes) -> None:
-        """Put a new key, with SET NX."""
         is_new = await self.acknowledged("SET", new_key(self._numbers), value, "NX")
-        assert is_new, "the key was there"
+        assert is_new, "SET NX failed because the supposedly new key already exists"
 
     async def add(self, _: bytes) -> None:
-        """Add 1 to the counter, with INCR."""
         await self.acknowledged("INCR", self.counter)
         self.added += 1
 
 
 def new_key(numbers: itertools.count[int]) -> bytes:
-    """Return the next new key, as long as the keys of a keyspace."""
+    """Return an unused key of 16 bytes, the same length as the benchmark's other keys."""
     return b"new-%012d" % next(numbers)
 
 
 async def check_sum(contestant: Any) -> str:
-    """Say that the counter holds all additions. Raises AssertionError if it does not."""
+    """Assert that the contestant's counter equals its number of increments; return a summary."""
     found = int(await contestant.get(contestant.counter) or 0)
     if found != contestant.added:
-        raise AssertionError(f"{contestant.name} counted {found:,} of {contestant.added:,}")
+        raise AssertionError(
+            f"{contestant.name} counted {found:,} of {contestant.added:,} additions"
+        )
     return f"{contestant.name} counted all of {found:,} additions"
 
 
 async def run(
     contestants: Sequence[workloads.Contestant], options: argparse.Namespace, baseline: str
 ) -> tuple[list[dict[str, Any]], list[str]]:
-    """Run all rounds, then check the counters."""
+    """Run the benchmark and verify the counters. Return (result rows, notes for the report)."""
     space = workloads.Keyspace(value_bytes=options.value_bytes)
     chosen = [one for one in WORKLOADS if floor.wanted(one.name, options.workload)]
     async with contextlib.AsyncExitStack() as closing:
@@ -190,7 +177,7 @@ async def run(
 
 
 def main(argv: Sequence[str] | None = None) -> list[dict[str, Any]]:
-    """Measure, print and save."""
+    """Run the exact-key benchmark, print the results, and return them."""
     options = floor.options_of(argv)
     strict = Strict()
     others = [StrictAgain(strict), Exact(strict), ExactApart(strict), RedisSynced()]

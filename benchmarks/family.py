@@ -1,4 +1,4 @@
-"""Measures the processor time of this process and all its descendants."""
+"""Measures the CPU time of this process and all its descendants."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from pathlib import Path
 
 
 def family() -> list[int]:
-    """Return the pids of this process and its descendants; without /proc only of this process."""
+    """Return the pids of this process and its descendants (only its own if /proc is missing)."""
     children: dict[int, list[int]] = {}
     for stat in Path("/proc").glob("[0-9]*/stat"):
-        with suppress(OSError):  # the process has ended
+        with suppress(OSError):  # the process has exited
             pid, parent = int(stat.parent.name), stat.read_text().rpartition(")")[2].split()[1]
             children.setdefault(int(parent), []).append(pid)
     found = [os.getpid()]
@@ -23,9 +23,9 @@ def family() -> list[int]:
 
 
 def taken_s(pids: Sequence[int]) -> float:
-    """Return the processor time of these processes and their threads; ended ones count as 0."""
-    taken = 0.0
+    """Return the total CPU seconds used by the given processes, ignoring any that have exited."""
+    total = 0.0
     for pid in pids:
         with suppress(OSError):
-            taken += time.clock_gettime(~pid << 3 | 2)  # clock_getcpuclockid(3) of Linux
-    return taken
+            total += time.clock_gettime(~pid << 3 | 2)  # Linux's CPU clock id for this pid
+    return total

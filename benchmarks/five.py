@@ -1,4 +1,4 @@
-"""Five nodes on real Ray actors, for benchmarks in which nodes come and go."""
+"""Helpers for benchmarks that add, remove or kill nodes of a five-node cluster on Ray."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ BATCH = 500
 
 @contextmanager
 def own_ray() -> Iterator[Path]:
-    """Start a Ray for this run alone, and provide a folder that is removed at the end."""
+    """Start a private Ray cluster, and yield a temporary directory for the benchmark's data."""
     folder = tempfile.mkdtemp(prefix="drb", dir="/tmp")
     os.environ["DYNAMO_RAY_HOME"] = folder
-    start_here()  # it ends with this program
+    start_here()  # Ray stops when this process exits
     try:
         yield Path(folder)
     finally:
@@ -30,22 +30,22 @@ def own_ray() -> Iterator[Path]:
 
 
 def five_nodes(name: str, data_dir: Path, **options: Any) -> dynamo_ray.Cluster:
-    """Start a new cluster, or the one whose data is there; as a context it stops at the end."""
+    """Start a five-node cluster, reusing any data in `data_dir`. Use it as a context manager."""
     return dynamo_ray.start(name, nodes=5, data_dir=data_dir, **options)
 
 
 async def load(client: dynamo_ray.AsyncClient, keys: Sequence[str], value: bytes) -> None:
-    """Put one value under all keys, in batches."""
+    """Write the same value to all keys, in batches."""
     for at in range(0, len(keys), BATCH):
         await client.put_many(dict.fromkeys(keys[at : at + BATCH], value), timeout_s=10)
 
 
 async def until_compared(cluster: dynamo_ray.Cluster) -> None:
-    """Wait until all owners have compared their copies since they started: nothing is due then."""
+    """Wait until every node has finished a full round of anti-entropy and is not repairing."""
     while not all(is_quiet(node.repair) for node in cluster.status().nodes):
         await asyncio.sleep(0.5)
 
 
 def is_quiet(repair: dict[str, Any]) -> bool:
-    """Return True if a node, by its report on comparisons, has none to make now."""
+    """Return whether a node's repair status shows a finished anti-entropy round and none active."""
     return bool(repair) and repair["round_s"] is not None and repair["running"] is None

@@ -1,9 +1,8 @@
-"""Measures the least that a quorum request can cost, beside what people use instead.
+"""Runs the benchmark that compares stores with a minimal quorum protocol, the "wire floor".
 
-The floors (bare.py) make the hops and send the bytes of the store, and do nothing else. The peers
-(peers.py) are simple stores on Ray, and Redis. The wire floor runs twice, each time in its own
-actors: the difference between the two is noise. `python benchmarks/floor.py` prints the table in
-under three minutes; `main(extra=[…])` measures any other contestant in the same rounds.
+The baselines in bare.py send the same messages as dynamo_ray and do nothing else. The stores in
+peers.py are dict actors on Ray, and Redis. The wire floor runs twice to show the noise.
+`python benchmarks/floor.py` takes under three minutes. Use `main(extra=[...])` to add other stores.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ from typing import Any
 
 ROOT = Path(__file__).resolve().parents[1]
 if str(ROOT) not in sys.path:
-    sys.path.insert(0, str(ROOT))  # `python benchmarks/floor.py` has only its own folder
+    sys.path.insert(0, str(ROOT))  # needed when this file is run as a script
 
 import ray  # noqa: E402
 import uvloop  # noqa: E402
@@ -36,13 +35,12 @@ BASELINE = bare.WireFloor().name
 
 @contextlib.contextmanager
 def own_ray() -> Iterator[None]:
-    """Start a local Ray for this run alone; it ends with the block, and its files are removed."""
-    # Ray runs workers at nice 15, clients and Redis run at 0. On a shared machine all must be
-    # equal.
+    """Run a private local Ray cluster for the duration of the block, then delete its files."""
+    # Ray's workers default to nice 15. For fairness, run them at 0 like the client and Redis.
     os.environ.setdefault("RAY_worker_niceness", "0")
     os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
     os.environ["PYTHONPATH"] = os.pathsep.join([str(ROOT), os.environ.get("PYTHONPATH", "")])
-    folder = tempfile.mkdtemp(dir="/tmp")  # short: Ray puts socket paths of 100 bytes below it
+    folder = tempfile.mkdtemp(dir="/tmp")  # keeps Ray's Unix socket paths short enough
     try:
         ray.init(
             address="local",
@@ -77,7 +75,7 @@ async def start_all(
     space: workloads.Keyspace,
     closing: contextlib.AsyncExitStack,
 ) -> tuple[list[workloads.Contestant], list[str]]:
-    """Start and load the contestants; return those that run here, and a note on each other one."""
+    """Start and preload the contestants. Return (those started, a message per skipped one)."""
     started, skipped = [], []
     for contestant in contestants:
         try:
@@ -106,7 +104,10 @@ async def run(
 
 
 def wanted(name: str, parts: Sequence[str]) -> bool:
-    """Return True if the name contains one of the parts, or equals one that begins with `=`."""
+    """Return whether `name` matches any filter, or there are no filters.
+
+    A filter matches a substring of the name, or the whole name if it is written as `=NAME`.
+    """
     return not parts or any(
         name == part[1:] if part.startswith("=") else part in name for part in parts
     )
@@ -133,34 +134,34 @@ def machine() -> dict[str, Any]:
 
 
 def options_of(argv: Sequence[str] | None) -> argparse.Namespace:
-    parser = argparse.ArgumentParser(description="Measure the floors and the peers, side by side.")
-    parser.add_argument("--rounds", type=int, default=5, help="interleaved rounds (default 5)")
+    parser = argparse.ArgumentParser(description="Compare the latency and throughput of stores.")
+    parser.add_argument("--rounds", type=int, default=5, help="number of rounds (default 5)")
     parser.add_argument(
-        "--seconds", type=float, default=0.4, help="limit of a workload in a round (default 0.4)"
+        "--seconds", type=float, default=0.4, help="time limit per measurement (default 0.4)"
     )
     parser.add_argument(
         "--only",
         action="append",
         default=[],
-        help="contestants so named (a part will do, or =NAME); repeatable",
+        help="run only stores whose name contains this text (=NAME for an exact match); repeatable",
     )
     parser.add_argument(
         "--workload",
         action="append",
         default=[],
-        help="workloads so named (a part will do); repeatable",
+        help="run only workloads whose name contains this text; repeatable",
     )
     parser.add_argument("--value-bytes", type=int, default=workloads.VALUE_BYTES)
-    parser.add_argument("--json", type=Path, metavar="PATH", help="write every round there as well")
+    parser.add_argument("--json", type=Path, metavar="PATH", help="also save the results as JSON")
     return parser.parse_args(argv)
 
 
 def main(
     argv: Sequence[str] | None = None, extra: Sequence[workloads.Contestant] = ()
 ) -> list[dict[str, Any]]:
-    """Measure, print and save. `extra` are further contestants, which join the same rounds."""
+    """Run the benchmark, print the results, and return them. `extra` adds more contestants."""
     options = options_of(argv)
-    # The baseline always runs, because all ratios are to it.
+    # The baseline always runs, because every ratio is relative to it.
     chosen = [
         contestant
         for contestant in [*floors_and_peers(), *extra]
@@ -174,7 +175,7 @@ def told(
     options: argparse.Namespace,
     baseline: str,
 ) -> list[dict[str, Any]]:
-    """Run the benchmark in its own Ray, print the results, and save them if that was asked for."""
+    """Await the benchmark on a private Ray cluster, then print, save and return its results."""
     facts = machine()
     with own_ray():
         lines, notes = uvloop.run(running)

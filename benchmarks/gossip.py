@@ -1,12 +1,11 @@
-"""Simulates how many rounds it takes until all members have learnt what one of them learnt.
+"""Simulates how many gossip rounds a change needs to reach all members.
 
     python -m benchmarks.gossip
 
-One of n members learns that a slot has changed hands. In each round (a second in a cluster) every
-member exchanges digests with a random other one, and sends news to FAN_OUT others; some messages
-are lost. The table shows the rounds until all members have learnt it, with rumours and with digests
-alone, beside log2 n, and the bytes of an exchange without news. The state machines are those of the
-servers.
+One member learns that a slot has a new owner. In each round (one second in a real cluster), every
+member exchanges digests with a random member and pushes recent changes ("rumours") to FAN_OUT
+others. Some messages are lost. The table shows the rounds needed with and without rumours, and the
+size of an exchange between members that already agree. It uses the servers' real state machines.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ ROUNDS_MAX = 100
 
 
 class Talker:
-    """A member and its view."""
+    """A simulated member, consisting of a view and the gossip state machine."""
 
     def __init__(self, view: View) -> None:
         self.view = view
@@ -39,7 +38,7 @@ class Talker:
             self.gossip.on_view(merged)
 
     def exchange(self, other: Talker) -> tuple[BucketEntries, News | None]:
-        """Merge the views of both members; return the answer and the news that were sent."""
+        """Gossip with `other` until both agree. Return (its reply, the update sent back to it)."""
         known = other.gossip.on_digests(self.gossip.digests)
         self.learn(known.view)
         news = self.gossip.on_entries(known)
@@ -57,41 +56,41 @@ def founded(count: int) -> View:
 
 
 def rounds(view: View, chance: random.Random, fan_out: int, loss: float) -> tuple[int, int]:
-    """Return the rounds until all have learnt it, and the bytes of an exchange without news."""
-    everybody = [Talker(view) for _ in view.records]
-    everybody[0].learn(View(slots={0: Slot(1, everybody[0].view.to_rows()[0][0][2])}))
+    """Spread one change. Return (rounds until all views agree, bytes of an idle exchange)."""
+    members = [Talker(view) for _ in view.records]
+    members[0].learn(View(slots={0: Slot(1, members[0].view.to_rows()[0][0][2])}))
     for number in range(1, ROUNDS_MAX):
-        for one in chance.sample(everybody, len(everybody)):
+        for one in chance.sample(members, len(members)):
             news = one.gossip.take_news()
             if news is not None:
-                for other in chance.sample(everybody, min(fan_out, len(everybody))):
+                for other in chance.sample(members, min(fan_out, len(members))):
                     if chance.random() >= loss:
                         other.learn(news.view)
             if chance.random() >= loss:
-                one.exchange(chance.choice(everybody))
-        if all(one.view == everybody[0].view for one in everybody):
-            shown = everybody[0].gossip.digests
-            known, _ = everybody[0].exchange(everybody[-1])
+                one.exchange(chance.choice(members))
+        if all(one.view == members[0].view for one in members):
+            shown = members[0].gossip.digests
+            known, _ = members[0].exchange(members[-1])
             idle = (shown.digests, known.buckets, known.view.to_rows())
             return number, len(msgpack.packb(idle))
-    raise SystemExit(f"not all of {len(everybody)} know after {ROUNDS_MAX} rounds")
+    raise SystemExit(f"the views of {len(members)} members still differ after {ROUNDS_MAX} rounds")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seeds", type=int, default=5)
-    parser.add_argument("--loss", type=float, default=0.1, help="share of messages that get lost")
-    given = parser.parse_args()
+    parser.add_argument("--loss", type=float, default=0.1, help="fraction of messages to drop")
+    options = parser.parse_args()
     print("| nodes | log2 | rounds, rumours and digests | rounds, digests alone | idle exchange |")
     print("|---|---|---|---|---|")
     for count in SIZES:
         view = founded(count)
-        told: dict[int, list[int]] = {FAN_OUT: [], 0: []}
-        for fan_out, of in told.items():
-            for seed in range(given.seeds):
-                number, idle = rounds(view, random.Random(seed), fan_out, given.loss)
-                of.append(number)
-        cells = [f"{median(of):g} (at most {max(of)})" for of in told.values()]
+        counts: dict[int, list[int]] = {FAN_OUT: [], 0: []}
+        for fan_out, samples in counts.items():
+            for seed in range(options.seeds):
+                number, idle = rounds(view, random.Random(seed), fan_out, options.loss)
+                samples.append(number)
+        cells = [f"{median(samples):g} (at most {max(samples)})" for samples in counts.values()]
         print(f"| {count:,} | {math.log2(count):.1f} | {cells[0]} | {cells[1]} | {idle:,} bytes |")
 
 

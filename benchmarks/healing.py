@@ -1,14 +1,13 @@
-"""Measures how soon all copies are equal again after a node was away. On real Ray actors.
+"""Measures how quickly anti-entropy repairs a node that missed writes, on real Ray actors.
 
     python -m benchmarks.healing
 
-    kill a node ─► put new values of its keys ─► it listens: the clock starts ─► what does it lack?
-      ─► comparisons, until it lacks nothing ─► all copies are equal, seen from outside
+Each round kills a node and overwrites some of its keys. Timing starts when the restarted node
+accepts connections, and stops when all replicas are equal.
 
-The cluster has no room for hints, so that only comparisons can heal the node. What the node lacks
-is read from its own listing of these keys, before it compares anything (it rests for two seconds
-first). The nodes' own counters show how many keys comparisons brought. If the node lacked hardly
-any keys, or got them in another way, the run ends with an error.
+Hinted handoff is disabled, so only Merkle tree comparisons can repair the node. As a check, the
+benchmark lists the node's keys in the two seconds before its first comparison, and afterwards reads
+the nodes' repair counters. It fails if too few keys were stale or were repaired by comparisons.
 """
 
 from __future__ import annotations
@@ -36,7 +35,7 @@ from dynamo_ray.wire.greeting import connect
 from dynamo_ray.wire.keys import Credentials
 
 NO_HINTS = {"hint_bytes": 1}
-ENOUGH = 0.9  # of the keys that were put while the node was away
+ENOUGH = 0.9  # the fraction of missed keys that must be stale, and of stale keys repaired
 BATCH = 200
 LOOK_S = 0.2
 
@@ -45,9 +44,11 @@ Digests = dict[bytes, bytes]
 
 @dataclass(frozen=True)
 class Healed:
-    """The result of a round. Seconds count from when the node listened again.
+    """The result of one round in which a node missed writes and was repaired.
 
-    `brought` is the number of keys that comparisons brought.
+    `missed` keys were written while it was down, `lacked` were stale when first checked, and
+    `brought` were sent by anti-entropy. The times run from its restart until that first check
+    (`looked_s`), until no key was stale (`there_s`), and until all replicas agreed (`equal_s`).
     """
 
     victim: str
@@ -60,27 +61,27 @@ class Healed:
 
     def __str__(self) -> str:
         return (
-            f"{self.victim} missed {self.missed:,} keys; {self.looked_s:.2f} s after it listened"
-            f" again it lacked {self.lacked:,} of them, after {self.there_s:.1f} s none; all copies"
-            f" seen equal after {self.equal_s:.1f} s; comparisons brought {self.brought:,} keys"
+            f"{self.victim} missed {self.missed:,} keys; {self.lacked:,} were stale"
+            f" {self.looked_s:.2f} s after its restart, none after {self.there_s:.1f} s; all copies"
+            f" were equal after {self.equal_s:.1f} s; anti-entropy sent {self.brought:,} keys"
         )
 
     def check(self) -> None:
-        """Raise SystemExit unless comparisons brought the keys that the node lacked."""
+        """Raise SystemExit if too few keys were stale, or too few were fixed by anti-entropy."""
         if self.lacked < self.missed * ENOUGH:
             raise SystemExit(
-                f"{self.victim} lacked only {self.lacked:,} of {self.missed:,} keys when it was"
-                " first looked at: nothing was measured; is the machine too slow for these figures?"
+                f"only {self.lacked:,} of {self.missed:,} keys were still stale when {self.victim}"
+                " was first checked, so nothing was measured; try again on a less busy machine"
             )
         if self.brought < self.lacked * ENOUGH:
             raise SystemExit(
-                f"comparisons brought only {self.brought:,} of the {self.lacked:,} keys that"
-                f" {self.victim} lacked: they came by another way, which was not to be measured"
+                f"the round is invalid: anti-entropy sent only {self.brought:,} of the"
+                f" {self.lacked:,} keys that {self.victim} lacked, so something else repaired it"
             )
 
 
 class Copies:
-    """Reads the nodes' own copies of keys, with the listing that comparisons use."""
+    """Reads the digests of given keys directly from individual nodes, bypassing coordinators."""
 
     def __init__(self, session: Session, credentials: Credentials, keys: list[bytes]) -> None:
         self.ring = session.placement().ring
@@ -91,7 +92,7 @@ class Copies:
             self._keys.setdefault(partition, set()).add(key)
 
     async def at(self, node: bytes) -> Digests:
-        """Return the keys that a node holds, each with the digest of its state."""
+        """Return {key: state digest} for the tracked keys that `node` holds."""
         await self._nodes.reach([node])
         found: Digests = {}
         for partition in self._keys:
@@ -99,7 +100,7 @@ class Copies:
         return found
 
     async def beside(self, node: bytes) -> Digests:
-        """Return the same for other owners: of each partition the first one that is not `node`."""
+        """Return {key: state digest} for the tracked keys, from owners other than `node`."""
         found: Digests = {}
         for partition in self._keys:
             other = next(one for one in self.ring.owners(partition) if one != node)
@@ -111,28 +112,27 @@ class Copies:
         wanted, found, after = self._keys[partition], Digests(), b""
         buckets = sorted(set(map(bucket_of, wanted)))
         while True:
-            question = Enumerate(partition, buckets, after)
-            page = await self._nodes.ask_owner(node, self.ring.epoch_of(partition), question)
+            request = Enumerate(partition, buckets, after)
+            page = await self._nodes.ask_owner(node, self.ring.epoch_of(partition), request)
             if not isinstance(page, Enumerated):
-                raise SystemExit(f"a node does not say what it holds, but: {page}")
+                raise SystemExit(f"expected a list of keys from the node, but got {page}")
             rows = zip(page.keys, page.digests, strict=True)
-            found |= {key: known for key, known in rows if key in wanted}
+            found |= {key: digest for key, digest in rows if key in wanted}
             if page.last:
                 return found
             after = page.keys[-1]
 
     def close(self) -> None:
-        """Close the connections."""
         self._nodes.close()
 
 
 def lacking(held: Mapping[bytes, bytes], wanted: Mapping[bytes, bytes]) -> int:
-    """Return how many keys a node lacks, or holds in another state."""
-    return sum(held.get(key) != known for key, known in wanted.items())
+    """Count the keys in `wanted` that are missing from `held` or have a different digest there."""
+    return sum(held.get(key) != digest for key, digest in wanted.items())
 
 
 def brought_to(victim: str, before: Status, after: Status) -> int:
-    """Return how many keys comparisons brought to a restarted node: it pulled, others pushed."""
+    """Count the keys that anti-entropy sent to the restarted node between two status reports."""
     sent = {node.name: node.repair["keys_sent"] for node in before.nodes}
     pulled = sum(int(n.repair["keys_received"]) for n in after.nodes if n.name == victim)
     pushes = (int(n.repair["keys_sent"] - sent[n.name]) for n in after.nodes if n.name != victim)
@@ -140,7 +140,7 @@ def brought_to(victim: str, before: Status, after: Status) -> int:
 
 
 async def listens(session: Session, node: bytes, credentials: Credentials) -> None:
-    """Wait until a node accepts a connection, wherever it listens now."""
+    """Wait until the node accepts a connection at its latest known address."""
     while True:
         record = session.view.nodes()[node]
         try:
@@ -159,14 +159,14 @@ async def equal(client: dynamo_ray.AsyncClient, cluster: dynamo_ray.Cluster) -> 
 async def heal(
     client: dynamo_ray.AsyncClient, cluster: dynamo_ray.Cluster, victim: str, keys: list[str]
 ) -> Healed:
-    """Run one round: a node misses new values of keys that it owns, and gets them later."""
+    """Kill the node `victim`, overwrite `keys`, and time the repair after the node restarts."""
     node, credentials = cluster.charter.member(victim).node, credentials_of(cluster.token)
     copies = Copies(client.session, credentials, [key.encode() for key in keys])
     before = cluster.status()
     cluster.kill_node(victim)
     for at in range(0, len(keys), BATCH):
-        some: dict[str | bytes, bytes] = dict.fromkeys(keys[at : at + BATCH], os.urandom(90))
-        await client.put_many(some, strict=True, timeout_s=10)
+        batch: dict[str | bytes, bytes] = dict.fromkeys(keys[at : at + BATCH], os.urandom(90))
+        await client.put_many(batch, strict=True, timeout_s=10)
     wanted = await copies.beside(node)
     await listens(client.session, node, credentials)
     began = time.perf_counter()
@@ -185,7 +185,7 @@ async def heal(
 
 
 async def measure(given: argparse.Namespace, cluster: dynamo_ray.Cluster) -> list[Healed]:
-    """Run all rounds, each with another node."""
+    """Load the keys and run all rounds, killing a different node in each."""
     keys = [f"key:{i:012d}" for i in range(given.keys)]
     client = await dynamo_ray.connect_async(cluster.name)
     await load(client, keys, os.urandom(given.value_bytes))
@@ -196,8 +196,8 @@ async def measure(given: argparse.Namespace, cluster: dynamo_ray.Cluster) -> lis
     rounds: list[Healed] = []
     for at in range(given.rounds):
         member = cluster.charter.members[-1 - at % len(cluster.charter.members)]
-        places = ((key, partition_of(key.encode(), ring.partitions)) for key in keys)
-        owned = [key for key, partition in places if member.node in ring.owners(partition)]
+        partitions = ((key, partition_of(key.encode(), ring.partitions)) for key in keys)
+        owned = [key for key, partition in partitions if member.node in ring.owners(partition)]
         rounds.append(await heal(client, cluster, member.name, owned[: given.differ]))
         print(f"round {at + 1} of {given.rounds}: {rounds[-1]}", flush=True)
         rounds[-1].check()
@@ -211,12 +211,12 @@ def main() -> None:
     parser.add_argument("--value-bytes", type=int, default=100)
     parser.add_argument("--differ", type=int, default=1_000)
     parser.add_argument("--rounds", type=int, default=5)
-    given = parser.parse_args()
+    options = parser.parse_args()
     with own_ray() as folder, five_nodes("healing", folder / "nodes", limits=NO_HINTS) as cluster:
-        rounds = asyncio.run(measure(given, cluster))
+        rounds = asyncio.run(measure(options, cluster))
     print(
-        f"{len(rounds)} rounds, {given.keys:,} keys, {given.differ:,} missed: nothing lacked after"
-        f" {spread([one.there_s for one in rounds], 1)} s, all copies seen equal after"
+        f"{len(rounds)} rounds, {options.keys:,} keys, {options.differ:,} missed: repaired after"
+        f" {spread([one.there_s for one in rounds], 1)} s, all copies equal after"
         f" {spread([one.equal_s for one in rounds], 1)} s"
     )
 

@@ -1,18 +1,15 @@
-"""Measures what clients notice while a node joins, leaves or is replaced, and for how long.
+"""Measures client latency while a node joins, leaves or is replaced, on real Ray actors.
 
     python -m benchmarks.joining
     python -m benchmarks.joining --changes join leave replace
 
-    load once, keep the directories
-    each round: start from them ─► for each change:
-        warm up ─► quiet ─► quiet again ─► a process starts, if one does ─► data moves ─► stop
+Each round starts five nodes from the same saved data, and clients put and get continuously. For
+each change, latency is measured in four windows: two before the change, one while the new process
+(if any) starts, and one while data moves.
 
-The members are real Ray actors, at nice 0 as docs/operating.md says. Clients put and get without a
-pause. In each round, p50 and p99 while a process starts and while data moves are compared with
-those of the quiet window before. The two quiet windows are compared with each other, which shows
-the noise. The output has the medians of these ratios over rounds, and their spread. Every round
-begins with the same five directories. A node that leaves gives all its data to the others. A node
-that is replaced is ended, and its copies are made anew from the other owners.
+The output gives p50 and p99 during the change as ratios to the second window, with their median and
+spread over the rounds. The ratio between the first two windows shows the noise. A leaving node
+hands its data to the others. A replaced node is killed, and its data is copied from other owners.
 """
 
 from __future__ import annotations
@@ -42,7 +39,7 @@ Moved = Callable[[Any], None]
 
 @dataclass(frozen=True)
 class Window:
-    """The latencies of clients during some time, and the number of failed operations."""
+    """The client latencies and the number of failed operations in one measurement period."""
 
     taken: Round
     failed: int
@@ -55,7 +52,11 @@ class Window:
 
 @dataclass(frozen=True)
 class Change:
-    """Two equal quiet windows, one until data moves, and one while it moves; and what was moved."""
+    """The measurements for one membership change, and the amount of data that it moved.
+
+    `quiet` and `again` precede the change, `starting` lasts until data begins to move, and `moving`
+    lasts until the change is complete.
+    """
 
     quiet: Window
     again: Window
@@ -66,39 +67,41 @@ class Change:
 
     @property
     def mb_per_s(self) -> float:
-        """The rate at which data arrived while it moved."""
+        """The transfer rate in MB/s while data was moving."""
         return self.bytes / 1e6 / self.moving.taken.elapsed_s
 
     def __str__(self) -> str:
         moved = f"{self.keys:,} keys, {self.bytes / 1e6:.1f} MB"
         seconds = [one.taken.elapsed_s for one in (self.starting, self.moving)]
-        told = f"after {seconds[0]:.1f} s {moved} in {seconds[1]:.1f} s: {self.mb_per_s:.2f} MB/s"
+        summary = (
+            f"after {seconds[0]:.1f} s {moved} in {seconds[1]:.1f} s: {self.mb_per_s:.2f} MB/s"
+        )
         windows = {name: getattr(self, name) for name in WINDOWS}
-        return "\n".join([told, *(f"  {name}: {one}" for name, one in windows.items())])
+        return "\n".join([summary, *(f"  {name}: {one}" for name, one in windows.items())])
 
 
 async def window(client: Any, keys: list[str], value: bytes, until: Callable[[], bool]) -> Window:
-    """Put and get with all clients until the condition is true."""
-    took: list[float] = []
+    """Run random puts and gets in concurrent workers until `until()` is true, and time them."""
+    latencies: list[float] = []
     failed = 0
     began = time.perf_counter()
 
-    async def work(chance: random.Random) -> None:
+    async def work(rng: random.Random) -> None:
         nonlocal failed
         while not until():
-            key, before = chance.choice(keys), time.perf_counter()
+            key, before = rng.choice(keys), time.perf_counter()
             try:
-                await (client.put(key, value) if chance.random() < 0.5 else client.get(key))
+                await (client.put(key, value) if rng.random() < 0.5 else client.get(key))
             except dynamo_ray.DynamoError:
                 failed += 1
-            took.append(time.perf_counter() - before)
+            latencies.append(time.perf_counter() - before)
 
     await asyncio.gather(*(work(random.Random(i)) for i in range(WORKERS)))
-    return Window(Round(tuple(took), time.perf_counter() - began), failed)
+    return Window(Round(tuple(latencies), time.perf_counter() - began), failed)
 
 
 def for_s(seconds: float) -> Callable[[], bool]:
-    """Return a condition that becomes true after this time."""
+    """Return a function that returns True once `seconds` have passed."""
     end = time.perf_counter() + seconds
     return lambda: time.perf_counter() > end
 
@@ -116,12 +119,12 @@ def join(cluster: dynamo_ray.Cluster, moved: Moved) -> str:
 
 
 def leave(cluster: dynamo_ray.Cluster, moved: Moved) -> None:
-    """Remove the second node, which gives all its data to the others."""
+    """Remove node n2 gracefully, moving its data to the other nodes."""
     cluster.remove_node("n2", moved=moved)
 
 
 def replace(cluster: dynamo_ray.Cluster, moved: Moved) -> str:
-    """End the third node and replace it; return the new node's name."""
+    """Kill node n3, replace it, and return the new node's name."""
     return cluster.replace_node("n3", force=True, moved=moved)
 
 
@@ -135,33 +138,33 @@ CHANGES: dict[str, Callable[[dynamo_ray.Cluster, Moved], str | None]] = {
 async def measure(
     cluster: dynamo_ray.Cluster, name: str, keys: list[str], value: bytes, seconds: float
 ) -> Change:
-    """Measure one change, in a cluster that has nothing else to do."""
+    """Apply the membership change `name` to an idle cluster, and measure client latencies."""
     await until_compared(cluster)
     client = await dynamo_ray.connect_async(cluster.name)
-    await window(client, keys, value, for_s(seconds / 4))  # the first operations are slower
+    await window(client, keys, value, for_s(seconds / 4))  # warm up
     quiet = await window(client, keys, value, for_s(seconds))
     again = await window(client, keys, value, for_s(seconds))
     before = {node.name: node for node in cluster.status().nodes}
     begun = threading.Event()  # set when the command first reports its progress
-    act = asyncio.to_thread(CHANGES[name], cluster, lambda transfers: begun.set())
-    change = asyncio.create_task(act)
+    command = asyncio.to_thread(CHANGES[name], cluster, lambda transfers: begun.set())
+    change = asyncio.create_task(command)
     starting = await window(client, keys, value, lambda: begun.is_set() or change.done())
     moving = await window(client, keys, value, change.done)
-    held = {node.name: node for node in cluster.status().nodes}
-    of = held[newcomer] if (newcomer := change.result()) else before["n2"]
+    after = {node.name: node for node in cluster.status().nodes}
+    moved_node = after[newcomer] if (newcomer := change.result()) else before["n2"]
     await client.close()
-    return Change(quiet, again, starting, moving, of.keys, of.bytes)
+    return Change(quiet, again, starting, moving, moved_node.keys, moved_node.bytes)
 
 
 def check_share(held: int, keys: int) -> None:
-    """Raise SystemExit if a change moved too little to measure anything."""
+    """Raise SystemExit if the moved node held less than half of its expected share of keys."""
     share = keys * COPIES // (NODES + 1)
     if held < share / 2:
-        raise SystemExit(f"the node held {held:,} keys; its share is {share:,}")
+        raise SystemExit(f"too few keys moved: the node held {held:,}, but its share is {share:,}")
 
 
 def told(rounds: list[Change]) -> list[str]:
-    """Return the medians over rounds, and their spread."""
+    """Format the results of all rounds as lines of text, with medians and spreads."""
     taken = {name: [getattr(one, name).taken for one in rounds] for name in WINDOWS}
     started, moved = ([one.elapsed_s for one in taken[name]] for name in WINDOWS[2:])
     lines = [
@@ -181,27 +184,27 @@ def told(rounds: list[Change]) -> list[str]:
 
 
 def failures(windows: list[Window]) -> str:
-    """Say how many of how many operations failed."""
+    """Format the failure count of these windows as "<failed> of <total operations>"."""
     calls = sum(len(one.taken.latencies_s) for one in windows)
     return f"{sum(one.failed for one in windows):,} of {calls:,}"
 
 
 def run(given: argparse.Namespace, folder: Path) -> dict[str, list[Change]]:
-    """Run all rounds, and return the results by kind of change."""
+    """Run all rounds, and return the results per kind of change (join, leave or replace)."""
     keys, value = [f"key:{i:012d}" for i in range(given.keys)], os.urandom(given.value_bytes)
-    kept, place = folder / "kept", folder / "nodes"
-    with five_nodes(NAME, kept) as cluster:
+    template, data_dir = folder / "kept", folder / "nodes"
+    with five_nodes(NAME, template) as cluster:
         asyncio.run(fill(cluster, keys, value))
     found: dict[str, list[Change]] = {name: [] for name in given.changes}
     for at in range(given.rounds):
-        shutil.copytree(kept, place)
-        os.sync()  # now, and not while clients are measured
-        with five_nodes(NAME, place) as cluster:
+        shutil.copytree(template, data_dir)
+        os.sync()  # flush the copy now, so that it does not disturb the measurement
+        with five_nodes(NAME, data_dir) as cluster:
             for name, rounds in found.items():
                 rounds.append(asyncio.run(measure(cluster, name, keys, value, given.seconds)))
                 print(f"round {at + 1} of {given.rounds}, {name}: {rounds[-1]}", flush=True)
                 check_share(rounds[-1].keys, given.keys)
-        shutil.rmtree(place)
+        shutil.rmtree(data_dir)
     return found
 
 
@@ -210,13 +213,13 @@ def main() -> None:
     parser.add_argument("--keys", type=int, default=100_000)
     parser.add_argument("--value-bytes", type=int, default=1_000)
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--seconds", type=float, default=20.0, help="of each quiet window")
+    parser.add_argument("--seconds", type=float, default=20.0, help="baseline measurement time")
     parser.add_argument("--changes", nargs="+", choices=CHANGES, default=["join"])
-    given = parser.parse_args()
+    options = parser.parse_args()
     os.environ.setdefault("RAY_worker_niceness", "0")
     with own_ray() as folder:
-        found = run(given, folder)
-    print(f"{given.keys:,} keys of {given.value_bytes:,} bytes, {WORKERS} clients without rest")
+        found = run(options, folder)
+    print(f"{options.keys:,} keys of {options.value_bytes:,} bytes, {WORKERS} busy clients")
     for name, rounds in found.items():
         print("\n".join([f"{name}:", *told(rounds)]))
 

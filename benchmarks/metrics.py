@@ -1,11 +1,10 @@
-"""Measures the processor time that metrics cost members, beside another checkout. No Ray.
+"""Compares the CPU time per request of this checkout with that of another, without Ray.
 
     python -m benchmarks.metrics --than ../before        # a checkout in which `make setup` was run
 
-Two clusters as in scaling.py take turns within each round. The coordinator and the nodes of one run
-the code of this checkout, those of the other run the code of the other checkout. A third cluster,
-`again`, is like the other one: the difference between these two is chance. The same way measures
-what any other change costs members.
+Use it to measure the overhead of metrics, or of any other change to nodes and coordinators. Three
+clusters take turns in each round: one runs this checkout, and two run the other checkout. The
+difference between those two (the column "again") shows the noise.
 """
 
 from __future__ import annotations
@@ -32,14 +31,14 @@ Rounds = Mapping[Case, Mapping[str, Sequence[Taken]]]
 
 
 class Checkout(Cluster):
-    """A cluster of three nodes whose members run the code in a folder; the client does not."""
+    """A three-node cluster whose nodes and coordinator run the code of the given checkout."""
 
     def __init__(self, folder: Path) -> None:
         super().__init__(3, CALM)
         self._runs = folder
 
     async def start(self) -> None:
-        """Start the members, whose processes begin in the root that alone.py has at that time."""
+        """Start the members, with the checkout as their working directory."""
         alone.ROOT = self._runs
         try:
             await super().start()
@@ -48,7 +47,7 @@ class Checkout(Cluster):
 
 
 async def compare(than: Path, keys: int, rounds: int, most_s: float) -> Rounds:
-    """Run all rounds, or as many as there is time for."""
+    """Measure this checkout against `than`, for `rounds` rounds or until `most_s` has passed."""
     space = workloads.Keyspace(keys=keys)
     clusters = {HERE: Checkout(ROOT), OTHER: Checkout(than), AGAIN: Checkout(than)}
     taken: dict[Case, dict[str, list[Taken]]] = {
@@ -75,7 +74,7 @@ async def compare(than: Path, keys: int, rounds: int, most_s: float) -> Rounds:
 
 
 def told(taken: Rounds) -> list[str]:
-    """Return the table: medians of the other checkout, and the ratios to it within each round."""
+    """Format a Markdown table of the other checkout's median CPU times and the ratios to them."""
     lines = ["| | coordinator | this checkout | again | nodes | this checkout | again |"]
     lines.append("|---" * 7 + "|")
     for case, arms in taken.items():
@@ -92,13 +91,13 @@ def told(taken: Rounds) -> list[str]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--than", type=Path, required=True)
+    parser.add_argument("--than", type=Path, required=True, help="the checkout to compare with")
     parser.add_argument("--keys", type=int, default=10_000)
     parser.add_argument("--rounds", type=int, default=15)
-    parser.add_argument("--seconds", type=float, default=300, help="begin no round after so long")
-    given = parser.parse_args()
-    limits = given.keys, given.rounds, given.seconds
-    print("\n".join(told(uvloop.run(compare(given.than.resolve(), *limits)))))
+    parser.add_argument("--seconds", type=float, default=300, help="time limit for all rounds")
+    options = parser.parse_args()
+    limits = options.keys, options.rounds, options.seconds
+    print("\n".join(told(uvloop.run(compare(options.than.resolve(), *limits)))))
 
 
 if __name__ == "__main__":

@@ -1,16 +1,15 @@
-"""Measures the processor time that it takes to move slots, without Ray.
+"""Measures the CPU time needed to move slots between nodes, without Ray.
 
     python -m benchmarks.moves
     python -m benchmarks.moves --clients 4
 
-Five nodes and two coordinators run in this process. A sixth node joins, and then the second one
-gives all its slots to the others. What an idle cluster takes is subtracted. So the result is the
-work of all members together, whatever else the machine does.
+Five nodes and two coordinators run in this process. A sixth node joins, and then node n2 gives up
+all its slots. The result is the CPU time of all members together, minus that of an idle cluster, so
+other programs on the machine do not affect it.
 
-With --clients, clients in this process put and get without a pause, and the output shows how much
-longer their operations take than before. That is in processor time: the work of all members while
-an operation waits, as if they shared one core. joining.py measures what clients notice if each
-member is a process.
+With --clients, clients put and get continuously, and the output shows how much the moves slow them
+down. Latency is measured in CPU time of this process, as if all members shared one core. joining.py
+measures real latencies, with one process per member.
 """
 
 from __future__ import annotations
@@ -43,11 +42,11 @@ from dynamo_ray.wire.keys import client_credentials, client_token
 
 HOST, NODES, COORDINATORS = "127.0.0.1", 5, 2
 IDLE_S, LOOK_S = 3.0, 0.02
-QUIET_S = 2.0  # of the processor
+QUIET_S = 2.0  # CPU seconds for which to measure the baseline latency
 
 
 class Took(NamedTuple):
-    """The cost of a change, and how much it moved."""
+    """The elapsed time and CPU time of a rebalance, and the slots and bytes that it moved."""
 
     seconds: float
     processor_s: float
@@ -60,7 +59,7 @@ class Took(NamedTuple):
 
 
 class Felt(NamedTuple):
-    """The slowdown of operations while data moved, and the rate at which it moved."""
+    """The factors by which a rebalance raised p50 and p99 latency, and its transfer rate."""
 
     p50: float
     p99: float
@@ -71,20 +70,20 @@ class Felt(NamedTuple):
 
 
 class Served:
-    """A cluster in this process."""
+    """A cluster of five nodes and two coordinators that all run in this process."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._secrets = [os.urandom(32)]
         members = tuple(Member(os.urandom(8), f"n{i + 1}") for i in range(NODES))
         self._charter = Charter(os.urandom(16), "moves", Settings(), members)
-        self._idle = 0.0  # of a core
+        self._idle = 0.0  # CPU usage when idle, in cores
         self.nodes: list[NodeServer] = []
         self.coordinators: list[CoordinatorServer] = []
         self.client: AsyncClient
 
     async def start(self, keys: Sequence[str], value: bytes) -> None:
-        """Start the cluster, and put these keys."""
+        """Start the cluster, load the keys, and measure its idle CPU usage."""
         for member in self._charter.members:
             await self.add(member, is_founder=True)
         for i in range(COORDINATORS):
@@ -102,10 +101,10 @@ class Served:
         self._idle = (time.process_time() - before) / IDLE_S
 
     async def add(self, member: Member, is_founder: bool = False) -> None:
-        """Add a node, which owns nothing unless it is a founder."""
+        """Start a node and wait until it is connected. Only a founder starts with slots."""
         known = self.nodes[0].view if self.nodes else View()
-        place = str(self._folder / member.name)
-        args = self._charter, self._secrets, member, place, HOST, known, is_founder
+        data_dir = str(self._folder / member.name)
+        args = self._charter, self._secrets, member, data_dir, HOST, known, is_founder
         server = await open_node(*args)
         self.nodes.append(server)
         for one in self.nodes:
@@ -113,11 +112,11 @@ class Served:
         await until(lambda: all(p.connected for one in self.nodes for p in one.peers.values()))
 
     def due(self) -> dict[int, bytes]:
-        """Return what has to move, as a command plans it in its own process."""
-        return dict(moves_due(self.nodes[1].placement))  # the first node to learn its new weight
+        """Return the moves that would balance the cluster, as {slot: receiving node}."""
+        return dict(moves_due(self.nodes[1].placement))  # n2 sees its own new weight first
 
     async def balance(self, moves: dict[int, bytes]) -> Took:
-        """Move these slots, and wait until every member has learnt it."""
+        """Request the moves, wait until all members see them completed, and return the cost."""
         one = self.nodes[1]
         view = one.placement.with_transfer_requests(moves.items(), os.urandom(14))
         sent, began, processor = self._sent(), time.perf_counter(), time.process_time()
@@ -138,8 +137,8 @@ class Served:
         return len(known) == 1 and not any(member.placement.under_way for member in members)
 
     def _sent(self) -> int:
-        told: list[dict[str, Any]] = [one.node.handover.status(bytes.hex) for one in self.nodes]
-        return sum(int(one["bytes"]) for one in told)
+        statuses: list[dict[str, Any]] = [one.node.handover.status(bytes.hex) for one in self.nodes]
+        return sum(int(one["bytes"]) for one in statuses)
 
 
 async def until(condition: Callable[[], bool]) -> None:
@@ -150,28 +149,28 @@ async def until(condition: Callable[[], bool]) -> None:
 async def asked(
     client: AsyncClient, clients: int, keys: Sequence[str], value: bytes, end: Callable[[], bool]
 ) -> list[float]:
-    """Return the processor time of this process during each operation."""
-    took: list[float] = []
+    """Run random puts and gets until `end()` is true. Return each one's latency in CPU seconds."""
+    latencies: list[float] = []
 
-    async def work(chance: random.Random) -> None:
+    async def work(rng: random.Random) -> None:
         while not end():
-            key, began = chance.choice(keys), time.process_time()
-            await (client.put(key, value) if chance.random() < 0.5 else client.get(key))
-            took.append(time.process_time() - began)
+            key, began = rng.choice(keys), time.process_time()
+            await (client.put(key, value) if rng.random() < 0.5 else client.get(key))
+            latencies.append(time.process_time() - began)
 
     await asyncio.gather(*(work(random.Random(i)) for i in range(clients)))
-    return took
+    return latencies
 
 
 async def felt(cluster: Served, clients: int, keys: Sequence[str], value: bytes) -> Felt:
-    """Measure operations before data moves, and while it does."""
+    """Rebalance the cluster under client load, and compare the latencies with those before."""
     quiet_until = time.process_time() + QUIET_S
-    given = cluster.client, clients, keys, value
-    quiet = await asked(*given, lambda: time.process_time() > quiet_until)
+    args = cluster.client, clients, keys, value
+    quiet = await asked(*args, lambda: time.process_time() > quiet_until)
     due = cluster.due()
     began = time.process_time()
     balance = asyncio.create_task(cluster.balance(due))
-    moving = await asked(*given, balance.done)
+    moving = await asked(*args, balance.done)
     took_s = time.process_time() - began
     (p50, p99) = (
         (percentile(moving, rank) or 0.0) / (percentile(quiet, rank) or 1.0) for rank in (500, 990)
@@ -180,7 +179,7 @@ async def felt(cluster: Served, clients: int, keys: Sequence[str], value: bytes)
 
 
 async def measure(keys: Sequence[str], value: bytes, clients: int) -> dict[str, Took | Felt]:
-    """Measure one cluster: a node joins, then another one leaves."""
+    """Start a cluster, add one node, remove another, and return the results of both changes."""
 
     async def change() -> Took | Felt:
         return await (
@@ -190,7 +189,7 @@ async def measure(keys: Sequence[str], value: bytes, clients: int) -> dict[str, 
     with tempfile.TemporaryDirectory() as folder:
         cluster = Served(Path(folder))
         await cluster.start(keys, value)
-        gc.freeze()  # as members do once they have started
+        gc.freeze()  # use the same GC settings as real members
         gc.set_threshold(50_000, 20, 50)
         await cluster.add(Member(os.urandom(8), "n6"))
         joined = await change()
@@ -206,19 +205,19 @@ def main() -> None:
     parser.add_argument("--value-bytes", type=int, default=1_000)
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--clients", type=int, default=0)
-    given = parser.parse_args()
-    keys, value = [f"key:{i:012d}" for i in range(given.keys)], os.urandom(given.value_bytes)
+    options = parser.parse_args()
+    keys, value = [f"key:{i:012d}" for i in range(options.keys)], os.urandom(options.value_bytes)
     rounds = []
-    for at in range(given.rounds):
-        rounds.append(uvloop.run(measure(keys, value, given.clients)))
+    for at in range(options.rounds):
+        rounds.append(uvloop.run(measure(keys, value, options.clients)))
         for name, took in rounds[-1].items():
-            print(f"round {at + 1} of {given.rounds}, {name}: {took}", flush=True)
+            print(f"round {at + 1} of {options.rounds}, {name}: {took}", flush=True)
     for name, first in rounds[0].items():
         figures = [what for what in first._fields if what not in ("slots", "bytes")]
-        told = (
+        cells = (
             f"{what} {spread([getattr(one[name], what) for one in rounds])}" for what in figures
         )
-        print(f"{name}: {', '.join(told)}")
+        print(f"{name}: {', '.join(cells)}")
 
 
 if __name__ == "__main__":

@@ -1,8 +1,7 @@
-"""Contestants that people use if they have no such store: dict actors on Ray, or Redis.
+"""Benchmark contestants for the usual alternatives to dynamo_ray: dict actors on Ray, and Redis.
 
-None of them equals the store: one dict actor dies with its contents, three dict actors behind a
-coordinator have no versions and no disk, and Redis reads one copy and has a master. They show the
-price of the difference.
+All of them guarantee less. A single dict actor loses its data when it dies, three dict actors have
+no versions or disk, and Redis has a single master and reads only one copy.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ ACTOR = {"num_cpus": 0}
 
 
 class RayContestant:
-    """The common part of contestants on Ray: how they await an answer, and how their actors end."""
+    """Base class for contestants that are called through Ray actor methods."""
 
     name = ""
     in_flight = 1
@@ -37,7 +36,7 @@ class RayContestant:
     actors: Sequence[Any] = ()
 
     async def answer(self, ref: Any) -> Any:
-        """Await an answer. For a single call, ray.get is 0.25 ms faster than `await`."""
+        """Return a Ray call's result, by the faster `ray.get` if only one call is in flight."""
         return ray.get(ref) if self.in_flight == 1 else await ref
 
     async def close(self) -> None:
@@ -63,7 +62,7 @@ class DictActor:
 
 
 class DictCoordinator:
-    """A coordinator as people usually write it: an async actor that gathers from dict actors."""
+    """An async actor that sends each request to all dict actors and waits for all of them."""
 
     def __init__(self, replicas: list[Any]) -> None:
         self._replicas = replicas
@@ -86,7 +85,7 @@ async def _all(refs: list[Any]) -> list[Any]:
 
 
 class OneDictActor(RayContestant):
-    """`ray.get(actor.put.remote(key, value))`: one copy, in memory."""
+    """The contestant that keeps all data in a dict in a single Ray actor."""
 
     name = "one dict actor"
 
@@ -110,7 +109,7 @@ class OneDictActor(RayContestant):
 
 
 class ThreeDictActors(OneDictActor):
-    """Three copies behind a coordinator actor that waits for all of them, as people write it."""
+    """The contestant that replicates to three dict actors through a coordinator actor."""
 
     name = "three dict actors"
 
@@ -121,12 +120,11 @@ class ThreeDictActors(OneDictActor):
 
 
 class Redis:
-    """A master with two replicas, append-only files flushed each second, through redis-py.
+    """The Redis contestant: a master and two replicas that fsync their logs every second.
 
-    A put is SET and WAIT 1 in one round trip: two copies in memory, like W=2. A get reads the
-    master alone. Many keys: MSET and WAIT 1, MGET. Single calls use the blocking client, several
-    calls in flight use the asyncio client with as many connections: each client is the faster one
-    there.
+    A put pipelines SET and WAIT 1, which gives two copies in memory, like W=2. A get reads only the
+    master. Batches use MSET and MGET. For best speed, sequential calls use redis-py's blocking
+    client, and concurrent calls use its asyncio client with one connection each.
     """
 
     name = "Redis"
@@ -147,7 +145,7 @@ class Redis:
             raise Missing("apt-get install redis-server")
         if self.parses_in_c and not redis.utils.HIREDIS_AVAILABLE:
             raise Missing("pip install hiredis")
-        # redis-py uses hiredis wherever it is installed, unless another parser is given.
+        # redis-py uses hiredis whenever it is installed, unless another parser is given.
         plain, waiting = redis.connection._RESP2Parser, redis.asyncio.connection._AsyncRESP2Parser
         parsers = {} if self.parses_in_c else {"parser_class": plain}
         self._servers = RedisServers(self.fsync)
@@ -168,13 +166,13 @@ class Redis:
         await self.acknowledged("SET", key, value)
 
     async def acknowledged(self, *command: Any) -> Any:
-        """Run a command, and return its answer once a replica has acknowledged it, too."""
+        """Run a Redis command, wait until one replica has acknowledged it, and return its reply."""
         client = self._blocking if self.in_flight == 1 else self._waiting
         pipe = client.pipeline(transaction=False)
         pipe.execute_command(*command)
         pipe.execute_command(*self._wait)
         answer, copies = pipe.execute() if self.in_flight == 1 else await pipe.execute()
-        assert copies >= 1, "no replica acknowledged"
+        assert copies >= 1, "no Redis replica acknowledged the write within 1 s"
         return answer
 
     async def get(self, key: bytes) -> Any:
@@ -196,14 +194,14 @@ class Redis:
 
 
 class RedisHiredis(Redis):
-    """The same with answers parsed by hiredis, in C, as careful users install it."""
+    """The Redis contestant with hiredis, the faster C parser for replies."""
 
     name = "Redis, hiredis"
     parses_in_c = True
 
 
 class RedisPipelined(RedisHiredis):
-    """1,000 SETs in a pipeline, then WAIT 1: needed if each key has its own options."""
+    """The Redis contestant that writes a batch as pipelined SETs, as per-key options require."""
 
     name = "Redis, pipelined SET"
     verbs: Sequence[str] = ("put_many",)
@@ -217,7 +215,7 @@ class RedisPipelined(RedisHiredis):
 
 
 class RedisServers:
-    """Three redis-server processes in their own folder, ended by their pids."""
+    """Starts and stops a Redis master and two replicas in a temporary directory."""
 
     def __init__(self, fsync: str) -> None:
         self._fsync = fsync
@@ -253,7 +251,7 @@ class RedisServers:
 
 
 def _end_with_parent() -> None:
-    """End the server with its parent (Linux), so that a killed benchmark leaves none behind."""
+    """Make Linux send this process SIGTERM when its parent dies, so that no server is orphaned."""
     pr_set_pdeathsig = 1
     with contextlib.suppress(OSError, AttributeError):
         ctypes.CDLL(None).prctl(pr_set_pdeathsig, signal.SIGTERM)
@@ -276,9 +274,9 @@ def _online(client: Any) -> int:
     return sum(isinstance(v, dict) and v.get("state") == "online" for v in facts.values())
 
 
-def _until(true: Any, what: str, seconds: float = 10) -> None:
-    end = time.monotonic() + seconds
-    while not true():
-        if time.monotonic() > end:
-            raise TimeoutError(f"waited {seconds} s for {what}")
+def _until(condition: Any, what: str, seconds: float = 10) -> None:
+    deadline = time.monotonic() + seconds
+    while not condition():
+        if time.monotonic() > deadline:
+            raise TimeoutError(f"timed out after {seconds} s waiting for {what}")
         time.sleep(0.02)

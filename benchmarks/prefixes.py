@@ -1,9 +1,9 @@
-"""Measures how soon ten keys with the same prefix are found among many others, beside Redis.
+"""Measures how long a prefix search for ten keys takes in dynamo_ray and in Redis.
 
     python -m benchmarks.prefixes [--keys 1500000] [--rounds 5] [--only NAME] [--json FILE]
 
-Redis has no command for this. SCAN MATCH looks at all keys. Programs that need it often keep a
-sorted set of the keys, which ZRANGEBYLEX reads, and add each new key to it.
+Redis has no prefix search, so two workarounds are measured: SCAN MATCH, which reads all keys, and
+ZRANGEBYLEX on a sorted set of the keys that the application must maintain.
 """
 
 from __future__ import annotations
@@ -26,68 +26,64 @@ from dynamo_ray.client.bulk_write import Item, WriteOptions, write_all
 KEYS, FOUND = 1_500_000, 10
 VALUE = b"v" * 100
 AT_ONCE = 10_000
-CALLS = 50  # in one round
+CALLS = 50  # searches per contestant and round
 
 
 def key(number: int) -> bytes:
-    """Return a key. Ten consecutive ones differ only in the last digit."""
+    """Return the key with this number. Keys share a prefix in groups of ten."""
     return b"user:%09d" % number
 
 
 def parts(count: int) -> Iterator[dict[bytes, bytes]]:
-    """Yield all keys and values, in parts."""
+    """Yield the first `count` keys with their values, as dicts of up to AT_ONCE items."""
     for start in range(0, count, AT_ONCE):
         yield {key(number): VALUE for number in range(start, min(count, start + AT_ONCE))}
 
 
 class Found(Store):
-    """dynamo_ray: `client.keys(prefix)`."""
+    """The contestant that searches dynamo_ray with `client.keys(prefix)`."""
 
     def __init__(self) -> None:
         super().__init__("dynamo_ray, keys")
 
     async def fill(self, count: int) -> None:
-        """Put all keys; on a busy machine some need a second attempt."""
+        """Write `count` keys, and retry any that a busy cluster refuses."""
         items = (Item(one, VALUE) for one in map(key, range(count)))
         tally = await write_all(self.client, items, WriteOptions(timeout_s=30), lambda now: None)
         if tally.refused:
             await self.client.put_many(dict.fromkeys(tally.failures, VALUE), timeout_s=60)
 
     async def find(self, prefix: bytes) -> list[bytes]:
-        """Return the keys with this prefix."""
         return [one async for one in self.client.keys(prefix)]
 
 
 class Scanned(Found):
-    """The same cluster with `client.scan(prefix)`: keys and values."""
+    """The contestant that reads keys and values from dynamo_ray with `client.scan(prefix)`."""
 
     def __init__(self, first: Found) -> None:
         super().__init__()
         self.name, self._first = "dynamo_ray, scan", first
 
     async def start(self) -> None:
-        """Use the first contestant's cluster."""
         self._client = self._first.client
 
     async def fill(self, count: int) -> None:
-        """Do nothing: the keys are there."""
+        """Do nothing, because another contestant has already loaded the shared store."""
 
     async def find(self, prefix: bytes) -> list[bytes]:
-        """Return the keys with this prefix, after reading their values, too."""
         return [one async for one, found in self.client.scan(prefix) if found.value == VALUE]
 
     async def close(self) -> None:
-        """Do nothing: the first contestant closes the cluster."""
+        """Do nothing, because the shared store belongs to another contestant."""
 
 
 class SortedSet(peers.RedisHiredis):
-    """Redis with a sorted set of all keys, which the program that writes keys maintains."""
+    """The contestant that searches Redis with ZRANGEBYLEX on a sorted set of all keys."""
 
     name = "Redis, ZRANGEBYLEX"
     index = b"index"
 
     async def fill(self, count: int) -> None:
-        """Put all keys, and add each to the set."""
         for part in parts(count):
             pipe = self._blocking.pipeline(transaction=False)
             pipe.mset(part)
@@ -95,7 +91,6 @@ class SortedSet(peers.RedisHiredis):
             pipe.execute()
 
     async def find(self, prefix: bytes) -> list[bytes]:
-        """Return the members of the set with this prefix."""
         found: list[bytes] = self._blocking.zrangebylex(
             self.index, b"[" + prefix, b"[" + prefix + b"\xff"
         )
@@ -103,7 +98,7 @@ class SortedSet(peers.RedisHiredis):
 
 
 class Scan(SortedSet):
-    """The same Redis with SCAN MATCH over all keys."""
+    """The contestant that searches Redis with SCAN MATCH, which reads all keys."""
 
     name = "Redis, SCAN MATCH"
 
@@ -111,24 +106,23 @@ class Scan(SortedSet):
         self._first = first
 
     async def start(self) -> None:
-        """Use the first contestant's Redis. Raises Missing if that was not started."""
+        """Share the sorted-set contestant's Redis client. Raises Missing if it is not running."""
         if not hasattr(self._first, "_blocking"):
-            raise Missing("its Redis was not started")
+            raise Missing(f"it shares the server of {self._first.name!r}, which was not started")
         self._blocking = self._first._blocking
 
     async def fill(self, count: int) -> None:
-        """Do nothing: the keys are there."""
+        """Do nothing, because another contestant has already loaded the shared store."""
 
     async def find(self, prefix: bytes) -> list[bytes]:
-        """Return all keys that match."""
         return sorted(self._blocking.scan_iter(match=prefix + b"*", count=AT_ONCE))
 
     async def close(self) -> None:
-        """Do nothing: the first contestant stops Redis."""
+        """Do nothing, because the shared store belongs to another contestant."""
 
 
 async def measure(contestant: Any, count: int, calls: int, turn: int) -> list[float]:
-    """Return how long each call took, in seconds. Raises AssertionError for a wrong answer."""
+    """Run `calls` prefix searches, verify their results, and return their durations in seconds."""
     took = []
     for call in range(calls):
         tens = (turn * 7919 + call * 104_729) % (count // FOUND)
@@ -140,18 +134,18 @@ async def measure(contestant: Any, count: int, calls: int, turn: int) -> list[fl
 
 
 async def run(options: argparse.Namespace) -> list[dict[str, Any]]:
-    """Fill all contestants, and measure them in turns."""
+    """Load and measure the selected contestants, and return one row of timings for each."""
     first, second = Found(), SortedSet()
-    every = [first, Scanned(first), second, Scan(second)]
-    chosen = [one for one in every if floor.wanted(one.name, options.only)]
+    contestants = [first, Scanned(first), second, Scan(second)]
+    chosen = [one for one in contestants if floor.wanted(one.name, options.only)]
     started: list[Any] = []
     rows = []
     try:
         for one in chosen:
             try:
                 await one.start()
-            except Missing as lack:
-                print(f"{one.name} is left out: {lack}")
+            except Missing as missing:
+                print(f"{one.name} skipped: {missing}")
                 continue
             started.append(one)
             begun = time.perf_counter()
@@ -175,12 +169,11 @@ async def run(options: argparse.Namespace) -> list[dict[str, Any]]:
 
 
 def main(argv: Sequence[str] | None = None) -> None:
-    """Measure, print and save."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else "")
     parser.add_argument("--keys", type=int, default=KEYS, help="number of keys")
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--only", action="append", default=[], help="a part of a contestant's name")
-    parser.add_argument("--json", type=Path, help="save the figures there")
+    parser.add_argument("--only", action="append", default=[], help="filter stores by name")
+    parser.add_argument("--json", type=Path, help="also save the results to this JSON file")
     options = parser.parse_args(argv)
     rows = asyncio.run(run(options))
     print(f"{FOUND} keys of {options.keys:,}, in ms")

@@ -1,11 +1,10 @@
-"""Measures the processor time of an operation, with the fast path and without it. No Ray.
+"""Measures the CPU time per operation with and without the fast path, without Ray.
 
     python -m benchmarks.processor [--encryption]
 
-Three nodes run in a separate process, and a client coordinates itself, as in upkeep.py. Two such
-clusters take turns within each round, one of them with DYNAMO_RAY_NATIVE=0. With --encryption, one
-of them uses TLS instead, and the other does not. What an idle cluster takes in the same time is
-measured in each round, too, and subtracted.
+Two clusters take turns in each round, one of them with DYNAMO_RAY_NATIVE=0. With --encryption, they
+run with and without TLS instead. Each cluster has three nodes in a child process and a client with
+an embedded coordinator. The CPU time of an idle cluster is subtracted.
 """
 
 from __future__ import annotations
@@ -33,16 +32,16 @@ from dynamo_ray.native import ENVIRONMENT
 from dynamo_ray.server.node import NodeServer
 from dynamo_ray.wire.encryption import ENVIRONMENT as ENCRYPT
 
-ONCE_S = 1e6  # between comparisons, so that none happens during a measurement
+ONCE_S = 1e6  # an anti-entropy interval so long that no repair disturbs a measurement
 IDLE_S = 0.5
-# The two clusters to compare, each with the environment variables of its start.
+# The two clusters to compare, and the environment variables to start each with.
 LANES = {"Python": {ENVIRONMENT: "0"}, "native": {ENVIRONMENT: "1"}}
 Arms = dict[str, dict[str, str]]
 
 
 @dataclass(frozen=True)
 class Case:
-    """A line of the table: `calls` calls of a verb, `in_flight` at a time."""
+    """One row of the results: `calls` calls of the operation `verb`, `in_flight` at a time."""
 
     name: str
     verb: str
@@ -61,7 +60,7 @@ CASES = (
 
 
 class Trio(Apart):
-    """Three nodes, each with a copy of every key."""
+    """A three-node cluster in a child process, in which every node holds every key."""
 
     verbs = workloads.VERBS
 
@@ -75,7 +74,7 @@ Taken = dict[Case, dict[str, list[tuple[float, float]]]]
 
 
 async def measure(trio: Trio, space: workloads.Keyspace, case: Case) -> tuple[float, float]:
-    """Return microseconds per operation or key: of the nodes, and of client and coordinator."""
+    """Run one case. Return the CPU microseconds per key as (nodes, client and coordinator)."""
     idle, idle_s = await _taken(trio, asyncio.sleep(IDLE_S))
     call = workloads.call_of(trio, case.verb, space)
     busy, busy_s = await _taken(
@@ -97,7 +96,7 @@ async def _taken(trio: Trio, work: Any, settle_s: float = 0.0) -> tuple[tuple[fl
 
 
 async def compare(arms: Arms, keys: int, rounds: int) -> Taken:
-    """Run all rounds."""
+    """Start a cluster for each set of environment variables in `arms`, and measure all cases."""
     space = workloads.Keyspace(keys=keys)
     trios = {arm: Trio(arm) for arm in arms}
     taken: Taken = {case: {arm: [] for arm in arms} for case in CASES}
@@ -122,7 +121,7 @@ async def _answer(nodes: list[NodeServer], line: str) -> Any:
 
 
 def told(taken: Taken) -> list[str]:
-    """Return a line for each case: medians, and the ratio within each round."""
+    """Format one line per case, with each cluster's median CPU time and the ratio between them."""
     lines = []
     for case, arms in taken.items():
         sums = {arm: [sum(one) for one in rows] for arm, rows in arms.items()}
@@ -143,12 +142,12 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--keys", type=int, default=10_000)
     parser.add_argument("--rounds", type=int, default=9)
-    parser.add_argument("--encryption", action="store_true", help="compare with TLS and without it")
-    given = parser.parse_args()
-    with encryption() if given.encryption else nullcontext() as how:
+    parser.add_argument("--encryption", action="store_true", help="measure the cost of TLS")
+    options = parser.parse_args()
+    with encryption() if options.encryption else nullcontext() as how:
         arms = {"in the clear": {ENCRYPT: ""}, "by TLS": {ENCRYPT: how}} if how else LANES
-        taken = uvloop.run(compare(arms, given.keys, given.rounds))
-    print("us of the processor: nodes + client and coordinator = sum")
+        taken = uvloop.run(compare(arms, options.keys, options.rounds))
+    print("CPU time in µs: nodes + client and coordinator = sum")
     print("\n".join(told(taken)))
 
 

@@ -1,10 +1,9 @@
-"""Turns samples into a table and JSON: percentiles, medians over rounds, and ratios.
+"""Summarises benchmark samples as percentiles and ratios, in a table or as JSON.
 
-A contestant's figure is the median of that figure over rounds. Its ratio is the median over rounds
-of (its figure / the baseline's figure in the same round). Both ran within a second of each other,
-so the influence of other programs on that round cancels out. If a round has too few calls for a
-percentile, all rounds are pooled and the cell is marked. If even these are too few, the cell stays
-empty, because a p99.9 of 300 calls is only their maximum.
+Each reported value is the median over all rounds. Ratios to the baseline are computed within each
+round before taking the median, so that background load cancels out. If a round has too few calls
+for a percentile, all rounds are pooled and the cell gets a star. If there are still too few, the
+cell stays empty: the p99.9 of 300 calls would only be their maximum.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ from typing import Any, NamedTuple
 from rich.console import Console
 from rich.table import Table
 
-PERCENTILES = {"p50_ms": 500, "p99_ms": 990, "p999_ms": 999}  # in thousandths: exact ranks
+PERCENTILES = {"p50_ms": 500, "p99_ms": 990, "p999_ms": 999}  # in thousandths, to avoid rounding
 FIGURES = (*PERCENTILES, "keys_per_s", "processor_us")
 HEADINGS = {
     "p50_ms": "p50 ms",
@@ -38,7 +37,7 @@ class Round:
     latencies_s: tuple[float, ...]
     elapsed_s: float
     keys_per_call: int = 1
-    processor_s: float = 0.0  # of client and servers; 0 if it cannot be measured
+    processor_s: float = 0.0  # CPU time of client and servers, or 0 if unknown
 
     @property
     def keys(self) -> int:
@@ -50,7 +49,7 @@ class Round:
 
 
 class Figure(NamedTuple):
-    """A number on the page; `ratio` is to the baseline; `pooled` if a round held too few calls."""
+    """A table cell: a value, its ratio to the baseline, and whether rounds had to be pooled."""
 
     value: float | None
     ratio: float | None
@@ -58,7 +57,7 @@ class Figure(NamedTuple):
 
 
 def percentile(latencies: Sequence[float], thousandths: int) -> float | None:
-    """Return a percentile by nearest rank: a latency that occurred. None if no call lies above."""
+    """Return the nearest-rank percentile, or None if it would be the largest sample."""
     rank = -(-len(latencies) * thousandths // 1000)
     return sorted(latencies)[rank - 1] if rank < len(latencies) else None
 
@@ -81,7 +80,7 @@ def pool(rounds: Sequence[Round]) -> Round:
 
 
 def ratios(rounds: Sequence[Round], baseline: Sequence[Round], name: str) -> list[float]:
-    """Return the ratio for each round in which both have the figure."""
+    """Return the metric `name` divided by the baseline's, for each round in which both have it."""
     ours = (figure_of(taken, name) for taken in rounds)
     theirs = (figure_of(taken, name) for taken in baseline)
     pairs = zip(ours, theirs, strict=True)
@@ -105,7 +104,7 @@ def figure(rounds: Sequence[Round], baseline: Sequence[Round], name: str) -> Fig
 def summarise(
     results: Mapping[tuple[str, str], Sequence[Round]], baseline: str
 ) -> list[dict[str, Any]]:
-    """Return a plain dict, as in the JSON, for each workload and contestant, in the given order."""
+    """Return one JSON-serialisable row of statistics per (workload, contestant) in `results`."""
     lines = []
     for (workload, contestant), rounds in results.items():
         base = results.get((workload, baseline), ())
@@ -134,7 +133,7 @@ def _plain(taken: Round) -> dict[str, Any]:
 def ordered(
     lines: Sequence[dict[str, Any]], workloads: Sequence[str], contestants: Sequence[str]
 ) -> list[dict[str, Any]]:
-    """Sort the lines. Rounds rotate, so results come in any order."""
+    """Sort result rows by workload and then by contestant, in the order of the given names."""
     return sorted(
         lines,
         key=lambda line: (
@@ -178,7 +177,7 @@ def _cells(line: dict[str, Any]) -> list[str]:
 
 
 def number(value: float | None) -> str:
-    """Format a number with three significant digits, which is more than a shared machine gives."""
+    """Format a number with about three significant digits, or as a dash if it is None."""
     if value is None:
         return "–"
     if value >= 1000:
@@ -193,7 +192,7 @@ def times(ratio: float | None) -> str:
 
 
 def spread(values: Sequence[float], digits: int = 2) -> str:
-    """Return the median over rounds, the range of their middle half, and the range of all."""
+    """Format the median of `values`, followed by their interquartile range and full range."""
     if not values:
         return "–"
     low, high = min(values), max(values)
@@ -205,9 +204,9 @@ def spread(values: Sequence[float], digits: int = 2) -> str:
 def show(lines: Sequence[dict[str, Any]], baseline: str, notes: Sequence[str]) -> None:
     console = Console()
     if console.width < TABLE_WIDTH:
-        console = Console(width=TABLE_WIDTH)  # a pipe or a narrow window: wrap lines, not cells
+        console = Console(width=TABLE_WIDTH)  # do not squeeze cells to fit a narrow terminal
     console.print(table(lines, baseline))
-    for note in ("* rounds too short for this percentile: all rounds pooled", *notes):
+    for note in ("* computed from all rounds together, because one has too few calls", *notes):
         console.print(note, style="dim", markup=False, highlight=False)
 
 

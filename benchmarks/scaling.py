@@ -1,15 +1,14 @@
-"""Measures the processor time of an operation in clusters of 3 to 30 nodes. No Ray.
+"""Measures the CPU time per operation in clusters of 3 to 30 nodes, without Ray.
 
     python -m benchmarks.scaling
 
-    this process         a process              a process
-    client ──── wire ──► coordinator ── wire ──► n1 … n30
+If the CPU time per operation stays constant as the cluster grows, throughput scales with cores and
+machines. This can be checked on two cores. The clusters take turns in each round, and ratios are
+relative to the smallest one.
 
-Throughput grows with cores and machines as long as an operation takes no more processor time in a
-larger cluster, and two cores are enough to see that. Clusters take turns within each round; a ratio
-is to the smallest one in the same round. All nodes share one process, so these clusters do their
-upkeep ten times less often than others (`CALM`); what it takes is subtracted, too. What an idle
-node takes is measured separately, with the usual times, one cluster after the other.
+The client and the coordinator each have a process, and all nodes share a third. The nodes therefore
+run their background work ten times less often than usual, and its CPU time is subtracted. The CPU
+usage of an idle node is measured separately, with the default intervals.
 """
 
 from __future__ import annotations
@@ -43,10 +42,10 @@ from dynamo_ray.wire.keys import client_credentials, client_token
 MODULE = "benchmarks.scaling"
 COORDINATE = "--coordinate"
 SIZES = (3, 10, 30)
-SHARE = 20  # calls in flight for each node, if the load grows with the cluster
-GROWING = 0  # instead of a number in flight
+SHARE = 20  # calls in flight per node, in the cases whose load grows with the cluster
+GROWING = 0  # a value of Case.in_flight that means SHARE calls per node
 IDLE_S = 1.0
-QUIET_S = 5.0  # after loading, while new data is hashed
+QUIET_S = 5.0  # the wait after loading, so that Merkle hashing can finish
 CALM = Times(heartbeat_s=1, suspect_s=6, tick_s=1, sync_s=10, repair_s=ONCE_S)
 USUAL = Times(repair_s=ONCE_S)
 ALL_CASES = (
@@ -58,7 +57,7 @@ ALL_CASES = (
 
 @dataclass(frozen=True)
 class Taken:
-    """Seconds of processor time."""
+    """The CPU time used by the nodes, the coordinator and the client."""
 
     nodes: float
     coordinator: float
@@ -69,7 +68,7 @@ class Taken:
         return self.nodes + self.coordinator + self.client
 
     def less(self, other: Taken, share: float = 1.0) -> Taken:
-        """Subtract a share of another measurement."""
+        """Return these times minus `share` times those of `other`."""
         return Taken(
             self.nodes - other.nodes * share,
             self.coordinator - other.coordinator * share,
@@ -78,7 +77,7 @@ class Taken:
 
 
 class Cluster(Apart):
-    """Nodes, and one coordinator in its own process."""
+    """A cluster whose nodes share one child process, and whose coordinator runs in another."""
 
     verbs = workloads.VERBS
 
@@ -87,23 +86,22 @@ class Cluster(Apart):
         self._coordinator: asyncio.subprocess.Process | None = None
 
     async def open_session(self, view: View) -> Session:
-        """Connect through the coordinator, like a client outside Ray."""
+        """Start the coordinator's process, and return a client session that connects to it."""
         self._coordinator = await begin(MODULE, COORDINATE)
-        given = {
+        config = {
             "charter": self.charter.to_dict(),
             "secrets": [secret.hex() for secret in self._secrets],
             "view": msgpack.packb(view.to_rows()).hex(),
         }
-        host, port = await ask(self._coordinator, json.dumps(given))
+        host, port = await ask(self._coordinator, json.dumps(config))
         return Session([(host, port)], client_credentials(client_token(self._secrets[0])))
 
     async def taken(self) -> Taken:
-        """Return the processor time of all processes since they began."""
+        """Return the CPU seconds that nodes, coordinator and client have used so far."""
         assert self._coordinator is not None
         return Taken(await self.ask("time"), await ask(self._coordinator, "time"), process_time())
 
     async def stop(self) -> None:
-        """Close the coordinator, then the nodes."""
         if self._coordinator is not None:
             await ask(self._coordinator, "close")
             await self._coordinator.wait()
@@ -114,19 +112,19 @@ class Cluster(Apart):
 async def measure(
     cluster: Cluster, space: workloads.Keyspace, case: Case, idle: tuple[Taken, float]
 ) -> Taken:
-    """Return microseconds per operation, or per key."""
+    """Run one case, and return the CPU microseconds per key, excluding idle CPU usage."""
     call = workloads.call_of(cluster, case.verb, space)
     in_flight = case.in_flight or SHARE * len(cluster.charter.members)
     loop = workloads.closed_loop(call, in_flight, case.calls, 60)
     busy, busy_s = await during(cluster, loop)
     keys = case.calls * (workloads.KEYS_PER_CALL if case.verb.endswith("many") else 1)
-    rest, rest_s = idle
-    one = busy.less(rest, busy_s / rest_s)
-    return Taken(*(part / keys * 1e6 for part in (one.nodes, one.coordinator, one.client)))
+    idle_cpu, idle_s = idle
+    net = busy.less(idle_cpu, busy_s / idle_s)
+    return Taken(*(part / keys * 1e6 for part in (net.nodes, net.coordinator, net.client)))
 
 
 async def during(cluster: Cluster, work: Any) -> tuple[Taken, float]:
-    """Return the processor time of all until the work is done and copied, and how long it took."""
+    """Await `work` and a short pause for replication. Return (CPU time used, elapsed seconds)."""
     began, before = perf_counter(), await cluster.taken()
     await work
     await asyncio.sleep(workloads.SETTLE_S)
@@ -134,14 +132,14 @@ async def during(cluster: Cluster, work: Any) -> tuple[Taken, float]:
 
 
 async def idle_node(nodes: int, space: workloads.Keyspace, rounds: int) -> list[float]:
-    """Return the share of a core that a node takes if it holds data and gets no requests."""
+    """Return the fraction of a core that one idle node uses, with one sample per round."""
     cluster = Cluster(nodes, USUAL)
     try:
         await cluster.start()
         await load(cluster, space)
         await asyncio.sleep(QUIET_S)
-        rests = [await during(cluster, asyncio.sleep(IDLE_S)) for _ in range(rounds)]
-        return [rest.nodes / nodes / rest_s for rest, rest_s in rests]
+        samples = [await during(cluster, asyncio.sleep(IDLE_S)) for _ in range(rounds)]
+        return [cpu.nodes / nodes / elapsed_s for cpu, elapsed_s in samples]
     finally:
         await cluster.close()
 
@@ -149,7 +147,7 @@ async def idle_node(nodes: int, space: workloads.Keyspace, rounds: int) -> list[
 async def compare(
     sizes: Sequence[int], space: workloads.Keyspace, rounds: int
 ) -> dict[Case, dict[int, list[Taken]]]:
-    """Run all rounds."""
+    """Measure every case on each cluster size, and return {case: {size: CPU time per round}}."""
     clusters = {size: Cluster(size, CALM) for size in sizes}
     taken: dict[Case, dict[int, list[Taken]]] = {case: {n: [] for n in sizes} for case in ALL_CASES}
     try:
@@ -172,7 +170,7 @@ async def compare(
 async def run(
     sizes: Sequence[int], keys: int, rounds: int
 ) -> tuple[dict[Case, dict[int, list[Taken]]], dict[int, list[float]]]:
-    """Measure what operations take, and what idle nodes take."""
+    """Run the benchmark. Return (CPU times by case and size, idle CPU usage per node by size)."""
     space = workloads.Keyspace(keys=keys)
     idles = {size: await idle_node(size, space, rounds) for size in sizes}
     return await compare(sizes, space, rounds), idles
@@ -181,7 +179,7 @@ async def run(
 def told(
     taken: Mapping[Case, Mapping[int, Sequence[Taken]]], idles: Mapping[int, Sequence[float]]
 ) -> list[str]:
-    """Return the table: medians, and the ratio to the smallest cluster within each round."""
+    """Format a Markdown table of median CPU times and their ratios to the smallest cluster."""
     first, *others = idles
     lines = [
         "| | " + " | ".join(f"{n} nodes" for n in idles) + " |",
@@ -203,7 +201,7 @@ def _cell(rounds: Sequence[Taken]) -> str:
     return f"{median(one.sum for one in rounds):.1f} ({split})"
 
 
-# ---- in the other processes
+# ---- code that runs in the child processes
 
 
 async def _answer(nodes: list[NodeServer], line: str) -> Any:
@@ -211,17 +209,20 @@ async def _answer(nodes: list[NodeServer], line: str) -> Any:
 
 
 async def coordinate() -> None:
-    """Run the coordinator that the first line on stdin describes, until `close`."""
+    """Run a coordinator in this process, and answer each line on stdin with the CPU time used.
+
+    The first line of stdin is the cluster's configuration as JSON. `close` stops the coordinator.
+    """
     lines = await asked()
-    given = json.loads(await lines.readline())
-    secrets = [bytes.fromhex(one) for one in given["secrets"]]
-    view = view_from(msgpack.unpackb(bytes.fromhex(given["view"])))
+    config = json.loads(await lines.readline())
+    secrets = [bytes.fromhex(one) for one in config["secrets"]]
+    view = view_from(msgpack.unpackb(bytes.fromhex(config["view"])))
     server = await open_coordinator(
-        charter_from(given["charter"]), secrets, "c1", "127.0.0.1", view
+        charter_from(config["charter"]), secrets, "c1", "127.0.0.1", view
     )
     assert server.record is not None
     gc.freeze()
-    gc.set_threshold(50_000, 20, 50)  # as actors/hosting.py
+    gc.set_threshold(50_000, 20, 50)  # the same GC settings as in actors/hosting.py
     tell([server.record.host, server.record.port])
     while (await lines.readline()).decode().strip() not in ("", "close"):
         tell(process_time())
@@ -238,9 +239,9 @@ def main() -> None:
     parser.add_argument("--nodes", type=int, nargs="+", default=SIZES)
     parser.add_argument("--keys", type=int, default=10_000)
     parser.add_argument("--rounds", type=int, default=9)
-    given = parser.parse_args()
-    found = uvloop.run(run(given.nodes, given.keys, given.rounds))
-    print("us of the processor: sum (nodes + coordinator + client)")
+    options = parser.parse_args()
+    found = uvloop.run(run(options.nodes, options.keys, options.rounds))
+    print("CPU time in µs: sum (nodes + coordinator + client)")
     print("\n".join(told(*found)))
 
 

@@ -1,10 +1,10 @@
-"""Measures what a node's storage costs: memory, writes, snapshots, recovery, durability. No Ray.
+"""Measures a node's memory use, disk writes, snapshots, recovery and durability, without Ray.
 
     python benchmarks/storage.py                      # all parts, in about ten minutes
     python benchmarks/storage.py --part recovery --rounds 9 --json run.json
 
-Parts: memory, writes, snapshot, recovery, durability, holds. Rounds are interleaved, and the
-baseline runs twice ("again"): a difference as small as that between the two is noise.
+The parts are memory, writes, snapshot, recovery, durability and holds (event loop stalls). Each
+baseline runs twice, and the row "again" shows the noise.
 """
 
 from __future__ import annotations
@@ -58,19 +58,18 @@ QUIET, AGAIN, BUSY = "quiet", "quiet again", "beside a snapshot"
 Rows = list[dict[str, Any]]
 
 
-def _say(words: str) -> None:
-    print(words, file=sys.stderr, flush=True)
+def _say(message: str) -> None:
+    print(message, file=sys.stderr, flush=True)
 
 
 def in_a_process(function: Callable[..., Any], *given: Any) -> Any:
-    """Call a function in a fresh process, so that its memory is all its own."""
+    """Call a function in a new process, so that earlier allocations do not affect its memory."""
     with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
         return pool.submit(function, *given).result()
 
 
 @contextmanager
 def a_folder() -> Iterator[Path]:
-    """Provide a temporary folder."""
     folder = tempfile.mkdtemp(prefix="drs", dir="/tmp")
     try:
         yield Path(folder)
@@ -78,18 +77,18 @@ def a_folder() -> Iterator[Path]:
         shutil.rmtree(folder, ignore_errors=True)
 
 
-# ---- records as a node makes them
+# ---- creating test data
 
 
 def opened(folder: Path) -> Store:
-    """Return a node's store, not read back yet."""
+    """Open a node's store in `folder`, without running recovery."""
     me = b"N" * 8
     opening = Opening(b"C" * 16, me, me, "n1", PARTITIONS, "written", "boot", 1_000, True)
     return Store.open(RealDisk(folder), opening)
 
 
 def minted(replica: Replica, count: int, group: int, first: int = 0) -> Iterator[Persist]:
-    """Mint new keys up to the `count`th in groups, and yield what the log has to persist."""
+    """Mint keys number `first` to `count` - 1 in batches of `group`; yield the Persist effects."""
     for at in range(first, count, group):
         keys = [b"key-%012d" % n for n in range(at, min(count, at + group))]
         places = [partition_of(key, PARTITIONS) for key in keys]
@@ -103,7 +102,7 @@ def minted(replica: Replica, count: int, group: int, first: int = 0) -> Iterator
 
 
 def new_replica() -> Replica:
-    """Return a replica that owns everything and holds nothing."""
+    """Return an empty replica that owns all partitions."""
     owned = frozenset(range(PARTITIONS))
     replica = Replica(b"N" * 8, Settings(), [new_map() for _ in owned], owned)
     replica.on_incarnation(b"i" * 14)
@@ -111,9 +110,10 @@ def new_replica() -> Replica:
 
 
 def fill(folder: Path, count: int, *, group: int, held: float, keeps_log: bool = True) -> None:
-    """Write a node's directory: `count` records in groups, the first share `held` in a snapshot.
+    """Create a node's data directory with `count` records, logged in batches of `group`.
 
-    `keeps_log`: the log that the snapshot covers is still there, as it is for two minutes.
+    The fraction `held` of the records is also written to a snapshot. If `keeps_log` is true, the
+    log that the snapshot covers is kept, as it is for two minutes on a real node.
     """
     store, replica = opened(folder), new_replica()
     store.recover()
@@ -145,7 +145,7 @@ def _snapshot(store: Store, replica: Replica) -> None:
 
 
 def memory(options: argparse.Namespace) -> Rows:
-    """Measure the bytes per key beyond key and value, after puts and after a recovery."""
+    """Measure the memory overhead per key, both after puts and after recovery."""
     rows: Rows = []
     with a_folder() as folder:
         in_a_process(_fill_for_memory, folder, options.keys)
@@ -185,10 +185,10 @@ def _settled() -> int:
 
 
 def _per_key(maps: list[dict[bytes, bytes]], resident: int) -> dict[str, float]:
-    """Return a key's cost beyond key and value: by the system's count, and by object sizes."""
+    """Return the memory overhead per key, calculated both from the RSS and from object sizes."""
     count, payload = sum(map(len, maps)), KEY_BYTES + VALUE_BYTES
     counted = sum(map(sys.getsizeof, maps))
-    if isinstance(maps[0], dict):  # a native table counts its keys and states, too
+    if isinstance(maps[0], dict):  # a C table's size already includes its keys and states
         counted += sum(sys.getsizeof(one) for of in maps for item in of.items() for one in item)
     return {
         "keys": count,
@@ -202,9 +202,9 @@ def _per_key(maps: list[dict[bytes, bytes]], resident: int) -> dict[str, float]:
 
 
 async def writes(options: argparse.Namespace) -> Rows:
-    """Measure the bytes that log and snapshot write per byte of value, by level and kind of put.
+    """Measure the write amplification of log and snapshots, per durability level and workload.
 
-    `blocks`: bytes of the pages that went to the disk, as the kernel counts them.
+    The column `blocks` is based on the disk writes that the kernel reports, in whole pages.
     """
     rows: Rows = []
     for level in LEVELS:
@@ -220,7 +220,7 @@ async def writes(options: argparse.Namespace) -> Rows:
                 before = await node.ask("status")
                 call = workloads.call_of(node, verb, space)
                 await workloads.closed_loop(call, in_flight, calls, 60.0)
-                await asyncio.sleep(1.5)  # the periodic fsync
+                await asyncio.sleep(1.5)  # wait for the periodic fsync
                 after = await node.ask("status")
                 work = Workload(verb, in_flight, calls, 0)
                 values = calls * work.keys_per_call * VALUE_BYTES
@@ -240,7 +240,7 @@ async def writes(options: argparse.Namespace) -> Rows:
     return rows
 
 
-# ---- a snapshot beside the foreground
+# ---- snapshots under load
 
 BESIDE = (
     Workload("put", 1, 4_000, 50),
@@ -250,7 +250,7 @@ BESIDE = (
 
 
 async def snapshot(options: argparse.Namespace) -> tuple[Rows, list[dict[str, Any]]]:
-    """Measure how fast a snapshot is taken, and how it affects requests meanwhile."""
+    """Measure snapshot speed and its effect on requests. Return (snapshot rows, latency rows)."""
     space = Keyspace(keys=options.snapshot_keys)
     results: dict[tuple[str, str], list[Round]] = {}
     taken: list[dict[str, Any]] = []
@@ -280,7 +280,7 @@ async def snapshot(options: argparse.Namespace) -> tuple[Rows, list[dict[str, An
 async def _beside(
     node: Alone, work: Workload, space: Keyspace, state: str, seconds: float
 ) -> tuple[Round, dict[str, Any] | None]:
-    """Run one closed loop; in the state BUSY a snapshot is taken all the while."""
+    """Run a workload, during a snapshot if `state` is BUSY. Return (timings, snapshot stats)."""
     call = workloads.call_of(node, work.verb, space)
     await workloads.closed_loop(call, work.in_flight, work.warm_up, seconds)
     taking = asyncio.ensure_future(node.ask("snapshot")) if state == BUSY else None
@@ -288,7 +288,7 @@ async def _beside(
         await asyncio.sleep(0.05)
     latencies, elapsed = await workloads.closed_loop(call, work.in_flight, work.calls, seconds)
     if taking is not None and taking.done():
-        raise AssertionError("the snapshot was over before the loop: give more --snapshot-keys")
+        raise AssertionError("the snapshot finished before the workload; raise --snapshot-keys")
     wrote = await taking if taking is not None else None
     await asyncio.sleep(workloads.SETTLE_S)
     return Round(tuple(latencies), elapsed), wrote
@@ -319,7 +319,7 @@ FLOOR = "floor: the snapshot by plain pyarrow"
 
 
 def recovery(options: argparse.Namespace) -> Rows:
-    """Measure records per second of processor time; the floor is plain pyarrow without checks."""
+    """Measure recovery speed in records per second, compared with a plain pyarrow read."""
     with a_folder() as folder:
         for kind, how in KINDS.items():
             _say(f"recovery: writing {kind}")
@@ -354,12 +354,12 @@ def _recovery(folder: Path, count: int, rounds: int) -> Rows:
     ]
 
 
-def _timed(count: int, act: Callable[[], int]) -> tuple[float, float]:
+def _timed(count: int, recover: Callable[[], int]) -> tuple[float, float]:
     gc.collect()
     cpu, wall = process_time(), perf_counter()
-    held = act()
+    loaded = recover()
     took = process_time() - cpu, perf_counter() - wall
-    assert held == count, f"{held} of {count} are there"
+    assert loaded == count, f"recovery loaded {loaded} keys, expected {count}"
     return took
 
 
@@ -387,7 +387,7 @@ DURABLE = (Workload("put", 1, 1_000, 50), Workload("put", 64, 8_000, 200))
 
 
 async def durability(options: argparse.Namespace) -> list[dict[str, Any]]:
-    """Measure a put at each level, for one writer and for 64; the baseline is `written`."""
+    """Measure puts at each durability level, with 1 and 64 in flight, relative to `written`."""
     nodes = [Alone(level, level) for level in LEVELS]
     nodes.append(Alone("written, again", "written"))
     space = Keyspace()
@@ -405,28 +405,28 @@ async def durability(options: argparse.Namespace) -> list[dict[str, Any]]:
     return report.ordered(lines, [w.name for w in DURABLE], [node.name for node in nodes])
 
 
-# ---- holds
+# ---- event loop stalls
 
 
 def holds(options: argparse.Namespace) -> Rows:
-    """Measure how long a snapshot blocks the loop, by keys in one partition, without other work."""
+    """Measure how long each step of a snapshot blocks the event loop, by partition size."""
     return list(in_a_process(_holds, options.rounds))
 
 
 def _holds(rounds: int) -> Rows:
     rows: Rows = []
-    made = new_replica()
-    (one,) = minted(made, 1, 1)
+    template = new_replica()
+    (one,) = minted(template, 1, 1)
     head = one.states[0][:PUT_ID_AT], one.states[0][LENGTH_AT:PAYLOAD_AT]
     for count in (4_000, 60_000, 250_000, 1_000_000):
-        of = new_map()
+        states = new_map()
         for n in range(count):
-            of[b"key-%012d" % n] = os.urandom(16).join(head) + os.urandom(VALUE_BYTES)
-        replica = Replica(b"N" * 8, Settings(partitions=1), [of], frozenset())
+            states[b"key-%012d" % n] = os.urandom(16).join(head) + os.urandom(VALUE_BYTES)
+        replica = Replica(b"N" * 8, Settings(partitions=1), [states], frozenset())
         listing, slices = [], []
         for _ in range(rounds):
             began = perf_counter()
-            keys = keys_of(of)
+            keys = keys_of(states)
             listing.append(perf_counter() - began)
             for at in range(0, min(count, 200 * SLICE_KEYS), SLICE_KEYS):
                 began = perf_counter()
@@ -443,37 +443,40 @@ def _holds(rounds: int) -> Rows:
     return rows
 
 
-# ---- the page
+# ---- output and command line
 
 
 def plain_table(title: str, rows: Rows) -> Table:
-    """Return rows with the same columns as a table."""
-    page = Table(title=title, title_justify="left")
+    """Build a Rich table from dicts that all have the same keys."""
+    table = Table(title=title, title_justify="left")
     for at, name in enumerate(rows[0]):
-        page.add_column(name.replace("_", " "), justify="right" if at else "left")
+        table.add_column(name.replace("_", " "), justify="right" if at else "left")
     for row in rows:
-        page.add_row(*[one if isinstance(one, str) else number(float(one)) for one in row.values()])
-    return page
+        table.add_row(
+            *[one if isinstance(one, str) else number(float(one)) for one in row.values()]
+        )
+    return table
 
 
 def options_of(argv: Sequence[str] | None) -> argparse.Namespace:
-    """Parse the command line."""
-    parser = argparse.ArgumentParser(description="Measure what a node's storage costs.")
+    parser = argparse.ArgumentParser(description="Benchmark the storage of one node.")
     parts = ("memory", "writes", "snapshot", "recovery", "durability", "holds")
-    parser.add_argument("--part", action="append", choices=parts, help="repeatable; all by default")
-    parser.add_argument("--rounds", type=int, default=5, help="interleaved rounds (5)")
-    parser.add_argument("--seconds", type=float, default=1.0, help="limit of a closed loop (1)")
-    parser.add_argument("--keys", type=int, default=1_000_000, help="for memory (1,000,000)")
+    parser.add_argument(
+        "--part", action="append", choices=parts, help="run only this part; repeatable"
+    )
+    parser.add_argument("--rounds", type=int, default=5, help="number of rounds (default 5)")
+    parser.add_argument("--seconds", type=float, default=1.0, help="time limit per measurement")
+    parser.add_argument("--keys", type=int, default=1_000_000, help="key count for --part memory")
     parser.add_argument("--recovery-keys", type=int, default=200_000)
     parser.add_argument("--snapshot-keys", type=int, default=200_000)
-    parser.add_argument("--json", type=Path, metavar="PATH", help="write all of it there as well")
+    parser.add_argument("--json", type=Path, metavar="PATH", help="also save the results as JSON")
     options = parser.parse_args(argv)
     options.part = options.part or list(parts)
     return options
 
 
 def main(argv: Sequence[str] | None = None) -> dict[str, Any]:
-    """Measure, print and save."""
+    """Run the selected parts of the storage benchmark, print the results, and return them."""
     options = options_of(argv)
     facts: dict[str, Any] = {**machine(), "settings": {k: str(v) for k, v in vars(options).items()}}
     console = Console(width=report.TABLE_WIDTH)

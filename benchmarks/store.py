@@ -1,9 +1,9 @@
-"""Measures the store itself, beside the floor and the peers, in the same rounds.
+"""Compares dynamo_ray with the baselines in bare.py and the stores in peers.py.
 
     python benchmarks/store.py [the options of floor.py]
 
-Three storage nodes and one coordinator run as Ray actors, so hops and processes are those of the
-floor. The durability is `written` unless the name says otherwise. `make bench` runs this.
+Three storage nodes and one coordinator run as Ray actors, the same topology as in the baselines.
+The durability is `written` unless a variant's name says otherwise. `make bench` runs this.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from dynamo_ray.wire.keys import client_credentials
 
 
 class Store(Served):
-    """dynamo_ray with one coordinator, as a contestant."""
+    """The benchmark contestant that runs a dynamo_ray cluster on Ray actors."""
 
     in_flight = 1
     verbs: Sequence[str] = workloads.VERBS
@@ -55,7 +55,7 @@ class Store(Served):
         self._cluster: Cluster | None = None
 
     async def start(self) -> None:
-        """Start a cluster in a new folder."""
+        """Start a cluster in a temporary directory, and connect a client."""
         self._folder = tempfile.mkdtemp(prefix="drb", dir="/tmp")
         name = "bench-" + "".join(c if c.isalnum() else "-" for c in self.name).strip("-")
         self._cluster = await asyncio.to_thread(
@@ -70,13 +70,13 @@ class Store(Served):
         if self._coordination == "client":
             self._client = await dynamo_ray.connect_async(name, coordination="client")
         else:
-            place = self._cluster
+            cluster = self._cluster
             self._client = await dynamo_ray.connect_async(
-                address=place.addresses, token=place.token
+                address=cluster.addresses, token=cluster.token
             )
 
     async def connect(self) -> AsyncClient:
-        """Connect another client with its own connection; by default a process shares one."""
+        """Return a new client with its own connections, instead of the process's shared ones."""
         assert self._cluster is not None
         credentials = client_credentials(self._cluster.token)
         session = Session(list(map(parse_address, self._cluster.addresses)), credentials)
@@ -84,7 +84,7 @@ class Store(Served):
         return AsyncClient(session)
 
     async def close(self) -> None:
-        """Stop the cluster and remove its folder."""
+        """Stop the cluster and delete its data."""
         if self._client is not None:
             await self._client.close()
         if self._cluster is not None:
@@ -94,7 +94,7 @@ class Store(Served):
 
 
 def stores() -> list[Store]:
-    """Return the variants to compare; `--only NAME` chooses some."""
+    """Return the configurations of dynamo_ray to benchmark."""
     return [
         Store("dynamo_ray"),
         Store("dynamo_ray, encrypted", is_encrypted=True),

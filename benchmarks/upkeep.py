@@ -1,16 +1,14 @@
-"""Measures what up-to-date Merkle trees cost a put, one at a time. Three nodes, no Ray.
+"""Measures how much Merkle tree maintenance adds to a single put, on three nodes without Ray.
 
     python -m benchmarks.upkeep
 
-    this process                     the nodes' process
-    client + coordinator ── wire ──► n1, n2, n3: a mint and two merges for each put
-             └─ a line on stdin ───► mark, or mark nothing · the time so far · hash what is stale
+A put marks its key's Merkle bucket as stale (core/replica/forest.py). Each round sends sequential
+puts three times, in rotating order: with marking, with marking disabled, and with marking again to
+show the noise. The nodes run in a child process.
 
-In each round the same number of puts, one at a time, goes to nodes that mark what has changed
-(core/replica/forest.py), to the same nodes with marking switched off, and to nodes that mark once
-more, which shows the noise. The order rotates. The measured time includes a tick's work on the
-marks. Hashing the stale buckets, which happens once before the next comparison, is reported
-separately. Only a benchmark can switch marking off: copies that differ would not be found.
+The measured time includes processing the marked keys at the next tick. Rehashing the stale buckets
+happens only once before the next anti-entropy run, and is reported separately. Real clusters cannot
+disable marking, because differing replicas would go undetected.
 """
 
 from __future__ import annotations
@@ -36,14 +34,14 @@ from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Settings, Times
 from dynamo_ray.server.node import NodeServer
 
-ONCE_S = 1e6  # between comparisons: none while it is measured
+ONCE_S = 1e6  # an anti-entropy interval so long that no repair disturbs a measurement
 WARM_UP = 50
 ARMS = {"marking": "mark", "marking nothing": "nothing", "marking again": "mark"}
 
 
 @dataclass(frozen=True)
 class Window:
-    """A series of puts: latencies and processor time; then the stale buckets, and their hashing."""
+    """The latencies and CPU time of a series of puts, and the cost of rehashing afterwards."""
 
     taken: Round
     nodes_s: float
@@ -52,7 +50,7 @@ class Window:
     hashed_s: float
 
     def figures(self) -> dict[str, float]:
-        """Return microseconds per put."""
+        """Return the CPU time per put and the median latency, in microseconds, keyed by label."""
         puts = len(self.taken.latencies_s)
         p50_ms = figure_of(self.taken, "p50_ms") or 0.0
         return {
@@ -63,7 +61,7 @@ class Window:
 
 
 class Trio(Apart):
-    """Three nodes, each with a copy of every key."""
+    """A three-node cluster in a child process, in which every node holds every key."""
 
     def __init__(self) -> None:
         settings = Settings(n=3, r=2, w=2, times=Times(repair_s=ONCE_S))
@@ -71,7 +69,7 @@ class Trio(Apart):
 
 
 async def window(trio: Trio, space: workloads.Keyspace, arm: str, puts: int) -> Window:
-    """Measure puts with marking or without it; every tree is exact before and after."""
+    """Time a series of puts in the mode `arm` (a key of ARMS), then rehash the Merkle trees."""
     await trio.ask(ARMS[arm])
     call = workloads.call_of(trio, "put", space)
     await workloads.closed_loop(call, 1, WARM_UP, 60)
@@ -81,13 +79,13 @@ async def window(trio: Trio, space: workloads.Keyspace, arm: str, puts: int) -> 
     await asyncio.sleep(workloads.SETTLE_S)
     after = await trio.ask("time")
     nodes_s = after["seconds"] - before["seconds"]
-    told = await trio.ask("hash")
+    rehash = await trio.ask("hash")
     taken = Round(tuple(latencies), elapsed)
-    return Window(taken, nodes_s, nodes_s + here, told["stale"], told["seconds"])
+    return Window(taken, nodes_s, nodes_s + here, rehash["stale"], rehash["seconds"])
 
 
 async def measure(keys: int, rounds: int, puts: int) -> list[dict[str, Window]]:
-    """Run all rounds."""
+    """Load a cluster, and return the measurements of each round, keyed by marking mode."""
     trio, space, taken = Trio(), workloads.Keyspace(keys=keys), []
     await trio.start()
     try:
@@ -108,14 +106,14 @@ async def measure(keys: int, rounds: int, puts: int) -> list[dict[str, Window]]:
 
 
 def check(taken: Mapping[str, Window]) -> None:
-    """Raise SystemExit unless there was marking exactly where there should be."""
+    """Raise SystemExit if enabling or disabling the marking of stale buckets had no effect."""
     for arm, one in taken.items():
         if (one.stale > 0) != (ARMS[arm] == "mark"):
-            raise SystemExit(f"{arm}: {one.stale} buckets were stale, so this measures nothing")
+            raise SystemExit(f"the marking switch failed: {arm!r} left {one.stale} stale buckets")
 
 
 def told(rounds: Sequence[Mapping[str, Window]]) -> list[str]:
-    """Return for each figure what marking adds, and the noise; medians over rounds."""
+    """Format the median overhead of marking Merkle buckets, and the noise, as lines of text."""
     lines = [f"{len(rounds)} rounds of {len(rounds[0]['marking'].taken.latencies_s):,} puts"]
     shown = [{arm: one.figures() for arm, one in taken.items()} for taken in rounds]
     for name in shown[0]["marking"]:
@@ -136,11 +134,11 @@ def told(rounds: Sequence[Mapping[str, Window]]) -> list[str]:
     return lines
 
 
-# ---- in the nodes' process
+# ---- code that runs in the child process
 
 
 def _nothing(*_: Any) -> None:
-    """Replaces marking; a Mock would take longer."""
+    """Do nothing. Patched over `Forest.mark`, because a Mock would be too slow."""
 
 
 _unmarked = mock.patch.object(Forest, "mark", _nothing)
@@ -150,7 +148,7 @@ async def _answer(nodes: list[NodeServer], line: str) -> Any:
     if line == "compared":
         return all(node.node.repair_status()["round_s"] is not None for node in nodes)
     for node in nodes:
-        # Sort the marks that were made in this window, not in the next one.
+        # Process the changed keys now, so that the cost is not charged to the next measurement.
         node.node.replica.forest.on_tick()
     if line == "time":
         return {"seconds": process_time()}
@@ -163,7 +161,7 @@ async def _answer(nodes: list[NodeServer], line: str) -> Any:
 
 
 def _hash(replicas: Sequence[Replica]) -> dict[str, float]:
-    """Make every tree exact; return how many buckets were stale, and how long it took."""
+    """Rehash all Merkle trees, and return the number of stale buckets and the CPU seconds used."""
     forests = [replica.forest for replica in replicas]
     stale = sum(sum(tree.stale) for forest in forests for tree in forest._trees.values())
     began = process_time()
@@ -181,10 +179,10 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--keys", type=int, default=100_000)
     parser.add_argument("--rounds", type=int, default=201)
-    parser.add_argument("--puts", type=int, default=300, help="in a window")
-    given = parser.parse_args()
-    taken = uvloop.run(measure(given.keys, given.rounds, given.puts))
-    print(f"{given.keys:,} keys, three copies, 100-byte values, one put at a time")
+    parser.add_argument("--puts", type=int, default=300, help="puts per measurement")
+    options = parser.parse_args()
+    taken = uvloop.run(measure(options.keys, options.rounds, options.puts))
+    print(f"{options.keys:,} keys, three copies, 100-byte values, one put at a time")
     print("\n".join(told(taken)))
 
 

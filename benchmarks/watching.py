@@ -1,10 +1,9 @@
-"""Measures what it takes to look at a cluster each second, and to remember an hour. No Ray.
+"""Measures the CPU time to poll a cluster's metrics, and the memory for an hour of history.
 
     python -m benchmarks.watching
 
-Several ways to look at 12 nodes and a coordinator take turns within each round; what the members
-take without being looked at is subtracted. The hour is generated from the last reading: every
-member is busy, and no second is like another.
+Several polling methods take turns on 12 nodes and a coordinator, without Ray. Idle CPU time is
+subtracted. The history is synthetic: every metric of every member changes randomly each second.
 """
 
 from __future__ import annotations
@@ -35,10 +34,10 @@ Looks = dict[str, list[Taken]]
 
 
 class Watched(Cluster):
-    """A cluster with several ways to look at it."""
+    """A benchmark cluster whose metrics can be polled in several ways."""
 
     def ways(self, history: History) -> tuple[Collector, dict[str, Callable[[], Awaitable[Any]]]]:
-        """Return the ways to look at the cluster, and the collector that keeps the connections."""
+        """Return (collector, {label: polling function}). The caller must close the collector."""
         assert self._client is not None
         session = self._client.session
         credentials = client_credentials(client_token(self._secrets[0]))
@@ -61,7 +60,7 @@ class Watched(Cluster):
 
 
 async def compare(nodes: int, keys: int, rounds: int) -> tuple[Looks, Reading]:
-    """Run all rounds; return milliseconds per look, and the last reading."""
+    """Time each polling method. Return (CPU milliseconds per poll by method, last reading)."""
     cluster, history = Watched(nodes, CALM), History()
     taken: Looks = {}
     try:
@@ -69,11 +68,11 @@ async def compare(nodes: int, keys: int, rounds: int) -> tuple[Looks, Reading]:
         await load(cluster, workloads.Keyspace(keys=keys))
         collector, ways = cluster.ways(history)
         for _ in range(rounds):
-            rest, rest_s = await during(cluster, asyncio.sleep(IDLE_S))
-            for name, look in ways.items():
-                busy, busy_s = await during(cluster, _times(look))
-                one = busy.less(rest, busy_s / rest_s)
-                parts = (one.nodes, one.coordinator, one.client)
+            idle, idle_s = await during(cluster, asyncio.sleep(IDLE_S))
+            for name, poll in ways.items():
+                busy, busy_s = await during(cluster, _times(poll))
+                net = busy.less(idle, busy_s / idle_s)
+                parts = (net.nodes, net.coordinator, net.client)
                 taken.setdefault(name, []).append(Taken(*(s * 1000 / LOOKS for s in parts)))
         collector.close()
     finally:
@@ -82,26 +81,26 @@ async def compare(nodes: int, keys: int, rounds: int) -> tuple[Looks, Reading]:
     return taken, history.latest
 
 
-async def _times(look: Callable[[], Awaitable[Any]]) -> None:
+async def _times(poll: Callable[[], Awaitable[Any]]) -> None:
     for _ in range(LOOKS):
-        await look()
+        await poll()
 
 
 def hour_bytes(latest: Reading) -> int:
-    """Return how much memory an hour of history takes that continues this reading."""
+    """Return the memory used by an hour of synthetic metrics history that starts at `latest`."""
     rng, history, metrics = Random(7), History(), latest.metrics
     before = resident_bytes()
     for second in range(int(HOUR_S)):
-        metrics = {member: _later(rng, told) for member, told in metrics.items()}
+        metrics = {member: _later(rng, values) for member, values in metrics.items()}
         history.add(replace(latest, at=latest.at + second, metrics=metrics))
     return resident_bytes() - before
 
 
-def _later(rng: Random, told: dict[str, Any]) -> dict[str, Any]:
-    """Return what a member might have counted a second later."""
+def _later(rng: Random, metrics: dict[str, Any]) -> dict[str, Any]:
+    """Return a copy of a member's metrics with random increments, to simulate one more second."""
     return {
         name: [[*labels, _more(rng, name, number)] for *labels, number in rows]
-        for name, rows in told.items()
+        for name, rows in metrics.items()
     }
 
 
@@ -112,7 +111,7 @@ def _more(rng: Random, name: str, number: Any) -> Any:
 
 
 def told(taken: Looks) -> list[str]:
-    """Return the table of medians."""
+    """Format a Markdown table of the median CPU time of each polling method."""
     lines = ["| | monitoring process | all members |", "|---|---|---|"]
     for name, rounds in taken.items():
         members = median(one.nodes + one.coordinator for one in rounds)
@@ -129,10 +128,10 @@ def main() -> None:
     parser.add_argument("--nodes", type=int, default=12)
     parser.add_argument("--keys", type=int, default=1_000)
     parser.add_argument("--rounds", type=int, default=9)
-    given = parser.parse_args()
-    taken, latest = uvloop.run(compare(given.nodes, given.keys, given.rounds))
+    options = parser.parse_args()
+    taken, latest = uvloop.run(compare(options.nodes, options.keys, options.rounds))
     print("\n".join(told(taken)))
-    print(f"an hour takes {hour_bytes(latest) / 1e6:.0f} MB")
+    print(f"an hour of history takes {hour_bytes(latest) / 1e6:.0f} MB")
 
 
 if __name__ == "__main__":

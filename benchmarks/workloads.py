@@ -1,9 +1,8 @@
-"""Keys, values, workloads, and the rounds that compare contestants.
+"""Defines the benchmark workloads, and runs them against several stores ("contestants").
 
-A contestant is anything with the six calls below. A workload is a closed loop: a number of calls in
-flight, a fixed number of calls, and a time limit for slow contestants. The machine is shared and
-noisy, so contestants take turns within every workload of every round, each round starts with
-another one, and all results are medians over rounds (report.py).
+A workload is a closed loop with a fixed concurrency, a fixed number of calls and a time limit. To
+cancel out noise from other programs, the contestants take turns within each workload, and each
+round starts with a different contestant. report.py then takes medians over the rounds.
 """
 
 from __future__ import annotations
@@ -24,24 +23,26 @@ KEYS = 10_000
 KEYS_PER_CALL = 1_000
 VALUE_BYTES = 100
 
-# What one contestant leaves to do (the third copy, garbage) must not count for the next one.
+# The pause after a measurement, so that leftover work is not charged to the next contestant.
 SETTLE_S = 0.02
 IDLE_S = 0.5
 
 
 class Missing(Exception):
-    """Raised if a contestant cannot be started here; the message says what to install."""
+    """Raised if a contestant cannot start on this machine. The message says what to install."""
 
 
 class Contestant(Protocol):
-    """A store, or the floor of one. `start` may raise Missing; `close` leaves no process behind."""
+    """The interface of a store under benchmark.
+
+    `start` may raise Missing. `close` must stop every process that the store started.
+    """
 
     name: str
-    # Set before each workload: the number of calls in flight. Some clients have a blocking
-    # interface that is faster for one call at a time, and an asynchronous one that is faster for
-    # many.
+    # The number of concurrent calls, set before each workload. It lets a contestant choose its
+    # blocking client for sequential calls and its asynchronous client otherwise.
     in_flight: int
-    # The kinds of calls that it supports; nearly always VERBS.
+    # The names of the supported operations, usually VERBS.
     verbs: Sequence[str]
 
     async def start(self) -> None: ...
@@ -60,7 +61,7 @@ VERBS = ("put", "get", "put_many", "get_many")
 
 @dataclass(frozen=True)
 class Workload:
-    """A closed loop: `calls` in each round, after `warm_up` calls that are not measured."""
+    """A closed-loop load of `calls` calls per round, after `warm_up` unmeasured calls."""
 
     verb: str
     in_flight: int
@@ -80,7 +81,7 @@ class Workload:
         )
 
 
-# Counts that the wire floor does in about a third of a second. 2,000 calls suffice for a p99.9.
+# Each workload takes the baseline about a third of a second. 2,000 calls suffice for a p99.9.
 WORKLOADS = (
     Workload("put", 1, 2_000, 100),
     Workload("get", 1, 2_000, 100),
@@ -94,13 +95,13 @@ WORKLOADS = (
 
 
 class Keyspace:
-    """16-byte keys, random values, and batches of both, all made before any measurement."""
+    """Pregenerated test data: 16-byte keys and random values, both singly and in batches."""
 
     def __init__(self, seed: int = 7, keys: int = KEYS, value_bytes: int = VALUE_BYTES) -> None:
-        chance = random.Random(seed)
+        rng = random.Random(seed)
         self.keys = [b"key-%012d" % number for number in range(keys)]
-        chance.shuffle(self.keys)
-        self.values = [chance.randbytes(value_bytes) for _ in range(keys)]
+        rng.shuffle(self.keys)
+        self.values = [rng.randbytes(value_bytes) for _ in range(keys)]
         self.batches = [
             dict(zip(self.keys[at : at + KEYS_PER_CALL], self.values[at:], strict=False))
             for at in range(0, keys, KEYS_PER_CALL)
@@ -111,10 +112,10 @@ class Keyspace:
 def call_of(
     contestant: Contestant, verb: str, space: Keyspace
 ) -> Callable[[int], Awaitable[object]]:
-    """Return a function that makes the n-th call of a workload.
+    """Return a function `call(n)` that performs the n-th operation of kind `verb` on a store.
 
-    Puts rotate the values, so that no put repeats the current value. A verb that only some
-    contestants have is a method of theirs that takes a value.
+    Single puts rotate through the values, so each one changes its key. A verb outside VERBS must be
+    a method of the contestant that takes a value.
     """
     keys, values, size = space.keys, space.values, len(space.keys)
     batches, key_batches = space.batches, space.key_batches
@@ -137,9 +138,9 @@ def call_of(
 async def closed_loop(
     call: Callable[[int], Awaitable[object]], in_flight: int, calls: int, seconds: float
 ) -> tuple[list[float], float]:
-    """Run `in_flight` loops until they have made `calls` calls; return latencies and elapsed time.
+    """Make `calls` calls, `in_flight` at a time. Return (their latencies, elapsed seconds).
 
-    No loop begins a call after the time limit.
+    No new call starts after `seconds` have passed.
     """
     latencies: list[float] = []
     numbers = itertools.count()
@@ -161,7 +162,7 @@ async def closed_loop(
 
 
 async def idle_cores() -> float:
-    """Return how many cores all processes of this run use while there are no requests."""
+    """Return the CPU usage, in cores, of this process and its descendants while they are idle."""
     pids, began = family(), perf_counter()
     before = taken_s(pids)
     await asyncio.sleep(IDLE_S)
@@ -171,7 +172,7 @@ async def idle_cores() -> float:
 async def measure(
     contestant: Contestant, workload: Workload, space: Keyspace, seconds: float, idle: float
 ) -> Round:
-    """Measure one workload of one contestant; the `idle` cores are not counted."""
+    """Warm up and run one workload on one store, subtracting `idle` cores from the CPU time."""
     contestant.in_flight = workload.in_flight
     call = call_of(contestant, workload.verb, space)
     await closed_loop(call, workload.in_flight, workload.warm_up, seconds / 4)
@@ -185,7 +186,7 @@ async def measure(
 
 
 async def load_and_check(contestant: Contestant, space: Keyspace) -> None:
-    """Fill a contestant, and check by every verb that it returns what was put."""
+    """Load all keys into a store, and assert that reads return the values that were written."""
     contestant.in_flight = 1
     for batch in space.batches:
         await contestant.put_many(batch)
@@ -200,7 +201,9 @@ async def load_and_check(contestant: Contestant, space: Keyspace) -> None:
 
 def _same(contestant: Contestant, found: object, wanted: object) -> None:
     if found != wanted:
-        raise AssertionError(f"{contestant.name} does not give back what was put")
+        raise AssertionError(
+            f"{contestant.name} returned a value that differs from the one written"
+        )
 
 
 async def compare(
@@ -212,7 +215,10 @@ async def compare(
     seconds: float,
     say: Callable[[str], None] = lambda _: None,
 ) -> dict[tuple[str, str], list[Round]]:
-    """Run the interleaved rounds: (workload, contestant) → a Round for each. All must be loaded."""
+    """Run every workload on every preloaded store, taking turns, for `rounds` rounds.
+
+    Returns {(workload name, contestant name): one result per round}.
+    """
     results: dict[tuple[str, str], list[Round]] = {}
     gc.freeze()  # the garbage collector must not scan the keyspace during a measurement
     for number in range(rounds):
@@ -227,5 +233,5 @@ async def compare(
 
 
 def shortened(workloads: Sequence[Workload], share: float) -> list[Workload]:
-    """Return the same workloads with fewer calls, for a quick look."""
+    """Return copies of the workloads with their call counts scaled by `share`, for a quick run."""
     return [replace(w, calls=max(w.in_flight, int(w.calls * share))) for w in workloads]
