@@ -1,14 +1,14 @@
-# `make demo` and `make test` need only Python 3.11 or newer. All packages are installed in .venv, at
-# the versions in constraints.txt. PYTHON=... selects the Python.
+# `make demo` and `make test` need only Python 3.11 or newer. They install all packages in .venv,
+# at the versions in constraints.txt. Set PYTHON=... to choose the interpreter.
 
 export RAY_USAGE_STATS_ENABLED := 0
 export PYTHON
-# Images for containers often set it; each worker would then compile every test anew.
+# Container images often set this variable, which makes every pytest worker recompile every test.
 unexport PYTHONDONTWRITEBYTECODE
 
 run := .venv/bin/python -m
-# At most four workers, because each needs some seconds for its imports. With `worksteal`, tests of one
-# file mostly run in the same worker, and share their fixtures.
+# Use at most four workers, because each spends several seconds on imports. With `worksteal`, the
+# tests of a file mostly run in the same worker and share their fixtures.
 spread := -n auto --maxprocesses 4 --dist worksteal
 seeds ?= 20000
 cut ?= 12
@@ -19,26 +19,26 @@ python ?= python3.13
 
 help:
 	@echo 'make demo          start a small cluster, break it, and show that no data is lost'
-	@echo 'make test          lint, types and all tests except the slow ones; about 20 minutes'
-	@echo 'make check         lint, types, and the tests of the core and the wire; two minutes'
-	@echo 'make ray-test      tests with Ray actors, in a new environment with ray=$(ray)'
-	@echo 'make python-test   tests without Ray actors, in a new environment with python=$(python)'
-	@echo 'make sanitize      tests of the fast path, with the address and undefined-behaviour sanitizers'
-	@echo 'make bench         benchmarks, beside other stores; about 10 minutes'
-	@echo 'make chaos         faults under load, also in Ray itself; 10 minutes'
-	@echo 'make cluster-test  the cluster of cluster.yaml, on hosts in network namespaces; needs root'
-	@echo 'make soak          all tests, with seeds=$(seeds) simulated clusters; a night'
+	@echo 'make test          run the linter, mypy and all but the slow tests (about 20 minutes)'
+	@echo 'make check         run the linter, mypy and the core and protocol tests (2 minutes)'
+	@echo 'make ray-test      run the tests with Ray actors on another Ray release, ray=$(ray)'
+	@echo 'make python-test   run the tests without Ray actors on another Python, python=$(python)'
+	@echo 'make sanitize      run the tests of the C code with ASan and UBSan'
+	@echo 'make bench         compare performance with other stores (about 10 minutes)'
+	@echo 'make chaos         inject faults into the store and into Ray under load (10 minutes)'
+	@echo 'make cluster-test  test cluster.yaml on hosts in network namespaces (needs root)'
+	@echo 'make soak          run all tests, with seeds=$(seeds) simulated clusters (overnight)'
 	@echo 'make clean         remove caches and built packages, but not .venv'
 
 demo: setup
 	@.venv/bin/dynamo-ray demo
 
-# Tests with Ray run last and one at a time, because they depend on time-outs.
+# Tests with Ray run last and one at a time, because their time-outs are sensitive to load.
 test: lint
 	@$(run) pytest $(spread) -m 'not ray and not slow'
 	@$(run) pytest -m 'ray and not slow'
 
-# The core, the simulator's guards, and the wire.
+# A quick subset: the core, the wire protocol, and the simulator without its random seeds.
 check: lint
 	@$(run) pytest $(spread) -m 'not slow' tests/core tests/sim --ignore tests/sim/test_seeds.py \
 		tests/wire tests/test_architecture.py

@@ -1,20 +1,20 @@
-# A Ray cluster of your own machines for dynamo_ray: `ray up cluster.yaml`.
+# An example Ray cluster for running dynamo_ray on your own machines: `ray up cluster.yaml`.
 #
-# It says how the Ray side of several machines should look, and why; docs/machines.md says the rest.
-# Tried (`make cluster-test`): the start commands, the files and `ray up` over ssh, on four hosts in
-# namespaces of one computer. NOT TRIED: real machines, docker, the installation, `ray stop`.
+# This file explains the Ray settings. See docs/machines.md for the rest of the setup.
+# `make cluster-test` tests the start commands, file mounts and `ray up` over ssh, on four hosts in
+# Linux namespaces. NOT TESTED: real machines, docker, the package installation and `ray stop`.
 #
-# Replace every address. On each storage machine, write two files of one line, once: its name in
-# /var/lib/dynamo_ray/machine (as `m1`) and its zone in /var/lib/dynamo_ray/zone (as `a`).
+# Replace every address. On each storage machine, write its name (such as `m1`) to
+# /var/lib/dynamo_ray/machine, and its zone (such as `a`) to /var/lib/dynamo_ray/zone.
 
 cluster_name: dynamo-ray
 
-# Machines that are there already. Storage is not elastic: a machine that an autoscaler takes away
-# takes its replicas with it. So min = max = all of them, and nothing is ever idle.
+# Use a fixed set of existing machines. If the autoscaler removed one, its replicas would be lost.
+# So min_workers and max_workers both equal the machine count, and the idle time-out is a year.
 provider:
   type: local
   head_ip: 192.0.2.10
-  # One storage machine per address. Three zones of one machine each is the smallest useful shape.
+  # List one address per storage machine. The useful minimum is three machines in three zones.
   worker_ips: [192.0.2.11, 192.0.2.12, 192.0.2.13]
 min_workers: 3
 max_workers: 3
@@ -24,64 +24,63 @@ auth:
   ssh_user: ubuntu
   ssh_private_key: ~/.ssh/id_ed25519
 
-# The image runs as its user `ray`, with the id 1000. Docker would make the folders that it mounts as
-# root, and Ray's RocksDB and the storage nodes could not write there.
+# The image runs as the user `ray` (uid 1000). Create the mounted directories for that user first.
+# Otherwise Docker creates them as root, and neither Ray nor the storage nodes can write to them.
 initialization_commands:
   - sudo install -d -o 1000 /var/lib/dynamo_ray /var/lib/ray-gcs
 
-# Pinned: every machine and every driver must have the same Ray and the same minor Python.
+# Pin the image: all machines and drivers need the same Ray release and Python minor version.
 docker:
   image: rayproject/ray:2.61.0-py311
   container_name: dynamo_ray
   pull_before_run: true
   run_options:
     - --ulimit nofile=65536:65536
-    # Data and the GCS's own state on real disks of the host, never under /tmp/ray.
+    # Keep the data and Ray's GCS state on the host's disks, never under /tmp/ray.
     - -v /var/lib/dynamo_ray:/var/lib/dynamo_ray
     - -v /var/lib/ray-gcs:/var/lib/ray-gcs
 
 file_mounts:
-  # The Ray token: `ray get-auth-token --generate` on the machine from which you run `ray up`. Only its
-  # owner may read it, so `ssh_user` must have the id 1000, too. Another one reaches the containers
-  # after `ray down` only. (The store's own secret is made by `start`, in the data directory.)
+  # Create this token with `ray get-auth-token --generate` on the machine where you run `ray up`.
+  # Only its owner can read it, so `ssh_user` must also have uid 1000. A changed token reaches the
+  # containers only after `ray down`. (`dynamo-ray start` creates the store's own secret.)
   ~/.ray/auth_token: ~/.ray/auth_token
-  # The package and constraints.txt, as docs/machines.md puts them there. Mount folders: of a single
-  # file docker goes on showing the old one when it is replaced.
+  # This directory holds the wheel and constraints.txt (see docs/machines.md). Mount the directory:
+  # if a single mounted file is replaced, docker keeps showing the old one.
   ~/dynamo_ray: dist
 rsync_exclude: ["**/.git", "**/.venv"]
 
-# The newest wheel of this version: older ones stay in the folder.
+# Install the newest wheel of this release, because older builds may remain in the directory.
 setup_commands:
   - pip install --constraint ~/dynamo_ray/constraints.txt $(ls -t ~/dynamo_ray/dynamo_ray-0.6.0-*.whl | head -1)
-  # Once more, for a wheel that was built again: pip leaves out what it has in the same version.
+  # Force a reinstall, because pip would skip a rebuilt wheel that has the same version number.
   - pip install --force-reinstall --no-deps $(ls -t ~/dynamo_ray/dynamo_ray-0.6.0-*.whl | head -1)
 
-# What the settings are for:
-#   RAY_gcs_storage=rocksdb            the head can be killed and started again; without it every
-#                                      actor is lost with the head
-#   RAY_gcs_rpc_server_reconnect_…     a Ray process ends itself after 60 s without the GCS; a day
-#   RAY_health_check_timeout_ms        a head that was cut off for a while must not declare every
-#                                      other machine dead (then all storage would restart at once)
-#   RAY_grpc_client_keepalive_timeout… gRPC gives up a line from which nothing comes for so long, two
-#                                      minutes by default; 15 s later the machine is dead for Ray,
-#                                      and ends its Ray when it is reached again. With an hour only
-#                                      TCP itself gives up: after a quarter of an hour
-#   RAY_timeout_ms_…, …heartbeat_ms    a killed actor is noticed, and restarted, sooner
-#   RAY_memory_monitor_refresh_ms=0    Ray would end members when the machine is short of memory,
-#                                      whoever took it; members bound their own
-#   RAY_worker_niceness=0              members get their share of the processor beside other programs
-#   RAY_GRACEFUL_SHUTDOWN_DRAIN_…=0    with `--block` (systemd, Kubernetes) a Ray that is told to end
-#                                      waits for half a minute until no actor runs, which never comes
-#   RAY_AUTH_MODE=token                nobody joins without the token
-#   RAY_enable_autoscaler_v2=0         Ray's newer autoscaler takes a head of type `local` for a
-#                                      worker, and leaves out the last machine
-# Leave the rest of the gRPC keepalive alone. `ray stop` ends every Ray of the machine: these are
-# dedicated ones.
-# Running `ray up` again restarts Ray, and so all storage, if this file changed: --no-restart. With
-# another list of `file_mounts` it replaces the containers, whatever you say.
+# Why each Ray setting is needed:
+#   RAY_gcs_storage=rocksdb            Lets the head restart without losing all actors.
+#   RAY_gcs_rpc_server_reconnect_…     Lets Ray processes survive a day without the GCS, not 60 s.
+#   RAY_health_check_timeout_ms        Stops a head that was briefly cut off from declaring all
+#                                      other machines dead, which would restart all storage nodes.
+#   RAY_grpc_client_keepalive_timeout… By default, gRPC drops an unresponsive peer after 2 minutes.
+#                                      Ray declares the machine dead 15 s later, and shuts down Ray
+#                                      on it when it is reachable again. With a limit of one hour,
+#                                      only TCP's own time-out of about 15 minutes applies.
+#   RAY_timeout_ms_…, …heartbeat_ms    Makes Ray detect and restart a killed actor sooner.
+#   RAY_memory_monitor_refresh_ms=0    Stops Ray from killing members when any program uses up the
+#                                      machine's memory. Members limit their own memory.
+#   RAY_worker_niceness=0              Gives members the same CPU priority as other programs.
+#   RAY_GRACEFUL_SHUTDOWN_DRAIN_…=0    With `--block` (systemd, Kubernetes), Ray would wait 30 s at
+#                                      shutdown for the actors to exit, which they never do.
+#   RAY_AUTH_MODE=token                Requires the token for joining the Ray cluster.
+#   RAY_enable_autoscaler_v2=0         The newer autoscaler counts a head of type `local` as a
+#                                      worker, and therefore does not start the last machine.
+# Keep the other gRPC keepalive settings at their defaults. Use dedicated machines, because
+# `ray stop` stops all Ray processes on a machine.
+# If this file has changed, `ray up` restarts Ray and all storage nodes, unless you pass
+# --no-restart. If the list of `file_mounts` has changed, it always replaces the containers.
 head_start_ray_commands:
   - ray stop
-  # No storage on the head: --num-cpus=0 keeps tasks away, and it has no dynamo_ray label.
+  # The head stores no data, because it has no dynamo-ray label. --num-cpus=0 keeps tasks off it.
   - >-
     RAY_AUTH_MODE=token
     RAY_gcs_storage=rocksdb RAY_gcs_storage_path=/var/lib/ray-gcs
@@ -100,11 +99,11 @@ head_start_ray_commands:
 
 worker_start_ray_commands:
   - ray stop
-  # A storage node belongs to the machine that has its data, and Ray finds that by a label. Its name
-  # is in a file on the disk with the data, written once: who takes over the disk takes over the
-  # name. The zone is what fails together (a rack, a power line), and copies of a key are in as many
-  # zones as there are. If members should listen at another address than Ray does (a machine with
-  # two networks), add dynamo-ray/address=ADDRESS.
+  # Ray uses the machine label to place each storage node on the machine that has its data. The name
+  # is read from the data disk, so it moves with the disk. A zone is a group of machines that can
+  # fail together, such as a rack. The copies of a key are spread over as many zones as possible.
+  # To make members listen on a different address than Ray, for example on a second network, add
+  # the label dynamo-ray/address=ADDRESS.
   - >-
     RAY_AUTH_MODE=token
     RAY_gcs_rpc_server_reconnect_timeout_s=86400
