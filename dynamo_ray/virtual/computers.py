@@ -27,8 +27,7 @@ class Computer:
         self.bytes_a_second = 500e6
         self.boots = 1
         self.locks: dict[str, OpenFolder] = {}
-        self.appending: dict[OpenFolder, str] = {}  # the file that each open folder is appending to
-        self.overlaps: list[str] = []  # concurrent appends to the same file, which are bugs
+        self.appending: set[str] = set()  # the files with an append in progress
 
     def boot_id(self) -> str:
         return f"{self.name}, boot {self.boots}"
@@ -84,13 +83,13 @@ class OpenFolder:
 
     def append(self, path: str, content: bytes) -> None:
         path, computer = self._prefix + path, self._computer
-        if path in computer.appending.values():
-            computer.overlaps.append(f"{self._process.name}: {path}")
-        computer.appending[self] = path
+        if path in computer.appending:
+            self._process.world.problems.append(f"{computer.name}: two appends to {path} overlap")
+        computer.appending.add(path)
         try:
             self._spend(len(content))
         finally:
-            computer.appending.pop(self, None)
+            computer.appending.discard(path)
         self._disk.append(path, content)
 
     def truncate(self, path: str, size: int) -> None:

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from dynamo_ray.virtual.computers import Computer, OpenFolder
 from dynamo_ray.virtual.network import Network, Weather
 from dynamo_ray.virtual.world import Process, World
 
@@ -137,3 +138,22 @@ def test_killed_process_resets_its_connections_and_closes_its_port(pair: Pair) -
     assert [type(end) for end in pair.sender.ends] == [ConnectionResetError]
     with pytest.raises(ConnectionRefusedError):
         pair.world.call(pair.one, pair.network.connect(pair.one, "other", 7))
+
+
+@pytest.mark.parametrize("is_concurrent", [True, False])
+def test_overlapping_appends_to_one_file_are_reported(is_concurrent: bool) -> None:
+    world = World(1)
+    process = world.process("node", "n1")
+    folder = OpenFolder(Computer(world, "n1"), process, "")
+    folder.write("log", [b""])
+
+    async def append_often() -> None:
+        appends = [asyncio.to_thread(folder.append, "log", bytes(1 << 20)) for _ in range(3)]
+        if is_concurrent:
+            await asyncio.gather(*appends)
+        else:
+            for append in appends:
+                await append
+
+    world.call(process, append_often())
+    assert bool(world.problems) == is_concurrent
