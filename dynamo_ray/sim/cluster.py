@@ -15,6 +15,7 @@ from dynamo_ray.core.membership.ring import Member, partition_of
 from dynamo_ray.core.membership.slots import placed
 from dynamo_ray.core.messages.ranges import ClientRange
 from dynamo_ray.core.node.space import Space
+from dynamo_ray.core.settings import Durability
 from dynamo_ray.server.coordinator import CoordinatorServer
 from dynamo_ray.server.housekeeping import Housekeeping
 from dynamo_ray.sim.history import History, Terms, Write
@@ -51,6 +52,7 @@ class Cluster:
         self.computers: dict[str, Computer] = {}
         self.network = WatchedNetwork(world, plan.weather, self)
         self.settings = plan.settings()
+        self.durability = Durability[plan.durability]
         keep_us = int(self.settings.times.remember_s * SECOND)
         self.history = History(
             Terms(plan.n, plan.r, plan.w, plan.durability, plan.skew_ms, keep_us)
@@ -247,7 +249,7 @@ class Cluster:
         remaining = [node.witness.logged.get(write.key) for node in self.nodes if not node.ousted]
         self.history.on_acknowledged_at_ousted(write, now_us, remaining)
         # Skip writes that a node lost after it replied, but before the client got its reply.
-        if self.plan.durability != "memory" and not self.history.forgot(write):
+        if self.durability.survives_process and not self.history.forgot(write):
             states = [node.witness.logged.get(write.key) for node in self.nodes]
             states += [node.witness.owed(write.key) for node in self.nodes]
             self.history.on_acknowledged(write, now_us, states)

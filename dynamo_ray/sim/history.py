@@ -178,7 +178,10 @@ class History:
         old = {version.dot for version in seen.versions}
         new = [v.dot for v in decode(after).versions if v.dot not in old]
         write = self.by_put_id.get((key, put_id))
-        if len(new) != 1 or write is None:
+        if write is None:
+            self.breach("mint", at, f"{node} minted a put of {key!r} that no client sent")
+            return None
+        if len(new) != 1:
             self.breach("mint", at, f"{node} minted {len(new)} dots for {key!r}, expected 1")
             return None
         minted = Minted(new[0], write.number, key, node, at, context, before, after)

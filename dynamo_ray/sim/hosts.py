@@ -277,7 +277,7 @@ class NodeHost(Host):
         disk, chance = self.computer.disk, self.world.stream(f"damage {self.name}")
         self.was_damaged = True
         # At durability `synced`, a failed fsync cannot lose acknowledged writes.
-        self.is_damaged = self.is_damaged or kind != "fsync" or self.settings.durability != "synced"
+        self.is_damaged |= kind != "fsync" or not self.cluster.durability.survives_power
         if kind == "fsync":
             disk.failing = self.has_bad_sync = True
         elif kind == "wipe":
@@ -330,10 +330,10 @@ class NodeHost(Host):
     @property
     def kept(self) -> dict[bytes, bytes]:
         """The key states that this node is required to retain, given the durability level."""
-        durability = self.settings.durability
-        if durability == "memory":
+        durability = self.cluster.durability
+        if not durability.survives_process:
             return {key: state for of in self.replica.maps for key, state in of.items()}
-        if durability == "written":
+        if not durability.survives_power:
             return self.witness.logged
         # Leave out data that the node deleted on purpose, even if the deletion is not synced yet.
         logged = self.witness.logged

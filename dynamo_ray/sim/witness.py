@@ -54,7 +54,6 @@ class Witness:
         self.ever_owned: frozenset[int] = frozenset()
         self._hinted: dict[bytes, bytes] = {}
         """For each key with a hint, the owners that the key's latest log record names."""
-        self._syncs = 0
         self._stopped_at = 0
         self._is_whole = True
         """True if the next startup must recover exactly the states that were logged."""
@@ -89,14 +88,16 @@ class Witness:
         self._check_recovered()
         self.synced = dict(found)
         self.ever_owned |= replica.owned
-        durability = host.settings.durability
-        may_forget = durability == "memory" or (durability == "written" and host.lost_power)
+        durability = host.cluster.durability
+        may_forget = not (
+            durability.survives_power if host.lost_power else durability.survives_process
+        )
         if not is_first:
             self._record_forgotten(before, may_forget or host.is_damaged, host.is_damaged)
         host.lost_power = False
         # A pending fsync failure may still hit the rest of this startup.
         host.has_bad_sync = host.computer.disk.failing
-        host.is_damaged = host.has_bad_sync and durability != "synced"
+        host.is_damaged = host.has_bad_sync and not durability.survives_power
         host.was_full = host.computer.disk.room is not None
         self._is_whole = True
 
@@ -257,25 +258,24 @@ class Witness:
         is_both = is_hinted and partition_of(key, host.settings.partitions) in host.replica.owned
         return self.logged.get(key) if is_both else None
 
-    def on_sync(self) -> tuple[int, dict[bytes, bytes]]:
+    def on_sync(self) -> dict[bytes, bytes]:
         """Record the start of an fsync. Return (its number, the states that it makes durable)."""
-        self._syncs += 1
-        return self._syncs, dict(self.logged)
+        return dict(self.logged)
 
-    def on_synced(self, covered: tuple[int, dict[bytes, bytes]]) -> None:
-        self.synced = covered[1]
+    def on_synced(self, covered: dict[bytes, bytes]) -> None:
+        self.synced = covered
 
     # ---- replies
 
     def check_answer(self, request: Any, message: Any) -> None:
         """Check that the node persisted the data in a reply as its durability level requires."""
         host = self._host
-        level = host.settings.durability
-        durable = level == "synced" or (isinstance(request, Merge) and request.durable)
+        level = host.cluster.durability
+        durable = level.survives_power or (isinstance(request, Merge) and request.durable)
         if host.ousted and isinstance(request, Fetch | Range):
             keys = request.keys if isinstance(request, Fetch) else host.history.keys
             host.history.on_read_at_ousted(keys, host.now_us)
-        if level == "memory" and not durable:
+        if not level.survives_process and not durable:
             return
         if isinstance(message, Minted | Fetched):
             keys, partitions, states = request.keys, request.partitions, message.states
