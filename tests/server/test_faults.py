@@ -90,7 +90,6 @@ def test_put_and_get_work_with_two_of_three_owners_down_unless_strict(tmp_path: 
                 client.get("key", strict=True), return_exceptions=True
             )
             assert type(refused).__name__ == "UnavailableError"
-            (refused,) = await asyncio.gather(client.get("other:1"), return_exceptions=True)
             await cluster.start_node(first)
             await cluster.start_node(second)
             await cluster.settled()
