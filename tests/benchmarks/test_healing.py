@@ -31,7 +31,7 @@ def test_round_with_too_few_missing_keys_is_refused() -> None:
 
 
 def test_round_healed_mostly_without_comparisons_is_refused() -> None:
-    with pytest.raises(SystemExit, match="by another way"):
+    with pytest.raises(SystemExit, match="something else repaired it"):
         replace(HEALED, brought=3).check()
 
 

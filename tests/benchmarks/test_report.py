@@ -249,7 +249,7 @@ class TestRounds:
 
     def test_contestant_that_loses_data_is_refused(self) -> None:
         asyncio.run(workloads.load_and_check(Twin("honest"), self.space))
-        with pytest.raises(AssertionError, match="forgetful does not give back"):
+        with pytest.raises(AssertionError, match="forgetful returned a value that differs"):
             asyncio.run(workloads.load_and_check(Forgetful("forgetful"), self.space))
 
 

@@ -42,7 +42,7 @@ def test_run_is_refused_if_marking_switch_has_no_effect(marked: int, bare: int) 
         "marking nothing": a_window(1, bare),
         "marking again": a_window(1, marked),
     }
-    with pytest.raises(SystemExit, match="measures nothing"):
+    with pytest.raises(SystemExit, match="marking switch failed"):
         upkeep.check(taken)
 
 
