@@ -85,7 +85,7 @@ def keys_of(of: dict[bytes, bytes]) -> Sequence[bytes]:
 class CompiledNode:
     """Wraps a storage node's fast path (node.c), which works directly on the node's data.
 
-    For each batch of requests, call `begin`, then `take` per request, then `end`.
+    Requests are served in batches: call `begin`, then `take` once for each request, and then `end`.
     """
 
     def __init__(self, node: Node, settings: Settings, compiled: Any) -> None:
@@ -108,7 +108,11 @@ class CompiledNode:
         self.took: Callable[[], tuple[Any, Any, Any]] = self._compiled.took
 
     def begin(self, ring: Ring, now_ms: int, wall_ms: int) -> bool:
-        """Open a batch of requests, which `end` closes. Return False if the fast path is paused."""
+        """Start a batch of fast-path requests, which the caller must finish by calling `end`.
+
+        Returns False, and starts no batch, if the node currently needs the slow path for all
+        requests.
+        """
         if not self._node.allows_fast_path:
             return False
         replica = self._node.replica
@@ -131,7 +135,8 @@ class CompiledNode:
         return True
 
     def _epochs(self, ring: Ring) -> tuple[bytes | None, ...]:
-        """Return each partition's epoch, or None if it is moving and needs the slow path."""
+        """Return the epoch of each partition, with None for those that the fast path must skip."""
+        # A partition that is closed for a move needs the slow path.
         closed = self._node.handover.closed
         if self._known != (ring.epochs, closed):
             epochs = [None if p in closed else one for p, one in enumerate(ring.epochs)]
@@ -158,15 +163,20 @@ class CompiledHashing(Hashing):
     def find_stale(
         self, keys: Sequence[bytes], at: int, taken: bytearray
     ) -> tuple[Sequence[tuple[int, bytes]], int]:
-        """Scan one slice of `keys`, starting at index `at`, for keys in stale Merkle buckets.
+        """Find the keys whose Merkle buckets need rehashing, in a slice starting at `keys[at]`.
 
-        `taken[bucket]` is nonzero for those buckets. Returns ([(bucket, key), ...], work done).
+        `taken[bucket]` is nonzero if that bucket needs rehashing. Returns a list of (bucket, key)
+        pairs, and an estimate of the CPU cost of this call.
         """
         found = self._compiled.find_stale(keys, at, at + self.look_at, taken)
         return found, EFFORT_A_SLICE + len(found) // 10
 
     def entries(self, of: dict[bytes, bytes], keys: list[bytes], at: int) -> tuple[bytes, int, int]:
-        """Encode entries from `keys[at]` on; return (bytes to hash, next index, work done)."""
+        """Serialise a batch of keys and their states, as input for a Merkle bucket's hash.
+
+        The batch starts at `keys[at]`, and `of` maps keys to states. Returns the serialised bytes,
+        the index of the first key after the batch, and an estimate of the CPU cost of this call.
+        """
         entries, stop, size = self._compiled.entries(of, keys, at, self.AT_ONCE)
         if stop == at:
             return super().entries(of, keys, at)  # this state is too complex or large for C

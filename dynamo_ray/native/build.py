@@ -36,7 +36,9 @@ class CompiledModule(BuildHookInterface):  # type: ignore[misc]
         self._folder = TemporaryDirectory()
         try:
             if wanted == "0":
-                raise RuntimeError(f"{ENVIRONMENT}=0 was set")
+                raise RuntimeError(
+                    f"compiling is disabled by the environment variable {ENVIRONMENT}=0"
+                )
             sources = Path(self.root, "dynamo_ray", "native")
             name, output = FILE, compiled(sources, self._folder.name)
         except Exception as error:
@@ -77,6 +79,9 @@ def compiled(sources: Path, folder: str) -> Path:
     command.build_temp = str(Path(folder, "objects"))
     command.ensure_finalized()
     if not any(Path(one, "Python.h").exists() for one in command.include_dirs):
-        raise FileNotFoundError("Python.h is missing (Debian, Ubuntu: apt install python3-dev)")
+        raise FileNotFoundError(
+            "the C header Python.h is missing; install Python's development headers"
+            " (Debian, Ubuntu: apt install python3-dev)"
+        )
     command.run()
     return Path(command.get_ext_fullpath(MODULE))

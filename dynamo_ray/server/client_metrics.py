@@ -51,8 +51,8 @@ class ClientMetrics:
     ) -> Callable[[Any], None]:
         """Wrap the reply callback `answer` so that it also records the request's metrics.
 
-        Only gets, puts and key listings are measured; for other requests, `answer` is returned
-        unchanged. If `answer` returns a Refused (the reply was too long), that refusal is counted.
+        Only gets, puts and key listings are measured. For other requests, `answer` is returned
+        unchanged.
         """
         if not isinstance(message, ClientPut | ClientGet | ClientExact | ClientRange):
             return answer
@@ -75,7 +75,11 @@ class ClientMetrics:
                 ends[end] += 1
 
     def on_too_long(self, op: str, keys: int) -> None:
-        """Recount `keys` operations from "ok" to "invalid": their reply was too long to send."""
+        """Correct the outcome counts for a successful request whose reply was too long to send.
+
+        The request's keys (`keys` is their number) were counted as "ok", and now count as
+        "invalid".
+        """
         self._outcomes[op, OK] -= keys
         self._outcomes[op, _outcome(op, Code.TOO_LONG)] += keys
 

@@ -171,10 +171,10 @@ class CoordinatorServer(Member):
         self.exact.on_suspicion(new)
 
     def on_view(self, is_other_ring: bool) -> None:
-        """Adopt the new ring, and check whether the view lists this coordinator as shut down.
+        """Handle a changed view: adopt its ring, and check for this coordinator's shutdown notice.
 
-        If the entry refers to this process, stop accepting requests. If it refers to an earlier
-        process of the same name, publish a newer membership record that overrides that entry.
+        A shutdown notice is a membership record which says that a coordinator has shut down. If the
+        view has one for this process, the coordinator stops accepting requests.
         """
         if is_other_ring:
             self._forget_fast_path()
@@ -186,13 +186,17 @@ class CoordinatorServer(Member):
         if farewell.member == self.me:
             self.leaving = True
         else:
+            # The notice is from an earlier process of this name, so publish a newer record.
             self.record = contradiction(
                 self.record, farewell, wall_ms(), runtime.random_bytes(CHANCE_BYTES)
             )
             self.placement = self.placement.learn(View().with_records([self.record]))
 
     def on_told(self, node: bytes, view: View | None) -> None:
-        """After a view exchange with `node`, retry the requests that it refused for their epoch."""
+        """Retry the requests that `node` refused because its epoch differed from this member's.
+
+        Called after the two members have exchanged views, which should make their epochs equal.
+        """
         self.ordinary.on_exchanged(node)
         self.exact.on_exchanged(node)
 

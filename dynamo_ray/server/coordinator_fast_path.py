@@ -62,7 +62,10 @@ class CoordinatorFastPath:
         return int(self._compiled.under_way)
 
     def ends(self) -> tuple[Any, Any]:
-        """Return the fast path's statistics as (gets, puts), each (keys served, latency data)."""
+        """Return statistics of the gets and of the puts that the fast path has completed.
+
+        Each of the two is a pair: the number of keys served, and the data of a latency histogram.
+        """
         ends: tuple[Any, Any] = self._compiled.ends()
         return ends
 
@@ -76,7 +79,11 @@ class CoordinatorFastPath:
         client: Hashable,
         now: float,
     ) -> bool:
-        """Try to start an in-process request on the fast path; return whether it was accepted."""
+        """Try to start a request from a client in this process on the fast path.
+
+        Returns False if the request needs the slow path. Otherwise `answer` is called with the
+        reply.
+        """
         compiled, machine, wall = self._compiled, self._server.coordinator, wall_ms()
         if not message.options.is_basic or not machine.allows_fast_path(client, now):
             return False
@@ -99,7 +106,10 @@ class CoordinatorFastPath:
         return bool(weight)
 
     def begin(self, now: float, wall: int) -> bool:
-        """Open a batch of requests, which `end` closes. Return False if the fast path is paused."""
+        """Start a batch of fast-path requests, which the caller must finish by calling `end`.
+
+        Returns False, and starts no batch, while the fast path's routes are being invalidated.
+        """
         if self._is_emptying:
             return False
         if not self._is_known:
@@ -153,7 +163,10 @@ class CoordinatorFastPath:
         keys: int,
         done: bytes | tuple[Any, ...],
     ) -> None:
-        """Deliver the result `done`: a frame for a remote client, or a tuple for a local caller."""
+        """Send the client the result of a request that the fast path has completed.
+
+        `done` is an encoded reply frame if the client is remote, and otherwise the reply's fields.
+        """
         if out := self._server.coordinator.on_answered(begun, found, keys, now):
             self._server.ordinary.perform(out)
         if type(done) is not bytes:
@@ -178,13 +191,13 @@ class CoordinatorFastPath:
     # ---- routes and connections
 
     def forget(self) -> None:
-        """Invalidate the fast path's routes. Call it when ring, connections or suspicions change.
+        """Discard the fast path's cached routes, and pass its pending requests to the slow path.
 
-        Requests in flight are first handed over to the state machine. No new requests are accepted
-        during the handover, because an in-process caller may send its next request as soon as it
-        gets a reply, and that request would use the outdated routes.
+        Call this whenever the ring, the connections or the set of suspected nodes changes.
         """
         if self._compiled.under_way:
+            # Accept no new requests meanwhile. An in-process caller may send its next request as
+            # soon as it gets a reply, and that request would use the outdated routes.
             self._is_emptying = True
             try:
                 self._compiled.leave()
@@ -194,7 +207,7 @@ class CoordinatorFastPath:
         self._is_known = False
 
     def on_tick(self, now: float) -> None:
-        """Move overdue requests to the slow path, and update each node's latency and timeouts."""
+        """Pass overdue requests to the slow path, and update the latency estimate of each node."""
         if self._compiled.under_way:
             self._compiled.leave_late(now, self._server.settings.times.tick_s)
             self.end()
@@ -228,14 +241,15 @@ class CoordinatorFastPath:
         self._compiled.connect(line, self._connections[line], *patience_s)
 
     def _encoded(self, route: Route, epoch: bytes) -> tuple[bytes, tuple[int, ...], int]:
-        """Encode a route for the C code as (epoch, healthy owners' indexes, allowed requests).
+        """Encode a route for the C code as (epoch, indexes of the healthy owners, mode).
 
-        If an owner is down, gets are still allowed, provided that the other owners form a quorum.
-        Non-strict puts are then allowed only if there is no stand-in to write to.
+        The mode says which requests the fast path may serve: ALL, only GETS, or gets and non-strict
+        puts (SLOPPY).
         """
         owners = tuple(self._lines[one] for one in route.healthy_owners if one in self._lines)
         if len(owners) == len(route.owners):
             return epoch, owners, ALL
+        # An owner is down. If a stand-in is available, puts need the slow path to write to it.
         return epoch, owners, GETS if route.healthy_spares else SLOPPY
 
 
@@ -269,7 +283,11 @@ class ClientFrames:
     def _admit(
         self, call: int, is_put: bool, weight: int, expires_ms: int
     ) -> FastPathRequest | None:
-        """Admit a request to the fast path and return its record, or None to use the slow path."""
+        """Register a client's request as running on the fast path, and return its tracking record.
+
+        Returns None if the request must take the slow path, for example because its deadline has
+        passed.
+        """
         connection, now, expires = self._connection, self._now, expires_ms / 1000
         machine = self._server.coordinator
         if now >= expires or not machine.allows_fast_path(connection, now):

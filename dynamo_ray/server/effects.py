@@ -74,9 +74,11 @@ class EffectRunner:
             self._wake_at(wakes_at)
 
     def await_call(self, connection: Connection, call: int, own: int, timeout_s: float) -> None:
-        """Route the reply to a request that the fast path sent to a node into the state machine.
+        """Wait for a node's reply on behalf of a request that moved from the fast to the slow path.
 
-        `call` is the request's number on `connection`, and `own` its number in the state machine.
+        The fast path has already sent the message to the node, as call number `call` on
+        `connection`. The reply is passed to the state machine, which knows that call by the number
+        `own`.
         """
         on_end = partial(self._on_end, own)
         connection.await_call(call, reading(on_end), on_end, timeout_s + STRAGGLER_S)

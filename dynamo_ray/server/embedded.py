@@ -111,7 +111,7 @@ class EmbeddedChannel(Channel):
         return self._last
 
     def ask(self, message: Any, timeout_s: float, answer: Callable[[Any], None]) -> None:
-        """Send a request to the in-process coordinator; `answer` gets the reply in time."""
+        """Send a request to the in-process coordinator, and call `answer` with the reply."""
         self._server.ask(message, runtime.monotonic() + timeout_s, answer, self.connection)
 
     def remote_expiry(self, timeout_ms: int) -> int:

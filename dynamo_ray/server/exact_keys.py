@@ -1,13 +1,11 @@
 """Connects a node's state machine for exact keys to the network and the register store.
 
-A vote is sent only after its record has been fsynced. Before a node logs its very first vote, it
-writes a marker file to its directory, so that a later loss of the register store can be detected.
-Per-partition records, which hold no votes, are fsynced before the marker. If the marker cannot be
-written, the pending records are rolled back, and the next tick retries.
+A node must never vote as if it were new after it has lost earlier votes. So a vote is sent only
+after it has been fsynced. And before its very first vote, the node creates the marker file VOTED.
+If that file exists at startup but the registers do not, the node knows that it lost votes.
 
-The votes on disk are valid only together with the file VIEW, which records who owns each slot.
-Without it, a node that has given a slot away would vote in addition to the new owner. So if that
-file is lost, the votes are treated as lost, too (rule one-vote-history).
+Votes also count as lost if the file with the node's saved view is missing. Without that file, the
+node could vote for a slot that it has already given to another node (rule one-vote-history).
 """
 
 from __future__ import annotations
@@ -74,7 +72,10 @@ class ExactKeyDriver:
             self._begin_note()
 
     def page(self, to: Any, request: Copy) -> list[Reply]:
-        """Return one page of this node's exact keys, which is empty if voting has not started."""
+        """Return the reply to a request to copy this node's exact keys: one page of registers.
+
+        The page is empty if the node has not started to serve exact keys yet.
+        """
         if self.owner is None:  # the empty page is complete only if the node has never voted
             return [Reply(to, Copied([], [], PAGE_KEYS, self._registers.is_new))]
         return page(self.owner, to, request)
@@ -103,7 +104,11 @@ class ExactKeyDriver:
             self._server.spawn(self._note())
 
     async def _note(self) -> None:
-        """Save the view, write the marker that votes exist, and then log the held-back votes."""
+        """Prepare for the node's first vote on an exact key, and then log the waiting votes.
+
+        The preparation saves the view and creates the file VOTED, which records that the node has
+        voted. If either step fails, the waiting votes are rolled back.
+        """
         storage, registers = self._server.storage, self._registers
         try:
             is_kept = await asyncio.to_thread(storage.keep_view, self._server.view)

@@ -1,8 +1,7 @@
 """Tracks the feature levels of other members, to decide when a server may use new features.
 
-Nodes of old releases do not announce their level, so the server requests their status once per run.
-Until they reply, a coordinator accepts requests for exact keys, and any node that has not enabled
-the feature refuses them. The logic is in core/membership/levels.py.
+Nodes of old releases do not publish their level in the view, so the server infers it from their
+status, which it requests. The decisions are made in core/membership/levels.py.
 """
 
 from __future__ import annotations
@@ -60,10 +59,11 @@ class FeatureNegotiation:
 
 
 class NodeFeatureNegotiation(FeatureNegotiation):
-    """Delays new features on a storage node while a downgrade to the old release is possible.
+    """Keeps new features off on a storage node while an upgrade can still be rolled back.
 
-    Meanwhile the node keeps its directory readable for the old release. It also does not vote on
-    exact keys, because after a downgrade it would hand its slots over without the votes.
+    During that time the node writes only formats that the old release can read. It also does not
+    vote on exact keys, because the old release does not know of votes and would lose them when it
+    moves a slot.
     """
 
     def __init__(self, server: NodeServer) -> None:
@@ -74,7 +74,10 @@ class NodeFeatureNegotiation(FeatureNegotiation):
             server.node.replica.whole_bytes = sys.maxsize  # so that no delta is logged
 
     def on_tick(self) -> None:
-        """Enable the new features once all nodes support them, which rules out a downgrade."""
+        """Enable the new features once all nodes run a release that supports them.
+
+        From then on, this node can no longer be downgraded to the old release.
+        """
         if not self._holds_back:
             return
         super().on_tick()

@@ -33,11 +33,11 @@ OnReply = Callable[[int, list[Any]], None]
 class Gossiping:
     """Exchanges one member's view with other members by gossip.
 
-    `peers` are the outgoing connections to storage nodes. `incoming()` returns the connections that
-    other members have opened. Updates are sent over both, so that they reach coordinators too.
-
-    `learn(view)` is called for each view received. `on_told(node, view)` is called after each
-    exchange, with a view that the node is now known to have, or None if the node did not reply.
+    - `peers` maps storage nodes to the connections that this member has opened to them.
+    - `incoming()` returns the connections that other members, including coordinators, have opened.
+    - `learn(view)` is called with each view that is received.
+    - `on_told(node, view)` is called after each exchange with a node. `view` is what that node is
+      now known to have, or None if it did not reply.
     """
 
     def __init__(

@@ -48,7 +48,7 @@ class Budget:
 
     @property
     def own(self) -> int:
-        """The memory of this process before it held any data, in bytes."""
+        """The memory that this process used before it loaded any data, in bytes."""
         return self._own
 
 
@@ -64,9 +64,10 @@ def memory() -> int:
 
 
 def cores() -> int:
-    """Return the number of cores that this machine or container may use, at least one.
+    """Return the number of CPU cores to plan for on this machine or container, at least one.
 
-    A container may have many cores but little memory, so at most one core per 512 MiB is counted.
+    This is the number of usable cores, but at most one per 512 MiB of memory, because the members
+    that are started for each core need that much memory.
     """
     try:
         found = len(os.sched_getaffinity(0))

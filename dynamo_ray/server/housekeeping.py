@@ -93,9 +93,11 @@ class Housekeeping:
         return asyncio.shield(self._taken)
 
     async def shorten_log(self) -> None:
-        """Delete the log segments that the last snapshot covers.
+        """Delete the log segments whose data is already in the last snapshot.
 
-        Recent segments are needed to recognise retried puts, and are kept unless disk space is low.
+        Recent segments are normally kept, because a restarted node reads their put ids to recognise
+        retried puts. If disk space is low, they are deleted too, and the put ids are saved to a
+        file.
         """
         server = self._server
         try:
@@ -142,7 +144,7 @@ class Housekeeping:
         return f"the node refuses new data because its disk is full; {advice}"
 
     async def _take(self, taken: asyncio.Future[dict[str, Any]]) -> None:
-        written = {"problem": "cancelled because the node is closing"}
+        written = {"problem": "the snapshot was cancelled because the node is closing"}
         try:
             written = await Snapshotting(self._server).take()
             if "problem" not in written:

@@ -1,7 +1,8 @@
-"""Identifies the node behind each incoming connection, to avoid pings in both directions.
+"""Finds out which storage node opened each incoming connection, to avoid redundant pings.
 
-The handshake does not identify the connecting member, so this node requests the member's status. If
-the member is a known storage node, only one of the two nodes needs to ping the other.
+Two storage nodes have two connections, one opened by each, but only one of the nodes needs to send
+pings. The handshake does not identify the connecting member, so this node requests that member's
+status to learn its address.
 """
 
 from __future__ import annotations
@@ -20,7 +21,10 @@ from dynamo_ray.wire.peers import Peer
 
 
 class IncomingConnections:
-    """Pairs each incoming connection with the outgoing one (in `peers`) to the same node."""
+    """Matches incoming connections to storage nodes, so that only one node of each pair pings.
+
+    `me` is this node's id, and `peers` holds its outgoing connections by node id.
+    """
 
     def __init__(self, me: bytes, peers: Mapping[bytes, Peer]) -> None:
         self._me = me

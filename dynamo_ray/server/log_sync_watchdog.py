@@ -2,7 +2,8 @@
 
 `ray stop` and Kubernetes kill Ray's actors without giving them time to close files. The watchdog
 notices the node's exit through a pipe, fsyncs the log, and records that the log is complete.
-Without that record, a node that restarts on another machine would have to doubt its data.
+Without that record, a node that restarts on another machine could not tell whether unsynced writes
+were lost, and would have to doubt its partitions.
 
 The watchdog runs outside Ray and ignores termination signals. It is not a child of the node,
 because a Ray worker that loses its raylet kills its children.
@@ -35,8 +36,9 @@ APART = 'exec 3<&0; "$@" <&3 3<&- & echo $!'
 class LogSyncWatchdog:
     """Starts and stops the watchdog process, which fsyncs a node's log if the node is killed.
 
-    `lock` is the name of the lock file in `data_dir`. `earlier` is the previous run's incarnation,
-    if it is still the one on disk; the watchdog never marks that incarnation's log as complete.
+    `lock` is the name of the lock file in `data_dir`. `earlier` is the incarnation id of the node's
+    previous run, in hex. That run may have left a torn log, so the watchdog never records its log
+    as complete.
     """
 
     def __init__(self, data_dir: str, lock: str, earlier: str = "") -> None:

@@ -134,10 +134,9 @@ class Member:
         """Called when the view has changed. `is_other_ring` is True if the ring changed too."""
 
     def on_told(self, node: bytes, view: View | None) -> None:
-        """Called after a gossip exchange with `node`, once that node's view has been merged.
+        """Called when a gossip exchange with `node` has finished.
 
-        `view` is a view that the node is now known to have (except perhaps for records of removed
-        nodes), or None if the node did not reply.
+        `view` is the view that the node is now known to have, or None if the node did not reply.
         """
 
     def status(self) -> dict[str, Any]:
@@ -206,7 +205,10 @@ class Member:
             await asyncio.sleep(REACH_POLL_S)
 
     def start_without_door(self) -> None:
-        """Connect to the nodes and start ticking, without listening or joining the membership."""
+        """Start a coordinator that is embedded in a client, and connect it to the storage nodes.
+
+        Unlike a regular member, it listens on no port and publishes no membership record.
+        """
         self._follow_view()
         self.spawn(self._ticking())
 
@@ -254,14 +256,20 @@ class Member:
         self.held_since(begun)
 
     def held_since(self, begun: float) -> float:
-        """Return the seconds since `begun`, and record them if they are the longest loop stall."""
+        """Return how many seconds the caller has blocked the event loop since the time `begun`.
+
+        The longest such duration is kept in `longest_hold_s`.
+        """
         held = runtime.monotonic() - begun
         if held > self.longest_hold_s:
             self.longest_hold_s = held
         return held
 
     def handle(self, connection: Any, call: int, kind: int, fields: list[Any]) -> None:
-        """Dispatch a request by its kind. `connection` needs only a `role` and a `reply` method."""
+        """Handle an incoming request, by passing it to the handler for its message kind.
+
+        `connection` can be any object with a `role` attribute and a `reply` method.
+        """
         if kind == VIEW:
             connection.reply(call, VIEWED, (self.view.to_rows(), self._charter_json))
         elif kind in (NEWS, DIGESTS):

@@ -155,7 +155,10 @@ class NodeServer(Member):
         if isinstance(message, Inherit) and not self.storage.is_kept(self.view):
             # The view must be on disk first. Otherwise, after a power loss, both this node and the
             # node that it replaced might count as heirs.
-            message = Refused(Code.NOT_READY, "the node has not saved its view yet; try again")
+            message = Refused(
+                Code.NOT_READY,
+                "the node has not yet saved the latest membership view to disk; try again",
+            )
         if isinstance(message, Refused):
             reply_to(connection, call, Refused.KIND, to_fields(message))
             return
@@ -170,7 +173,8 @@ class NodeServer(Member):
     def on_fast_path(self, connection: Connection, done: FastResults) -> bytes:
         """Log the writes of a batch of fast-path requests as one record, and send the replies.
 
-        Returns the reply frames if they were sent immediately, or b"" if they have to wait.
+        Returns the reply frames that were sent, or b"" if the replies cannot be sent yet, for
+        example because they must wait for a log append.
         """
         if reads := self.node.reads_now(done):
             connection.reply_now(reads)
@@ -194,10 +198,16 @@ class NodeServer(Member):
 
     def _judge_envelope(self, connection: Any, kind: int, fields: list[Any]) -> Refused | None:
         if connection.role != PEER and kind not in _READ_ONLY:
-            return Refused(Code.FORBIDDEN, "clients must send this request to a coordinator")
+            return Refused(
+                Code.FORBIDDEN,
+                "storage nodes do not accept this request from clients; send it to a coordinator",
+            )
         is_shaped = len(fields) >= 2 and isinstance(fields[0], int) and type(fields[1]) is bytes
         if kind not in _NODE_KINDS or not is_shaped:
-            return Refused(Code.BAD_REQUEST, "the request is malformed or unknown to this node")
+            return Refused(
+                Code.BAD_REQUEST,
+                f"the node does not support requests of kind {kind}, or the request is malformed",
+            )
         return None
 
     def _list(self, connection: Any, call: int, kind: int, fields: list[Any]) -> None:
@@ -212,7 +222,11 @@ class NodeServer(Member):
         known = range(self.ring.partitions)
         is_shaped = all(type(one) is bytes for one in (*rest, prefix))
         if type(partition) is not int or partition not in known or not is_shaped:
-            refused = Refused(Code.BAD_REQUEST, "expected a partition number and a start key")
+            refused = Refused(
+                Code.BAD_REQUEST,
+                "the request to list a partition's keys is malformed: it needs a partition number"
+                f" from 0 to {len(known) - 1} and a start key",
+            )
             reply_to(connection, call, Refused.KIND, to_fields(refused))
             return
         to, epoch = (connection, call), rest[1] if len(rest) > 1 else None
@@ -231,16 +245,20 @@ class NodeServer(Member):
             reply_to(connection, call, reply.message.KIND, to_fields(reply.message))
 
     def _repair(self, connection: Any, call: int, fields: list[Any]) -> None:
-        """Start anti-entropy repair now, for one partition or (if the number is -1) for all.
+        """Handle a request to run anti-entropy now, for one partition or (given -1) for all.
 
-        Clients may request this, since the work is limited and harmless. Only a caller with the
-        cluster's secret may also tell the node to accept a loss of votes on exact keys.
+        The request may also tell the node to resume voting on exact keys although earlier votes
+        were lost. That option requires the cluster's secret.
         """
+        # Clients may request a plain repair, since the work is limited and harmless.
         accepts_loss = len(fields) == 2 and fields[1] is True and connection.role == PEER
         partition = fields[0] if len(fields) == 1 or accepts_loss else None
         q = self.ring.partitions
         if type(partition) is not int or not -1 <= partition < q:
-            refused = Refused(Code.BAD_REQUEST, f"the partition number must be from 0 to {q - 1}")
+            refused = Refused(
+                Code.BAD_REQUEST,
+                f"a repair request needs a partition number from 0 to {q - 1}, or -1 for all",
+            )
             reply_to(connection, call, Refused.KIND, to_fields(refused))
             return
         wanted = range(q) if partition < 0 else (partition,)
@@ -251,7 +269,10 @@ class NodeServer(Member):
         reply_to(connection, call, REPAIRED, (json.dumps(status),))
 
     def take_in(self, to: Any, message: Any, epoch: bytes | None = None) -> None:
-        """Pass a request without a deadline to the state machine; `to` is (connection, call id)."""
+        """Pass a request that has no deadline to the node's state machine, and perform its effects.
+
+        The reply is sent to `to`, which is a pair of a connection and a call number.
+        """
         asked = self.request_metrics.asked(to[0], to[1], message)
         self.perform(self.node.on_request(asked, message, 0, monotonic_ms(), wall_ms(), epoch))
 
@@ -355,7 +376,11 @@ class NodeServer(Member):
         self._renewing = False
 
     async def prove(self, partitions: frozenset[int]) -> None:
-        """Record on disk that these doubted partitions are complete and count for reads again."""
+        """Stop doubting these partitions, whose data is now known to be complete.
+
+        The change is saved to disk first. After that, the node's replies for these partitions count
+        towards read quorums again.
+        """
 
         def still_to_prove() -> frozenset[int]:
             # Exclude partitions that this node has inherited in the meantime.
@@ -371,7 +396,10 @@ class NodeServer(Member):
         self._keeping = False
 
     async def _publish(self, effect: Publish) -> None:
-        """Give slots to their new owners: save the change, then gossip it (rule single-writer)."""
+        """Announce new owners of slots: save the changed view to disk, and then gossip it.
+
+        If saving fails, nothing is announced (rule single-writer).
+        """
         view = View(slots=effect.slots)
         known, doubted = merge_views(self.view, view), effect.doubted
         is_durable = not doubted or await self.with_the_log(self.storage.doubt, doubted)
@@ -382,7 +410,10 @@ class NodeServer(Member):
         self.perform(self.node.on_published(is_durable))
 
     async def _grant(self) -> None:
-        """Once the data of received slots is logged, record on disk that this node keeps them."""
+        """Save this node's promise to keep the slots that it has received in moves.
+
+        The promise is written only after the slots' data is in the log.
+        """
         grants: list[Grant] = []
 
         def still_valid() -> list[Grant]:

@@ -35,7 +35,7 @@ class NodeMetrics:
         self._refused: Counter[int] = Counter()
 
     def asked(self, connection: Any, call: int, message: Any) -> Asked:
-        """Start timing a request, and return the handle that `on_answer` takes."""
+        """Start timing a request. Pass the returned handle to `on_answer` with the reply."""
         return connection, call, _kind_of(message), runtime.monotonic()
 
     def on_answer(self, asked: Asked, answer: Any) -> None:

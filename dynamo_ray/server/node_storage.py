@@ -52,7 +52,11 @@ _log = logging.getLogger("dynamo_ray.server")
 
 
 class SnapshotSchedule:
-    """Decides when the next snapshot is due. `found` is the result of recovering the log."""
+    """Decides when a node's next snapshot is due.
+
+    `snapshot_s` is the regular interval between snapshots. `found` is the result of the recovery at
+    startup. If the recovery found damage, the first snapshot is due at once.
+    """
 
     def __init__(self, snapshot_s: float, found: Recovery) -> None:
         self._snapshot_s = snapshot_s
@@ -63,11 +67,14 @@ class SnapshotSchedule:
         self._taken_at = runtime.monotonic()
 
     def is_due(self, space: Space | None, log_bytes: int, has_more: bool) -> bool:
-        """True if a snapshot is due and the disk has enough free space for it.
+        """Return whether to take a snapshot now.
 
-        A snapshot is due when the log has outgrown both the data and SNAPSHOT_BYTES, when disk
-        space is low, or when recovery found damage. To limit the replay at startup, it is also due
-        every `snapshot_s` seconds if anything was logged since the last one (`has_more`).
+        The disk must have enough free space for it, and one of these conditions must hold:
+
+        - The recovery at startup found damage.
+        - The last snapshot is `snapshot_s` seconds old, and records were logged since (`has_more`).
+        - Disk space is low, and a snapshot would free enough of the log.
+        - The log is larger than the node's data, and larger than 64 MiB.
         """
         held = space.held if space is not None else 0
         if space is not None and space.free <= held:
@@ -109,6 +116,7 @@ class NodeStorage:
         self.synced = 0
         self._disk = disk
         self._store = store
+        # How long log segments are kept, so that a restarted node can recognise retried puts.
         self._keep_s = times.timeout_max_s * 10
         self._marks: deque[tuple[float, int]] = deque()
         # The end of the log if the last snapshot covers all of it; else -1.
@@ -173,10 +181,10 @@ class NodeStorage:
         return self._store.earlier_incarnation
 
     def passing_incarnation(self, now_ms: int) -> bytes:
-        """Return an unsaved incarnation id, with which a node on a full disk can serve reads.
+        """Return a temporary incarnation id for a node whose disk is too full to save a new one.
 
-        The node must not mint under this id. Returns b"" if the recovered data may not be durable,
-        in which case the node must not serve it.
+        With this id the node can serve reads, but it must not mint. Returns b"" if the data that
+        was recovered at startup could not be made durable. The node must then not serve at all.
         """
         try:
             return self._store.passing_incarnation(now_ms, runtime.random_bytes(8))
@@ -193,10 +201,10 @@ class NodeStorage:
     # ---- snapshots (the log must not be truncated while an append runs)
 
     def space(self, held: int, nodes: int, is_taking: bool) -> Space | None:
-        """Return the disk's free and used space, or None if the system does not report it.
+        """Return the disk's free space and this node's space needs, or None if they are unknown.
 
-        `held` is the expected snapshot size, `nodes` the number of nodes that share the disk, and
-        `is_taking` whether a snapshot is running.
+        `held` is the expected size of a snapshot in bytes, and `nodes` is the number of nodes that
+        share the disk. `is_taking` is True while a snapshot is being written.
         """
         room = self._disk.room()
         if room is None:
@@ -222,11 +230,15 @@ class NodeStorage:
 
     @property
     def wants_cut(self) -> bool:
-        """True if it is time to delete old log segments, which retried puts no longer need."""
+        """True if it is time for the periodic deletion of old log segments."""
         return runtime.monotonic() - self._cut_from > self._keep_s * CUT_AFTER
 
     def cut_log(self) -> int:
-        """Delete the log segments that a snapshot covers, unless retried puts may need them."""
+        """Delete old log segments whose data is in the last snapshot, and return their number.
+
+        Recent segments are kept, because a restarted node reads their put ids to recognise retried
+        puts.
+        """
         self._cut_from = runtime.monotonic()
         horizon = self._cut_from - self._keep_s
         through = 0
@@ -241,7 +253,11 @@ class NodeStorage:
         return self._store.has_covered
 
     def release_log(self, puts: Mapping[bytes, bytes]) -> int:
-        """Delete all log segments that a snapshot covers, saving the recent put ids to a file."""
+        """Free disk space by deleting all log segments whose data is in the last snapshot.
+
+        A restarted node normally reads recent put ids from the log, to recognise retried puts. So
+        those ids (`puts`) are saved to a separate file. Returns the number of deleted segments.
+        """
         self._puts_from = runtime.monotonic()
         try:
             with suppress(WriteFailedError):
@@ -276,12 +292,10 @@ class NodeStorage:
         return view is self._seen
 
     def keep_view(self, view: View) -> bool:
-        """Merge `view` into the view saved on disk. Return False if it could not be written.
-
-        Merging ensures that an older view never replaces a newer one, whichever thread runs first.
-        Only this node writes the records of its own slots, so others cannot restore them (rule
-        single-writer).
-        """
+        """Merge `view` into the view saved on disk. Return False if it could not be written."""
+        # Only this node publishes who gets its slots, so if that is not saved, no other member can
+        # restore it (rule single-writer). Merging ensures that an older view never replaces a newer
+        # one, whichever thread runs first.
         with self._view_lock:
             if self._is_closed:  # another process may use the directory by now
                 return False
@@ -301,7 +315,10 @@ class NodeStorage:
         return self._store.granted
 
     def grant(self, promises: Sequence[Grant]) -> bool:
-        """Record on disk that this node keeps these received slots. Return False on failure."""
+        """Save this node's promises to keep the slots that it has received in moves.
+
+        Returns False if they could not be written to disk.
+        """
         what = {one.partition: (one.slot, one.generation) for one in promises}
         return self._try_write(self._store.grant, what)  # rule sealed-handover
 
@@ -332,7 +349,8 @@ class NodeStorage:
     def close(self, has_unlogged: bool = False) -> None:
         """Wait for other threads to finish their writes to the directory, and close the log.
 
-        The log is marked as complete unless acknowledged writes are missing (`has_unlogged`).
+        Pass `has_unlogged=True` if some acknowledged writes are not in the log. The node then
+        doubts its partitions at the next startup.
         """
         with self._view_lock, self._sync_lock:
             self._is_closed = True
@@ -390,8 +408,9 @@ def opening_of(charter: Charter, member: Member, first_start: bool) -> Opening:
 def end_process(error: Exception) -> NoReturn:
     """Log `error` and exit the process. Used after a failed fsync.
 
-    The kernel may have dropped the unwritten data, and a second fsync would not reveal that. After
-    the restart, the node treats its partitions as doubted (rule proven-copies).
+    Continuing is unsafe, because the kernel may have dropped the unwritten data, and a second fsync
+    could still report success. After the restart, the node doubts its partitions (rule
+    proven-copies).
     """
     text = f"{error}; the node stops now, because it cannot guarantee that data is on disk"
     _log.critical("%s", text)

@@ -1,7 +1,7 @@
 """Serves prefix queries (key listings) at a coordinator, using core/reading/ranging.py.
 
-These queries share only the connections with single-key requests. They are read-only, so a client
-that gets no reply can simply retry.
+These queries bypass the state machine for gets and puts, but use the same connections to the nodes.
+They are read-only, so a client that gets no reply can simply retry.
 """
 
 from __future__ import annotations
@@ -24,7 +24,9 @@ LEAST_PAUSE_S = 0.005  # time for a node to exchange views
 SHARE = 0.7  # a query may use this share of the timeout; the rest is for sending the reply
 MOST_KEYS = 1000
 AT_ONCE = 4
-FULL = Refused(Code.OVERLOADED, "the coordinator is busy with other queries for keys; try again")
+FULL = Refused(
+    Code.OVERLOADED, "the coordinator is busy with other queries that list keys; try again later"
+)
 # Refusal codes that carry information. Any other refusal is treated like a missing reply.
 MEANINGS: dict[int, Answer] = {Code.OTHER_EPOCH: OtherOwners(), Code.BAD_REQUEST: Unsupported()}
 Pages = dict[bytes, Answer]  # by node

@@ -41,7 +41,11 @@ class RebuildDriver:
         self._machine.on_ring(ring)
 
     def reply(self, call: int, kind: int, fields: Sequence[Any]) -> None:
-        """Receive the result of merging a fetched page into this node. `call` is the partition."""
+        """Handle this node's reply to the merge of a page that was fetched for a rebuild.
+
+        The driver submits each page to the local node as if the driver were a connection, and uses
+        the partition number as the call number `call`.
+        """
         self._perform(self._machine.on_merged(call, kind == Merged.KIND))
 
     def _perform(self, out: list[Out]) -> None:

@@ -1,9 +1,8 @@
 """Stores a node's registers of exact keys, in the subdirectory `exact/` of its data directory.
 
-A node that loses a vote could vote again, differently. So a vote counts only after its fsync, at
-every durability level; concurrent records share one append and one fsync. After damage, `doubted`
-lists the partitions whose votes may be lost. A marker in the parent directory (storage/voted.py)
-reveals the loss even if the whole subdirectory is gone.
+Paxos is safe only if a node remembers its votes. So a vote is always fsynced before it is sent,
+whatever the cluster's durability level. Concurrent votes share one append and one fsync. If
+recovery finds the store damaged or missing, it reports the partitions whose votes may be lost.
 
 One writer (server/writer.py) appends to the log and truncates it, while snapshots are written in
 parallel (server/snapshots.py). Log segments are deleted as soon as a snapshot covers them.
@@ -63,8 +62,9 @@ _log = logging.getLogger("dynamo_ray.server")
 class RegisterStore:
     """The durable store of one node's exact-key registers, recovered from disk on construction.
 
-    The caller sets the callbacks `on_synced` and `on_failed`. If the disk is too full to create the
-    store's directory, appends fail until space is freed, but ordinary keys are still served.
+    The caller sets the callbacks `on_synced` and `on_failed` to learn the outcome of appends. If
+    the disk is too full to create the store's directory, construction still succeeds, but appends
+    fail until space is freed.
     """
 
     def __init__(
@@ -108,10 +108,10 @@ class RegisterStore:
         self._renew()
 
     def begin(self) -> None:
-        """Write the "this node has voted" marker to disk. Call it before the first vote.
+        """Create the file VOTED, which lets a restarted node detect that it has lost its votes.
 
-        Any per-partition records must be fsynced first. Raises WriteFailedError if the disk is
-        full; the node must not vote in that case.
+        Call this before the node's first vote, once all records queued so far are fsynced. Raises
+        WriteFailedError if the disk is full, in which case the node must not vote.
         """
         if self._folder is None and not self._reopen():
             raise WriteFailedError(FOLDER, 0, "No space left on device")
@@ -122,20 +122,25 @@ class RegisterStore:
             end_process(error)
 
     async def begin_in_turn(self) -> bool:
-        """Write the "has voted" marker in the log thread. Return False if the store is closed."""
+        """Create the file VOTED, which records that this node votes, after all queued writes.
+
+        Returns False if the store is closed. Raises WriteFailedError if the disk is full.
+        """
         if self._is_closed:
             return False
         await self._writer.run(self.begin)
         return True
 
     def persist(self, records: Sequence[Record]) -> None:
-        """Queue these records to be appended and fsynced, in order and in one batch.
+        """Queue these records to be appended to the log and fsynced, in order and in one batch.
 
-        A partition's metadata record supersedes all earlier information about its votes, so logging
-        one also clears the partition's doubted flag.
+        If a record holds a partition's metadata, that partition stops being doubted.
         """
         if any(is_delta(state) for record in records for state in record.states):
-            raise ValueError("a register has the prefix of a delta, so recovery would misread it")
+            raise ValueError(
+                "cannot log an exact key's register: its encoding starts with the bytes that"
+                " identify a delta record, so recovery would misread it"
+            )
         if self._is_closed or not records:
             return
         self._writer.waiting += records
@@ -220,10 +225,11 @@ class RegisterStore:
         return None
 
     def _reopen(self) -> bool:
-        """Retry opening the store's directory after a full disk, and return whether it is usable.
+        """Try again to create the store's directory, after a full disk prevented that.
 
-        A directory that already contains data is not usable, because only a restart can recover it.
+        Returns whether the store can now be written.
         """
+        # If the directory already contains data, only a restart can load that data.
         folder = self._opens()
         if folder is None or any(folder[1].recover().maps):
             return False
@@ -231,10 +237,10 @@ class RegisterStore:
         return True
 
     def _renew(self) -> None:
-        """Write a new incarnation to the log, unless this run has done so already.
+        """Start a new incarnation of the register store's log, unless this process has done so.
 
-        This makes the recovered records durable, and must precede the first append. If the disk is
-        full, the next append retries it.
+        This must precede the first append, because it makes the recovered records durable. If the
+        disk is full, the error is logged, and the next append tries again.
         """
         if self._is_renewed or self._folder is None:
             return

@@ -3,11 +3,12 @@
 The event loop copies small slices of the data between requests. A thread encodes and writes the
 slices, and pauses after each one (core/repair/pace.py).
 
-The data may change between two slices. That is safe, because every such change is also in the log
-after the snapshot's position, and recovery replays it. But the snapshot must contain every key that
-did *not* change, and iterating over a changing dict could skip some. So the keys of each partition
-are listed up front. The snapshot is committed only after everything that it copied is in the log,
-and is discarded if an append fails meanwhile.
+Keys may change while the snapshot is taken. That is safe, because recovery replays all changes that
+were logged after the snapshot began. Unchanged keys must not be missed, so the keys of each
+partition are listed up front, instead of iterating over a changing dict.
+
+A slice may include changes that are not logged yet. So the snapshot is committed only once those
+changes are in the log, and is discarded if an append fails meanwhile.
 """
 
 from __future__ import annotations
@@ -48,7 +49,10 @@ class Held(Protocol):
 
 
 class Taking(ABC):
-    """Base class for taking one snapshot. `hold_s` is the longest event loop stall it caused."""
+    """Base class for the task of writing one snapshot in the background.
+
+    `hold_s` is the longest time, in seconds, for which the task has blocked the event loop.
+    """
 
     def __init__(self, held: Held) -> None:
         self.hold_s = 0.0
@@ -96,7 +100,7 @@ class Taking(ABC):
     @property
     @abstractmethod
     def is_tight(self) -> bool:
-        """True if disk space is so low that the snapshot must be written without pauses."""
+        """True if disk space is low, in which case the snapshot is written at full speed."""
 
     def held_since(self, began: float) -> float:
         return runtime.monotonic() - began
@@ -159,13 +163,17 @@ class Taking(ABC):
         try:
             return seen.result(LOOP_S)
         except TimeoutError as error:
-            raise SnapshotFailedError("the event loop did not respond for half a minute") from error
+            raise SnapshotFailedError(
+                "the snapshot was aborted because the event loop was blocked for half a minute"
+            ) from error
 
     # ---- on the loop
 
     def _look(self, look: Callable[[], T], seen: Future[T]) -> None:
         if self._stopped.is_set():
-            seen.set_exception(SnapshotFailedError("cancelled because the node is closing"))
+            seen.set_exception(
+                SnapshotFailedError("the snapshot was cancelled because the node is closing")
+            )
             return
         began = runtime.monotonic()
         try:

@@ -18,8 +18,8 @@ RAYLET = "RAY_RAYLET_PID"
 def settle_in() -> None:
     """Lower this process's OOM score to the raylet's, so that the kernel does not kill it first.
 
-    Ray gives its workers a high score, but a member, unlike a task, cannot simply be rerun
-    elsewhere. If the process lacks the permission, the score is unchanged and `advice` warns.
+    Ray gives its workers a high score, because it assumes that their tasks can be rerun. Does
+    nothing outside a Ray worker, or without permission to change the score.
     """
     raylet = os.environ.get(RAYLET)
     if raylet is None:

@@ -75,7 +75,10 @@ class _DelayedReply:
         self._timer: asyncio.TimerHandle | None = None
 
     def __call__(self, message: Any) -> None:
-        """Receive either the reply, or a Steps object, which signals that the trace is complete."""
+        """Accept the request's reply, or a Steps object as the signal that its trace is complete.
+
+        The reply is sent when both have arrived, or when the wait for the trace times out.
+        """
         if not isinstance(message, Steps):
             self._reply = message
             self._count(message)

@@ -23,7 +23,10 @@ Written = Callable[[list[Record], int, AppendFailedError | None], None]
 
 
 class _Turn(NamedTuple):
-    """A queued call that may run once `after` records in total have been written."""
+    """A function call that waits in the log writer's queue for the records that precede it.
+
+    `after` is the total number of records that must have been written before the call runs.
+    """
 
     after: int
     decide: Callable[[], Any]
@@ -34,12 +37,12 @@ class _Turn(NamedTuple):
 class Writer(Generic[Record]):
     """Appends records to one log in order and in batches. Must be used from one event loop.
 
-    `write(records)` appends all or none of a batch, and returns an error or None. Then
-    `on_written(records, size, error)` runs on the event loop. An error also drops the queued
-    records, which depend on the failed ones. If `is_short(size)` is True, the batch is written on
-    the event loop instead of the thread. `soon` schedules a call for the end of the loop iteration.
-
-    The queue is unbounded, because the number of requests in flight is already limited.
+    - `write(records)` must append the whole batch or nothing, and return an error or None.
+    - `on_written(records, size, error)` is called on the event loop after each write. After an
+      error, the records that are still queued are dropped, as they may depend on the failed ones.
+    - `size_of(record)` returns a record's size in bytes.
+    - `is_short(size)` decides whether a batch is written on the event loop instead of in a thread.
+    - `soon(callback)` schedules a callback for the end of the current loop iteration.
     """
 
     def __init__(
@@ -51,6 +54,7 @@ class Writer(Generic[Record]):
         is_short: Callable[[int], bool] = lambda size: False,
         soon: Callable[[Callable[[], None]], object] | None = None,
     ) -> None:
+        # The queue is unbounded, because the number of requests in flight is already limited.
         self.waiting: list[Record] = []
         """The queue of unwritten records. After appending to it, call `write_soon` or `go_on`."""
         self.is_busy = False
@@ -99,12 +103,13 @@ class Writer(Generic[Record]):
     async def in_turn(
         self, decide: Callable[[], Seen], act: Callable[[Seen], Got]
     ) -> tuple[Seen, Got]:
-        """Run `act(decide())` after all work queued so far, and return the results of both calls.
+        """Queue a two-step call behind the pending log writes, and return both steps' results.
 
-        `decide` runs on the event loop, and `act` in the log's thread.
+        First `decide()` runs on the event loop. Then `act` runs in the log's thread, with the
+        result of `decide` as its argument.
         """
         if self._is_over:
-            raise asyncio.CancelledError("the log is closed")
+            raise asyncio.CancelledError("cannot queue the operation, because the log is closed")
         done = asyncio.get_running_loop().create_future()
         self._turns.append(_Turn(self._taken + len(self.waiting), decide, act, done))
         self.go_on()

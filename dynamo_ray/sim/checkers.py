@@ -1,10 +1,13 @@
 """Jepsen-style checkers, which examine the history of a simulated run and report violations.
 
-The checkers track causality exactly, by dots. A put with a context replaces the versions that its
-client had read. A put without a context replaces the versions that the minting node held. A
-concurrent put replaces nothing. The *closure* of a set of versions is that set plus every version
-that they replace, directly or indirectly. A state's clock must cover exactly the closure of its
-versions. If the clock covers more, a version was dropped without being replaced.
+The checkers know exactly which versions each put replaced:
+
+- A put with a context replaces the versions that its client had read.
+- A put without a context replaces the versions that the minting node held.
+- A put that the client flags as concurrent replaces nothing, and only adds a sibling.
+
+The *closure* of a set of versions is that set plus every version that they replace, directly or
+indirectly. A state's clock must cover exactly the closure of the state's versions.
 """
 
 from __future__ import annotations
@@ -57,7 +60,11 @@ class KeyTruth:
     """Ids of the puts that have a mark in some clock. Clocks are allowed to drop old marks."""
 
     def let_go(self, until: int) -> set[Dot]:
-        """Return the dots that were legitimately garbage-collected by the time `until`."""
+        """Return the dots that reads may miss because the key was garbage-collected by `until`.
+
+        This counts only removals of a key that had been deleted or expired for the whole grace
+        period.
+        """
         found: set[Dot] = set()
         for one in self.reaped:
             gone = decode(one.before)
@@ -66,17 +73,20 @@ class KeyTruth:
         return found
 
     def forgettable(self) -> set[Dot]:
-        """Return the dots that clocks may omit because a node has garbage-collected them."""
+        """Return the dots that a clock of this key may lack because of garbage collection.
+
+        These are all dots that a node's clock covered when the node collected data of the key.
+        """
         found: set[Dot] = set()
         for one in self.reaped:
             found |= self.covered(decode(one.before).clock)
         return found
 
     def closure(self, dots: Iterable[Dot], whole: bool = False) -> set[Dot]:
-        """Return `dots` plus every dot that they replace, directly or indirectly.
+        """Return `dots` plus the dots of all versions that they replace, directly or indirectly.
 
-        If `whole` is True, the dots of a put that was minted more than once are treated as a unit:
-        if one is in the result, so are the others and everything that they replace.
+        A retried put can be minted more than once, and then has several dots. If `whole` is True,
+        reaching one of those dots counts as reaching all of them.
         """
         found: set[Dot] = set()
         todo = list(dots)
@@ -90,7 +100,10 @@ class KeyTruth:
         return found
 
     def covered(self, clock: Clock) -> set[Dot]:
-        """Return the key's dots that `clock` covers, either directly or by a mark for their put."""
+        """Return the dots of this key that `clock` has seen.
+
+        If the clock has a mark for a put, all dots that were minted for that put count as seen.
+        """
         found = {dot for dot in self.mints if clock.covers(dot)}
         for put_id in marked_puts(clock):
             found.update(self.of_write.get(self.of_put_id.get(put_id, -1), ()))
@@ -197,7 +210,11 @@ def siblings_sound(truth: Truth) -> Iterable[str]:
 
 
 def contexts_sound(truth: Truth) -> Iterable[str]:
-    """Check that contexts cover only what a client read or replaced (rule minimal-contexts)."""
+    """Check that each context returned to a client covers only versions that it may overwrite.
+
+    Those are the versions that the client read or wrote, and the ones that they replaced. A put
+    with a wider context would discard versions that the client never saw (rule minimal-contexts).
+    """
     for read in truth.history.reads:
         if read.outcome == OK and read.state is not None:
             of = truth.of(read.key)
@@ -235,9 +252,10 @@ def unique_dots(truth: Truth) -> Iterable[str]:
 
 
 def copies_equal(truth: Truth) -> Iterable[str]:
-    """Check that after recovery only a key's owners hold it, and their states are identical.
+    """Check that, once the faults are over, each key is held only by its owners, in equal states.
 
-    If anti-entropy runs, the states must be identical even before the final reads repair them.
+    The final reads of a run trigger read repair. If the run uses anti-entropy, the states must be
+    equal even before those reads.
     """
     history = truth.history
     if not history.calm:
@@ -254,17 +272,22 @@ def copies_equal(truth: Truth) -> Iterable[str]:
 
 
 def are_equal(copies: Mapping[str, bytes], owners: Iterable[str]) -> bool:
-    """Return whether all owners hold the same state, ignoring whether expired values are purged."""
+    """Return whether all `owners` hold the same state of a key. `copies` maps nodes to states.
+
+    States count as equal if they differ only in whether an expired value's bytes were purged.
+    """
     return len({_normalized(copies.get(owner)) for owner in owners}) <= 1
 
 
 def reads_see_writes(truth: Truth) -> Iterable[str]:
     """Check that, if R + W > N, a read sees every strict write acknowledged before the read began.
 
-    Reads that are flagged as degraded are exempt. The check holds even after power losses and disk
-    damage, because R counts neither empty replies from stand-ins nor replies from owners that may
-    have lost writes (rule proven-copies). `is_out_of_sight` lists further exceptions.
+    A read is exempt if its result was flagged as degraded, or if its only reply may have come from
+    a replaced node. It may also miss a write whose copies were lost, under the conditions that
+    `is_out_of_sight` lists.
     """
+    # The check holds even after power losses and disk damage, because R counts neither empty
+    # replies from stand-ins nor replies from owners that may have lost writes (rule proven-copies).
     terms = truth.history.terms
     acked = [w for w in truth.history.writes if w.outcome == OK and w.strict]
     for read in truth.history.reads:
@@ -317,11 +340,11 @@ def nothing_revived(truth: Truth) -> Iterable[str]:
 def nothing_reappears(truth: Truth) -> Iterable[str]:
     """Check that a replaced value does not reappear because its put was minted twice.
 
-    A retried put may get dots from two nodes, and replacing one of them must hide both. After a
-    late second mint, reads may return the old value for up to `TOLD_US`, while the owners exchange
-    states. Later reads and the final states must not show it. The check applies only while nodes
-    still remember the put ids.
+    A retried put may be minted by two nodes, and so get two dots. A later write that replaces one
+    of the dots must hide the other one too.
     """
+    # Two cases are exempt: reads within TOLD_US of the last mint, while the owners still exchange
+    # states, and reads so late that the nodes have discarded the put's id.
     keep_us = truth.history.terms.keep_us
     over = max((read.ended for read in truth.history.reads), default=0)
     for where, key, state, at in _shown_at(truth.history):
@@ -395,9 +418,10 @@ def check(history: History) -> tuple[Verdict, ...]:
 
 
 def elements(value: bytes | None, mark: bytes = b"") -> set[bytes]:
-    """Return the elements of a set or cart value, which has the form `number|elements|changes`.
+    """Return the elements of a value that a set or shopping-cart workload wrote.
 
-    If `mark` is b"+" or b"-", return only the elements that the write added or removed.
+    If `mark` is b"+", return only the elements that this write added. If it is b"-", return those
+    that it removed. sim/workloads.py describes the format of the values.
     """
     if value is None or b"|" not in value:
         return set()
@@ -425,11 +449,9 @@ def is_out_of_sight(history: History, write: Write, read: Read) -> bool:
 
 
 def is_of_ousted(history: History, read: Read) -> bool:
-    """Return whether the only reply to `read` may have come from a node that was already replaced.
-
-    This requires R = 1. With a larger R another owner must reply too, and owners that know of the
-    replacement refuse requests that are based on the old ring.
-    """
+    """Return whether `read` had R = 1 and may have been answered by a node already replaced."""
+    # With R > 1 another owner must reply too, and owners that know of the replacement refuse
+    # requests that are based on the old ring.
     answers = history.read_at_ousted.get(read.key, ())
     return read.r == 1 and any(read.invoked <= at <= read.ended for at in answers)
 
@@ -460,7 +482,11 @@ def _shown(history: History) -> Iterable[tuple[str, bytes, bytes]]:
 
 
 def _shown_at(history: History) -> Iterable[tuple[str, bytes, bytes, int]]:
-    """Yield (description, key, state, time) for reads with R + W > N and for all final states."""
+    """Yield the states returned by reads with R + W > N, and then the nodes' final states.
+
+    Each item is (description of the source, key, state, time at which the read began). Final states
+    have the time FOR_EVER.
+    """
     for read in history.reads:
         if read.state is not None and read.r + history.terms.w > history.terms.n:
             yield _reader(read), read.key, read.state, read.invoked

@@ -143,7 +143,7 @@ class Cluster:
         return view
 
     def teach(self) -> None:
-        """Merge the views of all running members and send the result to each, as commands do."""
+        """Merge the views of all running members, and send the merged view to each of them."""
         view = self.view()
         for host in self.members.values():
             if host.serves:
@@ -228,7 +228,11 @@ class Cluster:
         return {partition for partition, n in self._heirs().items() if n > self.plan.n // 2}
 
     def has_votes(self) -> bool:
-        """Return whether all owners can vote on exact keys, except where a majority lost votes."""
+        """Return whether every owner has the voting history that it needs to serve exact keys.
+
+        Partitions in which a majority of the owners lost their votes are ignored, because they
+        cannot recover without an operator.
+        """
         return self._heirs().keys() == self.lost_votes()
 
     def accept_losses(self) -> None:
@@ -286,7 +290,7 @@ class Cluster:
         self.happened(stream.host, NAMES.get(frame.kind, ""))
 
     def crowd(self, host: NodeHost, housekeeping: Housekeeping) -> None:
-        """Make the node measure low memory or disk space while it has a `crowded` fault."""
+        """Feed the node fake measurements of low memory or disk space while such a fault lasts."""
         if host.shortage:
             used, space = CROWDED[host.shortage]
             room = housekeeping._server.node.room

@@ -108,7 +108,11 @@ class ExactHistory:
     wrong: list[bytes] = field(default_factory=list)
 
     def verdicts(self) -> tuple[Verdict, ...]:
-        """Return two verdicts: all keys are linearizable, and all are available after recovery."""
+        """Check the operations on exact keys, and return the verdicts of two checkers.
+
+        The first checks that each key's history is linearizable. The second checks that each key
+        could be read and written after the faults had stopped.
+        """
         evidence = []
         for key, requests in self.of.items() if self.is_promised else ():
             history = [one.operation() for one in requests if _is_informative(one)]

@@ -51,9 +51,12 @@ MOST_EXACT_POINTS = 4
 class Fault:
     """One fault to inject: its kind, the affected host, its start time and its duration.
 
-    If `after` is set to (host, event, n), `at_us` counts from the n-th such event at that host.
-    `other` depends on the kind: the destination host for `cut`, the scarce resource for `crowded`,
-    and a path prefix for faults that damage files.
+    If `after` is set to (host, event, n), `at_us` counts from the n-th such event at that host. The
+    meaning of `other` depends on the kind of fault:
+
+    - For a blocked link (`cut`), it is the host at the far end.
+    - For a resource shortage (`crowded`), it names the resource.
+    - For file damage, it is the path prefix of the files to damage.
     """
 
     kind: str
@@ -98,7 +101,10 @@ def draw_exact_points(plan: Plan, chance: Random) -> tuple[Fault, ...]:
 
 
 def draw_upgrade(plan: Plan, chance: Random) -> tuple[Fault, ...]:
-    """Schedule an upgrade at a random time. In half of the runs it is rolled back and repeated."""
+    """Return the faults that upgrade the cluster at a random time, if it runs an old release.
+
+    In half of these runs, the upgrade is later rolled back and then started again.
+    """
     if not plan.is_mixed:
         return ()
     span_us = plan.operations * plan.think_us * 2

@@ -23,9 +23,10 @@ from dynamo_ray.sim.prefixes import Page
 def on_prefixes(
     history: History, exact: ExactHistory, pages: Iterable[Page], silent: Iterable[str], q: int
 ) -> tuple[Verdict, ...]:
-    """Check the prefix queries of a run. Return the verdicts `keys_found` and `prefixes_answered`.
+    """Check the prefix queries of a run, and return the verdicts of two checkers.
 
-    `q` is the number of partitions, and `silent` has an error message for each unanswered query.
+    `keys_found` checks that the result `pages` list the right keys. `prefixes_answered` reports
+    `silent`, which has an error message for each unanswered query. `q` is the number of partitions.
     """
     return _keys_found(history, exact, pages, q), Verdict("prefixes_answered", tuple(silent))
 
@@ -83,7 +84,11 @@ class Ordinary:
                     yield f"lists {key!r}, which had no value"
 
     def _required_writes(self, page: Page, key: bytes) -> list[int]:
-        """Return the numbers of the writes whose live values require `page` to list `key`."""
+        """Return the ids of the writes that oblige a prefix query to list `key`.
+
+        `page` is the query's result. A write qualifies if the query was guaranteed to see it, and
+        the key was not deleted and did not expire between that write and the end of the query.
+        """
         of, below = self._truth.of(key), self._replaced(key)
         minted_dots = [dot for dot, minted in of.mints.items() if minted.at <= page.ended]
         dead = [dot for dot in minted_dots if not self._is_live(of, dot, page, surely=True)]
@@ -95,7 +100,11 @@ class Ordinary:
         ]
 
     def _may_be_listed(self, page: Page, key: bytes) -> bool:
-        """Return whether `page` may list `key`, because the query could have seen a live value."""
+        """Return whether the query result `page` is allowed to list `key`.
+
+        It is allowed if the query could have seen a value of the key that was not deleted or
+        expired.
+        """
         of, below = self._truth.of(key), self._replaced(key)
         gone: set[Dot] = set()
         for write in self._visible_writes(page, key):
@@ -107,7 +116,10 @@ class Ordinary:
         )
 
     def _visible_writes(self, page: Page, key: bytes) -> Iterator[Write]:
-        """Yield the earlier writes of `key` whose write quorum overlaps the query's quorum."""
+        """Yield the writes of `key` that the prefix query of `page` was guaranteed to see.
+
+        These are strict writes that were acknowledged before the query began, with R + W > N.
+        """
         history = self._truth.history
         assert page.done is not None
         read = Read(page.client, key, page.done.needed, True, page.sent_at, page.ended)
@@ -120,7 +132,11 @@ class Ordinary:
                     yield write
 
     def _is_live(self, of: KeyTruth, dot: Dot, page: Page, surely: bool) -> bool:
-        """Return whether a version was live at any time of the query (if `surely`, all along)."""
+        """Return whether the version `dot` is a value that had not expired during a prefix query.
+
+        If `surely` is True, the value must have been unexpired for the whole query. Otherwise one
+        moment during the query is enough. A tombstone always gives False.
+        """
         minted = of.mints[dot]
         if self._truth.writes[minted.write].value is None:
             return False
@@ -142,8 +158,8 @@ def _wrong_exact(
 ) -> Iterator[tuple[bytes, str]]:
     """Yield (key, error message) for each exact key that `page` wrongly lists or omits.
 
-    A key must be listed if it was put before the query and cannot have been deleted since. It must
-    be omitted if it was deleted and cannot have been put since. An expired key may still be listed.
+    A key must be listed if its last change before the query was certainly a put without a TTL. It
+    must be omitted if it was never put, or if its last change was certainly a delete.
     """
     assert page.done is not None
     for key in sorted({*history, *page.done.keys}):
@@ -165,7 +181,10 @@ def _may_be_done(one: OwnerRequest, page: Page) -> bool:
 
 
 def _is_last(one: OwnerRequest, others: Iterable[OwnerRequest], page: Page) -> bool:
-    """Return whether `one` completed before the query was sent, and began after `others` ended."""
+    """Return whether the operation `one` certainly ran after all `others` and before a query.
+
+    `page` is the result of that prefix query, and holds the time at which the query was sent.
+    """
     if not one.is_done or one.answered is None or one.answered >= page.sent_at:
         return False
     return all(

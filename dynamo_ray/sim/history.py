@@ -91,10 +91,10 @@ class Minted(NamedTuple):
 
 
 class Reaped(NamedTuple):
-    """A record that a node garbage-collected a deleted or expired key, or unused clock entries.
+    """The record of one garbage collection, in which a node removed a key or pruned its clock.
 
-    `before` and `after` are the key's states. `limit_ms` is the node's wall time minus the grace
-    period, so only data that is older than `limit_ms` may be collected.
+    `before` and `after` are the key's states, and `after` is None if the key was removed. The node
+    was allowed to collect only data older than `limit_ms`, its wall time minus the grace period.
     """
 
     at: int
@@ -126,8 +126,8 @@ class Terms:
 class History:
     """Everything that was recorded during a simulated run, as input for the checkers.
 
-    `finals` holds each node's state of each key after the final reads. In runs with anti-entropy,
-    `unread` holds the states just before those reads.
+    A run ends by reading every key. `finals` holds each node's state of each key after those reads.
+    In runs with anti-entropy, `unread` holds the states just before them.
     """
 
     terms: Terms = field(default_factory=Terms)
@@ -171,7 +171,12 @@ class History:
         before: bytes | None,
         after: bytes | None,
     ) -> Minted | None:
-        """Record and return a mint of `key`. Return None unless it created exactly one new dot."""
+        """Record that `node` minted a version of `key`, and return the record.
+
+        `before` and `after` are the node's states of the key. Returns None if the state is
+        unchanged. Also returns None, and reports a violation, if no client sent the put or the mint
+        did not add exactly one dot.
+        """
         if after is None or after == before:
             return None
         seen = decode(before) if before is not None else State()
@@ -193,10 +198,11 @@ class History:
         return minted
 
     def on_logged(self, node: str, at: int, key: bytes, state: bytes, finds: bool = True) -> None:
-        """Record that `node` logged a state, and check that each dot names one version everywhere.
+        """Record that `node` logged a state, and check that no dot names two different versions.
 
-        If `finds` is True, writes in this state no longer count as lost. Pass False for a node that
-        has been replaced.
+        A write that was recorded as lost counts as found again if this state includes it. Pass
+        `finds=False` to prevent that if the node has been replaced, since its data no longer
+        counts.
         """
         if self.lost and finds:
             # A write that counted as lost may still have been in flight to this node.
@@ -217,8 +223,9 @@ class History:
     def on_reaped(self, key: bytes, reaped: Reaped, others: Mapping[str, bytes]) -> None:
         """Record that a node garbage-collected data of `key`, and check that this was safe.
 
-        `others` maps the other nodes to their states of the key. If one of them still holds a
-        version that the collected state replaced, that version would return (rule joint-removal).
+        `others` maps the other nodes to their states of the key. None of them may still hold a
+        version that the collected data had replaced, because that version could then reappear (rule
+        joint-removal).
         """
         self.reaped.setdefault(key, []).append(reaped)
         gone = decode(reaped.before)
@@ -244,9 +251,11 @@ class History:
     ) -> bool:
         """Record the writes of `key` that a node lost in a restart. Return whether it lost any.
 
-        `at` is when the node stopped, and `found` holds its states before and after the restart.
-        `at_owners` and `anywhere` are the states on the other owners and on all other nodes. Writes
-        that no owner holds are added to `unowned`, and those that no node holds to `lost`.
+        - `at` is the time at which the node stopped.
+        - `found` holds the node's states of the key before and after the restart.
+        - `at_owners` holds the key's states on the other owners.
+        - `anywhere` holds its states on all other nodes. A write that no node holds is lost for
+          good.
         """
         before, after = [decode(found[0]).clock], _clock(found[1])
         copies = [found[1], *anywhere]
@@ -296,16 +305,21 @@ class History:
         return found
 
     def forget_what(self, node: str) -> None:
-        """Forget which writes `node` has logged, because it lost data and may mint them again."""
+        """Clear the record of the writes that `node` has logged, after the node lost data.
+
+        Minting a logged write again is normally a violation. A node that lost data cannot recognise
+        the retry of such a write, so it is allowed to mint it again.
+        """
         for where in [where for where in self.known_at if where[0] == node]:
             del self.known_at[where]
 
     def on_acknowledged(self, write: Write, at: int, states: Iterable[bytes | None]) -> None:
-        """Check that an acknowledged write has W copies among `states`, the key's logged states.
+        """Check that at least W nodes have logged a write that was just acknowledged.
 
-        A delete is exempt if its tombstone was removed before a late acknowledgement arrived.
-        Removal requires that all owners held the tombstone (rule joint-removal).
+        `states` holds each node's logged state of the key.
         """
+        # A delete is exempt if its tombstone was removed before a late acknowledgement arrived,
+        # because removal requires that all owners held the tombstone (rule joint-removal).
         clocks = [decode(state).clock for state in states if state is not None]
         dots = self._dots_of(write.key).get(write.number, [])
         copies = max((sum(c.covers(dot) for c in clocks) for dot in dots), default=0)
@@ -316,7 +330,12 @@ class History:
             self.breach("quorum", at, text)
 
     def _check_replaced(self, minted: Minted, seen: State) -> None:
-        """Check that a mint replaced the versions that its context calls for (rule put-modes)."""
+        """Check that a mint replaced the right versions of `seen`, the key's previous state.
+
+        A put with a context must replace the versions that the context covers. A put without one
+        must replace all versions, and a put flagged as concurrent must replace none (rule
+        put-modes).
+        """
         known: set[Dot] = set()
         if minted.context is None:
             due = {version.dot for version in seen.versions}

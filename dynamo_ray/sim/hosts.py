@@ -214,7 +214,7 @@ class NodeHost(Host):
         self.start()
 
     def on_start(self) -> None:
-        """Send the current view to all members if this node restarted without knowing its peers."""
+        """Send the cluster's view to all members if this node restarted without knowing peers."""
         server = self.server
         if self.runs > 1 and server is not None and not (server.peers and server.storage.knew_view):
             self.cluster.teach()
@@ -241,7 +241,7 @@ class NodeHost(Host):
     # ---- membership
 
     def on_view(self) -> None:
-        """Handle a new view: track the node's partitions, and stop the node if it was removed."""
+        """Handle a new view: record the node's partitions, and stop the node if it was removed."""
         self.witness.ever_owned |= self.replica.owned
         if self.id in self.placement.view.ends and not self.ended:
             self.ended = True
@@ -329,7 +329,10 @@ class NodeHost(Host):
 
     @property
     def kept(self) -> dict[bytes, bytes]:
-        """The key states that this node is required to retain, given the durability level."""
+        """The {key: state} map of the data that this node must not lose at its durability level.
+
+        Depending on the level, that is the data in its memory, in its log, or in its fsynced log.
+        """
         durability = self.cluster.durability
         if not durability.survives_process:
             return {key: state for of in self.replica.maps for key, state in of.items()}

@@ -61,12 +61,11 @@ CHANGING = (End.DONE, NoEnd.UNKNOWN, NoEnd.IN_TIME)
 class Operation:
     """One operation on an exact key, with its reply. All times must come from the same time source.
 
-    `value` is the value to put or add. `condition` is the version number that the key must have, or
-    0 if the key must be absent. The `ttl` of an add applies only if the key was absent.
-
-    `version` and `shown` are the version number and value in the reply, or None if it has none. A
-    successful write reports the new version number, and an add also the sum. Other replies report
-    the key's current content. An absent key has version 0.
+    - `value` is the value to put, or the number to add.
+    - `condition` is the version number that the key must have, or 0 if the key must be absent.
+    - `ttl` is the value's lifetime. For an add, it applies only if the key was absent.
+    - `version` is the version number in the reply: 0 for an absent key, None if the reply has none.
+    - `shown` is the value in the reply, such as the value read or the sum after an add, or None.
     """
 
     client: str
@@ -103,7 +102,10 @@ def judge(history: Iterable[Operation], work: int = WORK) -> Judgement:
     """Check whether the history of one key is linearizable, in at most `work` search steps."""
     operations = sorted(history, key=lambda operation: operation.called)
     if other := {one.kind for one in operations} - JUDGED:
-        raise ValueError(f"cannot check {sorted(other)} operations; leave out keys that have them")
+        raise ValueError(
+            f"the linearizability checker does not support operations of kind {sorted(other)};"
+            " leave out the keys whose histories contain them"
+        )
     search = _Search(operations, work)
     finding = search.run()
     if finding is not Finding.WRONG:
@@ -126,9 +128,10 @@ def judge_all(
 class _State(NamedTuple):
     """The modelled content of a key at one point of the linearizability search.
 
-    `version` is the key's version number if `is_exact` is True, and otherwise a lower bound for it.
-    `barred` holds version numbers that are ruled out. The value may expire at any time from `ends`
-    on. An absent key keeps its version number, although replies do not report it.
+    - `value` is None if the key is absent.
+    - `version` is the key's version number if `is_exact` is True, and otherwise a lower bound.
+    - `barred` holds version numbers that the key is known not to have.
+    - `ends` is the earliest time at which the value may expire.
     """
 
     value: bytes | None = None
@@ -164,7 +167,10 @@ def _without_version(state: _State, version: int) -> _State | None:
 def _changed(
     state: _State, content: bytes | None, version: int | None, ends: float = inf
 ) -> _State | None:
-    """Return the state after writing `content`, or None if `version` is given and is too low."""
+    """Return the key's state after a write of `content` that reported the number `version`.
+
+    Returns None if that write is impossible, because version numbers must increase.
+    """
     least = state.version + 1
     if version is not None and version < least:
         return None
@@ -263,9 +269,10 @@ def _latest(operation: Operation) -> float:
 class _Place(NamedTuple):
     """A state of the search: the operations that are linearized so far, and the key's content.
 
-    All operations before index `first` are linearized, and `ahead` is a bit mask of the later ones
-    that are. `used` is a bit mask of the unknown-outcome operations that took effect. `is_unseen`
-    is True if the key has not been read since such an operation took effect or its value expired.
+    - `first` is the index of the first operation that is not linearized yet.
+    - `ahead` is a bit mask of the operations from that index on that are linearized already.
+    - `used` is a bit mask of the writes with unknown outcomes that are assumed to have happened.
+    - `is_unseen` is True if no read has followed the last such write, or the value's expiry.
     """
 
     first: int
@@ -342,10 +349,11 @@ class _Search:
         yield from self._spontaneous(place, until)
 
     def _candidates(self, place: _Place) -> tuple[list[int], float, int]:
-        """Find the operations that may be linearized next. Return (indexes, deadline, next index).
+        """Find the operations that may be linearized next, given the search state `place`.
 
-        The deadline is the earliest reply time of any operation that is not linearized yet. The
-        candidates were called by the deadline, and the next index is the first one called later.
+        An operation qualifies if it was called before any remaining operation got its reply.
+        Returns the indexes of these operations, the time of that earliest reply, and the index of
+        the first operation that was called later.
         """
         candidates, until = [], inf
         index, ahead = place.first, place.ahead
@@ -365,7 +373,11 @@ class _Search:
         return _Place(first, ahead, place.used, state, is_unseen)
 
     def _spontaneous(self, place: _Place, until: float) -> Iterator[_Place]:
-        """Yield the next search states that result from expiry or an unknown-outcome write."""
+        """Yield the search states that can follow `place` through a change that no reply reports.
+
+        Such a change is the expiry of the value, or a write with an unknown outcome. It must be
+        possible by the time `until`.
+        """
         if place.state.ends <= until:
             gone = _changed(place.state, None, None)
             assert gone is not None
@@ -395,10 +407,11 @@ def _is_definite(operation: Operation) -> bool:
 
 
 def _alike(operations: Sequence[Operation]) -> list[tuple[int, list[int]]]:
-    """Group operations with identical effects. Return a (bit mask, indexes) pair for each group.
+    """Group the operations that would have identical effects, and so are interchangeable.
 
-    A TTL counts from the call, so operations with a TTL match only if their call times are equal.
+    Each group is returned as a pair: a bit mask of its indexes in `operations`, and a list of them.
     """
+    # A TTL counts from the call, so operations with a TTL match only if their call times are equal.
     groups: dict[tuple[object, ...], list[int]] = {}
     for index, one in enumerate(operations):
         same = (one.kind, one.value, one.condition, one.ttl and (one.ttl, one.called))
@@ -407,7 +420,10 @@ def _alike(operations: Sequence[Operation]) -> list[tuple[int, list[int]]]:
 
 
 def _useful(operations: Sequence[Operation]) -> list[Operation]:
-    """Return the writes with unknown outcomes, except puts whose value was certainly never read."""
+    """Return the writes with unknown outcomes that the linearizability search must consider.
+
+    A put is left out if no operation can have seen its value, since it then explains no reply.
+    """
     answered = [one for one in operations if _is_definite(one)]
     unknown = [one for one in operations if isinstance(one.end, NoEnd) and _is_write(one)]
     shown = {one.shown for one in answered} - {None}
@@ -426,7 +442,10 @@ def _useful(operations: Sequence[Operation]) -> list[Operation]:
 
 
 def _saw_unknown_value(operation: Operation, known: Set[int | None]) -> bool:
-    """Return whether the operation saw a version of the key whose value no reply reveals."""
+    """Return whether the operation saw a version of the key whose value is unknown.
+
+    `known` holds the version numbers whose values the history reveals.
+    """
     if _is_write(operation):
         return bool(operation.condition) and operation.condition not in known
     return operation.shown is None and operation.version != 0 and operation.version not in known
@@ -438,9 +457,9 @@ def _saw_unknown_value(operation: Operation, known: Set[int | None]) -> bool:
 class _Explanation:
     """Shrinks a non-linearizable history to a short counterexample.
 
-    It discards replies, and treats each write without a reply as one that may or may not have taken
-    effect. Discarding a reply only removes constraints. So if the history is still not
-    linearizable, the remaining replies contradict each other.
+    It discards as many replies as it can while the history stays non-linearizable. A write whose
+    reply is discarded may or may not have taken effect, so discarding never creates a violation.
+    The replies that remain therefore contradict each other.
     """
 
     def __init__(self, operations: Sequence[Operation], reached: float) -> None:
@@ -490,7 +509,7 @@ class _Explanation:
                 right, step = middle, 2 * step
 
     def _trim_start(self) -> None:
-        """Discard the longest possible prefix, ending at a reply that reveals the key's content."""
+        """Shorten the counterexample by dropping early operations that it does not need."""
         starts, until = [], -inf
         for index, following in pairwise(self.kept):
             one = self.operations[index]
@@ -503,9 +522,11 @@ class _Explanation:
             back *= 2
 
     def _begin_at(self, start: int) -> bool:
-        """Try to replace the history up to operation `start` with one write of the same content.
+        """Try to shorten the counterexample so that it begins at the operation with index `start`.
 
-        Keep the change and return True only if the history is still not linearizable.
+        The earlier operations are replaced by one write of the content that the key had at that
+        point. Returns True if the history is still not linearizable. Otherwise the change is
+        undone.
         """
         before = self.operations, self.originals, self.kept
         first = _equivalent_write(self.operations[start], any(one.ttl for one in self.operations))
@@ -524,7 +545,7 @@ class _Explanation:
         return False
 
     def _trim_middle(self) -> None:
-        """Discard replies that the counterexample does not need, in ever smaller chunks."""
+        """Discard replies that the counterexample does not need, trying large groups first."""
         size = len(self.kept)
         while size > 1:
             size, start = (size + 1) // 2, self.pinned
@@ -545,7 +566,11 @@ class _Explanation:
         return finding is Finding.WRONG
 
     def _relaxed(self, kept: Sequence[int]) -> list[Operation]:
-        """Return the history up to the last reply in `kept`, with all other replies discarded."""
+        """Return a copy of the history in which only the operations in `kept` have their replies.
+
+        `kept` holds indexes. Operations that were called after the last of those replies are left
+        out.
+        """
         end = max(_until(self.operations[index]) for index in kept)
         answered = set(kept)
         return [
@@ -556,7 +581,11 @@ class _Explanation:
 
 
 def _equivalent_write(operation: Operation, may_vanish: bool) -> Operation | None:
-    """Return an unconditional write of the content that `operation` left, or None if unknown."""
+    """Return an unconditional put or delete that leaves the key as it was after `operation`.
+
+    Returns None if the operation's reply does not reveal the key's content. `may_vanish` says that
+    a value which the operation read may have had a TTL.
+    """
     is_put = operation.kind is Kind.PUT and operation.end is End.DONE
     is_deletion = operation.kind is Kind.DELETE and operation.end is End.DONE
     if is_put:
@@ -571,7 +600,11 @@ def _equivalent_write(operation: Operation, may_vanish: bool) -> Operation | Non
 
 
 def _with_optional_writes(answers: Sequence[Operation]) -> list[Operation]:
-    """Return `answers` plus optional writes of every value that could make them linearizable."""
+    """Return the operations `answers` plus made-up writes that may take effect at any time.
+
+    The made-up writes cover every value that could explain a reply. If the result is still not
+    linearizable, the replies contradict each other whatever other clients wrote.
+    """
     values = {one.shown for one in answers} | {b"0", b"no number"}
     values |= {
         _sum(one.shown, replace(one, value=b"%d" % -int(one.value or 0)))

@@ -57,7 +57,10 @@ class Operator:
         return True
 
     def leave(self, node: NodeHost) -> bool:
-        """Start removing `node`. Return False if it is down, already leaving, or still needed."""
+        """Start removing `node` from the cluster, and return whether the removal has started.
+
+        It is refused if the node is down or already leaving, or if fewer than N nodes would remain.
+        """
         staying = [one for one in self._cluster.nodes if one.counts and one.weight > 0]
         if len(staying) <= self._cluster.plan.n or node.weight == 0 or node.ended or not node.up:
             return False

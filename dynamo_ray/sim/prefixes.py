@@ -34,7 +34,7 @@ class Page:
     """The reply, or None if no complete reply arrived in time."""
 
     def follows(self, key: bytes) -> bool:
-        """Return whether `key` matches the prefix and lies in the key range of this page."""
+        """Return whether `key` matches the query's prefix and lies in this page's key range."""
         assert self.done is not None
         is_within = self.done.last or key <= self.done.end
         return key.startswith(self.prefix) and key > self.after and is_within

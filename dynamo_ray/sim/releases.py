@@ -54,18 +54,21 @@ def refusal(level: int, kind: int, fields: Sequence[Any]) -> Refused | None:
     if level < Level.ENDS and kind in (Mint.KIND, ClientPut.KIND):
         message = message_of(kind, fields)
         if message is not None and getattr(message, "options", message).again:
-            return Refused(Code.BAD_REQUEST, "a field too many")
+            return Refused(
+                Code.BAD_REQUEST, "the request has a field that this release does not know"
+            )
     return None
 
 
 def is_legible(rows: Sequence[Sequence[Sequence[Any]]]) -> bool:
-    """Return whether each row of an encoded view has the field count that all releases expect."""
+    """Return whether old releases can decode this encoded view, judging by its rows' lengths."""
     return all(len(row) == count for count, some in zip(ROWS, rows, strict=True) for row in some)
 
 
 def restrictions(level_here: Callable[[], int]) -> Replaced:
-    """Return the patches that make servers act like earlier releases, as (target, attributes).
+    """Return the monkey patches that make the server code act like earlier releases.
 
+    Each patch is a pair: a class or module, and the {name: replacement} attributes to set on it.
     `level_here` returns the feature level of the simulated process that is currently running.
     """
     handle, join, say, vote = Member.handle, Member.join, NodeServer.say, NodeServer.vote
@@ -99,7 +102,10 @@ def restrictions(level_here: Callable[[], int]) -> Replaced:
     def opened(disk: Disk, is_founder: bool = True) -> None:
         level, known = level_here(), identities.load(disk)
         if known is not None and known.level > level:
-            raise TooEarlyError(f"the data needs feature level {known.level}; the node has {level}")
+            raise TooEarlyError(
+                f"the data directory needs feature level {known.level}, but this node's release"
+                f" supports only level {level}"
+            )
         if level >= Level.EXACT:
             # The first release with exact keys ignored the other nodes' releases when it joined.
             note_earlier(disk, is_founder or level < Level.PUBLISHED)

@@ -197,7 +197,10 @@ class Run:
         )
 
     def _diagram(self) -> str:
-        """Return a sequence diagram for the first failed exact key, or else for the busiest key."""
+        """Return a sequence diagram of the messages about one key, to help debug a failed run.
+
+        It shows the first exact key that failed its check, or else the most used ordinary key.
+        """
         wrong, cluster = self.exact.history.wrong, self.cluster
         clients = self.exact.clients if wrong else self.clients
         hosts = [*clients, *cluster.coordinators, *cluster.nodes]
@@ -254,7 +257,12 @@ def run_seed(
     ladder: bool = True,
     **changes: Any,
 ) -> Result:
-    """Simulate one seed and return the result. A failed run is repeated to record a diagram."""
+    """Run the simulation for one seed, and return the result.
+
+    `plan` and `tape` override the parameters and the fault schedule that the seed would generate,
+    and `changes` overrides single parameters. If the run fails and `ladder` is True, it is repeated
+    to record a sequence diagram.
+    """
     if "faults" in changes:
         changes["faults"] = frozenset(changes["faults"])
     if changes:

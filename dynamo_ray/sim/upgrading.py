@@ -43,7 +43,7 @@ class Upgrading:
         self._install(LATEST)
 
     def take_back(self) -> bool:
-        """Start rolling back the upgrade. Return False if no node is waiting to be upgraded."""
+        """Start rolling back an unfinished upgrade. Return False if no upgrade is in progress."""
         nodes = [host for host in self._members() if isinstance(host, NodeHost)]
         if not self.is_latest or all(node.level == LATEST for node in nodes):
             return False

@@ -34,7 +34,11 @@ ANSWERED = frozenset({Mint.KIND, Merge.KIND, Fetch.KIND, Copy.KIND, Range.KIND})
 
 
 class Row(NamedTuple):
-    """One log record: a key's state (None if deleted), and the owners that its hints name."""
+    """One key's entry in a simulated node's log.
+
+    `state` is None if the entry removes the key. `hints` encodes the owners for which the node
+    keeps this copy as a stand-in.
+    """
 
     partition: int
     key: bytes
@@ -121,8 +125,8 @@ class Witness:
     ) -> None:
         """Record the acknowledged writes that the node lost in a restart, and check each loss.
 
-        A loss is allowed only if the node doubts the partition and a fault explains it: disk
-        damage, a power loss at durability `written`, or any restart at durability `memory`.
+        A loss is a violation unless the node doubts the key's partition and `may_forget` is True.
+        `may_forget` means that a fault explains the loss, such as disk damage or a power loss.
         """
         host = self._host
         q, ring, doubted = host.settings.partitions, host.placement.ring, host.replica.doubted
@@ -145,7 +149,10 @@ class Witness:
                 host.breach("recovery", f"{host.name} lost writes of {key!r} {why}")
 
     def record_lost(self, before: dict[bytes, bytes]) -> None:
-        """Record that this node is permanently gone, and with it the key states in `before`."""
+        """Record that this node is permanently gone, and that its data is lost.
+
+        `before` maps each key that the node held to its state.
+        """
         host = self._host
         host.history.forget_what(host.name)
         for key, state in before.items():
@@ -186,7 +193,7 @@ class Witness:
     # ---- the log
 
     def on_given(self, batch: Sequence[Persist]) -> list[Row]:
-        """Remember the log records that the node is about to append, and return them as rows."""
+        """Record a batch that the node is about to append to its log. Return one Row per key."""
         rows = [row for persist in batch for row in _rows(persist)]
         for row in rows:
             self._submitted.add((row.key, row.state))
@@ -199,7 +206,7 @@ class Witness:
         return rows
 
     def on_refused(self, cut_back: bool) -> None:
-        """Record a failed append. `cut_back` is False if part of it may remain in the log."""
+        """Record a failed log append. `cut_back` is True if it left no partial data in the log."""
         self._is_whole = self._is_whole and cut_back
 
     def on_logged(self, rows: Iterable[Row]) -> None:
@@ -248,10 +255,11 @@ class Witness:
         host.breach("let go", text)
 
     def owed(self, key: bytes) -> bytes | None:
-        """Return the key's state if this node both owns the key and holds a hint for it, else None.
+        """Return the key's logged state if this node owns the key and also has a hint for it.
 
-        This happens when a stand-in receives an owner's slot. Its one copy then counts as two
-        copies until the hint is delivered.
+        Otherwise return None. A node has both if it stored the key as a stand-in and then received
+        a slot of the key's partition. The simulator counts its copy twice until the hint is
+        delivered.
         """
         host = self._host
         is_hinted = key in self._hinted
@@ -259,7 +267,7 @@ class Witness:
         return self.logged.get(key) if is_both else None
 
     def on_sync(self) -> dict[bytes, bytes]:
-        """Record the start of an fsync. Return (its number, the states that it makes durable)."""
+        """Return the {key: state} map that an fsync would make durable if it started now."""
         return dict(self.logged)
 
     def on_synced(self, covered: dict[bytes, bytes]) -> None:
@@ -268,7 +276,10 @@ class Witness:
     # ---- replies
 
     def check_answer(self, request: Any, message: Any) -> None:
-        """Check that the node persisted the data in a reply as its durability level requires."""
+        """Check that the node logged the states in its reply `message` before it sent the reply.
+
+        If the durability level or the request demands it, the states must also have been fsynced.
+        """
         host = self._host
         level = host.cluster.durability
         durable = level.survives_power or (isinstance(request, Merge) and request.durable)
@@ -307,7 +318,7 @@ class Witness:
         """Record a violation if this node's release is too old to understand a received message.
 
         Prefix queries, operations on exact keys and retried mints are exempt, because coordinators
-        can handle their refusal.
+        expect that an old node may refuse them.
         """
         host = self._host
         to = f"{host.name} (level {host.level})"
@@ -319,7 +330,10 @@ class Witness:
                 host.breach("level", f"{sender} sent {to} the unsupported message kind {kind}")
 
     def check_level(self, level: int, what: str) -> None:
-        """Record a violation if this node uses a feature level that a node in its ring lacks."""
+        """Record a violation if this node uses feature level `level` before all nodes support it.
+
+        `what` is a verb that describes the use in the violation's message.
+        """
         host = self._host
         members = [host.cluster.directory[one.node] for one in host.placement.ring.members]
         behind = sorted(one.name for one in members if one.is_member and one.level < level)
@@ -348,7 +362,7 @@ def _held(peer: NodeHost, partition: int, key: bytes) -> bytes | None:
 
 
 def _left(peer: NodeHost, partition: int, key: bytes) -> bytes | None:
-    """Return the peer's state of `key`, or None if the peer has handed over the partition."""
+    """Return `peer`'s state of `key`, or None if `peer` has moved the partition to another node."""
     return None if partition in peer.replica.handed_over else _held(peer, partition, key)
 
 
@@ -360,11 +374,13 @@ def has_seen(state: bytes, other: bytes) -> bool:
 
 
 def left_of(synced: bytes, logged: bytes | None) -> bytes | None:
-    """Return the state `synced` without the data that was later deleted from `logged`, or None.
+    """Return what remains of a key's fsynced state after the node's later garbage collection.
 
-    A node deletes either a whole key or some writer ids from its clock. Writer ids are never
-    reused, so a writer id that is missing from `logged` must have been deleted.
+    `synced` is the last fsynced state, and `logged` is the latest state in the log. The result is
+    `synced` without the writer ids that `logged` no longer has, or None if nothing remains.
     """
+    # A node deletes either a whole key or some writer ids from its clock. Writer ids are never
+    # reused, so a writer id that is missing from `logged` must have been deleted.
     if logged is None or synced == logged:
         return logged
     before, now = decode(synced), decode(logged).clock

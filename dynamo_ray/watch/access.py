@@ -34,7 +34,11 @@ def is_loopback(host: str) -> bool:
 
 
 class Access:
-    """Decides which HTTP requests may be served. While `token` is empty, no token is accepted."""
+    """Decides which HTTP requests the monitoring server may serve.
+
+    Requests must present `token`, unless the server listens on loopback (`is_local`). An empty
+    `token` matches no request.
+    """
 
     def __init__(self, is_local: bool, token: str = "") -> None:
         self.token = token

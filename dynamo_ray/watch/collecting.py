@@ -119,7 +119,11 @@ class _MemberConnection:
         return self._querying
 
     def answer(self) -> Answer:
-        """Return the member's status, a placeholder if it is hung, or None if it is down."""
+        """Return the member's reply to the current status request.
+
+        If there is no reply yet, return a placeholder status that says "silent" if the member's
+        port is open, and None if the member is down.
+        """
         if self._querying is not None and self._querying.done():
             return self._querying.result()
         return silent(self._record) if self._is_listening else None
@@ -151,7 +155,10 @@ class _MemberConnection:
         return None
 
     async def _reach(self) -> bool:
-        """Connect and return whether that worked. On failure, record whether the member is hung."""
+        """Try to connect to the member, and return whether that succeeded.
+
+        After a failure, also record whether the member's process seems to be hung rather than down.
+        """
         loop = asyncio.get_running_loop()
         began = loop.time()
         try:

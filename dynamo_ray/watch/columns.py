@@ -1,7 +1,8 @@
 """Compact in-memory storage for time series of metrics.
 
-A series is identified by metric name and member. It has one column per combination of labels, or
-for a histogram one column per bucket (`place` 0, 1, ...) and one for the sum (`place` SUM).
+A *series* is one metric of one member. Its values are stored in columns, with one value per sample.
+A counter or gauge has one column for each combination of label values. A histogram has, for each
+combination, one column per bucket and one for the sum.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ _INTEGER_TYPES = {"B": 1 << 8, "H": 1 << 16, "I": 1 << 32}  # unsigned array typ
 
 
 class Part:
-    """A block of consecutive samples of all metrics, stored by column. Omitted values are 0."""
+    """A block of consecutive samples of all metrics, stored as one array per time series column."""
 
     __slots__ = ("_columns", "_known", "before", "times")
 
@@ -33,7 +34,10 @@ class Part:
         self.times.append(at)
 
     def put(self, series: Series, numbers: Mapping[Place, float]) -> None:
-        """Add `numbers` to the values of `series` in the current sample."""
+        """Add values to one metric of one member (`series`) in the current sample.
+
+        The keys of `numbers` identify the columns, by label values and histogram bucket.
+        """
         count = len(self.times)
         known = self._known.setdefault(series, bytearray())
         assert isinstance(known, bytearray)
@@ -63,9 +67,11 @@ class Part:
         return bytes(known) + bytes(len(self.times) - len(known))
 
     def columns(self, series: Series, fits: Mapping[int, str]) -> Iterator[tuple[int, array[Any]]]:
-        """Yield (histogram bucket or SUM, values) for the columns of `series` that match `fits`.
+        """Yield the stored columns of one metric of one member (`series`), filtered by labels.
 
-        `fits` maps the index of a label to the value that the label must have.
+        `fits` maps the index of a label to the value that the label must have. Each item is a pair
+        of a histogram bucket's index and the column's values. The index is SUM for a histogram's
+        sum, and for a counter or gauge.
         """
         for (labels, place), column in self._columns.get(series, {}).items():
             if all(labels[at] == value for at, value in fits.items()):

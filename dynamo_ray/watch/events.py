@@ -1,8 +1,8 @@
 """Derives events, such as "n2 is back after 5 s", from the history of the members' states.
 
-The cause of an outage is often known only afterwards: a member that returns with a new pid had
-exited, and one with the same pid was unreachable. So the events are always recomputed from the
-whole history, and the text of a past event may become more precise.
+The cause of an outage is often known only afterwards. If a member returns with a new pid, its
+process had exited. If it returns with the same pid, it was only unreachable. So the events are
+always recomputed from the whole history, and the text of a past event may become more precise.
 """
 
 from __future__ import annotations
@@ -124,13 +124,20 @@ def events_in(history: History) -> list[Event]:
 
 
 def states_in(history: History) -> dict[str, str]:
-    """Return each member's current state. A member that is only briefly late counts as up."""
+    """Return each member's current state, such as "up" or "down", by member name.
+
+    A member that has been unresponsive or suspected for less than 2.5 seconds still counts as up.
+    """
     names = history.latest.states if history.latest is not None else ()
     return {name: _debounced(history, history.runs[name])[-1].state for name in names}
 
 
 def runs_in(history: History) -> dict[str, list[Run]]:
-    """Return each member's state changes over time, ignoring brief delays in its responses."""
+    """Return, for each member, the list of periods in which its state stayed the same.
+
+    A period in which a running member was unresponsive or suspected is ignored if it lasted less
+    than 2.5 seconds.
+    """
     return {member: _debounced(history, runs) for member, runs in history.runs.items()}
 
 

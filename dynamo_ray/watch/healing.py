@@ -1,7 +1,7 @@
 """Describes the outages and repairs in progress, with the work left and an estimated duration.
 
 Repairs include hint delivery, rebuilding after a lost disk, and partition moves. The estimate
-extrapolates the progress of the last PACE_S seconds.
+extrapolates the progress of the last 20 seconds.
 """
 
 from __future__ import annotations
@@ -26,7 +26,14 @@ Numbers = Sequence[float | None]
 
 
 class Heal(NamedTuple):
-    """The display texts for one repair in progress, and the fraction done (`share`) if known."""
+    """One outage or repair in progress, as a row of texts for display.
+
+    - `what` names the outage or repair.
+    - `much` gives its extent, such as "12 partitions left".
+    - `takes` says how long it will last.
+    - `more` gives further details.
+    - `share` is the fraction that is done, or None if that is unknown.
+    """
 
     what: str
     much: str
@@ -62,7 +69,7 @@ def healing(history: History) -> list[Heal]:
 
 
 def compared(history: History) -> str:
-    """Return a phrase that says how recently anti-entropy has compared all replicas."""
+    """Return a phrase for display that says when anti-entropy last compared all copies."""
     if history.latest is None:
         return ""
     ages = [node.repair.get("round_s") for node in history.latest.status.nodes if node.owned]
@@ -94,7 +101,11 @@ def pace_of(times: Sequence[float], numbers: Numbers) -> Pace:
 
 
 def missed(history: History) -> dict[str, int]:
-    """Return the number of pending hints per owner, ignoring owners that were briefly slow."""
+    """Return {owner: number of hints that other nodes hold for it}.
+
+    An owner that is up is included only if hints for it have been pending for the last 4.5 seconds.
+    That hides the short-lived hints which one slow reply causes.
+    """
     kept: dict[str, int] = {}
     for node in history.now.status.nodes:
         for owner, count in node.hints.items():

@@ -4,7 +4,7 @@ Gauges are stored as they are, counters as increments, and member states only wh
 counter resets when its member restarts, so an increment is known only if the same process answered
 two consecutive polls. Unknown values are None, not 0, and are left out of sums.
 
-Queries with a `since` parameter return one value for each timestamp in `times(since)`.
+A query returns a list with one value per reading, starting at the Unix time `since`.
 """
 
 from __future__ import annotations
@@ -31,8 +31,8 @@ Life = tuple[int, str, float]  # identifies a process: (pid, incarnation, uptime
 class Run(NamedTuple):
     """A period, starting at time `at`, in which a member's state and process did not change.
 
-    `state` is the first word of the state in `dynamo-ray status`, or "recovering" or "left". `pid`
-    is 0 if the member did not respond.
+    `state` is a word such as "up", "down", "recovering" or "left". `pid` is 0 if the member did not
+    respond.
     """
 
     at: float
@@ -44,9 +44,10 @@ class Run(NamedTuple):
 class History:
     """The last hour of a cluster's metrics and member states.
 
-    latest     the most recent reading
-    runs       each member's state changes, with members in order of first appearance
-    copies_up  a (time, {number of owners up: number of partitions}) pair for each change
+    - `latest` is the result of the most recent poll.
+    - `runs` maps each member to its successive states, with the time at which each began.
+    - `copies_up` tracks how many partitions have 0, 1, 2, ... owners up. It gets a new entry,
+      (time, {number of owners up: number of partitions}), whenever those counts change.
     """
 
     def __init__(self, keep_s: float = HOUR_S) -> None:
@@ -181,7 +182,10 @@ class History:
         return self._parts[-1]
 
     def _follow_members(self, reading: Reading) -> set[str]:
-        """Record state changes; return the members that have not restarted since the last poll."""
+        """Record the changes in the members' states that `reading` shows.
+
+        Returns the names of the members whose process is the same as at the previous poll.
+        """
         now = {node.name: (node.state, node.pid, node.incarnation) for node in reading.status.nodes}
         processes = {name: (pid, incarnation, 0.0) for name, (_, pid, incarnation) in now.items()}
         for one in reading.status.coordinators:
@@ -208,14 +212,18 @@ class History:
         }
 
     def _backfill_recovery(self, node: NodeStatus, at: float) -> None:
-        """Backfill a node's "recovering" period, which it reports only once it is up again."""
+        """Add a "recovering" period to the history of a node that has just come back up.
+
+        A node cannot be polled while it loads its data, so it appears to be down. Afterwards its
+        status reports how long the recovery took.
+        """
         runs, seconds = self.runs.get(node.name), node.recovery.get("seconds", 0.0)
         if node.pid and runs and runs[-1].state == "down" and seconds >= LONG_RECOVERY_S:
             if all(run.incarnation != node.incarnation for run in runs):
                 runs.append(Run(max(runs[-1].at, at - seconds), RECOVERING))
 
     def _forget(self, horizon: float) -> None:
-        """Discard history older than `horizon`, except for states that were still current then."""
+        """Discard history older than `horizon`, but keep each member's state as of that time."""
         while self._parts[0].times[-1] < horizon:
             self._parts.popleft()
         for name, runs in tuple(self.runs.items()):

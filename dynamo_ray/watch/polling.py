@@ -26,10 +26,12 @@ _log = logging.getLogger("dynamo_ray.watch")
 
 
 class Watch:
-    """Polls a cluster, and keeps its last hour in `history` and any polling error in `problem`.
+    """Polls a cluster every second, and records the results.
 
-    notes   (Unix time, message) pairs that programs can add to the event timeline
-    ended   a final message for viewers; once it is set, no more readings are recorded
+    - `history` holds the last hour of readings.
+    - `problem` is the current polling error, or "" if there is none.
+    - `notes` is a list to which callers can add (Unix time, message) pairs for the event timeline.
+    - `ended` can be set to a final message for viewers, which also stops the recording.
     """
 
     def __init__(self, opens: Opens, on_open: Callable[[str], None] = lambda token: None) -> None:

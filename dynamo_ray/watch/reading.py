@@ -1,9 +1,9 @@
-"""A reading: the status and metrics of all members of a cluster, collected in one poll.
+"""Defines a *reading*: the status and metrics of all members of a cluster, from one poll.
 
-Metrics that members report (core/metrics/families.py) and metrics derived from their status share
-one format. Cluster-wide metrics use "" as the member name:
-
-    {member: {metric name: [[label value, ..., number], ...]}}
+Some metrics are reported by the members (core/metrics/families.py), and others are derived from
+their status. Both are stored by member name and then by metric name. Each metric is a list of rows,
+and a row holds the label values followed by the metric's value. Cluster-wide metrics use "" as the
+member name.
 """
 
 from __future__ import annotations
@@ -52,7 +52,10 @@ class Reading:
 
     @cached_property
     def copies_up(self) -> dict[int, int]:
-        """A map from a number of readable copies to the number of partitions with that many."""
+        """Counts the partitions by how many of their owners can serve reads.
+
+        For example, {2: 10, 3: 54} means that 10 partitions have two such owners and 54 have three.
+        """
         up = {node.name for node in self.status.nodes if node.answers_reads}
         counts: Counter[int] = Counter()
         for owners, partitions in Counter(self.owners).items():  # many have the same owners
@@ -85,7 +88,10 @@ _Of = dict[Family, Callable[[Any], Any]]
 
 
 def _plain(name: str, about: str, *path: str) -> _Of:
-    """Define a metric that is read from `path` in a member's status. `*_total` is a counter."""
+    """Define a metric whose value is found under the nested keys `path` in a member's status.
+
+    The metric is a counter if `name` ends in `_total`, and otherwise a gauge.
+    """
     kind = COUNTER if name.endswith("_total") else GAUGE
 
     def of(status: Any) -> Any:

@@ -129,10 +129,10 @@ def story_of(history: History, notes: Notes = ()) -> Story | None:
 def story_json(
     history: History, since: float = 0.0, ring: str = "", notes: Notes = ()
 ) -> dict[str, Any]:
-    """Return the live page's data as a JSON-ready dict, omitting what the browser already has.
+    """Return the data for the live monitoring page as a JSON-ready dict.
 
-    Only samples after `since` are included. Partition owners are omitted if `ring`, a hash from an
-    earlier response, is still current.
+    To keep updates small, only samples after the time `since` are included. The partitions' owners
+    are omitted if they are unchanged, which is detected by `ring`, their hash in the last response.
     """
     story, reading = story_of(history, notes), history.latest
     if story is None or reading is None:
@@ -160,7 +160,11 @@ def story_json(
 
 
 def seconds(history: History, since: float = 0.0) -> dict[str, list[float | None]]:
-    """Return the time series of operation rates and latencies after time `since`, by name."""
+    """Return the time series for the live page's charts, with the samples after time `since`.
+
+    The dict has the sample times (`at`), the per-second rates of `reads`, `writes` and `failed`
+    operations, and the latency percentiles `p50_s` and `p99_s`.
+    """
     after = nextafter(since, inf)
     reads, writes = _reads_and_writes(history, after)
     failed = _sum(history.rate(OPERATIONS, after, outcome=one) for one in FAILED)
@@ -297,8 +301,8 @@ def _rounded(numbers: Sequence[float | None]) -> list[float | None]:
 def outliers(numbers: Mapping[str, float], least: float) -> dict[str, float]:
     """Return {member: value / median} for each member whose value is far above the median.
 
-    An outlier must exceed three times the median, lie well outside the members' usual spread, and
-    be at least `least` above the median. A mean would be distorted by the outlier itself.
+    An outlier exceeds three times the median. It also lies above the median by more than `least`,
+    and by more than five times the median absolute deviation.
     """
     if len(numbers) < FEWEST:
         return {}

@@ -52,7 +52,11 @@ class ClusterHealth(NamedTuple):
 
 
 def copies_up(history: History) -> dict[int, int]:
-    """Return {number of copies up: number of partitions}. Briefly late members count as up."""
+    """Count the partitions by how many of their owners are up.
+
+    For example, {2: 10, 3: 54} means that 10 partitions have two owners up and 54 have three. An
+    owner that has been unresponsive or suspected for less than 2.5 seconds still counts as up.
+    """
     reading = history.latest
     if reading is None:
         return {}
