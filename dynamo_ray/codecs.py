@@ -4,8 +4,9 @@ A codec can decode everything that it encodes. Encoding an unsupported value rai
 or BadRequestError. Decoding raises WrongTypeError if the input is not bytes, and ValueError if the
 bytes are invalid.
 
-The `cloudpickle` codec executes code while decoding and can raise any error. For that reason, a
-program must always select its codec by name; the codec is never inferred from the stored bytes.
+The `cloudpickle` codec is an exception: decoding executes code, which can raise any error. So that
+stored bytes cannot trigger this, the codec is never inferred from them; a program selects it by
+name.
 """
 
 from __future__ import annotations
@@ -74,7 +75,10 @@ def _msgpack_encode(value: Any) -> bytes:
 
     data = bytes(msgpack.packb(value, use_bin_type=True))
     if any(isinstance(key, tuple) for inner in _dicts(value) for key in inner):
-        raise WrongTypeError("a tuple cannot be a dict key, because it would be decoded as a list")
+        raise WrongTypeError(
+            "msgpack cannot encode a tuple as a dict key, because it would be decoded as a list;"
+            " use str or bytes keys"
+        )
     return data
 
 
@@ -157,7 +161,10 @@ class _Decoder:
         if type(data) is bytes or (isinstance(data, str) and self.decode is json.loads):
             return self._decode(data)
         if data is None:
-            raise WrongTypeError(f'codec("{self.name}"): cannot decode None; the key has no value')
+            raise WrongTypeError(
+                f'codec("{self.name}"): cannot decode None; check that the key has a value before'
+                " decoding it"
+            )
         if not _is_bytes(data):
             raise WrongTypeError(
                 f'codec("{self.name}"): the input must be bytes, not {type(data).__name__}'

@@ -121,9 +121,9 @@ class ConflictError(DynamoError, ValueError):
 class ConditionFailedError(DynamoError):
     """A conditional write to an exact key was rejected because its condition was false.
 
-    `version` and `value` describe the key's current contents; they are 0 and None if the key does
-    not exist. `value` can also be None for an existing key, if the value has since been replaced or
-    the call wrote many keys.
+    `version` is the key's current version number, or 0 if the key does not exist. `value` is its
+    value, or None if it does not exist. `value` may also be None after a multi-key call, or if
+    another write has replaced the value in the meantime.
     """
 
     def __init__(
@@ -151,9 +151,9 @@ class ConditionFailedError(DynamoError):
 
 
 class NotANumberError(DynamoError, ValueError):
-    """`add` failed because the exact key's value is not a decimal number or would overflow.
+    """`add` failed because the exact key holds no decimal number or the sum exceeds 64 bits.
 
-    The sum must fit in 64 bits. The key is unchanged; `version` and `value` are its contents.
+    The key is unchanged. `version` and `value` are its current version number and value.
     """
 
     def __init__(self, version: int, value: bytes | None, key: str | bytes | None = None) -> None:
@@ -290,7 +290,7 @@ class BatchError(DynamoError):
     """A multi-key call failed for some of its keys.
 
     `failures` maps each failed key to its error, and `results` maps each other key to its result.
-    If these mappings are incomplete, `text` supplies the message with the true number of failures.
+    The constructor's `text`, if given, replaces "N of M keys failed" in the message.
     """
 
     def __init__(

@@ -67,8 +67,8 @@ def check_name(name: str) -> str:
     if not isinstance(name, str) or not NAME_PATTERN.fullmatch(name):
         shown = " ".join(repr(name).split())  # collapse a multi-line repr into one line
         raise BadRequestError(
-            f"{shown} cannot be a name; use at most 63 letters, digits, '-', '_' or '.',"
-            " and begin with a letter or digit"
+            f"{shown} cannot be a name for a cluster or node; use at most 63 letters, digits, '-',"
+            " '_' or '.', and begin with a letter or digit"
         )
     return name
 
@@ -91,10 +91,10 @@ def save_addresses(name: str, cluster_id: bytes, addresses: list[str]) -> None:
 
 
 def remove_profile(name: str, ray_goes_on: bool = False) -> None:
-    """Delete a cluster's profile after it has stopped, keeping a record of its data directory.
+    """Mark a cluster as stopped: delete its profile, but remember where its data directory is.
 
-    If `ray_goes_on` is True, the record also keeps the details of the still running Ray cluster, so
-    that it can be stopped later. Does nothing for an unknown cluster.
+    If `ray_goes_on` is True, also remember its Ray cluster, which is still running, so that Ray can
+    be stopped later. Does nothing for an unknown cluster.
     """
     with suppress(BadRequestError, OSError):
         profile = load_profile(name) or load_stopped(name)
@@ -127,7 +127,7 @@ def load_stopped(name: str) -> Profile | None:
 
 
 def forget(name: str) -> None:
-    """Delete all profiles and restart records of a cluster whose data no longer exists."""
+    """Delete everything that this user has recorded about a cluster whose data no longer exists."""
     _delete(RUNNING, STOPPED, FOUND, name=name)
     shutil.rmtree(home() / "restarts" / name, ignore_errors=True)
 
@@ -135,8 +135,8 @@ def forget(name: str) -> None:
 def access_to(ray_address: str, name: str) -> dict[str, Any]:
     """Return the saved connection details of the Ray cluster at `ray_address`, or {} if unknown.
 
-    The result includes `started_here`, which allows `stop` to shut Ray down, only if Ray was
-    started for the cluster `name`.
+    If Ray was launched for the cluster `name`, the result includes the key `started_here`, which
+    tells `stop` to shut Ray down too.
     """
     for profile in sorted(_readable(), key=lambda profile: profile.name != name):
         ray = dict(profile.ray)
@@ -183,7 +183,8 @@ def found_before(name: str, ray_address: str) -> Profile | None:
 def data_dir_of(name: str) -> Path:
     """Return the data directory that `start` uses for the cluster `name`.
 
-    This is `~/.dynamo_ray/data/NAME`, unless that has no data and a profile points to other data.
+    This is `~/.dynamo_ray/data/NAME` by default. If that holds no cluster, and an earlier start
+    recorded another directory that still holds this cluster, that directory is returned.
     """
     default = home() / "data" / check_name(name)
     if cluster_in(default) is None:
@@ -202,7 +203,7 @@ def data_dir_to_start(name: str) -> Path:
 
 
 def check_mounted(name: str, folder: str | os.PathLike[str]) -> None:
-    """Raise DataDirectoryError if `folder` is under the mount point of the missing data disk."""
+    """Raise DataDirectoryError if `folder` is on the cluster's data disk and that is unmounted."""
     place = Path(os.path.realpath(folder))
     if cluster_in(place) is not None:
         return
@@ -335,7 +336,9 @@ def starting(what: str, name: str, wait: bool = False) -> Iterator[None]:
             try:
                 _lock(file, wait)
             except BlockingIOError as error:
-                raise ClusterExistsError(f"{_read_holder(file, name)}; try again later") from error
+                raise ClusterExistsError(
+                    f"cannot start the cluster: {_read_holder(file, name)}; try again later"
+                ) from error
             except OSError:  # the file system does not support locks; continue without one
                 pass
             # If the lock file was deleted while we waited, its lock protects nothing. In that case,
@@ -348,7 +351,10 @@ def starting(what: str, name: str, wait: bool = False) -> Iterator[None]:
 
 @contextmanager
 def stopping(name: str) -> Iterator[None]:
-    """Hold a cluster's lock during shutdown, if it is free, so other commands can detect it."""
+    """Hold a cluster's lock file while it shuts down, so that other commands can see the shutdown.
+
+    If another process holds the lock, continue without it.
+    """
     path = _lock_path(name)
     with ExitStack() as stack:
         with suppress(OSError):
@@ -457,7 +463,10 @@ def _load(kind: str, name: str) -> Profile | None:
     except FileNotFoundError:
         return None
     except (OSError, ValueError, TypeError, AttributeError) as error:
-        raise BadRequestError(f"the profile {path} cannot be read ({error}); remove it") from error
+        raise BadRequestError(
+            f"the profile {path}, which records where a cluster is, cannot be read ({error});"
+            " remove it"
+        ) from error
     if kind != RUNNING or profile.mount:
         return profile
     with suppress(BadRequestError):

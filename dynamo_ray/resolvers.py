@@ -35,10 +35,7 @@ def resolver_of(given: Any) -> Resolver | None:
 
 
 def resolved_bytes(made: Any) -> bytes:
-    """Convert a resolver's result to bytes. Raises WrongTypeError if it is not bytes-like.
-
-    None must be rejected, because `update` would treat it as a missing key.
-    """
+    """Convert a resolver's result to bytes. Raises WrongTypeError if it is not bytes-like."""
     if isinstance(made, bytes):
         return made
     if isinstance(made, bytearray | memoryview):

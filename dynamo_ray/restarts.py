@@ -28,9 +28,10 @@ NO_MEMORY = "the machine ran out of memory, and the system killed processes"
 
 
 class Run:
-    """The crash record of one process of a member, from which its startup delay is computed.
+    """The crash record of a member's current process, from which its startup delay is computed.
 
-    `life` is an id that stays the same across restarts by Ray. It is empty outside Ray.
+    `life` is the Ray actor id, or "" outside Ray. Earlier crashes count only if they had the same
+    id, that is, if Ray restarted the actor.
     """
 
     def __init__(self, cluster: str, member: str, life: str) -> None:

@@ -47,9 +47,9 @@ def call_in_loop(work: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop) 
 
 
 async def shielded(work: asyncio.Future[T]) -> T:
-    """Return the result of a task that must continue if the caller is cancelled.
+    """Await the task `work` and return its result. If the caller is cancelled, the task continues.
 
-    If the task fails after that, its exception is dropped; `asyncio.shield` would have it logged.
+    Unlike `asyncio.shield`, this does not log an exception that the task raises afterwards.
     """
     if not work.done():
         work.add_done_callback(lambda _: work.cancelled() or work.exception())

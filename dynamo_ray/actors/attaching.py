@@ -54,7 +54,7 @@ def detach_ray() -> None:
 
 
 def attach_ray(address: str | None = None) -> bool:
-    """Connect to Ray at `address` or RAY_ADDRESS. Return False if already connected.
+    """Connect to Ray at `address` or RAY_ADDRESS. Return True, or False if already connected.
 
     Raises AuthenticationError, ClusterNotFoundError or its subclass RayMismatchError.
     """
@@ -71,7 +71,7 @@ def attach_ray(address: str | None = None) -> bool:
         )
     if "://" in wanted and not wanted.startswith("ray://"):
         raise ClusterNotFoundError(
-            f"a Ray cluster's address is HOST:PORT, as `ray start` prints it, not {wanted}"
+            f"{wanted} is not a valid Ray address; use the form HOST:PORT, as `ray start` prints it"
         )
     wanted = reachable(_latest_here() if wanted == "auto" else wanted)
     keep_token_private()
@@ -105,8 +105,8 @@ def _latest_here() -> str:
         found = None
     if not found:
         raise ClusterNotFoundError(
-            "no Ray was started on this machine, but the address is `auto`; start Ray, or give its"
-            " address as HOST:PORT"
+            "the Ray address is `auto`, but no Ray cluster was started on this machine; start"
+            " one, or give the address of a Ray cluster as HOST:PORT"
         )
     return str(found)
 
@@ -129,14 +129,14 @@ def _probe(host: str, port: str) -> None:
             head = connection.recv(_HEAD_BYTES, socket.MSG_WAITALL)
         except TimeoutError as error:
             raise ClusterNotFoundError(
-                f"the server at {address} did not answer within {PROBE_S:g} s: it is not Ray's GCS,"
-                " or it hangs; check the address"
+                f"the server at {address} did not answer within {PROBE_S:g} s, so it is either"
+                " hung or not a Ray head node; check the address"
             ) from error
         except OSError:
             head = b""
     if len(head) < _HEAD_BYTES or head[3] != _SETTINGS:
         raise ClusterNotFoundError(
-            f"the server at {address} is not Ray; check the address: `ray start` shows it"
+            f"the server at {address} is not Ray; use the address that `ray start` printed"
         )
 
 
@@ -148,8 +148,8 @@ def _check_version(address: str) -> None:
         known: dict[str, Any] | None = get_cluster_metadata(GcsClient(address=address))
     except ray.exceptions.RpcError as error:
         raise ClusterNotFoundError(
-            f"the server at {address} is not the GCS of a Ray cluster, but may be another port of"
-            " Ray; check the address: `ray start` shows it"
+            f"the server at {address} is not the GCS of a Ray cluster, so the port is probably"
+            " wrong; use the address that `ray start` printed"
         ) from error
     if known is None:
         return  # the head has just started, and ray.init will report that
@@ -173,8 +173,9 @@ def _explained(error: Exception, address: str) -> Exception:
         return AuthenticationError(_token_advice(messages, address))
     if "exceeds the maximum size" in messages:
         return ClusterNotFoundError(
-            "under `uv run`, Ray uploads the current folder, which is too large; set"
-            " RAY_ENABLE_UV_RUN_RUNTIME_ENV=0, or list the files to exclude in .rayignore"
+            "cannot connect to Ray: under `uv run`, Ray uploads the current folder, and this one"
+            " is too large; set RAY_ENABLE_UV_RUN_RUNTIME_ENV=0, or list the files to exclude in"
+            " .rayignore"
         )
     reason = (str(causes[-1]).strip().splitlines() or [type(error).__name__])[-1]
     return ClusterNotFoundError(f"the Ray cluster at {address} cannot be joined: {reason}")

@@ -73,7 +73,11 @@ class ClusterSink(ray_data.Datasink[Any]):
 def dataset_of(
     read: Read, partitions: int, schema: pa.Schema | None, tasks: int | None, is_small: bool
 ) -> Any:
-    """Return a Dataset whose tasks call `read`. If `is_small`, `tasks` defaults to one per CPU."""
+    """Return a Ray Dataset whose read tasks each call `read` on a share of the partitions.
+
+    If `tasks` is None, Ray Data chooses the number of tasks, unless `is_small` says that little
+    data is expected. Then there is one task per CPU.
+    """
     attach_ray()
     if tasks is None and is_small:
         resources: dict[str, float] = ray.cluster_resources()

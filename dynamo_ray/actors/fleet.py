@@ -1,8 +1,9 @@
 """Creating, finding and stopping the Ray actors of a cluster.
 
-All actors are detached, share one namespace, and are named `CLUSTER/ROLE/MEMBER`. Ray restarts them
-without limit and never retries their calls, but a call that failed may still run later. They
-request no CPU, so that a laptop can run a cluster. Every wait for Ray has a timeout.
+All actors are detached, share one namespace, and are named `CLUSTER/ROLE/MEMBER`. They reserve no
+CPU in Ray, so that a whole cluster fits on a laptop. Ray restarts a dead actor without limit. It
+never retries an actor call, but a call that was reported as failed may still run later. Every wait
+for Ray in this module has a timeout.
 """
 
 from __future__ import annotations
@@ -89,9 +90,11 @@ class Place:
 def create_node(
     place: Place, member: Member, data_dir: str, host: str = "", is_new: bool = False
 ) -> Any:
-    """Create a storage node's actor. `is_new` means that an empty data directory is expected.
+    """Create the Ray actor of a storage node, and return its handle.
 
-    If `host` is empty, the node listens at its machine's address. Raises ClusterExistsError.
+    Set `is_new` for the nodes of a new cluster, so that they do not take their empty data
+    directories for data loss. If `host` is empty, the node listens at its machine's address. Raises
+    ClusterExistsError if the actor already exists.
     """
     where, founding = placement.pinned(member.machine), {**place.founding(), "first_start": is_new}
     args = where, founding, row_of(member), data_dir, host
@@ -99,9 +102,10 @@ def create_node(
 
 
 def create_coordinator(place: Place, name: str, machines: Sequence[Machine], host: str = "") -> Any:
-    """Create a coordinator's actor. The number in its name selects its preferred machine.
+    """Create the Ray actor of a coordinator, and return its handle.
 
-    If `host` is empty, it listens at its machine's address. Raises ClusterExistsError.
+    Coordinator c1 prefers the first of `machines`, c2 the second, and so on. If `host` is empty, it
+    listens at its machine's address. Raises ClusterExistsError if the actor already exists.
     """
     where = placement.preferred(int(name[1:]) - 1, machines)
     return create(place.charter.name, COORDINATOR, name, where, place.founding(), name, host)
@@ -149,8 +153,8 @@ def create(cluster: str, role: str, name: str, where: dict[str, Any], *args: Any
         if "already" not in str(error):
             raise
         raise ClusterExistsError(
-            f"{role} {name!r} of cluster {cluster!r} exists already, or was just started by"
-            " another process; attach to the cluster"
+            f"{role} {name!r} of cluster {cluster!r} exists already, perhaps because another"
+            " process has just started it; use `attach` to get the running cluster"
         ) from error
 
 
@@ -159,7 +163,10 @@ def find(cluster: str, role: str, name: str) -> Any:
     try:
         return ray.get_actor(f"{cluster}/{role}/{name}", namespace=NAMESPACE)
     except ValueError as error:
-        raise ClusterNotFoundError(f"cluster {cluster!r} has no {role} {name!r} in Ray") from error
+        raise ClusterNotFoundError(
+            f"cluster {cluster!r} has no {role} {name!r} in Ray; `dynamo-ray status` lists its"
+            " members"
+        ) from error
 
 
 def temp_dir() -> str:
@@ -208,7 +215,11 @@ def locate(cluster: str) -> Place:
 
 
 def survey(cluster: str) -> tuple[Place, dict[str, dict[str, Any]]]:
-    """Query all nodes. Return (cluster data with their merged view, node statuses by name)."""
+    """Query all nodes of a cluster, and return (place, statuses).
+
+    `place` holds the cluster's charter, its secrets, and the merged views of the nodes. `statuses`
+    maps each node's name to its status.
+    """
     place = locate(cluster)
     described = describe(members(cluster, NODE), ASK_AGAIN_S)
     return replace(place, view=merged(place.view, described.values())), described
@@ -260,7 +271,12 @@ def set_weight(cluster: str, node: str, weight: float) -> None:
     try:
         ray.get(find(cluster, NODE, node).weigh.remote(weight), timeout=ASK_S)
     except (ray.exceptions.RayError, TimeoutError) as error:
-        raise UnavailableError(1, 0, f"node {node!r} does not answer") from error
+        raise UnavailableError(
+            1,
+            0,
+            f"cannot set the weight of node {node!r}, because it does not answer (see `dynamo-ray"
+            " status`)",
+        ) from error
 
 
 def end(cluster: str, node: str) -> None:
@@ -276,8 +292,8 @@ def row_of(member: Member) -> list[Any]:
 def wait_until_up(handles: dict[str, Any], timeout_s: float = START_S) -> dict[str, dict[str, Any]]:
     """Wait until all these members have started, and return their statuses by name.
 
-    Raises UnavailableError with the reasons if any fails to start. `timeout_s` counts from the last
-    progress of any member, because a busy machine starts many members one after the other.
+    The timeout starts over whenever any member makes progress. If a member fails to start, raises
+    UnavailableError with the reason.
     """
     log_filter.expect_members()
     described: dict[str, dict[str, Any]] = {name: {"state": "no process yet"} for name in handles}

@@ -1,8 +1,8 @@
 """Runs an actor's server in a uvloop event loop on a dedicated thread.
 
-The actor's other threads only pass calls to that loop and wait for the results. A startup error is
-reported by `describe` instead of being raised, because Ray never restarts an actor whose
-constructor raises.
+The actor's other threads only pass calls to that loop and wait for the results. If the server fails
+to start, the error appears in the actor's status. It is not raised, because Ray never restarts an
+actor whose constructor raises.
 """
 
 from __future__ import annotations
@@ -122,7 +122,10 @@ class Hosted:
 
 
 class _Caller:
-    """Acts as the connection for a request that arrived as a Ray call; a reply sets its future."""
+    """A substitute for a TCP connection, used for a request that arrived as a Ray call.
+
+    The server's reply is stored in a future instead of being written to a socket.
+    """
 
     def __init__(self, role: str, response: concurrent.futures.Future[bytes]) -> None:
         self.role = role

@@ -1,7 +1,7 @@
 """Looks up a cluster's addresses in Ray from a short-lived subprocess.
 
-Ray kills every connected process a minute after losing its head node. A client needs Ray only to
-find the cluster, so it leaves that lookup to a subprocess and never connects to Ray itself.
+If Ray's head node is lost, Ray kills every connected process a minute later. Clients should survive
+that, so they leave the lookup to a subprocess and never connect to Ray themselves.
 """
 
 from __future__ import annotations
@@ -93,7 +93,10 @@ def as_values(place: Place) -> dict[str, Any]:
 
 
 def locate(cluster: str) -> Place:
-    """Look up a cluster in the connected Ray cluster. If not found, suggest similar names."""
+    """Return the charter, view and secrets of a cluster in the connected Ray cluster.
+
+    Raises ClusterNotFoundError, whose message suggests similar cluster names if there are any.
+    """
     from dynamo_ray.actors import fleet
 
     try:

@@ -1,7 +1,8 @@
 """Functions that an upgrade runs inside a member's process, to check its release and environment.
 
-Older releases lack this file, so Ray sends the functions by value. They take the actor as their
-first argument, and may use only the parts of the package that release 0.1 had.
+The member may run an older release that lacks this file. So the functions are pickled by value, and
+may use only the parts of the package that release 0.1 had. Each takes the member's actor as its
+first argument.
 """
 
 from __future__ import annotations
@@ -28,7 +29,12 @@ _TRIED = " from dynamo_ray.actors.tls_preflight import answer; answer()"
 
 
 def running(actor: Any, label: str) -> dict[str, Any]:
-    """Return a dict with the release, machine name and encryption mode of this member's process."""
+    """Describe the process of the member in which this function runs.
+
+    The result has the keys `runs` (the release), `machine` (the value of the Ray label `label`, or
+    else the host name), `encrypt` (the encryption mode) and `lasts` (whether Ray can still restart
+    the actor after a failed import).
+    """
     machine = ray.get_runtime_context().get_node_labels().get(label) or socket.gethostname()
     class_names = {each.__name__ for each in type(actor).__mro__}  # see lasting.py for `Lasting`
     version = str(getattr(sys.modules.get("dynamo_ray"), "__version__", ""))
@@ -50,7 +56,11 @@ def installed(actor: Any) -> dict[str, str]:
 
 
 def tried(actor: Any, encrypt: str, host: str, others: dict[str, str]) -> dict[str, str]:
-    """Test in a new process whether this member's machine can use the encryption mode `encrypt`."""
+    """Test in a new process whether this member's machine can use the encryption mode `encrypt`.
+
+    `others` maps the other machines to their CA certificates. Returns a dict with `problem`, an
+    error message or "", and `authority`, this machine's CA certificate.
+    """
     arguments = {"encrypt": encrypt, "host": host, "others": others}
     output, problem = _in_a_new_process(_TRIED, json.dumps(arguments))
     return {"problem": problem, "authority": ""} if problem else dict(json.loads(output))

@@ -1,12 +1,12 @@
 """Wrapper classes that keep members' actors restartable even if this package fails to import.
 
-Ray never restarts an actor whose class fails to load or whose constructor raises, so a restart
-during `pip install` could lose a node. These wrappers are therefore pickled by value, and their
-constructor never raises. If the real member cannot be created, the process logs the error and exits
-after a pause. Ray then starts a fresh one, in which old and new modules cannot mix.
+Ray never restarts an actor whose class fails to load or whose constructor raises. Both can happen
+if a member restarts while `pip install` is replacing the package. So the wrappers are pickled by
+value, and their constructor never raises. If it cannot create the real member, the process logs the
+error and exits after a pause, and Ray starts a new process.
 
-Ray keeps this code for as long as the cluster runs, even across upgrades. It assumes only that
-`dynamo_ray.actors.members` has a class with the same name and constructor arguments.
+Ray keeps the pickled wrappers even across upgrades. They rely only on `dynamo_ray.actors.members`
+having classes with unchanged names and constructor arguments.
 """
 
 from __future__ import annotations
@@ -56,7 +56,9 @@ def _forwarder(name: str) -> Callable[..., Any]:
         if name in ("stop", "leave"):
             return True
         if name not in known:
-            raise RuntimeError(f"the member did not start: {self.problem}")
+            raise RuntimeError(
+                f"this member cannot handle {name}() because it did not start: {self.problem}"
+            )
         return known[name]
 
     call.__name__ = name
@@ -64,7 +66,10 @@ def _forwarder(name: str) -> Callable[..., Any]:
 
 
 def lasting(member: type) -> type:
-    """Wrap an actor class so that its constructor never raises, keeping its name and methods."""
+    """Return a wrapper for the actor class `member` whose constructor never raises.
+
+    The wrapper class has the same name and the same public methods as `member`.
+    """
     methods = {n: _forwarder(n) for n in dir(member) if not n.startswith("_")}
     return type(member.__name__, (Lasting,), {**methods, "__module__": __name__})
 

@@ -1,8 +1,8 @@
 """Starts a local Ray cluster that exits with this process (`start_here`) or outlives it (`launch`).
 
-Other Ray clusters may run on the same machine. So each one gets its own temporary directory and
-free ports, and only its own processes are killed, by pid. All ports are on loopback, so other
-machines cannot reach them and a network change does not break them.
+Each such Ray cluster gets its own temporary directory and ports, and is shut down by pid, so other
+Ray clusters on the machine are unaffected. It listens only on loopback, so other machines cannot
+reach it and it survives a change of the machine's IP address.
 """
 
 from __future__ import annotations
@@ -122,19 +122,19 @@ def _loopback_only() -> Iterator[None]:
 
 
 def reachable(address: str) -> str:
-    """Rewrite a loopback Ray address in IPv6 notation, and return other addresses unchanged.
+    """Rewrite a loopback Ray address as `[::ffff:127.0.0.1]:PORT`; return other addresses as is.
 
-    Ray would replace `127.0.0.1` with the machine's own address, where a local Ray cluster does not
-    listen. It leaves the IPv6 form alone.
+    Ray silently replaces a plain `127.0.0.1` with the machine's external address, which would miss
+    a Ray cluster that listens only on loopback. Ray does not replace the IPv6 notation.
     """
     host, _, port = address.rpartition(":")
     return f"[::ffff:127.0.0.1]:{port}" if host in LOCAL and sys.platform == "linux" else address
 
 
 def keep_token_private(make: bool = False) -> None:
-    """Restrict ~/.ray/auth_token to its owner, because Ray creates it world-readable.
+    """Make ~/.ray/auth_token readable only by its owner; Ray creates it world-readable.
 
-    With `make`, create the token first if it is missing and Ray would need one.
+    If `make` is true and Ray uses token authentication, first create the file if it is missing.
     """
     if os.environ.get("RAY_AUTH_TOKEN_PATH") or os.environ.get(TOKEN):
         return
@@ -162,7 +162,7 @@ def own_handlers() -> Iterator[None]:
 
 
 def _end_here(temp_dir: str, owner: int) -> None:
-    """Shut down the Ray cluster that process `owner` started. Do nothing in a forked child."""
+    """Shut down the local Ray cluster, but only if this process's pid is `owner`."""
     if os.getpid() != owner:
         return
     import ray
@@ -227,7 +227,12 @@ def _run(command: list[str], instance: dict[str, Any]) -> None:
             start_new_session=True,
         )
     except subprocess.TimeoutExpired as error:
-        raise UnavailableError(1, 0, f"Ray did not start within {START_S:g} s") from error
+        raise UnavailableError(
+            1,
+            0,
+            f"the local Ray cluster did not start within {START_S:g} s (is the machine"
+            " overloaded?)",
+        ) from error
     if done.returncode:
         lines = (done.stderr or done.stdout).strip().splitlines() or ["no reason"]
         raise UnavailableError(1, 0, f"Ray did not start: {lines[-1]}")
@@ -283,9 +288,9 @@ def _environment(instance: dict[str, Any]) -> dict[str, str]:
 
 
 def _pids_of(temp_dir: str, known: Set[int] = frozenset()) -> set[int]:
-    """Return the pids of the Ray cluster with this temporary directory, including child processes.
+    """Return the pids of all processes of the Ray cluster that uses this temporary directory.
 
-    The `known` pids are included while they run, because an orphaned worker cannot be recognised.
+    Pids in `known`, which were found earlier, are included too if they are still running.
     """
     inside = re.compile(re.escape(temp_dir.encode()) + rb"(/|\0|\s|$)")
     setting = f"RAY_TMPDIR={temp_dir}".encode()

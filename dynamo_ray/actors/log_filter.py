@@ -1,8 +1,8 @@
 """Suppresses two Ray warnings that would mislead a user who starts a cluster.
 
-When a member dies, Ray prints four lines about the out-of-memory killer, although it restarts the
-member and clients are unaffected. Ray also warns about many processes on a small machine, which is
-intended here.
+One appears when a member dies, and suggests the out-of-memory killer as the cause. It is needless,
+because Ray restarts the member and clients are unaffected. The other warns of many worker processes
+on a small machine, which is normal because each member is a process.
 """
 
 from __future__ import annotations
@@ -19,7 +19,10 @@ _members: set[int] = set()
 
 
 class _SkipPattern:
-    """Replaces Ray's regex of log lines to hide, adding our warnings to the user's own pattern."""
+    """A regex-like object that matches the Ray log lines to hide.
+
+    It matches the warnings that dynamo_ray suppresses, and whatever the user's own pattern matches.
+    """
 
     def __init__(self, before: Any) -> None:
         self._before = before

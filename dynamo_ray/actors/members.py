@@ -1,8 +1,8 @@
 """The two Ray actor classes, storage node and coordinator, each of which wraps one server.
 
 Requests reach them over TCP, or as Ray calls to `handle`. When Ray restarts an actor, it runs the
-constructor with the original arguments. A node then reads its identity from its data directory and
-begins a new incarnation, so it keeps its promises and never reuses a dot (rule fresh-ids).
+constructor with the original arguments. A restarted node reads its identity from its data directory
+and begins a new incarnation, so it never reuses a dot (rule fresh-ids).
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ def _watch_machines(cluster: str, coordinator: str) -> None:
 
 
 def old_port(view: View, coordinator: str, host: str) -> int:
-    """Return a coordinator's previous port, which clients still know, or 0 if it is unavailable."""
+    """Return the port that a coordinator used before restarting, or 0 if unknown or now taken."""
     port = next((record.port for record in view.coordinators() if record.name == coordinator), 0)
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with socket.socket(family) as tried:
@@ -92,7 +92,10 @@ def old_port(view: View, coordinator: str, host: str) -> int:
 class _NoPandas:
     def find_spec(self, name: str, *_: Any) -> None:
         if name == "pandas":
-            raise ModuleNotFoundError("a storage node does not need pandas", name=name)
+            raise ModuleNotFoundError(
+                "importing pandas is blocked on purpose while a storage node initialises Arrow",
+                name=name,
+            )
 
 
 def _warm_up_without_pandas() -> None:
@@ -123,8 +126,8 @@ class GoingInCirclesError(Exception):
 class MemberActor:
     """The base class of the node and coordinator actors, each of which hosts one server.
 
-    Do not rename or remove methods. Clusters started by release 0.1 have pickled references to
-    them, which an upgrade needs (tests/actors/test_lasting.py).
+    Do not rename or remove its methods. In a cluster started by release 0.1, Ray holds pickled
+    references to them, so an upgrade would fail (tests/actors/test_lasting.py).
     """
 
     _role = CLIENT
@@ -175,7 +178,7 @@ class MemberActor:
         return self.hosted.describe(wait_s)
 
     def introduce(self) -> Founding:
-        """Return the charter, secrets and current view, for a client or coordinator that joins."""
+        """Return the cluster's charter, secrets and current view to a new client or coordinator."""
         described = self.describe(5.0)
         return {**self.founding, "view": described.get("view", self.founding["view"])}
 
@@ -186,7 +189,7 @@ class MemberActor:
         return self.hosted.handle(request, self._role)
 
     def reading(self) -> int:
-        """Return this process's monotonic time in ms, which clients use for request deadlines."""
+        """Return this process's monotonic time in ms. Clients express request deadlines in it."""
         return monotonic_ms()
 
     def pid(self) -> int:
@@ -232,9 +235,9 @@ class NodeActor(MemberActor):
         self.hosted.call(lambda: self.hosted.server.weigh(weight))
 
     def snapshot(self, timeout_s: float) -> dict[str, Any]:
-        """Take a snapshot and return its statistics, or an error message under `problem`.
+        """Snapshot the node's data to disk, and return a dict of statistics.
 
-        This is offered only through Ray, because a client token permits only reads and writes.
+        If that fails or exceeds `timeout_s`, the dict has an error message under the key `problem`.
         """
         server = self.hosted.server
         if server is None:
@@ -249,7 +252,7 @@ class NodeActor(MemberActor):
             return {"problem": f"the snapshot is still running after {timeout_s:g} s"}
 
     def stop(self, timeout_s: float = DOOR_S) -> bool:
-        """Stop the server gracefully, then stop the watchdog that fsyncs the log after a crash."""
+        """Stop the server gracefully, then stop the node's watchdog process, if it has one."""
         super().stop(timeout_s)
         if self.closer is not None:
             self.closer.dismiss()
@@ -290,14 +293,17 @@ class CoordinatorActor(MemberActor):
         super().__init__(founding, name)
 
     def describe(self, wait_s: float = 0.0) -> dict[str, Any]:
-        """Return the coordinator's status, or only "leaving" and its pid while it shuts down."""
+        """Return the coordinator's status. During shutdown, that is only the state and the pid."""
         server = self.hosted.server
         if self.leaving or (server is not None and server.leaving):
             return {"state": LEAVING, "pid": os.getpid()}
         return super().describe(wait_s)
 
     def leave(self, timeout_s: float) -> bool:
-        """Drain requests for up to `timeout_s`, then stop. A second call stops immediately."""
+        """Give pending requests up to `timeout_s` to finish, then stop the coordinator.
+
+        If the coordinator is already doing that, stop it immediately.
+        """
         first, self.leaving = not self.leaving, True
         if first and self.hosted.server is not None:
             self.hosted.run(self.hosted.server.leave(timeout_s))

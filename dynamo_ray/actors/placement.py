@@ -1,13 +1,11 @@
 """Placement of actors: nodes run where their data is, coordinators are spread over the machines.
 
-A storage node is pinned by a Ray label with its machine's name, so it waits for that machine and
-never starts elsewhere with an empty disk. (Ray's node affinity uses a node id, which changes on a
-restart.) A coordinator prefers one machine but accepts any. Without labels, the Ray cluster must be
-a single machine.
+Each machine carries its name in a Ray label. A storage node is pinned to that label, so it waits
+for its machine and never starts elsewhere with an empty disk. A coordinator prefers one machine but
+can run on any. A Ray cluster without these labels must consist of a single machine.
 
-A machine that takes over a disk also takes over the name. Ray may keep listing the old machine for
-a long time. If two Ray nodes have the same name and only one answers, the other counts as replaced
-and gets no more members.
+If a disk is moved to a new machine, the new machine gets the old one's name, and Ray may list both
+for a while. The one that does not answer counts as replaced and gets no more members.
 """
 
 from __future__ import annotations
@@ -40,10 +38,11 @@ _log = logging.getLogger("dynamo_ray.start")
 
 
 def machines() -> list[Machine]:
-    """Return the responsive machines that are labelled to hold data, in alternating zone order.
+    """Return the machines that are labelled to hold data and that answer a probe.
 
-    Returns an empty list for a single unlabelled machine. Each machine is probed, because Ray may
-    still list one that has lost power. Raises SettingsError for invalid or missing labels.
+    The list is ordered so that zones alternate. It is empty if the Ray cluster is a single machine
+    without a label. Raises SettingsError if labels are invalid, or if there are several machines
+    and none has a label.
     """
     nodes = _alive()
     responsive = _responsive([node for node in nodes if MACHINE in node["Labels"]])
@@ -161,7 +160,7 @@ def replaced() -> list[str]:
 
 
 def preferred(turn: int, machines: Sequence[Machine]) -> dict[str, Any]:
-    """Return Ray options that prefer machine number `turn` (round robin) but accept any machine."""
+    """Return Ray options that prefer `machines[turn % len(machines)]` but allow any of them."""
     if not machines:
         return {}
     return {
@@ -185,7 +184,9 @@ def do_on(machine: str, act: Callable[..., Any], *args: Any) -> Any:
     try:
         return ray.get(_task(pinned(machine), act).remote(*args), timeout=TASK_S)
     except (ray.exceptions.RayError, TimeoutError) as error:
-        raise UnavailableError(1, 0, f"machine {machine!r} does not answer: {error}") from error
+        raise UnavailableError(
+            1, 0, f"machine {machine!r} does not answer; check that Ray is running on it ({error})"
+        ) from error
 
 
 def do_on_each(act: Callable[..., Any], *args: Any) -> list[Any]:

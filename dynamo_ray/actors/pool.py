@@ -1,8 +1,8 @@
 """Starting and stopping coordinators, at cluster startup and when their number is changed.
 
-All members learn of new coordinators before old ones stop. A coordinator that stops publishes a
-final membership record. If it was unresponsive and had to be killed, that record is published on
-its behalf once its actor is gone.
+All members learn of new coordinators before old ones stop. A coordinator that stops announces this
+in its membership record. If it is unresponsive, this module kills it and then publishes that record
+on its behalf.
 """
 
 from __future__ import annotations
@@ -29,8 +29,9 @@ _log = logging.getLogger("dynamo_ray.pool")
 def begin(place: Place, names: Sequence[str], host: str) -> tuple[list[Any], View]:
     """Start coordinators and wait until they are up. Return (actor handles, updated view).
 
-    They listen at `host`, or at their machines' addresses if the machines are labelled. Raises
-    ClusterExistsError or UnavailableError, after stopping all of them.
+    They listen at `host`, unless the machines have Ray labels; then each uses its machine's
+    address. If one fails to start, all are stopped and ClusterExistsError or UnavailableError is
+    raised.
     """
     handles: dict[str, Any] = {}
     try:
@@ -47,7 +48,7 @@ def begin(place: Place, names: Sequence[str], host: str) -> tuple[list[Any], Vie
 
 
 def plan(cluster: str, count: int) -> Scaling:
-    """Query the existing coordinators, and return which to start and stop to have `count`."""
+    """Return which coordinators must start and which must stop so that `count` are running."""
     described = fleet.describe(fleet.members(cluster, COORDINATOR), ANSWER_S)
     return scaling(count, {name: one["state"] for name, one in described.items()})
 

@@ -75,7 +75,10 @@ class RayChannel(Channel):
         task.add_done_callback(self._waiting.discard)
 
     def remote_expiry(self, timeout_ms: int) -> int:
-        """Return the coordinator's monotonic time `timeout_ms` from now, or 0 if it is unknown."""
+        """Return the deadline `timeout_ms` from now, in ms on the coordinator's monotonic clock.
+
+        Returns 0 if the coordinator has not reported its time yet.
+        """
         if not self._reading_ms:
             return 0
         return self._reading_ms + int((time.monotonic() - self._reading_at) * 1000) + timeout_ms
@@ -108,7 +111,7 @@ class RayChannel(Channel):
             on_reply(kind, fields)
 
     def set_address(self, address: tuple[str, int]) -> None:
-        """Look up the actor if it is not yet known. `address` is ignored, as Ray routes calls."""
+        """Start looking up the coordinator's actor. `address` is ignored, as Ray needs none."""
         self.start()
 
     def close(self) -> None:
@@ -120,7 +123,9 @@ def ray_channels(name: str) -> dict[str, Any]:
     """Return a channel to each coordinator of a cluster, by name. Raises ClusterNotFoundError."""
     names = member_names(name, COORDINATOR)
     if not names:
-        raise ClusterNotFoundError(f"no cluster {name!r} in this Ray cluster; start it first")
+        raise ClusterNotFoundError(
+            f"no cluster {name!r} runs in the connected Ray cluster; start it first"
+        )
     lookups = {one: partial(find, name, COORDINATOR, one) for one in names}
     handles = [lookup() for lookup in lookups.values()]
     channels = {

@@ -1,8 +1,8 @@
 """Selection of the Ray cluster in which `start` and `attach` operate.
 
-An existing connection comes first, then an explicit address, then RAY_ADDRESS. Failing those,
-`attach` uses the Ray cluster recorded on this machine, and `start` launches a local one. This
-module imports Ray only when it connects.
+The order of preference is: the Ray cluster that this process is connected to, the `ray_address`
+argument, then RAY_ADDRESS. If there is none of these, `start` launches a local Ray cluster, and
+`attach` uses the Ray address that `start` saved on this machine. Ray is imported only to connect.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from dynamo_ray.profiles import is_kept, load_profile, missing, mount_missing
 
 
 class _Forked:
-    """Holds the address of the Ray cluster that this process's parent was connected to at the fork.
+    """The Ray address that a forked process has inherited from its parent, if any.
 
-    Ray's threads do not survive a fork, so Ray calls would hang in this process.
+    Such a process must not call Ray: Ray's threads do not survive a fork, so calls would hang.
     """
 
     address = ""
@@ -43,8 +43,8 @@ def check_fork() -> None:
     """Raise ClusterNotFoundError if this process was forked from one connected to Ray."""
     if _Forked.address:
         raise ClusterNotFoundError(
-            "a process that was forked from one that is connected to Ray cannot use Ray; start it"
-            " with multiprocessing.get_context('spawn')"
+            "this process cannot use Ray, because it was forked from a process that is connected"
+            " to Ray; start it with multiprocessing.get_context('spawn') instead"
         )
 
 
@@ -63,7 +63,7 @@ os.register_at_fork(before=_before_fork, after_in_child=_after_fork)
 
 
 def is_chosen(ray_address: str | None) -> bool:
-    """Return whether a Ray cluster is specified by a connection, `ray_address` or RAY_ADDRESS."""
+    """Return whether this process is connected to Ray, or `ray_address` or RAY_ADDRESS is set."""
     return is_connected() or bool(ray_address) or "RAY_ADDRESS" in os.environ
 
 
@@ -82,7 +82,10 @@ def ensure(ray_address: str | None) -> bool:
 
 
 def attach_to_ray_of(cluster: str, ray_address: str | None) -> None:
-    """Connect to the specified Ray cluster, or else to the one in which `cluster` was started."""
+    """Connect to the Ray cluster in which `cluster` runs, unless already connected to Ray.
+
+    Uses `ray_address`, or else RAY_ADDRESS, or else the address that `start` saved on this machine.
+    """
     check_fork()
     if not is_chosen(ray_address):
         profile = load_profile(cluster)

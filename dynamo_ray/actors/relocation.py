@@ -1,9 +1,9 @@
 """Moves members to a replacement machine while Ray still lists them on the machine that died.
 
-After a power loss, a machine's disk and name may come back at another address. Our settings make
-Ray wait 15 minutes before it declares the old machine dead, so that members survive a network
-partition. But a name belongs to one disk, so two Ray nodes with the same name mean that the old one
-is gone. A coordinator then kills the old actors and recreates them on the new machine.
+dynamo_ray configures Ray to wait 15 minutes before it declares a machine dead, so that members
+survive a network partition. If a dead machine's disk is attached to a new machine, that wait is
+needless. The new machine joins Ray under the old one's name, which shows that the old one is gone.
+A coordinator that notices this kills the old actors and recreates them on the new machine.
 """
 
 from __future__ import annotations
@@ -25,7 +25,10 @@ _log = logging.getLogger("dynamo_ray.pool")
 
 
 def keep_looking(cluster: str, me: str) -> None:
-    """Poll forever for replaced machines and move their members. Runs in the coordinator `me`."""
+    """Poll forever for machines that were replaced, and restart their members on the new ones.
+
+    This runs in every coordinator; `me` is that coordinator's name.
+    """
     since: dict[str, float] = {}
     while True:
         time.sleep(LOOK_S)
@@ -39,9 +42,10 @@ def keep_looking(cluster: str, me: str) -> None:
 
 
 def follow(cluster: str, me: str, lost: Collection[str]) -> None:
-    """Restart the members of the Ray nodes `lost` on the machines that replaced them.
+    """Restart the members that ran on the dead Ray nodes `lost`, on the replacement machines.
 
-    Does nothing unless `me` is the first surviving coordinator by name, so that only one acts.
+    `me` is the name of the calling coordinator. Only one coordinator may act, so this does nothing
+    unless `me` sorts first among the coordinators that are not on those Ray nodes.
     """
     names = [
         one["Name"].split("/")

@@ -1,8 +1,10 @@
 """The Ray side of a rolling upgrade: query the members, and restart them with the installed code.
 
-Usually a member is stopped and Ray restarts its actor. It gets a new actor instead in three cases:
-its actor is gone, its encryption changes (Ray would reuse the old arguments), or it was created by
-an early release whose actor class does not survive a failed import (lasting.py).
+Usually a member is stopped and Ray restarts its actor. A new actor is created instead if:
+
+- the old actor no longer exists,
+- the encryption mode changes, because Ray would restart the actor with its old arguments, or
+- an early release created the actor without the restart protection of lasting.py.
 """
 
 from __future__ import annotations
@@ -40,7 +42,7 @@ class Observed:
     """The status of all members of a cluster at one moment, as an upgrade sees it."""
 
     place: Place
-    moving: int  # the number of slots being transferred
+    moving: int  # the number of slots being moved
     described: dict[str, dict[str, Any]]
     members: tuple[Found, ...]
     lasting: frozenset[str]  # the members whose actors survive a failed import (lasting.py)
@@ -82,7 +84,10 @@ def observe(cluster: str) -> Observed:
 
 
 def with_installed(observed: Observed) -> tuple[Found, ...]:
-    """Return `observed.members` with `installed` set to the release found on each one's machine."""
+    """Find out which release is installed on each member's machine.
+
+    Returns copies of `observed.members` that have this release in their field `installed`.
+    """
     places = {one.name: (one.machine, "") for one in observed.members}
     results = _run_at_each(observed, places, lambda _: (installed.installed,))
     silent = {"installed": "", "problem": SILENT}
@@ -129,10 +134,10 @@ def _run_at_each(
     places: Mapping[str, tuple[str, str]],
     what: Callable[[str], tuple[Any, ...]],
 ) -> dict[tuple[str, str], dict[str, str]]:
-    """Run a function in one member per (machine, host), and return the results by that pair.
+    """Run a function once per (machine, host) pair, inside any member there that answers.
 
-    `places` maps member names to (machine, host). `what(host)` returns the function and its
-    arguments. If a member does not answer, the next one with the same pair is tried.
+    `places` maps each member's name to its pair. `what(host)` returns the function to run, followed
+    by its arguments. Returns the function's results by pair.
     """
     results: dict[tuple[str, str], dict[str, str]] = {}
     waiting = [one for one in observed.members if places[one.name][0]]
@@ -148,7 +153,7 @@ def _run_at_each(
 
 
 def describe(cluster: str, member: Found) -> dict[str, Any]:
-    """Return a member's status, including its release under the key `runs` if it is up."""
+    """Return a member's status. If the member is up, the key `runs` holds its release."""
     try:
         handle = fleet.find(cluster, member.role, member.name)
     except ClusterNotFoundError:
@@ -221,5 +226,10 @@ def folder_of(observed: Observed) -> Path:
     known = observed.described.values()
     folders = {Path(one["data_dir"]).parent for one in known if "data_dir" in one}
     if not folders:
-        raise UnavailableError(1, 0, "no storage node answers")
+        raise UnavailableError(
+            1,
+            0,
+            "the upgrade cannot find the cluster's data directory, because no storage node"
+            " answers (see `dynamo-ray status`)",
+        )
     return min(folders)

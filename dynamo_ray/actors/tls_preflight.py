@@ -19,9 +19,10 @@ from dynamo_ray.wire.errors import CertificateError
 
 
 def tried(encrypt: str, host: str, others: Mapping[str, str]) -> dict[str, str]:
-    """Test whether a member at `host` can use `encrypt`. `others` maps machines to their CAs.
+    """Test whether a member that listens at `host` can use the encryption mode `encrypt`.
 
-    Returns a dict with `problem`, an error message or "", and `authority`, this machine's CA.
+    `others` maps the other machines to their CA certificates. Returns a dict with `problem`, an
+    error message or "", and `authority`, this machine's CA certificate.
     """
     try:
         check_way(encrypt, host)

@@ -58,8 +58,8 @@ async def create(
 ) -> Backup:
     """Back up the cluster to the path or URI `where`, including exact keys if `exact` is set.
 
-    Raises UnavailableError if too few nodes answer, and BackupError if writing fails. Either leaves
-    an unfinished backup behind, which is never restored.
+    Raises UnavailableError if too few nodes answer, and BackupError if writing fails. In both cases
+    an unfinished backup stays behind, which cannot be restored.
     """
     with _converting_errors():
         folder = await asyncio.to_thread(open_place, where, new=True)
@@ -88,10 +88,14 @@ def opened(where: str) -> tuple[Folder, Backup]:
     with _converting_errors():
         folder = open_place(place)
         if not folder.exists(name):
-            raise BackupNotFoundError(f"there is no backup {name!r} in {folder.name}")
+            raise BackupNotFoundError(
+                f"there is no backup {name!r} in {folder.name}; `dynamo-ray backup list` shows the"
+                " names"
+            )
         if not archive.is_finished(folder, name):
             raise BackupRefusedError(
-                f"{folder.name}/{name} has no {archive.MANIFEST}: it was never finished"
+                f"the backup {folder.name}/{name} was never finished (it has no"
+                f" {archive.MANIFEST}); use another backup"
             )
     try:
         return folder, archive.read_backup(folder, name)
@@ -224,7 +228,9 @@ def _parted(where: str) -> tuple[str, str]:
     path, options = _split(where)
     place, slash, name = path.rstrip("/").rpartition("/")
     if not archive.NAME.fullmatch(name):
-        raise BackupNotFoundError(f"{where} does not name a backup; `backup list` shows the names")
+        raise BackupNotFoundError(
+            f"{where} does not name a backup; `dynamo-ray backup list` shows the names"
+        )
     return (place or slash or ".") + options, name
 
 
@@ -239,6 +245,8 @@ def _converting_errors() -> Iterator[None]:
     try:
         yield
     except MissingFileError as error:
-        raise BackupNotFoundError(f"{error}: there is no backup") from error
+        raise BackupNotFoundError(
+            f"there is no backup at this location ({error}); check the path"
+        ) from error
     except StorageError as error:
         raise BackupError(str(error)) from error

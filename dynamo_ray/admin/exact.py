@@ -49,7 +49,10 @@ class Values:
         return [found[key] for key in keys]
 
     async def restore(self, rows: Sequence[ExactRow]) -> int:
-        """Restore exact keys, except deleted or up-to-date ones. Return the number written."""
+        """Write exact keys from a backup to the cluster, and return how many were written.
+
+        A key is skipped if the cluster has deleted it, or has the same or a later version.
+        """
         done, deadline = 0, asyncio.get_running_loop().time() + RETRY_FOR_S
         while rows:
             with self._writes.ids(len(rows)) as ids:
@@ -63,7 +66,10 @@ class Values:
     async def _restored(
         self, rows: Sequence[ExactRow], ids: Sequence[bytes], deadline: float
     ) -> list[Any]:
-        """Send a restore operation per row, retrying with the same ids; return the results."""
+        """Send one restore operation per row, and return each row's result.
+
+        `ids` are the operation ids, which stay the same when an operation is retried.
+        """
         ends: list[Any] = [None] * len(rows)
         left, options = [*range(len(rows))], OPTIONS
         while left:
@@ -88,7 +94,10 @@ class Values:
 
 
 def _must_repeat(result: Ended | DynamoError, deadline: float) -> bool:
-    """Return whether `result` is an error to retry. Raise it if permanent or past `deadline`."""
+    """Return True if `result` is a transient error that should be retried, False on success.
+
+    If the error is permanent or `deadline` has passed, raise it.
+    """
     if not isinstance(result, DynamoError):
         return False
     is_transient = result.retryable or isinstance(result, OperationTimeoutError)
@@ -113,11 +122,12 @@ async def rows_of(
 async def keys_of(
     reader: Reader, partition: int, lost: set[int] | None = None
 ) -> AsyncGenerator[list[bytes], None]:
-    """Yield a partition's exact keys, in batches whose values fit into one request.
+    """Yield a partition's exact keys, in batches small enough to read in one request.
 
-    Every key acknowledged earlier is included, though some may since have been deleted or expired.
-    Raises UnavailableError if too few owners answer. If the keys are permanently lost and `lost` is
-    given, the partition is added to `lost` instead.
+    Every key whose write was acknowledged before the call is included. Some may have been deleted
+    or have expired since. Raises UnavailableError if no majority of the owners can list the keys.
+    If the cause is that they have lost their votes, and the set `lost` is given, the partition is
+    added to that set and no error is raised.
     """
     # Wait for owners that are still recovering their votes, unless a partition is already lost.
     async for page in reader.exact(partition, is_patient=not lost):

@@ -1,8 +1,8 @@
 """Direct connections from an admin command to a cluster's storage nodes.
 
-An unreachable node is retried after a pause, so a short outage does not exclude it for good. A
-command first fetches every node's view, so that it includes nodes that have just joined. It fetches
-views again when a node refuses a request because the ring has changed (core/reading/following.py).
+A command first fetches every node's view, to discover nodes that have just joined. It fetches the
+views again whenever a node refuses a request because the ring has changed
+(core/reading/following.py). An unreachable node is retried after a pause.
 """
 
 from __future__ import annotations

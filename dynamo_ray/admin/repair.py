@@ -1,8 +1,9 @@
 """On-demand anti-entropy: makes the nodes compare and repair all copies, and waits for them.
 
-Each node is asked to compare the partitions for which it leads the comparison
-(core/repair/rounds.py), and is polled until it is done. A node that goes down is reported in the
-result instead of being waited for. Partitions whose owners change meanwhile are compared again.
+A comparison is one anti-entropy exchange between two owners of a partition. Each node is asked to
+run now the comparisons that it normally starts on a schedule (core/repair/rounds.py), and is polled
+until it is done. If a node goes down, the result reports that. If a partition's owners change
+meanwhile, the partition is compared again.
 """
 
 from __future__ import annotations
@@ -59,7 +60,8 @@ async def repair(
 ) -> Repaired:
     """Run anti-entropy now on all partitions, or only on `partition`, and wait until it is done.
 
-    `moved` is called with (comparisons left, total comparisons, keys exchanged).
+    `moved` is a progress callback. It receives the number of comparisons between owners that are
+    left, their total number, and the number of keys exchanged so far.
     """
     with closing(Nodes(session.placement(), credentials, lambda: session.view)) as nodes:
         work = _Comparisons(nodes, moved)

@@ -1,12 +1,13 @@
-"""Restores a backup into a running cluster by merging its states, so nothing is overwritten.
+"""Restores a backup into a running cluster by merging it with the data that is already there.
 
-The cluster may have a different size or number of partitions: each key goes to its current owners.
-They merge it as they would a state from another replica. So newer data stays, a deleted key stays
-deleted while its tombstone exists, and restoring twice changes nothing. Restored dots cannot
-collide with new ones, because no node mints under a restored writer id (core/replica/lives.py).
+Each key goes to its current owners, so the cluster may differ from the original in size or number
+of partitions. The owners merge the key's state as they would one from another replica. As a result,
+newer data stays, a deleted key stays deleted while its tombstone exists, and restoring twice
+changes nothing. Nodes never mint under a writer id from a backup, so new dots cannot collide with
+restored ones (core/replica/lives.py).
 
-Exact keys are written through coordinators instead (Kind.RESTORE in core/messages/exact.py). A key
-is skipped if the cluster has the same or a later version, or has deleted it.
+Exact keys are written through coordinators instead (Kind.RESTORE in core/messages/exact.py). An
+exact key is skipped if the cluster has the same or a later version, or has deleted it.
 """
 
 from __future__ import annotations
@@ -48,7 +49,10 @@ PASSING = frozenset({Code.OVERLOADED, Code.NOT_READY, Code.EXPIRED})
 
 
 class Inside(NamedTuple):
-    """A running cluster's charter, view and secrets, which let a command connect as a peer node."""
+    """A running cluster's charter, view and secrets.
+
+    With the secrets, an admin command can authenticate as a member rather than as a client.
+    """
 
     charter: Charter
     view: View
@@ -56,14 +60,18 @@ class Inside(NamedTuple):
 
 
 def peer_connections(cluster: Inside) -> Nodes:
-    """Return a pool of connections to the nodes that authenticates as a peer, not as a client."""
+    """Return a pool of connections to the nodes that authenticates as a member, not as a client."""
     credentials = peer_credentials(cluster.secrets[0], cluster.charter.cluster_id)
     return Nodes(placed(cluster.charter, cluster.view), credentials, again_s=0)
 
 
 @dataclass(slots=True)
 class Comparison:
-    """Counts from a dry-run restore: backup keys that are new, newer, concurrent or outdated."""
+    """The result of a dry-run restore: how the backup's keys compare with the cluster's.
+
+    Each key is counted as missing from the cluster, newer in the backup, concurrent with the
+    cluster's state, or already contained in it.
+    """
 
     new: int = 0
     newer_in_backup: int = 0
@@ -99,7 +107,11 @@ class ExactRestored:
 
 @dataclass(slots=True)
 class Restored:
-    """The result of a restore: the number of keys, and the owners that missed some (`behind`)."""
+    """The result of a restore.
+
+    `keys` is the number of ordinary keys. `behind` names the owners that did not receive all of
+    theirs.
+    """
 
     keys: int
     behind: list[str]
@@ -123,7 +135,9 @@ async def restore(
     if damaged:
         names = ", ".join(sorted(damaged))
         raise BackupRefusedError(
-            f"{folder.name}/{backup.name} is damaged ({names}); nothing was restored", damaged
+            f"the backup {folder.name}/{backup.name} is damaged (files: {names}), so nothing was"
+            " restored; use another backup",
+            damaged,
         )
     with closing(peer_connections(cluster)) as nodes:
         restoring = _Restoring(nodes, cluster.charter.settings, folder, backup, on_progress)
@@ -155,7 +169,10 @@ async def _restore_exact(
                 done.keys, size = done.keys + len(part), size + sum(len(row.value) for row in part)
                 on_progress(count, len(backup.exact_files), done.keys, size)
     except StorageError as error:  # the file was damaged after it was verified
-        raise BackupRefusedError(f"{error}; restoring stopped there") from error
+        raise BackupRefusedError(
+            f"the restore stopped partway because a backup file cannot be read ({error}); restore"
+            " again from an intact copy"
+        ) from error
     finally:
         session.close()
     return done
@@ -219,7 +236,10 @@ class _Restoring:
         try:
             columns = archive.read_file(self._folder, self._backup, partition)
         except StorageError as error:  # the file was damaged after it was verified
-            raise BackupRefusedError(f"{error}; restoring stopped there") from error
+            raise BackupRefusedError(
+                f"the restore stopped partway because a backup file cannot be read ({error});"
+                " restore again from an intact copy"
+            ) from error
         return list(self._batches(columns.keys, columns.states))
 
     def _batches(self, keys: Sequence[bytes], states: Sequence[bytes | None]) -> Iterator[_Batch]:
@@ -308,7 +328,10 @@ class _Restoring:
         return answers
 
     async def _ask(self, node: bytes, epoch: bytes, message: Any) -> Any:
-        """Send a message to a node, with retries. On timeout, mark it as failed and return None."""
+        """Send a message to a node and return its reply, retrying transient failures.
+
+        If the retries time out, return None and skip that node for the rest of the restore.
+        """
         loop = asyncio.get_running_loop()
         deadline, wait_s = loop.time() + RETRY_FOR_S, RETRY_FIRST_S
         while node not in self._failed:

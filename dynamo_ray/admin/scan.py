@@ -2,7 +2,7 @@
 
 This module does the I/O for the state machines in core/reading/sweep.py (ordinary keys) and
 listing.py (exact keys). Partitions are read in pages, so memory use is limited to one page per
-node. Nodes may fail or join meanwhile. `Reader` documents which writes a scan includes.
+node. A scan continues if nodes fail or join while it runs.
 """
 
 from __future__ import annotations
@@ -39,11 +39,10 @@ UNVERSED = (Code.FORBIDDEN, Code.BAD_REQUEST)
 class Reader:
     """Reads partitions directly from all reachable storage nodes, and merges their copies.
 
-    A partition that is read to the end includes every write that W nodes acknowledged before the
-    reader was opened, even while slots move. (A stand-in and the owner it covers count as one
-    node.) If W or more nodes fail to answer, such a write could be missing, so UnavailableError is
-    raised. Concurrent writes may or may not be included, but are never seen in part. There is no
-    snapshot across keys.
+    The result includes every write that W nodes acknowledged before the reader was opened, even if
+    slots move meanwhile. If W or more nodes fail to answer, such a write could be missing, so
+    UnavailableError is raised. (An owner and its stand-in count as one node.) Later writes may or
+    may not be included; there is no snapshot across keys.
     """
 
     def __init__(self, session: Session, credentials: Credentials) -> None:
@@ -78,7 +77,11 @@ class Reader:
     async def exact(
         self, partition: int, is_patient: bool = True
     ) -> AsyncGenerator[Listed | TooFewOwners, None]:
-        """Yield pages of a partition's exact keys; end with TooFewOwners if no majority answers."""
+        """Yield pages of a partition's exact keys, as listed by a majority of its owners.
+
+        If no majority can list them, the last item is a TooFewOwners. With `is_patient`, first wait
+        for owners that are still recovering their votes.
+        """
         _, owners, epoch = await self._owners_of(partition)
         machine = Listing(owners, epoch, is_patient)
         async for effect in self._run(machine, LIST, partition):
@@ -154,7 +157,10 @@ class Reader:
     async def _page_within(
         self, partition: int, ask: RequestPage, prefix: bytes
     ) -> Page | OtherOwners | Unsupported | None:
-        """Fetch a node's next page of keys with `prefix`, filtering locally for older releases."""
+        """Fetch from one node the next page of a partition's keys that begin with `prefix`.
+
+        If the node's release is too old to filter by prefix, the page is filtered here.
+        """
         if ask.node not in self._old:
             fields = partition, ask.after, ask.epoch, prefix
             answer = message_in(await self._nodes.ask(ask.node, Copy.KIND, fields))
@@ -202,14 +208,14 @@ def before(prefix: bytes, most: int) -> bytes:
 
 
 def cut(page: Page, prefix: bytes) -> Page:
-    """Truncate a sorted page that starts at `prefix` to the keys that have this prefix."""
+    """Return the leading keys of a sorted page that begin with `prefix`, as a new page."""
     count = sum(key.startswith(prefix) for key in page.keys)
     is_last = page.last or count < len(page.keys)
     return Page(page.keys[:count], page.states[:count], is_last, page.complete)
 
 
 def _page_of(answer: Any, after: bytes) -> Page | None:
-    """Convert a reply to a Page. Return None if it is invalid or does not advance past `after`."""
+    """Convert a node's reply to a Page of the keys that follow `after`. Return None if invalid."""
     if not isinstance(answer, Copied | Scanned):
         return None
     keys = answer.keys

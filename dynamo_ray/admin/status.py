@@ -90,7 +90,7 @@ class Status:
 
     @property
     def healthy(self) -> bool:
-        """True if every node is up and no hint is waiting."""
+        """True if every node is up and none holds hints that it has yet to deliver."""
         return all(node.state == "up" and not node.hints for node in self.nodes)
 
     def to_dict(self) -> dict[str, Any]:
@@ -193,11 +193,7 @@ def silent(record: MemberRecord) -> dict[str, Any]:
 
 
 async def listens(record: MemberRecord) -> bool:
-    """Return whether a process, even a suspended one, is listening at a member's address.
-
-    The kernel accepts a few hundred connections for a suspended process, then ignores new ones. An
-    unused local port refuses at once, so on this machine a timeout also counts as listening.
-    """
+    """Return whether a process, even a suspended one, is listening at a member's address."""
     try:
         async with asyncio.timeout(LISTENS_S):
             _, writer = await asyncio.open_connection(record.host, record.port)

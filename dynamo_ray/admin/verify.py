@@ -1,9 +1,9 @@
 """Read-only check that all owners of each partition hold the same data. Needs no Ray.
 
 The owners' Merkle trees are compared (core/replica/merkle.py), and keys are listed only where the
-trees differ. Copies differ briefly during a write, so each difference is checked again after a
-pause, several times if the partition is moving. If a partition's owners change meanwhile, its
-comparison starts over.
+trees differ. A write in progress also makes copies differ, so each difference is checked again
+after a pause before it is reported. If a partition's owners change meanwhile, its check starts
+over.
 """
 
 from __future__ import annotations

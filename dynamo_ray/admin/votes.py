@@ -1,12 +1,12 @@
 """Inspection of the owners' votes on exact keys, and recovery after votes were lost.
 
-An exact key needs only a majority of its owners, so it is normal for one owner to have an older
-version. But an owner that has lost earlier votes must not vote, which reduces fault tolerance.
+A write to an exact key needs only a majority of the owners, so it is normal for one owner to have
+an older version. An owner that has lost its votes, for example with its disk, is different: it must
+not vote until it has recovered.
 
-If a majority of a partition's owners have lost their votes, it is unknown which writes were
-acknowledged, so the owners wait for an operator. Accepting the loss lets them continue with the
-latest content that any of them has. All nodes must be up for this, because a missing node may have
-what the others lack.
+If a majority of a partition's owners have lost their votes, acknowledged writes may be gone. The
+owners then wait until an operator accepts the loss, and continue with the latest content that any
+of them has. All nodes must be up for this, because a node that is down may hold later content.
 """
 
 from __future__ import annotations
@@ -48,7 +48,11 @@ class Vote:
 
 @dataclass(slots=True)
 class Compared:
-    """The result of comparing the exact keys of all owners."""
+    """The result of comparing the owners' votes on exact keys.
+
+    It counts the keys on which no majority agrees, and lists the owners that did not answer or have
+    lost votes.
+    """
 
     keys: int = 0
     split: int = 0  # keys on which no majority agrees; the next read settles each
@@ -145,9 +149,10 @@ async def losses(cluster: Inside) -> Losses:
 
 
 async def accept_losses(cluster: Inside, wait_s: float = WAIT_S) -> Losses:
-    """Make owners that lost votes on exact keys resume voting; return the losses left after a wait.
+    """Accept that votes on exact keys are lost, so that the affected owners resume voting.
 
-    Changes nothing if any node is down. Raises BadRequestError if a node does not support this.
+    Waits up to `wait_s` for them to resume, and returns the losses that remain. Changes nothing if
+    any node is down. Raises BadRequestError if a node's release does not support this.
     """
     with closing(peer_connections(cluster)) as nodes:
         await nodes.meet()
@@ -159,8 +164,9 @@ async def accept_losses(cluster: Inside, wait_s: float = WAIT_S) -> Losses:
         replies = await nodes.ask_all(names, REPAIR, (-1, True))
         if refusing := [names[n] for n, reply in replies.items() if reply and reply[0] != REPAIRED]:
             raise BadRequestError(
-                f"{', '.join(sorted(refusing))} refused to accept the loss, perhaps because of an"
-                " earlier release; upgrade all nodes, and repeat the command"
+                f"nodes {', '.join(sorted(refusing))} refused to accept the loss of votes on exact"
+                " keys, perhaps because their release is too old; upgrade all nodes, and repeat"
+                " the command"
             )
         while found.lacking and asyncio.get_running_loop().time() < deadline:
             await asyncio.sleep(POLL_S)

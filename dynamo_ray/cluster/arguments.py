@@ -1,7 +1,7 @@
 """Conversion of arguments such as numpy numbers and pandas Series to plain Python values.
 
-A new cluster's settings are saved as JSON and compared with the arguments of later starts, so each
-argument is converted or rejected up front.
+A new cluster's settings are saved as JSON, which accepts only plain values. So each argument is
+converted, or rejected, before anything is started.
 """
 
 from __future__ import annotations
@@ -26,7 +26,10 @@ def whole_number(name: str, given: Any, what: str = "a whole number") -> int:
 
 
 def plain_number(name: str, given: Any, what: str = "a number") -> int | float:
-    """Convert an argument to int or float, or to ±inf if huge (2**64). Raises WrongTypeError."""
+    """Convert the argument `given` to int or float. A magnitude of 2**64 or more becomes ±inf.
+
+    Otherwise raises WrongTypeError, which says that the argument `name` must be `what`.
+    """
     for kind in (int_of, seconds_of):
         try:
             number = kind(name, given)
@@ -45,7 +48,10 @@ def plain_text(name: str, given: Any) -> str:
 
 
 def plain_list(name: str, given: Any, what: str, item: Callable[[str, Any], T]) -> list[T]:
-    """Convert a 1-D collection to a list, calling `item` on each value. Raises WrongTypeError."""
+    """Convert the one-dimensional collection `given` to a list, converting each value with `item`.
+
+    If that fails, raises WrongTypeError, which says that the argument `name` must be `what`.
+    """
     if given is None:
         return []
     is_list = isinstance(given, Collection) and not isinstance(given, str | bytes | Mapping)

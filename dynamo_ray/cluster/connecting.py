@@ -1,11 +1,13 @@
 """`connect` and `connect_async`, which open a client of a running cluster by name or address.
 
-Connecting by address and token does not need Ray. A name is looked up in this process's Ray
-cluster, or else in the one at RAY_ADDRESS (cached addresses first), and finally in the profile, the
-file that `start` saved on this machine.
+Connecting by address and token does not need Ray. A cluster name is looked up in this order:
 
-A process that is not connected to Ray, or was forked, queries Ray through a subprocess
-(actors/inquiry.py). A client repeats the lookup if the cluster moves or the process forks.
+1. in the Ray cluster that this process is connected to, or else in the one at RAY_ADDRESS,
+2. in the cluster's profile, a file that `start` saved on this machine.
+
+If this process is not connected to Ray or was forked, it tries cached addresses first, and then
+queries Ray through a subprocess (actors/inquiry.py). A client repeats the lookup if the cluster's
+addresses change or the process forks.
 """
 
 from __future__ import annotations
@@ -90,11 +92,14 @@ def connect(
 ) -> Client:
     """Connect to the cluster `name`, or to the one at `address` ("host:port", or a list of them).
 
-    The default is the cluster named in DYNAMO_RAY_CLUSTER, or else the only running cluster.
-    `resolver` merges concurrent values, so that `Found.value` raises no ConflictError.
-    `coordination="client"` runs the coordinator in this process (Dynamo §6.4), and
-    `transport="ray"` sends requests as Ray calls; both need a name and access to Ray. `defaults`
-    sets r, w, strict and timeout_s for all requests, as `with_options` does.
+    If neither is given, connects to the cluster named in DYNAMO_RAY_CLUSTER, or else to the only
+    running cluster. `address` also needs `token`, the cluster's client token.
+
+    `resolver` merges a key's concurrent values; without one, reading `Found.value` of such a key
+    raises ConflictError. `defaults` sets r, w, strict and timeout_s for all requests.
+
+    `coordination="client"` runs the coordinator in this process (Dynamo §6.4). `transport="ray"`
+    sends requests as Ray calls. Both need access to Ray, and do not work with `address`.
 
     Raises ClusterNotFoundError, AuthenticationError, BadRequestError.
     """
@@ -155,7 +160,7 @@ def credentials_of(token: str) -> Credentials:
     try:
         return client_credentials(token.strip())  # a token read from a file ends in a newline
     except TokenError as error:
-        raise AuthenticationError(f"{error}; give the cluster's token (Cluster.token)") from error
+        raise AuthenticationError(f"{error}; the correct token is in Cluster.token") from error
 
 
 def parse_address(text: str) -> tuple[str, int]:
@@ -201,10 +206,14 @@ def way_to(
         )
     if str(coordination) not in ("server", "client") or str(transport) not in ("wire", "ray"):
         raise BadRequestError(
-            "coordination must be 'server' or 'client', transport 'wire' or 'ray'"
+            "coordination must be 'server' or 'client', and transport must be 'wire' or 'ray';"
+            f" got coordination={coordination!r}, transport={transport!r}"
         )
     if address is not None and (coordination, transport) != ("server", "wire"):
-        raise BadRequestError("coordination='client' and transport='ray' need a name, not address=")
+        raise BadRequestError(
+            "coordination='client' and transport='ray' cannot be used with address=...; connect"
+            " by the cluster's name instead"
+        )
     unknown = defaults.keys() - {"r", "w", "strict", "timeout_s"}
     if unknown:
         raise WrongTypeError(f"connect() got an unexpected keyword argument {min(unknown)!r}")
@@ -225,7 +234,10 @@ def way_to(
 async def _reach(
     way: Way, members_only: bool = False, known: Location | None = None
 ) -> tuple[Session, Location]:
-    """Open a session at the first candidate location that answers, trying `known` first."""
+    """Try the cluster's possible addresses in turn, and return (open session, location used).
+
+    If `known` is given, that location is tried first.
+    """
     if way.transport == "ray" and parents_ray():
         raise BadRequestError(
             "transport='ray' does not work in a process that was forked after connecting to Ray;"
@@ -238,7 +250,9 @@ async def _reach(
         locations = iter([Location([*filter(None, way.address.split(","))], way.token or "")])
     if known is not None:
         locations = chain([known], locations)
-    problem: DynamoError = ClusterNotFoundError(f"found no address for cluster {way.name!r}")
+    problem: DynamoError = ClusterNotFoundError(
+        f"found no address for cluster {way.name!r}; check that it is running"
+    )
     while (found := await in_daemon_thread(lambda: next(locations, None))) is not None:
         if known is not None and found is not known and {*found.addresses} <= {*known.addresses}:
             continue  # these addresses have just been tried
@@ -300,10 +314,11 @@ class Location:
 
 
 def locations_of(way: Way, remembered: bool = True, by_ray: bool = True) -> Iterator[Location]:
-    """Yield candidate addresses of a named cluster, likeliest first. Each may take seconds to find.
+    """Yield the locations (addresses and token) at which a named cluster may be, likeliest first.
 
-    `remembered` includes cached results of earlier lookups, and `by_ray` allows a query to Ray.
-    Raises ClusterNotFoundError or AuthenticationError if there is no candidate.
+    If `remembered` is true, cached results of earlier lookups are included. If `by_ray` is true,
+    Ray may be queried, which can take seconds. Raises ClusterNotFoundError or AuthenticationError
+    if no location is found.
     """
     name = check_name(way.name or "")
     needs_ray = way.coordination == "client" or way.transport == "ray"
@@ -363,7 +378,10 @@ def located(way: Way) -> Way:
 
 
 class _Finder:
-    """Looks up a cluster's current addresses by name, ignoring other clusters of the same name."""
+    """Looks up a cluster's current addresses by name.
+
+    A cluster that has the same name but a different client token is ignored.
+    """
 
     def __init__(self, way: Way, token: str) -> None:
         self._way = way

@@ -1,8 +1,8 @@
 """Ray Data integration: read a cluster into a Dataset, or write a Dataset to a cluster.
 
 Each read task scans a share of the partitions into Arrow blocks. Each write task sends its rows
-with `put_many`. Tasks get an address and the client token, so they need no lookup in Ray. Ray Data
-itself is imported only on first use, by actors/datasets.py.
+with `put_many`. Tasks connect to the cluster by address and client token. Ray Data itself is
+imported only on first use, by actors/datasets.py.
 """
 
 from __future__ import annotations
@@ -114,7 +114,9 @@ def read_dataset(
     Errors from a codec or resolver name the key. Needs `pip install 'dynamo-ray[data]'`.
     """
     if siblings not in (ERROR, LIST) and not callable(siblings):
-        raise BadRequestError('siblings must be "error", "list" or a resolver function')
+        raise BadRequestError(
+            f'siblings must be "error", "list" or a resolver function, not {siblings!r}'
+        )
     if codec is not None:
         codec_named(codec)
     if tasks is not None and (not isinstance(tasks, Integral) or tasks < 1):
@@ -153,8 +155,8 @@ def write_dataset(
         codec_named(codec)
     if not isinstance(columns, list | tuple) or [*map(type, columns)] != [str, str]:
         raise WrongTypeError(
-            f'columns takes two names, of the key and of the value, such as ("id", "blob"),'
-            f" not {columns!r}"
+            'columns must be the names of the key column and the value column, such as ("id",'
+            f' "blob"), not {columns!r}'
         )
     columns, options = (columns[0], columns[1]), _options(manner)
     check_dataset(dataset, columns, codec is not None)
@@ -214,7 +216,9 @@ def _options(given: dict[str, Any]) -> WriteOptions:
     known = [one.name for one in fields(WriteOptions)]
     for name in given:
         if name not in known:
-            raise WrongTypeError(f"write_dataset has no option {name!r}; it has {', '.join(known)}")
+            raise WrongTypeError(
+                f"write_dataset has no option {name!r}; its options are {', '.join(known)}"
+            )
     options = WriteOptions(**given)
     ttl_ms_of(options.ttl_s)
     timeout_of(options.timeout_s)
@@ -238,11 +242,14 @@ def check_dataset(dataset: Any, columns: tuple[str, str], is_coded: bool) -> Non
     types = dict(zip(schema.names, schema.types, strict=True))
     key, value = (types[name] for name in columns)
     if _cannot_be(key, BYTES | TEXT):
-        raise WrongTypeError(f"the column {columns[0]!r} is {key}; keys must be text or bytes")
+        raise WrongTypeError(
+            f"the key column {columns[0]!r} has type {key}, but keys must be text or bytes;"
+            " convert the column"
+        )
     if not is_coded and _cannot_be(value, BYTES):
         raise WrongTypeError(
-            f"the column {columns[1]!r} is {value}; values must be bytes, so convert the column"
-            " or pass codec= to encode it"
+            f"the value column {columns[1]!r} has type {value}, but values must be bytes; convert"
+            " the column, or pass codec= to encode it"
         )
 
 
@@ -252,7 +259,7 @@ def _missing_column(what: str, names: Sequence[str], wanted: Sequence[str]) -> s
 
 
 def _cannot_be(kind: Any, wanted: frozenset[str]) -> bool:
-    """Return whether a column of Arrow type `kind` certainly holds none of the `wanted` types."""
+    """Return True if the Arrow type `kind` is known and is not one of the `wanted` type names."""
     if not isinstance(kind, pa.DataType) or isinstance(kind, pa.BaseExtensionType):
         return False
     if pa.types.is_dictionary(kind):
@@ -298,7 +305,7 @@ async def _tables(read: Reading, partitions: Sequence[int]) -> AsyncGenerator[pa
 
 
 def _value(read: Reading, key: bytes, siblings: Sequence[Sibling]) -> Any:
-    """Return the `value` cell for a key: its decoded value, a list of siblings, or their merge."""
+    """Return a key's entry for the dataset's `value` column, handling siblings as `read` says."""
     decode: Any = codec_named(read.codec).decode if read.codec is not None else bytes
     try:
         if read.siblings == LIST:
@@ -342,7 +349,10 @@ def _cells(batch: pa.RecordBatch, column: str) -> list[Any]:
 
 
 def _item(key: Any, value: Any, encode: Callable[[Any], bytes], problem: str) -> Item | Failure:
-    """Encode a row for writing. Return a Failure if it is invalid or `problem` is not empty."""
+    """Encode one dataset row for writing, or return a Failure if the row is invalid.
+
+    If `problem` is not empty, the row fails with that error message.
+    """
     coded = None
     try:
         if key is not None:
@@ -352,7 +362,7 @@ def _item(key: Any, value: Any, encode: Callable[[Any], bytes], problem: str) ->
         if coded is None:
             raise WrongTypeError("the key of a row is null; keys must be text or bytes")
         if value is None and encode is value_bytes:
-            raise WrongTypeError("the value is null; values must be bytes")
+            raise WrongTypeError("the value of a row is null; values must be bytes")
         return Item(coded, encode(value))
     except DynamoError as error:
         return Failure(coded, error)

@@ -1,7 +1,8 @@
-"""Deletion of a stopped cluster: its data, its secrets, and its profile on this machine.
+"""Deletion of a stopped cluster: its data, its secrets, and this machine's record of it.
 
 The nodes' directories are locked first, so the data of a running cluster is never deleted.
-CLUSTER.json is deleted last, so an interrupted deletion can be repeated.
+CLUSTER.json, which identifies the cluster, is deleted last, so that an interrupted deletion can be
+repeated.
 """
 
 from __future__ import annotations
@@ -78,7 +79,10 @@ def delete_cluster(
 
 
 def find_stopped(name: str, data_dir: str | os.PathLike[str] | None = None) -> StoppedCluster:
-    """Return a stopped cluster's charter, directory and machines. Raises if running or absent."""
+    """Return a stopped cluster's charter, directory and machines.
+
+    Raises ClusterExistsError if the cluster is running, and ClusterNotFoundError if there is none.
+    """
     check_name(name)
     if data_dir is not None and not isinstance(data_dir, str | os.PathLike):
         raise WrongTypeError(wants("data_dir", data_dir, "the path of a folder"))
@@ -101,8 +105,9 @@ def _on_machines(stopped: StoppedCluster, ray_address: str | None) -> Callable[.
         return do_here
     if not ray_selection.is_chosen(ray_address):
         raise BadRequestError(
-            f"the data of cluster {stopped.charter.name!r} is on {', '.join(stopped.machines)};"
-            " give the address of the Ray cluster that has these machines"
+            f"the data of cluster {stopped.charter.name!r} is on the machines"
+            f" {', '.join(stopped.machines)} and can be deleted only through Ray; give the address"
+            " of the Ray cluster that has these machines"
         )
     from dynamo_ray.actors import fleet, placement
 
@@ -131,7 +136,8 @@ def delete_nodes(folder: Path, cluster_id: bytes) -> None:
                 shutil.rmtree(node)
             except OSError as error:
                 raise DataDirectoryError(
-                    f"{error.filename} cannot be deleted ({error.strerror})"
+                    f"{error.filename} cannot be deleted ({error.strerror}); fix that, then delete"
+                    " the cluster again"
                 ) from error
     with suppress(OSError):  # CLUSTER.json is still there on the machine that started it
         folder.rmdir()
@@ -147,7 +153,10 @@ def _locked(nodes: Sequence[Path]) -> Iterator[None]:
             try:
                 disk.lock(LOCK)
             except DirectoryInUseError as error:
-                raise ClusterExistsError(f"{error}; stop its cluster first") from error
+                raise ClusterExistsError(
+                    "cannot delete the cluster while one of its nodes is running; stop the"
+                    f" cluster first ({error})"
+                ) from error
             except StorageError as error:
                 raise DataDirectoryError(str(error)) from error
         yield

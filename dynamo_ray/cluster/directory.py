@@ -74,9 +74,9 @@ ENCRYPTIONS = f'"{SECRET}", "{RAY}", "{OFF}", or the path of a folder with certi
 class StartArguments:
     """The arguments of `start` that describe the cluster: settings, nodes, memory and encryption.
 
-    If `machines` is given, it determines the zones and the default number of nodes.
-    `nodes_per_machine`, a number or "cores", is an alternative to `nodes`. `node_memory` and
-    `encrypt` may change at each start; "" keeps the previous value.
+    `machines` lists the labelled machines of the Ray cluster. If there are any, they determine the
+    zones and the default number of nodes. `nodes_per_machine`, a number or "cores", is an
+    alternative to `nodes`. An empty `node_memory` or `encrypt` keeps the value of the last start.
     """
 
     settings: dict[str, Any]
@@ -124,8 +124,9 @@ class StartArguments:
         for what, given in (("nodes", self.nodes), ("nodes_per_machine", self.nodes_per_machine)):
             if isinstance(given, int) and given > most:
                 raise SettingsError(
-                    f"{what} is {given:,}, but there are only {most} partition copies to store;"
-                    " use fewer nodes or more partitions"
+                    f"{what} is {given:,}, but there are only {most} partition copies (partitions"
+                    " times n), so some nodes would hold no data; use fewer nodes or more"
+                    " partitions"
                 )
         places = self._places(settings.n)
         count = len(places)
@@ -149,8 +150,8 @@ class StartArguments:
         if self.machines:
             if self.zones:
                 raise SettingsError(
-                    "zones cannot be given when the Ray nodes have machine labels; set the label"
-                    f" {ZONE} on them instead"
+                    "the zones option cannot be used when the Ray nodes have machine labels; set"
+                    f" the label {ZONE} on each Ray node instead"
                 )
             machines = nodes_on(self.machines, self.nodes, copies, self.nodes_per_machine or 1)
             return [(machine.zone, machine.name) for machine in machines]
@@ -159,7 +160,8 @@ class StartArguments:
             count = nodes_here(cores(), copies, self.nodes_per_machine)
         if count < copies:
             raise SettingsError(
-                f"n is {copies}, but there are only {count} nodes; use more nodes or a smaller n"
+                f"n is {copies} (copies per key), but there are only {count} nodes; use more nodes"
+                " or a smaller n"
             )
         return [(zone, "") for zone in self._zones(count)]
 
@@ -194,7 +196,10 @@ class StartArguments:
                 yield name, given, actual
 
     def encrypted(self, before: str) -> str:
-        """Return the encryption mode to use: the requested one, or else `before`. "" means none."""
+        """Return the requested encryption mode, or `before` if none was requested.
+
+        An empty result means no encryption.
+        """
         return way_of(self.encrypt) if self.encrypt else before
 
     def check_running(self, name: str, node_memory: str, encrypt: str = "") -> None:
@@ -231,7 +236,10 @@ class StoredCluster:
     encrypt: str = ""  # "" means no encryption (wire/encryption.py)
 
     def placement(self, machines: Iterable[str], do_on: Callable[..., Any]) -> Placement:
-        """Return the current owners of all slots, from the views that the nodes have saved."""
+        """Return the current owners of all slots, from the views that the nodes have saved on disk.
+
+        `do_on(machine, function, *args)` must call a function on the given machine.
+        """
         views = (view_from(do_on(machine, views_in, self.folder)) for machine in machines)
         return placed(self.charter, reduce(merge_views, views, View()))
 
@@ -315,8 +323,8 @@ def check_start(folder: Path, name: str, arguments: StartArguments) -> Charter |
 def check_writable(folder: Path) -> None:
     """Raise DataDirectoryError unless `folder` and the node directories in it are writable.
 
-    If `folder` does not exist yet, its nearest existing parent is tested. A full disk is accepted
-    if it has node directories, because those nodes can still serve reads.
+    If `folder` does not exist yet, its nearest existing parent is tested. For an existing cluster,
+    a full disk is not an error, because its nodes can still serve reads.
     """
     place = folder.absolute()
     while not place.exists() and place != place.parent:
@@ -362,7 +370,10 @@ def remember_start(started: StoredCluster) -> None:
 
 
 def keep_encryption(folder: Path, cluster_id: bytes, encrypt: str) -> bool:
-    """Save `encrypt` in the cluster's CLUSTER.json. Return False if `folder` lacks that file."""
+    """Save the encryption mode in the CLUSTER.json in `folder`, and return True.
+
+    Returns False if the file is missing or belongs to another cluster.
+    """
     stored = stored_in(folder)
     if stored is None or stored.charter.cluster_id != cluster_id:
         return False
@@ -382,9 +393,10 @@ def encryption_in(folder: Path) -> str:
 
 
 def check_encryption(folder: Path, arguments: StartArguments, host: str) -> None:
-    """Raise SettingsError if members could not use the encryption, given Python and certificates.
+    """Raise SettingsError if the encryption mode that this start would use cannot work here.
 
-    Certificates are checked only if `host`, the members' address on this machine, is not empty.
+    The cause may be a Python that is too old, or unusable certificates. Certificates are checked
+    only if `host`, the address at which members will listen, is given.
     """
     encrypt = arguments.encrypted(encryption_in(folder))
     try:
@@ -402,21 +414,24 @@ def check_encryption(folder: Path, arguments: StartArguments, host: str) -> None
 def nodes_away(placement: Placement, machines: Sequence[Machine], ray: str) -> list[str]:
     """Return the names of the nodes whose machines are missing from `machines`.
 
-    Raises SettingsError if no node would find its data. `ray` is the Ray address, for that message.
+    Raises SettingsError if that applies to all nodes. `ray` is the Ray address to show in the
+    error.
     """
     present = {machine.name for machine in machines}
     homes = {m.name: m.machine for m in placement.ring.members if m.machine}
     name = placement.charter.name
     if not homes and len(machines) > 1:
         raise SettingsError(
-            f"cluster {name!r} was created on one machine, which had no label {MACHINE},"
-            f" but the Ray cluster at {ray} has several; use a Ray cluster of that machine only"
+            f"cluster {name!r} was created on one machine without the label {MACHINE}, so its data"
+            f" cannot be located among the several machines of the Ray cluster at {ray}; use a Ray"
+            " cluster that consists of the original machine only"
         )
     away = [node for node, machine in homes.items() if machine not in present]
     if away and len(away) == len(homes):
         raise SettingsError(
-            f"the data of cluster {name!r} is on {', '.join(sorted({*homes.values()}))},"
-            f" but Ray at {ray} has no such machine; start Ray there with --labels={MACHINE}=NAME"
+            f"the data of cluster {name!r} is on the machines"
+            f" {', '.join(sorted({*homes.values()}))}, but the Ray cluster at {ray} has none of"
+            f" them; start Ray on each with --labels={MACHINE}=NAME"
         )
     return away
 
@@ -464,7 +479,8 @@ def refuse_running(folder: Path, name: str) -> None:
             f" stop them with `dynamo-ray stop {name}`"
         )
     raise ClusterExistsError(
-        f"cluster {name!r} is running already, in another Ray cluster; use `connect` to reach it"
+        f"cluster {name!r} is running already, in another Ray cluster; use `connect` to reach it,"
+        " or stop it first"
     )
 
 
@@ -503,17 +519,24 @@ def _exists(path: Path) -> bool:
     try:
         return path.exists()
     except OSError as error:
-        raise DataDirectoryError(f"{path} cannot be read ({error.strerror})") from error
+        raise DataDirectoryError(
+            f"{path} cannot be read ({error.strerror}); check the permissions of the data directory"
+        ) from error
 
 
 def _holds_other_files(folder: Path) -> bool:
-    """Return whether `folder` has unrelated files, ignoring the temporary ones of another start."""
+    """Return whether `folder` is not empty and yet has no CLUSTER.json.
+
+    Temporary files from a concurrent attempt to write CLUSTER.json are ignored.
+    """
     if not folder.is_dir():
         return False
     try:
         is_empty = all(file.name.startswith(f".{CHARTER_FILE}.") for file in folder.iterdir())
     except OSError as error:
-        raise DataDirectoryError(f"{folder} cannot be read ({error.strerror})") from error
+        raise DataDirectoryError(
+            f"the data directory {folder} cannot be read ({error.strerror}); check its permissions"
+        ) from error
     return not is_empty and not _exists(folder / CHARTER_FILE)
 
 
@@ -535,12 +558,19 @@ def _write(cluster: StoredCluster, overwrite: bool = True) -> bool:
         finally:
             os.close(descriptor)
     except OSError as error:
-        raise DataDirectoryError(f"{path} cannot be written ({error.strerror})") from error
+        raise DataDirectoryError(
+            f"{path} cannot be written ({error.strerror}); check the permissions and free space of"
+            " the data directory"
+        ) from error
     return is_written
 
 
 def _read(path: Path, name: str = "") -> StoredCluster:
-    """Parse CLUSTER.json. Raises DataDirectoryError if it is unreadable or for another `name`."""
+    """Parse the CLUSTER.json at `path`.
+
+    Raises DataDirectoryError if it is unreadable, or if `name` is given and the file belongs to a
+    cluster with another name.
+    """
     try:
         content = json.loads(path.read_text())
         version = content["format"]
@@ -560,5 +590,6 @@ def _read(path: Path, name: str = "") -> StoredCluster:
         raise
     except (OSError, ValueError, KeyError, TypeError, CharterError) as error:
         raise DataDirectoryError(
-            f"{path} cannot be read ({error}); restore it, or choose another data directory"
+            f"the cluster's settings file {path} cannot be read ({error}); restore it from a copy,"
+            " or choose another data directory"
         ) from error

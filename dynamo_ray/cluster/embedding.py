@@ -1,8 +1,9 @@
 """An in-process coordinator that is replaced when its cluster moves to new addresses.
 
-As long as one storage node is reachable, the coordinator learns the other addresses from it. After
-a restart of the cluster, all addresses may be new. So when no node is reachable, the cluster is
-looked up again and a new coordinator is started. The old one gets time to finish its requests.
+While at least one storage node is reachable, the coordinator learns the other nodes' addresses from
+it. But a restart of the cluster can change all addresses at once. So when no node is reachable, the
+cluster is looked up again by name and a new coordinator is started. The old one gets time to finish
+its requests.
 """
 
 from __future__ import annotations

@@ -108,12 +108,12 @@ class Cluster(NodeChanges):
     def snapshot(
         self, timeout_s: float = 600.0, *, nodes: Sequence[str] | None = None
     ) -> dict[str, dict[str, Any]]:
-        """Take a snapshot on all storage nodes, or on those in `nodes`; return results by name.
+        """Make all storage nodes, or those in `nodes`, write a snapshot of their data to disk.
 
-        Each result has statistics such as `records`, `bytes`, `files` and `seconds`, or an error
-        message under `problem`. If a node is already taking a snapshot, the call waits for that
-        one. After `timeout_s` the call returns while the nodes continue. Raises BadRequestError for
-        an unknown node name.
+        Returns a dict per node name, with statistics such as `records`, `bytes`, `files` and
+        `seconds`, or with an error message under `problem`. If a node is already taking a snapshot,
+        the call waits for that one. After `timeout_s` the call returns, and unfinished snapshots
+        continue in the background. Raises BadRequestError for an unknown node name.
         """
         from dynamo_ray.actors import fleet
 
@@ -127,7 +127,7 @@ class Cluster(NodeChanges):
         for name in wanted:
             if name not in known:
                 raise BadRequestError(
-                    f"cluster {self.name!r} has no node {name!r}; it has {', '.join(known)}"
+                    f"cluster {self.name!r} has no node {name!r}; its nodes are {', '.join(known)}"
                 )
         return fleet.snapshot(self.name, known if nodes is None else wanted, timeout_s)
 
@@ -171,14 +171,17 @@ class Cluster(NodeChanges):
                 log_filter.expect_members([node.pid])
                 os.kill(node.pid, signal.SIGKILL)
                 return node.pid
-        raise BadRequestError(f"cluster {self.name!r} has no running node {name!r}")
+        raise BadRequestError(
+            f"cluster {self.name!r} has no running node {name!r}; `dynamo-ray status` lists the"
+            " nodes"
+        )
 
     def stop(self) -> None:
         """Stop all members, keeping their data. Calling it again does nothing.
 
         If `start` launched a local Ray cluster, that is shut down too, unless other clusters use
-        it. A Ray cluster launched by `dynamo-ray start` is shut down only when this process exits,
-        because the process may have tasks there.
+        it. If the command `dynamo-ray start` launched it, its shutdown is deferred until this
+        process exits, because this process may still have Ray tasks running there.
         """
         from dynamo_ray.actors import fleet
 
@@ -229,15 +232,17 @@ def start(
 ) -> Cluster:
     """Create and start the cluster `name`, or restart it from its data directory.
 
-    `nodes` storage nodes (default 5) keep `n` copies (3) of each key. Reads wait for `r` replies
-    (2) and writes for `w` (2). These three defaults are capped at `nodes`. Node i has the zone
-    `zones[i % len(zones)]` and the weight `weights[i]`. All of these are fixed at creation, so on a
-    restart omit them or pass the original values. Members listen at `host` (127.0.0.1). They run in
-    the Ray cluster that this process is connected to, or the one at `ray_address` or RAY_ADDRESS,
-    or else in a new local one.
+    The cluster has `nodes` storage nodes (default 5) and keeps `n` copies of each key (default 3).
+    Reads wait for `r` replies and writes for `w` (default 2 each). With fewer nodes, these defaults
+    shrink to fit. Node i has the zone `zones[i % len(zones)]` and the weight `weights[i]`. All of
+    these are fixed at creation, so on a restart omit them or pass the original values.
 
-    `node_memory` limits the memory that a node fills with data: "2GB" per node, or "50%" (the
-    default) of the machine, shared by its nodes. Later starts keep the last value given.
+    Members listen at `host` (default 127.0.0.1). They run in the Ray cluster that this process is
+    connected to, or the one at `ray_address` or RAY_ADDRESS, or else in a new local one.
+
+    `node_memory` limits the memory that nodes fill with data. A size such as "2GB" applies to each
+    node. A percentage (default "50%") of the machine's memory is shared by the nodes on it. Later
+    starts keep the last value given.
 
     If the Ray nodes have machine labels (docs/machines.md), each machine gets one node by default,
     with that machine's zone and address. A node uses at most one core, so to use more, set
@@ -248,8 +253,8 @@ def start(
     derived from the cluster's secret (Python 3.13 or later), "ray" for Ray's certificates, the path
     of a folder with certificates, or "off". Later starts keep the last value given.
 
-    Raises SettingsError, BadRequestError, DataDirectoryError, and ClusterExistsError if the cluster
-    is already running and `exist_ok` is false.
+    Raises ClusterExistsError if the cluster is already running and `exist_ok` is false. Raises
+    SettingsError, BadRequestError or DataDirectoryError for unusable arguments or directories.
     """
     profiles.check_name(name)
     exist_ok = bool_of("exist_ok", exist_ok)
@@ -370,8 +375,9 @@ def attach(name: str | None = None, *, ray_address: str | None = None) -> Cluste
         if profile is None or profile.ray_address == fleet.ray_address():
             raise ClusterNotFoundError(profiles.missing(name, str(error))) from error
         raise ClusterNotFoundError(
-            f"cluster {name!r} is in the Ray cluster at {profile.ray_address}, but this process is"
-            f" connected to the one at {fleet.ray_address()}; use `connect` to read and write"
+            f"cannot attach: cluster {name!r} is in the Ray cluster at {profile.ray_address}, but"
+            f" this process is connected to the one at {fleet.ray_address()}; to only read and"
+            " write, use `connect` instead"
         ) from error
     return Cluster(
         place.charter,
@@ -399,9 +405,9 @@ def status(addresses: Sequence[str], token: str) -> Status:
 def scan(addresses: Sequence[str], token: str, *, exact: bool = False) -> Iterator[list[bytes]]:
     """Yield all keys of the cluster at these addresses in pages, without using Ray.
 
-    Every key that W nodes acknowledged before the scan began is included. Raises UnavailableError
-    if W or more nodes do not answer, because keys could then be missing. With `exact`, yields the
-    exact keys instead, which needs a majority of each partition's owners.
+    Every key that W nodes acknowledged before the scan began is included. If W or more nodes do not
+    answer, keys could be missing, so UnavailableError is raised. With `exact`, yields the exact
+    keys instead; a majority of each partition's owners must then answer.
     """
 
     async def pages() -> AsyncGenerator[list[bytes], None]:
@@ -447,7 +453,8 @@ def _machines(host: str | None) -> list[Machine]:
     machines = placement.machines()
     if machines and host is not None:
         raise BadRequestError(
-            f"host={host} cannot be used: members listen at their machines' addresses; omit host"
+            f"host={host} cannot be used when the Ray nodes have machine labels, because each"
+            " member then listens at its own machine's address; omit host"
         )
     return machines
 

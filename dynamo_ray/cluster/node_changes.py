@@ -7,7 +7,8 @@
 
 A command only writes transfer requests into the view and polls for progress. The owners move their
 slots themselves (core/repair/handover.py), so an interrupted command is harmless and can be rerun.
-The command plans again whenever no slot is moving, so concurrent commands still balance the ring.
+Whenever no slot is moving, a command recomputes its plan from the current ring. So the ring ends up
+balanced even if several commands run at once.
 """
 
 from __future__ import annotations
@@ -37,10 +38,10 @@ POLL_S, POLL_S_MAX = 0.2, 2.0
 
 @dataclass(frozen=True, slots=True)
 class Transfers:
-    """The progress of slot transfers, as reported while nodes are added, drained or replaced.
+    """The progress of slot moves, as reported while nodes are added, drained or replaced.
 
-    `left` counts the slots still to move. `giving` maps each giver's name to its status
-    (docs/operating.md). `keys` and `bytes` are the totals sent since the nodes started.
+    `left` counts the slots still to move. `giving` maps each giver's name to the status of its
+    moves (docs/operating.md). `keys` and `bytes` are the totals sent since the nodes started.
     """
 
     left: int
@@ -69,10 +70,10 @@ def observe(name: str) -> tuple[Placement, Transfers, dict[str, dict[str, Any]]]
 
 
 def commit(name: str, forced: bool = False) -> int:
-    """Request the slot transfers that would balance the ring, and return their number.
+    """Request the slot moves that would balance the ring, and return their number.
 
-    Does nothing and returns 0 while other slots are moving. Raises UnsafeChangeError if a partition
-    that would move has fewer than W live copies.
+    Does nothing and returns 0 while other slots are moving. Unless `forced` is set, raises
+    UnsafeChangeError if a partition that would move has fewer than W live copies.
     """
     from dynamo_ray.actors import fleet
 
@@ -88,16 +89,17 @@ def commit(name: str, forced: bool = False) -> int:
 
 
 def settle(name: str, timeout_s: float, moved: Moved = nobody, forced: bool = False) -> None:
-    """Request transfers and wait until the ring is balanced, reporting progress to `moved`.
+    """Request slot moves and wait until the ring is balanced, calling `moved` with the progress.
 
-    Raises UnsafeChangeError or TimeoutError. Transfers that have begun continue regardless.
+    Raises UnsafeChangeError if a partition has too few live copies to move safely, and TimeoutError
+    after `timeout_s`. Moves that have begun continue in both cases.
     """
 
     def remaining() -> str:
         _, transfers, _ = observe(name)
         moved(transfers)
         count = transfers.left or commit(name, forced)
-        return f"{count} partition copies are still being transferred" if count else ""
+        return f"{count} partition copies are still being moved" if count else ""
 
     _wait_while(remaining, timeout_s)
 
@@ -109,7 +111,8 @@ def _wait_while(remaining: Callable[[], str], timeout_s: float) -> None:
         passed_s = time.monotonic() - began
         if passed_s > timeout_s:
             raise TimeoutError(
-                f"{copies} after {timeout_s:g} s; copying continues in the background"
+                f"the node change did not finish within {timeout_s:g} s ({copies}); copying"
+                " continues in the background"
             )
         time.sleep(min(POLL_S_MAX, max(POLL_S, passed_s / 20)))
 
@@ -127,20 +130,28 @@ def site_for(
 ) -> Site:
     """Choose the name, machine, zone and directory of a new node in the cluster `name`.
 
-    `node` defaults to the next free name. The node goes to the machine with the fewest nodes, or,
-    if it replaces `old`, to that node's machine and zone. Raises BadRequestError if the name is
-    invalid or its directory already exists.
+    `node` is the new node's name, by default the next free one. If it replaces the node `old`, it
+    gets that node's machine and zone. Otherwise it goes to the machine with the fewest nodes.
+    Raises BadRequestError if the name is invalid or its directory already exists.
     """
     from dynamo_ray.actors.placement import do_on
 
     placement, _, described = observe(name)
     folders = [Path(one["data_dir"]).parent for one in described.values() if "data_dir" in one]
     if not folders:
-        raise UnavailableError(1, 0, "no storage node answers")
+        raise UnavailableError(
+            1,
+            0,
+            "cannot choose a directory for the new node, because no storage node answers (see"
+            " `dynamo-ray status`)",
+        )
     replaced = None if old is None else member_of(placement.ring, old)
     home = _home(placement, replaced)
     if home and zone:
-        raise BadRequestError(f"this cluster takes zones from the Ray node label {ZONE}; omit zone")
+        raise BadRequestError(
+            "a zone cannot be given, because this cluster takes zones from the Ray node label"
+            f" {ZONE}; omit zone"
+        )
     if home:
         zone = home.zone
     elif replaced is not None:
@@ -157,7 +168,10 @@ def names_in(folder: Path) -> list[str]:
 
 
 def _home(placement: Placement, replaced: Member | None) -> Machine | None:
-    """Choose a new node's machine, preferring the replaced node's. None if machines are unnamed."""
+    """Choose the machine for a new node, preferring that of the node which it replaces.
+
+    Returns None if the cluster does not use machine labels.
+    """
     from dynamo_ray.actors.placement import machines
 
     used = [member.machine for member in placement.ring.members]
@@ -165,7 +179,10 @@ def _home(placement: Placement, replaced: Member | None) -> Machine | None:
         return None
     present = machines()
     if not present:
-        raise BadRequestError(f"no machine with the label {MACHINE} answers; see docs/machines.md")
+        raise BadRequestError(
+            f"cannot place the new node, because no machine with the label {MACHINE} answers;"
+            " check that Ray is running on the machines (docs/machines.md)"
+        )
     for machine in present:
         if replaced is not None and machine.name == replaced.machine:
             return machine
@@ -212,7 +229,10 @@ def replace(
 
 
 def doubted(name: str, node: str) -> int:
-    """Count a node's doubted partitions: all of them if it is down (rule proven-copies)."""
+    """Return how many partitions of `node` are doubted (rule proven-copies).
+
+    If the node is down, all its partitions count.
+    """
     placement, _, described = observe(name)
     status = described.get(node, {"state": "down"})
     owned = len(placement.owned(member_of(placement.ring, node).node))
@@ -236,7 +256,10 @@ def _checked(
 
 def _checked_arguments(force: bool, timeout_s: float, moved: Moved) -> tuple[bool, float]:
     if not callable(moved):
-        raise WrongTypeError(f"moved must be a function that takes Transfers, not {shown(moved)}")
+        raise WrongTypeError(
+            "moved must be a function (a progress callback that takes one Transfers argument),"
+            f" not {shown(moved)}"
+        )
     return bool_of("force", force), seconds_of("timeout_s", timeout_s)
 
 
@@ -258,9 +281,10 @@ class NodeChanges:
     ) -> str:
         """Add a storage node, wait until it has its share of the data, and return its name.
 
-        The cluster keeps serving. `moved` is called with the progress. Raises TimeoutError after
-        `timeout_s` (the transfers continue), BadRequestError if the name is taken, and
-        UnsafeChangeError if a partition has fewer than W live copies and `force` is false.
+        The cluster keeps serving requests. `moved` is a callback that receives the progress. Raises
+        TimeoutError after `timeout_s`; the data then keeps moving in the background. Raises
+        BadRequestError if the name is taken, and UnsafeChangeError if a partition has fewer than W
+        live copies and `force` is false.
         """
         force, timeout_s = _checked_arguments(force, timeout_s, moved)
         return join(self.name, site_for(self.name, name, zone, weight), force, timeout_s, moved)
@@ -274,10 +298,11 @@ class NodeChanges:
         timeout_s: float = 600.0,
         moved: Moved = nobody,
     ) -> None:
-        """Move a node's data to other nodes: all of it, or down to the share for a new `weight`.
+        """Lower a node's weight, and wait until its surplus data has moved to other nodes.
 
-        The node stays a member and can still be a stand-in. Raises TimeoutError after `timeout_s`,
-        and UnsafeChangeError if a partition has fewer than W live copies and `force` is false.
+        With the default weight of 0, all its data moves. The node stays a member and can still be a
+        stand-in. Raises TimeoutError after `timeout_s`, and UnsafeChangeError if a partition has
+        fewer than W live copies and `force` is false.
         """
         force, timeout_s = _checked_arguments(force, timeout_s, moved)
         weight = float(plain_number("weight", weight))
@@ -344,7 +369,8 @@ class NodeChanges:
     ) -> None:
         """Finish interrupted node changes, and wait until every node has its share of the data.
 
-        Also stops leftover processes of removed nodes. Raises the same errors as `drain_node`.
+        Also stops leftover processes of removed nodes. Raises TimeoutError after `timeout_s`, and
+        UnsafeChangeError if a partition has fewer than W live copies and `force` is false.
         """
         force, timeout_s = _checked_arguments(force, timeout_s, moved)
         settle(self.name, timeout_s, moved, force)

@@ -35,9 +35,12 @@ def new_member(name: str, zone: str = "", weight: float = 1.0, machine: str = ""
 
 
 def zone_among(ring: Ring, given: str) -> str:
-    """Validate a zone name, and return it spelled as the ring's existing nodes spell it."""
+    """Validate the zone name `given`, and return it without surrounding whitespace.
+
+    If an existing node's zone differs from it only in such whitespace, return that zone instead.
+    """
     if not isinstance(given, str):
-        raise WrongTypeError(f"a zone is a name, not {shown(given)}")
+        raise WrongTypeError(f"zone must be a string, not {shown(given)}")
     known = [member.zone for member in ring.members]
     if given in known:
         return given
@@ -56,8 +59,8 @@ def adding(member: Member) -> Planner:
 def weighing(name: str, weight: float) -> Planner:
     """Return a function that plans changing a node's weight. Weight 0 drains the node.
 
-    The function raises BadRequestError for an invalid change, and UnavailableError if the node does
-    not answer, because only the node itself can hand over its slots.
+    That function raises BadRequestError if the change is invalid. It raises UnavailableError if the
+    node does not answer, because only the node itself can hand over its slots.
     """
     weight = _weight(weight)
 
@@ -68,8 +71,8 @@ def weighing(name: str, weight: float) -> Planner:
             raise UnavailableError(
                 1,
                 0,
-                f"node {name!r} is {state} and cannot hand over its data; replace it if it does"
-                " not come back",
+                f"node {name!r} is {state} and cannot hand over its data; if it does not come"
+                f" back, replace it with `dynamo-ray node replace {name}`",
             )
 
         members = ring.members
@@ -95,7 +98,8 @@ def replacing(old: str, new: Member, forced: bool = False) -> Planner:
         state = states.get(old, "down")
         if not forced and (_is_responsive(state) or state in _COMING_BACK):
             raise BadRequestError(
-                f"node {old!r} is {state}; drain or remove it to lose no data, or force the change"
+                f"node {old!r} is {state}, and replacing a live node can lose data; drain or"
+                " remove it instead, or force the change"
             )
         member = replace(new, weight=known.weight)
         return _validated(lambda: plan(ring, replaced={old: member}))
@@ -120,14 +124,14 @@ def member_of(ring: Ring, name: str) -> Member:
         if member.name == name:
             return member
     known = ", ".join(sorted(member.name for member in ring.members))
-    raise BadRequestError(f"there is no node {name!r}; there are {known}")
+    raise BadRequestError(f"there is no node {name!r}; the cluster's nodes are {known}")
 
 
 def name_for(node: str | None, placement: Placement, left: Collection[str]) -> str:
-    """Validate the name of a new node, or, if `node` is None, choose the next of n1, n2, ...
+    """Return the name for a new node: `node` if given, or else the next of n1, n2, ...
 
-    `left` lists the existing node directories. Raises BadRequestError if the name is invalid or
-    belongs to a leftover directory.
+    `left` lists the names of the existing node directories. Raises BadRequestError if `node` is
+    invalid, or if a directory of that name is left over from an earlier node.
     """
     present = {member.name for member in placement.ring.members}
     if node is None:
@@ -137,8 +141,8 @@ def name_for(node: str | None, placement: Placement, left: Collection[str]) -> s
     check_name(node)
     if node in left and node not in present:
         raise BadRequestError(
-            f"a directory {node!r} exists already, perhaps a removed node's; move it away, or"
-            " give the new node another name"
+            f"a data directory for node {node!r} exists already, perhaps from a removed node; move"
+            " it away, or give the new node another name"
         )
     return node
 

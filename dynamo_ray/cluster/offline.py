@@ -1,8 +1,8 @@
 """Offline tools that inspect, verify and repair the data directories of stopped nodes.
 
-Only `repair` changes files. `plan` runs the same repair on a disk wrapper that merely records the
-changes. None of the tools needs Ray. Each locks the directory so that no node starts meanwhile. If
-a node is already running there, only `inspect` works.
+Only `repair` changes files; `plan` is its dry run. None of the tools needs Ray. Each locks the
+directory so that no node starts meanwhile. If a node is already running there, only `inspect`
+works.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ from dynamo_ray.storage.voted import has_voted
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """The path of a node's directory, with the cluster's charter and the node's entry if known."""
+    """The path of a node's directory, with its cluster's charter and its ring member if known."""
 
     folder: Path
     charter: Charter | None = None
@@ -134,7 +134,7 @@ def places(folder: Path) -> list[Place]:
     names |= {one.name for one in folder.iterdir() if one.is_dir() and _holds_node(one)}
     if not names:
         raise BadRequestError(
-            f"{folder} holds no storage node's directory; give a node or cluster directory"
+            f"{folder} holds no storage node's data; give a node or cluster directory"
         )
     return [_place(folder / name, charter) for name in sorted(names)]
 
@@ -192,13 +192,22 @@ def verify(place: Place) -> DirectoryCheck:
                 strangers(disk),
             )
     except OSError as error:
-        raise DataDirectoryError(f"{place.folder} cannot be read ({error.strerror})") from error
+        raise DataDirectoryError(
+            f"the node directory {place.folder} cannot be read ({error.strerror}); check its"
+            " permissions and the disk"
+        ) from error
 
 
 def plan(place: Place) -> list[Act]:
-    """Return the file changes that a repair would make. Raises DataDirectoryError if it cannot."""
+    """Return the file changes that a repair of this node directory would make.
+
+    Raises DataDirectoryError if the directory is missing, in use or beyond repair.
+    """
     if not place.is_there:
-        raise DataDirectoryError(f"{place.folder} is missing; replace the node")
+        raise DataDirectoryError(
+            f"the node directory {place.folder} is missing and cannot be repaired; replace the"
+            " node with `dynamo-ray node replace`"
+        )
     with _opened(place) as disk:
         disk.share(LOCK)
         opening, acts = _opening(disk, place), list[Act]()
@@ -239,7 +248,10 @@ def _repair_registers(folder: Disk, home: Disk, opening: Opening, incarnation_id
 
 
 def _owned(place: Place, identity: identities.Identity) -> frozenset[int]:
-    """Return the partitions that the node owns in its saved view, or all if there is no charter."""
+    """Return the partitions that the node owns according to the view in its directory.
+
+    If the cluster's CLUSTER.json is missing, the owners are unknown, so return all partitions.
+    """
     charter = _charter_in(place.folder.absolute().parent)
     if charter is None:
         return frozenset(range(identity.partitions))
@@ -288,7 +300,8 @@ def _opening(disk: RealDisk, place: Place) -> Opening:
     identity = identities.load(disk)
     if identity is None:
         raise DirectoryRefusedError(
-            f"{disk.name} has no {identities.PATH}; move the directory aside and replace the node"
+            f"the node directory {disk.name} has no identity file ({identities.PATH}); move the"
+            " directory aside and replace the node"
         )
     opening = opening_of(identity, boot_id(), time.time_ns() // 1_000_000)
     charter, member = place.charter, place.member

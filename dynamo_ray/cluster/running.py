@@ -1,7 +1,8 @@
 """Detection of this user's running clusters, and the choice of one when no name is given.
 
-A cluster's profile, the file saved by `start`, remains if a program exits without `stop`. So this
-module also checks whether a node directory is locked and whether any member's address is listening.
+`start` saves a profile file for each cluster, and `stop` deletes it. The file alone proves nothing,
+because a cluster can exit without `stop`. So this module also checks whether a node directory is
+locked and whether a process listens at any member's address.
 """
 
 from __future__ import annotations
@@ -55,12 +56,17 @@ def only_cluster() -> str:
     if not known:
         raise ClusterNotFoundError(nothing_runs())
     if len(known) > 1:
-        raise BadRequestError(f"several clusters run; name one of {', '.join(known)}")
+        raise BadRequestError(
+            f"several clusters are running ({', '.join(known)}); specify one by name"
+        )
     return known[0]
 
 
 def running_clusters() -> list[str]:
-    """Return the names of this user's running clusters. A sole known cluster is not checked."""
+    """Return the names of this user's running clusters.
+
+    If only one cluster is recorded as running, it is returned without checking that it still runs.
+    """
     known = list_profiles()
     return known if len(known) < 2 else [name for name in known if profile_of_running(name)]
 
@@ -72,7 +78,10 @@ def unfinished_clusters() -> list[str]:
 
 
 def profile_of_running(name: str) -> Profile | None:
-    """Return a cluster's saved profile if its members or its own Ray cluster still run, or None."""
+    """Return the saved details of the cluster `name` if it is running, or else None.
+
+    It counts as running if any of its members runs, or the Ray cluster that was launched for it.
+    """
     profile = load_profile(name)
     if profile is None and name not in under_way():
         left = load_stopped(name)
@@ -93,9 +102,9 @@ def beside(name: str, instance: dict[str, Any]) -> list[Profile]:
 
 
 def hand_on(name: str, instance: dict[str, Any]) -> bool:
-    """Make another cluster in the Ray cluster `instance` responsible for shutting it down.
+    """Pass the duty to shut down the Ray cluster `instance` from the cluster `name` to another.
 
-    Returns False if `name` is the only cluster that runs there.
+    Returns False if no other cluster runs in that Ray cluster.
     """
     others = beside(name, instance)
     if others:
@@ -120,7 +129,10 @@ def neighbours(name: str) -> list[str]:
 
 
 def is_over(profile: Profile) -> bool:
-    """Return whether all members of a cluster have exited. Always False for a remote cluster."""
+    """Return whether all members of a cluster have exited.
+
+    For a cluster on other machines this cannot be verified, so the result is False.
+    """
     if profile.data_dir and is_held(profile.data_dir):
         return False
     # Members on other machines may have restarted on other ports, so a closed port proves nothing.
@@ -213,9 +225,10 @@ def is_other_version(error: Exception) -> bool:
 
 
 def why_not_killable(node: NodeStatus) -> str:
-    """Return why this machine must not send a signal to the node's pid, or "" if it may.
+    """Return "" if the node's process runs on this machine, or else an error message.
 
-    If the node runs on another machine or in a container, an unrelated process may have that pid.
+    Check this before killing by pid: the pid of a remote node may belong to an unrelated process
+    here.
     """
     host = node.address.rpartition(":")[0]
     if is_local(host) and command_of(node.pid).startswith(b"ray::NodeActor"):

@@ -1,8 +1,8 @@
 """Rolling upgrade of a running cluster to another release or encryption mode.
 
-Members restart one at a time, each only while the cluster is healthy. No progress is saved: members
-that are already up to date are skipped, so an interrupted upgrade can simply be run again. Members
-with different encryption modes can reach each other meanwhile (wire/encryption.py).
+Members restart one at a time, and only while the cluster is healthy. Members that are already up to
+date are skipped, so an interrupted upgrade can simply be run again. During the upgrade, members
+with different encryption modes can still reach each other (wire/encryption.py).
 """
 
 from __future__ import annotations
@@ -54,9 +54,11 @@ _log = logging.getLogger("dynamo_ray.upgrade")
 class Upgrade:
     """The plan for a rolling upgrade: the members' current state, and which ones to restart.
 
-    `turns` names the members to restart, in order. `hindrances` explains why no member can be
-    stopped now, and `risks` what may fail during the upgrade. `encrypt` is the new encryption mode,
-    or None for no change. `ends` names a leftover temporary coordinator that must be stopped.
+    - `turns`: the names of the members to restart, in order
+    - `hindrances`: the reasons, if any, why no member can safely be stopped now
+    - `risks`: warnings about what may fail during the upgrade
+    - `encrypt`: the new encryption mode, or None for no change
+    - `ends`: the temporary coordinator to stop, if an interrupted upgrade left one running
     """
 
     version: str
@@ -130,14 +132,18 @@ def _check_encrypted(observed: Observed, encrypt: str) -> None:
 
     if old := without_tls(observed.members):
         raise BadRequestError(
-            f"{', '.join(old)} cannot use TLS yet; first upgrade all members to {VERSION} with"
-            " `dynamo-ray upgrade` without --encrypt, then run this command again"
+            f"members {', '.join(old)} cannot use TLS yet, because their release is too old; first"
+            f" run `dynamo-ray upgrade` without --encrypt to bring them to {VERSION}, then run"
+            " this command again"
         )
     problems = rolling_restart.encryption_problems(observed, encrypt)
     if len(problems) == 1 == len({one.machine for one in observed.members if one.machine}):
         raise SettingsError(*problems.values())
     if problems:
-        raise SettingsError(f"not every machine can use this encryption ({_by_machine(problems)})")
+        raise SettingsError(
+            f"not every machine can use the requested encryption mode ({_by_machine(problems)});"
+            " fix those machines, and run the upgrade again"
+        )
 
 
 def _by_machine(problems: dict[str, str]) -> str:
@@ -209,7 +215,8 @@ class _Rollout:
     def _next(self) -> tuple[Observed, tuple[str, ...]]:
         """Wait until a member can safely stop; return (cluster state, names still to restart).
 
-        On a timeout, raises UnavailableError before the first restart and TimeoutError after it.
+        On a timeout, raises UnavailableError if no member has been restarted yet, else
+        TimeoutError.
         """
         from dynamo_ray.actors import rolling_restart
 
@@ -230,7 +237,10 @@ class _Rollout:
                 if not self._done:
                     why = f"no member may be stopped now: {why}"
                     raise UnavailableError(len(observed.members), 0, why)
-                raise TimeoutError(f"the cluster is still unhealthy after {limit_s:g} s: {why}")
+                raise TimeoutError(
+                    f"the upgrade stopped because the cluster is still unhealthy after {limit_s:g}"
+                    f" s: {why}"
+                )
             if reasons[0] != last_reason:
                 last_reason = reasons[0]
                 _log.debug("%s", last_reason)
@@ -273,7 +283,10 @@ class _Rollout:
                 recovery, progress_at = status.get("recovery"), now
             if now > min(progress_at + BACK_S, began + self._timeout_s):
                 why = status.get("problem") or f"it is {status['state']}"
-                raise TimeoutError(f"{member.name} did not come back with {self._target} ({why})")
+                raise TimeoutError(
+                    f"the upgrade stopped because {member.name} did not come back with"
+                    f" {self._target} after its restart ({why})"
+                )
             time.sleep(POLL_S)
 
 
