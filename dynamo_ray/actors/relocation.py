@@ -27,7 +27,7 @@ _log = logging.getLogger("dynamo_ray.pool")
 def keep_looking(cluster: str, me: str) -> None:
     """Poll forever for machines that were replaced, and restart their members on the new ones.
 
-    This runs in every coordinator; `me` is that coordinator's name.
+    This runs in each coordinator on a labelled machine; `me` is that coordinator's name.
     """
     since: dict[str, float] = {}
     while True:
