@@ -1,5 +1,5 @@
-"""The pure core: values, and state machines that take events and return effects as data.
+"""The core logic: data types, and state machines that take events and return effects as data.
 
-Nothing in this package awaits, reads the time, generates random numbers or does I/O. So the same
-code runs inside actors, over loopback in one process, and in the simulator.
+Nothing in this package awaits, reads the time, generates random numbers or does I/O. The same code
+can therefore run in Ray actors, in a single process, and in the simulator.
 """

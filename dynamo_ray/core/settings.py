@@ -37,9 +37,9 @@ class Durability(Enum):
 class Limits:
     """Size limits for client requests, and rate limits for background work.
 
-    Repair, hint delivery and merges are exempt from the size limits (rule bounded-resources).
-    `repair_bytes` limits anti-entropy and `transfer_bytes` limits a node's outgoing slot moves,
-    both in bytes per second (rule background-budget).
+    `repair_bytes` is the rate of anti-entropy, and `transfer_bytes` is the rate at which a node
+    sends slots to other nodes, both in bytes per second (rule background-budget). The size limits
+    do not apply to data that nodes copy among themselves (rule bounded-resources).
     """
 
     key_bytes: int = 1024
@@ -61,10 +61,11 @@ class Limits:
 class Times:
     """The time-outs and intervals of a cluster, in seconds.
 
-    `timeout_max_s` is the longest time-out that a caller may request. The bytes of an expired value
-    are purged after `purge_s`. Tombstones and expired versions are removed after `grace_s` (rules
-    joint-removal and dated-versions). Each pair of owners compares its copies every `repair_s`. A
-    node whose data has changed writes a snapshot every `snapshot_s`.
+    - `timeout_max_s`: the longest time-out that a caller may request.
+    - `purge_s`: how long the bytes of a value are kept after it has expired (rule dated-versions).
+    - `grace_s`: how long tombstones and expired versions are kept (rule joint-removal).
+    - `repair_s`: the interval between anti-entropy comparisons of each pair of owners.
+    - `snapshot_s`: the interval between a node's snapshots, if its data has changed.
     """
 
     timeout_s: float = 2.0
@@ -86,16 +87,16 @@ class Times:
 
     @property
     def remember_s(self) -> float:
-        """How long nodes keep the put ids of replaced versions, to recognise retries."""
+        """How long a node keeps the put id of an overwritten version, to recognise a late retry."""
         return 10 * self.timeout_max_s
 
     @property
     def message_s(self) -> float:
-        """The longest time after an operation starts in which its messages can still take effect.
+        """The maximum time from the start of a put or get until its last message can take effect.
 
-        All messages expire at most `2 * linger_s` after the operation's time-out. The remainder is
-        a safety margin for clock drift.
+        It includes a safety margin for clock drift.
         """
+        # Messages expire at most `2 * linger_s` after the time-out; the rest is the margin.
         return 2 * (self.timeout_max_s + self.linger_s)
 
 
@@ -121,16 +122,24 @@ class Settings:
             raise SettingsError(f"n is {self.n}; the number of copies must be from 1 to 16")
         for name, value in (("r", self.r), ("w", self.w)):
             if not 1 <= value <= self.n:
-                raise SettingsError(f"{name} is {value}; it must be from 1 to n = {self.n}")
+                raise SettingsError(
+                    f"the quorum {name} is {value}; it must be from 1 to the number of copies,"
+                    f" n = {self.n}"
+                )
         if not 1 <= self.partitions <= 65_536:
-            raise SettingsError(f"partitions is {self.partitions}; it must be from 1 to 65536")
+            raise SettingsError(
+                f"the number of partitions is {self.partitions}; it must be from 1 to 65536"
+            )
         if self.durability not in Durability.__members__:
             known = ", ".join(Durability.__members__)
             raise SettingsError(f"durability is {self.durability!r}; it must be one of {known}")
         for group in (self.limits, self.times):
             for one in fields(group):
-                if not 0 < getattr(group, one.name) < 2**40:
-                    raise SettingsError(f"{one.name} must be above 0 and below 2**40")
+                number = getattr(group, one.name)
+                if not 0 < number < 2**40:
+                    raise SettingsError(
+                        f"the setting {one.name} is {number}; it must be above 0 and below 2**40"
+                    )
         self._check_pairs()
 
     def _check_pairs(self) -> None:
@@ -151,7 +160,7 @@ class Settings:
             ),
         ):
             if low > high:
-                raise SettingsError(f"invalid settings: {rule}")
+                raise SettingsError(f"invalid cluster settings: {rule}")
 
     def to_dict(self) -> dict[str, Any]:
         """Return the settings as a dict of plain values, for JSON and the wire.
@@ -183,4 +192,4 @@ def settings_from(given: dict[str, Any]) -> Settings:
         limits, times = Limits(**given.pop("limits", {})), Times(**given.pop("times", {}))
         return Settings(**given, limits=limits, times=times)
     except TypeError as error:
-        raise SettingsError(f"a setting has the wrong type: {error}") from error
+        raise SettingsError(f"a cluster setting has the wrong type: {error}") from error

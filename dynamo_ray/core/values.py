@@ -1,8 +1,7 @@
-"""The `value` decorator, for dataclasses that are frozen for the type checker only.
+"""The `value` decorator, for dataclasses that only the type checker treats as frozen.
 
-A frozen dataclass sets each field through `object.__setattr__`, which is slow, and a put creates
-about twenty messages and effects. So mypy enforces immutability instead: assigning to a field of a
-`value` is a type error (tests/core/test_values.py), but nothing is checked at run time.
+Instances of a frozen dataclass are slow to create, and each put creates about twenty messages and
+effects. With `value`, assigning to a field is a mypy error, but nothing is checked at run time.
 """
 
 from __future__ import annotations

@@ -1,18 +1,15 @@
-"""Failover of a client's request: it is sent to one coordinator after another until one answers.
+"""Client-side failover: sends a request to one coordinator after another until one answers.
 
-The next coordinator is tried if the connection is lost or the request is refused, and in parallel
-if the current one is unresponsive. The first successful answer counts. After two coordinators
-report overload, the request fails, and the caller decides when to retry. Resending a put is safe,
-because nodes recognise its put ids (rule known-outcomes).
+The client moves on to the next coordinator if the connection is lost or the request is refused. If
+a coordinator is unresponsive, the next one is tried in parallel, and the first successful answer
+counts. Resending a put is safe, because nodes recognise its put ids (rule known-outcomes).
 
-Keys that one coordinator reports as unavailable are retried at one other coordinator, because the
-first may be cut off from the nodes. More retries would only multiply the load during a real outage.
-Keys with an unknown outcome are not retried here; that is the caller's decision.
+Retries are limited, so that they do not multiply the load during an outage:
 
-A write that may already have been applied is resent with the option `again`. A coordinator of an
-earlier release refuses unknown options, and then gets the request without the newest one. For exact
-keys, a failed condition is not final while another attempt may still take effect, unless the owners
-have recorded the failure.
+- After two coordinators have reported overload, the request fails.
+- Keys that a coordinator reports as unavailable are retried at just one other coordinator, in case
+  the first one is cut off from the nodes.
+- Keys with an unknown outcome are not retried. That decision is left to the caller.
 """
 
 from __future__ import annotations
@@ -59,7 +56,7 @@ class Attempt:
 
 @value
 class Answered:
-    """Effect: return this reply to the caller. It is a Refused if no coordinator answered."""
+    """Effect: return this reply to the caller. If all attempts failed, the reply is a refusal."""
 
     reply: Any
 
@@ -97,6 +94,8 @@ class Attempts:
             if reply == STRANGE:
                 reply = TOO_OLD
             elif isinstance(reply, ExactDone) and request is not None:
+                # A failed condition is final if the owners stored it, which they do for a retry
+                # (`again`), or if no other attempt can still take effect.
                 is_alone = len(self._tried) == 1 or not self._maybe_applied
                 reply = recorded(reply, request.again or is_alone)
         if isinstance(reply, Refused) and is_too_new(reply.code, request):
@@ -125,7 +124,10 @@ class Attempts:
         return self._try_next()
 
     def on_silence(self, silent: Any, reachable: Sequence[Any] = ()) -> list[Attempt | Answered]:
-        """Handle an unresponsive coordinator `silent` by also trying another `reachable` one."""
+        """Try another coordinator in parallel, because the coordinator `silent` has not replied.
+
+        `reachable` lists the coordinators that the client can currently reach.
+        """
         if self.answered:
             return []
         if self._retried_rows is not None:
@@ -161,6 +163,7 @@ class Attempts:
         self._message = replace(self._message, options=options.first(self._known_options))
 
     def _on_too_new(self, refused: RequestOptions) -> list[Attempt | Answered]:
+        # An earlier release refuses options that it does not know, so resend without the newest.
         self._known_options = len(refused.fields) - 1
         self._set_options(self._message.options)
         self._pending += 1
@@ -168,7 +171,7 @@ class Attempts:
         return [Attempt(self._tried[-1], message if rows is None else narrowed(message, rows))]
 
     def _try_next(self) -> list[Attempt | Answered]:
-        """Try the next coordinator. Unresponsive ones are retried only if no attempt is pending."""
+        # While an attempt is pending, do not go back to a coordinator that was unresponsive.
         if self._pending and (not self._left or self._left[0].coordinator in self._silent):
             return []
         if self._partial is not None and not self._pending:
@@ -183,11 +186,7 @@ class Attempts:
         return [attempt]
 
     def _try_other(self) -> list[Attempt | Answered]:
-        """Retry the unavailable keys at one other coordinator.
-
-        If an earlier attempt is still pending, resend all keys, so that the answers can be
-        combined.
-        """
+        """Send the keys that were reported as unavailable to a coordinator not yet tried."""
         rows, fresh = unavailable_rows(self._partial), self._untried()
         if self._has_other or not rows or not fresh:
             return [] if self._pending else self._answer(self._partial)
@@ -195,6 +194,7 @@ class Attempts:
         self._tried.append(fresh[0])
         self._pending += 1
         if self._pending > 1:
+            # An earlier attempt is pending. Resend all keys, so that both answers can be combined.
             return [Attempt(fresh[0], self._message)]
         self._retried_rows = rows
         return [Attempt(fresh[0], narrowed(self._message, rows))]
@@ -212,10 +212,10 @@ class Attempts:
         return self._answer(filled(self._partial, rows, reply, is_strict(self._message)))
 
     def _end_second(self, maybe_applied: bool) -> list[Attempt | Answered]:
-        """Handle a second coordinator's failure to answer the retry of the unavailable keys.
+        """Handle a retry of unavailable keys that got no result from the second coordinator.
 
-        If it cannot have started the retry, try another coordinator. Otherwise return the first
-        coordinator's answer, in which the retried writes get the outcome unknown.
+        If `maybe_applied` is False, a third coordinator is tried. Otherwise the caller gets the
+        first coordinator's answer, with the retried writes reported as "outcome unknown".
         """
         rows, self._retried_rows = self._retried_rows or (), None
         if not maybe_applied:
@@ -231,7 +231,10 @@ class Attempts:
         return self._answer(self._refusal or Refused(Code.UNAVAILABLE, text))
 
     def _honest(self, reply: Any) -> Any:
-        """Turn failures into unknown if the write may have been applied (rule known-outcomes)."""
+        """Return `reply` with failures changed to "outcome unknown" if a write may have succeeded.
+
+        That is the case if an earlier attempt got no reply (rule known-outcomes).
+        """
         if not self._maybe_applied or not changes(self._message):
             return reply
         if isinstance(reply, Refused) and reply.code not in ALWAYS_REFUSED:
@@ -288,7 +291,11 @@ def count_of(reply: Any) -> int:
 
 
 def recorded(reply: ExactDone, is_sure: bool) -> ExactDone:
-    """Return `reply` with failed conditions reported as unknown outcomes, unless `is_sure`."""
+    """Return a reply about exact keys, with failed conditions changed to "outcome unknown".
+
+    An earlier attempt of the same write may still be in flight and succeed. If the caller can rule
+    that out, it sets `is_sure`, and the reply is returned unchanged.
+    """
     rows = () if is_sure else [row for row, end in enumerate(reply.ends) if end != End.DONE]
     failed = {failure.index for failure in reply.failures}
     open_ends = [Failure(row, Code.UNKNOWN, 0, 0) for row in rows if row not in failed]
@@ -331,15 +338,16 @@ def narrowed(message: Any, rows: Sequence[int]) -> Any:
 
 
 def filled(reply: Any, rows: Sequence[int], part: Any, strict: bool) -> Any:
-    """Return `reply` with the results at `rows` replaced by those of the retry's reply, `part`.
+    """Merge the reply to a partial retry into the original reply, and return the result.
 
-    For a `strict` get the old degraded flag is cleared, because earlier releases set it for the
-    whole reply if any key failed.
+    `rows` are the indexes of the retried keys in the original request, and `part` is the reply to
+    the retry. `strict` says whether the request used a strict quorum.
     """
     affected = set(rows)
     failures = [failure for failure in reply.failures if failure.index not in affected]
     failures += [failure._replace(index=rows[failure.index]) for failure in part.failures]
     if strict and isinstance(reply, GetDone):
+        # Earlier releases flag the whole reply as degraded if any key failed.
         reply = replace(reply, degraded=False)
     columns = {name: list(column) for name, column in columns_of(reply).items()}
     for name, cells in columns_of(part).items():

@@ -1,11 +1,13 @@
-"""Generates the ids of operations on exact keys.
+"""Generates the ids by which owners recognise retried operations on exact keys.
 
-An id has 16 bytes: the time (u64, ms since 1970), the client id (5 bytes) and a counter (u24).
+An id has 16 bytes: a timestamp (u64, ms since 1970), the client id (5 bytes) and a counter (u24).
 
-Owners remember only recent ids and refuse older ones, which could be duplicates. A client with a
-slow system clock would always be refused, so replies contain the oldest acceptable time and the
-client advances to it (a hybrid logical clock). Ids far in the future are refused, too, and that
-client sets its time back. Otherwise all other clients would have to follow it.
+Owners remember only recent ids. They refuse an id with an older timestamp, because they cannot tell
+whether it is a duplicate. To tolerate clients whose system clock is behind, each reply contains a
+timestamp, and the client gives its next ids later ones (a hybrid logical clock).
+
+Owners also refuse ids that are more than a day in the future. The client then sets its timestamps
+back to the time in the reply.
 """
 
 from __future__ import annotations
@@ -48,10 +50,10 @@ class IdClock:
         return min(self._open, default=self._latest_ms)
 
     def learn(self, met_ms: int, wall_ms: int, is_refused: bool = False) -> None:
-        """Advance the time in future ids beyond `met_ms`, a time from the cluster's reply.
+        """Make the timestamps of future ids greater than `met_ms`, the timestamp in a reply.
 
-        `is_refused` means that owners rejected ids because of their time. Then the time is set back
-        to `met_ms` if it is far ahead.
+        `is_refused` means that the reply refused an id because of its timestamp. In that case,
+        timestamps that are more than SET_BACK_MS ahead of `met_ms` are set back to it.
         """
         if met_ms > self._latest_ms:
             self._ahead_ms = max(self._ahead_ms, met_ms + 1 - wall_ms)

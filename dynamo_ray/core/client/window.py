@@ -1,14 +1,13 @@
 """A congestion window that limits how much data a client has in flight.
 
-Requests beyond the window wait in the client, where they keep their order and their time-out has
-not started. So overload is not mistaken for failure.
+A request that does not fit into the window waits in a queue in the client. Its time-out starts
+only when it is sent, so waiting does not make it fail.
 
-The window doubles per round trip while answers are prompt. It is halved when a request is slow,
-times out or is refused because of load. Slowness is relative to the lowest latency seen, so a
-distant cluster gets a large window, too. As in TCP, the time to wait for an answer is estimated
-from recent latencies.
+The window doubles with each round trip. It is halved when a request times out, is refused because
+of overload, or is slow. A request is slow if its latency exceeds the lowest one seen by more than a
+fixed margin. As in TCP, recent latencies also determine how long the client waits for an answer.
 
-The size of a request is its weight: its bytes, plus KEY_WEIGHT per key. Times are in seconds.
+Data is measured as a weight: a request's bytes, plus KEY_WEIGHT per key. Times are in seconds.
 """
 
 from __future__ import annotations
@@ -54,7 +53,10 @@ class Window:
         self.in_flight += weight
 
     def on_answer(self, weight: int, sent_at: float, now: float, is_load: bool = False) -> None:
-        """Adapt the window to a finished request. `is_load` means overload or a time-out."""
+        """Grow or shrink the window after a request of size `weight` has finished.
+
+        `is_load` is True if the request timed out or was refused because of overload.
+        """
         was_full = 2 * self.in_flight >= self.size
         self.in_flight -= weight
         took_s = now - sent_at

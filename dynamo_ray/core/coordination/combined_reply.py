@@ -1,7 +1,7 @@
-"""Combines the replies to a message that had to be split across several nodes.
+"""Combines the replies to a message that was split across several nodes after a ring change.
 
-If all parts succeed, their replies are joined into one. Otherwise the whole message has failed. A
-Mint is never split this way: its put restarts as several puts (`Coordinator._split_put`).
+If all parts succeed, their replies are joined into one. If any part fails, the whole message counts
+as failed. Only merges and fetches are split this way, never mints.
 """
 
 from __future__ import annotations
@@ -16,7 +16,10 @@ from dynamo_ray.core.values import value
 
 @value
 class Failed:
-    """The result of a call that got no reply. The node may have run it if `maybe_applied`."""
+    """The result of a call that got no reply.
+
+    `maybe_applied` is True if the node may have executed the request nevertheless.
+    """
 
     maybe_applied: bool
 

@@ -1,11 +1,10 @@
 """An adaptive limit on the work that a coordinator has in progress at the nodes.
 
 The limit keeps the nodes busy without building long queues there. As in TCP Vegas, the coordinator
-estimates the queued work by comparing each latency with the lowest one seen. The limit grows while
-the estimate is below QUEUED, and shrinks otherwise.
+estimates how much work is queued by comparing each latency with the lowest one seen. The limit
+grows while the estimate is below the target QUEUED, and shrinks otherwise.
 
-A single client cannot delay other clients, so its limit is up to ALONE times higher, as long as the
-nodes can finish that work within SOON_S at their recent throughput.
+While only one client is active, longer queues delay no other client, so a higher limit applies.
 
 Work is measured as a weight: the bytes of the values, plus KEY_COST per key. Times are in seconds.
 """
@@ -43,6 +42,7 @@ class ConcurrencyLimit:
     def has_room(self) -> bool:
         size = self.size
         if not self.is_shared:
+            # Allow more only as far as the nodes can finish it within SOON_S.
             size = max(size, min(ALONE * size, int(SOON_S * self._throughput)))
         return self.in_progress < size
 
@@ -50,9 +50,9 @@ class ConcurrencyLimit:
         self.in_progress += weight
 
     def on_answer(self, weight: int, way: Any, took_s: float) -> None:
-        """Count a request as finished, and adapt the limit to its latency `took_s`.
+        """Count a request as finished, and adapt the concurrency limit to its latency `took_s`.
 
-        Latencies are compared only between requests with the same `way` (reads or writes).
+        `way` distinguishes reads from writes, whose latencies are tracked separately.
         """
         in_progress, self.in_progress = self.in_progress, self.in_progress - weight
         if took_s <= 0:
@@ -71,5 +71,5 @@ class ConcurrencyLimit:
             self.size = max(QUEUED, self.size - step)
 
     def on_ring(self) -> None:
-        """Reset the lowest measured latencies, because a new ring may have other nodes."""
+        """Forget the lowest measured latencies after a ring change, as the nodes may differ now."""
         self._quickest_s.clear()

@@ -1,8 +1,8 @@
 """The coordinator of ordinary keys, which runs the state machines of puts and gets (Dynamo §4.5).
 
 A client's request is split into groups of keys with the same route, and each group gets its own Put
-or Get. An operation stays open after the client has its answer, to handle late replies and
-stand-ins. Queueing, calls and deadlines are shared with exact keys (coordination/owner_calls.py).
+or Get state machine. It keeps running after the client has its answer, to finish replication or
+read repair. The base class (coordination/owner_calls.py) queues requests and tracks deadlines.
 
 If a mint takes unusually long, another owner is tried as well (coordination/speculation.py). If a
 node refuses a request because it has a different ring, the request goes to the current owners
@@ -64,7 +64,11 @@ class Coordinator(OwnerCalls[Operation]):
     # ---- the fast path handles simple requests until something unusual happens
 
     def allows_fast_path(self, client: Hashable, now: float) -> bool:
-        """True if the client's request may take the fast path: no queue, overload or slow node."""
+        """True if the client's next request may take the fast path.
+
+        It may not if the coordinator has queued requests or is at its limits, if some node is slow
+        to mint, or if this client has recently read large values.
+        """
         fairness, limit = self._fairness, self._limit
         limit.is_shared = fairness.is_shared(client, now)
         has_room = limit.has_room and self._unanswered < self._limits.in_flight
@@ -90,11 +94,14 @@ class Coordinator(OwnerCalls[Operation]):
     def take_over(
         self, request: FastPathRequest, is_answered: bool, sent: SentCalls, now: float, wall_ms: int
     ) -> tuple[list[Out], list[tuple[ToNode, SentCall]]]:
-        """Move a request from the fast path to the state machines, which replay it from the start.
+        """Continue a request on the slow path after the fast path has started it.
 
-        Calls that the fast path has already `sent` are not repeated; their replies are reused.
-        Returns the effects to perform, and the calls that still await a reply, each as a pair of
-        the state machine's call and the matching call of the fast path.
+        The state machines replay the request from the start. `sent` holds the calls that the fast
+        path has already made to nodes, which are not sent again. `is_answered` is True if the
+        client already has its answer.
+
+        Returns the effects to perform, and the calls that still await a reply. Each such call is a
+        pair: the effect that the replay produced, and the fast path's record of the same call.
         """
         if not is_answered:
             self._count_answered(request.client, request.weight, not request.is_put, 0.0)
@@ -119,11 +126,7 @@ class Coordinator(OwnerCalls[Operation]):
         return self._effects(), awaited
 
     def _begin_again(self, request: FastPathRequest, sent: SentCalls) -> list[Out]:
-        """Replay the start of a fast-path request in new state machines, and return their effects.
-
-        Calls that already have a reply come first, in order of arrival, so that the replay computes
-        its answer from the same R replies as the fast path did.
-        """
+        """Create and start the state machines for a fast-path request. Return their effects."""
         assert request.message is not None
         self._now, self._wall_ms = request.began, request.wall_ms
         queued = QueuedRequest(request.client, request.to, request.message, request.deadline)
@@ -137,6 +140,8 @@ class Coordinator(OwnerCalls[Operation]):
             return math.inf if earlier is None or earlier.reply is None else earlier.at
 
         effects, self._out = self._out, []
+        # Replay the replies in their order of arrival, so that the answer is computed from the same
+        # R replies as on the fast path.
         return sorted(effects, key=replied_at)
 
     # ---- all other requests
@@ -161,7 +166,7 @@ class Coordinator(OwnerCalls[Operation]):
         return self.speculation.wakes_at()
 
     def on_wake(self, now: float, wall_ms: int, silence_s: Silence) -> list[Out]:
-        """Send each overdue mint to a second owner, if the budget for speculation allows it."""
+        """Send each overdue mint request to a second owner as well, subject to a rate limit."""
         self._now, self._wall_ms = now, wall_ms
         for call in self.speculation.late(now, silence_s):
             operation = self._by_call[call]
@@ -203,13 +208,13 @@ class Coordinator(OwnerCalls[Operation]):
             self._begin(Operation(before.request, before.results, group, self.routing))
 
     def _split_put(self, operation: Operation, send: Send) -> None:
-        """Restart a put as one put per route, because its keys no longer have the same owners.
+        """Split a batch of puts whose keys no longer have the same owners after a ring change.
 
-        Does nothing while a node is still minting the original put, because a second mint would
-        only create siblings.
+        The keys are regrouped by their new owners, and each group starts as a separate operation.
         """
         put, results = operation.state_machine, operation.results
         assert isinstance(put, Put) and isinstance(results, PutRequest)
+        # Do not split while another node is minting these puts: a second mint would add siblings.
         if put.on_split(send.node):
             self._close(operation)
             groups = results.split_again(operation.group, self.routing, self.speculation.slow)
@@ -319,7 +324,6 @@ class Coordinator(OwnerCalls[Operation]):
             self._perform(operation, operation.state_machine.on_suspected(node))
 
     def _on_answer(self, operation: Operation, sent: Call, end: Any) -> None:
-        """Pass a call's reply or failure to its state machine, combining split messages first."""
         if sent.combined is not None:
             end = sent.combined.on_end(sent.part, end)
             if end is None:

@@ -1,11 +1,11 @@
-"""Requests for exact keys at a coordinator, which forwards each operation to one of its owners.
+"""Handles requests for exact keys at a coordinator, by forwarding each operation to one owner.
 
 That owner proposes the change, and all owners vote on it (core/exact/). Any owner can propose, but
 the coordinator picks the first healthy one, so that proposers rarely compete. If that owner refuses
-or fails, the next one is tried, with the flag `again` if an earlier attempt may have started. After
-all owners were tried, the operation fails as unavailable, or is retried after a pause.
+or fails, the next one is tried. Once all owners were tried, the operation fails, unless a refusal
+was temporary or a write may still take effect. In those cases it is retried after a pause.
 
-Queueing, calls and deadlines are shared with ordinary keys (coordination/owner_calls.py).
+The base class (coordination/owner_calls.py) queues requests and tracks deadlines.
 """
 
 from __future__ import annotations
@@ -42,12 +42,9 @@ class RowGroup(KeyGroup):
 
 
 class OwnerRequest:
-    """One attempt to have an owner run some operations, with the history of earlier attempts.
+    """A coordinator's attempt to have one owner run a group of operations on exact keys.
 
-    `is_awaited` is True until the owner replies or is suspected. `again` is True if the attempt was
-    flagged as a possible duplicate. `tried` holds the owners that were already tried, and
-    `informed` those with which the coordinator has exchanged views. `may_retry` is True if some
-    owner's refusal was only temporary.
+    It also records which owners were tried before and why they refused.
     """
 
     __slots__ = (
@@ -67,15 +64,16 @@ class OwnerRequest:
         self.group = group
         self.rows = rows
         self.node = b""
+        # `again`: sent as a possible duplicate. `is_awaited`: no reply yet, and not suspected.
         self.again = self.is_awaited = False
         self.pauses = 0
         self.begin_round()
 
     def begin_round(self) -> None:
         self.tried: frozenset[bytes] = frozenset()
-        self.informed: frozenset[bytes] = frozenset()
+        self.informed: frozenset[bytes] = frozenset()  # owners with which views were exchanged
         self.reason: Failure | None = None
-        self.may_retry = False
+        self.may_retry = False  # some owner's refusal was only temporary
 
     def next(self, rows: Sequence[int]) -> OwnerRequest:
         following = OwnerRequest(self.group, rows)
@@ -85,7 +83,7 @@ class OwnerRequest:
         return following
 
     def on_refused(self, why: Failure) -> None:
-        """Record an owner's refusal for the client. Permanent reasons override temporary ones."""
+        """Record why an owner refused, keeping the most serious reason to report to the client."""
         self.may_retry = self.may_retry or why.code in TEMPORARY
         if self.reason is None or _severity(why) > _severity(self.reason):
             self.reason = why

@@ -1,8 +1,9 @@
 """Collects the results of a client's operations on exact keys at a coordinator.
 
-An operation may be sent to several owners, but takes effect only once, because they recognise its
-id. A failed condition, however, is not always recorded, so another attempt could still succeed.
-Such a result is final only when no other attempt is outstanding (rule known-outcomes).
+The coordinator may send an operation to several owners in turn. It takes effect at most once,
+because the key stores the ids of applied operations. The id of a write whose condition failed is
+not always stored, so a duplicate of that write could still succeed. Such a failure is therefore
+reported only if it was stored or no duplicate is in flight (rule known-outcomes).
 """
 
 from __future__ import annotations
@@ -15,10 +16,10 @@ from dynamo_ray.core.settings import Limits
 
 
 class ExactResults(RowResults):
-    """The results so far of a client's operations on exact keys, one row per operation.
+    """The results so far of a client's operations on exact keys, indexed as in the request.
 
-    `copies` counts, per row, the attempts that may still take effect. `last_at` is the time after
-    which no further owner is tried.
+    `copies[i]` is the number of attempts of operation i that may still take effect. After the
+    monotonic time `last_at`, the coordinator starts no new attempts.
     """
 
     def __init__(
@@ -64,7 +65,11 @@ class ExactResults(RowResults):
         )
 
     def reply(self, wall_ms: int = 0) -> ExactDone:
-        """Build the client's reply, omitting the current values of refused writes if too large."""
+        """Build the reply to the client.
+
+        A write whose condition failed normally returns the key's current value. These values are
+        omitted if together they exceed the limit `batch_bytes`.
+        """
         refused = [row for row, end in enumerate(self._ends) if end != End.DONE]
         if self.size(refused) > self._most_bytes:
             for row in refused:

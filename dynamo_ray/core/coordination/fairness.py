@@ -21,11 +21,11 @@ LATELY_S = 60.0
 
 
 class QueuedRequest:
-    """A client's request that waits to be started, one group of keys at a time.
+    """A client's request that waits in the coordinator's queue.
 
-    `waiting` holds the groups that have not started, in reverse order, or None until the request is
-    split. No group is started after `begin_by`, because it would probably miss `deadline`. `steps`
-    records a trace, if the client requested one.
+    The request is split into groups of keys with the same owners, which start one at a time.
+    `waiting` holds the groups not yet started (None before the split). Groups still waiting at the
+    time `begin_by` fail, because they would probably not finish by `deadline`.
     """
 
     __slots__ = ("begin_by", "client", "deadline", "message", "steps", "to", "waiting")
@@ -45,7 +45,7 @@ class QueuedRequest:
         self.deadline = deadline
         self.begin_by = deadline if begin_by is None else begin_by
         self.steps = steps
-        self.waiting: list[Any] | None = None
+        self.waiting: list[Any] | None = None  # in reverse order
 
 
 class ClientQueue:
@@ -85,7 +85,7 @@ class Fairness:
         return (count + 1) * clients <= most
 
     def is_light(self, request: QueuedRequest) -> bool:
-        """True if the request is small and its client is not busy, so it may skip the queue."""
+        """True if the request may skip the queue: it is small, and its client is nearly idle."""
         message = request.message
         if request.client in self._queues:
             return False
@@ -142,7 +142,10 @@ class Fairness:
     # ---- groups in progress
 
     def weight(self, client: Hashable, weight: int, reads: int) -> int:
-        """Return `weight` plus the bytes that this client's `reads` are expected to return."""
+        """Estimate a request's total work: `weight`, plus the expected bytes of `reads` values.
+
+        The size of a value is estimated from the client's recent gets.
+        """
         return weight + self._value_sizes.get(client, 0) * reads
 
     def reads_much(self, client: Hashable) -> bool:

@@ -1,12 +1,11 @@
 """The state machine of a get: read from the owners, answer after R replies, then read repair.
 
-Only owners count towards R, and only if they can prove that they hold all writes that they
-acknowledged (rule proven-copies). If too few do, a strict get fails. A sloppy get also reads from
-stand-ins, and returns the states that it found as a degraded result, or fails if it found none. The
-failure is reported as overload if R owners could have answered with less load.
+A reply counts towards R only if it comes from an owner whose partition is not doubted (rule
+proven-copies). If there are fewer than R such replies, a strict get fails. A sloppy get then reads
+from stand-ins as well. It returns the states that it finds, flagged as degraded, and fails for the
+keys that it does not find.
 
-Replies are compared as bytes and merged only where they differ. Read repair waits for all replies,
-so that each outdated node gets one message (Dynamo §4.5, §5).
+Read repair waits for all replies, so that each outdated owner gets one message (Dynamo §4.5, §5).
 """
 
 from __future__ import annotations
@@ -55,7 +54,11 @@ class Get:
         self.missed: list[bytes] = []
 
     def start(self) -> list[OperationEffect]:
-        """Read from the healthy owners and, if fewer than R, from suspected ones and stand-ins."""
+        """Send the read to all healthy owners.
+
+        If there are fewer than R, also send it to suspected owners and, unless the get is strict,
+        to stand-ins.
+        """
         suspected = self._route.suspected
         healthy = [owner for owner in self._route.owners if owner not in suspected]
         effects = [effect for owner in healthy for effect in self._fetch_from(owner)]
@@ -89,7 +92,10 @@ class Get:
     def on_refused(
         self, node: bytes, code: int, request: Any = None, text: str = ""
     ) -> list[OperationEffect]:
-        """Handle a node's refusal. If its reply would be too long, the whole get fails."""
+        """Handle a node's refusal of the read.
+
+        If the node refused because its reply would exceed the size limit, the whole get fails.
+        """
         if code == Code.TOO_LONG and not self.answered:
             return self._give_up(Code.TOO_LONG)
         if code in BUSY and node in self._pending.intersection(self._route.owners):
@@ -153,7 +159,7 @@ class Get:
         return self._fetch_from_stand_ins() if short else []
 
     def _fetch_from_stand_ins(self) -> list[OperationEffect]:
-        """Read from one stand-in per owner, because any of them may hold a missed write."""
+        # Read from up to N stand-ins, because any of them may hold a write that owners missed.
         if self._strict:
             return []
         effects: list[OperationEffect] = []
@@ -196,6 +202,7 @@ class Get:
         """Return (code, required, received, message) for a get that missed its read quorum."""
         counted = len(self._counted)
         if counted + self._busy >= self._r:
+            # The quorum would have been met if no owner had been overloaded.
             return Code.OVERLOADED, self._r, counted, TOO_MUCH
         return Code.UNAVAILABLE if in_time else Code.UNKNOWN, self._r, counted, ""
 

@@ -37,11 +37,11 @@ class MintedKeys:
         self.live: Sequence[int] = range(len(mint.keys))
 
     def on_minted(self, minted: Minted, w: int, doubtful: bool) -> bool:
-        """Record the first reply to the mint. Return True if the minter must be sent an update.
+        """Record the new states, contexts and failures from the first reply to the mint.
 
-        `doubtful` means that another node may mint the same puts. Then a refusal is not final, and
-        marks are added to the states and contexts to cover that duplicate (versions/repeats.py).
-        The minter needs an update if its own copy lacks these marks.
+        `doubtful` is True if a second node may mint the same puts. In that case each state gets a
+        mark that identifies its put (versions/repeats.py). Returns True if that changed a state,
+        which must then be sent back to the minting node.
         """
         states, self._contexts = minted.states, minted.clocks
         if doubtful or self._mint.again:
@@ -61,9 +61,9 @@ class MintedKeys:
         return states != minted.states
 
     def on_late(self, minted: Minted) -> bool:
-        """Merge a late reply from a second node that minted the same puts.
+        """Merge the reply of a second node that minted the same puts into the recorded results.
 
-        The writer's contexts are extended to cover both versions. Returns True if a state changed.
+        Returns True if that changed the state of any key.
         """
         states, contexts = list(self._merge.states), list(self._contexts)
         late_contexts = minted.clocks
@@ -85,7 +85,10 @@ class MintedKeys:
         return self._merge if owner is None else replace(self._merge, hint_for=owner)
 
     def outcome(self, code: Code, w: int, received: int, reason: str) -> PutOutcome:
-        """Return the result for the caller. Every key that the minter accepted gets `code`."""
+        """Build the result of the batch of puts.
+
+        Keys that were minted get the status `code`. The others keep the failure from their mint.
+        """
         if code == Code.OK:
             return PutOutcome(self._contexts, tuple(self._failures))
         failures = [
@@ -113,10 +116,10 @@ def _marks(mint: Mint) -> list[Dot]:
 
 
 def _merged_siblings(mint: Mint, states: Sequence[bytes | None]) -> Sequence[bytes | None]:
-    """Return `states` with all concurrent puts to the same key merged into one state.
+    """Return `states` with all concurrent puts to the same key combined into one state.
 
-    The last of these puts gets the merged state and the earlier ones get None, so that the other
-    owners merge once per key.
+    `states` has one entry per put. The entry of a key's last concurrent put holds the combined
+    state, and the entries of its earlier ones become None.
     """
     if mint.contexts.count(CONCURRENT) < 2:
         return states
@@ -144,5 +147,5 @@ def _failure(row: int, code: int, w: int) -> Failure:
 
 
 def _reported_code(code: int, doubtful: bool) -> int:
-    """Return `code`, or UNKNOWN if another node may have applied the put (rule known-outcomes)."""
+    # If another node may have applied the put, this refusal is not final (rule known-outcomes).
     return Code.UNKNOWN if doubtful and code not in ALWAYS_REFUSED else code

@@ -28,8 +28,9 @@ from dynamo_ray.core.messages.messages import (
 class Call(NamedTuple):
     """A request that a coordinator sent to a node.
 
-    `send` is what the state machine requested, and `part` is what was actually sent. They differ if
-    the ring has changed meanwhile. `combined` collects the replies if the message was split.
+    `send` is the message and node that the state machine requested. `part` is the message and node
+    actually used, which can differ after a ring change. If the message was split across several
+    nodes, `combined` collects their replies.
     """
 
     send: Send
@@ -45,12 +46,8 @@ class Call(NamedTuple):
 class Operation(KeyGroup):
     """A put or get in flight, for those keys of a client request that share a route.
 
-    `end` is the time after which no message of the operation is sent or takes effect. It stops a
-    coordinator that was paused from bringing back deleted data (rule joint-removal).
-
-    `ring` and `suspected` are the ring and the suspected nodes at the operation's creation.
-    `reached` maps each actual receiver to the nodes that its messages were meant for, so that one
-    copy never counts for two owners. `begun_ms` is the wall time of the start.
+    After the monotonic time `end`, no message of the operation is sent or takes effect. Otherwise a
+    long-delayed write could bring back a key after its tombstone was removed (rule joint-removal).
     """
 
     __slots__ = (
@@ -77,12 +74,15 @@ class Operation(KeyGroup):
         self.state_machine: Put | Get = group.state_machine
         self.begun_ms = 0
         self.end = self.deadline + 2 * routing.settings.times.linger_s
+        # The suspected nodes and the ring at the start, to detect later changes.
         self.suspected = routing.suspected
         self.ring = routing.ring
+        # For each node that was sent messages, the nodes for which they were meant. This keeps one
+        # copy from counting for two owners.
         self.reached: dict[bytes, set[bytes]] = {}
 
     def is_obsolete(self, send: Send) -> bool:
-        """True if `send` is a mint that is no longer awaited, and so must not be sent again."""
+        """True if `send` is a mint request whose reply the put is no longer waiting for."""
         if not isinstance(send.message, Mint):
             return False
         return not (isinstance(self.state_machine, Put) and self.state_machine.mints_at(send.node))
@@ -101,7 +101,10 @@ class Operation(KeyGroup):
         return len({ring.owners(partition) for partition in message.partitions}) > 1
 
     def retry_parts(self, call: Call, ring: Ring, suspected: frozenset[bytes]) -> list[Part] | None:
-        """Return a refused call's message, split among the current owners, or None to give up."""
+        """Redirect a call to the current owners, after a node refused it due to a ring change.
+
+        Returns the messages to send, one per node, or None if the call cannot be retried.
+        """
         send = call.send
         if call.tries >= TRIES or self.is_obsolete(send):
             return None
@@ -132,7 +135,7 @@ class Operation(KeyGroup):
         return machine.on_failure(node, maybe_applied, message)
 
     def _is_free(self, parts: Sequence[Part], send: Send) -> bool:
-        """True if sending `parts` would not let one node's copy count twice towards the quorum."""
+        """True if the messages `parts` can replace `send` without one node counting twice."""
         others = _held_by(parts) - _held_by([send])
         return all(self.reached.get(node, set()) <= {send.node} for node in others)
 
@@ -150,7 +153,7 @@ def calls_of(send: Send, parts: Sequence[Part], before: Call | None = None) -> l
 
 
 def _held_by(sent: Iterable[Part | Send]) -> set[bytes]:
-    """Return the receivers of these messages, and the owners that their hints name."""
+    """Return the nodes that these messages go to, and the owners for which they stand in."""
     return {
         node for one in sent for node in (one.node, getattr(one.message, "hint_for", b"")) if node
     }

@@ -1,16 +1,13 @@
 """The base class of coordinators: it queues client requests and tracks the calls to nodes.
 
-`Coordinator` (ordinary keys) and `ExactRequests` (exact keys) decide what the replies mean. The
-base class starts requests fairly (coordination/fairness.py), matches replies to calls, and handles
-deadlines and suspected nodes. If a node refuses a call because its ring differs, both sides
-exchange views and the call is retried.
+It starts requests in a fair order (coordination/fairness.py), matches replies to calls, and handles
+deadlines and suspected nodes. If a node refuses a call because its ring differs, the coordinator
+exchanges views with that node and retries. The subclasses `Coordinator` (ordinary keys) and
+`ExactRequests` (exact keys) interpret the replies.
 
 A coordinator holds only the requests in flight, so any coordinator can serve any request, and
 losing one loses no data. Callers pass in the time: `now` is monotonic time in seconds, and
 `wall_ms` is wall time.
-
-Only unanswered requests count against the in-flight limit (rule bounded-resources). Answered ones
-may stay open while a node hangs, but the limit on open calls per node keeps their number small.
 """
 
 from __future__ import annotations
@@ -115,7 +112,7 @@ class OwnerCalls(ABC, Generic[G]):
 
     @property
     def in_flight(self) -> int:
-        """The number of queued requests plus open groups of keys, including answered ones."""
+        """The number of queued requests, plus the number of key groups still being processed."""
         return len(self._groups) + self._fairness.waiting
 
     # ---- events
@@ -137,6 +134,8 @@ class OwnerCalls(ABC, Generic[G]):
         """
         fairness, limit, most = self._fairness, self._limit, self._limits.in_flight
         limit.is_shared = fairness.is_shared(client, now)
+        # Only unanswered requests count against the limit. Answered ones may stay open while a node
+        # hangs, but the limit on open calls per node bounds them (rule bounded-resources).
         waiting = self._unanswered + fairness.waiting
         has_share = waiting >= most and fairness.has_share(client, most)
         refused = refusal(message, expires <= now, waiting, self._limits, has_share)
@@ -184,7 +183,7 @@ class OwnerCalls(ABC, Generic[G]):
     def on_suspected(
         self, suspected: frozenset[bytes], new: frozenset[bytes], now: float, wall_ms: int
     ) -> list[Out]:
-        """Update the suspected nodes, and stop waiting for the `new` ones. Late replies count."""
+        """Set the suspected nodes, and stop waiting for those that are newly suspected (`new`)."""
         self._now, self._wall_ms = now, wall_ms
         self.routing = replace(self.routing, suspected=suspected)
         for group in list(self._groups) if new else ():
@@ -253,7 +252,10 @@ class OwnerCalls(ABC, Generic[G]):
         return out
 
     def _start_next(self, request: QueuedRequest, is_light: bool = False) -> int:
-        """Start the request's next group of keys. Return the weight charged, 0 if `is_light`."""
+        """Start a queued request's next group of keys, and return the group's estimated work.
+
+        If `is_light` is set, the request bypasses the queue and its work counts as 0.
+        """
         if request.waiting is None:
             results, groups = self._split(request)
             request.waiting = list(reversed(groups))
@@ -315,7 +317,7 @@ class OwnerCalls(ABC, Generic[G]):
         is_awaited: bool = True,
         is_owner: bool = True,
     ) -> int:
-        """Register a call to a node and return its number. `kind` and `is_owner` are traced."""
+        """Register a call to a node, add it to the request's trace, and return its number."""
         self._last_call = call = self._last_call + 1
         if is_awaited:
             self._by_call[call] = group

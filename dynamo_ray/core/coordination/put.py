@@ -1,16 +1,15 @@
 """The state machine of a put: mint at one owner, copy to the others, answer after W copies.
 
-A coordinator cannot mint, because it has no counter that survives a restart. So it sends the value
-to one owner, gets back the delta, and sends the delta to the other owners. If the mint is refused,
-fails or is slow, the next candidate gets it with the same put ids, and the first reply counts.
+The coordinator sends the value to one owner, which mints a version and returns the delta. The
+coordinator then sends the delta to the other owners. If the first owner refuses, fails or is slow,
+the next node is asked to mint the same put, and the first reply counts.
 
-A node counts towards W once it has merged and persisted the delta. Stand-ins count under a sloppy
-quorum, but not under a strict one (Dynamo §4.5, §4.6). They replace owners that are unresponsive or
-overloaded, even after the caller has its answer. If no stand-in is available, the put waits for the
-owner or resends the copy until the deadline.
+A node counts towards W once it has persisted the delta. The copy for an unresponsive or overloaded
+owner goes to a stand-in, which counts towards W unless the put is strict (Dynamo §4.5, §4.6). If
+there is no stand-in, the put keeps trying the owner until the deadline.
 
-A put is reported as failed only if no node can have applied it. Otherwise its outcome is ok or
-unknown (rule known-outcomes). Late and duplicate events are harmless.
+A put is reported as failed only if no node can have applied it. Otherwise it is reported as
+successful or as "outcome unknown" (rule known-outcomes).
 """
 
 from __future__ import annotations
@@ -127,9 +126,9 @@ class Put:
         return self._mint_at_next() if is_due else []
 
     def on_split(self, node: bytes) -> bool:
-        """Cancel an unsent mint for `node`, because the keys no longer have the same owners.
+        """Cancel the mint for `node`, because this batch's keys no longer share their owners.
 
-        Returns True if no other node is minting, so that the put can restart as one put per route.
+        Returns True if no other node is minting, in which case the caller may split the batch.
         """
         self._minting.take_back(node)
         return not self._minting.in_progress
@@ -193,7 +192,7 @@ class Put:
         return effects + self._check_quorum()
 
     def on_deferred(self, node: bytes) -> list[OperationEffect]:
-        """Handle a node that cannot accept its copy now, by using a stand-in or retrying later."""
+        """Handle a node that cannot store the put now: use a stand-in, or else resend later."""
         effects = self._replace(node) if self._phase is Phase.SPREADING else None
         if effects is None:
             return []
@@ -206,7 +205,7 @@ class Put:
         return bool(self._deferred) and not self.answered
 
     def retry_deferred(self) -> list[OperationEffect]:
-        """Resend the copies that nodes could not accept, with exponential backoff over ticks."""
+        """Resend the put to nodes that could not store it, with exponential backoff."""
         self._retry_ticks += 1
         if self._retry_ticks & (self._retry_ticks - 1):
             return []
@@ -214,10 +213,8 @@ class Put:
         return [effect for node in later for effect in self._send(node)]
 
     def on_removed(self, nodes: frozenset[bytes]) -> list[OperationEffect]:
-        """Discard the acks of owners that left the cluster, and send copies to their replacements.
-
-        A replacement may have been rebuilt before the other owners had this put.
-        """
+        """Discard the acks of owners that left the cluster, and send the put to the new owners."""
+        # A new owner may have copied the partition before the other owners had this put.
         gone = nodes.intersection(self._route.owners)
         held = sorted(self._acks & gone) if self._phase is Phase.SPREADING else []
         self._removed |= gone
@@ -225,7 +222,10 @@ class Put:
         return [effect for node in held for effect in self._send(node)]
 
     def on_deadline(self) -> list[OperationEffect]:
-        """Time out the put or, if it is already answered, stop placing the remaining copies."""
+        """Time out the put with the result "outcome unknown".
+
+        If the caller already has its answer, stop replicating the put instead.
+        """
         if self.answered:
             self._phase = Phase.CLOSED
             return []
@@ -290,7 +290,10 @@ class Put:
         return effects
 
     def _replace(self, node: bytes) -> list[OperationEffect] | None:
-        """Send a failed node's copy to a stand-in. Return None if the node had no copy pending."""
+        """Send the put to a stand-in, because `node` has not stored it.
+
+        Returns None if no request to `node` was outstanding.
+        """
         if node in self._silent:  # a stand-in was already tried when it was suspected
             self._silent.discard(node)
             return []

@@ -96,17 +96,17 @@ class PutRequest(RowResults):
     def split_again(
         self, group: Group, routing: RoutingContext, slow: frozenset[bytes]
     ) -> list[Group]:
-        """Regroup the keys of a put that is not minted yet, because their routes have changed."""
+        """Return the keys of an unminted put in new groups, according to their current owners."""
         assert isinstance(group.state_machine, Put)
         return self._groups(group.rows, routing, slow, group.state_machine.doubtful)
 
     def retry_elsewhere(
         self, group: Group, outcome: PutOutcome, routing: RoutingContext, slow: frozenset[bytes]
     ) -> list[Group]:
-        """Return new groups that retry, at another node, the keys that the minter could not store.
+        """Return new groups that retry the keys which the minting node could not store.
 
-        Records the results of the group's other keys. If the minter refused none or all of the
-        keys, records nothing and returns an empty list.
+        The retry prefers a different minting node, and the results of the other keys are recorded
+        as final. If the node stored all of the keys or none, this does nothing and returns [].
         """
         refused = {f.index for f in outcome.failures if f.code in RETRIED_ELSEWHERE}
         if not 0 < len(refused) < len(group.rows):

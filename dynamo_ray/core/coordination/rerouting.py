@@ -2,10 +2,11 @@
 
 A message for the previous owner of a slot goes to the current owner, whose reply counts instead.
 That is safe, because the current owner holds all writes that the previous one acknowledged (rule
-sealed-handover). So the state machines of puts and gets need not handle ring changes.
+sealed-handover).
 
-If keys that shared a route now have different owners, the message is split and the replies are
-combined (coordination/combined_reply.py). A Mint is not split; it continues as separate puts.
+If the keys of one message now have different owners, the message is split and the replies are
+combined (coordination/combined_reply.py). Mints are the exception: the coordinator starts a
+separate put for each new group of keys.
 """
 
 from __future__ import annotations
@@ -36,10 +37,11 @@ def rerouted(
     message: Any,
     rows: Sequence[int] | None = None,
 ) -> list[Part] | None:
-    """Redirect a message for the node `meant_for` to the current owners, split as needed.
+    """Redirect a message to the nodes that replace `meant_for` in the current ring.
 
-    `owners` are the owners when the operation started. `rows`, if given, selects some of the keys.
-    Returns one Part per receiver, or None if some key has no suitable receiver.
+    `owners` are the keys' owners at the start of the operation. `rows`, if given, limits the
+    message to the keys at these indexes. Returns the messages to send, each with its node. Returns
+    None if redirecting could make one node count twice towards the quorum.
     """
     if type(message) not in COLUMNS:
         return None
@@ -61,7 +63,10 @@ def rerouted(
 def _redirect(
     present: tuple[NodeId, ...], owners: tuple[NodeId, ...], meant_for: NodeId, message: Any
 ) -> tuple[NodeId, Any] | None:
-    """Return (receiver, message) after the owners changed to `present`, or None if no node fits."""
+    """Return the node and message to use after the owners changed from `owners` to `present`.
+
+    Returns None if that node could count twice towards the quorum.
+    """
     if meant_for in owners:
         node = present[owners.index(meant_for)]
         # A node that owned another slot gets its own message, and must not count twice.

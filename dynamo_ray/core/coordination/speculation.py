@@ -1,13 +1,12 @@
-"""Speculative mints: if a mint takes unusually long, another owner is tried as well.
+"""Speculative mints: if a mint takes unusually long, another owner is asked to mint as well.
 
-This saves a put from waiting until the slow node is suspected. But two mints create two versions of
-one put, and if only one of them is overwritten, the old value reappears (rule known-outcomes). So
-the first node must start the mint within twice its p99 latency, or drop it. The second node is
-tried only after that time, plus the time for a reply.
+Without this, a put would wait until the slow node is suspected. But if both nodes mint, the put has
+two versions, and a later write might replace only one of them. To make that rare, the first node
+drops the request unless it can start it within twice its p99 latency. The second node is asked only
+after that time, plus the time for a reply (rule known-outcomes).
 
-A node counts as slow until it acknowledges a write, and meanwhile other nodes mint first. Only a
-small share of all mints may be speculative, so that overload is not doubled. If the coordinator's
-own timer fires late, it does not blame the nodes for missing replies.
+A node that was slow is tried after the other healthy owners, until it acknowledges a write. At most
+about 5 % of all mints are speculative, so that speculation does not worsen an overload.
 
 Times are in seconds of the coordinator's monotonic time.
 """
@@ -54,13 +53,19 @@ class Speculation:
         return (latencies.quantile(QUANTILE) if latencies else None) or UNKNOWN_S
 
     def patience_s(self, node: bytes) -> tuple[float, float]:
-        """Return the seconds in which `node` must start a mint, and until another node is tried."""
+        """Return two time-outs in seconds for a mint sent to `node`.
+
+        The node must start the mint within the first. After the second, another node is tried.
+        """
         usual_s = self.p99_s(node)
         begin_s = max(LEAST_S, 2 * usual_s)
         return begin_s, begin_s + max(ANSWER_S, usual_s)
 
     def on_paces(self, node: bytes, mints: int, took_s: Sequence[float]) -> None:
-        """Record that the fast path sent `mints` mints to `node`; `took_s` samples latencies."""
+        """Record that the fast path sent `mints` mint requests to `node`.
+
+        `took_s` holds the latencies of a sample of them.
+        """
         self._tokens = min(BURST, self._tokens + SHARE * mints)
         for one_s in (one_s for one_s in took_s if one_s <= FAULT_S):
             self._latencies.setdefault(node, Latencies()).add(one_s)
@@ -108,8 +113,8 @@ class Speculation:
     def late(self, now: float, silence_s: Silence) -> list[int]:
         """Return the call numbers of overdue mints, and record their nodes as slow.
 
-        `silence_s(node)` is the time since the node's last message. A mint is not overdue if its
-        node has sent a message since, because the reply is then probably on its way.
+        `silence_s(node)` is the time since the node's last message. A node that has sent other
+        messages since the mint request gets more time, because its reply is probably on its way.
         """
         found = []
         while self._timers and self._timers[0][0] <= now:
@@ -118,7 +123,8 @@ class Speculation:
                 continue
             node, sent_at = self._open[call]
             if now - due > LATE_WAKE_S or now - silence_s(node) > sent_at + LEAST_S:
-                self.postpone(call, now)  # the answer may have arrived without being read yet
+                # This timer fired late or the node is active, so the reply may be waiting unread.
+                self.postpone(call, now)
             else:
                 found.append(call)
         self.slow = self.slow.union(self._open[call][0] for call in found)
@@ -140,11 +146,9 @@ ENOUGH = 50  # the least number of samples for a quantile
 
 
 class Latencies:
-    """A latency histogram, in seconds, in which old samples decay.
+    """A latency histogram, in seconds, in which old samples gradually lose their weight.
 
-    Each bucket is 25 % wider than the previous one, so quantiles are at most 25 % too high, and
-    never too low unless they exceed the last bucket. All counts are halved when their sum reaches
-    KEEP.
+    Each bucket is 25 % wider than the previous one, so quantiles are up to 25 % too high.
     """
 
     __slots__ = ("_counts", "_samples", "_weight")

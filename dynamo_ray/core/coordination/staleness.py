@@ -1,15 +1,13 @@
 """Predicts and counts stale reads (Probabilistically Bounded Staleness, Bailis et al., VLDB 2012).
 
 A read misses a write if its first R replies all come from owners that do not have the write yet.
-From measured writes and reads, `misses` predicts for each W and R how long after its
-acknowledgement a write can be missed. With R + W > N that time is never above 0.
+From measured writes and reads, `misses` predicts for each W and R how long an acknowledged write
+can still be missed. The prediction ignores stand-ins and unresponsive nodes.
 
-The paper samples the delays of writes and reads independently, which needs synchronised system
-clocks and lets a read overtake a write that is queued at the same node. This module measures the
-difference of the two delays instead (`lags`).
+The paper uses one-way network delays, which can be measured only with synchronised system clocks.
+This module instead measures how long a write takes to become visible to reads at each node.
 
-The prediction ignores stand-ins and unresponsive nodes. `StaleReads` counts the stale reads that
-actually occur. All times are in ms.
+`StaleReads` counts the stale reads that actually occur. All times are in ms.
 """
 
 from __future__ import annotations
@@ -41,28 +39,28 @@ class Probe:
 
 @value
 class Lag:
-    """Estimates how long a write that was sent to one node stays invisible to reads there.
+    """Estimates a node's lag: the time from sending it a write until reads there see the write.
 
-    `merges` holds the node's sorted write latencies, and `lags` the quantiles of the invisible
-    time. A write with a high latency is assumed to have a correspondingly high lag.
+    `merges` holds the node's measured write latencies in ascending order, and `lags` holds the
+    quantiles of its lag. A write is assumed to be at the same quantile in both.
     """
 
     merges: Sequence[float]
     lags: Sequence[float]
 
     def of(self, took: float) -> float:
-        """Return how many ms a write stays invisible to reads, given its latency `took`."""
+        """Return the ms until a write becomes visible at this node, given its latency `took`."""
         rank = bisect_left(self.merges, took) * QUANTILES // len(self.merges)
         return min(took, self.lags[min(rank, QUANTILES - 1)])
 
 
 def lags(reads: Iterable[tuple[float, bool]]) -> list[float]:
-    """Estimate how long a write stays invisible at a node after it is sent. Return quantiles.
+    """Return quantiles of the time from sending a write to a node until reads there see it.
 
-    Each item of `reads` holds the time from sending the write to sending a read, and whether that
-    read missed the write. The miss rate is fitted as a non-increasing function of that time (pool
-    adjacent violators). If no read missed a write, all quantiles are -inf.
+    Each item of `reads` is one measurement: the time from sending a write to sending a read, and
+    whether the read missed the write. If no read missed a write, all quantiles are -inf.
     """
+    # Fit the miss rate as a non-increasing function of the delay (pool adjacent violators).
     in_order = sorted(reads)
     blocks: list[tuple[int, int, float]] = []  # misses, reads, and the end of the interval
     for at, (sent, is_missed) in enumerate(in_order):
@@ -83,9 +81,10 @@ def lags(reads: Iterable[tuple[float, bool]]) -> list[float]:
 def misses(probes: Iterable[Probe], lag_of: Mapping[str, Lag]) -> dict[Pair, list[float]]:
     """Predict how long after its acknowledgement a write can still be missed by a read.
 
-    Returns a sorted list of times for each (W, R), one per probe. The latencies of a probe are kept
-    together rather than sampled independently, because they are correlated.
+    Returns, for each pair (W, R), a sorted list with one predicted time in ms per measurement in
+    `probes`. `lag_of` estimates for each node how long a write takes to become visible there.
     """
+    # The latencies of one probe are correlated, so they are not sampled independently.
     found: dict[Pair, list[float]] = {}
     for probe in probes:
         minted = probe.minted
@@ -129,7 +128,7 @@ class Observation(NamedTuple):
 
 
 class ProbeCall(NamedTuple):
-    """The send and reply times of a request to a node. `is_stale` is set if a read was stale."""
+    """The send and reply times of one request. `is_stale` is True if a read missed the write."""
 
     node: str
     sent: float
@@ -186,10 +185,10 @@ EDGES_MS = (1, 2, 5, 10, 20, 50, 100, 200, 500, 1000, 10_000)
 
 
 class StaleReads:
-    """Counts a coordinator's reads, and its stale reads by the age of the missed write.
+    """Counts a coordinator's reads, and its stale reads by the age of the write that they missed.
 
-    A read was stale if a late reply contains an earlier write that the client's answer lacked. The
-    age is measured from the mint, so writes count even if they were not yet acknowledged.
+    A read is found to be stale when a node replies after the client was answered, and shows a write
+    that was minted before the read began but was missing from the answer.
     """
 
     __slots__ = ("_counts", "reads")

@@ -1,8 +1,8 @@
 """Records the trace of one request at a coordinator: every message to a node, and every reply.
 
 Recording continues after the client has its answer, until no reply is outstanding. It never affects
-how the request is handled. Arguments are in monotonic seconds, and the finished trace shows ms
-since the request arrived.
+how the request is handled. Times are passed in as monotonic seconds, and are reported in ms since
+the request arrived.
 """
 
 from __future__ import annotations

@@ -1,13 +1,12 @@
 """An owner's votes on exact keys (the acceptor of CASPaxos).
 
 The acceptor votes only if it has all earlier votes of its slot and knows the same lines (vote
-histories) as the proposer. Otherwise it refuses and returns its own lines. A ballot from other
-lines is refused, because an owner that began a new line does not know the old line's promises. Each
-ballot is promised only once, so it is harmless if two proposers create the same ballot.
+histories) as the proposer. Otherwise it refuses, and returns the lines that it knows.
 
-Promises need no fsync of their own. Instead, the acceptor occasionally reserves a range of ballots
-on disk. After a restart or a move of the slot, the whole range counts as promised for all keys of
-the partition (rules one-vote-history, one-promise and fsynced-votes).
+To avoid an fsync for every promise, the acceptor occasionally logs an upper limit for the ballots
+that it may promise, and keeps the promises themselves in memory. After a restart or a move of the
+slot, it treats that limit as promised for every key of the partition (rules one-vote-history,
+one-promise and fsynced-votes).
 """
 
 from __future__ import annotations
@@ -99,18 +98,19 @@ class Acceptor:
         return [self.registers.put(kept)] if kept else []
 
     def _owned(self, placement: Placement) -> Iterator[tuple[int, tuple[int, int]]]:
-        """Yield (partition, (slot, generation)) for each slot whose published owner is this node.
-
-        An inherited slot is skipped until this node has published it, because until then the view
-        has the previous owner's generation.
-        """
+        """Yield (partition, (slot, generation)) for each slot that this node owns."""
         for slot, owner in enumerate(placement.ring.slots):
             published = placement.view.slots.get(slot, Slot(0, placement.founded.slots[slot]))
+            # Skip an inherited slot until this node has published it, because until then the view
+            # has the previous owner's generation.
             if owner == published.owner == self._me:
                 yield slot // self._copies, (slot, published.generation)
 
     def record_founding(self, partitions: Iterable[int]) -> list[Record]:
-        """Record that this node lacks no votes in these partitions, because none were ever cast."""
+        """Mark this node's votes as complete in partitions where no vote was ever cast.
+
+        Returns the records to log.
+        """
         rows: list[Row] = []
         for partition in partitions:
             slot, generation = self._slots[partition]
@@ -132,11 +132,17 @@ class Acceptor:
         return memory
 
     def take_over(self, partition: int, memory: Memory) -> None:
-        """Treat all ballots that were reserved before a restart or a move as promised."""
+        """Treat the ballot `memory.reserved` as promised for all keys of the partition.
+
+        Promises up to that ballot are not logged, so a restart or a move may have lost them.
+        """
         self._promised[partition] = max(memory.reserved, self._promised.get(partition, NO_BALLOT))
 
     def mark_incomplete(self, partitions: Iterable[int]) -> list[Record]:
-        """Record that this node may lack votes in these partitions, even if the log write fails."""
+        """Mark these partitions as possibly lacking votes, and return the records to log.
+
+        The node stops voting in them, even if the records cannot be logged.
+        """
         rows: list[Row] = []
         for partition in partitions:
             memory = self.memory(partition)
@@ -179,7 +185,7 @@ class Acceptor:
     # ---- votes
 
     def on_vote(self, to: Any, message: Vote, now_ms: int) -> list[Record | Reply]:
-        """Vote on each key of a request. The reply is held back until its data is fsynced."""
+        """Vote on each key of a request. The reply is held back until the votes are fsynced."""
         rows: list[Row] = []
         votes: list[KeyVote] = []
         columns = message.ballots, message.contents, message.following, message.accepted
@@ -204,7 +210,7 @@ class Acceptor:
         return [*changed, *self.registers.reply(to, voted, shown)]
 
     def register(self, partition: int, key: bytes) -> Register:
-        """Return a key's register. A missing key gets an empty one with the floor's promise."""
+        """Return a key's register, or an empty one with the floor's promised ballot if absent."""
         encoded = self.registers.maps[partition].get(key)
         memory = self.memory(partition)
         register = NOTHING if encoded is None else register_from(encoded)
@@ -213,7 +219,10 @@ class Acceptor:
         return Register(promised, register.accepted, register.content)
 
     def age_ms(self, partition: int, key: bytes, content: bytes, now_ms: int) -> int:
-        """Return the ms since this node first saw the value's TTL, or 0 if it has no TTL."""
+        """Return how many ms ago this node first saw the write that set the value's lifetime.
+
+        Returns 0 if the value never expires.
+        """
         ttl_ms, since = lifetime_of(content)
         if not ttl_ms:
             if self._since:
@@ -231,6 +240,8 @@ class Acceptor:
         ballot, content, following, sender_accepted = request
         promised, accepted, held = self.register(*place)
         if ballot != NO_BALLOT:
+            # Each ballot is promised only once, so two proposers may safely create the same one. A
+            # ballot of other lines is refused, because an heir does not know their promises.
             is_free = ballot > promised or (ballot == promised and content is not None)
             if not is_free or not is_under(ballot, memory.lines):
                 return KeyVote(False, promised=promised)
@@ -248,7 +259,7 @@ class Acceptor:
     def _promise(
         self, place: Place, memory: Memory, ballot: bytes, register: Register, rows: list[Row]
     ) -> None:
-        """Store a promise. It is normally logged only if its ballot exceeds the reserved range."""
+        # A promise up to the reserved ballot normally needs no log record of its own.
         if ballot > memory.reserved:
             reserved = ballot_of(memory.lines, number_of(ballot) + RESERVED, LAST)
             rows.append(self.store(place[0], memory._replace(reserved=reserved)))
@@ -256,7 +267,7 @@ class Acceptor:
             rows.append((*place, register.to_bytes()))
 
     def on_failed(self, partitions: Iterable[int]) -> None:
-        """Drop the cached state of partitions that were rolled back after a log failure."""
+        """Drop the cached metadata of partitions that were rolled back after a log failure."""
         self._placed = None
         for partition in partitions:
             self._memories.pop(partition, None)

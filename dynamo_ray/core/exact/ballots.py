@@ -5,9 +5,8 @@
     ballot    lines, number (u64), node id (8 bytes); b"" is lower than every ballot
     register  length (u16), promised ballot, length (u16), accepted ballot, content
 
-Numbers are big-endian, so ballots can be compared as bytes, and the lines take precedence. A slot
-whose votes were lost gets a new line with a greater number. Two sets of lines are merged by taking
-the greater line of each slot (rule one-vote-history).
+Numbers are big-endian, so comparing two ballots as bytes compares their lines first, then their
+numbers. A slot whose votes were lost gets a new line with a greater number (rule one-vote-history).
 """
 
 from __future__ import annotations

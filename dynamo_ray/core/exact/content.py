@@ -1,18 +1,15 @@
 """The content of an exact key, and the pure function that applies an operation to it.
 
-A content is encoded as a header, one entry per remembered operation, and the value:
+Besides the value, a content stores the ids and results of recent writes, so that a retry gets the
+same result and is not applied twice. An id is kept until its client reports the write as finished,
+or for `REMEMBERED_MS`. A write whose id is older than that is refused (rule known-outcomes).
 
-    header  has a value (u8), version (u64), lifetime in ms (u64), id of the operation that set the
-            lifetime (16 bytes), greatest forgotten id (16 bytes), number of entries (u16)
-    entry   operation id (16 bytes), the id's time minus the client's `settled_ms` (u32),
-            outcome (u8), version (u64), sum of an add (i64)
+A content is encoded as a header, one entry per stored id, and the value:
 
-A content remembers recent operations, so that a retry gets the same result and is not applied
-twice. An id is kept until its client reports the operation as finished, or for `REMEMBERED_MS`. An
-operation whose id may have been forgotten is refused as too late (rule known-outcomes).
-
-A refused write is remembered only if it is flagged as a retry, so that a delayed duplicate gets the
-same result.
+    header  has a value (u8), version (u64), lifetime in ms (u64), id of the write that set the
+            lifetime (16 bytes), greatest id no longer stored (16 bytes), number of entries (u16)
+    entry   id (16 bytes), ms by which the client's oldest unfinished write preceded it (u32),
+            outcome (u8), version (u64), result of an add (i64)
 """
 
 from __future__ import annotations
@@ -50,7 +47,10 @@ class Operation(NamedTuple):
 
 
 class Result(NamedTuple):
-    """The result of an operation on an exact key. `end` is the outcome, or None if unknown."""
+    """The result of an operation on an exact key.
+
+    `end` is the outcome. It is None if the operation was refused as too old to be deduplicated.
+    """
 
     end: End | None
     version: int = 0
@@ -118,7 +118,7 @@ def apply(content: Content, operation: Operation) -> tuple[Content, Result]:
     written = _written(content, operation)
     if isinstance(written, End):
         refusal = Result(written, content.shown, content.value)
-        # A duplicate of the operation must get the same result.
+        # A refused retry is stored, so that a delayed duplicate gets the same result.
         return _remembering(content, operation, refusal) if operation.again else content, refusal
     total = written.value if operation.kind == Kind.ADD else None
     result = Result(End.DONE, written.version, total)
@@ -162,7 +162,7 @@ def _sum(held: bytes | None, amount: bytes | None) -> int | None:
 
 
 def _remembered(content: Content, id_: bytes) -> Result | None:
-    """Return the recorded result of the operation `id_`, or None if it is not remembered."""
+    """Return the stored result of the write with id `id_`, or None if the content has none."""
     done, at = content.done, content.done.find(id_)
     while at >= 0 and at % ENTRY.size:
         at = done.find(id_, at + 1)
@@ -175,12 +175,15 @@ def _remembered(content: Content, id_: bytes) -> Result | None:
 
 
 def _may_be_forgotten(content: Content, id_: bytes) -> bool:
-    """True if the operation `id_` is so old that it may have been applied and then forgotten."""
+    """True if the write `id_` is so old that the content no longer shows whether it was applied."""
     return id_ <= content.forgotten or TIME.unpack_from(id_)[0] < _settled_ms(content.done, id_)
 
 
 def _settled_ms(done: bytes, id_: bytes) -> int:
-    """Return the time before which the client that sent `id_` has finished all operations."""
+    """Return the time before which all operations of the client that issued `id_` have finished.
+
+    The time is read from `done`, the key's encoded list of recent writes. It is 0 if not known.
+    """
     client = id_[CLIENT]
     at = done.rfind(client)
     while at >= 0 and at % ENTRY.size != CLIENT.start:
@@ -192,7 +195,7 @@ def _settled_ms(done: bytes, id_: bytes) -> int:
 
 
 def _remembering(content: Content, operation: Operation, result: Result) -> Content:
-    """Return the content with the operation and its result added to the remembered operations."""
+    """Return the content with the operation's id and result added to its list of recent writes."""
     is_sum = result.end == End.DONE and result.value is not None
     total, id_ = int(result.value or b"0") if is_sum else NO_SUM, operation.id
     assert result.end is not None
@@ -204,11 +207,7 @@ def _remembering(content: Content, operation: Operation, result: Result) -> Cont
 
 
 def pruned(content: Content) -> Content:
-    """Return the content after forgetting the operations that are finished or too old.
-
-    Age is measured against the median time of the remembered ids, so that no single wrong system
-    clock decides which operations may still be retried.
-    """
+    """Return the content without the ids of writes that are finished or too old to be retried."""
     if len(content.done) <= ENTRY.size:
         return content
     settled: dict[bytes, int] = {}
@@ -217,6 +216,7 @@ def pruned(content: Content) -> Content:
         settled[id_[CLIENT]] = TIME.unpack_from(id_)[0] - before_ms
     open_ = [row for row in rows if TIME.unpack_from(row[0])[0] >= settled[row[0][CLIENT]]]
     ids = sorted([row[0] for row in open_])
+    # Measure age against the median timestamp, so that no single wrong system clock decides it.
     (agreed_ms,) = TIME.unpack_from(ids[(len(ids) - 1) // 2])
     oldest = since = TIME.pack(max(0, agreed_ms - REMEMBERED_MS)).ljust(ID_BYTES, b"\0")
     if len(ids) > REMEMBERED:
@@ -231,8 +231,6 @@ def pruned(content: Content) -> Content:
 
 
 def is_ahead(id_: bytes, wall_ms: int) -> bool:
-    """True if the time in an operation id is more than a day ahead of `wall_ms`.
-
-    Such ids are refused, because they would later make all other clients' ids look too old.
-    """
+    """True if the timestamp in an operation id is more than a day ahead of `wall_ms`."""
+    # Such an id would make the ids of all other clients look too old.
     return bool(wall_ms) and bool(id_) and TIME.unpack_from(id_)[0] > wall_ms + AHEAD_MS

@@ -1,15 +1,15 @@
 """Recovers a slot's votes on exact keys after its node or disk was lost.
 
-The heir begins a new line (vote history), and copies all registers from N - Q + 1 other owners,
-where Q is a majority. It stores them in one log record, and then starts to vote.
+The heir begins a new line (vote history), and copies all registers from enough other owners to
+overlap with every majority. It stores the registers in one log record, and then starts to vote.
 
-Each owner stores the new line durably before it sends a page, and from then on ignores votes of the
-old line. Every value that a majority had accepted until then is held by at least one of the copied
-owners. Later values are accepted by a majority without the heir.
+Before an owner sends its registers, it durably stores the new line, and from then on it ignores
+votes of the old line. This keeps a delayed old vote from completing a majority for a value that the
+heir has not copied.
 
-Owners that lack votes themselves do not count. If too few others remain, the heir waits until an
-operator accepts the loss (`accept_loss`). It then merges what all owners still have, and raises all
-versions far above any that may have been used (rule one-vote-history).
+An owner that lacks votes itself cannot be copied from. If too few others remain, the heir waits
+until an operator accepts the data loss. It then merges what all owners still have, and raises all
+version numbers far enough that none is used twice (rule one-vote-history).
 """
 
 from __future__ import annotations
@@ -37,7 +37,9 @@ from dynamo_ray.core.messages.messages import Code, Refused, Reply, Send
 AT_ONCE = 8
 AGAIN_MS = 500
 VOTES_MISSING = Refused(
-    Code.NOT_READY, "this node also lacks votes of the partition; copy them from another owner"
+    Code.NOT_READY,
+    "this node cannot send the partition's exact keys, because it lacks votes on them itself;"
+    " copy them from another owner",
 )
 
 
@@ -84,7 +86,10 @@ class Heirs:
         return self._ring.copies - (self._ring.copies // 2 + 1) + 1
 
     def on_incarnation(self, incarnation: bytes) -> None:
-        """Set the unique id for new lines. Recovery of votes cannot start before this call."""
+        """Derive the id for new lines (vote histories) from the node's incarnation.
+
+        Lost votes are not recovered until this has been called.
+        """
         self._id = incarnation[-8:]
 
     def on_ring(self, ring: Ring) -> None:
@@ -94,7 +99,10 @@ class Heirs:
                 del self._heirs[partition]
 
     def accept_loss(self, partitions: Iterable[int]) -> set[int]:
-        """Let recovery go ahead despite lost votes. Return the given partitions that lack votes."""
+        """Allow these partitions to recover from whatever votes remain, even if that loses writes.
+
+        Returns those of the partitions in which this node lacks votes.
+        """
         lost = self._acceptor.without_votes.intersection(partitions)
         self._accepts_loss |= lost
         for partition in lost:
@@ -147,7 +155,7 @@ class Heirs:
     # ---- replies to heirs
 
     def on_inherit(self, to: Any, message: Inherit) -> list[Record | Reply]:
-        """Handle an heir's request: store its lines durably, then send a page of registers."""
+        """Send an heir a page of registers, after durably storing the lines in its request."""
         acceptor, partition = self._acceptor, message.partition
         rows = acceptor.merge_lines(partition, message.lines)
         out: list[Record | Reply] = [acceptor.registers.put(rows)] if rows else []
@@ -176,7 +184,7 @@ class Heirs:
     # ---- copying
 
     def _begin(self, partition: int, now_ms: int) -> Iterator[Any]:
-        """Start to recover a partition's votes, in a new line unless a previous try began one."""
+        """Start to copy a partition's registers from the other owners, and yield the effects."""
         acceptor, owned = self._acceptor, self._acceptor.slot_of(partition)
         assert owned is not None
         memory, copy = acceptor.memory(partition), owned[0] % self._ring.copies
@@ -206,7 +214,10 @@ class Heirs:
         return [Send(node, request)]
 
     def _recover_with_loss(self, partition: int, heir: Heir) -> Record:
-        """Finish a recovery with data loss: use the surviving registers and raise all versions."""
+        """Finish a recovery from the surviving registers, although some writes may be lost.
+
+        All version numbers are raised, so that those of lost writes are never used again.
+        """
         own = self._acceptor.registers.maps[partition]
         keys = [key for key in own if key != KEY]
         memory = self._acceptor.memory(partition)

@@ -1,13 +1,13 @@
-"""An owner's per-partition metadata for exact keys (Memory), stored beside the registers.
+"""An owner's per-partition metadata for exact keys (class Memory), stored beside the registers.
 
     lines     the partition's lines (vote histories), as far as this node knows them
-    held      the slot, generation and line of which this node has all votes, or b"" if none
-    floor     the greatest promise, operation id and version of all removed keys
+    held      the slot, generation and line for which this node has all votes, or b"" if none
+    floor     the greatest promised ballot, operation id and version of all removed keys
     reserved  the highest ballot that may have been promised without a log record
 
-A node's votes count only while it owns the slot in that generation and the line is current. A node
-that receives a slot with its registers continues the line; otherwise it begins a new one. Received
-registers stay `SEALED` until the move completes, because it may fail (rule one-vote-history).
+The node may vote only while `held` matches the slot that it owns, that slot's generation and its
+current line. During a move, the receiver flags `held` as SEALED, which means that it has the votes
+but may not use them until it owns the slot (rule one-vote-history).
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ HELD, SEALED = 1, 2
 
 
 class Floor(NamedTuple):
-    """The promise, operation id and version assumed for every exact key without a register."""
+    """The promised ballot, operation id and version assumed for an exact key without a register."""
 
     promised: bytes = NO_BALLOT
     id: bytes = NO_ID
@@ -72,10 +72,10 @@ class Memory(NamedTuple):
         return self.held == held_of(slot, generation, line_of(self.lines, copy))
 
     def kept(self, slot: int, generation: int, copy: int) -> Memory:
-        """Return this metadata updated for the node owning `slot` in `generation`.
+        """Return this metadata with the node's votes carried over to `generation` of its `slot`.
 
-        The votes stay valid if they were received for this generation in a move, or if this node
-        already held them in the previous generation.
+        Votes are carried over if the node had them in the previous generation, or received them in
+        the move that began this one. Otherwise the metadata is returned unchanged.
         """
         line = line_of(self.lines, copy)
         before = held_of(slot, generation - 1, line) if generation else b""
@@ -84,7 +84,7 @@ class Memory(NamedTuple):
         return self
 
     def given(self, me: bytes, slots: Mapping[int, Slot]) -> Memory:
-        """Return this metadata with its votes invalidated if another node now owns the slot."""
+        """Return this metadata with the votes marked invalid if node `me` has lost their slot."""
         if self.held:
             _, slot, generation = SLOT.unpack_from(self.held)
             now = slots.get(slot)

@@ -1,8 +1,8 @@
 """A storage node's state machine for exact keys, which dispatches events to its components.
 
-The Proposer runs clients' operations, the Acceptor votes, Heirs recovers lost votes, and the Sweep
-finds expired values and old tombstones. The node requests its own vote in the same way as the votes
-of other owners (rules one-vote-history, one-promise and fsynced-votes).
+`Proposer` runs clients' operations, `Acceptor` votes, `Heirs` recovers lost votes, and `Sweep`
+finds expired values and old tombstones. The proposer requests the node's own vote with the same
+message that it sends to the other owners (rules one-vote-history, one-promise and fsynced-votes).
 """
 
 from __future__ import annotations
@@ -26,7 +26,9 @@ from dynamo_ray.core.messages.messages import Code, Effect, LocalCaller, Refused
 from dynamo_ray.core.settings import Settings
 
 CHORE_MS = 1000
-TOO_MUCH = Refused(Code.OVERLOADED, "the node has too many operations on exact keys in progress")
+TOO_MUCH = Refused(
+    Code.OVERLOADED, "the node has too many operations on exact keys in progress; retry later"
+)
 Out = Effect | Record
 
 
@@ -52,7 +54,7 @@ class Owner:
     def begin(
         self, placement: Placement, unsure: Iterable[int] = (), is_new: bool = False
     ) -> list[Record]:
-        """Initialise the node's votes at startup, and return the records to log.
+        """Determine at startup in which partitions the node may vote. Return the records to log.
 
         `unsure` lists partitions whose votes may be lost. `is_new` means that the node never voted.
         """
@@ -81,7 +83,10 @@ class Owner:
     def on_request(
         self, to: Any, message: Any, expires_ms: int, now_ms: int, no_room: Refused | None = None
     ) -> list[Out]:
-        """Handle a request. If `no_room` is set, writes that need more space get that refusal."""
+        """Handle a request about exact keys, and return the effects.
+
+        If the node is out of space, `no_room` is the refusal for writes that make a value larger.
+        """
         if isinstance(message, Operate):
             if self._proposer.in_flight >= self._max_in_flight:
                 return [Reply(to, TOO_MUCH)]

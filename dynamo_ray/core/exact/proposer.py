@@ -1,12 +1,11 @@
 """One owner's proposals on exact keys (the proposer of CASPaxos).
 
-All operations that wait for a key are batched into one round. If they change nothing, the proposer
-only checks that a majority has accepted the same ballot. Otherwise it runs prepare and accept.
-Owners that accept a ballot also promise the next one, so the next round can skip the prepare.
+All operations that wait for the same key are batched into one round. If they change nothing, the
+proposer only checks that a majority has accepted the same ballot. Otherwise it runs the prepare and
+accept phases. Each accept also prepares the next ballot, so the next round can skip its prepare.
 
-A refused round is retried with a greater ballot, after exponential backoff. The retry recognises
-operations that were already accepted by their ids. Any owner may propose, but coordinators choose
-the first healthy one, so proposers rarely compete (rules one-promise and known-outcomes).
+A refused round is retried with a greater ballot, after exponential backoff. The key stores the ids
+of applied operations, so the retry applies none twice (rules one-promise and known-outcomes).
 """
 
 from __future__ import annotations
@@ -58,12 +57,7 @@ class Step(Enum):
 
 
 class Round:
-    """A CASPaxos round in progress for one key.
-
-    `votes` holds the successful replies in the current step. `refused` holds the owners that
-    refused, `without_votes` those of them that lack earlier votes, and `lost` the unreachable ones.
-    `own_accepted` and `own_content` are this node's accepted ballot and content at the start.
-    """
+    """A CASPaxos round in progress for one key, with the owners' replies in its current phase."""
 
     __slots__ = (
         "applied",
@@ -92,7 +86,7 @@ class Round:
         self.tries = tries
         self.results: list[tuple[PendingOperation, Result, int]] = []
         self.ballot = self.following = self.own_accepted = NO_BALLOT
-        self.own_content = b""
+        self.own_content = b""  # with `own_accepted`, this node's register at the start
         self.lines = b""
         self.content = Content()
         self.applied: list[PendingOperation] = []
@@ -103,10 +97,10 @@ class Round:
     def begin_step(self, step: Step, lines: bytes, ballot: bytes, now_ms: int) -> None:
         """Start the next phase of the round, and discard the votes of the previous one."""
         self.step, self.lines, self.ballot, self.began_ms = step, lines, ballot, now_ms
-        self.votes: dict[bytes, KeyVote] = {}
+        self.votes: dict[bytes, KeyVote] = {}  # the successful replies
         self.refused: set[bytes] = set()
-        self.lost: set[bytes] = set()
-        self.without_votes: set[bytes] = set()
+        self.lost: set[bytes] = set()  # unreachable owners
+        self.without_votes: set[bytes] = set()  # owners that refused because they lack votes
 
 
 class Proposer:
@@ -133,7 +127,7 @@ class Proposer:
 
     @property
     def in_flight(self) -> int:
-        """The number of rounds in progress. Rounds that are backing off count twice."""
+        """The number of Paxos rounds in progress. A round that is waiting to retry counts twice."""
         return len(self._rounds) + len(self._pauses)
 
     # ---- events
@@ -234,14 +228,11 @@ class Proposer:
     # ---- rounds
 
     def _begin_next(self, place: Place, out: list[Effect]) -> None:
-        """Start a round for a key's queued operations, unless one is already in progress.
-
-        A round that only removes a tombstone is abandoned in favour of the new one.
-        """
+        """Start a round for a key's queued operations, unless one is already in progress."""
         queue, current = self._queues.get(place), self._rounds.get(place)
         if not queue or (current is not None and not current.is_removal):
             return
-        self._rounds.pop(place, None)
+        self._rounds.pop(place, None)  # abandons a round that only removes a tombstone
         self._expire(queue, out)
         owners = self._ring.owners(place[0])
         reachable = len(owners) - len(self._unreachable.intersection(owners))
@@ -255,7 +246,7 @@ class Proposer:
             self._begin_round(current, out)
 
     def _begin_round(self, current: Round, out: list[Effect]) -> None:
-        """Start a round with a read, an accept or a prepare, depending on the local register."""
+        """Start a round in the first phase that it needs: read, prepare or accept."""
         acceptor, place = self._acceptor, current.place
         register = acceptor.register(*place)
         lines = acceptor.memory(place[0]).lines
@@ -480,13 +471,13 @@ class Proposer:
 
 
 def _latest(votes: list[KeyVote]) -> tuple[Content, int]:
-    """Return the content with the greatest ballot among the votes, and its age in ms.
+    """Return the content with the greatest accepted ballot among the votes, and its age in ms.
 
-    If no owner has accepted a content, return the merged floor. The age is the greatest one
-    reported, which is safe because the value was written before any owner saw it.
+    If no owner has accepted a content, return an empty one based on the owners' floors.
     """
     latest = max([vote.accepted for vote in votes])
     shown = [vote for vote in votes if vote.accepted == latest]
+    # The greatest age is safe, because the value was written before any owner saw it.
     age_ms = max([vote.age_ms for vote in shown])
     if latest != NO_BALLOT:
         return content_from(shown[0].content or b""), age_ms

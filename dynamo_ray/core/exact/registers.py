@@ -1,8 +1,8 @@
 """A node's registers of exact keys, whose changes stay invisible to others until they are fsynced.
 
-A vote that is lost in a power failure could be cast again differently. So at every durability
-level, a reply waits until the registers that it shows are fsynced. If the log fails, the unsynced
-changes can safely be rolled back, because no other node has seen them (rule fsynced-votes).
+Paxos is safe only if a node never forgets a vote that it has sent. So at every durability level, a
+reply waits until the registers in it are fsynced. If the log fails, the unsynced changes can safely
+be rolled back, because no other node has seen them (rule fsynced-votes).
 """
 
 from __future__ import annotations
@@ -20,7 +20,10 @@ Place = tuple[int, bytes]  # partition and key
 
 @value
 class Record:
-    """Effect: log and fsync these registers, then call `on_synced`. None deletes a register."""
+    """Effect: log and fsync these registers, then call `on_synced`.
+
+    `states` holds the encoded register of each key, or None to delete it.
+    """
 
     position: int
     partitions: Sequence[int]
@@ -64,13 +67,13 @@ class Registers:
         return Record(self._position, partitions, keys, states)
 
     def promise(self, place: Place, register: bytes) -> bool:
-        """Store a promise in memory only. Return False, changing nothing, if it must be logged.
+        """Try to store a register with a new promise in memory only, without logging it.
 
-        It must be logged if the key has an unsynced record. It must also be logged after a failed
-        append that is still in the log, because a restart could revive an accept with a lower
-        ballot.
+        Returns False, and changes nothing, if the caller must log the register instead.
         """
         partition, key = place
+        # The promise must be logged if the key has an unsynced record, or if a failed append is
+        # still in the log: a restart could then revive an accept with a lower ballot.
         if place in self._pending or self._is_torn:
             return False
         self.maps[partition][key] = register
@@ -78,7 +81,11 @@ class Registers:
         return True
 
     def watch(self, partition: int) -> dict[bytes, None]:
-        """Start to track a partition's changes. Return its keys; changed keys are added later."""
+        """Start to track which keys of a partition change, for a move.
+
+        Returns a dict that initially holds all keys. The caller removes each key that it has sent,
+        and a key is added again whenever it changes.
+        """
         self._watched[partition] = watched = dict.fromkeys(self.maps[partition])
         return watched
 
@@ -116,9 +123,8 @@ class Registers:
     def on_failed(self, cut_back: bool) -> tuple[list[Reply], list[int]]:
         """Roll back all changes since the last fsync, because the log failed to store them.
 
-        Returns the deferred replies, which must not be sent, and the affected partitions.
-        `cut_back` is True if the failed records were truncated from the log, so that a restart
-        cannot find them.
+        `cut_back` is True if the failed records were truncated from the log. Returns the replies
+        that were waiting for the fsync and are now invalid, and the partitions that were affected.
         """
         touched: dict[int, None] = {}
         self._is_torn = not cut_back
@@ -138,5 +144,6 @@ class Registers:
         return [reply for _, reply in waiting], list(touched)
 
 
+# A named function rather than a lambda, so that Registers can be copied.
 def _ignore_change(partitions: Sequence[int], keys: Sequence[bytes]) -> None:
-    """Do nothing. This default callback is a named function so that its owner can be copied."""
+    """Do nothing. This is the default callback for changes to registers."""

@@ -64,7 +64,7 @@ class PendingOperation:
     def fail(
         self, code: Code, required: int, received: int, text: str = "", clock: int = 0
     ) -> None:
-        """Finish the operation as failed, or as unknown if an owner may have accepted it."""
+        """Fail the operation with `code`, or with UNKNOWN if an owner may have accepted it."""
         if self.is_over:
             return
         self.is_over = True
@@ -73,10 +73,10 @@ class PendingOperation:
         self.request.on_failure(self.row, (code, required, received, text), clock)
 
     def end(self, answer: Result, left_ms: int, forgotten: bytes) -> None:
-        """Finish the operation with its result.
+        """Finish the operation with the result `answer`.
 
-        If the operation's id was too old to check for duplicates, it fails as expired, or as
-        unknown if it was already sent in an accept.
+        `left_ms` is the value's remaining lifetime. `forgotten` is the greatest operation id that
+        the key no longer stores, from which the client learns which timestamps are still accepted.
         """
         if self.is_over:
             return

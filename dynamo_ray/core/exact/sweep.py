@@ -1,9 +1,11 @@
 """Finds expired values and old tombstones of exact keys, so that they can be removed.
 
-At each tick a node checks a few of its exact keys. An expired value is deleted by running a get on
-it. A tombstone is kept while retries of earlier operations may arrive. Then all owners accept it
-under one ballot, and each removes it (rule one-promise). The partition's first owner does this
-work. The other owners try later, in case the first one lacks the key or fails.
+At each tick a node checks a few of its exact keys. If a value has expired, the node runs a get on
+it, which replaces it with a tombstone. A tombstone is kept for as long as earlier writes may be
+retried. To remove it, all owners must first accept it under the same ballot (rule one-promise).
+
+The partition's first owner does this work. The other owners wait longer before they do the same, in
+case the first one lacks the key or has failed.
 """
 
 from __future__ import annotations
@@ -59,11 +61,9 @@ class Sweep:
         return expired, tombstones
 
     def _may_try(self, key: bytes, now_ms: int) -> bool:
-        """Return True in a pseudo-random one of every `TICKS_BETWEEN` ticks.
-
-        With skewed system clocks, all owners may want to remove a tombstone at once. If they all
-        tried at every tick, their ballots would block each other and clients' writes.
-        """
+        """Decide pseudo-randomly whether to try to remove the key's tombstone at this tick."""
+        # With skewed system clocks, all owners may want to remove a tombstone at once. If they all
+        # tried at every tick, their ballots would block each other and clients' writes.
         return crc32(self._me + key + now_ms.to_bytes(8, "big")) % TICKS_BETWEEN == 0
 
     def _walk(self) -> Iterator[Place | None]:
@@ -80,7 +80,7 @@ class Sweep:
 
 
 def last_ms(content: bytes) -> int:
-    """Return the wall time in the id of the last operation that an encoded content records."""
+    """Return the timestamp in ms of the last write to an exact key, given its encoded content."""
     *_, forgotten, count = HEAD.unpack_from(content)
     done = content[HEAD.size + (count - 1) * ENTRY.size :] if count else forgotten
     return int(TIME.unpack_from(done)[0])

@@ -1,10 +1,11 @@
-"""Transfers a slot's votes on exact keys to its next owner, which continues the same line.
+"""Sends a slot's votes on exact keys to the receiver of a move, so that no vote is lost.
 
-The giver sends all registers, and resends those that change. It then stops voting, and sends the
-remaining changes and the partition's metadata. It votes again only if the move fails. Each page
-carries the move's token (repair/receive.py), so a delayed page cannot overwrite a later one.
+The giver sends all registers in pages, and resends those that change. It then stops voting, and
+sends the remaining changes and the partition's metadata. It votes again only if the move fails.
+Each page carries a token that identifies the move, so the receiver can refuse delayed pages of an
+earlier attempt (repair/receive.py).
 
-A node of a release without exact keys can receive a slot only if no votes were ever cast for it
+A node whose release has no exact keys can receive a slot only if no votes were ever cast for it
 (rules one-vote-history and sealed-handover).
 """
 
@@ -40,8 +41,8 @@ class VoteTransfer:
     def next(self, token: bytes, is_closed: bool) -> Entrust:
         """Return the next page of registers to send to the receiver of the move.
 
-        Once the giver has stopped voting (`is_closed`), the last page adds the partition's
-        metadata.
+        `is_closed` is True once the giver has stopped voting. The final page after that also
+        contains the partition's metadata.
         """
         stored, keys = self._acceptor.registers.maps[self._partition], list[bytes]()
         registers, size = list[bytes | None](), 0

@@ -1,13 +1,12 @@
 """Checks that a node and the sender of a request agree on the owners (rule same-ring).
 
-Most requests carry the epoch of one partition's owners. Requests that remove data (Confirm, Reap)
-or span all partitions (Range) carry the epoch of the whole ring. A stand-in that delivers a copy
-sends the special epoch OWNERS, which any current owner accepts. The epoch is None in a node's
-requests to itself, and in requests that do not depend on owners.
+If the epoch in a request differs from the node's own, the node refuses the request. Both sides then
+exchange views before a retry. Which epoch a request carries depends on its kind:
 
-If the epochs differ, the node refuses the request, and both sides exchange views before a retry. So
-no node serves a partition that it gave away, and no tombstone is removed while some member does not
-know a new node.
+- Most requests carry the epoch of one partition's owners.
+- Requests that remove tombstones or span all partitions carry the epoch of the whole ring.
+- A stand-in that delivers a copy sends the constant OWNERS, which any current owner accepts.
+- A node's requests to itself, and requests that do not depend on the owners, carry None.
 """
 
 from __future__ import annotations
@@ -24,9 +23,13 @@ from dynamo_ray.core.values import value
 
 OWNERS = b""
 OTHER_EPOCH = Refused(
-    Code.OTHER_EPOCH, "the sender and this node disagree on the owners; exchange views and retry"
+    Code.OTHER_EPOCH,
+    "the sender and this node disagree on who owns the partition; exchange views and retry",
 )
-CLOSED = Refused(Code.NOT_READY, "this node is handing the partition over; try another node")
+CLOSED = Refused(
+    Code.NOT_READY,
+    "this node is moving the partition to another node and accepts no writes to it; retry shortly",
+)
 
 
 @value
@@ -48,9 +51,10 @@ def epoch_for(ring: Ring, message: Any) -> bytes:
 def judge(
     ring: Ring, owned: frozenset[int], closed: frozenset[int], message: Any, epoch: bytes | None
 ) -> Refused | None:
-    """Return the refusal for a request with a wrong epoch or a blocked write, else None.
+    """Return a refusal if this node must not serve the request, or None if it may.
 
-    `owned` holds the node's partitions, and `closed` those that accept no writes during a move.
+    A request is refused if its `epoch` does not match the node's `ring`, or if it writes to a
+    partition in `closed`, which the node is moving away. `owned` holds the node's partitions.
     """
     if epoch is None:
         return None

@@ -3,9 +3,9 @@
 A message is encoded as the fields of its dataclass, in order. Messages from clients are fully
 validated. Messages from members are trusted, because members hold the cluster's secret.
 
-Clients of the first releases do not know that a single key can fail because of overload, and would
-not retry. So that failure is encoded as UNAVAILABLE with `received` equal to `required`, a
-combination that no other failure has.
+For compatibility, a key that failed with OVERLOADED is sent as UNAVAILABLE, because old clients
+retry only that code. The failure's fields `received` and `required` are set to the same number,
+which tells newer clients to convert the code back.
 """
 
 from __future__ import annotations
@@ -134,7 +134,8 @@ TOO_OLD = Refused(
 # Refuses a put that keeps the current expiry, while some member would misread that as a lifetime.
 KEEPS_NONE = Refused(
     Code.BAD_REQUEST,
-    "a put cannot keep the current expiry until all members are upgraded; pass a lifetime instead",
+    "a put can keep a key's current expiry only after all members of the cluster are upgraded;"
+    " until then, pass an explicit lifetime (TTL)",
 )
 
 
@@ -175,7 +176,10 @@ def _decode_overload(failure: Failure) -> Failure:
 
 
 def _mint_getter(cls: Any) -> Callable[[Any], tuple[Any, ...]]:
-    """Return an encoder for Mint that omits a false `again`, which releases before 0.6 reject."""
+    """Return an encoder for Mint that omits the field `again` if it is False.
+
+    Releases before 0.6 reject a Mint that has this field.
+    """
     getter = _getter(cls)
     return lambda message: getter(message) if message.again else getter(message)[:-1]
 
@@ -235,7 +239,9 @@ def _with_failures(message: Any) -> Any:
             failures = [_decode_overload(failure) for failure in failures]
         return replace(message, failures=tuple(failures))
     except TypeError as error:
-        raise BadMessageError("malformed reply: its list of failures cannot be decoded") from error
+        raise BadMessageError(
+            "malformed reply from a member: its list of failed keys cannot be decoded"
+        ) from error
 
 
 def _check_client(message: ClientPut | ClientGet | ClientExact | ClientRange) -> None:
@@ -257,7 +263,10 @@ def _check_client(message: ClientPut | ClientGet | ClientExact | ClientRange) ->
         )
     _check_columns(columns)
     if not are_valid(message.options):
-        raise BadMessageError("r or w must be from 0 to 2^31 - 1, and flags must be booleans")
+        raise BadMessageError(
+            "invalid request options: the quorum (r or w) must be an integer from 0 to 2^31 - 1,"
+            " and `strict` and `again` must be booleans"
+        )
     if isinstance(message, ClientPut):
         _check_put(message)
 
@@ -267,10 +276,14 @@ def _check_columns(columns: tuple[tuple[Any, Any], ...]) -> None:
     count = len(first) if isinstance(first, list | tuple) else -1
     for column, types in columns:
         if not isinstance(column, list | tuple) or len(column) != count:
-            raise BadMessageError("malformed request: each list must have one entry per key")
+            raise BadMessageError(
+                "malformed request: the keys and their arguments must be lists of equal length"
+            )
         if not types.issuperset(map(type, column)):
             names = " or ".join(sorted(one.__name__ for one in types))
-            raise BadMessageError(f"malformed request: a list has an entry that is not {names}")
+            raise BadMessageError(
+                f"malformed request: a key or one of its arguments is not of type {names}"
+            )
 
 
 def _check_exact(message: ClientExact) -> None:
@@ -285,38 +298,59 @@ def _check_exact(message: ClientExact) -> None:
         )
     )
     if type(message.settled_ms) is not int or not 0 <= message.settled_ms < 2**63:
-        raise BadMessageError("the request field settled_ms must be an integer from 0 to 2^63 - 1")
+        raise BadMessageError(
+            "malformed request: the field `settled_ms` must be an integer from 0 to 2^63 - 1"
+        )
     if type(message.again) is not bool:
-        raise BadMessageError("the request field `again` must be true or false")
+        raise BadMessageError("malformed request: the field `again` must be a boolean")
     if not message.keys:
         return
     if not _EXACT_KINDS.issuperset(message.kinds):
-        raise BadMessageError("an exact operation must be a get, put, delete, add or restore")
+        raise BadMessageError(
+            "an operation on an exact key must be a get, put, delete, add or restore"
+        )
     ttls_ms = set(message.ttls_ms) - {KEPT_MS}
     if ttls_ms and (min(ttls_ms) < 0 or max(ttls_ms) > TTL_MAX_MS):
         raise BadMessageError("a value's lifetime (TTL) must be from 0 to 100 years")
     if any(version is not None and not 0 <= version < 2**63 for version in message.conditions):
-        raise BadMessageError("the version in a condition must be an integer from 0 to 2^63 - 1")
+        raise BadMessageError(
+            "the expected version of an exact key must be an integer from 0 to 2^63 - 1"
+        )
     conditions = zip(message.kinds, message.conditions, strict=True)
     if any(kind == Kind.RESTORE and not version for kind, version in conditions):
-        raise BadMessageError("a restore must pass the key's backed-up version as its condition")
+        raise BadMessageError(
+            "a request to restore an exact key must include the key's backed-up version"
+        )
     for kind, value, id_ in zip(message.kinds, message.values, message.ids, strict=True):
         if len(id_) != (0 if kind == Kind.GET else PUT_ID_BYTES):
-            raise BadMessageError(f"a write needs a {PUT_ID_BYTES}-byte id, and a get an empty id")
+            raise BadMessageError(
+                f"malformed request for an exact key: the operation id must be {PUT_ID_BYTES} bytes"
+                " long for a write, and empty for a get"
+            )
         if (value is None) != (kind in (Kind.GET, Kind.DELETE)):
-            raise BadMessageError("a put, add or restore needs a value; a get or delete takes none")
+            raise BadMessageError(
+                "malformed request for an exact key: a put, add or restore must have a value,"
+                " and a get or delete must not"
+            )
         if kind == Kind.ADD and not is_number(value or b""):
-            raise BadMessageError(f"the amount to add must be an integer of up to {DIGITS} digits")
+            raise BadMessageError(
+                f"the amount to add to an exact key must be an integer of up to {DIGITS} digits"
+            )
 
 
 def _check_range(message: ClientRange) -> None:
     if type(message.prefix) is not bytes or type(message.after) is not bytes:
         raise BadMessageError("`prefix` and `after` of a request to list keys must be bytes")
-    for name, number, least in (("the page size", message.most, 1), ("r", message.r, 0)):
+    for name, number, least in (
+        ("the page size", message.most, 1),
+        ("the read quorum r", message.r, 0),
+    ):
         if type(number) is not int or not least <= number < 2**31:
-            raise BadMessageError(f"{name} must be an integer from {least} to 2^31 - 1")
+            raise BadMessageError(
+                f"cannot list keys: {name} must be an integer from {least} to 2^31 - 1"
+            )
     if type(message.exact) is not bool:
-        raise BadMessageError("the request field `exact` must be true or false")
+        raise BadMessageError("malformed request to list keys: `exact` must be a boolean")
 
 
 def is_number(text: bytes) -> bool:

@@ -1,11 +1,11 @@
 """Messages about exact keys, each of which is a linearizable register (core/exact/).
 
-A client sends ClientExact to a coordinator, which sends Operate to one owner, which sends Vote to
-all owners. Inherit and Entrust copy registers to a new owner, and Forget removes tombstones.
+A client sends ClientExact to a coordinator. The coordinator sends Operate to one owner, and that
+owner sends Vote to all owners. Inherit and Entrust copy registers to a new owner, and Forget
+removes tombstones.
 
-An operation has a kind, a value and a condition. The condition is the version that the key must
-have: 0 means that the key must be absent, and None accepts any version. The version of an exact key
-is a counter that never repeats, so it can serve as a fencing token.
+An operation has a kind, a value and a condition. The condition is the version number that the key
+must have: 0 means that the key must be absent, and None accepts any version.
 """
 
 from __future__ import annotations
@@ -69,12 +69,15 @@ class ClientExact:
 
 @value
 class ExactDone:
-    """The reply to a batch of operations on exact keys, as parallel lists.
+    """The reply to a batch of operations on exact keys, as lists with one entry per operation.
 
-    `ends` holds the outcomes. A get or a failed condition returns the key's current version and
-    value. A write returns the new version, and an add also returns the sum. `left_ms` is the
-    value's minimum remaining lifetime, or 0 if it never expires. `clock` is a time in ms that the
-    client's next operation ids must exceed. `failures` lists the operations that have no result.
+    - `ends`: the outcome, such as "done" or "condition not met".
+    - `versions`: the key's version number after the operation.
+    - `values`: the key's value after a get, an add or a failed condition.
+    - `left_ms`: the value's minimum remaining lifetime, or 0 if it never expires.
+
+    `failures` lists the operations that have no result. The timestamps in the client's next
+    operation ids must be greater than `clock`.
     """
 
     KIND: ClassVar[int] = 61
@@ -104,14 +107,14 @@ class Operate:
 
 @value
 class Vote:
-    """A proposer's CASPaxos request to an owner, for several keys with the same route.
+    """A proposer's CASPaxos request to an owner, as lists with one entry per key.
 
-    For each key, an empty ballot is a read, a ballot without a content is a prepare, and a ballot
-    with a content is an accept. An accept also requests a promise for the ballot in `following`, if
-    that is not empty.
+    The entry in `ballots` is empty for a read. With a ballot, the request is a prepare if the entry
+    in `contents` is None, and an accept otherwise. The other lists hold:
 
-    `lines` are the partition's lines (vote histories) as the proposer knows them. `accepted` is the
-    proposer's own accepted ballot; an owner with the same one omits the content from its reply.
+    - `following`: the next ballot, which the owner is to promise along with an accept.
+    - `lines`: the partition's lines (vote histories) as the proposer knows them.
+    - `accepted`: the proposer's own accepted ballot. An owner with the same one sends no content.
     """
 
     KIND: ClassVar[int] = 64
@@ -145,10 +148,12 @@ class Voted:
 class KeyVote(NamedTuple):
     """An owner's reply to a read, prepare or accept for one exact key.
 
-    `done` is False if the owner refused. Then either `promised` is a conflicting ballot, or `lines`
-    shows that the owner knows different lines or lacks votes. `accepted` is the ballot of
-    `content`, which is None if the proposer already has it. `age_ms` is how long the owner has
-    known the value's lifetime. `floor` is set if the owner has accepted nothing for the key.
+    - `done`: True if the owner granted the request, False if it refused.
+    - `lines`: the owner's lines, set if they differ from the proposer's or it cannot vote.
+    - `promised`, `accepted`: the owner's promised and accepted ballots.
+    - `content`: the accepted content, or None if the proposer already has it.
+    - `age_ms`: the time since the owner first saw the write that set the value's lifetime.
+    - `floor`: the partition's floor, set if the owner has accepted nothing for this key.
     """
 
     done: bool
@@ -179,8 +184,8 @@ class Inherit:
 class Inherited:
     """A page of registers for an heir, sorted by key. `last` is True for the final page.
 
-    `memory` is the sender's metadata of the partition (core/exact/memory.py). If the sender knows
-    different lines than the heir, it returns them in `lines`, and the page is empty.
+    `memory` is the sender's encoded metadata of the partition (core/exact/memory.py). If the heir's
+    lines (vote histories) are out of date, the page is empty and `lines` holds the current ones.
     """
 
     KIND: ClassVar[int] = 67

@@ -1,23 +1,27 @@
-"""The kind numbers of administrative requests and their replies, whose fields are plain values.
+"""The kind numbers of administrative requests and their replies.
+
+Each message is shown with its fields:
 
     request                     purpose                           reply
-    VIEW []                     get the whole view                VIEWED [rows, charter JSON]
-    NEWS [rows]                 announce new entries of a view    HEARD []
-    DIGESTS [digests]           compare views (gossip.py)         KNOWN [buckets, rows]
+    VIEW []                     get the whole view                VIEWED [entries, charter JSON]
+    NEWS [entries]              announce new entries of a view    HEARD []
+    DIGESTS [digests]           compare views (gossip.py)         KNOWN [buckets, entries]
     STATUS []                   get a member's status             STATUSED [JSON]
     WHERE [key]                 locate a key                      LOCATED [JSON]
     SCAN [partition, after]     get a page of keys                SCANNED [keys, size, complete]
     COPY [partition, after]     get a page of keys and states     COPIED [keys, states, size,
-    LIST [partition, after]     get a page of exact keys                  complete]
+                                                                          complete]
+    LIST [partition, after]     get a page of exact keys          COPIED, with summaries as states
     REPAIR [partition or -1]    repair one partition or all now   REPAIRED [JSON]
 
-REPAIR with a second field True also accepts the loss of votes, and needs the cluster's secret. LIST
-returns summaries (marks.py) in place of states. A request to an owner may include an epoch.
+A page starts after the key `after`, and is the last one if it has fewer than `size` keys.
+`complete` is False if the node may lack writes or votes that it acknowledged (rule proven-copies).
+A request to an owner may also include an epoch.
 
-A page with fewer than `size` keys is the last one. `complete` is false if the node may lack writes
-that it acknowledged, or votes of its slot (rule proven-copies).
+REPAIR takes an optional second field. If it is True, exact keys are recovered even if that loses
+writes, and the sender must hold the cluster's secret.
 
-The kinds of the data path are in messages.py. Kind 0 belongs to the package `wire`.
+The kinds of puts and gets are in messages.py. Kind 0 belongs to the package `wire`.
 """
 
 from __future__ import annotations

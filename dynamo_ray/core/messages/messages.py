@@ -1,7 +1,7 @@
 """The requests, replies, effects and outcomes of puts and gets, as immutable data.
 
 A message covers a list of keys and has parallel lists (columns), whose i-th entries belong to the
-i-th key. The expiry, epoch and call number are not part of a message, but of its envelope.
+i-th key. A request's deadline, epoch and call number are sent in the frame around the message.
 
 Clients send ClientPut and ClientGet to a coordinator, which replies with PutDone and GetDone.
 Coordinators send Mint, Merge and Fetch to nodes, which reply with Minted, Merged and Fetched. Any
@@ -55,9 +55,9 @@ BUSY = frozenset({Code.OVERLOADED, Code.EXPIRED})
 class Mint:
     """A request that a node create a new version of each key. A value of None is a delete.
 
-    `contexts` holds clocks or None. If the receiver is a stand-in, `hint_for` names the owner.
-    `again` is True if the puts may already have been minted elsewhere (versions/repeats.py); nodes
-    before release 0.6 refuse that flag.
+    `contexts` holds the clock that each writer had read, or None to overwrite. If the node is a
+    stand-in, `hint_for` names the owner that it replaces. `again` is True if another node may
+    already have minted these puts (versions/repeats.py).
     """
 
     KIND: ClassVar[int] = 10
@@ -68,7 +68,7 @@ class Mint:
     put_ids: Sequence[bytes]
     ttls_ms: Sequence[int]
     hint_for: bytes = b""
-    again: bool = False
+    again: bool = False  # nodes before release 0.6 refuse a Mint with this flag
 
 
 @value
@@ -150,7 +150,10 @@ class Fetched:
 
 @value
 class Frames:
-    """Replies that the fast path has encoded, and the calls to refuse if the log write fails."""
+    """Replies that the fast path has already encoded for the wire.
+
+    If the log append for their writes fails, the calls numbered in `calls` are refused instead.
+    """
 
     frames: bytes
     calls: Sequence[int] = ()
@@ -167,7 +170,7 @@ class Refused:
 
 @value
 class AllRefused:
-    """One refusal that answers several fast-path calls, in place of their prepared replies."""
+    """One refusal that is sent as the reply to each of several fast-path calls."""
 
     calls: Sequence[int]
     refused: Refused
@@ -175,9 +178,10 @@ class AllRefused:
 
 @value
 class ClientPut:
-    """A client's batch of puts and deletes, as parallel lists.
+    """A client's batch of puts and deletes, as lists with one entry per key.
 
-    A context is a token from an earlier call, None to overwrite, or b"" to add a sibling.
+    An entry of `contexts` is the causal context from an earlier get or put. It may also be None to
+    overwrite the key, or b"" to add a sibling.
     """
 
     KIND: ClassVar[int] = 40
@@ -208,7 +212,8 @@ def is_too_new(code: int, request: Any) -> bool:
 class Failure(NamedTuple):
     """The failure of the key at `index` of a request.
 
-    `required` and `received` are the needed and actual replies, or the allowed and actual size.
+    For a missed quorum, `required` and `received` are numbers of replies. For a key or value that
+    is too large, they are the allowed and the actual size in bytes.
     """
 
     index: int  # type: ignore[assignment]  # harmlessly shadows tuple.index
@@ -231,8 +236,8 @@ class PutDone:
 class GetDone:
     """The reply to a client's gets: each key's state, or None if it is absent or the get failed.
 
-    `seals` authenticate the contexts of the keys. `degraded` says whether fewer than R owners
-    replied, either as one bool for all keys or as a list of the affected indexes.
+    `seals` holds an authentication tag for each key's causal context. `degraded` lists the indexes
+    of the keys for which fewer than R owners replied; True means all keys, and False means none.
     """
 
     KIND: ClassVar[int] = 51
@@ -293,11 +298,11 @@ class Done:
 
 @value
 class Persist:
-    """Effect: append these records to the log, in order of `position`, then call `on_persisted`.
+    """Effect: append the states of these keys to the log, then call `on_persisted`.
 
-    A state may be a delta (versions/deltas.py), or None to delete the key at this node. Each entry
-    of `hints` holds the concatenated ids of the owners for which the copy is kept, so that a copy
-    and its hints are written atomically (rule copy-with-hint).
+    `position` is the sequence number of this append. A state may be a delta, or None to remove the
+    key from this node. For a copy that this node keeps as a stand-in, the entry in `hints` holds
+    the concatenated ids of the owners that are to receive it (rule copy-with-hint).
     """
 
     position: int

@@ -1,11 +1,11 @@
 """The options of a client's request, which travel unchanged from the client to the coordinator.
 
 They are the last fields of the request on the wire, with newer options last. Trailing options that
-have their default value are not sent, so earlier releases accept every request that does not use
-them. If an earlier release refuses a request, the client resends it without the newest option.
+have their default value are not sent, so an earlier release accepts any request that uses no newer
+option. If it refuses a request, the client resends the request without the newest option.
 
-The fast paths (native/courier.c, native/front.c) support only the original options, `quorum` and
-`strict`. Requests with other options take the slow path.
+The fast path supports only the original options, `quorum` and `strict`. Requests with other options
+take the slow path.
 """
 
 from __future__ import annotations

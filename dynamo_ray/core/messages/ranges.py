@@ -31,7 +31,7 @@ NO_LENGTH = bytes(4)
 
 @value
 class Range:
-    """Request to a node for at most `most` keys that begin with `prefix` and come after `after`."""
+    """A request to a node for up to `most` keys that begin with `prefix` and sort after `after`."""
 
     KIND: ClassVar[int] = 72
     prefix: bytes
@@ -57,7 +57,7 @@ class Ranged:
 
 @value
 class ClientRange:
-    """Request of a client for up to `most` keys that begin with `prefix` and come after `after`."""
+    """A client's request for up to `most` keys that begin with `prefix` and sort after `after`."""
 
     KIND: ClassVar[int] = 74
     prefix: bytes
@@ -71,9 +71,10 @@ class ClientRange:
 class RangeDone:
     """A page of sorted keys for a client. Unless `last` is set, the next page starts after `end`.
 
-    Each partition requires complete replies from `needed` owners, and `received` is the lowest
-    number that any partition got. `incomplete` counts the partitions that got too few, whose keys
-    may be missing. `old` counts the nodes whose release cannot list keys.
+    - `needed`: how many owners of each partition must reply for the listing to be reliable.
+    - `received`: the lowest number of replies that any partition got from undoubted owners.
+    - `incomplete`: the number of partitions with too few replies, whose keys may be missing.
+    - `old`: the number of nodes whose release cannot list keys.
     """
 
     KIND: ClassVar[int] = 75

@@ -54,7 +54,10 @@ class Copy:
 
 @value
 class CopyWithin(Copy):
-    """A request for a page of a partition, limited to keys with `prefix`. Used only in-process."""
+    """A request for the next page of a partition's keys that have `prefix`, with their states.
+
+    It is never sent over the network.
+    """
 
     prefix: bytes
 
@@ -98,7 +101,10 @@ class Enumerate:
 
 @value
 class Offer:
-    """A giver's offer to move a slot to the receiver, which would own it as of `generation`."""
+    """A giver's offer to move a slot to the receiver.
+
+    `generation` is the generation that the slot will have after the move.
+    """
 
     KIND: ClassVar[int] = 18
     partition: int
@@ -119,7 +125,10 @@ class Seal:
 
 @value
 class Offered:
-    """The receiver's acceptance of a move. `token` identifies the move until the receiver exits."""
+    """The receiver's acceptance of a move. The giver needs `token` to complete the move.
+
+    The token becomes invalid if the receiver restarts.
+    """
 
     KIND: ClassVar[int] = 28
     token: bytes

@@ -1,9 +1,9 @@
-"""Decides when a client retries a page request that nodes refused because their ring differs.
+"""Decides when a client retries a read of a partition after nodes refused its epoch.
 
-Members resolve such a conflict by exchanging views, but a client may not change a node's view. So
-the client first fetches the refusing nodes' view and retries at once. If the epoch is still the
-same, those nodes are out of date. The client then waits for gossip to update them, which takes
-about a second, and eventually gives up (rule same-ring).
+Either the client's view or the nodes' view is out of date. The client first fetches the view of
+those nodes and retries at once. If they refuse the same epoch again, it is their view that is out
+of date. A client may not change a node's view, so it retries at intervals until gossip has updated
+the nodes, and gives up after about five seconds (rule same-ring).
 """
 
 from __future__ import annotations

@@ -1,9 +1,10 @@
 """Lists the exact keys of a partition by merging pages from a majority of its owners.
 
-A write to an exact key is acknowledged only after a majority has accepted it. So every majority
-includes an owner that has the key, even if the pages were read at different times. This requires
-that the owners have all votes of their slots and use the same epoch (rules one-vote-history and
-same-ring). The listing returns only keys; their values need a linearizable get.
+A write to an exact key is acknowledged only after a majority has accepted it. Any two majorities
+overlap, so at least one of the owners that are read has each acknowledged key. An owner counts only
+if it has all votes of its slot and agrees on the epoch (rules one-vote-history and same-ring).
+
+The listing returns no values. Each value must be read with a separate linearizable get.
 """
 
 from __future__ import annotations
@@ -36,8 +37,8 @@ class Unsupported:
 class Listed:
     """Effect: deliver the next sorted exact keys of a listing.
 
-    For each key, `marks` maps the owners that have it to their summary of it (ballot, version and
-    size). `incomplete` lists the owners that sent no usable page.
+    `marks[i]` maps each owner that has key i to its encoded summary of that key (ballot, version
+    and size). `incomplete` lists the owners that did not reply, refused, or lack votes.
     """
 
     keys: Sequence[bytes]
@@ -47,10 +48,10 @@ class Listed:
 
 @value
 class TooFewOwners:
-    """Effect: the listing has failed, because fewer than a majority of owners sent a usable page.
+    """Effect: the listing has failed, because fewer than a majority of owners could be read.
 
-    `incomplete` lists the owners that did not. `is_lost` is True if a majority has lost its votes,
-    so that the partition's exact keys cannot be recovered (core/exact/heirs.py).
+    `incomplete` lists the owners that did not reply, refused, or lack votes. `is_lost` is True if a
+    majority lacks votes, in which case the partition cannot recover without an operator.
     """
 
     incomplete: Sequence[bytes]
@@ -64,7 +65,8 @@ Answer = Page | OtherOwners | Unsupported | None
 class Listing:
     """The state machine that lists the exact keys of one partition, page by page.
 
-    If `is_patient` is set, it waits for owners that lack votes when a majority needs them.
+    The listing needs a majority of owners that have all their votes. If too few have them and
+    `is_patient` is set, it waits a few seconds for owners to recover their votes.
     """
 
     def __init__(self, owners: Sequence[bytes], epoch: bytes, is_patient: bool = True) -> None:
@@ -76,7 +78,7 @@ class Listing:
         return [RequestPage(node, self._after, self._epoch) for node in self._owners]
 
     def on_ring(self, _: Sequence[bytes], owners: Sequence[bytes], epoch: bytes) -> list[Effect]:
-        """Request the current page again, from the owners according to a newly fetched view."""
+        """Switch to the owners and epoch of a newly fetched view, and request the page again."""
         self._owners, self._epoch = owners, epoch
         return self.start()
 

@@ -1,16 +1,14 @@
 """Lists one page of the keys with a prefix, by sending one request to every node.
 
-A key that exists throughout the listing appears exactly once, provided that `needed` owners of its
-partition reply completely. With R owners this is as reliable as a get (R + W > N). Copies at
-stand-ins are merged in if they arrive in time. A key that is written or deleted meanwhile may or
-may not appear.
+A key that exists throughout the listing appears exactly once, provided that a read quorum of its
+owners replies and their partition is not doubted. A key that is written or deleted meanwhile may or
+may not appear. Copies at stand-ins are included if they arrive in time.
 
-All replies for one page use the same ring, so the old and the new owner of a slot never count as
-two (rule same-ring). Different pages may use different rings.
+All replies for one page must use the same ring, so that the old and the new owner of a slot are not
+both counted (rule same-ring).
 
-Exact keys need replies from a majority of owners that have all their votes (reading/listing.py).
-The reply with the greatest ballot decides whether a key exists. Replies of non-owners are ignored,
-because the owners may have removed the key since.
+For exact keys, the quorum is a majority of the owners, and other nodes are ignored. The reply with
+the greatest ballot decides whether a key exists.
 """
 
 from __future__ import annotations
@@ -34,8 +32,9 @@ from dynamo_ray.core.versions.merge import merge
 class Span:
     """Effect: deliver a finished page of a key listing, which covers all keys up to `end`.
 
-    `received` is the lowest number of complete replies for any partition. `incomplete` counts the
-    partitions with too few, and `old` the nodes whose release cannot list keys.
+    - `received`: the lowest number of replies that any partition got from undoubted owners.
+    - `incomplete`: the number of partitions with too few replies, whose keys may be missing.
+    - `old`: the number of nodes whose release cannot list keys.
     """
 
     keys: list[bytes]
@@ -130,6 +129,7 @@ class Ranging:
 
     def _has_votes(self, node: bytes, page: Ranged, key: bytes) -> bool:
         partition = partition_of(key, self._ring.partitions)
+        # A former owner may still have a key that the owners have since removed.
         return partition not in page.doubted and node in self._ring.owners(partition)
 
     def _coverage(self, pages: Mapping[bytes, Ranged]) -> tuple[int, int]:

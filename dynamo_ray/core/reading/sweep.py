@@ -1,17 +1,14 @@
 """Reads a whole partition from its owners and stand-ins, page by page, and merges the states.
 
-A stand-in deletes a key once it has delivered it to the owner. So each key range (window) is read
-from the stand-ins first and from the owners second, and a key that is delivered meanwhile is found
-at one of them. For the same reason, only a stand-in's page may be reused for later windows.
+A stand-in deletes a key once it has delivered it to the owner. To avoid missing a key that is
+delivered during the read, each range of keys is read from the stand-ins first, then the owners.
 
-A node deletes a partition after it has given it away (rule sealed-handover). So requests to owners
-carry an epoch, and a node that knows different owners refuses. The window is then read again from
-the current nodes; earlier windows remain valid. If an owner's ring is out of date, the sweep waits
-for it (reading/following.py), and eventually reports it as missing.
+If the owners change during the read, nodes refuse the old epoch. The current range of keys is then
+read again from the new owners (rules same-ring and sealed-handover).
 
-The result contains every write that was acknowledged before the sweep began, provided that more
-nodes acknowledged it than are reported as missing. An owner and its stand-in count as one node, as
-do successive owners of a slot. The result is not a consistent snapshot across keys.
+Nodes that could not be read are reported as missing. A write from before the read is in the result
+if more nodes acknowledged it than are missing (an owner, its stand-in and its successor count as
+one node). The result is not a consistent snapshot across keys.
 """
 
 from __future__ import annotations
@@ -46,11 +43,11 @@ class OtherOwners:
 
 @value
 class RequestPage:
-    """Effect: request a node's next page. Requests to owners have an epoch (rule same-ring)."""
+    """Effect: request a node's next page of keys, starting after the key `after`."""
 
     node: bytes
     after: bytes
-    epoch: bytes | None = None
+    epoch: bytes | None = None  # None for a sweep's requests to stand-ins
 
 
 @value
@@ -143,6 +140,7 @@ class Sweep:
         if end is None:
             return [*effects, Swept(frozenset(self._missing))]
         self._after = end
+        # Only pages of stand-ins are reused, because owners must be read after the stand-ins.
         left = {n: rest_of(self._pages[n], end) for n in self._stand_ins if n in self._pages}
         self._pages = {node: page for node, page in left.items() if page.keys or page.last}
         return effects + self.start()
