@@ -21,9 +21,10 @@ class CharterError(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class Charter:
-    """The data that is fixed when a cluster is created. `cluster_id` is 16 random bytes.
+    """The data that is fixed when a cluster is created: its id, name, settings and first nodes.
 
-    `nodes_per_machine` is the option as the operator gave it, such as "4" or "cores", or empty.
+    `nodes_per_machine` is the number of storage nodes that the operator requested for each machine,
+    as text: a number, "cores" for one node per core, or "" if none was requested.
     """
 
     cluster_id: bytes
@@ -63,7 +64,10 @@ class Charter:
 
 
 def charter_from(given: dict[str, Any]) -> Charter:
-    """Build a Charter from its dict form. Raises CharterError if that is invalid or too new."""
+    """Build a Charter from the output of `Charter.to_dict`.
+
+    Raises CharterError if a field is missing or invalid, or if the format is from a newer release.
+    """
     try:
         if given["format"] > FORMAT:
             raise CharterError(
@@ -80,4 +84,6 @@ def charter_from(given: dict[str, Any]) -> Charter:
         each = str(given.get("nodes_per_machine", ""))
         return Charter(bytes.fromhex(given["cluster_id"]), given["name"], settings, members, each)
     except (KeyError, TypeError, AttributeError) as error:
-        raise CharterError(f"the charter has a missing or invalid field: {error}") from error
+        raise CharterError(
+            f"the cluster's charter is corrupt: a field is missing or invalid ({error})"
+        ) from error

@@ -8,10 +8,10 @@ members that cover the cells u, u + Q, u + 2Q and so on. With the zones a, b and
     members     [  a1  ][  a2  ][a3 ][ b1  ][  b2  ][ b3 ][  c1  ][  c2  ][ c3 ]
     partition       u                  u                   u                 → a1, b1, c1
 
-A member or zone that covers at most Q cells gets at most one copy of each partition. This holds for
-every member, and for every zone if there are enough zones. A zone that covers at least Q cells gets
-at least one copy of each partition. Owners change only at the boundary between two members, so many
-partitions have the same owners.
+A partition's cells are Q apart, and no member covers more than Q cells, so no member gets two
+copies of a partition. The same holds for zones if there are at least N of them. A zone that covers
+at least Q cells gets at least one copy of each partition. Owners change only at the boundary
+between two members, so many partitions have the same owners.
 
 membership/settle.py rebalances the assignment when the members change later.
 """
@@ -29,11 +29,11 @@ Row = tuple[int, ...]  # the owners of one partition; the first one mints
 
 
 def shares(paths: Sequence[Path], weights: Sequence[Fraction], q: int, n: int) -> list[Fraction]:
-    """Return how many of the `q * n` slots each member should own, in proportion to its weight.
+    """Return how many slots each member should own, in proportion to its weight.
 
-    `paths` has each member's (zone, machine, node) and must be sorted. A zone's share is capped at
-    one copy of each partition. If there are too few zones for that, the cap is one copy per
-    machine, and failing that, one per node.
+    There are `q` partitions with `n` copies each. `paths` is the sorted list of the members' (zone,
+    machine, node). Shares are capped so that the copies of a partition can be in different zones.
+    If there are too few zones, the same applies to machines, and then to nodes.
     """
     found = [Fraction(0)] * len(paths)
 
@@ -75,8 +75,9 @@ def _levelled(
 def lay_out(paths: Sequence[Path], weights: Sequence[Fraction], q: int, n: int) -> list[Row]:
     """Return the `n` owners of each of the `q` partitions of a new cluster, as member indexes.
 
-    `paths` must be sorted. The first owner of a partition mints its versions, so first owners are
-    distributed in proportion to the members' weights too.
+    `paths` is the sorted list of the members' (zone, machine, node). Members get slots in
+    proportion to their `weights`. The role of first owner, which mints a partition's versions, is
+    shared out in the same proportion.
     """
     arcs = list(_arcs(shares(paths, weights, q, n), q, n))
     due = [weight * q / sum(weights) for weight in weights]
@@ -100,15 +101,13 @@ def _arcs(widths: list[Fraction], q: int, n: int) -> Iterator[tuple[int, Row]]:
 
 
 def deal(arcs: Sequence[tuple[int, Row]], due: Sequence[Fraction]) -> list[dict[int, int]]:
-    """Distribute units among members so that each member `m` gets about `due[m]` of them.
+    """Distribute groups of slots among members, so that member `m` gets about `due[m]` slots.
 
-    Each arc is a pair (number of units, members that may receive them). The result has one dict per
-    arc, which maps members to the units they received.
-
-    After a greedy assignment, units are moved along augmenting paths (A to B in one arc, B to C in
-    another) as long as that reduces an imbalance of more than 1. In the end every member is within
-    1 of its target, if any distribution achieves that.
+    Each entry of `arcs` describes one group, as (number of slots, members that may receive them).
+    The result has one dict per group, which maps each member to the number of slots that it got.
     """
+    # Assign greedily, and then shift slots along augmenting paths (A to B in one group, B to C in
+    # another). In the end every member is within 1 of its target, if that is possible.
     dealt: list[dict[int, int]] = []
     excess = [-share for share in due]
     for units, candidates in arcs:
@@ -130,7 +129,10 @@ def deal(arcs: Sequence[tuple[int, Row]], due: Sequence[Fraction]) -> list[dict[
 def _chain(
     arcs: Sequence[tuple[int, Row]], dealt: list[dict[int, int]], excess: list[Fraction]
 ) -> list[tuple[int, int, int]]:
-    """Return a chain of (giver, arc, taker) moves that improves the balance, or [] if none does."""
+    """Find a chain of reassignments from a member with too many slots to one with too few.
+
+    Each step is (giving member, index in `arcs`, receiving member). Return [] if there is no chain.
+    """
     least = min(excess)
     for start in sorted(range(len(excess)), key=lambda member: (-excess[member], member)):
         if excess[start] - least <= 1:

@@ -1,17 +1,14 @@
 """The phi accrual failure detector that each member runs (Hayashibara et al. 2004, Dynamo §4.8.3).
 
-A node is suspected when phi exceeds 8, or at once when its connection is closed or refused. After a
-closed connection, one sign of life clears the suspicion. After a timeout it takes two, because the
-first could be a delayed message. Suspicion changes routes, never membership.
+Phi measures how unusual it is for a node to have been silent this long. A node is suspected when
+phi exceeds 8, or at once when its connection is closed or refused. After a closed connection, one
+sign of life clears the suspicion. After a timeout it takes two, because the first could be a
+delayed message. Suspicion changes routes, never membership.
 
-Phi is computed from a normal distribution fitted to the recent intervals between signs of life. A
-single long interval barely changes the standard deviation, so the deviation is raised until the
-longest recent interval is within four deviations of the mean. The resulting timeout is clamped to
-between one and four times `suspect_s`.
-
-At most one interval is sampled per half heartbeat, so that a burst of traffic cannot push the
-heartbeat intervals out of the window. Intervals above the maximum timeout and gaps between
-connections are not sampled. If the observer itself was stalled, it ignores that period.
+Phi is computed from a normal distribution fitted to the recent intervals between signs of life. To
+tolerate rare long pauses, the standard deviation is raised until the longest recent interval is
+within four deviations of the mean. The resulting timeout is clamped to between one and four times
+the setting `suspect_s`.
 
 Of two nodes that watch each other, only one sends pings, which serve as signs of life for both. A
 member that watches more than ten nodes pings each of them less often, to keep its load constant,
@@ -37,11 +34,12 @@ LN_10 = 2.302585092994046
 
 
 def beat_s(times: Times, nodes: int) -> float:
-    """Return the interval in seconds between pings to each node when `nodes` nodes are watched.
+    """Return the seconds between two pings to the same node, when `nodes` nodes are watched.
 
-    It is a whole number of heartbeats, so that all members on a machine wake up together. It is
-    capped so that even a late first ping arrives within `suspect_s`.
+    The interval grows with the number of watched nodes, but stays below `times.suspect_s`.
     """
+    # Use a whole number of heartbeats, so that all members on a machine wake up together. Cap it so
+    # that even a late first ping arrives within `suspect_s`.
     most = max(1, int((times.suspect_s - times.heartbeat_s) / times.heartbeat_s + 1e-9))
     return times.heartbeat_s * min(max(1, ceil(nodes / FEW)), most)
 
@@ -63,7 +61,11 @@ class HeartbeatHistory:
 
 
 class Silence(NamedTuple):
-    """The seconds since a node's last sign of life, its phi, and its current timeout."""
+    """The failure detector's reading for one node.
+
+    `silence_s` is the time since the node's last sign of life, and `phi` is the resulting suspicion
+    level. The node is suspected once `silence_s` exceeds `suspect_s`.
+    """
 
     silence_s: float
     phi: float
@@ -113,7 +115,10 @@ class Detector:
         return True
 
     def on_down(self, node: bytes, now: float) -> frozenset[bytes]:
-        """Suspect `node` because its connection was closed or refused. Return the new suspects."""
+        """Suspect `node` because its connection was closed or refused.
+
+        Return {node} if it is newly suspected, and otherwise an empty set.
+        """
         history = self._histories.get(node)
         if history is None:
             return frozenset()
@@ -158,6 +163,9 @@ class Detector:
         return at - first >= self.beat_s / 2
 
     def _sample(self, history: HeartbeatHistory, at: float) -> None:
+        # Sample at most one interval per half heartbeat, so that a burst of traffic cannot push the
+        # heartbeat intervals out of the window. Skip intervals above the maximum timeout, gaps
+        # between connections, and periods in which this process itself was stalled.
         since = history.sample_from
         if since is not None:
             interval_s = at - since

@@ -1,10 +1,10 @@
 """Gossip, which spreads changes of the view to all members (Dynamo §4.8.1).
 
 There are two mechanisms. For speed, a member pushes new entries (`News`) to a few random members,
-which forward whatever is new to them. For reliability, members also compare digests periodically,
-so any single message may be lost (rule level-triggered).
+which forward whatever is new to them. For reliability, members also exchange digests of their views
+periodically, which makes up for any lost message (rule level-triggered).
 
-For the comparison, a view is divided into buckets with one digest each. Member A sends its
+For that exchange, a view is divided into buckets with one digest each. Member A sends its
 `Digests`, B replies with its `BucketEntries` for the buckets that differ, and A sends back the
 entries that B lacks. If the views are equal, this costs half a kilobyte. The caller chooses the
 peers, because state machines do not use random numbers.
@@ -38,14 +38,20 @@ class News:
 
 @value
 class Digests:
-    """Gossip request with a digest per bucket of the view, to get the buckets that differ."""
+    """Gossip request that asks a peer for the parts of its view that differ from the sender's.
+
+    A view's entries are divided into buckets, and `digests` has the sender's digest of each bucket.
+    """
 
     digests: bytes
 
 
 @value
 class BucketEntries:
-    """Gossip reply with the view entries of differing buckets, listed one per byte in `buckets`."""
+    """Gossip reply with the sender's entries in those buckets of the view whose digests differed.
+
+    `buckets` has the numbers of those buckets, one per byte, and `view` has the entries.
+    """
 
     buckets: bytes
     view: View
@@ -89,9 +95,9 @@ class Gossip:
         return BucketEntries(bytes(differ), self._within(differ))
 
     def on_entries(self, entries: BucketEntries) -> News | None:
-        """Return the entries that the peer lacks in the buckets it sent, or None if it has all.
+        """Handle a peer's gossip reply, and return the view entries that the peer lacks, or None.
 
-        Merge the peer's entries and pass the result to `on_view` first.
+        Before calling this, merge the peer's entries into the view and pass that view to `on_view`.
         """
         missing = missing_entries(entries.view, self._within(entries.buckets))
         return News(missing) if missing != View() else None

@@ -6,7 +6,8 @@ understand, or write files that its old release cannot read after a rollback. A 
 level only if it adds such a feature.
 
 Older members reject records with extra fields, so the level is stored in the upper 32 bits of the
-record's revision. For a member that publishes no level, it is inferred from the status reply.
+record's revision number. Members of the earliest releases publish no level, so theirs is inferred
+from the fields in their reply to a status request.
 """
 
 from __future__ import annotations

@@ -34,7 +34,7 @@ class Machine:
 
 
 def zone_from(given: str) -> str:
-    """Return the zone name without outer whitespace. Raises ValueError if it is unprintable."""
+    """Strip whitespace from a zone name. Raises ValueError if it has unprintable characters."""
     zone = given.strip()
     if not zone.isprintable():
         raise ValueError(f"{given!r} cannot be a zone's name; use only printable characters")
@@ -77,8 +77,8 @@ def nodes_on(
 ) -> list[Machine]:
     """Assign storage nodes to machines round-robin, and return the machine of each node.
 
-    If `nodes` is None, every machine gets `each` nodes, or one per core if `each` is "cores".
-    Raises SettingsError if fewer than `copies` machines would be used.
+    `nodes` is the total number of nodes. If it is None, every machine gets `each` nodes, or one per
+    core if `each` is "cores". Raises SettingsError if fewer than `copies` machines would be used.
     """
     if nodes is None:
         wanted = [machine.cores if each == CORES else int(each) for machine in machines]
@@ -92,19 +92,25 @@ def nodes_on(
             "nodes" if len(machines) >= copies else f"machines (ray start --labels={MACHINE}=NAME)"
         )
         raise SettingsError(
-            f"n is {copies} and {_counted(used, nodes)}, but each of a key's n copies needs its own"
-            f" machine; add {more} or lower n"
+            f"each key needs n={copies} copies on separate machines, but only"
+            f" {_counted(used, nodes)}; add {more} or lower n"
         )
     return on
 
 
 def nodes_here(cores: int, copies: int, each: int | str) -> int:
-    """Return the node count for a one-machine cluster: `each`, or one per core for "cores"."""
+    """Return how many storage nodes to start for a cluster that runs on a single machine.
+
+    `each` is either that number, or "cores" for one node per core but at least `copies` nodes.
+    """
     return max(cores, copies) if each == CORES else int(each)
 
 
 def partitions_for(nodes: int, least: int) -> int:
-    """Return a partition count that balances `nodes` nodes: a power of two, at least `least`."""
+    """Return the number of partitions for a new cluster of `nodes` storage nodes.
+
+    This is the smallest power of two that gives each node 8 partitions, or `least` if that is more.
+    """
     return max(least, 1 << (nodes * PARTITIONS_A_NODE - 1).bit_length())
 
 
@@ -119,7 +125,7 @@ def freest(machines: Sequence[Machine], used: Iterable[str], by_cores: bool = Fa
 
 def _counted(used: int, nodes: int | None) -> str:
     if nodes is not None and used == nodes:
-        return f"{nodes} {'node is' if nodes == 1 else 'nodes are'} asked for"
+        return f"{nodes} {'node was' if nodes == 1 else 'nodes were'} requested"
     is_one = used == 1
     return (
         f"{used} {'machine' if is_one else 'machines'} of the Ray cluster"

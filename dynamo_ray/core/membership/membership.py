@@ -20,6 +20,8 @@ from math import isfinite
 from typing import Any, NamedTuple
 
 NODE_ROLE, COORDINATOR_ROLE = "node", "coordinator"
+# A move increments a slot's generation by one. A node that inherits a slot may not know the latest
+# generation, so it jumps to the next multiple of LINE, which exceeds any earlier owner's.
 LINE = 1 << 32
 ID_BYTES = 8
 Key = tuple[str, bytes | str]
@@ -55,11 +57,10 @@ class MemberRecord:
 
 
 class Slot(NamedTuple):
-    """A view entry that names a slot's owner. The entry with the highest generation wins.
+    """The entry in the view that names the current owner of a slot.
 
-    On a transfer, the old owner publishes the next generation. A node that gets the slot without a
-    transfer does not know the latest generation, so it jumps to the next multiple of 2**32, above
-    anything that earlier owners could still publish.
+    `generation` grows each time the slot changes hands. When two views are merged, the entry with
+    the higher generation wins.
     """
 
     generation: int
@@ -71,10 +72,10 @@ class Slot(NamedTuple):
 
 
 class TransferRequest(NamedTuple):
-    """An operator's request to move a slot to `receiver`, valid while the slot has `generation`.
+    """An operator's request to move a slot to the node `receiver`.
 
-    Of two requests for the same generation, the later `stamp` wins. A request whose receiver
-    already owns the partition moves nothing, and so cancels an earlier request.
+    `generation` is the slot's generation when the request was made, and the request lapses once
+    that changes. `stamp` is a timestamp: if two requests for a slot compete, the later one wins.
     """
 
     generation: int
@@ -179,9 +180,14 @@ def view_from(rows: Iterable[Any]) -> View:
 def _record(row: Iterable[Any]) -> MemberRecord:
     incarnation, revision, member, role, name, host, port, zone, weight, machine = row
     if role not in (NODE_ROLE, COORDINATOR_ROLE) or not 0 < port < 65_536:
-        raise ValueError(f"invalid view: {name!r} at {host!r}:{port!r} has a bad role or port")
+        raise ValueError(
+            f"invalid view: member {name!r} has role {role!r} and port {port!r}; expected the role"
+            " 'node' or 'coordinator' and a port from 1 to 65535"
+        )
     if not isinstance(weight, float | int) or not (isfinite(weight) and weight >= 0):
-        raise ValueError(f"a weight must be finite and not negative, got {weight!r} for {name!r}")
+        raise ValueError(
+            f"invalid view: member {name!r} has weight {weight!r}; expected a finite number >= 0"
+        )
     since = _bytes(incarnation), _number(revision), _bytes(member)
     place = str(zone), float(weight), str(machine)
     return MemberRecord(*since, role, str(name), str(host), port, *place)
@@ -189,13 +195,16 @@ def _record(row: Iterable[Any]) -> MemberRecord:
 
 def _number(raw: Any) -> int:
     if type(raw) is not int or raw < 0:
-        raise ValueError(f"invalid view: expected a non-negative integer, got {raw!r}")
+        raise ValueError(
+            "invalid view: a slot number, generation or revision must be a non-negative integer,"
+            f" got {raw!r}"
+        )
     return raw
 
 
 def _bytes(raw: Any) -> bytes:
     if not isinstance(raw, bytes):
-        raise ValueError(f"invalid view: expected an id of type bytes, got {raw!r}")
+        raise ValueError(f"invalid view: an id or timestamp must be of type bytes, got {raw!r}")
     return raw
 
 

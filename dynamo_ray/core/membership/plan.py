@@ -29,7 +29,10 @@ class Move(NamedTuple):
 
 @dataclass(frozen=True)
 class Plan:
-    """The rings before and after a membership change. `dead` holds the nodes being replaced."""
+    """A planned membership change: the ring before it and the ring after it.
+
+    `dead` holds the ids of the failed nodes that the change replaces.
+    """
 
     before: Ring
     after: Ring
@@ -71,11 +74,11 @@ def plan(
     replaced: Mapping[str, Member] | None = None,
     changed: Sequence[Member] = (),
 ) -> Plan:
-    """Plan to add, remove and replace nodes, or to change their weights.
+    """Return the plan for adding, removing or replacing nodes, or for changing their weights.
 
     `remove` lists node names, and `replaced` maps node names to their replacements. To change
-    weights, pass all members in `changed`. Raises PlanError if a name is unknown, already in use or
-    given twice, or if fewer nodes than copies would remain.
+    weights, pass the complete member list with the new weights as `changed`. Raises PlanError if a
+    name is unknown, already in use or given twice, or if too few nodes would remain for N copies.
     """
     replaced = replaced or {}
     leaving, coming = [*remove, *replaced], [*add, *replaced.values()]
@@ -105,7 +108,7 @@ def rebalanced(ring: Ring) -> Plan:
 
 
 def moves_due(placement: Placement) -> dict[int, NodeId]:
-    """Return the slots that must move to balance the ring, with their new owners.
+    """Return the moves that would balance the ring, as a map from slot to receiver.
 
     The result is empty while other moves are in progress, because those will change the ring.
     """

@@ -1,13 +1,14 @@
 """The coordinator pool: its size, how coordinators leave it, and which one a client tries first.
 
-The coordinators in a pool of N are named c1 to cN, which makes scaling commands idempotent. A
-coordinator leaves by publishing a *departure record* (`last_word` in the code): a newer membership
-record with an empty host. Like any record, it is gossiped and stored on disk, so clients stop using
-the coordinator and an older view cannot bring it back (rule single-writer).
+The coordinators in a pool of N are named c1 to cN, so the pool's size alone determines which of
+them should run. A coordinator leaves by publishing a *departure record* (`last_word` in the code):
+a newer membership record with an empty host. Like any record, it is gossiped and stored on disk, so
+clients stop using the coordinator and an older view cannot bring it back (rule single-writer).
 
-A coordinator that starts and finds a departure record under its name publishes a still newer
-record, so the new process wins even if system clocks disagree. A command may also publish the
-departure record for an unresponsive coordinator, which stops serving when it sees that record.
+Names are reused, so a new coordinator may find a departure record under its own name. It then
+publishes a record with a higher incarnation, which wins even if system clocks disagree. A command
+may also publish the departure record for an unresponsive coordinator, which stops serving when it
+sees that record.
 """
 
 from __future__ import annotations
@@ -71,7 +72,10 @@ def _by_number(name: str) -> tuple[int, str]:
 
 
 def last_word(record: MemberRecord, wall_ms: int) -> MemberRecord:
-    """Return the record announcing that a coordinator has left: newer, and with an empty host."""
+    """Return the membership record which announces that a coordinator has left the cluster.
+
+    It is a copy of the coordinator's `record` with a later incarnation and an empty host.
+    """
     incarnation = _later(record.incarnation, wall_ms, bytes(CHANCE_BYTES))
     return replace(record, incarnation=incarnation, host=NOWHERE)
 
@@ -85,7 +89,11 @@ def last_word_on(name: str, view: View) -> MemberRecord | None:
 def contradiction(
     record: MemberRecord, word: MemberRecord, wall_ms: int, chance: bytes
 ) -> MemberRecord:
-    """Return `record` with an incarnation that supersedes the departure record `word`."""
+    """Return a membership record that overrides an announcement that this coordinator has left.
+
+    `word` is the announcement. The result is a copy of the coordinator's `record` with a later
+    incarnation than `word`, built from the time `wall_ms` and the random bytes `chance`.
+    """
     return replace(record, incarnation=_later(word.incarnation, wall_ms, chance))
 
 
@@ -102,8 +110,8 @@ def asking_order(outstanding: Sequence[int], turn: int) -> list[int]:
     """Return the indexes of the coordinators in the order in which a client should try them.
 
     The first is the less loaded of two candidates ("power of two choices"). `outstanding` is this
-    client's pending work at each coordinator. `turn` is a request counter that rotates through all
-    pairs of candidates.
+    client's pending work at each coordinator. `turn` is a request counter, which selects the two
+    candidates so that all pairs take turns.
     """
     count = len(outstanding)
     if count < 2:
@@ -121,7 +129,7 @@ def _left(record: MemberRecord) -> bool:
 
 
 def _later(incarnation: bytes, wall_ms: int, chance: bytes) -> bytes:
-    """Return an incarnation that is based on `wall_ms` but always later than `incarnation`."""
+    """Return an incarnation id that sorts after `incarnation`, even if `wall_ms` is behind it."""
     known_ms = int.from_bytes(incarnation[:TIME_BYTES], "big")
     fresh = wall_ms.to_bytes(TIME_BYTES, "big") + chance
     return fresh if fresh > incarnation else (known_ms + 1).to_bytes(TIME_BYTES, "big") + chance

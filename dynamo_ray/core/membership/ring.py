@@ -5,12 +5,13 @@ partition has N slots, one per copy, in the order in which owners are tried for 
 preference list has the owners first, followed by all other nodes as possible stand-ins.
 
 Partitions with the same owners share a preference list, whose index is their *route key*. Requests
-batch their keys by route key, so `claim` looks for a layout with few distinct owner lists.
+batch their keys by route key, so a new ring is laid out with few distinct owner lists.
 
-In a new ring, the owners of each partition span as many zones and machines as possible. Where zones
-allow, each node is within one of its weighted share of slots, and of first slots. The order of the
-members does not matter. `reclaim` rebalances a ring with few moves and keeps these properties,
-except for the balance of first slots.
+In a new ring, the owners of each partition span as many zones and machines as possible. As far as
+zones allow, each node gets slots in proportion to its weight, give or take one slot. The role of
+first owner is shared out in the same way. The order of the members does not matter. After a
+membership change, `reclaim` restores the spread and the slot counts with few moves, but first
+owners may then be unevenly distributed.
 """
 
 from __future__ import annotations
@@ -118,7 +119,10 @@ class Ring:
             raise ValueError("invalid ring: two members have the same node id")
         if len(self.slots) != self.partitions * self.copies:
             due = self.partitions * self.copies
-            raise ValueError(f"invalid ring: expected {due} slot owners, got {len(self.slots)}")
+            raise ValueError(
+                f"invalid ring: expected {due} slot owners, got {len(self.slots)} (the ring has"
+                f" {self.partitions} partitions with {self.copies} copies each)"
+            )
         if strangers := set(self.slots).difference(member.node for member in in_order):
             raise ValueError(f"invalid ring: {len(strangers)} slot owners are not ring members")
         for partition, owners in enumerate(self._owners):
@@ -158,12 +162,13 @@ class Ring:
 
     @cached_property
     def preferences(self) -> tuple[tuple[NodeId, ...], ...]:
-        """The distinct preference lists of this ring. `route_key(partition)` indexes them.
+        """The distinct preference lists of this ring, indexed by `route_key(partition)`.
 
-        Each list has the owners first. The other nodes follow clockwise by id from the first owner,
-        interleaved by zone and machine. So a list does not change when slots of other partitions
-        move, and the partitions of a failed node get different stand-ins.
+        Each list has the owners first, followed by all other nodes as possible stand-ins.
         """
+        # The other nodes follow clockwise by id from the first owner, interleaved by zone and
+        # machine. This order depends only on the owners and the members, so moves in other
+        # partitions do not change it, and the partitions of a failed node get different stand-ins.
         nodes = [member.node for member in self.members]
         found = []
         for owners in dict.fromkeys(self._owners):
@@ -204,7 +209,7 @@ class Ring:
         return tuple(keys.setdefault(owners, len(keys)) for owners in self._owners)
 
     def _in_rounds(self, owners: tuple[NodeId, ...], spares: list[NodeId]) -> tuple[NodeId, ...]:
-        """Return `owners` followed by `spares`, which are interleaved by zone and by machine."""
+        """Return `owners` followed by `spares`, ordered to alternate between zones and machines."""
         for depth in (2, 1) if self.places else ():
             met = Counter(self.places[node][:depth] for node in owners)
             rounds = {}
@@ -235,19 +240,21 @@ def reclaim(ring: Ring, members: Iterable[Member]) -> Ring:
 def _claimants(
     members: tuple[Member, ...], copies: int
 ) -> tuple[list[NodeId], list[Path], list[Fraction]]:
-    """Return the ids, (zone, machine, position) paths and weights of members with weight > 0.
+    """Return the ids, locations and weights of the members whose weight is above 0.
 
-    All three lists are sorted by path. Positions on the circle of ids are rotated differently for
-    each zone. Otherwise a partition's owners would be neighbours on the circle, and a single node
-    would stand in for all partitions of a failed node.
+    A location is (zone, machine, position on the circle of node ids). The three lists are parallel
+    and sorted by location. Raises ValueError if there are fewer such members than `copies`.
     """
     able = [member for member in members if member.weight > 0]
     if len(able) < copies:
         raise ValueError(
-            f"{copies} copies need {copies} nodes with a weight above 0, got only {len(able)}"
+            f"{copies} copies need {copies} nodes with a weight above 0, got only {len(able)};"
+            " add nodes or raise their weights"
         )
     zones = sorted({member.zone for member in able})
     rows = []
+    # Rotate the positions differently for each zone. Otherwise a partition's owners would be
+    # neighbours on the circle, and one node would stand in for all partitions of a failed node.
     for member in able:
         angle = zones.index(member.zone) * CIRCLE // len(zones)
         turned = (int.from_bytes(member.node, "big") - angle) % CIRCLE

@@ -1,9 +1,11 @@
 """Planning of rolling restarts: the order of the members, and when it is safe to restart one.
 
-Storage nodes restart before coordinators, because a new node understands an old coordinator but not
-vice versa. A member whose restart was interrupted goes first, because the cluster cannot become
-healthy without it. Normally a restart requires a healthy cluster. The exception is a member that is
-itself the only cause of the problems, since restarting it loses nothing.
+Storage nodes restart before coordinators, because an upgraded node can serve a coordinator of the
+old release, but not the other way round. A member whose restart was interrupted goes first, because
+the cluster cannot become healthy without it.
+
+Normally a member is restarted only while the cluster is healthy. The exception is a failed or
+unreachable member that is the only problem, since the cluster is already running without it.
 """
 
 from __future__ import annotations
@@ -25,11 +27,11 @@ FIRST_WITH_TLS = 0, 4
 
 @value
 class Found:
-    """A member as observed before a rolling restart.
+    """The status and software release of one member, as observed before a rolling restart.
 
-    `runs` is the release that it is running and `installed` the one that it would run after a
-    restart. Either is empty if unknown. `problem` is the error, if any, from loading the installed
-    code on its machine. `encrypt` is its TLS mode.
+    `runs` is the release that the member is running, and `installed` is the release that it would
+    run after a restart. Each is empty if unknown. `problem` is the error, if any, from importing
+    the installed release. `encrypt` is the member's TLS mode.
     """
 
     name: str
@@ -45,7 +47,11 @@ class Found:
 def turns(
     found: Iterable[Found], wanted: str, also: Collection[str] = frozenset()
 ) -> tuple[str, ...]:
-    """Return, in restart order, the members that do not run release `wanted` or are in `also`."""
+    """Return the names of the members that need a restart, in the order in which to restart them.
+
+    A member needs one if it does not run the release `wanted`, if its last restart was interrupted,
+    or if its name is in `also`.
+    """
     waiting = [
         one for one in found if one.runs != wanted or one.state in LEFT_HALF_WAY or one.name in also
     ]
@@ -77,7 +83,10 @@ def _place(role: str, name: str) -> tuple[bool, int, str]:
 
 
 def hindrances(statuses: Mapping[str, Mapping[str, Any]], moving: int) -> Iterator[str]:
-    """Yield the reasons why it is unsafe to stop a member now. `moving` counts pending moves."""
+    """Yield a message for each reason why it is unsafe to stop a member now.
+
+    `statuses` has each member's status by name. `moving` is the number of slots that are moving.
+    """
     down = {name for name, status in statuses.items() if status["state"] != "up"}
     for name, status in statuses.items():
         yield from _reasons(name, status, down)
@@ -86,15 +95,16 @@ def hindrances(statuses: Mapping[str, Mapping[str, Any]], moving: int) -> Iterat
 
 
 def to_blame(statuses: Mapping[str, Mapping[str, Any]], moving: int, waiting: Iterable[str]) -> str:
-    """Return the member in `waiting` that is the only reason the cluster is unhealthy, or "".
+    """Return the name of the member that alone makes the cluster unhealthy, or "" if there is none.
 
-    Such a member has failed or is suspected by others. A suspected member that holds hints is never
-    returned, because stopping it could leave the hinted data with too few copies.
+    Only the members in `waiting`, which still await their restart, are considered. A member
+    qualifies if it has failed, or if others cannot reach it and it holds no hints.
     """
     for name in waiting:
         own = statuses.get(name, {"state": GONE})
         others = {other: _without(name, one) for other, one in statuses.items() if other != name}
         is_the_reason = own["state"] == "failed"
+        # Stopping a member that holds hints could leave the hinted data with too few copies.
         if own["state"] == "up" and not any(own.get("hints", {}).values()):
             is_the_reason = any(name in one.get("suspected", {}) for one in statuses.values())
         if is_the_reason and not any(hindrances(others, moving)):
@@ -103,7 +113,7 @@ def to_blame(statuses: Mapping[str, Mapping[str, Any]], moving: int, waiting: It
 
 
 def _without(name: str, status: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a copy of `status` without its suspicion of, and its hints for, the member `name`."""
+    """Return a copy of a member's `status`, with `name` removed from its suspects and its hints."""
     parts = {part: dict(status.get(part, {})) for part in ("suspected", "hints")}
     for part in parts.values():
         part.pop(name, None)

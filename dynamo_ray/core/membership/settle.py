@@ -89,7 +89,10 @@ class _Layout:
                 self._move(row, copy, min(free, key=lambda m: (self.excess[m], m)))
 
     def relieve(self, wanted: Callable[[int, int, int], bool]) -> bool:
-        """Move slots from overloaded to underloaded members. Return whether any slot moved."""
+        """Move slots from members above their share to members below it. Return whether any moved.
+
+        A move is made only if `wanted(giver, receiver, position in the partition)` is true.
+        """
         moved = False
         for copy in self.copies:
             for row in self.rows:
@@ -156,7 +159,11 @@ class _Layout:
         return tuple(m for m, crowd in zip(free, crowds, strict=True) if crowd == min(crowds))
 
     def _crowd(self, row: Sequence[int], copy: int, member: int) -> int:
-        """Return 2 if `row` has another copy on `member`'s machine, 1 if in its zone, else 0."""
+        """Rate how close `member` is to the other owners of a partition, as listed in `row`.
+
+        The owner at position `copy` is ignored. Return 2 if `member` shares a machine with another
+        owner, 1 if it shares only a zone, and otherwise 0.
+        """
         others = [self.paths[m] for c, m in enumerate(row) if c != copy and m != HOLE]
         zone, machine, _ = self.paths[member]
         if any(other[:2] == (zone, machine) for other in others):

@@ -55,12 +55,14 @@ class Placement:
         return {slot: request for slot, request in self.under_way.items() if slots[slot] == node}
 
     def taken_back(self, node: NodeId) -> dict[int, Slot]:
-        """Return new slot entries for `node` to publish in order to cancel void transfers.
+        """Return the slot entries that `node` must publish to cancel impossible moves of its slots.
 
-        A transfer request is void if its receiver already owns the partition or has left the
-        cluster. Each entry keeps `node` as the owner and increments the generation. That releases a
-        receiver that has promised to take the slot, so it can accept other slots of the partition.
+        A move is impossible if its receiver already owns the partition or has left the cluster.
+        Each entry keeps `node` as the owner and increments the generation, which ends the transfer
+        request.
         """
+        # A receiver that has promised to take a slot accepts no other slot of the partition until
+        # the generation changes, so the new entry also releases that receiver.
         return {
             slot: Slot(request.generation + 1, node)
             for slot, request in self._transfer_requests()
@@ -69,7 +71,10 @@ class Placement:
         }
 
     def inherited(self, node: NodeId) -> dict[int, Slot]:
-        """Return the slots that `node` got without a transfer, with the entries to publish."""
+        """Return the slots that `node` took over from replaced or removed nodes, without a move.
+
+        Each slot number maps to the view entry with which `node` publishes that it is the owner.
+        """
         if not self.view.ends:
             return {}
         found: dict[int, Slot] = {}
@@ -84,10 +89,10 @@ class Placement:
         return found
 
     def unclaimed(self, node: NodeId) -> frozenset[int]:
-        """Return the partitions that `node` owns only provisionally.
+        """Return the partitions that `node` owns only until the real owner becomes known.
 
-        This happens when the view assigns a slot to a node whose membership record has not arrived
-        yet, and the ring falls back to `node` for that slot.
+        The view can assign a slot to a node whose membership record has not arrived yet. Until it
+        arrives, the ring gives that slot to another node, such as `node`.
         """
         return frozenset(
             slot // self.ring.copies
@@ -110,7 +115,7 @@ class Placement:
         return merge_views(self.view, View(transfer_requests=transfer_requests))
 
     def _transfer_requests(self) -> Iterable[tuple[int, TransferRequest]]:
-        """Yield the transfer requests for slots that have not changed hands since."""
+        """Yield (slot, request) for each transfer request that matches the slot's generation."""
         for slot, request in sorted(self.view.transfer_requests.items()):
             if slot < len(self.ring.slots) and request.generation == self.view.generation(slot):
                 yield slot, request
@@ -155,7 +160,10 @@ def _ring_of(charter: Charter, founded: Ring, view: View) -> Ring:
 def _with_heirs(
     slots: list[NodeId], present: Mapping[NodeId, Member], ends: Mapping[NodeId, NodeId]
 ) -> list[NodeId]:
-    """Return each slot's owner after following replacements, or b"" if the owner is gone."""
+    """Return the owners in `slots`, with each replaced node exchanged for its replacement.
+
+    An owner that is not in `present` and has no replacement there becomes b"".
+    """
     heirs: dict[NodeId, NodeId] = {}
     for node in set(slots):
         heir, met = node, {node}
@@ -167,9 +175,10 @@ def _with_heirs(
 
 
 def _reassign(slots: list[NodeId], named: list[NodeId], copies: int, ids: list[NodeId]) -> None:
-    """Reassign, in place, each slot that has no owner or repeats an owner of its partition.
+    """Give a new owner to each slot that has none, or whose owner is in the partition twice.
 
-    The slot goes to the next node after its `named` owner, by id, that is not yet in the partition.
+    `slots` is changed in place. `named` has each slot's original owner. The new owner is the next
+    node after it in the sorted `ids` that does not own the partition yet.
     """
     for first in range(0, len(slots), copies):
         row = slots[first : first + copies]

@@ -1,9 +1,10 @@
 """Paginated listing of the exact keys that an owner holds, in key order.
 
-For each key, a page has the accepted ballot, the version and the size of the value
-(messages/marks.py). A page is flagged as complete if the node has all votes of its slot. Complete
-pages from a majority of the owners together include every acknowledged key. Like every reply about
-exact keys, a page is sent only after the fsync (rule fsynced-votes).
+For each key, a page has the accepted ballot, the version number and the size of the value
+(messages/marks.py). A page is flagged as complete unless the node lacks earlier votes of its slot,
+as an heir does. Every acknowledged write has reached a majority of the owners, so complete pages
+from any majority include every acknowledged key. A page is sent only after the registers that it
+describes are fsynced (rule fsynced-votes).
 """
 
 from __future__ import annotations

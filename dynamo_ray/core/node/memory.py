@@ -4,9 +4,9 @@ Below its limit, a node accepts everything. From the limit on, it refuses new da
 still accepts copies from other nodes. From 1.25 times the limit on, it refuses those too.
 Writes that need no additional memory are always accepted.
 
-Usage is estimated from the long-lived data: keys, states, put ids, hints and Merkle trees. If the
-process's resident size is larger than the estimate, the resident size is used instead. Memory that
-has been freed is subtracted from it first, because the process keeps and reuses such memory.
+Usage is estimated from the long-lived data: keys, states, put ids, hints and Merkle trees. It is
+also measured, as the process's resident size minus the memory that has been freed for reuse. The
+larger of the two figures counts.
 """
 
 from __future__ import annotations
@@ -64,7 +64,11 @@ class Memory:
         return int(self.bound / 10 / A_PUT_ID) if self.bound else 1 << 40
 
     def on_look(self, count: int, resident: int, bound: int) -> None:
-        """Update usage from the estimate `count` and the resident size (0 if unknown), in bytes."""
+        """Record a new measurement of memory usage, and update `is_full`.
+
+        `count` is the estimated size of the node's data, `resident` is the process's resident size
+        (0 if unknown), and `bound` is the memory limit. All are in bytes.
+        """
         if not self._most_counted:
             self._most_counted = resident  # memory needed only during startup will be reused
         self._most_counted = max(self._most_counted, count)

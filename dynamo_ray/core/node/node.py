@@ -1,13 +1,14 @@
 """The top-level state machine of a storage node, which validates and dispatches requests.
 
-It refuses requests that have expired or assume other owners, passes the rest to the replica, and
-holds each reply until the log has caught up. On every tick it drives the background work: hint
-delivery, tombstone removal, anti-entropy and slot transfers.
+It refuses requests whose deadline has passed or whose epoch differs from its own. It applies the
+others to the node's data, and holds each reply until the changes are in the log. On every tick it
+drives the background work: hint delivery, tombstone removal, anti-entropy and slot moves.
 
-Depending on the durability level, a reply waits for the fsync, for the append, or not at all unless
-the log is far behind. If another node will delete its copy because of a reply, that reply always
-waits for the fsync (rule durable-release). Throughout this module, `now_ms` is monotonic time, used
-for deadlines, and `wall_ms` is wall time, used for the timestamps of new versions.
+The durability level decides whether a reply waits for the fsync, waits for the append, or is sent
+at once. Even in the last case it waits if the log has a large backlog. If another node will delete
+its copy because of a reply, that reply always waits for the fsync (rule durable-release).
+Throughout this module, `now_ms` is monotonic time, used for deadlines, and `wall_ms` is wall time,
+used for the timestamps of new versions.
 """
 
 from __future__ import annotations
@@ -75,9 +76,11 @@ from dynamo_ray.core.settings import Durability, Settings
 from dynamo_ray.core.values import value
 
 NO_VOTES = Refused(Code.NOT_READY, "the node does not serve exact keys yet; try another node")
-NO_REQUEST = Refused(Code.BAD_REQUEST, "not a request to a storage node")
+NO_REQUEST = Refused(Code.BAD_REQUEST, "a storage node does not handle this type of request")
 EXPIRED = Refused(Code.EXPIRED, "the request arrived after its deadline and was not run; try again")
-STALE_MINT = Refused(Code.EXPIRED, "the write's deadline is missing or too far in the future")
+STALE_MINT = Refused(
+    Code.EXPIRED, "the node refused the write because its deadline is missing or too far away"
+)
 OUTCOME_UNKNOWN = Refused(
     Code.UNKNOWN, "the node's log failed and the write may have been applied; read the key to check"
 )
@@ -173,7 +176,11 @@ class Node:
 
     @property
     def to_prove(self) -> frozenset[int]:
-        """The doubted partitions that may be rebuilt now: all but those still being inherited."""
+        """The doubted partitions that may be rebuilt from the other owners now.
+
+        A partition taken over from a replaced node is excluded until the other owners know of the
+        takeover.
+        """
         return self.replica.doubted - self.handover.inheriting
 
     def on_request(
@@ -209,7 +216,7 @@ class Node:
         return self._perform(self._serve(to, message, now_ms))
 
     def _on_exact(self, to: Any, message: Any, expires_ms: int, now_ms: int) -> list[Any]:
-        if self.exact is None:  # this also refuses slot transfers that include votes
+        if self.exact is None:  # this also refuses slot moves that include votes
             return [Reply(to, NO_VOTES)]
         if not isinstance(message, Entrust):
             refusal_if_full = self.room.refusal_for(message)
@@ -256,11 +263,11 @@ class Node:
         return done.reads if done.changes is None and self.replica.queue.is_empty else b""
 
     def record_ahead(self, done: FastResults) -> Persist | None:
-        """Return a log record for a fast-path batch that can bypass the log queue, or else None.
+        """Return the log record of a fast-path batch if it may be appended directly, or None.
 
-        A batch qualifies if nothing else is queued, the node has no hints, and replies need no
-        fsync. The caller appends the record and then calls `on_logged`. If the append fails, it
-        calls `on_fast_path` and then `on_append_failed`.
+        That is allowed if no other writes or replies are waiting, the node has no hints, and
+        replies need no fsync. After the append, call `on_logged`. If the append fails, call
+        `on_fast_path` and then `on_append_failed`.
         """
         changes, queue = done.changes, self.replica.queue
         if changes is None or self._waiting or self._answers_after_fsync:
@@ -291,10 +298,11 @@ class Node:
         return self._release()
 
     def on_append_failed(self, cut_back: bool = True) -> list[Out]:
-        """Roll back unlogged changes, fail their requests, and request a new incarnation.
+        """Handle a failed append: roll back unlogged changes and request a new incarnation.
 
-        `cut_back` tells whether the failed append was truncated from the log. If not, recovery may
-        still find it, so the requests are answered with "outcome unknown" (rule known-outcomes).
+        The requests that made those changes are refused. `cut_back` is true if the failed append
+        was truncated from the log. If it was not, a restart may still replay it, so the requests
+        are answered with "outcome unknown" instead (rule known-outcomes).
         """
         self._unlogged.on_append_failed()
         # At durability `memory` nothing is rolled back, so the waiting replies can be sent.
@@ -314,7 +322,7 @@ class Node:
             self.exact.on_incarnation(incarnation)
 
     def on_tick(self, now_ms: int, wall_ms: int, unreachable: frozenset[bytes]) -> list[Out]:
-        """Run the background work that is due, such as hints, repair and slot transfers."""
+        """Run the background work that is due, such as hint delivery, repair and slot moves."""
         self._now_ms, self._wall_ms = now_ms, wall_ms
         skip = unreachable | self.room.resting(now_ms)
         effects: list[Any] = [*self.replica.on_tick(now_ms, skip), *self._ranges.on_tick(now_ms)]
@@ -456,13 +464,13 @@ class Node:
 
 
 def _check_deadline(message: Any, expires_ms: int, now_ms: int, most_ms: int) -> Refused | None:
-    """Return a refusal if the message's deadline has passed or is invalid, and otherwise None.
+    """Return a refusal if the request's deadline has passed or is invalid, and otherwise None.
 
-    `expires_ms` is 0 if there is no deadline. A mint must have one that is at most `most_ms` away,
-    because a mint that is delayed for longer could resurrect a key whose tombstone was removed.
+    `expires_ms` is the deadline, or 0 for none. A mint must have a deadline within `most_ms`.
     """
     if expires_ms and expires_ms < now_ms:
         return EXPIRED
+    # A mint that is delayed for longer could resurrect a key whose tombstone was removed.
     if isinstance(message, Mint) and not 0 < expires_ms <= now_ms + most_ms:
         return STALE_MINT
     return None

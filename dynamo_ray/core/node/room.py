@@ -6,9 +6,11 @@
     other copies      all                   up to 1.25 × the limit   until half the reserve is used
     exact keys        all (separate log)    those that add no data   those that add no data
 
-If a snapshot will soon free enough disk space, the node reports that it is overloaded, so that
-clients retry. Reads and comparisons are never refused here. Each key of a batch is checked
-separately, so a delete succeeds even if other keys are refused (rule bounded-resources).
+The disk is short of space when the free space is below the reserve that snapshots need
+(node/space.py). If a snapshot will soon replace the log and so free enough space, the node reports
+that it is overloaded, so that clients retry. Reads and comparisons are never refused here. Each key
+of a batch is checked separately, so a delete succeeds even if other keys are refused (rule
+bounded-resources).
 """
 
 from __future__ import annotations
@@ -37,7 +39,7 @@ from dynamo_ray.core.versions.version import KIND_AT, PAYLOAD_AT, Kind, decode, 
 
 READ_ONLY = Refused(Code.READ_ONLY, "the node cannot write to its log now; try another node")
 NOT_YET = Refused(
-    Code.OVERLOADED, "the node's disk is full until a snapshot is written; try again later"
+    Code.OVERLOADED, "the node is low on disk space until it has compacted its log; try again later"
 )
 NO_ROOM = frozenset({Code.NO_MEMORY, Code.READ_ONLY, Code.OVERLOADED})
 REST_MS = 1000
@@ -72,7 +74,7 @@ class Room:
 
     @property
     def trusted_bytes(self) -> int:
-        """The number of bytes that may be logged before memory and disk are checked again."""
+        """How many bytes the node may log before it must measure free memory and disk again."""
         left = [self.memory.bound - self.memory.used] if self.memory.bound else []
         if (space := self.disk.space) is not None:
             left.append(space.free - space.reserve)

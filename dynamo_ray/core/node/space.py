@@ -1,12 +1,13 @@
 """A node's disk space accounting: when to take a snapshot and when to refuse writes.
 
-A snapshot lets the node delete its old log, but needs space while it is written. So each node that
-shares the disk reserves space for one snapshot, and takes one early when its log grows as large as
-its share of the remaining space. With less free space than the reserve, the node refuses new data
-from clients. With less than half, it refuses values from other nodes too (rule bounded-resources).
+A snapshot lets the node delete its old log, but needs space while it is written. The *reserve* is
+enough space for one snapshot of every node that shares the disk. When free space falls below the
+reserve, the node refuses new data from clients. Below half the reserve, it also refuses values from
+other nodes (rule bounded-resources). To avoid both, a node takes a snapshot early when its log
+grows too large for the remaining space.
 
-If a snapshot will free enough space, clients are told to retry. If not, for example because another
-program filled the disk, an operator must free `Space.missing` bytes. The node then recovers.
+If a snapshot will free enough space, refused clients are told to retry. If not, for example because
+another program filled the disk, the node refuses writes until an operator frees space.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from dynamo_ray.core.values import value
 
 SLACK = 8 * MIB  # reserved for small files and for the log's growth during a snapshot
 SLACK_OF_A_DISK = 64  # on a small disk, the slack is capped at 1/64 of the disk
-WORTH = 8  # a snapshot is worthwhile once the log has grown by 1/8 of the data size
+WORTH = 8  # an early snapshot requires that the log has grown by 1/8 of the data size
 LEAST = MIB
 A_RECORD, A_FILE = 16, 8192
 LEAVES_AT = 1.1
@@ -27,11 +28,11 @@ LEAVES_AT = 1.1
 
 @value
 class Space:
-    """A measurement of a node's disk usage, in bytes.
+    """A measurement of a node's disk usage. All sizes are in bytes.
 
-    `held` is the size that a snapshot would have now. `log` is the size of the log, and `grown` the
-    part of it written since the last snapshot. `nodes` is the number of nodes that share the disk.
-    `is_taking` is true while a snapshot is being written.
+    `free` and `total` describe the disk, which `nodes` nodes share. `held` is the size that a
+    snapshot of this node would have now. `log` is the size of its log, of which `grown` bytes were
+    written since the last snapshot. `is_taking` is true while a snapshot is being written.
     """
 
     free: int
@@ -49,12 +50,20 @@ class Space:
 
     @property
     def is_tight(self) -> bool:
-        """Whether this node's log plus one snapshot would fill its share of the free space."""
+        """Whether disk space is low enough that the node should shrink its log early.
+
+        That is the case when the log and one snapshot together are at least as large as the free
+        space divided by the number of nodes on the disk.
+        """
         return self.nodes * (self.log + self.held) >= self.free
 
     @property
     def wants_snapshot(self) -> bool:
-        """Whether to take a snapshot early: space is tight, and one fits and is worthwhile."""
+        """Whether to take a snapshot ahead of schedule, so that the old log can be deleted.
+
+        This is true if disk space is low but still enough for a snapshot, and the log has grown
+        since the last snapshot by more than 1 MiB and more than 1/8 of the data size.
+        """
         return (
             self.is_tight and self.held < self.free and self.grown > max(LEAST, self.held // WORTH)
         )
@@ -96,7 +105,7 @@ class Disk:
 
     @property
     def is_passing(self) -> bool:
-        """Whether the disk is short of space only temporarily, until a snapshot is written."""
+        """Whether the disk is short of space only until a snapshot lets the node delete its log."""
         return self.is_short and self.space is not None and self.space.will_have_room
 
     def on_look(self, space: Space | None) -> None:

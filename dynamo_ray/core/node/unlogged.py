@@ -1,9 +1,10 @@
 """Retrying of failed log appends at the durability level `memory`.
 
 At this level replies do not wait for the log, so changes cannot be rolled back when an append
-fails. They must still reach the log, because a stand-in deletes its copy once an owner confirms an
-fsync (rule durable-release). So the affected keys are logged again on every tick until an append
-succeeds, and nothing is confirmed as durable until that append is fsynced.
+fails. Instead, the affected keys are logged again on every tick until an append succeeds.
+
+Until that append is fsynced, the node confirms no write as durable. A stand-in deletes its copy
+when it gets such a confirmation, so a false one could lose data (rule durable-release).
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ class Unlogged:
 
     @property
     def is_long(self) -> bool:
-        """True while the log is so far behind that answers should wait for it."""
+        """Whether the log's backlog exceeds `MOST_BYTES`, so that replies must wait for the log."""
         return self._bytes > MOST_BYTES
 
     @property

@@ -1,8 +1,9 @@
 """Removal of expired values, tombstones and clock entries at one node.
 
-`purge` replaces expired values by their hashes. That changes no digest, so it needs no agreement
-with other nodes (rule dated-versions). `confirm` and `reap` handle the requests of the removal
-protocol in repair/reap.py (rules joint-removal and bounded-clocks).
+`purge` replaces expired values by their hashes. Merkle digests are computed from those hashes
+anyway, so each node can purge on its own without its copy appearing to differ (rule
+dated-versions). `confirm` and `reap` answer the requests with which nodes agree to remove a
+tombstone or clock entry, as repair/reap.py describes (rules joint-removal and bounded-clocks).
 """
 
 from __future__ import annotations
@@ -34,10 +35,12 @@ def purge(replica: Replica, partition: int, purged: Mapping[bytes, bytes]) -> li
 def confirm(replica: Replica, to: Any, message: Confirm, limit_ms: int) -> list[Effect]:
     """Reply, for each key in `message`, whether this node agrees to its garbage collection.
 
-    An owner agrees if its state has the given digest and dates from the wall time `limit_ms` or
-    earlier. Any other node agrees if it does not hold the key. The reply waits for an fsync, so
-    that a power loss cannot bring back an older state afterwards (rule durable-release).
+    An owner agrees if its state of the key has the digest given in `message`, and the key was
+    deleted, expired or last written by the wall time `limit_ms`. Any other node agrees if it does
+    not hold the key.
     """
+    # The reply waits for an fsync, so that a power loss cannot bring back an older state afterwards
+    # (rule durable-release).
     rows = zip(message.keys, message.partitions, message.digests, strict=True)
     same = [_holds(replica, *row) and _is_old(replica, *row[:2], limit_ms) for row in rows]
     return [Reply(to, Confirmed(same), replica.queue.last, durable=True)]

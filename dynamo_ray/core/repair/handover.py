@@ -1,16 +1,17 @@
-"""The giver's side of a slot transfer, which runs while both nodes keep serving requests.
+"""The giver's side of a slot move, which runs while both nodes keep serving requests.
 
 The giver offers the slot and copies its data until little is left. It then *closes* the partition,
 which means that it refuses writes to it for a few tenths of a second, and sends the rest. Reads
-continue, and other owners and stand-ins accept the writes. The receiver *seals* the transfer: it
-fsyncs the data and promises to keep it. Only then does the giver publish the new owner (rules
+continue, and other owners and stand-ins accept the writes. The receiver *seals* the move: it fsyncs
+the data and promises to keep it. Only then does the giver publish the new owner (rules
 single-writer, same-ring and sealed-handover).
 
 If anything fails or either node restarts, the giver is still the owner and starts over. The
-transfer request is still in the view, and the Merkle comparison skips data that was already sent.
+transfer request is still in the view, and the next Merkle comparison skips data that was already
+sent.
 
-Slots are copied one at a time, but are closed, sealed and published in batches, because a ring
-change costs every member more work than copying a small partition.
+Slots are copied one at a time, but are closed, sealed and published in batches, because every
+member must process each change of the ring, which costs more than copying a small partition.
 
 This module also publishes the slots that the node inherited from a replaced node, and keeps them
 closed until all other owners know about them (repair/inheriting.py).
@@ -60,12 +61,12 @@ SETTLED = Step.SEALED, Step.PUBLISHING
 
 
 class SlotTransfer:
-    """The transfer of one slot, from the offer until the receiver promises to keep the data.
+    """The giver's state machine for the move of one slot.
 
-    The giver offers the slot, sends its votes on exact keys, and repeats Merkle comparisons until
-    few keys differ. Then `close` blocks writes, and the giver sends the remaining keys and votes
-    and asks for the promise (`Seal`). Any failure ends the transfer, and `Handover` starts a new
-    one.
+    The giver offers the slot, sends its votes on exact keys, and then copies keys until few differ.
+    Next, `close` blocks writes, and the giver sends the remaining keys and votes. The move is ready
+    to be published once the receiver promises to keep the data. After any failure, the giver starts
+    over with a new instance.
     """
 
     def __init__(
@@ -97,7 +98,7 @@ class SlotTransfer:
 
     @property
     def is_copying(self) -> bool:
-        """Whether the transfer is in its bulk phase, in which it may pause between pages."""
+        """Whether the move is still copying the bulk of the data, with writes not yet blocked."""
         return self.step in (Step.OFFERING, Step.ENTRUSTING, Step.COPYING)
 
     @property
@@ -105,7 +106,11 @@ class SlotTransfer:
         return self._closed_at is not None
 
     def must_fail(self, now_ms: int, unreachable: frozenset[bytes]) -> bool:
-        """Return whether to abort because the receiver is down or writes were blocked too long."""
+        """Return whether the move must be aborted.
+
+        It must if the receiver is unreachable, or if writes have been blocked for more than
+        `CLOSED_MS_MAX`. Once the receiver has promised to keep the data, the move is never aborted.
+        """
         if self.step in SETTLED:
             return False
         is_late = self.is_closed and now_ms - self._closed_ms > CLOSED_MS_MAX
@@ -115,7 +120,7 @@ class SlotTransfer:
         return self._send(Offer(self.partition, self.slot, self.request.generation + 1))
 
     def close(self, now_ms: int) -> list[Effect]:
-        """Block writes to the partition, and begin the final phase of the transfer."""
+        """Block writes to the partition, and begin the final phase of the move."""
         self.step = Step.CLOSING
         self._closed_ms, self._closed_at = now_ms, self._replica.queue.last
         if now_ms - self._replied_ms <= SILENCE_MS:
@@ -199,7 +204,7 @@ class SlotTransfer:
 
     @property
     def is_waited_for(self) -> bool:
-        """Whether to copy without pauses, because writes are blocked or outpace the copying."""
+        """Whether to skip throttling, because writes are blocked or the copy cannot keep up."""
         return self.is_closed or self.is_hurried
 
     def on_end(self, task: ComparisonTask, began_ms: int, is_done: bool) -> None:
@@ -218,13 +223,16 @@ class SlotTransfer:
             self._sent_before = self.sync.keys_sent
 
     def _is_near(self, sent: int) -> bool:
-        """Return whether so few keys were sent or have changed that a final pass will be short."""
+        """Return whether the receiver has nearly caught up, so that the final phase will be short.
+
+        `sent` is the number of keys that the last comparison sent.
+        """
         changed = self._replica.forest.changed(self.partition)
         return sent <= NEAR_KEYS and changed <= NEAR_KEYS
 
 
 AT_ONCE = 16
-"""The maximum number of slots whose transfers are completed in one batch."""
+"""The maximum number of slots whose moves are completed in one batch."""
 CHANGED_KEYS = 300
 """A batch of copied slots is completed early once more than this many of its keys have changed."""
 AGAIN_MS = 1000
@@ -233,10 +241,10 @@ SEALED_MS_MAX = 300  # how long a sealed slot waits for others
 
 @value
 class Publish:
-    """Effect: store the owners of these slots durably, then publish them (rule single-writer).
+    """Effect: save the new owners of `slots` to disk, then publish them (rule single-writer).
 
-    The `doubted` partitions must be durably recorded as doubted first. Otherwise the node would
-    consider them complete after a restart (rule proven-copies).
+    `doubted` lists the partitions that this node took over without their data. They must be saved
+    as doubted first, or the node would consider them complete after a restart (rule proven-copies).
     """
 
     slots: Mapping[int, Slot]
@@ -280,7 +288,7 @@ class Handover:
         return self._inheriting.partitions
 
     def begin_votes(self, acceptor: Acceptor) -> None:
-        """Include votes on exact keys in slot transfers from now on, and restart running ones."""
+        """Include the votes on exact keys in all slot moves, and restart the moves in progress."""
         self._acceptor = acceptor
         for transfer in list(self._transfers.values()):
             if transfer.step is not Step.PUBLISHING:
@@ -293,7 +301,7 @@ class Handover:
         self._givers = len({placement.ring.slots[slot] for slot in placement.under_way}) or 1
         self._taken_back = placement.taken_back(me)
         self._inheriting.on_placement(placement, self._replica.doubted)
-        # Inherited partitions came without a transfer, so their data may be incomplete.
+        # Inherited partitions came without a move, so their data may be incomplete.
         self._replica.doubted |= self._inheriting.partitions
         for transfer in list(self._transfers.values()):
             if (
@@ -310,7 +318,11 @@ class Handover:
     def on_tick(
         self, now_ms: int, unreachable: frozenset[bytes], is_quiet: bool = False
     ) -> list[Out]:
-        """Advance all slot transfers. `is_quiet` means no reads or writes since the last tick."""
+        """Advance the moves of all slots that this node is giving away.
+
+        `is_quiet` is true if the node served no reads or writes since the last tick. The moves then
+        run without pauses, up to their byte rate limit.
+        """
         self._now_ms, self._unreachable = now_ms, unreachable
         self._allowance.on_tick(now_ms, 1.0 if is_quiet else TRANSFER_SHARE / self._givers)
         if self.is_idle:
@@ -345,7 +357,7 @@ class Handover:
         return out + self._advance()
 
     def on_published(self, is_durable: bool) -> list[Out]:
-        """Handle the result of storing new slot owners. If it failed, the transfers start over."""
+        """Finish the moves whose new owners were saved to disk, or restart them if that failed."""
         published, self._publishing = self._publishing, {}
         receivers: dict[bytes, None] = {}
         for transfer in [self._transfers[slot] for slot in published if slot in self._transfers]:
@@ -375,7 +387,7 @@ class Handover:
             "bytes": self._bytes + sum(transfer.sync.bytes_moved for transfer in transfers),
         }
 
-    # ---- scheduling of transfers
+    # ---- scheduling of moves
 
     def _advance(self) -> list[Out]:
         self._open_failed()
@@ -431,7 +443,7 @@ class Handover:
         return [*out]
 
     def _is_batch_due(self, ready: list[SlotTransfer]) -> bool:
-        """Return whether to complete the `ready` transfers now instead of waiting for more."""
+        """Return whether to finish the `ready` moves now, rather than wait for a larger batch."""
         is_last = not any(transfer.is_copying for transfer in self._transfers.values())
         if is_last or len(ready) >= AT_ONCE or any(transfer.is_hurried for transfer in ready):
             return True
@@ -445,7 +457,7 @@ class Handover:
             self._acceptor.closed = self.closed
 
     def _end_transfer(self, transfer: SlotTransfer) -> None:
-        """Discard a finished or aborted transfer. Late replies to its requests are ignored."""
+        """Discard a finished or aborted move. Late replies to its requests are ignored."""
         del self._transfers[transfer.slot]
         if transfer.votes is not None:
             transfer.votes.end()
@@ -471,7 +483,10 @@ class Handover:
         return [Publish(slots, frozenset(slot // self._copies for slot in due))]
 
     def _sealed(self) -> list[SlotTransfer]:
-        """Return the transfers to publish now, or [] to wait for the rest of their batch."""
+        """Return the moves whose receivers have promised to keep the data, for publishing.
+
+        While other moves of the same batch are unfinished, return [] for up to `SEALED_MS_MAX`.
+        """
         closed = [transfer for transfer in self._transfers.values() if transfer.is_closed]
         sealed = [transfer for transfer in closed if transfer.step is Step.SEALED]
         waits = any(transfer.step not in SETTLED for transfer in closed)

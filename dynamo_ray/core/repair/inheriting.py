@@ -1,17 +1,18 @@
-"""Takeover of the slots of a replaced node, which happens without a transfer.
+"""Takeover of a replaced node's slots by its replacement, without a move.
 
-Another node may also believe that it owns such a slot: one that got the slot just before the old
-node died, or a second replacement. Each claimant publishes its own slot entry, and the greater
-entry wins. So the new node proceeds in two steps (rule sealed-handover):
+A second node may also believe that it owns such a slot, because it received the slot just before
+the old node died, or because it too was started as a replacement. Each of the two publishes a view
+entry that names itself as the owner, and all members pick the same winner. To be sure that it has
+won, the new node takes two steps (rule sealed-handover):
 
     1. It waits until the partition's other owners know about the replacement, and then publishes
        its entry. If one of them knows that the slot was given away, there is nothing to inherit.
-    2. It waits until the other owners have its entry, and so refuse requests based on older ones.
+    2. It waits until the other owners have its entry. From then on they refuse requests that
+       assume an earlier owner.
 
-Until then the node refuses writes to the partition and does not count for reads. Afterwards it
-rebuilds the partition from the other owners (repair/rebuild.py), which still hold every write that
-they acknowledged. The progress is not stored: a partition that is no longer doubted has evidently
-passed both steps.
+Until both steps are done, the node refuses writes to the partition and does not count towards read
+quorums. Afterwards it rebuilds the partition from the other owners (repair/rebuild.py). The steps
+are not recorded on disk: after a restart, the node repeats them if the partition is still doubted.
 """
 
 from __future__ import annotations
@@ -68,7 +69,11 @@ class Inheriting:
         self._open()
 
     def exchanges_due(self, unreachable: frozenset[bytes]) -> list[Exchange]:
-        """Return a view exchange with each reachable owner that has yet to confirm a takeover."""
+        """Return requests to exchange views with the owners that may not know of a takeover yet.
+
+        A takeover is this node's claim to a slot of a replaced node. Unreachable owners are
+        skipped.
+        """
         unaware: set[bytes] = set().union(*map(self._unaware, self.slots))
         return [Exchange(node) for node in sorted(unaware - unreachable)]
 

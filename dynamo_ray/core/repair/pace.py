@@ -6,8 +6,8 @@ where slices take longer, the pauses are longer too.
 
 Requests to other nodes are throttled by an `Allowance`, which limits both bytes per second and the
 fraction of time spent waiting for replies. If either node is busy, replies are slow, so fewer
-requests are sent. All slot transfers in a cluster share one time budget, except that a node without
-client traffic may transfer at full speed.
+requests are sent. For slot moves, that fraction is divided among all givers in the cluster. A giver
+without client traffic is limited only by the byte rate.
 """
 
 from __future__ import annotations
@@ -31,10 +31,10 @@ def rest_s(took_s: float, on_core_s: float, size: int) -> float:
 
 
 class Allowance:
-    """A rate limiter for background requests, which limits both bytes per second and time.
+    """A rate limiter for background requests to other nodes.
 
-    `share` is the fraction of time that may be spent waiting for replies. Up to `saved_ms` of
-    unused time can be saved for a later burst. If `saved_ms` is 0, nothing is saved up.
+    It limits the bytes per second, and it limits the time spent waiting for replies to the fraction
+    `share` of the elapsed time. Up to `saved_ms` of idle time carry over to allow a later burst.
     """
 
     def __init__(self, bytes_a_second: int, share: float, saved_ms: int = 1000) -> None:
@@ -64,7 +64,10 @@ class Allowance:
             self._free_ms = began_ms + took / self._share
 
     def is_enough(self, is_waited_for: bool) -> bool:
-        """Return whether a request may be sent now. `is_waited_for` lifts the time limit."""
+        """Return whether the rate limits allow another request now.
+
+        If `is_waited_for` is true, the work is urgent and only the limit on bytes applies.
+        """
         return self._bytes > 0 and (is_waited_for or self._free_ms <= self._now_ms)
 
     @property

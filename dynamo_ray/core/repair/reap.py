@@ -1,16 +1,18 @@
 """Garbage collection of tombstones, expired keys and unused clock entries.
 
-Each node scans a few keys per tick and purges values that expired long ago. The first owner of a
-partition also collects keys that have been dead for the grace period, and removes them as follows:
+Each node scans a few keys per tick and replaces values that expired more than `purge_s` ago by
+their hashes. The first owner of a partition also looks for keys that were deleted or expired more
+than `grace_s` ago, and removes them as follows:
 
     1. It asks all storage nodes to confirm that every owner has fsynced exactly this state and that
        no other node holds the key (`Confirm`).
-    2. It waits for the maximum lifetime of a message, so that no older copy is still in flight.
+    2. It waits until all earlier messages have expired, so that no older copy is still in flight.
     3. It repeats the confirmation, and then tells the owners to remove the key (`Reap`).
 
-So safety does not depend on wall time, and nothing is removed while any node is unreachable (rule
-joint-removal). An owner skips keys that have changed since the confirmation. If only some owners
-remove a tombstone, anti-entropy restores it and it is removed again later.
+Because every node must confirm, a wrong system clock cannot make a removal unsafe, and nothing is
+removed while any node is unreachable (rule joint-removal). An owner skips keys that have changed
+since the confirmation. If only some owners remove a tombstone, anti-entropy restores it and it is
+removed again later.
 
 The same protocol removes clock entries of writers that have no version left (rule bounded-clocks).
 This is safe even if the writer is still running, because a node that finds no entry of its own in a
@@ -75,7 +77,7 @@ class Reaper:
         self._reaping: set[bytes] = set()
 
     def on_ring(self, ring: Ring) -> None:
-        """Switch to a new ring and discard all confirmations, since they came from the old one."""
+        """Switch to a new ring, and abandon all key removals that are still being confirmed."""
         self._ring = ring
         self._members = [member.node for member in ring.members]
         self._candidates.clear()
@@ -88,7 +90,7 @@ class Reaper:
         return bool(self._reaping)
 
     def on_tick(self, now_ms: int, wall_ms: int, unreachable: frozenset[bytes]) -> list[Effect]:
-        """Scan a few keys for garbage, and ask for confirmation of the next batch that is due."""
+        """Scan a few keys for garbage, and ask all nodes to confirm the next batch of removals."""
         effects = self._scan(wall_ms)
         if not self._candidates and self._request is None and not self._candidate_keys:
             return effects
@@ -124,7 +126,7 @@ class Reaper:
         return []
 
     def on_refused(self, request: Confirm) -> None:
-        """Drop the batch whose Confirm request failed. A later scan will find its keys again."""
+        """Give up removing the keys of a failed Confirm request. A later scan finds them again."""
         if request is self._request:
             self._request = None
             self._forget(self._confirming)
@@ -166,7 +168,11 @@ class Reaper:
     def _scan_keys(
         self, partition: int, keys: list[bytes], wall_ms: int, effort: int, effects: list[Effect]
     ) -> tuple[int, int]:
-        """Scan `keys` until the tick's budget is spent. Return (keys scanned, total effort)."""
+        """Purge expired values among `keys`, and collect the keys that may be removed.
+
+        `effort` is the work done so far in this tick, and the scan stops when it reaches
+        `EFFORT_A_TICK`. Return the number of keys scanned and the new `effort`.
+        """
         of = self._replica.maps[partition]
         leads = self._ring.owners(partition)[0] == self._replica.node
         purged: dict[bytes, bytes] = {}
@@ -193,7 +199,6 @@ class Reaper:
         return done, effort
 
     def _close_batch(self, following: int) -> None:
-        """Queue the current batch for confirmation, and start one for partition `following`."""
         if self._batch.keys and len(self._candidates) < BATCHES:
             self._candidates.append(self._batch)
             self._candidate_keys.update(self._batch.keys)
@@ -222,7 +227,10 @@ class Reaper:
         return Batch(self._confirming.partition, keys, digests, None, True)
 
     def _reap(self, batch: Batch) -> list[Effect]:
-        """Send all owners a Reap for the keys in `batch` that are unchanged since confirmation."""
+        """Tell all owners to remove the garbage in the keys of `batch`.
+
+        Keys that have changed since the nodes confirmed their removal are skipped.
+        """
         of = self._replica.maps[batch.partition]
         unchanged = Batch(batch.partition, [], [])
         writers: list[bytes | None] = []

@@ -1,9 +1,9 @@
 """Rebuilding of doubted partitions from the other owners (rule proven-copies).
 
-A node may lose acknowledged writes through a power loss (below durability `synced`), a failed
-fsync, or a damaged or lost disk. Its copies then do not count towards R. For each doubted partition
-it fetches the other owners' data page by page, merges and fsyncs it, and records the partition as
-complete. It needs the data of either:
+A node may lose acknowledged writes through a power loss (unless the durability level is `synced`),
+a failed fsync, or a damaged or lost disk. Its partitions are then doubted, and do not count towards
+read quorums. For each of them it fetches the other owners' data page by page, merges and fsyncs it,
+and records the partition as complete. It needs the data of one of these two groups:
 
     N - W + 1 other owners whose copies are complete. At least one of them has every write that
         W owners acknowledged.
@@ -60,7 +60,7 @@ Out = RequestCopy | MergeHere | MarkComplete
 
 
 class _Comparison:
-    """The progress of rebuilding one partition: the owners copied so far and the current page."""
+    """The progress of one partition's rebuild: which owners were copied, and the current page."""
 
     __slots__ = ("after", "complete", "is_last", "merged", "node", "tried", "until")
 
@@ -145,7 +145,10 @@ class Rebuild:
         return self._continue(request.partition, current) if current is not None else []
 
     def on_merged(self, partition: int, is_merged: bool) -> list[Out]:
-        """Continue after a page was merged locally, or was rolled back if `is_merged` is false."""
+        """Continue a partition's rebuild after the attempt to store a page from another owner.
+
+        `is_merged` is false if the page could not be stored and was rolled back.
+        """
         if partition == FSYNC_PROBE:
             return self._on_fsynced(is_merged)
         current = self._comparisons.get(partition)
@@ -158,7 +161,10 @@ class Rebuild:
         return self._continue(partition, current)
 
     def on_marked(self) -> None:
-        """Finish a MarkComplete effect. Partitions that are still doubted are rebuilt again."""
+        """Clean up after the attempt to record on disk that rebuilt partitions are complete.
+
+        If the attempt failed, the partitions stay doubted and are rebuilt again.
+        """
         for partition in self._marking:
             self._comparisons.pop(partition, None)
         self._marking = frozenset()

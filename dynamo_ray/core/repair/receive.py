@@ -1,15 +1,15 @@
-"""The receiver's side of a slot transfer, and the cleanup of partitions that a node does not own.
+"""The receiver's side of a slot move, and the cleanup of partitions that a node does not own.
 
-The giver's `Offer` opens a session. Its `Seal` declares that all data has been sent. The receiver
-then fsyncs the data and durably promises to keep it (a *grant*), even across restarts, until the
-slot reaches the promised generation. Until then it accepts no other slot of that partition. A
-`Seal` carries the session's token, so a receiver that has restarted since the offer refuses it
-(rule sealed-handover).
+The giver starts a move with an `Offer`, and sends a `Seal` when it has sent all data. The receiver
+then fsyncs the data and saves a promise to keep it (a *grant*). The promise holds, even across
+restarts, until the slot's generation changes. Until then the receiver accepts no other slot of that
+partition. A receiver that has restarted since the `Offer` may have lost data, so it refuses the
+`Seal` (rule sealed-handover).
 
 Copies in partitions that the node does not own are cleaned up a few per tick. If the node gave the
-partition away, they are simply deleted. Otherwise, for example after a failed transfer, they may be
-the only copies, so they get hints and are deleted once the owners have them (rule durable-release).
-A node that was removed or replaced deletes nothing (rule single-writer).
+partition away, they are simply deleted. Otherwise, for example after a failed move, they may be the
+only copies, so they get hints and are deleted once the owners have them (rule durable-release). A
+node that was removed or replaced deletes nothing (rule single-writer).
 """
 
 from __future__ import annotations
@@ -33,16 +33,17 @@ OWNED = Refused(Code.BAD_REQUEST, "this node already owns the partition; choose 
 PROMISED = Refused(
     Code.NOT_READY, "this node is already receiving another slot of the partition; try again later"
 )
-FORGOTTEN = Refused(Code.NOT_READY, "this node has no record of the slot transfer; start it again")
+FORGOTTEN = Refused(Code.NOT_READY, "this node has no record of the move; offer the slot again")
 NOT_BEGUN = Refused(Code.NOT_READY, "this node cannot write to its log yet; offer the slot later")
-UNABLE = Refused(Code.READ_ONLY, "this node could not save the slot transfer to disk; retry later")
+UNABLE = Refused(Code.READ_ONLY, "this node could not save the received slot to disk; retry later")
 
 
 @value
 class Grant:
-    """Effect: durably record the promise to keep a received slot, then call `on_granted`.
+    """Effect: save this node's promise to keep a slot that it received, then call `on_granted`.
 
-    Wait until the slot's data is in the log, and skip the write if `Receiver.stands` is then false.
+    The server first waits until the slot's data is in the log. It does not save the promise if a
+    change of the view has cancelled it by then (`Receiver.stands`).
     """
 
     to: Any
@@ -53,7 +54,7 @@ class Grant:
 
 @dataclass(slots=True)
 class Session:
-    """An incoming slot transfer. It expires if the giver is inactive for `SESSION_MS`."""
+    """A slot move that this node is receiving. It expires after `SESSION_MS` without a message."""
 
     slot: int
     generation: int
@@ -74,16 +75,17 @@ class Receiver:
         self._keys = self._walk()
 
     def on_placement(self, placement: Placement) -> None:
-        """Drop the sessions and promises for slots whose transfer is over in the new placement.
+        """Handle a new view: forget the incoming moves that have finished or were cancelled.
 
-        A promise is also dropped if this node inherited the partition instead, because the giver
-        may have accepted more writes since. The partition is then rebuilt from the other owners.
+        This also releases the node from its promises to keep the data of those moves.
         """
         self._placement, view = placement, placement.view
         if self._granted:
             slots, copies = placement.inherited(self._replica.node), placement.ring.copies
             inherited = {slot // copies for slot in slots}
             for partition, (slot, generation) in list(self._granted.items()):
+                # If this node inherited the partition instead, the giver may have accepted more
+                # writes since the promise. The partition is then rebuilt from the other owners.
                 if view.generation(slot) >= generation or partition in inherited:
                     del self._granted[partition]
         for partition, session in list(self._sessions.items()):
@@ -95,28 +97,35 @@ class Receiver:
         return frozenset(self._granted)
 
     def stands(self, grant: Grant) -> bool:
-        """Return whether the promise in `grant` is still valid. A new placement can void it."""
+        """Return whether this node's promise to keep a received slot (`grant`) still applies."""
         return self._granted.get(grant.partition) == (grant.slot, grant.generation)
 
     def expects(self, partition: int) -> bool:
-        """Return whether this node must keep its copies of `partition` even without hints."""
+        """Return whether this node must keep its data of `partition`, as an owner or a receiver.
+
+        This is also true for every partition of a node that was removed or replaced.
+        """
         return not self._may_remove(partition)
 
     def on_activity(self, partition: int, now_ms: int) -> None:
-        """Keep the incoming transfer of `partition`, if there is one, from expiring."""
+        """Reset the inactivity timeout of the incoming move of `partition`, if there is one."""
         session = self._sessions.get(partition)
         if session is not None:
             session.active_ms = now_ms
 
     def offered(self, partition: int, token: bytes) -> tuple[int, int] | None:
-        """Return (slot, generation) of the incoming transfer with `token`, or None if invalid."""
+        """Return the (slot, generation) that a giver has offered to this node for `partition`.
+
+        `token` is the id that this node gave the move when it accepted the offer. Return None if
+        there is no move with that id, or if this node already owns the partition.
+        """
         session = self._sessions.get(partition)
         if session is None or session.token != token or partition in self._replica.owned:
             return None
         return session.slot, session.generation
 
     def on_offer(self, to: Any, message: Offer, now_ms: int) -> list[Effect | Grant]:
-        """Accept the slot, unless this node would then have two copies of the partition."""
+        """Accept a giver's offer of a slot, unless this node would then own the partition twice."""
         refused = self._refused(message) if self._replica.lives.begun else NOT_BEGUN
         if refused is not None:
             return [Reply(to, refused)]
@@ -136,7 +145,11 @@ class Receiver:
         return [Grant(to, message.partition, message.slot, message.generation)]
 
     def on_granted(self, grant: Grant, is_durable: bool) -> list[Effect | Grant]:
-        """Confirm the transfer to the giver after an fsync, or refuse it if the grant failed."""
+        """Reply to the giver after the attempt to save this node's promise to keep a slot.
+
+        If the promise was saved (`is_durable`) and still applies, the reply confirms the move once
+        the data is fsynced. Otherwise it is a refusal.
+        """
         if not self.stands(grant):
             return [Reply(grant.to, FORGOTTEN)]
         if not is_durable:
@@ -157,7 +170,10 @@ class Receiver:
 
     @property
     def strays(self) -> int:
-        """The number of partitions with data here that this node neither owns nor gave away."""
+        """The number of partitions that this node holds data for without owning them.
+
+        Partitions that it has given away in a move are not counted.
+        """
         maps, owned = self._replica.maps, self._replica.owned
         held = (partition for partition, keys in enumerate(maps) if keys)
         return sum(one not in owned and not self._was_given_away(one) for one in held)

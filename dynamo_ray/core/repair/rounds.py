@@ -1,9 +1,9 @@
 """The anti-entropy schedule: which partition to compare with which owner next (Dynamo §4.7).
 
 Of any two owners of a partition, the earlier one in the preference list *leads*: it starts a
-comparison every `repair_s`. When a peer has been unreachable, every node that noticed starts a
-comparison soon after the peer returns. Failed comparisons are retried after a pause, and those that
-an operator requests run first.
+comparison every `repair_s` seconds. When a peer has been unreachable, every node that noticed
+starts a comparison soon after the peer returns. Failed comparisons are retried after a pause, and
+those that an operator requests run first.
 
 The schedule is kept only in memory, so after a restart all comparisons that a node leads are due.
 """
@@ -133,7 +133,13 @@ class Rounds:
         return queued or any(task.demanded for task in self._running)
 
     def status(self) -> dict[str, Any]:
-        """Return anti-entropy statistics. `round_s` is the age of the oldest comparison result."""
+        """Return the anti-entropy statistics for the node's status.
+
+        round_s   the seconds since the least recently compared partition was compared, or None
+                  if some partition still lacks a successful comparison
+        demanded  the number of operator-requested comparisons that are queued or running
+        failed    the number of operator-requested comparisons that have failed
+        """
         oldest_ms = self.oldest_ms
         running = sum(task.demanded for task in self._running)
         return {
@@ -144,9 +150,10 @@ class Rounds:
 
     @property
     def oldest_ms(self) -> int:
-        """The start time of the least recent comparison that this node is responsible for.
+        """The monotonic time at which the most overdue partition was last compared with a peer.
 
-        It is `NEVER` if some comparison has not succeeded yet or is waiting for a retry.
+        Only the comparisons that this node initiates on schedule count. The result is `NEVER` if
+        one of them has not succeeded yet or is waiting for a retry.
         """
         oldest = self._now_ms
         for other in self._others.values():
@@ -169,7 +176,10 @@ class Rounds:
         self._now_ms = now_ms
 
     def on_demand(self, partitions: Iterable[int], unreachable: frozenset[bytes]) -> list[bytes]:
-        """Schedule immediate comparisons of `partitions`. Return peers skipped as unreachable."""
+        """Schedule immediate comparisons of `partitions`, as requested by an operator.
+
+        Return the peers that were skipped because they are unreachable.
+        """
         wanted = set(partitions)
         skipped_nodes = []
         for node, other in self._others.items():

@@ -6,15 +6,16 @@ page it fetches the peer's differing states and sends its own. Both sides merge,
 matter which copy is newer (rule one-merge). This is the only way to repair a copy that missed a
 write, got no hint and is never read.
 
-States are read at the moment they are sent and are never cached. So only a message that is already
-in flight can resurrect a removed key, and repair/reap.py waits for such messages to expire.
+An old state that arrives after the key's tombstone was removed would resurrect the key. To prevent
+that, states are read only at the moment they are sent, and repair/reap.py waits for messages in
+flight to expire before it removes a tombstone.
 
 A node runs one comparison at a time, with one request in flight and within a budget of bytes and
 time (rule background-budget). repair/rounds.py schedules comparisons and retries those that fail or
 that find the peer's partition doubted (rules level-triggered and proven-copies).
 
-Slot transfers (repair/handover.py) use the same protocol, but only push. The giver blocks writes to
-the partition during the final comparison, so it could not merge fetched keys.
+Slot moves (repair/handover.py) use the same protocol, but the giver only sends states. It blocks
+writes to the partition during the final comparison, so it could not merge fetched keys.
 """
 
 from __future__ import annotations
@@ -67,7 +68,10 @@ class Schedule(Protocol):
 
     @property
     def is_waited_for(self) -> bool:
-        """Whether to compare without pauses, because an operator or blocked writes are waiting."""
+        """Whether comparisons are urgent and should run without pauses.
+
+        They are urgent if an operator requested them, or if a slot move is blocking writes.
+        """
 
     def next(self) -> ComparisonTask | None: ...
 
@@ -205,7 +209,10 @@ class Sync:
         return Fetch(keys, [current.task.partition] * len(keys))
 
     def _merge(self, current: Comparison) -> Merge:
-        """Return a Merge with the next page of states to push, postponing any not yet logged."""
+        """Return a Merge message with the next page of states to send to the peer.
+
+        States that are not in this node's log yet are left for a later page.
+        """
         held, queue = self._replica.maps[current.task.partition], self._replica.queue
         page = current.push[:PAGE_KEYS]
         is_logged = not queue.shown_at([key for key, _ in page])
@@ -318,7 +325,7 @@ def _is_in(key: bytes, after: bytes, page: Enumerated) -> bool:
 
 
 def _is_page(after: bytes, page: Enumerated) -> bool:
-    """Return whether `page` is well formed and advances past the key `after`."""
+    """Return whether `page` is well formed, with keys that ascend and all sort after `after`."""
     columns = page.keys, page.digests, page.sizes
     follows = all(before < key for before, key in pairwise([after, *page.keys]))
     leads_on = page.last or len(page.keys) > 0

@@ -11,7 +11,7 @@ from typing import NamedTuple, Protocol
 
 
 class Changed(Protocol):
-    """The changes that the fast path made to keys, as parallel sequences with one row each."""
+    """The fast path's changes to keys, as parallel sequences with one item per change."""
 
     @property
     def partitions(self) -> Sequence[int]: ...
@@ -32,11 +32,13 @@ class Changed(Protocol):
 
 
 class FastResults(NamedTuple):
-    """The encoded replies and the changes that the fast path produced for a batch of requests.
+    """The replies and the changes that the fast path produced for a batch of requests.
 
-    `reads` holds the reply frames of requests that changed nothing. For each of those frames,
-    `read_keys` has (call id, end offset in `reads`, keys read). `writes` holds the other reply
-    frames, which must wait until `changes` is logged, and `write_calls` has their call ids.
+    reads        the encoded replies to the requests that changed nothing, concatenated
+    read_keys    for each of those replies: its call id, its end offset in `reads`, its keys
+    writes       the other encoded replies, which may be sent only once `changes` is logged
+    write_calls  the call ids of the replies in `writes`
+    changes      the changes made to keys, or None if there were none
     """
 
     reads: bytes

@@ -1,13 +1,14 @@
 """The Merkle trees of one node, one per partition, which are updated lazily.
 
-A write only records its keys. The recorded keys are processed a few thousand at a time, to flag
-their buckets as stale. Stale buckets are rehashed only when a comparison needs the tree, so a
-bucket that is written a hundred times between two comparisons is hashed once.
+A write does no hashing, and only records which keys it changed. The recorded keys are processed a
+few thousand at a time, to flag their buckets as stale. Stale buckets are rehashed only when a
+comparison needs the tree, so a bucket that is written a hundred times between two comparisons is
+hashed once.
 
-There is no index from buckets to keys. Rehashing scans all keys of the partition instead, which is
-faster than hashing a thirtieth of them. It runs in short slices within a budget per tick (rule
-background-budget), and a key that changes meanwhile makes its bucket stale again. A partition that
-is empty or was never compared has no tree.
+There is no index from buckets to keys. To find the keys of stale buckets, rehashing scans the whole
+partition, which costs less than a thirtieth of hashing all its keys. Rehashing runs in short slices
+within a budget per tick (rule background-budget), and a key that changes meanwhile makes its bucket
+stale again. A partition that is empty or was never compared has no tree.
 """
 
 from __future__ import annotations
@@ -51,15 +52,20 @@ class Hashing:
     def find_stale(
         self, keys: Sequence[bytes], at: int, taken: bytearray
     ) -> tuple[Sequence[tuple[int, bytes]], int]:
-        """Scan one slice of `keys`, from index `at`, for keys in the buckets flagged in `taken`.
+        """Find the keys whose Merkle buckets need rehashing, among `look_at` keys from index `at`.
 
-        Return the matching (bucket, key) pairs and the effort spent.
+        `taken` has a non-zero byte for each such bucket. Return the (bucket, key) pairs found, and
+        the cost of the scan, which counts against the hashing budget of the tick.
         """
         buckets = [(bucket_of(key), key) for key in keys[at : at + self.look_at]]
         return [one for one in buckets if taken[one[0]]], EFFORT_A_SLICE
 
     def entries(self, of: dict[bytes, bytes], keys: list[bytes], at: int) -> tuple[bytes, int, int]:
-        """Return (bytes to hash for `keys[at]`, index of the next key, effort spent)."""
+        """Return the bytes that the key `keys[at]` contributes to its Merkle bucket's digest.
+
+        `of` maps keys to states. The result is (those bytes, the index of the next key to process,
+        the cost that counts against the hashing budget of the tick).
+        """
         key, state = keys[at], of.get(keys[at])
         if state is None:
             return b"", at + 1, 0
@@ -96,9 +102,10 @@ class Forest:
             self._ready[partition] = self._ticks
 
     def is_ready(self, partition: int) -> bool:
-        """Continue rehashing the partition's tree, and return whether the rehash has finished.
+        """Continue updating the partition's Merkle tree, and return whether the update is done.
 
-        A finished tree includes every write made before the rehash started.
+        The updated tree includes every write made before the update started, but may lack later
+        ones.
         """
         if self._ready.pop(partition, -READY_TICKS) + READY_TICKS > self._ticks:
             return True
@@ -116,7 +123,7 @@ class Forest:
         return self._advance(partition)
 
     def is_exact(self, partition: int) -> bool:
-        """Continue rehashing the partition's tree, and return whether it is fully up to date."""
+        """Continue updating the partition's Merkle tree. Return whether it includes every write."""
         self._sort()
         self._ready.pop(partition, None)
         if not self.is_ready(partition):

@@ -69,7 +69,7 @@ class Hints:
                     self.add(owner, key, partition, len(of[key]))
 
     def on_ring(self, ring: Ring, me: bytes, maps: list[dict[bytes, bytes]]) -> None:
-        """Redirect hints for nodes that no longer own a key to the key's current owners."""
+        """Update the hints for a new ring: redirect hints for former owners to the current ones."""
         for owner in self.owners():
             for key, partition in list(self._for_owner[owner].items()):
                 owners = ring.owners(partition)
@@ -98,7 +98,10 @@ class Hints:
             self.add(owner, key, partition, size)
 
     def next_for(self, owner: bytes, most: int) -> list[tuple[bytes, int]]:
-        """Return the oldest hinted (key, partition) pairs for `owner`, or [] during a delivery."""
+        """Return up to `most` (key, partition) pairs that have a hint for `owner`, oldest first.
+
+        Return [] while a delivery to `owner` is in progress.
+        """
         if owner in self._in_flight:
             return []
         return list(islice(self._for_owner.get(owner, {}).items(), most))
@@ -106,10 +109,10 @@ class Hints:
     def delivery(
         self, owner: bytes, maps: list[dict[bytes, bytes]], bytes_most: int
     ) -> Merge | None:
-        """Return a Merge message with the oldest copies kept for `owner`, up to `bytes_most`.
+        """Return a Merge message that delivers to `owner` the oldest copies that are kept for it.
 
-        Return None if there are no such copies or a delivery to `owner` is in progress. Hints whose
-        copy was rolled back are deleted along the way.
+        The copies total at most `bytes_most` bytes, unless the first alone is larger. Return None
+        if there are no copies for `owner`, or if a delivery to it is already in progress.
         """
         keys: list[bytes] = []
         partitions: list[int] = []
@@ -117,7 +120,7 @@ class Hints:
         size = 0
         for key, partition in self.next_for(owner, KEYS_A_DELIVERY):
             state = maps[partition].get(key)
-            if state is None:
+            if state is None:  # the copy was rolled back
                 self.remove(owner, key)
                 continue
             size += len(state)

@@ -50,9 +50,10 @@ class Lives:
         return self.last[0].to_bytes(LIFE_BYTES, "big")
 
     def watch(self, key: bytes, before: bytes | None, after: bytes) -> None:
-        """Check whether changing a key from `before` to `after` brought back an old writer id.
+        """Make the next mint for `key` use a fresh writer id, if a change restored an earlier one.
 
-        If it brought back one of this node's own, the next mint for the key starts a new life.
+        `before` and `after` are the key's states around the change. A merge can bring back a writer
+        id that this node used before it deleted the key, and reusing that id could repeat a dot.
         """
         if not self.prefix or self.prefix not in clock_of(after):
             return

@@ -42,7 +42,11 @@ class Tree:
         return taken
 
     def on_hashed(self, taken: bytearray, digests: Mapping[int, bytes]) -> None:
-        """Store new digests for the buckets flagged in `taken`. A missing digest means empty."""
+        """Store the new `digests` of rehashed buckets, and update the digests of their branches.
+
+        `taken` has a non-zero byte for each rehashed bucket. If such a bucket is not in `digests`,
+        it is empty.
+        """
         changed: Collection[int] = digests
         if 0 in taken:
             changed = _marked(taken)

@@ -4,12 +4,13 @@ Each partition has its own sorted list, and a range is merged from all of them. 
 before the first range request, which most nodes never get. Sorting is done a few partitions at a
 time, so that it does not block the event loop.
 
-Keys that are written later are inserted into the lists. This matters when a stand-in delivers a key
-between two pages: the stand-in no longer holds the key, so the owner's next page must include it.
+Keys that are written later are inserted into the lists, even while a query is being paged.
+Otherwise the query could miss a key that a stand-in hands to its owner between two pages.
 
-The C tables keep their own index (native/order.h), and insert new keys only at the next range
-request, so that puts stay fast. In both implementations, the cost of a request depends on the
-number of changes since the last request and on the size of the result, not on the number of keys.
+With the C extension, each partition's table keeps its own index (native/order.h). It inserts new
+keys only at the next range request, so that puts stay fast. In both implementations, the cost of a
+request depends on the number of changes since the last request and on the size of the result, not
+on the number of keys.
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ class Orders:
                     del in_order[at]
 
     def settle(self) -> bool:
-        """Sort the keys of a few more partitions. Return True once all partitions are sorted."""
+        """Build the sorted key index of a few more partitions. Return True once it is complete."""
         self._was_used = True
         left = KEYS_A_SLICE
         if not self._tables:

@@ -2,8 +2,7 @@
 
 A reader starts after b"" and continues after the last key of each page, until it gets a page that
 is not full. Each page reflects the keys and states at the time of its request. Like every reply, it
-is sent only when those states are in the log (rule persist-first). Later writes to the same keys do
-not delay it further.
+is sent only when those states are in the log (rule persist-first).
 """
 
 from __future__ import annotations
@@ -21,7 +20,11 @@ SCAN_KEYS = 2000
 
 
 def page_of(replica: Replica, to: Any, message: Copy | Scan, most_bytes: int) -> Reply:
-    """Return the reply with the requested page. A single state may exceed `most_bytes`."""
+    """Return the reply to a request for one page of a partition's keys.
+
+    The reply to a `Copy` also has the keys' states. These total at most `most_bytes`, unless the
+    first one alone is larger.
+    """
     partition, after = message.partition, message.after
     is_complete = partition not in replica.in_doubt
     if isinstance(message, Scan):
@@ -39,7 +42,7 @@ def page_of(replica: Replica, to: Any, message: Copy | Scan, most_bytes: int) ->
 
 
 def leads_on(after: bytes, keys: Sequence[bytes]) -> bool:
-    """Return whether `keys` are ascending and greater than `after`, so paging makes progress."""
+    """Return whether the `keys` of a page are in ascending order and all sort after `after`."""
     return all(before < key for before, key in pairwise([after, *keys]))
 
 

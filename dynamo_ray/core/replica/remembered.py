@@ -23,7 +23,10 @@ from dynamo_ray.core.versions.version import (
 
 
 class RememberedPuts:
-    """Maps a stored put id (16 bytes) to the dot of its version (38 bytes: writer, counter)."""
+    """The put ids of recently replaced or deleted versions, kept to recognise retried puts.
+
+    Each put id (16 bytes) maps to the encoded dot of its version (38 bytes).
+    """
 
     def __init__(
         self, keep_ms: int, most: int, new_map: Callable[[], dict[bytes, bytes]] = dict
@@ -39,7 +42,10 @@ class RememberedPuts:
 
     @property
     def generations(self) -> tuple[dict[bytes, bytes], dict[bytes, bytes]]:
-        """The newer and the older map of put ids. Call `settle` after adding to the newer one."""
+        """The two maps from put id to dot, the newer one first. The older one is dropped next.
+
+        A caller that adds to the newer map must then call `settle`, which enforces the size limit.
+        """
         return self._young, self._old
 
     def hold_in(self, new_map: Callable[[], dict[bytes, bytes]]) -> None:
@@ -59,13 +65,13 @@ class RememberedPuts:
         self.settle()
 
     def on_replayed(self, before: bytes, after: bytes | None) -> None:
-        """Remember the put ids of the versions that a log record replaces during recovery.
+        """During recovery, remember the put ids of the versions that a log record removes.
 
-        `before` and `after` are the key's states before and after the record, and `after` is None
-        if the record deletes the key. If `before` comes from a snapshot that is newer than the
-        record, the record replaced nothing and nothing is remembered.
+        `before` and `after` are the key's states before and after the record. `after` is None if
+        the record deletes the key.
         """
         gone = replaced(before, after)
+        # If `before` comes from a snapshot that is newer than the record, nothing was replaced.
         if gone and (after is None or not _has_seen(before, after)):
             self.remember(gone)
 
@@ -88,7 +94,7 @@ class RememberedPuts:
         return self._young.get(put_id) or self._old.get(put_id)
 
     def on_tick(self, now_ms: int) -> None:
-        """Drop the older set of put ids once every `keep_ms`. `now_ms` is a monotonic time."""
+        """Expire old put ids in bulk, once every `keep_ms`. `now_ms` is a monotonic time."""
         if now_ms - self._rotated_ms >= self._keep_ms:
             self._rotated_ms = now_ms
             self._rotate()

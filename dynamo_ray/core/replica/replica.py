@@ -191,7 +191,8 @@ class Replica:
     def on_delivered(self, owner: bytes, expects: Callable[[int], bool]) -> list[Effect]:
         """Delete the hints for the copies that `owner` has just fsynced.
 
-        Each copy is deleted too, unless it has another hint or `expects(partition)` is true.
+        Each copy is deleted too, unless it has a hint for another owner, or `expects(partition)`
+        reports that this node needs the partition itself.
         """
         changes = Changes()
         for key, sent in self.hints.settled(owner).items():
@@ -208,7 +209,11 @@ class Replica:
         return [self.record(changes)] if changes else []
 
     def delete(self, partition: int, key: bytes, owners: bytes, changes: Changes) -> None:
-        """Delete this node's copy of a key. `owners` records its hints in case of a rollback."""
+        """Delete this node's copy of a key, and add the deletion to `changes` for the log.
+
+        `owners` has the node ids of the key's hints, which are restored if the deletion is rolled
+        back.
+        """
         state = self.maps[partition][key]
         changes.add(partition, key, state, None, owners)
         self.puts.remember(replaced(state, None))
@@ -275,16 +280,19 @@ class Replica:
     ) -> MintedRow:
         """Return the result for a retried put that was already minted with the dot `earlier`.
 
-        The outcome is unknown unless the clock of `held` covers that dot, because this node may
-        have deleted the key since and then received it again without the put.
+        The result is success if the key's state `held` has seen that dot, and otherwise "unknown".
         """
         self.recognised += 1
+        # This node may have deleted the key since, and then received it again without the put.
         if held is None or not decode(clock_of(held)).clock.covers(earlier):
             return UNKNOWN
         return Code.OK, held, context_again(held, earlier, context)
 
     def _has_too_many_siblings(self, held: bytes | None, state: bytes) -> bool:
-        """Return whether `state` exceeds a sibling limit (count or bytes) by more than `held`."""
+        """Return whether a put that changes `held` to `state` must be refused for its siblings.
+
+        It must if it leaves their number or total size above the limit and larger than before.
+        """
         count, limits = siblings(state), self._limits
         if count == 1:
             return False
@@ -306,7 +314,7 @@ class Replica:
             replaced_here = self._replaced_of(held, state)
             merged, removed = merge_into(held, state, replaced_here)
         if merged != held:
-            # Log the whole state: a replay of the delta would not know the remembered put ids.
+            # Log the whole state: a replay of the delta would not know which puts were replaced.
             delta = merged if replaced_here else state
             if replaced_here and len(self._corrected) < MOST_CORRECTED:
                 self._corrected[key] = partition
@@ -318,9 +326,12 @@ class Replica:
         return bool(self._corrected)
 
     def corrections(self, ring: Ring, unreachable: frozenset[bytes]) -> list[Effect]:
-        """Send the other owners the states in which this node marked a duplicated put as replaced.
+        """Send the other owners the keys in which this node has hidden an outdated duplicate.
 
-        Failed sends are not retried, because anti-entropy also spreads these states.
+        A retried put can be minted at two nodes. If one of its versions was overwritten here and
+        the other arrives later, this node hides the late version from readers, and the other owners
+        must do so too. Failed sends are not retried, because anti-entropy repairs these keys as
+        well.
         """
         effects: list[Effect] = []
         for key, partition in list(self._corrected.items()):
@@ -335,7 +346,11 @@ class Replica:
         return effects
 
     def _replaced_of(self, held: bytes, state: bytes) -> set[bytes]:
-        """Return the ids of puts in `state` whose duplicate version was replaced in `held`."""
+        """Return the ids of the puts in the incoming `state` that were already overwritten here.
+
+        This finds retried puts that were minted twice: `held` has replaced one of the two versions,
+        and `state` contains the other.
+        """
         dots = {one: dot for one in put_ids_of(state) if (dot := self.puts.get(one)) is not None}
         if not dots:
             return set()

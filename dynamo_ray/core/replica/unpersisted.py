@@ -17,11 +17,13 @@ from dynamo_ray.core.versions.merge import merge_all, replaced
 
 
 class Changes:
-    """The changes that one message made to keys, in order, stored as parallel lists.
+    """The changes that one message made to keys, as parallel lists with one item per change.
 
-    `before` and `after` hold each key's old and new state, or None if the key is absent. `owners`
-    holds the key's hints before the change. `deltas` maps a row index to the deltas that are logged
-    for that row instead of the whole new state.
+        before  the key's old state, or None if the key was absent
+        after   the key's new state, or None if the key was deleted
+        owners  the node ids of the key's hints before the change
+
+    For some changes only deltas are logged, not the whole new state. `deltas` has them by index.
     """
 
     __slots__ = ("_last_row", "after", "before", "deltas", "keys", "owners", "partitions")
@@ -67,9 +69,11 @@ class Changes:
         delta: bytes | None,
         keeps_all: bool,
     ) -> None:
-        """Record a change of `key`. The log will get `delta`, or `after` if `delta` is None.
+        """Record that `key` changed from the state `before` to the state `after`.
 
-        If no version was removed (`keeps_all`), the change is combined with the key's previous one.
+        If `delta` is given, it is logged instead of the whole new state. `keeps_all` is true if the
+        change removed no version, in which case it may share a log record with the key's previous
+        change. `owners` has the node ids of the key's hints.
         """
         row = self._last_row.get(key, -1)
         if row >= 0 and keeps_all and self.after[row] == before:
@@ -137,7 +141,10 @@ class Unpersisted:
         self.held += growth
 
     def shown_at(self, keys: Sequence[bytes]) -> int:
-        """Return the log position that must be persisted before `keys` may be sent, or 0."""
+        """Return the log position of the latest unlogged change to any of `keys`, or 0 if none.
+
+        A message that contains these keys must wait until the log has reached that position.
+        """
         if not self._queue:
             return 0
         wanted = set(keys)
@@ -158,11 +165,12 @@ class Unpersisted:
     ) -> list[Changes]:
         """Roll back all queued changes after log position `appended`, and return them.
 
-        Appended changes stay even if they are not fsynced yet, because recovery will read them. Put
-        ids that the changes added to `puts` are removed, so that a retry of a rolled-back put is
-        not reported as applied. Hints are restored, so that restored copies are still delivered
-        (rule copy-with-hint).
+        This restores the keys' states in `maps` and their `hints`, and removes from `puts` the put
+        ids that the changes added.
         """
+        # Appended changes stay even if they are not fsynced yet, because recovery will read them.
+        # Put ids are removed so that a retry of a rolled-back put is not reported as applied. Hints
+        # are restored so that restored copies are still delivered (rule copy-with-hint).
         self.last = min(self.last, appended)
         undone: list[Changes] = []
         while self._queue and self._queue[-1][0] > appended:

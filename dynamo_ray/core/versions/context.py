@@ -4,9 +4,9 @@ A token contains a clock and a MAC over the clock, the key and the cluster id:
 
     u8 format = 1 · u8 id of the MAC key · MAC (16 bytes) · clock (versions/version.py)
 
-Without the MAC, a client could claim dots that it never saw and so delete every present and future
-sibling. A token that was altered, or that belongs to another key or cluster, is rejected rather
-than treated as an empty context.
+A put replaces every version that its context covers. Without the MAC, a client could forge a
+context that deletes siblings it never saw, even future ones. A token that was altered, or that
+belongs to another key or cluster, is rejected rather than treated as an empty context.
 """
 
 from __future__ import annotations
@@ -37,14 +37,17 @@ class ContextKeys:
 
     @property
     def sealing(self) -> tuple[bytes, bytes]:
-        """The MAC key for new tokens and their two-byte header, for use by the fast path."""
+        """The (MAC key, token header) that the fast path needs to sign new context tokens."""
         return self._keys[0], self._head
 
     def seal(self, key: bytes, clock: bytes) -> bytes:
         return self.tokens((key,), (clock,))[0]
 
     def seals(self, keys: Iterable[bytes], clocks: Iterable[bytes]) -> list[bytes]:
-        """Return the header and MAC of the context token for each pair of key and clock."""
+        """Sign each pair of key and clock, and return the context tokens without their clocks.
+
+        Each result is a header and a MAC. Appending the clock to it gives the complete token.
+        """
         copy, head, pack = self._sealing.copy, self._head, LENGTH.pack
         seals: list[bytes] = []
         for key, clock in zip(keys, clocks, strict=True):

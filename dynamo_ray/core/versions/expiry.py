@@ -5,7 +5,8 @@
     above TTL_MAX_MS    TTL_MAX_MS plus an absolute expiry time
     KEPT_MS             (exact keys only) keep the remaining lifetime of the replaced value
 
-System clocks differ, so a client only sends a duration or an expiry time that it has read.
+A client never computes an expiry time itself, because its system clock may differ from the nodes'.
+It sends an absolute time only to keep the expiry of a value that it has read.
 """
 
 from __future__ import annotations

@@ -1,12 +1,12 @@
 """The merge of two copies of a key (Dynamo §4.4, syntactic reconciliation).
 
 A version survives if both copies hold it, or if one holds it and the other's clock does not cover
-it. If only one copy has purged a version's expired value, the purged version wins (rule
-dated-versions). The result never depends on wall times (rule one-merge).
+it. If only one copy has replaced a version's expired value by its hash, the result has the hash
+(rule dated-versions). The result never depends on wall times (rule one-merge).
 
 A retried put may be minted at two nodes, which gives it two versions (versions/repeats.py). If one
-of them was replaced, the merge records that in the clock, and the other is hidden from readers. The
-hidden version stays in the state until a write that has seen it replaces it.
+of them was replaced, the merge records that with a mark in the clock, and the other is hidden from
+readers. The hidden version stays in the state until a write that has seen it replaces it.
 
 Invariants: merge is commutative and idempotent, and associative except for marks. The merged clock
 is the join of both clocks, except that marks may be added or dropped. The shortcuts for common
@@ -62,7 +62,8 @@ def merge_into(
 ) -> tuple[bytes, list[RemovedVersion]]:
     """Merge `other` into `held`. Return the merged state and the versions removed from `held`.
 
-    `replaced_here` lists the ids of puts that are known to have been replaced in `held`.
+    `replaced_here` lists the ids of puts that were already overwritten in `held`. If `other` has a
+    duplicate version of such a put, the merge marks the put as replaced.
     """
     if held == other:
         return held, []
@@ -127,7 +128,10 @@ class Side(NamedTuple):
 def _replaced_puts(
     one: Side, other: Side, kept: Mapping[bytes, bytes], replaced_here: Collection[bytes]
 ) -> set[bytes]:
-    """Return the ids of puts that have one version replaced and another still in `kept`."""
+    """Return the ids of puts that were minted twice, with one version overwritten and one left.
+
+    `one` and `other` are the two copies being merged, and `kept` has the surviving versions.
+    """
     replaced = one.replaced(kept) | other.replaced(kept) | set(replaced_here)
     return replaced and replaced & {version[PUT_ID] for version in kept.values()}
 

@@ -11,8 +11,8 @@ or replaced, so the next put cannot delete an unseen version (rule minimal-conte
 
 Source: Almeida, Shoker, Baquero, "Delta state replicated data types" (2018).
 
-Invariants: the new clock covers the old clock, the context and the new dot. The context covers none
-of the surviving versions. The shortcut for a single writer gives the same result as a merge.
+Invariants: the new clock covers the old clock, the context and the new dot. No version that the
+put's context covers survives the put.
 """
 
 from __future__ import annotations
@@ -74,8 +74,8 @@ def operation_id(
 ) -> bytes:
     """Return the put id to store in a version: a hash of the client's put id and the operation.
 
-    Hashing the kind, value, context and TTL ensures that a node treats a put as a retry only if all
-    of them match (rule known-outcomes).
+    Nodes recognise a retry by this id. The hash includes the kind, value, context and TTL, so a
+    different operation with the same `put_id` is not mistaken for a retry (rule known-outcomes).
     """
     header = b"%b%d.%d.%d." % (put_id, kind, ttl_ms, -1 if context is None else len(context))
     return blake2b(header + (context or b"") + payload, digest_size=PUT_ID_BYTES).digest()
@@ -126,12 +126,14 @@ def _merged(state: bytes | None, dot: Dot, context: bytes | None, body: Body) ->
 
 
 def context_again(state: bytes | None, dot: Dot, context: bytes | None) -> bytes:
-    """Return the context to send back for a retried put that was already minted as `dot`.
+    """Return the context to send to the client for a retried put that was already minted as `dot`.
 
-    This is normally `context` plus `dot`. If the put had no context, the versions that it replaced
-    may no longer be known. Returning only the dot is safe then, because a smaller context can only
-    make the next put replace fewer versions (rule known-outcomes).
+    This is the put's own `context` plus `dot`. As an exception, a put without a context gets the
+    whole clock of the key's `state`, if its version is the only one there.
     """
+    # If the put had no context, the versions that it replaced may no longer be known. Returning
+    # only the dot is safe then, because a smaller context can only make the next put replace fewer
+    # versions (rule known-outcomes).
     used = EMPTY if context is None else decode_clock(context)
     if state is not None and context is None:
         if siblings(state) == 1 and decode(state).versions[0].dot == dot:

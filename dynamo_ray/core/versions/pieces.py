@@ -57,7 +57,11 @@ def cut(state: bytes) -> Pieces:
 
 
 def by_dot(pieces: Pieces, table: list[bytes]) -> dict[bytes, bytes]:
-    """Map each encoded dot to its encoded version, with writer indexes adjusted to `table`."""
+    """Return the encoded versions of a state, keyed by their encoded dots.
+
+    An encoded version names its writer by an index. In the result, the indexes refer to the list of
+    writer ids `table`, so that the versions of two states can be compared.
+    """
     own, versions = table_of(pieces.clock), pieces.versions
     if own != table:
         numbers = _numbers(table)
@@ -67,7 +71,10 @@ def by_dot(pieces: Pieces, table: list[bytes]) -> dict[bytes, bytes]:
 
 
 def not_covered(dots: Iterable[bytes], table: list[bytes], seen: Clock) -> list[bytes]:
-    """Return the encoded `dots` that the clock `seen` does not cover. `table` lists writer ids."""
+    """Return those of the encoded `dots` that the clock `seen` does not cover.
+
+    Each dot names its writer by an index into `table`, a list of writer ids.
+    """
     last = [seen.vector.get(writer, 0).to_bytes(8, "big") for writer in table]
     numbers = _numbers(table) if seen.beyond else {}
     beyond = {

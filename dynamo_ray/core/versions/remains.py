@@ -31,7 +31,10 @@ _KIND, _EXPIRY = slice(KIND_AT, WALL_AT), slice(EXPIRY_AT, EXPIRY_AT + len(NEVER
 
 
 def is_alive(state: bytes) -> bool:
-    """Return True for the common state that has one writer and one value that never expires."""
+    """Check quickly whether `state` is a single value from a single writer, with no expiry.
+
+    Such a state has nothing to garbage-collect. A result of False does not mean the key is dead.
+    """
     return state[_KIND] == _VALUE and state[_EXPIRY] == NEVER and state.startswith(SIMPLE_HEAD)
 
 
@@ -41,17 +44,20 @@ def last_change_ms(state: State) -> int:
 
 
 def dead_since_ms(state: State) -> int:
-    """Return the wall time at which the key's last value is deleted or expires, or 0 for never."""
+    """Return the wall time from which the key has no live value, through deletion or expiry.
+
+    The time may be in the future. Return 0 if the key has a value that never expires.
+    """
     hidden = hidden_puts(state)
     ends = [one.wall_ms if one.put_id in hidden else _end_ms(one) for one in state.versions]
     return max(ends) if ends and all(ends) else 0
 
 
 def may_leave(state: State, limit_ms: int) -> bool:
-    """Return whether the key, or unused entries in its clock, are old enough to be removed.
+    """Return whether `state` has garbage that dates from the wall time `limit_ms` or earlier.
 
-    That requires that the key was deleted or expired by the wall time `limit_ms`, or that it has
-    unused clock entries and has not changed since then.
+    A key that was deleted or expired by that time is garbage as a whole. In a key that has not
+    changed since that time, the clock entries of writers without a version are garbage.
     """
     if since_ms := dead_since_ms(state):
         return since_ms <= limit_ms

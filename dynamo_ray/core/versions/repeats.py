@@ -1,27 +1,18 @@
 """Handling of a put that was minted at more than one node, so that it still acts as one write.
 
 If an owner does not answer a put, the coordinator sends the put to another owner, and both may mint
-it. The put then has two versions with the same put id (rule known-outcomes), and a client that
-overwrites it may have seen only one. Marks in the key's clock record what happened to such a put:
+it. The put then has two versions with the same put id (rule known-outcomes). A client may read and
+overwrite only one of them, and the other must not then reappear as a sibling. Marks in the key's
+clock record what happened to such a put:
 
     seen        A node minted the put and knew that it may have been minted before. The mark
                 remains even when no version of the put is left.
     replaced    One version of the put was replaced, so its other versions are hidden from readers.
-    shown       The put was replaced but stays visible, because otherwise no version would be.
+    shown       The put was replaced but stays visible, because all other puts were replaced too.
 
 Hidden versions stay in the state until a write that has seen them replaces them. They cannot simply
 be dropped: two concurrent puts may each replace one version of the other, and both values would be
 lost. The "shown" mark keeps both visible in that case.
-
-A mark is encoded as an entry of the version vector, so that older releases preserve it:
-
-    writer id     8 zero bytes · stored put id (16) · 6 bytes of 0 (seen), 255 (replaced) or
-                  254 (shown)
-    counter       the timestamp of the put id or of the version in ms, or 1 if it is unknown
-
-A mark is never used as the dot of a version, because a put that is minted again after it was
-replaced would then be covered at once. A clock keeps only the newest marks of puts that have no
-version left, because repair/reap.py never cleans up the clock of a key that is written constantly.
 """
 
 from __future__ import annotations
@@ -39,9 +30,19 @@ from dynamo_ray.core.versions.version import (
     hide_puts,
 )
 
+# A mark is encoded as an entry of the version vector, so that older releases preserve it:
+#
+#     writer id     8 zero bytes · stored put id (16) · 6 bytes of 0 (seen), 255 (replaced) or
+#                   254 (shown)
+#     counter       the timestamp of the put id or of the version in ms, or 1 if it is unknown
+#
+# A mark is never used as the dot of a version. If it were, and a replaced put were minted again,
+# the clock would already cover the new version.
 MARK = bytes(NODE_BYTES)  # no node has this id
 TIME_BYTES = 6
-MOST = 64  # limit per clock on marks whose put has no version left
+# The limit per clock on marks whose put has no version left. It is needed because repair/reap.py
+# never cleans up the clock of a key that is written constantly.
+MOST = 64
 _PUT_ID = slice(NODE_BYTES, NODE_BYTES + 16)
 _SEEN = bytes(WRITER_BYTES - _PUT_ID.stop)
 _REPLACED = b"\xff" * len(_SEEN)
@@ -51,7 +52,11 @@ _TIMES = range(1_600_000_000_000, 4_000_000_000_000)
 
 
 def mark_of(put_id: bytes, stored_id: bytes) -> Dot:
-    """Return the "seen" mark for a put, given the client's put id and the stored put id."""
+    """Return the mark which records in a key's clock that a possibly duplicated put was seen.
+
+    `put_id` is the id that the client sent, and supplies the mark's timestamp. `stored_id` is the
+    hashed id that the put's versions carry.
+    """
     time_ms = int.from_bytes(put_id[:TIME_BYTES], "big")
     return Dot(MARK + stored_id + _SEEN, time_ms if time_ms in _TIMES else 1)
 
@@ -69,7 +74,8 @@ def marks_of(puts: Collection[bytes], clock: Clock) -> set[bytes]:
 
 
 def has_marks(state: bytes) -> bool:
-    """Return whether the state's clock contains a mark. Marks sort before all real writers."""
+    """Return whether the clock of an encoded state contains a mark for a duplicated put."""
+    # Marks sort before all real writers, so checking the first writer is enough.
     return state.startswith(MARK, WRITER_AT)
 
 
@@ -86,7 +92,11 @@ def replaced_puts(clock: Clock) -> set[bytes]:
 
 
 def kept_in_sight(clock: Clock) -> set[bytes]:
-    """Return the ids of puts that stay visible to readers although they are marked replaced."""
+    """Return the ids of duplicated puts that were overwritten, but must stay visible to readers.
+
+    This happens when concurrent puts overwrite each other, so that hiding them would hide every
+    value of the key.
+    """
     return _puts_with(_SHOWN, clock)
 
 
@@ -105,7 +115,10 @@ def with_replaced(state: bytes, puts: Collection[bytes]) -> bytes:
 
 
 def hidden_puts(state: State) -> set[bytes]:
-    """Return the stored ids of puts whose versions in this state are hidden from readers."""
+    """Return the ids of the puts whose versions in `state` are hidden from readers.
+
+    A version is hidden if its put was minted twice and the other version has been overwritten.
+    """
     replaced = replaced_puts(state.clock)
     if not replaced:
         return replaced
@@ -114,7 +127,10 @@ def hidden_puts(state: State) -> set[bytes]:
 
 
 def shown(state: bytes, now_ms: int) -> bytes:
-    """Return `state` as a reader sees it at `now_ms`, with hidden and expired values purged."""
+    """Return `state` as a reader should see it at the wall time `now_ms`.
+
+    Expired values are replaced by their hashes. So are leftover duplicates of overwritten puts.
+    """
     if has_marks(state) and (hidden := hidden_puts(decode(state))):
         state = hide_puts(state, hidden)
     return hide_expired(state, now_ms)
@@ -128,10 +144,11 @@ def with_mark(state: bytes, mark: Dot) -> bytes:
 
 
 def settled(state: bytes) -> bytes:
-    """Update the marks in a state after a merge, and return the resulting state.
+    """Return `state` with the marks in its clock brought up to date after a merge.
 
-    If all puts in the state are marked as replaced, they are also marked to stay visible, so that
-    no value is lost. Marks whose put has no version left are dropped, except for the newest `MOST`.
+    A put that is marked as replaced is normally hidden from readers. If that would hide all of the
+    key's versions, they are marked to stay visible. Of the marks for puts that have no version
+    left, only the newest `MOST` are kept.
     """
     before = decode(state)
     held = {version.put_id for version in before.versions}

@@ -3,9 +3,9 @@
 States stay encoded in memory, in the log and on the wire. Two states are equal if and only if their
 bytes are equal (rule one-merge). The layout is as follows, with big-endian integers:
 
-    head      u8 format = 1 · u32 number of writers · u32 of extra dots · u32 of versions
+    head      u8 format = 1 · three u32 counts: writers, extra dots, versions
     writers   writer id (30 bytes) · u64 counter in the version vector, or 0           sorted
-    beyond    the dots beyond the vector: u32 writer index · u64 counter               sorted
+    beyond    the extra dots, outside the vector: u32 writer index · u64 counter       sorted
     versions  u32 writer index · u64 counter · u8 kind · u64 wall ms · u64 expiry ms (0: never)
               · put id (16 bytes) · u32 length · payload                               sorted by dot
 
@@ -127,7 +127,10 @@ def decode(data: bytes) -> State:
     try:
         return _decode(data)
     except (struct.error, IndexError) as error:
-        raise MalformedStateError(f"encoded state of {len(data)} bytes is truncated") from error
+        raise MalformedStateError(
+            f"a key's encoded state is corrupt: its {len(data)} bytes are truncated or refer to an"
+            " unknown writer"
+        ) from error
 
 
 def decode_strict(data: bytes) -> State:
@@ -135,7 +138,9 @@ def decode_strict(data: bytes) -> State:
     state = decode(data)
     is_compact = compact(state.clock.vector, state.clock.beyond) == state.clock
     if not is_compact or not all(map(_fits, state.versions)) or encode(state) != data:
-        raise MalformedStateError(f"encoded state of {len(data)} bytes is not in canonical form")
+        raise MalformedStateError(
+            f"a key's encoded state is corrupt: its {len(data)} bytes are not in canonical form"
+        )
     return state
 
 
@@ -157,7 +162,7 @@ def decode_clock(data: bytes) -> Clock:
     """Decode a clock. Raises MalformedStateError if `data` is invalid or contains versions."""
     state = decode_strict(data)
     if state.versions:
-        raise MalformedStateError("expected a clock, found a state with versions")
+        raise MalformedStateError("invalid context: expected only a clock, but it has versions too")
     return state.clock
 
 
@@ -169,10 +174,15 @@ def _fits(version: Version) -> bool:
 def _decode(data: bytes) -> State:
     form, n_writers, n_beyond, n_versions = HEAD.unpack_from(data)
     if form != FORM:
-        raise MalformedStateError(f"encoded state has format {form}, expected format {FORM}")
+        raise MalformedStateError(
+            f"a key's encoded state is corrupt: its format byte is {form}, expected {FORM}"
+        )
     end_of_clock = HEAD.size + n_writers * WRITER.size + n_beyond * BEYOND.size
     if end_of_clock + n_versions * VERSION.size > len(data):
-        raise MalformedStateError(f"encoded state of {len(data)} bytes is truncated")
+        raise MalformedStateError(
+            f"a key's encoded state is corrupt: it has {len(data)} bytes, fewer than its header"
+            " requires"
+        )
     at = HEAD.size + n_writers * WRITER.size
     table = list(WRITER.iter_unpack(data[HEAD.size : at]))
     beyond = [Dot(table[i][0], n) for i, n in BEYOND.iter_unpack(data[at:end_of_clock])]
@@ -192,8 +202,8 @@ def _versions(
         in_order = not versions or versions[-1].dot < dot
         if len(payload) != length or kind > Kind.PURGED or not clock.covers(dot) or not in_order:
             raise MalformedStateError(
-                f"encoded state is corrupt: version {dot} is truncated, out of order, of an"
-                " unknown kind or not covered by the state's clock"
+                f"a key's encoded state is corrupt: version {dot} is truncated, out of order, of"
+                " an unknown kind or not covered by the state's clock"
             )
         versions.append(Version(dot, kind, wall_ms, expiry_ms, put_id, payload))
     return versions
@@ -221,7 +231,8 @@ def places_of(state: bytes) -> list[int]:
         at = -1
     if at != len(state):
         raise MalformedStateError(
-            f"encoded state is corrupt: its length fields do not add up to its {len(state)} bytes"
+            "a key's encoded state is corrupt: its length fields do not add up to its size of"
+            f" {len(state)} bytes"
         )
     return places
 
@@ -244,7 +255,7 @@ def is_expired(version: Version, now_ms: int) -> bool:
 
 
 def never_expires(state: bytes) -> bool:
-    """Return True if `state` has one writer, one version and no expiry, and otherwise False."""
+    """Check quickly whether `state` has a single writer and a single version, with no expiry."""
     return state.startswith(SIMPLE_HEAD) and state[SIMPLE_EXPIRY] == NEVER
 
 
