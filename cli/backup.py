@@ -41,9 +41,9 @@ async def create(
 ) -> None:
     """Back up a running cluster into a new folder under URI.
 
-    The backup contains every write that W nodes acknowledged before the backup began. The command
-    fails with exit code 4 if W or more nodes do not respond, because writes could be missing. It
-    also fails if some exact keys have no majority of voting owners.
+    The backup contains every write that W nodes acknowledged before the backup began. If W or more
+    nodes do not respond, all copies of a write could be on those nodes, so the command fails with
+    exit code 4. It also fails if some exact keys cannot be read from a majority of their owners.
     """
     import dynamo_ray
     from dynamo_ray.admin.backup import backup_in
@@ -95,9 +95,10 @@ def show_list(uri: Annotated[Place, EMPTY], as_json: bool = JSON) -> None:
 
 
 def verify(backup: One, as_json: bool = JSON) -> None:
-    """Check a backup's checksums, and that every key has a valid state and the right partition.
+    """Check a backup for damage, without restoring it.
 
-    Lists the damaged files and exits with code 9 if there are any.
+    Verifies the checksums, and that each key is well-formed and stored under the right partition.
+    If any files are damaged, lists them and exits with code 9.
     """
     from dynamo_ray.admin.backup import opened
     from dynamo_ray.admin.backup import verify as check
@@ -126,8 +127,10 @@ async def restore(
     """Merge a backup into a running cluster, which may have a different number of nodes.
 
     Newer values in the cluster are kept, and deleted keys stay deleted. The whole backup is
-    verified before anything is written. Requires access to the Ray cluster. Exits with code 9 if
-    some owners did not accept their copies; reading the keys or restoring again repairs those.
+    verified before anything is written. Requires access to the Ray cluster.
+
+    Exits with code 9 if some nodes did not store their restored copies. To repair the missing
+    copies, read the keys or run the restore again.
     """
     from dynamo_ray.admin.backup import opened
     from dynamo_ray.admin.restore import restore as merge_in
@@ -146,7 +149,7 @@ async def restore(
 
 
 def inside_of(name: str) -> Inside:
-    """Look up a running cluster through Ray, and return a handle with its internal secret."""
+    """Look up a running cluster through Ray; return a handle that holds the cluster's secret."""
     from dynamo_ray.cluster.lifecycle import inside
     from dynamo_ray.profiles import load_profile
 

@@ -38,7 +38,7 @@ class Broadcast:
             self._service.watch.notes.append((time.time(), sentence))
 
     def end(self, sentence: str) -> None:
-        """Show on the page that the demo has ended, with this message. Later calls are ignored."""
+        """Show the closing message `sentence` on the demo's page. Later calls are ignored."""
         if self._service is not None and not self._service.watch.ended:
             self._service.watch.ended = sentence
 

@@ -178,7 +178,11 @@ class KeyRecorder:
     async def put_many(
         self, items: Mapping[bytes, bytes], *, contexts: Mapping[bytes, bytes], **terms: Any
     ) -> None:
-        """Write the items, and record each written key unless it has a context (a sibling)."""
+        """Write the items, and record the keys that were written, for the count of duplicates.
+
+        Keys in `contexts` are not recorded: their values are added as siblings and overwrite
+        nothing.
+        """
         from dynamo_ray.errors import BatchError
 
         new = items.keys() - contexts.keys()
@@ -327,9 +331,12 @@ async def dump(
 ) -> None:
     """Export all keys and values to a file that `load` can read.
 
-    Each concurrent value gets its own row. Expiry times are omitted. The dump contains every write
-    made before it began; a key that changes during the dump has its old or its new value. With
-    --exact, only exact keys are dumped, including their versions and expiry times.
+    The dump contains every write made before it began. A key that changes during the dump appears
+    with either its old or its new value. A key with several concurrent values gets one row per
+    value.
+
+    By default, only ordinary keys are dumped, without their expiry times. With --exact, only exact
+    keys are dumped, with their version numbers and expiry times.
     """
     path = None if file == "-" else Path(file)
     if path is not None and path.exists() and not overwrite:
@@ -345,7 +352,8 @@ async def dump(
         outcome = f"{file} is unchanged" if path else "the output is incomplete"
         raise CommandError(
             Exit.INTERRUPTED,
-            f"interrupted after {counts['keys']:,} keys; {outcome}; run the same command again",
+            f"interrupted after {counts['keys']:,} keys were read, so {outcome}; "
+            "run the same command again to repeat the dump",
         ) from None
     if as_json and path is not None:
         render.show_json({"schema": "dynamo_ray.dump/1", "file": file, **counts})
@@ -369,7 +377,10 @@ class Within(NamedTuple):
 async def _dump_to(
     path: Path | None, connection: Connection, counts: dict[str, int], selection: Within
 ) -> int:
-    """Write a dump to `path` or stdout, and return about how many exact keys it omits."""
+    """Write a dump to `path`, or to stdout if `path` is None.
+
+    Returns the approximate number of exact keys that were left out of a dump of ordinary keys.
+    """
     if path is None:
         return await _fill(
             NdJsonSink(sys.stdout.buffer, selection.exact), connection, counts, selection
@@ -449,7 +460,10 @@ async def _scan_exact(connection: Connection, prefix: bytes) -> AsyncIterator[li
 
 
 def _dump_rows(page: sweep.Rows, counts: dict[str, int]) -> list[dict[str, Any]]:
-    """Return a dump row for each live value in a page of states, and add them to `counts`."""
+    """Convert a page of keys and their states to dump rows, one per unexpired value.
+
+    Also adds the page's keys, values and bytes to the totals in `counts`.
+    """
     from dynamo_ray.client.results import shown_at
 
     now_ms = time.time_ns() // 1_000_000

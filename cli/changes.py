@@ -140,7 +140,10 @@ def replace(
 def commit(
     target: Target, change: Change, force: bool = FORCE, wait: float = WAIT, as_json: bool = JSON
 ) -> None:
-    """Resume interrupted membership changes, and wait until every node has its share of data."""
+    """Rebalance the cluster, and wait until every node holds its share of the data.
+
+    Use this to finish a membership change that was interrupted.
+    """
     from dynamo_ray.cluster.node_plans import balancing
 
     cluster = attached(target)
@@ -205,7 +208,7 @@ def _show_giving(left: int, giving: list[dict[str, Any]]) -> None:
 
 
 class _Bar(render.Progress):
-    """A progress bar for replica moves. The total is the largest backlog seen so far."""
+    """A progress bar for slot moves. 100 % is the highest number of pending moves seen so far."""
 
     _total = 0
 
@@ -219,7 +222,10 @@ class _Bar(render.Progress):
 
 @contextmanager
 def _progress_shown(advice: str) -> Iterator[Callable[[Transfers], None]]:
-    """Yield a callback that draws transfer progress. Add `advice` to Ctrl-C and timeout errors."""
+    """Yield a callback that draws the progress of slot moves.
+
+    If the block is interrupted or times out, raises a CommandError that ends with `advice`.
+    """
     try:
         with _Bar("moving", 1.0) as bar:
             yield lambda transfers: bar.moved(transfers.left, transfers.bytes)

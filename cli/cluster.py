@@ -56,10 +56,15 @@ def start(
 
 
 def _name_to_start(folder: Path | None) -> str:
-    """Return the name of the cluster that `start` should start when the user gave none.
+    """Choose the name of the cluster to start, when the user gave `start` no name.
 
-    In order of preference: $DYNAMO_RAY_CLUSTER, the cluster in the data directory `folder`, an
-    existing cluster called "default", the user's only cluster, the only stopped one, or "default".
+    The first rule that applies decides:
+
+    1. $DYNAMO_RAY_CLUSTER, if it is set.
+    2. If `folder` is given: the cluster stored in that directory, or "default" if there is none.
+    3. "default", if a cluster of that name exists.
+    4. The user's only cluster, or only stopped cluster.
+    5. "default".
     """
     from dynamo_ray.cluster.running import profile_of_running
     from dynamo_ray.profiles import cluster_in, known_clusters
@@ -137,14 +142,17 @@ def _start(
 
 
 def _is_up(profile: Profile) -> bool:
-    """Return whether the cluster is running, judging by its own Ray instance if it has one."""
+    """Return whether the cluster is running.
+
+    If `start` launched a Ray instance for the cluster, only that instance is checked.
+    """
     from dynamo_ray.cluster.running import has_ray, is_over
 
     return has_ray(profile) if profile.ray.get("started_here") else not is_over(profile)
 
 
 def _check_same_place(old: Profile, site: Site) -> None:
-    """Raise CommandError if --data-dir or --ray-address differs from the running cluster's."""
+    """Raise CommandError if --data-dir or --ray-address does not match the running cluster."""
     for option, wanted, actual in (
         ("--data-dir", site.data_dir and str(site.data_dir.absolute()), old.data_dir),
         ("--ray-address", site.ray_address, old.ray.get("address") or old.ray_address),
@@ -152,7 +160,8 @@ def _check_same_place(old: Profile, site: Site) -> None:
         if wanted and actual and _normalised(wanted) != _normalised(actual):
             raise CommandError(
                 Exit.REFUSED,
-                f"cluster {old.name!r} is already running with {option} {actual}, not {wanted}",
+                f"cluster {old.name!r} is already running with {option} {actual}, not {wanted}; "
+                f"omit {option}, or choose another cluster name",
             )
 
 
@@ -230,7 +239,7 @@ def _start_with_ray(
             begin(instance["address"])
         profile = load_profile(name)
         if profile is None:
-            raise CommandError(Exit.FAILED, f"cluster {name!r} started, but its profile is missing")
+            raise _profile_missing(name)
         save_profile(replace(profile, ray=ray))
     except BaseException:
         with signals_ignored():
@@ -247,12 +256,22 @@ def _working(what: str) -> Iterator[None]:
         yield
 
 
+def _profile_missing(name: str) -> CommandError:
+    from dynamo_ray.profiles import home
+
+    return CommandError(
+        Exit.FAILED,
+        f"cluster {name!r} started, but the file with its addresses and client token is missing "
+        f"from {home() / 'clusters'}; check that nothing else deletes files there",
+    )
+
+
 def _report_started(name: str, as_json: bool) -> None:
     from dynamo_ray.profiles import home, load_profile
 
     profile = load_profile(name)
     if profile is None:
-        raise CommandError(Exit.FAILED, f"cluster {name!r} started, but its profile is missing")
+        raise _profile_missing(name)
     path = home() / "clusters" / f"{name}.json"
     if as_json:
         shown = {k: v for k, v in asdict(profile).items() if k not in ("token", "ray")}
@@ -323,7 +342,7 @@ def _is_stopped(name: str) -> bool:
 
 
 def _remove_leftovers(name: str) -> None:
-    """Remove the leftover Ray processes and profile of a cluster that died without `stop`."""
+    """Clean up after a cluster that died: stop its Ray processes and delete its saved profile."""
     from dynamo_ray.cluster import running
     from dynamo_ray.profiles import load_profile, load_stopped, remove_profile
 
@@ -374,7 +393,10 @@ def _check_gone(profile: Profile | None, error: DynamoError) -> None:
 
 
 def _release_ray(name: str, instance: dict[str, Any]) -> None:
-    """Stop a cluster's Ray instance, or hand it over to another cluster that still runs on it."""
+    """Stop the Ray instance launched for cluster `name`, unless another cluster still uses it.
+
+    In that case, the other cluster becomes responsible for stopping the instance.
+    """
     from dynamo_ray.cluster import running
     from dynamo_ray.cluster.running import hand_on
 
@@ -433,7 +455,10 @@ def _ray_address(profile: Profile | None) -> str | None:
 
 
 def reach_ray(profile: Profile | None) -> str | None:
-    """Set up this process's credentials for a cluster's Ray, and return Ray's address if known."""
+    """Prepare to connect to the Ray instance in a cluster's saved `profile`.
+
+    Sets up Ray's authentication token, if any. Returns Ray's address, or None if it is unknown.
+    """
     from dynamo_ray.cluster import running
 
     if profile and "token_path" in profile.ray:
@@ -448,8 +473,8 @@ def check_identity(
     if profile and profile.cluster_id not in ("", charter.cluster_id.hex()):
         raise CommandError(
             Exit.REFUSED,
-            f"the cluster {name!r} on Ray at {ray_address} has a different id from the one in "
-            "your profile; check RAY_ADDRESS (nothing was changed)",
+            f"the cluster {name!r} on Ray at {ray_address} is not the one that you started under "
+            "that name (their ids differ); check RAY_ADDRESS (nothing was changed)",
         )
 
 
@@ -470,7 +495,9 @@ async def kill(
         raise UsageError(f"cluster {status.name} has no node {node!r}; its nodes are {names}")
     if not found.pid:
         raise CommandError(
-            Exit.REFUSED, f"cannot kill {node}: it is {found.state} and reports no pid"
+            Exit.REFUSED,
+            f"cannot kill {node}, because its process id is unknown (the node is {found.state}); "
+            "try again when `dynamo-ray status` shows that it is up",
         )
     if problem := running.why_not_killable(found):
         raise CommandError(Exit.REFUSED, problem)

@@ -37,7 +37,10 @@ def _size(count: int | None) -> str:
 
 
 async def _row(name: str, changing: str | None) -> dict[str, Any]:
-    """Return a cluster's row in the listing. `changing` is "starting", "stopping" or None."""
+    """Return a cluster's row in the output of `dynamo-ray clusters`.
+
+    `changing` is "starting" or "stopping" while the cluster is doing so, and otherwise None.
+    """
     from dynamo_ray.errors import BadRequestError
     from dynamo_ray.profiles import data_dir_of, is_held, is_kept, load_profile, mount_missing
 

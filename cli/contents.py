@@ -15,7 +15,10 @@ STANDARD_INPUT = "-"
 
 
 async def read_value(typed: str | None, file: Path | None, client: AsyncClient) -> bytes:
-    """Return the value for `put`, from the argument `typed`, `file` or stdin; check its size."""
+    """Return the value that `put` should write: the argument `typed`, or a file's contents.
+
+    Reads stdin if `typed` is "-". Raises CommandError if the value exceeds the size limit.
+    """
     from dynamo_ray.client.bulk_write import in_daemon_thread
 
     limit = client.session.settings.limits.value_bytes

@@ -79,9 +79,9 @@ async def accept_loss(
 ) -> None:
     """Make exact keys available again after a majority of their owners lost their data.
 
-    Requests for such keys fail until you run this command. The owners then use the latest value
-    that any of them still has, so acknowledged writes may be lost. All nodes must be up, and the
-    Ray cluster must be reachable.
+    Requests for such keys fail until you run this command. Afterwards, each key has the latest
+    value that any of its owners still holds, so acknowledged writes may be lost. All nodes must be
+    up, and the Ray cluster must be reachable.
     """
     from dynamo_ray.admin.votes import accept_losses, losses
 
@@ -146,9 +146,10 @@ def _status_row(node: NodeStatus) -> tuple[str, ...]:
 
 
 async def verify(target: Target, partition: int | None = PARTITION, as_json: bool = JSON) -> None:
-    """Compare all replicas and show differences. Exits with code 9 if any differ or are unreadable.
+    """Compare the replicas of all keys, and show where they differ.
 
-    For exact keys, shows whether all owners vote and whether a majority accepted the same value.
+    For exact keys, also checks that every owner is able to vote, and that a majority of owners
+    holds the same value. Exits with code 9 if a check fails or a replica cannot be read.
     """
     from dynamo_ray.admin.verify import verify as compare
     from dynamo_ray.admin.votes import compare as compare_votes

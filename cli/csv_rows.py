@@ -46,10 +46,12 @@ class Dialect(NamedTuple):
 
 
 class RowReader:
-    """Parses CSV lines into rows, each a list of cells. The first row is stored in `header`.
+    """An iterator that parses CSV lines into rows, each a list of cells.
 
-    After each row, `first` and `last` are its line numbers, and `fault` is its error message (empty
-    if the row is valid). `skipped` is the number of lines that precede the header in the file.
+    The first row is read at once and stored in `header`. These attributes describe the latest row:
+
+    - `first`, `last`: its first and last line number in the file.
+    - `fault`: why the row is invalid, or "" if it is valid.
     """
 
     def __init__(
@@ -144,7 +146,7 @@ class CsvSource(TextSource):
             try:
                 reader, heads = self._open()
             except EndlessRowError as error:
-                why = f"the header cannot be read: {error}"
+                why = f"the CSV header cannot be read: {error}"
                 raise UsageError(why) from error
             for cells in reader:
                 if reader.fault:
@@ -207,7 +209,7 @@ class CsvSource(TextSource):
         found = columns.among(heads)
         if reader.fault and columns.value is None:  # the column names may be split wrongly
             fault = NOT_DOUBLED if reader.fault == NEVER_CLOSED else reader.fault
-            raise UsageError(f"the header cannot be read: {fault}")
+            raise UsageError(f"the CSV header cannot be read: {fault}")
         is_spaced = len(heads) > 1 and all(head[:1] == " " for head in heads[1:])
         others = {found.key, found.value} - {columns.key, columns.value}
         is_padded = any(name != name.strip() for name in others if name)
@@ -231,12 +233,16 @@ class CsvSource(TextSource):
             yield line if len(line) < self._text.most else line + self._text.rest_of(line)
 
     def _reader(self, lines: Callable[[], Iterator[str]]) -> RowReader:
-        """Return a row reader, choosing the delimiter that yields the requested columns."""
+        """Return a row reader for `lines`, detecting the delimiter unless the user specified one.
+
+        A delimiter is recognised by splitting the header and finding the key and value columns in
+        it.
+        """
 
         def tried(dialect: Dialect) -> RowReader:
             reader = RowReader(lines(), self._text, dialect)
             if reader.fault and not reader.header:
-                raise UsageError(f"the header cannot be read: {reader.fault}")
+                raise UsageError(f"the CSV header cannot be read: {reader.fault}")
             return reader
 
         usual = tried(self._dialect or Dialect(self._default_delimiter))
@@ -246,7 +252,7 @@ class CsvSource(TextSource):
         fitting = list(filter(self._has_columns, every))
         if len(fitting) > 1:
             names = " or ".join(DELIMITERS[reader.dialect.delimiter] for reader in fitting)
-            raise UsageError(f"the delimiter is ambiguous ({names}); choose one with --delimiter")
+            raise UsageError(f"the file's delimiter could be {names}; choose one with --delimiter")
         if fitting:
             self.notes[f"cells are separated by {DELIMITERS[fitting[0].dialect.delimiter]}"] = 0
             return fitting[0]
@@ -260,7 +266,10 @@ class CsvSource(TextSource):
         return True
 
     def _search(self, lines: Callable[[int], Iterator[str]], at: int, skipped: int) -> None:
-        """Look for the header after the first `at` lines; if found, raise a helpful UsageError."""
+        """Check whether the header comes later in the file, after the first `at` lines.
+
+        If it does, raises a UsageError that tells the user how to skip the lines above it.
+        """
         for _ in range(ROWS_SEARCHED):
             reader = self._reader(partial(lines, at))
             if self._has_columns(reader):

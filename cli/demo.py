@@ -45,7 +45,7 @@ def demo(
     keep: bool = flag("Keep the data directory, and print its path."),
     as_json: bool = JSON,
 ) -> None:
-    """Demonstrate on a temporary cluster that killing a node during a load loses no data.
+    """Load files into a temporary cluster, kill a node midway, and show that no data is lost.
 
     Exits with code 0 only if no request failed, no write was lost and the node recovered.
     """
@@ -105,7 +105,11 @@ def _summary(measures: Measures) -> str:
 
 @contextmanager
 def _environment(keep: bool, narrator: Narrator) -> Iterator[Path]:
-    """Yield a temporary directory, and hide the user's clusters by changing `os.environ`."""
+    """Yield a temporary directory for the demo, and isolate the demo from the user's clusters.
+
+    Within the block, environment variables point dynamo-ray at that directory. On exit, they are
+    restored, and the directory is deleted unless `keep` is true.
+    """
     folder = Path(tempfile.mkdtemp(prefix="dynamo-ray-demo-"))
     before = dict(os.environ)
     for name in FOREIGN:

@@ -29,7 +29,10 @@ class Distinct:
             self._is_full = True
 
     def repeated(self) -> int | None:
-        """Return the number of duplicate keys, or None after a disk error. Call it only once."""
+        """Return how many added keys repeated an earlier key, or None if a temporary file failed.
+
+        Call this only once, because it closes the temporary files.
+        """
         different = 0
         try:
             for part in self._parts:

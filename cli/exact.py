@@ -25,10 +25,11 @@ LOOK_S = 1.0
 
 
 def check_kind(exact: bool, only_exact: Mapping[str, Any], others: Mapping[str, Any]) -> bool:
-    """Raise UsageError if an option does not apply to the chosen kind of key; return `exact`.
+    """Check that the command-line options suit the kind of key (exact or ordinary).
 
-    `only_exact` holds the options for exact keys, and `others` those for ordinary keys. Each maps
-    an option's name to its value, which is None or False if the option was not given.
+    `only_exact` holds the options that require --exact, and `others` those that conflict with it.
+    Both map option names to values, with None or False for an option that was not given. Raises
+    UsageError for an unsuitable option, and otherwise returns `exact`.
     """
     options = (others if exact else only_exact).items()
     # Compare by identity, because 0 is a valid value of --if-version.
@@ -51,7 +52,11 @@ async def holds(client: AsyncClient, key: str, exact: bool, timeout_s: float) ->
 
 
 async def other(client: AsyncClient, key: str, exact: bool, timeout_s: float) -> str:
-    """Return a tip to add or drop --exact if the key exists in the other namespace, else ""."""
+    """Return advice to append to a "key not found" message, or "" if there is none.
+
+    Exact and ordinary keys have separate namespaces. If the key exists in the one that the user did
+    not choose, the advice is to add or omit --exact.
+    """
     if not await holds(client, key, not exact, timeout_s):
         return ""
     if exact:
@@ -93,7 +98,7 @@ async def add(
 
 
 class ExactWriter:
-    """An adapter that lets the bulk writer of `load` write exact keys through `put_many`."""
+    """An adapter that gives `load` the `put_many` method of a client, but writes exact keys."""
 
     def __init__(self, client: AsyncClient, if_absent: bool) -> None:
         self._client, self._if_absent = client, if_absent
@@ -108,11 +113,18 @@ class ExactWriter:
         expiries_ms: Mapping[bytes, int] | None = None,
         **_: Any,
     ) -> None:
-        """Write the items as exact keys, rejecting siblings (the keys in `contexts`)."""
+        """Write the items as exact keys. Raises BatchError if some of them fail.
+
+        The keys in `contexts` always fail: they are meant as siblings, which exact keys cannot
+        have.
+        """
         from dynamo_ray.errors import BadRequestError, BatchError, DynamoError
 
         failures: dict[Any, Any] = {
-            key: BadRequestError("an exact key cannot hold a further concurrent value")
+            key: BadRequestError(
+                "the dump has several concurrent values for this key, but an exact key can hold "
+                "only one; load the dump without --exact to keep them all"
+            )
             for key in contexts
         }
         expiries = {} if ttl_s or not expiries_ms else expiries_ms  # --ttl takes precedence
@@ -142,7 +154,10 @@ class ExactWriter:
 
 @contextmanager
 def refusal_as_json(key: str, as_json: bool) -> Iterator[None]:
-    """With `as_json`, print a key's current value if a conditional write in the block fails."""
+    """Report a ConditionFailedError from the block as JSON, if `as_json` is true, and re-raise.
+
+    The JSON shows the key's current version and value.
+    """
     from dynamo_ray.errors import ConditionFailedError
 
     try:

@@ -43,7 +43,7 @@ class Form:
 
 
 class Source:
-    """An input of `load`, which yields its items once.
+    """An input of `load`, such as a file or folder. Iterate over it once to get its items.
 
     `done` and `total` measure progress, in bytes or rows; `total` is 0 if unknown. `notes` maps
     each warning to the number of rows that it applies to.
@@ -96,7 +96,10 @@ class TextSource(Source):
 
 
 def open_source(path: Path, form: Form | None, columns: Columns, bounds: Bounds) -> Source:
-    """Open a file, folder or stdin as input for `load`. Detects the format if `form` has none."""
+    """Open a file, a folder or stdin as input for `load`.
+
+    The file format is detected automatically unless `form` names one.
+    """
     form = form or Form()
     if form.encoding is not None:
         check_encoding(form.encoding)

@@ -1,7 +1,8 @@
 """Converts rows of an input file to the key-value items that `load` writes.
 
-Text and numbers are stored as written in the file. Typed values, such as Parquet dates, get their
-standard text form. A row that cannot be stored unchanged is either rejected or reported in a note.
+Text and numbers are stored as written in the file. Typed values, such as Parquet dates, are stored
+in their standard text form. If a row cannot be stored unchanged, it is either rejected or stored
+with a warning to the user.
 """
 
 from __future__ import annotations
@@ -57,7 +58,10 @@ class Bounds:
     prefix: bytes = b""
 
     def problem(self, key: bytes, length: int) -> str:
-        """Check a key and the `length` of its value against the limits; return the error or ""."""
+        """Check `key` and the `length` of its value against the size limits.
+
+        Returns an error message, or "" if both are valid.
+        """
         if not key:
             return "the key is empty"
         key_length = len(self.prefix + key)
@@ -78,9 +82,10 @@ class Columns:
     exact: bool = field(default=False, compare=False)  # whether the rows become exact keys
 
     def of_dump(self, is_exact: bool) -> Columns:
-        """Return the columns to read from a dump file: `key` and `value`, unless others were set.
+        """Return the columns to read if the input was written by `dump`.
 
-        Raises UsageError if the dump contains exact keys (`is_exact`) but --exact was not given.
+        They are `key` and `value`, unless the user chose others. Raises UsageError if the dump
+        contains exact keys (`is_exact`) but --exact was not given.
         """
         if is_exact and not self.exact:
             raise UsageError("this is a dump of exact keys; add --exact to load it")
@@ -88,20 +93,24 @@ class Columns:
         return replace(self, key="key", value="value", is_dump=True) if is_usual else self
 
     def among(self, names: Sequence[str]) -> Columns:
-        """Return a copy with the column names as spelled in `names`, the file's header.
+        """Find the key and value columns in the header `names`; return a copy with that spelling.
 
-        Case and padding may differ. Raises UsageError if a column is missing or ambiguous.
+        Matching ignores case and surrounding spaces. Raises UsageError if a column is missing or
+        matches several names.
         """
         key = _match_column(self.key or "key", names)
         return replace(self, key=key, value=self.value and _match_column(self.value, names))
 
     def check_unique(self, names: Sequence[str]) -> None:
-        """Raise UsageError if whole rows are stored as JSON and two columns have the same name."""
+        """Raise UsageError if the header `names` has duplicates and whole rows are stored as JSON.
+
+        The column names become the keys of a JSON object, so they must be unique.
+        """
         name, times = Counter(filter(None, names)).most_common(1)[0] if any(names) else ("", 1)
         if times > 1 and self.value is None:
             raise UsageError(
-                f"{times} columns are called {name!r}, so rows cannot be stored as JSON; rename "
-                "the columns, or store one column with --value"
+                f"{times} columns are called {name!r}, but storing each row as a JSON object needs "
+                "unique column names; rename the columns, or store only one column with --value"
             )
 
 
@@ -116,7 +125,7 @@ def _match_column(wanted: str, names: Sequence[str]) -> str:
     if found:
         raise UsageError(
             f"several columns match {wanted!r}: {', '.join(map(repr, found))}; "
-            "--key and --value need a name that occurs once"
+            "rename them in the file so that only one matches"
         )
     known = ", ".join(name for name in names if name.strip())
     why = f"there is no column {wanted!r}; the columns are {printable(known)}"
@@ -159,10 +168,10 @@ class Repeated:
 
 
 class Converter:
-    """Converts rows to key-value items, and counts warnings about them in `notes`.
+    """Converts input rows to key-value items, and counts the resulting warnings in `notes`.
 
     If `keeps_bytes` is true, text that cannot be decoded is stored as the original bytes. Otherwise
-    its row is rejected, with `undecodable` as the description of the problem.
+    the row is rejected with the message "the row contains <undecodable>".
     """
 
     def __init__(
@@ -178,7 +187,11 @@ class Converter:
         self._row_notes: set[str] = set()
 
     def item(self, where: str, row: dict[str, Any], text: bytes | None = None) -> Given:
-        """Convert a row to an item, or reject it. `text` is the row's original JSON, if any."""
+        """Convert a row to a key-value Item, or return a Refusal that says why it is invalid.
+
+        Returns Omitted for an expired row of a dump. `where` is the row's location, for messages.
+        `text` is the row's original JSON, if any.
+        """
         columns = self.columns
         self._row_notes.clear()
         try:
@@ -232,13 +245,15 @@ class Converter:
             try:
                 return base64.b64decode(coded, validate=True)
             except (ValueError, TypeError):
-                raise ValueError(f"{column}_base64 is not base64") from None
+                raise ValueError(f"the field {column}_base64 is not valid base64") from None
         if found is None or (is_key and found != found):  # pandas writes NaN for a missing value
-            raise ValueError(f"the row has no {column!r} value")
+            raise ValueError(f"the row has no value in the column {column!r}")
         if isinstance(found, bytes):
             return found
         if is_key and _is_whole_column(found):
-            raise ValueError(f"the field {column!r} holds a whole column, not one key; {PANDAS}")
+            raise ValueError(
+                f"the key field {column!r} holds a whole table column instead of one key; {PANDAS}"
+            )
         if isinstance(found, Number):
             return found.usual() if is_key else found.text
         if isinstance(found, float):
@@ -277,7 +292,10 @@ def is_decomposed(text: str) -> bool:
 
 
 def _is_whole_column(found: Any) -> bool:
-    """Return whether a value looks like a column from pandas' `to_json`: `{"0": …, "1": …}`."""
+    """Return whether a value looks like a whole column that pandas' `to_json` has exported.
+
+    Such a column is a dict keyed by row number: `{"0": …, "1": …}`.
+    """
     return isinstance(found, dict) and list(found) == [str(i) for i in range(len(found))] != []
 
 
@@ -286,7 +304,7 @@ def _to_text(value: Any) -> str:
     if isinstance(value, Repeated):
         raise ValueError(str(value))
     if isinstance(value, Number):
-        raise TypeError("json.dumps cannot serialise a Number without reformatting it")
+        raise TypeError("json.dumps would change how this number is written; use _verbatim_json")
     if isinstance(value, bytes):
         return base64.b64encode(value).decode()
     if isinstance(value, timedelta):

@@ -76,7 +76,11 @@ class Decoder(json.JSONDecoder):
 
 
 class JsonSource(TextSource):
-    """Yields an item per JSON object. A syntax error skips one NDJSON line, but ends a document."""
+    """A JSON input of `load`, which yields one item per JSON object.
+
+    In NDJSON, a line with a syntax error is skipped. In a JSON document, reading stops at the
+    error.
+    """
 
     def __init__(self, text: Text, columns: Columns, bounds: Bounds) -> None:
         super().__init__(text, columns, bounds)
@@ -105,7 +109,7 @@ class JsonSource(TextSource):
             self._text.close()
 
     def _is_document(self, line: str) -> bool:
-        """Return whether `line` starts an array or multi-line object, or has several objects."""
+        """Return whether the first `line` of a file begins a JSON document rather than NDJSON."""
         if line.lstrip()[:1] == "[" or line.strip() == "{":
             return True
         with suppress(ValueError, RecursionError):
@@ -192,7 +196,6 @@ class JsonSource(TextSource):
         yield item
 
     def _columns_of(self, row: dict[str, Any]) -> Columns:
-        """Return the key and value columns, matched to this row's field names if they differ."""
         columns = self._columns
         if (columns.key or "key") not in row or (columns.value and columns.value not in row):
             with suppress(CommandError):

@@ -1,11 +1,12 @@
 """The `lock` command, which runs a command under a cluster-wide lock, like flock(1).
 
 The lock is an exact key with a TTL. It is acquired by a put-if-absent, renewed after each third of
-the TTL, and deleted when the command exits. If renewal fails, the command is terminated.
+the TTL, and deleted when the command exits. If renewal fails, the command is terminated before the
+lock can expire and pass to another process.
 
-This process measures the TTL from before it sends a request, on a clock that keeps running during
-suspend. The owners measure it from when they receive the request. So the command is terminated
-before the lock can expire and pass to another process.
+This process never overestimates the time left: it starts counting the TTL before it sends a
+request, whereas the key's owners start when they receive it. Its timer also keeps running while the
+machine is suspended.
 """
 
 from __future__ import annotations
@@ -75,8 +76,11 @@ async def lock(
         finally:
             is_kept = await lease.free()
     if not is_kept:
-        message = f"the lock {lease.name} was lost before the command exited (with code {code})"
-        raise CommandError(Exit.DEGRADED, f"{message}; another process may have held it")
+        raise CommandError(
+            Exit.DEGRADED,
+            f"the lock {lease.name} was lost before the command exited (with code {code}), "
+            "so another process may have held it while the command was running",
+        )
     raise SystemExit(code)
 
 
@@ -98,7 +102,7 @@ class Lease:
         return self._until - _now()
 
     async def take(self, wait_s: float) -> None:
-        """Acquire the lock, retrying for up to `wait_s` seconds; then raise the last error."""
+        """Acquire the lock, retrying for `wait_s` seconds. On failure, raise the last error."""
         from dynamo_ray.errors import ConditionFailedError, DynamoError, OperationTimeoutError
 
         deadline, unknown = _now() + wait_s, 0
@@ -166,7 +170,10 @@ class Lease:
         return True
 
     async def _hold(self, version: int, max_s: float) -> None:
-        """Acquire or renew the lock for a full TTL, provided that its key still has `version`."""
+        """Acquire or renew the lock for a full TTL, with a write that is conditional on `version`.
+
+        `version` is the expected version number of the lock's key, or 0 if the lock should be free.
+        """
         from dynamo_ray.errors import ConditionFailedError, OperationTimeoutError
 
         timeout_s = min(self._timeout_s, max_s)

@@ -56,7 +56,7 @@ CALLED_HERE |= {"import": "load", "export": "dump", "create": "start", "init": "
 
 class _Suggesting:
     def resolve_command(self: Any, ctx: Any, args: list[str]) -> Any:
-        """Look up a subcommand; for another tool's command, such as `ls`, suggest ours and fail."""
+        """Look up a subcommand. If it belongs to another tool (`ls`), suggest our equivalent."""
         if here := CALLED_HERE.get(args[0]):
             ctx.fail(f"No such command {args[0]!r}. Did you mean {here!r}?")
         return super().resolve_command(ctx, args)  # type: ignore[misc]
@@ -162,11 +162,11 @@ def run(arguments: Sequence[str] | None = None) -> NoReturn:
 
 
 def _prepare_streams() -> None:
-    """Reopen closed standard streams on /dev/null, and set the encoding of stdout.
+    """Open /dev/null in place of any closed standard stream, and set the encoding of stdout.
 
-    A socket could otherwise get the file descriptor of a stream that the shell closed (`>&-`).
-    Piped output is always UTF-8, whatever the locale.
+    Output to a pipe or file is always UTF-8, whatever the locale.
     """
+    # If the shell closed a stream (`>&-`), a socket could otherwise reuse its file descriptor.
     for number, name in enumerate(("stdin", "stdout", "stderr")):
         if getattr(sys, name) is None:
             # Even stdin is opened write-only, so that reading it fails instead of returning EOF.

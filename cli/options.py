@@ -149,9 +149,10 @@ def key_bytes(key: str) -> bytes:
 
 
 class _StrictArguments:
-    """Command mixin that rejects empty arguments, unless they are marked EMPTY or default to "".
+    """A command mixin that rejects empty strings as arguments and option values.
 
-    For example, `stop "$NAME"` with an unset variable must not stop the only running cluster.
+    This guards against unset shell variables: `stop "$NAME"` must not act like a plain `stop`. A
+    parameter is exempt if it is annotated with EMPTY or its default is "".
     """
 
     may_be_empty: frozenset[str] = frozenset()
@@ -301,7 +302,11 @@ def _options_of(group: type) -> list[inspect.Parameter]:
 
 
 def _build_group(group: type, values: dict[str, Any], defaults: Any) -> Any:
-    """Build the option dataclass `group`, filling in cluster options from `defaults` if unset."""
+    """Build the option dataclass `group` from the parsed command-line `values`.
+
+    `defaults` holds the --cluster, --address and --token that were given before the subcommand.
+    They apply unless they are given again after it.
+    """
     options = group(**{one.name: values.pop(one.name) for one in fields(group)})
     if group is Target and isinstance(defaults, Target):
         missing = {f.name for f in fields(group) if getattr(options, f.name) is None}

@@ -109,7 +109,10 @@ def _check_zones(name: str, kind: pa.DataType) -> None:
 
 
 def _rows(batch: pa.RecordBatch) -> Iterator[dict[str, Any] | Exception]:
-    """Yield each row as a dict, or an exception if a value is out of range (the year 12000)."""
+    """Yield each row of a record batch as a dict.
+
+    For a row that Python cannot represent, such as a date in the year 12000, yield the exception.
+    """
     try:
         columns = [_cells(column) for column in batch.columns]
     except (ValueError, OverflowError) as error:

@@ -41,7 +41,8 @@ async def keys(
 ) -> None:
     """List the keys that begin with PREFIX, one per line, sorted bytewise.
 
-    The cost grows with the number of matches, not of stored keys. --json prints an object per line.
+    The time taken depends on the number of matching keys, not on the total number of keys. With
+    --json, each line is a JSON object.
     """
     options: dict[str, Any] = {"limit": limit, "partial": partial, "timeout_s": timeout}
     async with connected(target) as connection:
@@ -59,7 +60,11 @@ async def keys(
     if is_empty and (sys.stderr.isatty() or PATTERN in prefix):
         render.say(none_of(prefix, exact))
     if found.degraded:
-        raise CommandError(Exit.DEGRADED, "too few nodes answered; some keys may be missing")
+        raise CommandError(
+            Exit.DEGRADED,
+            "too few nodes answered, so some keys may be missing from the list; "
+            "check `dynamo-ray status`",
+        )
 
 
 def _space(connection: Connection, exact: bool) -> Any:
@@ -112,8 +117,11 @@ async def delete(
     if failures:
         key, error = next(iter(failures.items()))
         named = render.quoted(key.decode(errors="surrogateescape"))
-        message = f"{len(failures):,} keys were not deleted (for example {named}: {error})"
-        raise CommandError(Exit.FAILED, f"{message}; run the same command again to retry")
+        raise CommandError(
+            Exit.FAILED,
+            f"{len(failures):,} keys were not deleted (for example {named}: {error}); "
+            "run the same command again to retry",
+        )
 
 
 async def _collect(listing: Any) -> list[bytes]:
@@ -154,9 +162,10 @@ async def _delete(
             except BatchError as error:
                 failures |= error.failures
             except asyncio.CancelledError:
-                done = f"interrupted after {at:,} of {len(found):,} keys"
                 raise CommandError(
-                    Exit.INTERRUPTED, f"{done}; run the same command to continue"
+                    Exit.INTERRUPTED,
+                    f"interrupted after {at:,} of {len(found):,} keys; "
+                    "run the same command again to delete the rest",
                 ) from None
             progress.at(at, f"{at:,} keys")
     return failures

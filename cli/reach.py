@@ -58,7 +58,10 @@ def name_of(target: Target) -> str:
 
 @asynccontextmanager
 async def connected(target: Target, members_only: bool = False) -> AsyncIterator[Connection]:
-    """Yield a connection to the target cluster. With `members_only`, no coordinator need be up."""
+    """Yield a connection to the target cluster, and close it on exit.
+
+    If `members_only` is true, connecting succeeds even if no coordinator is up.
+    """
     from dynamo_ray.cluster.connecting import credentials_of, open_with_token
 
     client, token = await open_with_token(way_to(target), members_only)
@@ -69,7 +72,10 @@ async def connected(target: Target, members_only: bool = False) -> AsyncIterator
 
 
 def _token_for(target: Target, addresses: list[str]) -> str:
-    """Return the saved client token for --cluster, or else for the cluster at `addresses`."""
+    """Return the client token from the saved profile of the target cluster.
+
+    The profile is selected by --cluster if that was given, and otherwise by `addresses`.
+    """
     from dynamo_ray.profiles import list_profiles, load_profile
 
     for name in [target.cluster] if target.cluster else list_profiles():

@@ -144,7 +144,7 @@ def _planner_of(add: Sequence[str], remove: Sequence[str], replace: Sequence[str
 
 
 def _parse_new_member(text: str, placed: Ring) -> Member:
-    """Parse NAME[:ZONE[:WEIGHT]] into a ring member with a placeholder node id."""
+    """Parse the NAME[:ZONE[:WEIGHT]] of `ring plan --add` into a member with a dummy node id."""
     from dynamo_ray.cluster.node_plans import zone_among
     from dynamo_ray.core.membership.ring import Member
     from dynamo_ray.profiles import check_name
@@ -159,7 +159,7 @@ def _parse_new_member(text: str, placed: Ring) -> Member:
     try:
         return Member(_placeholder_id(name), check_name(name), zone_among(placed, zone), share)
     except ValueError as error:
-        raise UsageError(f"--add {text}: {error}") from error
+        raise UsageError(f"--add {text} does not describe a valid node: {error}") from error
 
 
 def _replacement(text: str, placed: Ring) -> tuple[str, Member]:
@@ -183,7 +183,7 @@ def _placeholder_id(name: str) -> bytes:
 
 
 def _described(planned: Plan, status: Status) -> dict[str, Any]:
-    """Convert a plan to a dict for display, with an estimate of the bytes to move."""
+    """Convert a planned membership change to a dict for display, estimating the bytes to move."""
     from dynamo_ray.cluster.node_plans import living
     from dynamo_ray.core.membership.ring import by_name
 

@@ -63,7 +63,10 @@ async def get(reading: Reading, quorum: Quorum, target: Target, exact: bool, as_
 
 
 def _show(key: bytes, values: Sequence[bytes]) -> int:
-    """Print one line per value; return how many lines a stray tab or newline makes ambiguous."""
+    """Print a `key<TAB>value` line for each value, and return the number of ambiguous lines.
+
+    A line is ambiguous to a script if the key contains a tab or newline, or the value a newline.
+    """
     if sys.stdout.isatty():
         name = prefixes.printable(key)
         width = max(LEAST_CELLS, shutil.get_terminal_size().columns - len(name) - 2)

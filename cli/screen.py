@@ -46,7 +46,11 @@ Part = tuple[str, str]
 
 
 class Cell(NamedTuple):
-    """A column of the member table. `tell` formats a cell; `what` names its outlier metric."""
+    """A column of the member table in `dynamo-ray top`.
+
+    `tell` formats a member's value for the column. `what` names the column's metric; a cell is
+    highlighted if its member is an outlier in that metric.
+    """
 
     head: str
     width: int
@@ -245,7 +249,7 @@ def _member(row: Row, runs: Runs, axis: Axis, cells: Sequence[Cell], name_width:
 
 
 def _track(runs: Sequence[Run], axis: Axis) -> list[Part]:
-    """Draw a member's states along the time axis. Even a brief outage gets a whole character."""
+    """Draw a member's up/down history as a timeline. Even a brief outage gets a whole character."""
     states = [""] * axis.width
     for place, run in enumerate(runs):
         until = runs[place + 1].at if place + 1 < len(runs) else axis.end

@@ -24,7 +24,8 @@ async def staleness(
 ) -> None:
     """Show the predicted and observed probability of a stale read, for each R and W.
 
-    Probes by writing, reading and deleting 32 keys with the prefix dynamo-ray:staleness.
+    To measure it, the command writes, reads and finally deletes 32 test keys whose names begin with
+    dynamo-ray:staleness.
     """
     async with connected(target) as (client, _):
         found = await client.staleness(for_s)

@@ -63,7 +63,11 @@ async def status(
 
 
 async def _fetch_status(connection: Connection) -> tuple[Status, dict[int, int]]:
-    """Return the cluster status and a histogram, {number of readable owners: partition count}."""
+    """Return the cluster status, and a histogram of how many copies of partitions are readable.
+
+    For example, {3: 60, 2: 4} means that 60 partitions have three owners that answer reads, and 4
+    have two.
+    """
     known = await connection.status()
     placed = connection.client.session.placement().ring
     names = {member.node: member.name for member in placed.members}
@@ -257,7 +261,7 @@ def _names_by_encryption(known: Status) -> dict[bool, list[str]]:
 
 
 def _trouble(known: Status, node: NodeStatus) -> str:
-    """Return the reason why a node is down, or an empty string if it is unknown or not down."""
+    """Return why a node is down, or "" if the reason is unknown or the node is not down."""
     from dynamo_ray.restarts import trouble
 
     if node.state != "down":

@@ -74,7 +74,10 @@ class Measures:
 
 
 class Narrator:
-    """Prints timestamped demo steps on stderr. `do` also sends the step to the live page."""
+    """Prints the steps of the demo on stderr, each with the time since the demo began.
+
+    `tell` only prints a message. `do` also shows it on the demo's web page.
+    """
 
     def __init__(self, begun: float) -> None:
         self._started = begun
@@ -188,7 +191,7 @@ class Story:
         return asyncio.create_task(self._watch(victim))
 
     async def _watch(self, victim: NodeStatus) -> None:
-        """Poll the cluster to time the killed node's detection, restart and hinted handoff."""
+        """Measure how long the killed node takes to be suspected, restart and receive its hints."""
         measures = self.measures
         while not self._recovered.is_set():
             status = await self._status()

@@ -58,7 +58,10 @@ DAMAGED = (OSError, EOFError, zlib.error, EndlessRowError)
 
 
 def _marked(error: UnicodeError) -> tuple[str, int]:
-    """Codec error handler that maps invalid bytes to surrogates, so that only their row fails."""
+    """A codec error handler that decodes invalid bytes as lone surrogates instead of raising.
+
+    Reading can then continue, and only the row that contains those bytes is rejected.
+    """
     if not isinstance(error, UnicodeDecodeError):
         raise error
     return "".join(chr(0xDC00 + byte) for byte in error.object[error.start : error.end]), error.end
@@ -68,7 +71,10 @@ codecs.register_error("dynamo_ray.marked", _marked)
 
 
 class _Counted(io.RawIOBase):
-    """A stream wrapper that counts the bytes read, and whose first read covers a magic number."""
+    """A stream wrapper that counts the bytes read.
+
+    Its first read waits for enough bytes to detect the file format, even from a slow pipe.
+    """
 
     def __init__(self, file: Any) -> None:
         self._file = file
@@ -138,9 +144,10 @@ def _buffered(file: Any) -> io.BufferedReader:
 class Text:
     """Reads decoded text from an input file, with a limit on the length of lines.
 
-    `most` is the line limit in characters; a longer line cannot fit the cluster's size limits.
-    Invalid bytes are preserved (`keeps_bytes`) if the text is UTF-8 and the user named no encoding.
-    `undecodable` describes such bytes in error messages.
+    - `most`: the maximum line length in characters, derived from the cluster's size limits.
+    - `keeps_bytes`: whether bytes that cannot be decoded are stored unchanged. This is the case for
+      UTF-8 input if the user did not specify an encoding.
+    - `undecodable`: the phrase that describes such bytes in error messages.
     """
 
     def __init__(self, opened: Opened, encoding: str | None, bounds: Bounds) -> None:
@@ -148,13 +155,14 @@ class Text:
         found = _encoding_of(opened.head)
         if encoding and found and not _same_family(encoding, found):
             raise UsageError(
-                f"the first bytes of {opened.name} show that it is {found.removesuffix('-sig')}, "
-                f"not {encoding}; omit --encoding"
+                f"the first bytes of {opened.name} show that its encoding is "
+                f"{found.removesuffix('-sig')}, not {encoding}; omit --encoding"
             )
         self.encoding = found or encoding or "utf-8"
         if not found and codecs.lookup(self.encoding).name in ("utf-16", "utf-32"):
             raise UsageError(
-                f"{opened.name} has no byte-order mark; use --encoding {encoding}-le or -be"
+                f"{opened.name} has no byte-order mark, so its byte order is unknown; "
+                f"use --encoding {encoding}-le or {encoding}-be"
             )
         self.keeps_bytes = not encoding and self.encoding.startswith("utf-8")
         self.undecodable = f"bytes that are not valid {self.encoding}"
@@ -170,7 +178,7 @@ class Text:
         self._file = io.TextIOWrapper(opened.file, self.encoding, errors, newline=self.line_end)
 
     def begin_row(self) -> None:
-        """Start a new row, resetting the length count that triggers EndlessRowError."""
+        """Signal that a new row begins, which resets the count towards the row length limit."""
         self._row_chars = 0
 
     def line(self) -> str:
@@ -178,10 +186,10 @@ class Text:
         return self._checked(self._file.readline(self.most), self.most)
 
     def rest_of(self, line: str) -> str:
-        """Read and return the remainder of an overlong `line`, or "" if the line was complete.
+        """Read and return the rest of a `line` that was truncated, or "" if it was complete.
 
-        Each word is shortened to "x", because the caller rejects the line and needs only its
-        quotes.
+        To save memory, each word in the result is replaced by "x". Quotes are kept, so that the
+        caller can still find the end of a CSV row.
         """
         rest = [line]
         while len(line) >= self.most and rest[-1] and not rest[-1].endswith(self.line_end):
@@ -193,10 +201,15 @@ class Text:
         return self._checked(self._file.read(count), count)
 
     def _checked(self, text: str, requested: int) -> str:
-        """Count `text` towards the row length limit, and return it without a DOS EOF character."""
+        """Count `text` towards the current row's length, and strip a trailing DOS EOF marker (^Z).
+
+        Raises EndlessRowError if the row has become too long.
+        """
         self._row_chars += max(len(text), 64)  # also limit the number of short lines
         if self._row_chars > 16 * self.most:
-            raise EndlessRowError(f"cannot find the end of a row; {self.too_long}")
+            raise EndlessRowError(
+                f"a row is too long ({self.too_long}); check the file for an unclosed quote"
+            )
         return text.rstrip(DOS_END) if text.endswith(DOS_END) and len(text) < requested else text
 
     def close(self) -> None:
@@ -225,7 +238,10 @@ def check_encoding(name: str) -> None:
 
 
 def _encoding_of(head: bytes) -> str | None:
-    """Detect the encoding from a byte-order mark or UTF-16's zero bytes; return None if unknown."""
+    """Detect a file's encoding from its first bytes, or return None if they do not reveal it.
+
+    Recognises byte-order marks, and the zero bytes in UTF-16 text that has no such mark.
+    """
     for mark, name in MARKS:
         if head.startswith(mark):
             return name

@@ -64,7 +64,10 @@ def _open_in_browser(link: str) -> bool:
 async def served(
     stack: AsyncExitStack, opens: Opens, place: tuple[str, int] | None = None, token: str = ""
 ) -> Service:
-    """Start the live page's server at `place` (host, port), by default on a free loopback port."""
+    """Start the web server of the monitoring page, which runs until `stack` is closed.
+
+    It listens at `place` (host, port), or on a free port of localhost if `place` is None.
+    """
     from dynamo_ray.errors import BadRequestError
     from dynamo_ray.watch.site import serving
 

@@ -36,9 +36,10 @@ def upgrade(
     ),
     as_json: bool = JSON,
 ) -> None:
-    """Restart the members one at a time to upgrade them to the installed version.
+    """Upgrade the cluster to the installed release of dynamo-ray, one member at a time.
 
-    Install the new version on all machines first. The cluster keeps serving during the upgrade.
+    Install the new release on all machines first. Each member is restarted in turn, so the cluster
+    keeps serving during the upgrade.
     """
     from dynamo_ray.cluster import upgrading
 

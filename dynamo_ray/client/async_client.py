@@ -83,7 +83,7 @@ class AsyncClient:
         self._get_options = self._put_options = BatchOptions(self._shared.traffic.usual_s)
 
     def share(self) -> AsyncClient:
-        """Reuse this event loop's existing connections to the cluster, if any. Return self."""
+        """Share connections with this event loop's other clients of the cluster. Return self."""
         self._shared = joined(self._shared)
         return self
 
@@ -190,10 +190,10 @@ class AsyncClient:
     ) -> Written:
         """Read the key, call `change(value)`, and write the result with the context of the read.
 
-        `change` is called once. It receives None for a missing key and can return None to delete
-        the key. `resolver` merges concurrent values first. The value keeps its expiry unless
-        `ttl_s` is given. Updates of the same key in one process run one at a time. A write that
-        times out is retried with the same put id.
+        `change` is called once. It receives None for a missing key, and can return None to delete
+        the key. If the key has siblings, `resolver` first merges them into one value. The new value
+        keeps the old expiry unless `ttl_s` is given. Within one process, updates of the same key
+        run one at a time. If the write times out, it is retried.
 
         Raises ConflictError if the key has siblings and there is no resolver. Also raises the
         errors of `get` and `put`.
@@ -232,7 +232,11 @@ class AsyncClient:
         budget: TimeBudget,
         ttl_s: float | None = None,
     ) -> Written:
-        """Finish `update`: write `changed` with the context of `found`; None deletes the key."""
+        """Do the write of an `update`: store `changed` with the context of the read `found`.
+
+        If `changed` is None, the key is deleted. A write that times out is retried with the same
+        put id.
+        """
         value = None if changed is None else value_bytes(changed)
         row = put_row(key, value, found.context, None if value is None else ttl_s)
         keeps_expiry = value is not None and ttl_s is None and found.expiry_ms > 0
@@ -320,20 +324,20 @@ class AsyncClient:
         r: int | None = None,
         timeout_s: float | None = None,
     ) -> AsyncRange[bytes]:
-        """Iterate over the keys that begin with `prefix`, in byte order: `for key in …`.
+        """Iterate over the keys that begin with `prefix`, in byte order.
 
-        With an AsyncClient, use `async for`. Keys are fetched in pages. The cost depends on the
-        number of matching keys, not on the total number of keys.
+        Use `for` with a Client, and `async for` with an AsyncClient. Keys are fetched in pages. The
+        cost depends on the number of matching keys, not on the total number of keys.
 
         - `after`: start after this key.
         - `limit`: stop after this many keys.
         - `r`: how many owners of each partition must list their keys.
-        - `partial`: continue even if fewer owners answer, and set the iterator's `degraded` flag.
+        - `partial`: if fewer than `r` owners answer, continue and set the iterator's `degraded`
+          flag instead of raising UnavailableError.
         - `timeout_s`: the time-out of each page.
 
         A key that exists throughout the iteration is yielded exactly once. A key that is written or
-        deleted meanwhile may be skipped. Raises UnavailableError if too few owners answer and
-        `partial` is False.
+        deleted meanwhile may be skipped.
         """
         return self._range(Position(prefix, after, limit, partial, r, timeout_s), False)
 
@@ -402,10 +406,10 @@ class AsyncClient:
     # ---- the cluster
 
     async def staleness(self, for_s: float = 5.0) -> Staleness:
-        """Measure for `for_s` seconds how likely reads are to miss a write, for each R and W.
+        """Measure how likely a read is to miss a recent write, for each choice of R and W.
 
-        The measurement writes, reads and deletes 32 probe keys named `dynamo-ray:staleness:…`. If
-        no probe reaches all owners of its key, the error of a failed `put` or `get` is raised.
+        For `for_s` seconds, this writes and reads 32 test keys named `dynamo-ray:staleness:…`, and
+        then deletes them. Raises a DynamoError if no test reached all owners of its key.
         """
         from dynamo_ray.client.staleness import measured
 

@@ -1,15 +1,12 @@
 """The background thread and event loop that all synchronous clients of a process share.
 
-A calling thread submits a coroutine to the loop and blocks until it finishes. The loop starts with
-the first client and stops with the last. A forked child starts its own loop. It must not touch or
-even free the parent's loop, because the two processes share its selector.
+A calling thread submits a coroutine to the loop and blocks until it finishes. The loop starts when
+the first client is created, and stops when the last one is closed. A forked child starts its own
+loop.
 
-This module uses no locks, because a signal handler that calls a client could deadlock on a lock
-held by the thread it interrupted. Other threads change shared state only through atomic set, dict
-and queue operations.
-
-The background thread stops before the interpreter exits. After that, calls from daemon threads
-block forever, and calls from `__del__` methods or exit handlers run in a temporary event loop.
+The background thread is stopped just before the interpreter exits. After that, client calls from
+daemon threads block forever, and calls from `__del__` methods or exit handlers run in a temporary
+event loop.
 """
 
 from __future__ import annotations
@@ -27,6 +24,10 @@ import uvloop
 
 from dynamo_ray.errors import ClosedError
 
+# This module uses no locks, because a signal handler that calls a client could deadlock on a lock
+# held by the thread that it interrupted. Other threads change shared state only through atomic set,
+# dict and queue operations.
+
 END_S = 5.0
 CLOSING_S = 0.01  # time for connections to finish closing
 THREAD = "dynamo_ray-client"
@@ -38,6 +39,8 @@ OWN_THREAD = (
     " trace callback; make the call from another thread"
 )
 
+# A forked child keeps its parent's loops here. It must not use or even free them, because the two
+# processes share their selectors.
 _INHERITED: list[Any] = []
 
 
@@ -74,7 +77,7 @@ class Call:
         self.task.add_done_callback(end)
 
     def refuse(self) -> None:
-        """Abort the call and wake its waiting thread, because the client or the loop is closed."""
+        """Abort the call and wake the thread that waits for it. Used if the client is closed."""
         if self.task is None:
             self._work.close()
         self._ended.put(False)
@@ -127,7 +130,8 @@ class Background:
     def run(self, work: Coroutine[Any, Any, Any], user: User) -> Any:
         """Run a coroutine in the background event loop, and block until it returns a result.
 
-        An interrupt such as Ctrl-C cancels it. Raises ClosedError if the client `user` is closed.
+        If the wait is interrupted, for example by Ctrl-C, the coroutine is cancelled. Raises
+        ClosedError if `user`, the calling client, is closed.
         """
         call = self.begin(work, user)
         try:
@@ -221,7 +225,10 @@ def enter(user: User) -> Background:
 
 
 def is_over() -> bool:
-    """Return whether the background loop has stopped for program exit. False in daemon threads."""
+    """Return whether the program is exiting, so that the background loop is no longer usable.
+
+    Always False in a daemon thread, whose calls must block instead of running in a temporary loop.
+    """
     return _here.is_ending and not threading.current_thread().daemon
 
 
@@ -236,7 +243,10 @@ def run_alone(work: Coroutine[Any, Any, Any]) -> Any:
 
 
 def closed(text: str) -> ClosedError:
-    """Return a ClosedError. In a daemon thread during program exit, block forever instead."""
+    """Return a ClosedError with the message `text`.
+
+    If the program is exiting and the caller is a daemon thread, this blocks forever instead.
+    """
     if _here.is_ending and threading.current_thread().daemon:
         _block_forever()
     return ClosedError(text)

@@ -1,10 +1,12 @@
 """Combine concurrent single-key operations into multi-key requests.
 
-If nothing is in flight, an operation is sent immediately. Otherwise, operations with equal options
-that are submitted in the same event loop iteration share a request. When `MOST_IN_FLIGHT` requests
-are unanswered or the congestion window (core/client/window.py) is full, operations queue until a
-reply arrives. Batches therefore grow with the load, and an idle client adds no delay. An operation
-that times out in the queue fails without being applied.
+If nothing is in flight, an operation is sent immediately, so an idle client adds no delay.
+Otherwise, operations share a request if they have the same options and are submitted in the same
+iteration of the event loop.
+
+When too many requests are in flight (MOST_IN_FLIGHT, or the congestion window is full), operations
+wait in a queue and are sent together once a reply arrives. An operation that times out in the queue
+fails without being applied.
 """
 
 from __future__ import annotations
@@ -41,7 +43,7 @@ class BatchOptions(NamedTuple):
     request: RequestOptions = NO_OPTIONS
 
     def again(self) -> BatchOptions:
-        """Return a copy of these options that flags the write as a possible duplicate."""
+        """Return a copy of these options that marks a write as a retry of an earlier attempt."""
         return self._replace(request=self.request._replace(again=True))
 
 
@@ -51,9 +53,10 @@ class BatchSender(Protocol):
         """True while the fast path (single_requests.py) has an operation in flight."""
 
     def room_for(self, columns: Columns, on_room: Callable[[], None]) -> tuple[int, int]:
-        """Return (number of rows that can be sent now, their cost in the congestion window).
+        """Return how many of the queued operations in `columns` can be sent now, and their size.
 
-        If the number is 0, `on_room` is called later, when capacity is available.
+        The size is an estimate in bytes, for the congestion window. If none can be sent, `on_room`
+        is called later, when the window has capacity.
         """
 
     def send(
@@ -65,22 +68,28 @@ class BatchSender(Protocol):
         awaits: Awaits,
         weight: int,
     ) -> None:
-        """Send the rows as one request. `since` is when the oldest row was submitted."""
+        """Send the operations in `columns` as one request, and pass the reply to `on_answer`.
+
+        `since` is the time at which the oldest of them was submitted.
+        """
 
     def hold(self, rows: Rows) -> None:
-        """Add the size of these queued rows to the client's memory usage."""
+        """Add the size of these operations to the memory that the client's queues use."""
 
     def let_go(self, rows: Rows) -> None:
-        """Subtract the size of these rows from the client's memory usage, once dequeued."""
+        """Subtract the size of these operations from the memory that the client's queues use."""
 
     def unsent(self, since: float) -> Refused:
-        """Return the error reply for operations queued at `since` and timed out unsent."""
+        """Return the error reply for operations that timed out in the queue, without being sent.
+
+        `since` is the time at which the oldest of them was submitted.
+        """
 
     def left_s(self, since: float, timeout_s: float) -> float:
-        """Return the seconds left for an operation submitted at `since`, if it is sent now."""
+        """Return the seconds that an operation submitted at `since` has left if it is sent now."""
 
     def ends_at(self, since: float, timeout_s: float) -> float:
-        """Return the current queueing deadline of an operation that was submitted at `since`."""
+        """Return the time at which an operation submitted at `since` times out in the queue."""
 
 
 # A waiting operation: its row, its future, and when it was submitted.
@@ -186,12 +195,10 @@ class Batch:
         self._timer = self._loop.call_at(due, self._expire, due)
 
     def _expire(self, due: float, held_s: float = HELD_S) -> None:
-        """Fail the queued operations that have timed out, and set a timer for the next deadline.
-
-        If the event loop was blocked, wait briefly first, because unread replies may free capacity.
-        """
+        """Fail the queued operations that have timed out, and set a timer for the next deadline."""
         waiting, now, late = self._waiting, self._loop.time(), 0
         if now > due + held_s:
+            # The event loop was blocked. Wait briefly, because unread replies may free capacity.
             # Double the tolerance, so that a loop that is always busy still times out eventually.
             again = now + READING_S
             self._timer = self._loop.call_at(again, self._expire, again, 2 * held_s)

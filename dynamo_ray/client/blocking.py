@@ -61,7 +61,10 @@ class _InnerClient:
         return self.background.run(work, self)
 
     async def connected(self, operation: Operation, limit_s: float | None) -> Any:
-        """Connect within `limit_s`, then run `operation`. Concurrent calls share one attempt."""
+        """Wait up to `limit_s` seconds for the client to connect, then run `operation` on it.
+
+        Concurrent callers share one connection attempt.
+        """
         if self._opening is None:
             self._opening = asyncio.get_running_loop().create_task(self._open())
         try:
@@ -107,9 +110,10 @@ class _InnerClient:
 
 
 class _Shared:
-    """Connection state shared by a Client and its copies, closed when all are garbage collected.
+    """The connection state that a Client shares with its `with_options` copies.
 
-    `held` maps process ids to inner clients, because a forked child cannot use its parent's.
+    The connections are closed once all of those clients are garbage collected. `held` maps each
+    process id to that process's inner client, because a forked child needs its own connections.
     """
 
     def __init__(self) -> None:
@@ -168,9 +172,9 @@ class Client(BlockingMethods):
         """Read the key, call `change(value)`, and write the result with the context of the read.
 
         `change` runs once, in the calling thread, and may use this client. It receives None for a
-        missing key and can return None to delete the key. `resolver` merges concurrent values
-        first. The value keeps its expiry unless `ttl_s` is given. Updates of the same key in one
-        process run one at a time.
+        missing key, and can return None to delete the key. If the key has siblings, `resolver`
+        first merges them into one value. The new value keeps the old expiry unless `ttl_s` is
+        given. Within one process, updates of the same key run one at a time.
 
         Raises ConflictError if the key has siblings and there is no resolver. Also raises the
         errors of `get` and `put`.
@@ -290,7 +294,10 @@ class Client(BlockingMethods):
 
     def __reduce__(self) -> tuple[Any, ...]:
         if self._restore is None:
-            raise TypeError("this client cannot be pickled; connect by name or address instead")
+            raise TypeError(
+                "this client cannot be pickled, because it does not know how to reconnect; create"
+                " the client with dynamo_ray.connect instead"
+            )
         function, args = self._restore
         return _restored, (function, args, self._options)
 
@@ -306,7 +313,7 @@ class Client(BlockingMethods):
         return inner.run(inner.connected(partial(self._with_options, operation=operation), limit_s))
 
     def _limit_s(self, timeout_s: float | None) -> float | None:
-        """Return how long a call may wait to connect, or None to use the limit of `connect`."""
+        """Return the seconds that a call may wait to connect, or None for the default limit."""
         if timeout_s is None:
             timeout_s = self._options.get("timeout_s")
         if timeout_s is None:  # after a fork, take it from the parent's client

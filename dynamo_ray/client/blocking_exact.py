@@ -61,10 +61,12 @@ class ExactKeys(BlockingMethods):
     ) -> ExactWritten:
         """Atomically replace the key's value with `change(value)`, using compare-and-set.
 
-        The update is retried after a concurrent write, so `change` may run several times. It runs
-        in the calling thread and may use this client. It receives None for a missing key and can
-        return None to delete the key. The value keeps its expiry unless `ttl_s` is given. Raises
-        the same errors as `put`, but ConditionFailedError only if every retry conflicts.
+        `change` runs in the calling thread and may use this client. It receives None for a missing
+        key, and can return None to delete the key. The new value keeps the old expiry unless
+        `ttl_s` is given.
+
+        If another write gets in between, the update is retried, so `change` may run several times.
+        Raises ConditionFailedError if every attempt conflicts, and otherwise the errors of `put`.
         """
         budget = TimeBudget(timeout_s)
         with ThreadTurn() as turn:

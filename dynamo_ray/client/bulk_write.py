@@ -65,10 +65,13 @@ Given = Item | Refusal | Failure | Omitted
 
 @dataclass(slots=True)
 class Tally:
-    """The progress of a bulk write. Only the first 1,000 `refusals` and `failures` are kept.
+    """The progress and outcome of a bulk write.
 
-    - `passed`: the number of leading input items that were written or failed permanently. A later
-      run can skip them.
+    - `objects`, `bytes`: the number of items written, and the total size of their values.
+    - `refused`: the number of items that were invalid or could not be written.
+    - `refusals`, `failures`: the reasons, for the first 1,000 such items.
+    - `passed`: how many items at the start of the input are finished (written, or failed
+      permanently). A resumed run can skip that many.
     - `left`: the number of items that failed with a temporary error.
     - `waits_for`: the error that currently blocks all writes, if any.
     - `stopped`: the error that aborted the bulk write, if any.
@@ -236,17 +239,18 @@ class _BulkWrite:
             self._on_progress(self._tally)
 
     def _advance(self, count: int) -> None:
-        """Advance the resume position to `count`, but not past an item that failed temporarily."""
+        """Record that a resumed run can skip the first `count` input items.
+
+        The count is capped so that no item that failed with a temporary error is skipped.
+        """
         self._tally.passed = count if self._resume_at is None else min(count, self._resume_at)
 
     async def _write(
         self, left: dict[bytes, Item], before: int, begun: float, is_retry: bool = False
     ) -> None:
-        """Write a batch of items, retrying temporary failures for up to RETRY_FOR_S seconds.
-
-        As long as other writes succeed, retries run in a separate task, so that later batches are
-        not delayed. If no write succeeds, all batches wait, and the bulk write is finally aborted.
-        """
+        """Write a batch of items, retrying temporary failures for up to RETRY_FOR_S seconds."""
+        # As long as other writes succeed, retries run in a separate task, so that later batches are
+        # not delayed. If no write succeeds, all batches wait until the bulk write is aborted.
         wait_s, checked_at = RETRY_FIRST_S, begun
         while left:
             if is_retry:
@@ -295,7 +299,10 @@ class _BulkWrite:
         return not is_load and len(self._retries) < RETRIES_AT_ONCE
 
     def _fail(self, key: bytes, error: DynamoError, before: int) -> None:
-        """Record a failed key. If the error is temporary, a later run must repeat its batch."""
+        """Record that the write of `key` failed. `before` input items precede the key's batch.
+
+        If the error is temporary, a resumed run must start at that batch or earlier.
+        """
         self._tally.fail(key, error)
         if _is_temporary(error):
             self._tally.left += 1
@@ -304,7 +311,10 @@ class _BulkWrite:
     def _on_nothing_written(
         self, failures: dict[bytes, DynamoError], before: int, since: float
     ) -> None:
-        """Report the error that blocks all writes. Raise _StuckError if it has lasted too long."""
+        """Report to the progress callback that all writes are failing, and with which error.
+
+        Raises _StuckError if they have been failing for more than RETRY_FOR_S seconds.
+        """
         key, error = max(
             failures.items(), key=lambda one: (_is_full(one[1]), _is_temporary(one[1]))
         )

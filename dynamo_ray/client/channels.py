@@ -43,7 +43,7 @@ async def answer_of(
 
 
 class Here(Protocol):
-    """A direct interface to a coordinator in the same process, which always replies in time."""
+    """The interface for calling a coordinator in the same process directly, without a channel."""
 
     def ask(self, message: Any, timeout_s: float, answer: Callable[[Any], None]) -> None: ...
 
@@ -52,7 +52,10 @@ Opens = Callable[[MemberRecord], Channel]
 
 
 class Channels:
-    """A client's channels to coordinators, by name. `opens`, if given, opens new channels."""
+    """A client's channels to the coordinators, keyed by coordinator name.
+
+    `opens`, if given, is called to open a channel to each coordinator that joins later.
+    """
 
     def __init__(self, first: dict[str, Channel], opens: Opens | None, turn: int) -> None:
         self._open = dict(first)
@@ -90,7 +93,10 @@ class Channels:
             self._close_if_idle(channel)
 
     def first(self) -> Channel | None:
-        """Return the preferred channel, or None if none is connected or any is unhealthy."""
+        """Return the channel that the fast path should use for the next request.
+
+        Returns None if no channel is connected, or if any coordinator is marked as unhealthy.
+        """
         channels = [channel for channel in self._open.values() if channel.connected]
         if self._unhealthy or not channels:
             return None
@@ -120,7 +126,7 @@ class Channels:
         return [channels[index] for index in order]
 
     def begun(self, channel: Channel, work: int) -> None:
-        """Add `work` keys to the outstanding load of the coordinator behind `channel`."""
+        """Record that a request with `work` keys was sent on `channel`, for load balancing."""
         self._outstanding[channel] = self._outstanding.get(channel, 0) + work
 
     def ended(self, channel: Channel, work: int) -> None:

@@ -113,11 +113,11 @@ class AsyncExactKeys:
         ttl_s: float | None = None,
         timeout_s: float | None = None,
     ) -> ExactWritten:
-        """Write an exact key, optionally only if a condition holds.
+        """Write an exact key, either unconditionally or only if a condition holds.
 
-        `if_absent=True` requires that the key does not exist, and `if_version` requires that it has
-        that version. Otherwise ConditionFailedError is raised and the key is unchanged. If `ttl_s`
-        is given, the value expires after that many seconds.
+        With `if_absent=True`, the key must not exist. With `if_version`, it must have that version
+        number. If the condition fails, ConditionFailedError is raised and the key is unchanged. If
+        `ttl_s` is given, the value expires after that many seconds.
 
         Also raises the same errors as `get`. After an OperationTimeoutError whose `maybe_applied`
         is True, the write may have been applied or may still take effect.
@@ -142,11 +142,13 @@ class AsyncExactKeys:
         ttl_s: float | None = None,
         timeout_s: float | None = None,
     ) -> int:
-        """Atomically add `amount` to the decimal number stored in the key, and return the sum.
+        """Atomically add `amount` to the integer stored in the key as decimal text; return the sum.
 
-        A missing key counts as 0, and `ttl_s` applies only in that case. A call is never counted
-        twice. Raises NotANumberError if the value is not a number or the sum does not fit in 64
-        bits. Also raises the same errors as `put`.
+        A missing key is created, starting from 0. `ttl_s` applies only when the key is created. The
+        addition is applied at most once, even if the client resends the request.
+
+        Raises NotANumberError if the value is not an integer or the sum does not fit in 64 bits.
+        Also raises the same errors as `put`.
         """
         row = key_bytes(key), amount_bytes(amount), int(Kind.ADD), None, ttl_ms_of(ttl_s)
         return sum_of(await self._write(row, timeout_s))
@@ -161,10 +163,11 @@ class AsyncExactKeys:
     ) -> ExactWritten:
         """Atomically replace the key's value with `change(value)`, using compare-and-set.
 
-        The update is retried after a concurrent write, so `change` may run several times. It
-        receives None for a missing key and can return None to delete the key. The value keeps its
-        expiry unless `ttl_s` is given. Raises the same errors as `put`, but ConditionFailedError
-        only if every retry conflicts.
+        `change` receives None for a missing key, and can return None to delete the key. The new
+        value keeps the old expiry unless `ttl_s` is given.
+
+        If another write gets in between, the update is retried, so `change` may run several times.
+        Raises ConditionFailedError if every attempt conflicts, and otherwise the errors of `put`.
         """
         budget = TimeBudget(timeout_s)
         turn, found = await self.begin_update(key, change, ttl_s, budget)
@@ -206,8 +209,9 @@ class AsyncExactKeys:
     ) -> ExactWritten | ExactFound:
         """Attempt the write of an `update`: store `changed` if the key still has `found.version`.
 
-        On a conflict, back off, read the key again and return that result for the next attempt.
-        Raises ConditionFailedError instead if no attempts or no time remain.
+        Returns an ExactWritten on success. On a conflict, pauses, reads the key again and returns
+        the ExactFound for the next attempt. Raises ConditionFailedError if the attempts or the time
+        are used up.
         """
         value = None if changed is None else value_bytes(changed)
         kind = Kind.DELETE if value is None else Kind.PUT
@@ -311,8 +315,8 @@ class AsyncExactKeys:
     ) -> AsyncRange[bytes]:
         """Iterate over the exact keys that begin with `prefix`, in byte order.
 
-        The arguments are the same as for `client.keys`, except that there is no `r`: a majority of
-        each partition's owners must reply. Unlike `scan`, this may yield a key that just expired.
+        A majority of each partition's owners must reply. A key that has just expired may still be
+        listed. The arguments have the same meaning as for `client.keys`.
         """
         return self._range(Position(prefix, after, limit, partial, None, timeout_s), False)
 
@@ -365,9 +369,10 @@ class AsyncExactKeys:
     async def _write(
         self, row: tuple[Any, ...], timeout_s: float | None, is_repeated: bool = False
     ) -> Ended:
-        """Send one write. If the owners reject its operation id as too old, retry with a new id.
+        """Send one write to an exact key, and return its outcome.
 
-        If `is_repeated` is True, a write whose outcome is unknown is also resent, with the same id.
+        If the owners reject the operation id as too old, the write is retried with a new id. If it
+        times out and `is_repeated` is True, it is resent with the same id.
         """
         shared, in_flight, options = self._prepare(timeout_s)
         writes = shared.exact_writes
@@ -401,7 +406,10 @@ class AsyncExactKeys:
         unknown: OperationTimeoutError,
         budget: TimeBudget,
     ) -> Ended:
-        """Resend a timed-out write with the same id, and return its outcome or raise `unknown`."""
+        """Resend a timed-out write with the same operation id, and return its outcome.
+
+        If the retries fail too, raises `unknown`, the original time-out error.
+        """
         shared, _, _ = self._prepare(None)
         for _ in range(UNKNOWN_TRIES):
             if budget.is_over:
@@ -478,7 +486,7 @@ def conditions_of(
 def amount_bytes(amount: Any) -> bytes:
     number = int_of("the amount must be an integer", amount)
     if not -MOST < number < MOST:
-        raise BadRequestError(f"the amount must be between -2^63 and 2^63, not {number}")
+        raise BadRequestError(f"the amount to add must be above -2^63 and below 2^63, not {number}")
     return b"%d" % number
 
 

@@ -81,7 +81,7 @@ class ExactWrites(OperationKind):
 
     @contextmanager
     def ids(self, count: int) -> Iterator[list[bytes]]:
-        """Yield `count` new operation ids, which stay in use until the `with` block exits."""
+        """Yield `count` new operation ids. Their operations count as in flight within the block."""
         ids = self._clock.begin(_wall_ms(), count)
         try:
             yield ids

@@ -1,9 +1,11 @@
-"""Build requests from rows (one tuple per operation), and convert replies into results.
+"""Build requests for client operations, and convert the replies into results.
 
-Single-key operations are first combined into batches (batching.py). Multi-key calls are split into
-requests of limited size. Both are then sent through the flow control in traffic.py.
+Each operation is a tuple, called a row. Single-key calls are combined into batches (batching.py),
+and multi-key calls are split into requests of limited size. All requests then pass through the flow
+control in traffic.py.
 
-The result of a put is its context, and that of a get is (state, context prefix, degraded flag). The
+The result of a put is its new context. The result of a get is a tuple: the key's encoded state, the
+first bytes of its context, and whether the read was degraded (answered partly by stand-ins). The
 result of a failed operation is a DynamoError.
 """
 
@@ -86,7 +88,10 @@ class OperationKind(ABC):
 
     @abstractmethod
     def results(self, reply: Any) -> list[Any]:
-        """Extract one result per row from a reply. The caller replaces those of failed rows."""
+        """Return a list with one result per operation in `reply`.
+
+        The entries of failed operations are placeholders, which the caller replaces with errors.
+        """
 
     @abstractmethod
     def weight(self, columns: Columns) -> int:
@@ -104,7 +109,10 @@ class OperationKind(ABC):
         return self.batch(options, client).add(row)
 
     def batch(self, options: BatchOptions, client: Hashable = None) -> Batch:
-        """Return the client's queue for `options`. Raises OverloadedError if queues are full."""
+        """Return the queue in which `client` batches its operations that have these `options`.
+
+        Raises OverloadedError if the queued operations have reached their memory limit.
+        """
         if self._traffic.is_full:
             raise self._traffic.full()
         batch = self._batches.get((client, options))
@@ -169,7 +177,7 @@ class OperationKind(ABC):
         future: asyncio.Future[Any],
         sent_at: float,
     ) -> Request:
-        """Take over an operation that the fast path has already sent but cannot complete."""
+        """Continue on the slow path an operation that the fast path has sent but cannot finish."""
         columns = tuple(zip(row))
         request = self.message(columns, options), self.weight(columns), options.timeout_s, sent_at
         settle = partial(settle_one, self._settle, future)
@@ -296,7 +304,7 @@ class OperationKind(ABC):
 
     @property
     def most_keys(self) -> int:
-        """The maximum number of keys per request, chosen so that the reply should fit a frame."""
+        """The maximum number of keys per request, to keep the reply below the frame size limit."""
         return KEYS_A_BATCH
 
 
@@ -310,7 +318,10 @@ def settle_one(
 
 
 class _Part:
-    """One of the requests into which a multi-key call is split. Its time-out starts at `since`."""
+    """One of the requests into which a multi-key call is split.
+
+    Its time-out is counted from the event loop time `since`.
+    """
 
     def __init__(
         self, kind: OperationKind, columns: Columns, options: BatchOptions, since: float
@@ -469,7 +480,10 @@ class GetOperations(OperationKind):
 
 
 def _spread(reply: Any, places: Sequence[int]) -> Any:
-    """Expand the reply to a deduplicated read: row i gets the result at index `places[i]`."""
+    """Expand the reply to a read whose duplicate keys were removed before it was sent.
+
+    In the returned reply, entry i is entry `places[i]` of `reply`.
+    """
     if isinstance(reply, Refused):
         return reply
     failed = {failure.index: failure for failure in reply.failures}

@@ -170,7 +170,7 @@ class AsyncRange(AsyncIterator[T], Generic[T]):
 
     @property
     def degraded(self) -> bool:
-        """True if keys may have been missed because too few nodes replied (`partial=True`)."""
+        """True if keys may be missing because too few nodes replied (only with `partial=True`)."""
         return self._rows.position.degraded
 
     async def __anext__(self) -> T:
@@ -192,7 +192,7 @@ class Range(Iterator[T], Generic[T]):
 
     @property
     def degraded(self) -> bool:
-        """True if keys may have been missed because too few nodes replied (`partial=True`)."""
+        """True if keys may be missing because too few nodes replied (only with `partial=True`)."""
         return self._rows.position.degraded
 
     def __next__(self) -> T:
@@ -206,14 +206,15 @@ class Range(Iterator[T], Generic[T]):
 async def _page(
     session: Session, request: ClientRange, timeout_s: float, partial: bool
 ) -> RangeDone:
-    """Fetch one page of keys. Raises UnavailableError if too few nodes reply, unless `partial`.
+    """Fetch one page of keys for a prefix query, retrying at other coordinators if necessary.
 
-    With the default time-out, wait up to PATIENCE_S for a reply, because the first query after an
-    idle period can take several seconds.
+    If too few nodes reply, returns an incomplete page if `partial` is true, and otherwise raises
+    UnavailableError.
     """
     loop = asyncio.get_running_loop()
     retry_until = ends_at = loop.time() + timeout_s
     if timeout_s == session.settings.times.timeout_s:
+        # Extend the default time-out: the first query after an idle period can take seconds.
         ends_at = max(ends_at, loop.time() + PATIENCE_S)
     short: RangeDone | None = None
     refusal: Refused | None = None

@@ -63,14 +63,17 @@ def error_of_key(
     if code == Code.TOO_LONG:
         return AnswerTooLongError()
     if code == Code.BAD_REQUEST and required:
-        return BadRequestError(f"r or w is {required}, but a key has only {received} copies")
+        return BadRequestError(
+            f"the requested quorum (r or w) is {required}, but a key has only {received} copies;"
+            f" use at most {received}"
+        )
     return BadRequestError(failure.text or f"the request was refused with code {code}")
 
 
 def error_of_request(
     refused: Refused, is_write: bool, required: int, retry_after_s: float = RETRY_AFTER_S
 ) -> DynamoError:
-    """Return the exception for a request that was refused as a whole or never answered."""
+    """Return the exception for a request that failed as a whole, rather than key by key."""
     if refused.code in _OF_ANY_REQUEST:
         failure = Failure(0, refused.code, required, 0, refused.text)
         return error_of_key(failure, is_write, Limits(), retry_after_s)
@@ -83,7 +86,11 @@ def outcomes_of(
     made_of: Callable[[list[Any]], Iterable[T]],
     wrong: dict[Any, DynamoError],
 ) -> dict[Key, T]:
-    """Return a dict of each key's result, converted by `made_of`, or raise BatchError."""
+    """Return the result of a multi-key call: a dict that maps each key to its result.
+
+    `made_of` converts the raw `results` to the public result type. Raises BatchError if any result
+    is an error, or if `wrong` (the errors of keys that failed validation) is not empty.
+    """
     if not wrong and not any(issubclass(kind, DynamoError) for kind in types_of(results)):
         return dict(zip(keys, made_of(results), strict=True))
     failures = wrong | {

@@ -1,10 +1,10 @@
-"""Send a client request to coordinators, with failover as decided by core/client/attempts.py.
+"""Send a client request to a coordinator, and fail over to another one if necessary.
 
-If a reply is slow, the coordinator is pinged. A busy coordinator answers the ping, whereas one that
-is frozen or partitioned away does not.
+If a reply is slow, the coordinator is pinged, to tell a busy coordinator from a frozen or
+unreachable one. core/client/attempts.py decides when and where to resend.
 
-Replies are not read while the program blocks its event loop. A time-out that expires during that
-time is therefore deferred until the loop has had a chance to read them.
+While the program blocks its event loop, replies arrive but are not read. If a request's deadline
+passes meanwhile, its time-out is deferred until the loop has had a chance to read them.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ PATIENCE_S = 0.2
 LEAST_PATIENCE_S = 0.05
 # How long a reply is still accepted after the time-out, in case the event loop was blocked.
 STRAGGLER_S = 10.0
-TOO_LATE = Refused(Code.EXPIRED, "the request could not be sent to a coordinator in time")
+TOO_LATE = Refused(Code.EXPIRED, "the request timed out before it could be sent to a coordinator")
 
 
 class Pool(Protocol):
@@ -95,8 +95,11 @@ class Request:
     ) -> None:
         """Send the request, or take over one that has already been sent.
 
-        `first` is a reply that was already received. `sent_to` is a channel on which the request is
-        pending; the caller must forward its outcome to `on_reply` or `on_failure`.
+        To take over a request, pass one of these:
+
+        - `first`: the reply to the first attempt, if that has already arrived.
+        - `sent_to`: the channel on which the first attempt is still pending. The caller must then
+          forward its outcome to `on_reply` or `on_failure`.
         """
         self._pool = pool
         self._on_answer = on_answer
@@ -197,10 +200,18 @@ class Request:
         if failure is Failure.LOST:
             self._pool.mark_failed(channel)
         if failure is Failure.OVERLOADED:
-            refused = Refused(Code.OVERLOADED, "the send buffer for the coordinator is full")
+            refused = Refused(
+                Code.OVERLOADED,
+                "the client's send buffer is full, because it is sending requests faster than the"
+                " coordinator reads them",
+            )
             self._perform(self._attempts.on_reply(refused))
         elif failure is Failure.TOO_LONG:
-            refused = Refused(Code.BAD_REQUEST, "the request exceeds the maximum frame size")
+            refused = Refused(
+                Code.BAD_REQUEST,
+                "the request exceeds the maximum size of a network message; send fewer or smaller"
+                " values at a time",
+            )
             self._perform(self._attempts.on_reply(refused))
         else:
             self._perform(self._attempts.on_failure(failure.maybe_received))

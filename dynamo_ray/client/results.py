@@ -42,8 +42,8 @@ def written_of(contexts: list[bytes]) -> Iterable[Written]:
 class ExactFound(NamedTuple):
     """The result of reading an exact key. For a missing key, `value` is None and `version` is 0.
 
-    A key's version only grows, so it can serve as a fencing token. `left_s` is the minimum number
-    of seconds until the value expires, or None if it never does.
+    Each write gives the key a higher version number, so `version` can serve as a fencing token.
+    `left_s` is a lower bound on the seconds until the value expires, or None if it never expires.
     """
 
     value: bytes | None
@@ -107,14 +107,14 @@ else:
 
 
 class Found(Kept):
-    """The result of a get. `value` is None if the key was never written or has been deleted.
+    """The result of a get.
 
-    - `values`: the distinct concurrent values, in an order that is the same for every reader.
-    - `context`: pass it to a put to replace exactly what was read. Missing keys have one too.
-    - `degraded`: True if stand-ins answered because fewer than R owners did, so the result may be
-      stale or incomplete.
-
-    The state is decoded lazily, on attribute access.
+    - `value`: the key's value, or None if the key does not exist.
+    - `values`: all distinct concurrent values, in the same order for every reader.
+    - `context`: pass it to a put to replace only the values that were read. It is valid even if the
+      key does not exist.
+    - `degraded`: True if fewer than R owners answered and stand-ins made up the quorum. The result
+      may then be stale or incomplete.
     """
 
     __slots__ = ()
@@ -153,7 +153,7 @@ class Found(Kept):
 
     @property
     def expiry_ms(self) -> int:
-        """The time at which the key's last value expires, in ms since 1970; 0 means never."""
+        """The latest expiry among the key's values, in ms since 1970; 0 if any never expires."""
         state = self._state
         if state is None or never_expires(state):
             return 0
@@ -181,15 +181,16 @@ class Found(Kept):
 
 
 def value_to_update(found: Found, resolver: Resolver | None) -> bytes | None:
-    """Return the value to pass to the callback of `update`, with any siblings resolved."""
+    """Return the value to pass to the callback of `update`, merging siblings with `resolver`."""
     value = found.resolved(resolver)
     return resolved_bytes(value) if found.found else None
 
 
 def left_ms(found: Found, now_ms: int) -> int:
-    """Return the remaining TTL of an expiring value, in ms, at wall time `now_ms`.
+    """Return how many ms the value in `found` has left until it expires, at wall time `now_ms`.
 
-    If `now_ms` is before the write or after the expiry, assume clock skew and return the full TTL.
+    If `now_ms` is before the value was written or after its expiry, this machine's clock must
+    differ from the nodes'. The value's full lifetime is then returned.
     """
     versions = decode(found._state or EMPTY_CLOCK).versions
     lifetime_ms = max(v.expiry_ms - v.wall_ms for v in versions if v.expiry_ms == found.expiry_ms)
@@ -198,10 +199,7 @@ def left_ms(found: Found, now_ms: int) -> int:
 
 
 def shown_at(state: bytes, now_ms: int) -> tuple[Sibling, ...]:
-    """Return the distinct values in a key's encoded `state` that are unexpired at `now_ms`.
-
-    Of several versions with equal values, only the one with the greatest dot is returned.
-    """
+    """Return the distinct values in a key's encoded `state` that have not expired at `now_ms`."""
     if is_simple(state) and never_expires(state):
         wall_ms = int.from_bytes(state[WALL_AT:EXPIRY_AT], "big")
         is_value = state[KIND_AT] == Kind.VALUE

@@ -55,7 +55,9 @@ def key_bytes(key: Key) -> bytes:
         try:
             return key.encode()
         except UnicodeEncodeError as error:
-            raise BadRequestError(f"the key cannot be encoded as UTF-8 ({error})") from None
+            raise BadRequestError(
+                f"the key cannot be encoded as UTF-8 ({error}); pass it as bytes instead"
+            ) from None
     raise WrongTypeError(f"a key must be str or bytes, not {type(key).__name__}")
 
 
@@ -138,7 +140,10 @@ def size_of(columns: Columns) -> int:
 def rows_that_fit(
     columns: Columns, start: int = 0, keys: int = KEYS_A_BATCH, most: int = BYTES_A_REQUEST
 ) -> int:
-    """Return how many rows from `start` fit within `keys` keys and `most` bytes; at least one."""
+    """Return how many operations, from index `start` on, fit in one request (at least one).
+
+    A request holds at most `keys` operations, and at most `most` bytes of keys and values.
+    """
     some = rows_from(columns, start, keys)
     if size_of(some) <= most:
         return len(some[0])
@@ -176,7 +181,10 @@ def read_mapping(given: Mapping[Key, T] | None) -> Mapping[Key, T] | None:
 
 
 def items_of(items: Mapping[Key, Any], caller: str = "put_many") -> Mapping[Key, Any]:
-    """Return `items` as a dict. Raises WrongTypeError, naming `caller`, if it is not a mapping."""
+    """Return `items` as a dict, or raise WrongTypeError if it is not a mapping.
+
+    `caller` is the name of the client method, for the error message.
+    """
     if not hasattr(items, "items"):
         raise WrongTypeError(
             f"{caller} needs a dict of keys and values, not {type(items).__name__};"
@@ -215,7 +223,8 @@ def valid_puts(items: Mapping[Key, Any]) -> Checked:
 def check_change(change: Any, seen: str) -> None:
     """Raise WrongTypeError unless `change`, the callback of `update`, is a synchronous function.
 
-    `seen` is the attribute that the error message recommends for a manual get and put.
+    For an async function, the message advises a get followed by a put. `seen` names what to pass to
+    that put: "found.context" or "found.version".
     """
     if not callable(change):
         raise WrongTypeError(
@@ -224,8 +233,8 @@ def check_change(change: Any, seen: str) -> None:
         )
     if iscoroutinefunction(change):
         raise WrongTypeError(
-            "update cannot await an async function; get the key, change the value, and put it"
-            f" back with {seen}"
+            "the function passed to update must not be async; use a plain function, or else get"
+            f" the key, change the value yourself, and put it back with {seen}"
         )
 
 
@@ -238,7 +247,10 @@ def quorum_of(name: str, wanted: int) -> int:
 
 
 def bool_of(name: str, given: Any) -> bool:
-    """Convert the argument `name` to a bool. Raises WrongTypeError for strings such as "no"."""
+    """Convert `given`, the argument called `name`, to a bool.
+
+    Raises WrongTypeError for a string, because even "no" would count as true.
+    """
     if hasattr(given, "__bool__"):  # true for numbers and for other libraries' booleans
         try:
             return bool(given)
@@ -248,11 +260,9 @@ def bool_of(name: str, given: Any) -> bool:
 
 
 def timeout_of(timeout_s: float) -> float:
-    """Validate a `timeout_s` argument and return it as a float. Raises BadRequestError.
-
-    One microsecond is added so that an explicit time-out never equals the default. This lets
-    traffic.py tell them apart: only an explicit time-out includes time spent in the queue.
-    """
+    """Validate a `timeout_s` argument and return it as a float. Raises BadRequestError."""
+    # Add a microsecond, so that an explicit time-out never equals the default. traffic.py must tell
+    # them apart, because only an explicit time-out includes the time spent in the queue.
     wanted_s = seconds_of("timeout_s", timeout_s)
     if not 0 < wanted_s < 3600:
         raise BadRequestError(f"timeout_s must be above 0 and below 3600, not {timeout_s}")
@@ -274,7 +284,10 @@ def ttl_ms_of(ttl_s: float | None) -> int:
 
 
 def int_of(what: str, given: Any) -> int:
-    """Convert an argument to an int, or raise WrongTypeError with the message prefix `what`."""
+    """Convert the argument `given` to an int, or raise WrongTypeError.
+
+    `what` begins the error message, for example "limit must be an integer".
+    """
     if not isinstance(given, bool) and hasattr(given, "__index__"):
         try:
             return index(given)
@@ -297,15 +310,20 @@ def seconds_of(name: str, given: Any) -> float:
 
 
 def by_known_key(name: str, given: Mapping[Key, T] | None, keys: Iterable[Key]) -> Mapping[Key, T]:
-    """Validate and return a per-key argument such as `contexts`. None becomes an empty dict.
+    """Validate and return a dict argument that has an entry per key, such as `contexts`.
 
-    Raises BadRequestError for an entry whose key is not in `keys`. Ignoring such a typo would turn
-    the intended write into an unconditional overwrite.
+    Returns an empty dict for None. Raises BadRequestError if the dict has a key that is not in
+    `keys`.
     """
+    # A mistyped key must not be ignored: the key that was meant would be written without its
+    # context or condition, and so be overwritten unconditionally.
     if given is not None and not isinstance(given, Mapping):
         raise WrongTypeError(f"{name} must be a dict, not {type(given).__name__}")
     if given and (extra := given.keys() - set(keys)):
-        raise BadRequestError(f"{name} contains {extra.pop()!r}, which is not one of the keys")
+        raise BadRequestError(
+            f"{name} has an entry for {extra.pop()!r}, which is not one of the keys to write or"
+            " delete; correct or remove that entry"
+        )
     return given or {}
 
 

@@ -58,11 +58,15 @@ class Session:
     ) -> None:
         """Create a session that uses the given `channels`, or else connects to `seeds` over TCP.
 
-        `opens` creates channels to coordinators that join later. `find` looks up the cluster's
-        current addresses; it is called when no known member answers.
+        - `seeds`: the (host, port) addresses of some members.
+        - `opens`: a function that opens a channel to a coordinator that joins later.
+        - `find`: a function that looks up the cluster's current addresses. It is called when no
+          known member answers.
         """
         self.view = View()
-        self._charter: Charter | ValueError = CharterError("no member has sent the charter yet")
+        self._charter: Charter | ValueError = CharterError(
+            "the client has not yet received the cluster's charter (its id and settings)"
+        )
         self.settings = UNKNOWN  # replaced by the cluster's settings once the charter is known
         self._charter_json = ""  # as it was received
         self._cluster_id: str | None = None
@@ -97,12 +101,18 @@ class Session:
 
     @property
     def cluster_key(self) -> Hashable:
-        """A key for sharing sessions: the cluster id, the credentials and the transport types."""
+        """A hashable value that is equal for two sessions if one can replace the other.
+
+        It consists of the cluster id, the credentials and the types of the channels.
+        """
         transports = frozenset(type(channel) for channel in self._channels.values())
         return self._cluster_id, self._credentials, transports
 
     def adopt(self, other: Session) -> None:
-        """Copy the seed addresses and the lookup function from a session being replaced."""
+        """Copy the ways to reach the cluster from `other`, a session that this one replaces.
+
+        These are its seed addresses, and its function for looking up current addresses.
+        """
         self._seeds = list(dict.fromkeys([*self._seeds, *other._seeds]))
         self._find = self._find or other._find
 
@@ -144,7 +154,8 @@ class Session:
     def _raise_if_refused(self) -> None:
         """Raise AuthenticationError if any seed address rejected this client's credentials.
 
-        Call this only once all seeds have failed: a stale one may now belong to another cluster.
+        Call this only after all seeds have failed. One rejection alone proves nothing, because an
+        outdated seed address may now belong to another cluster.
         """
         for peer in self._seed_peers:
             problem = peer.problem
@@ -182,7 +193,9 @@ class Session:
             answer = await answer_of(channel, kind, fields, timeout_s)
             if answer is not None:
                 return answer
-        raise ClusterNotFoundError("no coordinator answers; is the cluster running?")
+        raise ClusterNotFoundError(
+            "no coordinator answers; check with `dynamo-ray status` that the cluster is running"
+        )
 
     def ordered(self) -> list[Channel]:
         ordered = self._channels.ordered()
@@ -196,7 +209,8 @@ class Session:
             if loop.time() > deadline:
                 self.close()
                 raise ClusterNotFoundError(
-                    "the cluster's members answer, but no coordinator can be reached"
+                    "the cluster answers, but no coordinator can be reached; check with"
+                    " `dynamo-ray status` that the coordinators are up"
                 )
             await asyncio.sleep(0.005)
             if not len(self._channels):
@@ -208,14 +222,14 @@ class Session:
             if answer is not None:
                 self.learn(answer)
                 return
-        raise ClusterNotFoundError("no coordinator answers; is the cluster running?")
+        raise ClusterNotFoundError(
+            "no coordinator answers; check with `dynamo-ray status` that the cluster is running"
+        )
 
     async def _refresh_often(self) -> None:
-        """Refresh the view periodically, and promptly after a connection is lost.
-
-        The interval starts short, because the first member to answer may not yet know all members
-        of a new cluster.
-        """
+        """Refresh the view periodically, and promptly after a connection is lost."""
+        # Start with a short interval, because the first member to answer may not yet know all
+        # members of a new cluster.
         pause_s = SEARCH_S
         while True:
             if not all(channel.connected for channel in self._channels.values()):
@@ -262,7 +276,7 @@ class Session:
         """The cluster's charter, as received from a member.
 
         Raises CharterError if it has not been received, or if this release cannot read its format.
-        Reads and writes work even then.
+        Reads and writes do not need the charter, and work in both cases.
         """
         if isinstance(self._charter, ValueError):
             raise self._charter
@@ -273,7 +287,7 @@ class Session:
         return placed(self.charter, self.view)
 
     def _forget_seeds(self) -> None:
-        """Close and drop the unreachable seed connections; their members may have left."""
+        """Close the connections to unreachable seed addresses, whose members may have left."""
         for peer in self._seed_peers:
             if peer.problem is not None and not peer.connected:
                 peer.close()
@@ -331,11 +345,9 @@ class Session:
         self._lost.set()
 
     def mark_failed(self, channel: Channel) -> None:
-        """Briefly avoid a coordinator that rejected a request outright or lost its connection.
-
-        A coordinator that fails fast appears lightly loaded, so it would otherwise attract most
-        requests. It may also have left the cluster.
-        """
+        """Briefly avoid a coordinator that rejected a request outright or lost its connection."""
+        # A coordinator that fails fast appears lightly loaded, so it would otherwise attract most
+        # requests. It may also have left the cluster.
         loop = asyncio.get_running_loop()
         avoid_until = loop.time() + REST_S
         self.mark_silent(channel, lambda: loop.time() > avoid_until)

@@ -37,7 +37,10 @@ class SharedSession:
     async def turn(
         self, turns: UpdateQueue, key: bytes, timeout_s: float, budget: TimeBudget
     ) -> UpdateTurn:
-        """Start the time budget of an `update`, and acquire the update lock for `key`."""
+        """Acquire the lock that serializes the `update` calls of `key` in this process.
+
+        Also starts the call's time `budget`, and charges the wait for the lock to it.
+        """
         budget.begin(self.traffic.whole_s(timeout_s))
         with budget.step(self.traffic.patience_s(timeout_s)) as left_s:
             return await turns.take(key, left_s)

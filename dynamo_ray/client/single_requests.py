@@ -1,9 +1,9 @@
 """The client's fast path: send a single operation from C when nothing else is in flight.
 
-Programs that await each operation before the next nearly always take this path. A courier
-(native/courier.c) sends the request and completes the caller's future. After an unusual reply, a
-long delay or a lost connection, the slow path (traffic.py, requesting.py) takes over the pending
-request. Without the compiled module, all operations take the slow path.
+Programs that await each operation before the next nearly always take this path. A C object, the
+courier (native/courier.c), sends the request and completes the caller's future. If the reply needs
+further handling or is late, or the connection is lost, the slow path (traffic.py, requesting.py)
+takes over the request. Without the C extension, all operations take the slow path.
 """
 
 from __future__ import annotations
@@ -25,7 +25,10 @@ LEAST_S = 4 * PATIENCE_S  # operations with a shorter time-out take the slow pat
 
 
 class SingleRequests:
-    """Manages a session's fast path. `courier` is the C sender, or None while the path is off."""
+    """Turns a session's fast path on and off, and chooses the connection that it uses.
+
+    `courier` is the C object that sends fast-path requests, or None while the fast path is off.
+    """
 
     def __init__(self, traffic: Traffic, puts: OperationKind, gets: OperationKind) -> None:
         self.courier: Any = None
@@ -66,7 +69,10 @@ class SingleRequests:
         return courier
 
     def _begin(self, connection: Connection, channel: Channel) -> None:
-        """Mark the channel as in use, so that it stays open even if its coordinator leaves."""
+        """Start monitoring a connection that the fast path has begun to use.
+
+        Its channel is marked as busy, so that it stays open even if its coordinator leaves.
+        """
         self._traffic.session.channels.begun(channel, 1)
         self._schedule_poll(connection, channel)
 

@@ -1,9 +1,11 @@
-"""OpenTelemetry instrumentation: record each client operation as a span, such as "get carts".
+"""OpenTelemetry instrumentation: record each client operation as a span.
 
-Spans are recorded if the program sets a tracer provider before it connects. With
-`with_options(trace=as_spans)`, the calls to coordinators and nodes become child spans. This module
-never imports OpenTelemetry itself, so other programs have no overhead. Names and attributes follow
-the semantic conventions for databases. Spans contain no keys or values.
+A span is named after the operation and the cluster, such as "get carts". Its attributes follow the
+semantic conventions for databases, and contain no keys or values. With
+`with_options(trace=as_spans)`, the calls to coordinators and nodes become child spans.
+
+Spans are recorded only if the program sets a tracer provider before it connects. This module never
+imports OpenTelemetry itself, so programs that do not use it pay nothing.
 """
 
 from __future__ import annotations
@@ -170,7 +172,10 @@ def as_spans(trace: Trace) -> None:
 
 
 def _times(step: Step, attempt: Attempt) -> tuple[float, float]:
-    """Return a step's (start, end) in ms. An unanswered step ends when its attempt does."""
+    """Return the (start, end) time, in ms, of a coordinator's call to a node in a trace.
+
+    A call that got no answer ends together with the coordinator's `attempt`.
+    """
     if step.said == "sent":
         return step.from_ms, step.from_ms
     return step.from_ms, max(step.from_ms, step.until_ms or attempt.until_ms or 0.0)

@@ -50,8 +50,9 @@ RARE = 0.001
 class Chance:
     """The probability that a read misses a write acknowledged `age_ms` earlier, for one R and W.
 
-    - `predicted`: the probability that the model predicts.
-    - `reads`, `missed`: how many probe reads had about this age, and how many missed the write.
+    - `predicted`: the probability computed from the measured latencies.
+    - `reads`: how many test reads were made about `age_ms` after their write.
+    - `missed`: how many of those reads missed the write.
     """
 
     age_ms: float
@@ -66,11 +67,12 @@ class Chance:
 class Staleness:
     """The result of a staleness measurement: how likely reads are to miss a recent write.
 
-    - `n`, `r`, `w`: the cluster's settings. The methods also accept other values of R and W.
-    - `probes`: the number of probes used. `left_out` more were discarded as incomplete.
-    - `reads`: the total reads served by the coordinators, or None if they do not count reads.
-    - `missed`: a histogram of the served reads that missed an earlier write. Each key is the upper
-      limit of a bucket for the write's age, in ms.
+    - `n`, `r`, `w`: the cluster's configured N, R and W.
+    - `probes`: how many probes (a test write followed by a read) the result is based on.
+    - `left_out`: how many more probes were discarded because an owner did not answer in time.
+    - `reads`: how many reads the coordinators have served in total, or None if they do not count.
+    - `missed`: how many of those reads missed an earlier write, as a histogram by the age of that
+      write. Each dict key is the upper limit of an age bucket, in ms.
     """
 
     n: int
@@ -90,7 +92,7 @@ class Staleness:
     def age_ms(
         self, probability: float = RARE, *, r: int | None = None, w: int | None = None
     ) -> float:
-        """Return the time after a write, in ms, at which stale reads drop to `probability`."""
+        """Return how many ms after a write the chance of a stale read falls to `probability`."""
         ages = self._ages_of(w, r)
         return max(0.0, ages[min(len(ages) - 1, int((1 - probability) * len(ages)))])
 
@@ -102,7 +104,10 @@ class Staleness:
         return self._ages[pair]
 
     def table(self) -> list[Chance]:
-        """Return the stale-read probabilities for each R + W <= N, at several write ages."""
+        """Return the probability of a stale read at several delays after a write.
+
+        Covers each R and W with R + W <= N, that is, those whose quorums need not overlap.
+        """
         pairs = sorted((w + r, r, w) for w, r in self._ages if w + r <= self.n)
         last = max([self.age_ms(r=r, w=w) for _, r, w in pairs], default=0.0)
         first_above = next((at for at, age in enumerate(AGES_MS) if age > last), len(AGES_MS) - 1)
@@ -152,7 +157,10 @@ async def measured(client: AsyncClient, for_s: float) -> Staleness:
     observations = probes.found.observations
     if not observations:
         raise probes.problem or UnavailableError(
-            settings.n, 0, "no probe reached all owners of its key; check `dynamo-ray status`"
+            settings.n,
+            0,
+            "cannot measure staleness, because no test write and read reached all owners of its"
+            " key; check with `dynamo-ray status` that all nodes are up",
         )
     ages = probes.found.misses()
     reads, missed = await _read_counters(client)
@@ -205,7 +213,7 @@ class _Probes:
         self._take({trace.operation: trace for trace in traces})
 
     def _delay_ms(self, turn: int) -> float:
-        """Return the delay between a probe's put and get, chosen so that the get races the put."""
+        """Return the delay between a test put and its get, so that the get overlaps replication."""
         if len(self._timings) < AT_ONCE:
             return 0.0
         first_ms, spread_ms, way_ms = (float(median(ms)) for ms in zip(*self._timings, strict=True))
@@ -225,10 +233,11 @@ class _Probes:
 
 
 def _calls_of(trace: Trace | None, ends: Mapping[str, str], first: Trace | None) -> list[ProbeCall]:
-    """Return the timing of each call to an owner in `trace`, in ms since the start of `first`.
+    """Return the timing of each call that the coordinator made to an owner in `trace`.
 
-    `ends` maps the step types of interest to their expected outcomes. The result is empty if a step
-    had another outcome, or if the request involved a stand-in or several coordinators.
+    Times are in ms since the start of the trace `first`. `ends` selects the calls: it maps each
+    message type to its successful outcome, such as "fetch" to "fetched". Returns [] if a call
+    failed, or if the request involved a stand-in or several coordinators.
     """
     if trace is None or first is None or len(trace.attempts) != 1:
         return []

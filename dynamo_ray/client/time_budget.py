@@ -13,8 +13,9 @@ LEAST_S = 0.4  # minimum time-out of a step, so that it has a chance to succeed
 class TimeBudget:
     """The remaining time of a multi-step call, such as `update`.
 
-    Only time spent inside `step` counts, so the user's callback does not use up the budget. If the
-    call has no explicit time-out, each step gets the default time-out instead.
+    Only the time inside `with budget.step()` blocks is counted. The user's callback runs outside
+    them, so it does not use up the budget. A call without an explicit time-out has no overall
+    limit, and each of its steps gets the default time-out.
     """
 
     def __init__(self, timeout_s: float | None) -> None:
@@ -31,7 +32,10 @@ class TimeBudget:
 
     @contextmanager
     def step(self, usual_s: float | None = None) -> Iterator[float | None]:
-        """Charge the `with` block to the budget. Yield the time left, or `usual_s` if no limit."""
+        """Yield the time-out for one step, and deduct the duration of the block from the budget.
+
+        The time-out is the remaining budget, or `usual_s` if the budget is unlimited.
+        """
         began = runtime.monotonic()
         try:
             yield usual_s if self._left_s is None else max(LEAST_S, self._left_s)

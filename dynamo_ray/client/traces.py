@@ -38,15 +38,16 @@ SAID = {
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """A message from a coordinator to a storage node, and its outcome.
+    """One message that a coordinator sent to a storage node in a traced request, and its outcome.
 
-    - `asks`: the message type, which is mint, merge, fetch, repair or operate.
-    - `said`: the outcome, which is minted, merged, fetched, refused, lost, unreached, silent (no
-      reply by the end of the trace) or sent (for repairs, whose replies are not awaited).
-    - `hint_for`: the owner that the node replaced, if it stored the write as a stand-in.
+    - `asks`: the message type: "mint", "merge", "fetch", "repair", or "operate" for exact keys.
+    - `said`: the outcome. On success, it is "minted", "merged", "fetched", "exactdone", or "sent"
+      for a repair, which gets no reply. On failure, it is "refused", "lost" (the connection broke),
+      "unreached" or "silent" (no reply before the trace ended).
+    - `hint_for`: if the node stored a write as a stand-in, the owner for which it keeps the copy.
     - `stands_in`: True if the node answered a read as a stand-in.
-    - `found`, `behind`: how many of the requested keys the node has, and for how many it lacks the
-      latest version.
+    - `found`: how many of the requested keys the node has.
+    - `behind`: for how many of the requested keys the node lacks the latest version.
     """
 
     node: str

@@ -1,18 +1,13 @@
 """Client-side flow control: limit the requests in flight to a cluster, and queue the rest.
 
-All clients in one event loop share the limit. Keys that are rejected because of overload are
-retried after a pause, so a program that submits too much at once slows down instead of failing.
+All clients in one event loop share the limit. If the cluster rejects keys because it is overloaded,
+they are retried after a pause. A program that submits too much at once thus slows down instead of
+failing. The queue is limited to MOST_HELD bytes.
 
-Time-outs work as follows:
-
-- An explicit `timeout_s` is a hard deadline that includes time spent in the queue.
-- The default time-out starts when the operation is sent, and grows if recent replies were slow. The
-  operation may stay queued for up to MOST_WAIT_S, as long as other requests get replies.
-- If no request gets a reply, queued operations fail after their time-out. Overload rejections count
-  as replies for up to LOAD_S.
-
-Queued operations may use at most MOST_HELD bytes, so that a program that never awaits them cannot
-run out of memory.
+An explicit `timeout_s` is a hard deadline that includes the time spent in the queue. The default
+time-out is more lenient: it starts when the operation is sent, and is extended if recent replies
+were slow. With it, an operation can first wait in the queue for up to MOST_WAIT_S seconds, provided
+that the cluster keeps answering other requests.
 """
 
 from __future__ import annotations
@@ -48,7 +43,7 @@ LEAST_RETRY_S = 0.1
 MOST_HELD = 2_000_000_000  # bytes; a million small operations, with their tasks
 NOT_SENT = "not sent: earlier requests from this client are still unanswered"
 
-GONE = Refused(Code.OVERLOADED, "the caller has stopped waiting")
+GONE = Refused(Code.OVERLOADED, "the operation was not retried, because its caller stopped waiting")
 
 
 class Traffic:
@@ -84,7 +79,7 @@ class Traffic:
 
     @property
     def retry_after_s(self) -> float:
-        """The suggested delay before a retry, based on how long the last operation was queued."""
+        """The suggested pause before a retry: about as long as the last request was queued."""
         return max(LEAST_RETRY_S, round(self._waited_s, 1))
 
     def hold(self, size: int) -> None:
@@ -101,10 +96,10 @@ class Traffic:
         return Refused(Code.OVERLOADED, NOT_SENT)
 
     def has_room(self, weight: int, on_room: Callable[[], None]) -> bool:
-        """Return whether a request of size `weight` may be sent now. If not, queue `on_room`.
+        """Return whether a request of about `weight` bytes fits in the congestion window now.
 
-        Queued callbacks are called in FIFO order as capacity frees up. If a callback's request
-        still does not fit, it keeps its place at the head of the queue.
+        If it does not, `on_room` is called later, when there is capacity. Waiting callers are
+        served in FIFO order.
         """
         is_waking, self._is_waking = self._is_waking, False
         if (is_waking or not self._held) and self._window.has_room(weight):
@@ -121,9 +116,10 @@ class Traffic:
         on_answer: OnAnswer,
         awaits: Awaits = lambda row: True,
     ) -> None:
-        """Send a request, and retry keys that are rejected for overload until the time-out.
+        """Send a request. If some keys are rejected for overload, retry them until the time-out.
 
-        `on_answer` receives partial results before each retry, and the complete results at the end.
+        `on_answer` is called with the results so far before each retry, and with the complete
+        results at the end.
         """
         _TrackedRequest(self, message, weight, timeout_s, since, on_answer, awaits).send()
 
@@ -159,10 +155,10 @@ class Traffic:
         return min(max(since, self._answered_at) + patience_s, since + max(patience_s, MOST_WAIT_S))
 
     def since(self, begun: float, timeout_s: float) -> float:
-        """Return when the time-out starts for the next request of a multi-key call.
+        """Return the time from which the time-out of a multi-key call's next request counts.
 
-        An explicit time-out starts at `begun`, the start of the call. The default time-out restarts
-        with each reply.
+        For an explicit time-out, this is `begun`, the start of the call. For the default time-out,
+        it is the time of the latest reply, if that is later.
         """
         return max(begun, self._answered_at) if self._is_default(timeout_s) else begun
 
@@ -171,7 +167,11 @@ class Traffic:
         return max(timeout_s, MOST_WAIT_S) if self._is_default(timeout_s) else timeout_s
 
     def whole_s(self, timeout_s: float) -> float | None:
-        """Return the total time limit of a multi-step call, or None for the default time-out."""
+        """Return the time limit for all steps of a call such as `update` together.
+
+        This is `timeout_s` if the user set it. The default time-out applies to each step
+        separately, so the result is then None.
+        """
         return None if self._is_default(timeout_s) else timeout_s
 
     def _is_default(self, timeout_s: float) -> bool:
@@ -208,7 +208,10 @@ class Traffic:
                 self.on_busy(False)
 
     def _on_busy(self, now: float) -> None:
-        """Extend the deadlines of queued operations after an overload rejection, up to LOAD_S."""
+        """Handle an overload rejection like a reply, so that queued operations do not time out.
+
+        After LOAD_S seconds of nothing but rejections, they no longer have this effect.
+        """
         if self._busy_since is None:
             self._busy_since = now
         if now < self._busy_since + LOAD_S:
@@ -216,7 +219,7 @@ class Traffic:
 
 
 class _TrackedRequest:
-    """A request that resends keys rejected for overload until they are accepted or time out."""
+    """A request in flight, whose keys are resent if the cluster rejects them for overload."""
 
     __slots__ = (
         "_awaits",
@@ -306,7 +309,8 @@ class _TrackedRequest:
         self._message = narrowed(self._message, rows)
 
     def _send_again(self) -> None:
-        """Resend only keys that are still awaited; a cancelled put could overwrite newer data."""
+        """Resend the keys that were rejected for overload, except those whose callers gave up."""
+        # A cancelled put must not be resent, because it could overwrite a later write.
         before = self._rows or list(range(len(self._message.keys)))
         rows = [at for at, row in enumerate(before) if self._awaits(row)]
         if len(rows) < len(before):
@@ -320,11 +324,9 @@ class _TrackedRequest:
         self.send()
 
     def _schedule_retry(self) -> bool:
-        """Schedule a retry if its reply can arrive before the deadline. Return True if scheduled.
-
-        A later retry would turn a definite rejection into an unknown outcome. The reply is assumed
-        to take as long as the previous one.
-        """
+        """Schedule a retry if its reply is expected before the deadline. Return True if so."""
+        # A retry that times out would turn a definite rejection into an unknown outcome. Assume
+        # that its reply takes as long as the previous one.
         traffic = self._traffic
         now = traffic.loop.time()
         again_at, took_s = now + self._pause_s, now - self._sent_at
@@ -336,10 +338,7 @@ class _TrackedRequest:
 
 
 def _is_answer(reply: Any) -> bool:
-    """Return whether any key in the reply succeeded or failed definitively.
-
-    Errors such as full or unreachable nodes are definitive. Time-outs and overload are not.
-    """
+    """Return whether any key in the reply has an outcome other than a time-out or overload."""
     if not reply.failures:
         return True
     indefinite = [f for f in reply.failures if f.code in (Code.UNKNOWN, Code.OVERLOADED)]

@@ -1,8 +1,8 @@
 """Per-key locks that serialize `update` calls within a process.
 
-Concurrent updates create siblings, which make later updates more expensive. The locks are only an
-optimization, because contexts already prevent lost writes. A lock is therefore released after
-HOLD_S seconds even if the user's callback is still running.
+Without the locks, concurrent updates of a key would create siblings, which make later updates more
+expensive. No write would be lost, however, so the locks are only an optimization. A lock is
+therefore released after HOLD_S seconds even if the user's callback is still running.
 """
 
 from __future__ import annotations
@@ -64,7 +64,10 @@ class ThreadTurn:
         self._is_over = False
 
     async def begin(self, begin: Callable[..., Awaitable[tuple[UpdateTurn, T]]], *args: Any) -> T:
-        """Await `begin(*args)`, which locks and reads a key. Keep the lock; return the result."""
+        """Await `begin(*args)`, which locks and reads a key, and return the result of the read.
+
+        The lock is held until this context manager exits.
+        """
         self._turn, found = await begin(*args)
         if self._is_over:
             self._turn.end()
@@ -87,7 +90,10 @@ class UpdateQueue:
         self._waiting: dict[bytes, deque[asyncio.Future[None]]] = {}
 
     async def take(self, key: bytes, timeout_s: float | None = None) -> UpdateTurn:
-        """Acquire the update lock for `key`. After `timeout_s`, proceed without exclusivity."""
+        """Acquire the lock that serializes the updates of `key`.
+
+        If it is not free within `timeout_s`, return a dummy lock, so that the update runs anyway.
+        """
         waiting = self._waiting.get(key)
         if waiting is None:
             self._waiting[key] = deque()
