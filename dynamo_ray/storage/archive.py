@@ -1,13 +1,11 @@
 """Reads and writes backups. A backup is one Arrow file per non-empty partition, plus a manifest.
 
-    carts-20261018T093000Z/p00012.arrow        the keys and states of partition 12, without hints
-    carts-20261018T093000Z/exact-p00012.arrow  its exact keys, if any; each state is a u64 version,
-                                               a u64 remaining lifetime in ms, and the value
+    carts-20261018T093000Z/p00012.arrow        the ordinary keys of partition 12 and their states
+    carts-20261018T093000Z/exact-p00012.arrow  the exact keys of partition 12, if it has any
     carts-20261018T093000Z/MANIFEST            the source cluster and the checksum of each file
 
-The manifest is written last, so a backup without one is unfinished and is never used. Reading
-validates the file names, checksums and states, and that each key is in the right partition.
-Releases that predate exact keys ignore the `exact-` files.
+The manifest is written last, so a backup without one is unfinished and is never used. Hints are not
+backed up. Releases that predate exact keys ignore the `exact-` files.
 """
 
 from __future__ import annotations
@@ -53,6 +51,7 @@ MANIFEST = "MANIFEST"
 NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}-[0-9]{8}T[0-9]{6}Z(-[0-9]{1,4})?")
 PARTITIONS_MAX = 1 << 16
 EXACT = "exact-"
+# An exact key's state in a backup: version number, remaining lifetime in ms, then the value.
 EXACT_HEAD = struct.Struct(">QQ")
 
 
@@ -181,11 +180,17 @@ def is_finished(folder: Folder, name: str) -> bool:
 
 
 def read_backup(folder: Folder, name: str) -> Backup:
-    """Load the backup `name` from its manifest. Raises StorageError if that is not usable."""
+    """Read the manifest of the backup `name`, and return the description of the backup.
+
+    Raises StorageError if the manifest is missing or corrupt, or has a newer format.
+    """
     content = read_sealed(folder, f"{name}/{MANIFEST}")
     where = f"{folder.name}/{name}"
     if content.get("kind") != KIND:
-        raise ForeignDirectoryError(f"{where} is not a backup: its {MANIFEST} lacks kind={KIND!r}")
+        raise ForeignDirectoryError(
+            f"{where} is not a dynamo_ray backup: the field 'kind' in its {MANIFEST} is not"
+            f" {KIND!r}; check the path"
+        )
     written_in = content.get("format")
     if isinstance(written_in, int) and written_in > FORMAT:
         raise NewerFormatError(
@@ -195,13 +200,19 @@ def read_backup(folder: Folder, name: str) -> Backup:
     try:
         origin, counts = Origin(**content["origin"]), Counts(**content["counts"])
         if written_in != FORMAT or not _has_valid_fields(origin) or not _has_valid_fields(counts):
-            raise DamagedFileError(f"{where}/{MANIFEST} has a bad format, origin or counts field")
+            raise DamagedFileError(
+                f"{where}/{MANIFEST} is damaged: its field 'format', 'origin' or 'counts' is"
+                " invalid; use another backup"
+            )
         files = seals_in(content["files"], origin.partitions)
         exact_files = seals_in(content.get("exact_files", {}), origin.partitions)
         lost = [int(partition) for partition in content.get("exact_lost", [])]
         return Backup(name, origin, counts, files, exact_files, lost)
     except (KeyError, TypeError, ValueError, AttributeError) as error:
-        raise DamagedFileError(f"{where}/{MANIFEST}: missing or bad field ({error})") from error
+        raise DamagedFileError(
+            f"{where}/{MANIFEST} is damaged: a field is missing or invalid ({error});"
+            " use another backup"
+        ) from error
 
 
 def read_file(folder: Folder, backup: Backup, partition: int) -> Columns:
@@ -212,7 +223,10 @@ def read_file(folder: Folder, backup: Backup, partition: int) -> Columns:
         try:
             decode_strict(state or b"")
         except MalformedStateError as error:
-            raise DamagedFileError(f"key {key!r} in {path} has a bad state: {error}") from error
+            raise DamagedFileError(
+                f"the backup file {path} is damaged: the state of key {key!r} cannot be decoded"
+                f" ({error})"
+            ) from error
     return columns
 
 
@@ -224,7 +238,9 @@ def read_exact_file(folder: Folder, backup: Backup, partition: int) -> list[Exac
         head, value = (state or b"")[: EXACT_HEAD.size], (state or b"")[EXACT_HEAD.size :]
         version, left_ms = EXACT_HEAD.unpack(head) if len(head) == EXACT_HEAD.size else (0, 0)
         if not version:
-            raise DamagedFileError(f"{path} is damaged: the exact key {key!r} has no version")
+            raise DamagedFileError(
+                f"the backup file {path} is damaged: the exact key {key!r} has no version number"
+            )
         rows.append(ExactRow(key, value, version, left_ms))
     return rows
 
@@ -232,12 +248,20 @@ def read_exact_file(folder: Folder, backup: Backup, partition: int) -> list[Exac
 def _read(folder: Folder, path: str, backup: Backup, partition: int, seal: FileSeal) -> Columns:
     columns = read_sealed_arrow(folder, path, partition, seal)
     if any(columns.hints) or None in columns.states:
-        raise DamagedFileError(f"{path} contains hints or null states, which no valid backup has")
+        raise DamagedFileError(
+            f"the backup file {path} is damaged: it contains a hint or a key without a state,"
+            " and backups never store either"
+        )
     if not all(a < b for a, b in pairwise(columns.keys)):
-        raise DamagedFileError(f"{path} is damaged: its keys are not in strictly ascending order")
+        raise DamagedFileError(
+            f"the backup file {path} is damaged: its keys are out of order or repeated"
+        )
     for key in columns.keys:
         if partition_of(key, backup.origin.partitions) != partition:
-            raise DamagedFileError(f"key {key!r} in {path} does not hash to partition {partition}")
+            raise DamagedFileError(
+                f"the backup file {path} is damaged: it is for partition {partition}, but contains"
+                f" the key {key!r} of another partition"
+            )
     return columns
 
 

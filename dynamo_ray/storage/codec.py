@@ -87,7 +87,11 @@ class Columns(NamedTuple):
 
 
 class Laid(NamedTuple):
-    """An Arrow binary column: null count, validity bitmap (empty if no nulls), offsets and data."""
+    """The raw buffers of an Arrow binary column.
+
+    `nulls` is the number of nulls, `bits` the validity bitmap (empty if there are no nulls), `ends`
+    the offsets of the values, and `content` their concatenated bytes.
+    """
 
     nulls: int
     bits: bytes | memoryview
@@ -147,7 +151,8 @@ def decode_columns(message: bytes) -> Columns:
     size, rows, state_nulls, hint_nulls = fields[1], fields[3], fields[33], fields[35]
     if len(message) != HEAD.size + size:
         raise MalformedBatchError(
-            f"the record batch is {len(message)} bytes long, but its header says {HEAD.size + size}"
+            f"corrupt Arrow record batch: it is {len(message)} bytes long, but its header"
+            f" specifies {HEAD.size + size} bytes"
         )
     partitions = struct.unpack_from(f"<{rows}I", message, HEAD.size)
     keys = _values(rows, 0, message, fields[9:15])
@@ -164,10 +169,17 @@ def warm_up() -> None:
 
 
 def node_lists(hints: Sequence[bytes | None]) -> list[bytes]:
-    """Replace None by b"" in a column of hints. Raises MalformedBatchError for a partial id."""
+    """Return a column of hints with each None replaced by b"".
+
+    Each entry is a concatenation of 8-byte node ids. Raises MalformedBatchError if the length of an
+    entry is not a multiple of 8.
+    """
     lists = [ids or b"" for ids in hints]
     if any(len(ids) % NODE_ID_BYTES for ids in lists):
-        raise MalformedBatchError(f"a record's hints are not a multiple of {NODE_ID_BYTES} bytes")
+        raise MalformedBatchError(
+            f"corrupt Arrow record batch: a record's hints must be a list of {NODE_ID_BYTES}-byte"
+            f" node ids, but their length is not a multiple of {NODE_ID_BYTES}"
+        )
     return lists
 
 
@@ -175,11 +187,16 @@ def node_lists(hints: Sequence[bytes | None]) -> list[bytes]:
 def _fields(head: bytes) -> tuple[Any, ...]:
     """Validate and unpack a record batch header. Raises MalformedBatchError if it is invalid."""
     if len(head) < HEAD.size:
-        raise MalformedBatchError(f"the record batch header has {len(head)} of {HEAD.size} bytes")
+        raise MalformedBatchError(
+            f"corrupt Arrow record batch: it is only {len(head)} bytes long, but its header alone"
+            f" needs {HEAD.size} bytes"
+        )
     fields = HEAD.unpack(head)
     counts = [fields[at] for at in (3, 14, 20, 26, 33, 35)]
     if counts[0] < 1 or min(counts) < 0 or max(counts) > COLUMN_BYTES_MAX or head != _head(*counts):
-        raise MalformedBatchError("the record batch header does not match the log's Arrow schema")
+        raise MalformedBatchError(
+            "corrupt Arrow record batch: its header does not match the schema of log records"
+        )
     return fields
 
 
@@ -254,11 +271,16 @@ def _values(rows: int, nulls: int, message: bytes, places: Sequence[int]) -> lis
     bits, ends_at, content = places[1], HEAD.size + places[2], places[5]
     reach = END.unpack_from(message, ends_at) + END.unpack_from(message, ends_at + 4 * rows)
     if reach != (0, content):
-        raise MalformedBatchError(f"an Arrow column's offsets span {reach}, not (0, {content})")
+        raise MalformedBatchError(
+            f"corrupt Arrow record batch: a column has {content} bytes of data, but its offsets"
+            f" run from byte {reach[0]} to byte {reach[1]}"
+        )
     if rows < MANY_TO_READ and not bits:
         ends = struct.unpack_from(f"<{rows + 1}i", message, ends_at)
         if list(ends) != sorted(ends):
-            raise MalformedBatchError("an Arrow column's offsets are not in ascending order")
+            raise MalformedBatchError(
+                "corrupt Arrow record batch: the offsets of a column are not in ascending order"
+            )
         at = HEAD.size + places[4]
         return [message[at + start : at + end] for start, end in pairwise(ends)]
     return _values_by_arrow(rows, nulls, message, places)
@@ -276,8 +298,13 @@ def _values_by_arrow(rows: int, nulls: int, message: bytes, places: Sequence[int
         array = pa.Array.from_buffers(BINARY, rows, buffers)
         array.validate(full=True)
     except (pa.ArrowException, ValueError) as error:
-        raise MalformedBatchError(f"the record batch has an invalid column: {error}") from error
+        raise MalformedBatchError(
+            f"corrupt Arrow record batch: a column is invalid ({error})"
+        ) from error
     if array.null_count != nulls:
-        raise MalformedBatchError(f"an Arrow column has {array.null_count} nulls; expected {nulls}")
+        raise MalformedBatchError(
+            f"corrupt Arrow record batch: a column has {array.null_count} nulls, but the header"
+            f" specifies {nulls}"
+        )
     values: list[bytes | None] = array.to_pylist()
     return values

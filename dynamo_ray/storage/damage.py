@@ -1,6 +1,6 @@
-"""Types that describe damage found in a data directory.
+"""Types that describe damage, such as corrupt or missing files, in a node's data directory.
 
-A node starts with the undamaged data (rule checked-bytes). The offline tools report the damage.
+Damage does not stop a node from starting: it loads the data that is intact (rule checked-bytes).
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ NOTHING, PARTITIONS, NODE = "nothing", "partitions", "node"
 class Damage(NamedTuple):
     """A corrupt or missing byte range of a file. `end` is 0 if the whole file is affected.
 
-    `what` describes the damage. `cost` says which data may now be incomplete: NOTHING, the listed
-    PARTITIONS, or everything on the NODE.
+    `what` is a description for the operator. `cost` says which data may be lost: none (NOTHING),
+    data in the listed `partitions` (PARTITIONS), or data in any partition (NODE).
     """
 
     path: str
@@ -39,7 +39,11 @@ class Damage(NamedTuple):
 
 
 class Misfit(NamedTuple):
-    """A stored record that passes its checksum but has invalid content, with the reason."""
+    """A stored record whose checksum is correct but whose content is invalid.
+
+    `row` is its index in its batch, `why` describes the fault, and `partitions` are the partitions
+    that may be missing data as a result.
+    """
 
     row: int
     why: str

@@ -47,7 +47,7 @@ NO_FULL_SYNC = {errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOTTY}
 
 
 class Folder(Protocol):
-    """The interface to a local or remote directory whose files are each written in one call."""
+    """The interface to a local or remote directory. It writes whole files and cannot append."""
 
     @property
     def name(self) -> str:
@@ -89,13 +89,19 @@ class Folder(Protocol):
 
 class Disk(Folder, Protocol):
     def append(self, path: str, content: bytes) -> None:
-        """Append to an existing file. Raises WriteFailedError with the number of bytes written."""
+        """Append to an existing file.
+
+        Raises WriteFailedError, whose `written` attribute is the number of bytes that were written.
+        """
 
     def truncate(self, path: str, size: int) -> None:
         """Truncate the file to `size` bytes. Raises WriteFailedError."""
 
     def lock(self, path: str) -> None:
-        """Lock the directory for this process until `close`. Raises DirectoryInUseError."""
+        """Lock the directory until `close`, using `path` as the lock file.
+
+        Raises DirectoryInUseError if another process holds the lock.
+        """
 
     def close(self) -> None:
         """Close all files and release the lock. Idempotent."""
@@ -115,7 +121,10 @@ class Handle:
 
 
 class RealDisk:
-    """File access within a local directory, created if `create` is true. Never follows symlinks."""
+    """Reads and writes the files in the local directory `root`, without following symlinks in it.
+
+    If `create` is true, a missing `root` is created.
+    """
 
     writes_whole = False
 
@@ -143,7 +152,7 @@ class RealDisk:
                 _refuse_sparse(end - start, found)
                 return _read_all(fd, start, end)
         except FileNotFoundError as error:
-            raise MissingFileError(self._where(path)) from error
+            raise MissingFileError(f"{self._where(path)} does not exist") from error
         except OSError as error:
             raise ReadFailedError(self._where(path), _reason(error)) from error
 
@@ -152,7 +161,7 @@ class RealDisk:
             with self._opened(path, os.O_RDONLY) as fd:
                 return os.fstat(fd).st_size
         except FileNotFoundError as error:
-            raise MissingFileError(self._where(path)) from error
+            raise MissingFileError(f"{self._where(path)} does not exist") from error
         except OSError as error:
             raise ReadFailedError(self._where(path), _reason(error)) from error
 
@@ -267,7 +276,7 @@ class RealDisk:
             with self._opened(path, os.O_RDONLY) as fd:
                 return os.fstat(fd).st_mtime_ns // 1_000_000
         except FileNotFoundError as error:
-            raise MissingFileError(self._where(path)) from error
+            raise MissingFileError(f"{self._where(path)} does not exist") from error
         except OSError as error:
             raise ReadFailedError(self._where(path), _reason(error)) from error
 
@@ -289,8 +298,8 @@ class RealDisk:
         except OSError as error:
             holder = os.pread(handle.fd, 20, 0).decode("ascii", "replace").strip() or "unknown"
             raise DirectoryInUseError(
-                f"{self.name} is in use (pid {holder}); stop that node first, or give this node"
-                " its own data directory"
+                f"the data directory {self.name} is in use by another node (pid {holder});"
+                " stop that node first, or give this node its own data directory"
             ) from error
         self._lock = handle
 
@@ -355,7 +364,10 @@ class RealDisk:
 def check_path(path: str) -> None:
     """Raise UnsafePathError if a path could lead out of the directory."""
     if not all(map(SAFE_PART.match, path.split("/"))):
-        raise UnsafePathError(f"path {path!r} must be relative, with simple ASCII file names")
+        raise UnsafePathError(
+            f"unsafe path {path!r}: it must be relative, and each name in it must consist of 1 to"
+            " 128 ASCII letters, digits, '_', '.' or '-' and must not start with '.' or '-'"
+        )
 
 
 def _reason(error: OSError) -> str:
@@ -378,7 +390,10 @@ def boot_id() -> str:
 def _refuse_sparse(size: int, found: os.stat_result) -> None:
     on_disk = found.st_blocks * 512
     if size > max(CLAIMED_BYTES, on_disk * CLAIMED_RATIO):
-        raise OSError(f"its length is {found.st_size:,} bytes, but only {on_disk:,} are on disk")
+        raise OSError(
+            f"the file is sparse and probably corrupt: its length is {found.st_size:,} bytes,"
+            f" but it occupies only {on_disk:,} bytes on disk"
+        )
 
 
 def _read_all(fd: int, start: int, end: int) -> bytes:

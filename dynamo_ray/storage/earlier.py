@@ -1,12 +1,12 @@
-"""The marker file EARLIER, which keeps a data directory readable by releases before 0.3.
+"""Manages the marker file EARLIER, which keeps a node compatible with releases before 0.3.
 
-While the file exists, the node writes nothing that those releases could not read. It is created
-when this release first opens a directory of release 0.1 or 0.2. It is also created when a node
-joins or has lost its disk, because the other nodes may still run such a release.
+While this file exists in the data directory, the node writes nothing that those releases could not
+read. The file is created in two cases:
 
-The file is deleted once all nodes support the new features. If an old release had used the
-directory, the feature level is then recorded in IDENTITY, so that old releases refuse to open it.
-Otherwise no level is recorded, because release 0.3 could not read it.
+- The node is upgraded from release 0.1 or 0.2.
+- The node joins a cluster, or has lost its disk. The other nodes may then still run 0.1 or 0.2.
+
+The file is deleted once all nodes run release 0.3 or later.
 """
 
 from __future__ import annotations
@@ -25,10 +25,11 @@ JOINED = b"The other nodes may run a release before 0.3; until all are known to 
 
 
 def note_earlier(disk: Disk, is_founder: bool = True) -> None:
-    """Create the marker file EARLIER if compatibility with releases before 0.3 may be needed.
+    """Mark the data directory as compatible with releases before 0.3, if that may be needed.
 
-    That is the case if such a release last used the directory, or if the directory is empty and the
-    node is not one of the cluster's first nodes (`is_founder`). Call it before opening the store.
+    It may be needed if such a release last used the directory, or if the directory is empty and the
+    node is not one of the cluster's first nodes (`is_founder` is False). The marker is a file named
+    EARLIER. Call this before opening the store.
     """
     is_used = disk.exists(identities.PATH)
     if not disk.exists(FOLDER) and (is_used or not is_founder):
@@ -41,13 +42,17 @@ def is_earlier(disk: Disk) -> bool:
 
 
 def has_joined(disk: Disk) -> bool:
-    """Return whether the marker file EARLIER was created for a new node, not for an upgrade."""
+    """Return whether the node is in compatibility mode because it started with an empty disk.
+
+    In that mode, a node writes only data that releases before 0.3 can read. A node enters it either
+    by joining a cluster with an empty disk, or by being upgraded from such a release.
+    """
     with suppress(StorageError):
         return disk.read(EARLIER) == JOINED
     return False
 
 
 def end_earlier(disk: Disk) -> None:
-    """Delete the marker file EARLIER durably, so that it cannot reappear and block voting."""
+    """Durably delete the marker file that restricts the node to formats of releases before 0.3."""
     disk.remove(EARLIER)
-    disk.sync_dir("")
+    disk.sync_dir("")  # if the file reappeared after a power loss, it would block voting

@@ -1,9 +1,11 @@
-"""The file ENDED, which records that a killed node's log was synced and is complete.
+"""Manages the file ENDED, which records that a killed node's log was fully synced to disk.
 
-A killed node leaves a log without a closing frame, and its last appends may be only in the page
-cache. If it restarts on another machine, it cannot tell this from a power loss, and must doubt all
-its data (rule proven-copies). To avoid that, a watchdog process syncs the log after the node exits,
-and records the incarnation and the log's length. The next incarnation invalidates the record.
+When a node is killed, its last appends may be only in the page cache. If the node then restarts
+after a reboot or on another machine, it cannot tell whether those appends reached the disk, and has
+to doubt all its partitions (rule proven-copies).
+
+To avoid that, a watchdog process syncs the log after the node exits, and saves the node's
+incarnation and the log's length in ENDED. The file is valid only while both are unchanged.
 """
 
 from __future__ import annotations
@@ -22,9 +24,10 @@ SEGMENTS = "log-"  # not imported from log.py, which would load pyarrow into the
 
 
 def sync_log(disk: Disk) -> dict[str, Any]:
-    """Sync the log of a node that has exited. Return its incarnation, last segment and size.
+    """Fsync the log of a node that has exited, and return a dict that says where the log ends.
 
-    Raises StorageError if the log may not be durable. A failed fsync also creates UNSYNCED.
+    The dict has the node's incarnation, and the name and size of the last log segment. Raises
+    StorageError if the sync fails. A failed fsync is also recorded on disk for the next startup.
     """
     end = _end_of(disk)  # measure first, because later appends may miss the sync
     try:
@@ -38,18 +41,19 @@ def sync_log(disk: Disk) -> dict[str, Any]:
 
 
 def note_end(disk: Disk, synced: dict[str, Any], earlier: str = "") -> None:
-    """Record in the file ENDED that the log is durable up to `synced`, the result of `sync_log`.
+    """Record on disk that the log of an exited node is fully synced, for its next startup to see.
 
-    Does nothing if the log or the incarnation has changed since, or if the incarnation is `earlier`
-    (in hex). That one belongs to the previous process, whose log may be torn. The caller must hold
-    the directory's lock.
+    `synced` is the end of the log, as returned by `sync_log`. Nothing is recorded if the log or the
+    node's incarnation has changed since then, or if the exited process never replaced its
+    predecessor's incarnation, `earlier` (in hex). The caller must hold the directory's lock.
     """
+    # A log that still belongs to the earlier incarnation may have been torn before this run.
     if synced and synced == _end_of(disk) and synced["incarnation"] != earlier:
         write_sealed(disk, ENDED, synced)
 
 
 def has_ended(disk: Disk) -> bool:
-    """Return whether the last incarnation's whole log was synced after its process exited."""
+    """Return whether the node's whole log is known to have been synced after its last exit."""
     with suppress(StorageError):
         stored = read_sealed(disk, ENDED)
         return bool(stored) and stored == _end_of(disk)

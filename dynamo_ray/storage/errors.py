@@ -1,8 +1,8 @@
 """Exceptions of the storage package.
 
-A DirectoryRefusedError aborts startup before anything is changed. WriteFailedError and
-ReadFailedError report one failed disk operation. The store converts a failed write to
-AppendFailedError or SnapshotFailedError, and passes on the log's SyncFailedError unchanged.
+A DirectoryRefusedError aborts a node's startup before any file is changed. WriteFailedError,
+ReadFailedError and SyncFailedError each report one failed disk operation. AppendFailedError and
+SnapshotFailedError report that appending to the log, or writing a snapshot, failed as a result.
 """
 
 from __future__ import annotations
@@ -46,7 +46,10 @@ class SyncFailedError(StorageError):
 
 
 class AppendFailedError(StorageError):
-    """An append to the log failed. `cut_back` is True if no partial write remains in the log."""
+    """An append to the log failed.
+
+    `cut_back` is True if the log is unchanged, and False if part of the write may remain in it.
+    """
 
     def __init__(self, cut_back: bool, reason: str) -> None:
         outcome = "nothing was written" if cut_back else "parts may have been written"

@@ -71,13 +71,16 @@ class Examination:
 
     @property
     def damages(self) -> list[Damage]:
-        """The damage that a crash cannot explain. Empty if the directory is healthy."""
+        """The corrupt or missing data that was found, not counting writes torn by a crash."""
         return self.found.damages
 
 
 @dataclass(frozen=True, slots=True)
 class Segment:
-    """A summary of a log segment. `first` and `last` are frame positions, or 0 without frames."""
+    """A summary of a log segment file.
+
+    `first` and `last` are the sequence numbers of its first and last frame, or 0 if it has none.
+    """
 
     number: int
     size: int
@@ -126,7 +129,10 @@ def opening_of(identity: Identity, boot_id: str, now_ms: int) -> Opening:
 
 
 def examine(disk: Disk, opening: Opening, judge: Judge | None = None) -> Examination:
-    """Run recovery as a dry run, validating every record. Raises DirectoryRefusedError."""
+    """Check every record in a node's data directory without changing it, and return the findings.
+
+    Raises DirectoryRefusedError if a node could not start with this directory.
+    """
     rehearsal = Rehearsal(disk)
     store = Store.open(rehearsal, opening)
     found = store.recover(judge=judge or judge_of(opening.partitions))
@@ -135,7 +141,11 @@ def examine(disk: Disk, opening: Opening, judge: Judge | None = None) -> Examina
 
 
 def judge_of(partitions: int) -> Judge:
-    """Return a function that yields the records with a wrong partition, bad key or bad state."""
+    """Return a validator that takes a batch of stored records and yields the invalid ones.
+
+    A record is invalid if it is in the wrong partition, if its key is empty or too long, or if its
+    state is not encoded canonically.
+    """
 
     def judge(columns: Columns) -> Iterator[Misfit]:
         expected = partitions_of(columns.keys, partitions)
@@ -199,9 +209,9 @@ def missing(name: str) -> Damage:
 
 
 def damages_to_view(disk: Disk) -> Iterator[Damage]:
-    """Yield a Damage if the file VIEW is corrupt. No data is lost, but the disk may be failing."""
+    """Check the file that stores the node's view of the cluster, and yield a Damage if corrupt."""
     try:
-        unseal_bytes(disk.read(VIEW, 0, VIEW_BYTES_MAX))
+        unseal_bytes(disk.read(VIEW, 0, VIEW_BYTES_MAX), VIEW)
     except MissingFileError:
         return
     except StorageError as error:

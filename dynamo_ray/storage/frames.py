@@ -1,4 +1,4 @@
-"""The binary format of a log segment, which is a header followed by frames.
+"""The binary format of a log segment file, which is a header followed by frames.
 
     header  magic (8 bytes), u16 format, u16 cluster id length, node id (8 bytes), cluster id
             (zero-padded to 32 bytes), u64 segment number, u64 position of the first frame, u32 CRC
@@ -6,10 +6,11 @@
             length, u32 payload CRC, u32 partition count, u32 partition list CRC, u32 CRC of these
             fields, then the partition list (u32 each) and the payload
 
-All numbers are big-endian. A position is a frame's sequence number in the whole log. Because the
-checksums are separate, a frame with a damaged payload still shows which partitions it held. A
-misplaced frame is rejected by its segment number and offset. A frame of another node is rejected
-because frame CRCs are seeded with the cluster id and node id.
+All numbers are big-endian. A position is a frame's sequence number in the whole log.
+
+The partition list names the partitions of the records in the payload. It has its own CRC, so
+recovery knows which partitions are affected when a payload is corrupt. Frame CRCs are seeded with
+the cluster id and node id, so a frame that another node wrote fails the check.
 """
 
 from __future__ import annotations
@@ -60,7 +61,7 @@ class Frame(NamedTuple):
 class Gap(NamedTuple):
     """A byte range of a log segment that is not a valid frame.
 
-    `is_cut` is True if the range is the start of a frame that the end of the file cuts off.
+    `is_cut` is True if the range is a truncated frame at the end of the file.
     """
 
     start: int
@@ -75,7 +76,10 @@ def segment_header(owner: Owner, number: int, first: int) -> bytes:
 
 
 def first_position(header: bytes, owner: Owner, number: int) -> int | None:
-    """Return the first frame position in a segment header, or None if it is damaged or foreign."""
+    """Return the sequence number of a log segment's first frame, read from the segment's header.
+
+    Returns None if the header is corrupt, or names another cluster, node, segment number or format.
+    """
     fields = _parse_header(header)
     if fields is None:
         return None

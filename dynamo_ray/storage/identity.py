@@ -1,12 +1,13 @@
-"""The file IDENTITY, which records the node that owns a data directory and its last incarnation.
+"""Reads and writes the file IDENTITY, which records which node a data directory belongs to.
 
-The cluster id and node id identify the node, and the name is only a label. An incarnation is made
-durable before it is used, because reusing one would give two writes the same dot (rule fresh-ids).
+Besides the cluster id and node id, the file holds what the node must remember across restarts:
 
-`doubted` lists the doubted partitions, which stay doubted across restarts until they are compared
-with other owners (rule proven-copies). `granted` has the slot and generation of each partition that
-the node has promised its giver to keep (rule sealed-handover). `level` is the feature level that a
-release needs to read the directory, or 0 if every release can.
+    incarnation  the node's latest incarnation. It is saved before use, because using one twice
+                 could give two writes the same dot (rule fresh-ids)
+    doubted      the doubted partitions (rule proven-copies)
+    granted      the slots that the node received in moves, and whose data it promised the givers
+                 to keep (rule sealed-handover)
+    level        the feature level that a release needs to read the directory, or 0 for any release
 """
 
 from __future__ import annotations
@@ -37,7 +38,11 @@ LAST_MS = (1 << 48) - 1
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """A node's IDENTITY file. `boot_id` and `durability` describe the node's last incarnation."""
+    """The content of the IDENTITY file, which says which node a data directory belongs to.
+
+    `boot_id` (the machine's boot id) and `durability` (the durability level) are those of the
+    node's most recent run.
+    """
 
     cluster_id: bytes
     node_id: bytes
@@ -129,10 +134,12 @@ def _from_json(content: dict[str, Any]) -> Identity:
     )
     if (expected := _to_json(identity)) != content:
         wrong = [name for name in content if (name, content[name]) not in expected.items()]
-        raise ValueError(f"these fields are unknown or have the wrong type or value: {wrong}")
+        raise ValueError(f"the {PATH} file has unknown or invalid fields: {wrong}")
     for name, is_valid, allowed in _range_checks(identity):
         if not is_valid:
-            raise ValueError(f"the field {name} is {content[name]!r:.80}, but must be {allowed}")
+            raise ValueError(
+                f"the field {name} in {PATH} is {content[name]!r:.80}, but must be {allowed}"
+            )
     return identity
 
 

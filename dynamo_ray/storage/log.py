@@ -1,12 +1,11 @@
 """A node's append-only log, stored in segment files named `log-<16 hex digits>.dynr`.
 
-`append` passes a batch of records to the OS in one write, and `sync` makes them durable. A failed
-write is truncated away. If the truncation fails too, the log continues in a new segment. Each
-segment's header has the position of its first frame, so recovery can ignore what a failed write
-left at the end of the previous segment.
+`append` writes a batch of records as one or more frames, and `sync` makes them durable. Frames are
+numbered consecutively across segments, and a frame's number is called its position.
 
-A restarted node never appends to an existing segment. A segment is synced before the next one is
-created, so a crash can lose frames only at the very end of the log.
+After a failed write, the segment is truncated to its previous length. If that fails too, the log
+continues in a new segment. A restarted node also starts a new segment. Each segment is synced
+before the next one is created, so a crash can lose frames only at the very end of the log.
 
 Calls must not overlap, except that `sync` may run in another thread during `append`.
 """
@@ -50,7 +49,11 @@ NAME = re.compile(r"log-([0-9a-f]{16})\.dynr")
 
 
 class Reached(NamedTuple):
-    """How far the log extends: its newest segment, and its last position (0 unless closed)."""
+    """The end of the log, which is saved in a separate file so that recovery can detect data loss.
+
+    `segment` is the number of the newest segment. `position` is the sequence number of the last
+    frame if the log was closed cleanly, and 0 otherwise.
+    """
 
     segment: int
     position: int = 0
@@ -66,7 +69,10 @@ def segments_on(disk: Disk) -> list[int]:
 
 
 def payloads(columns: Columns) -> Iterator[tuple[Sequence[int], bytes]]:
-    """Encode records into size-limited frame payloads. Yield (partitions, payload) for each."""
+    """Encode records as log frame payloads, and yield (partitions of its records, payload) pairs.
+
+    The records are split over several payloads if a single one would exceed PAYLOAD_BYTES_MAX.
+    """
     rows = len(columns.partitions)
     try:
         payload = encode_columns(columns)
@@ -85,8 +91,9 @@ def payloads(columns: Columns) -> Iterator[tuple[Sequence[int], bytes]]:
 class Log:
     """Appends frames to a node's log, and manages its segment files.
 
-    `segments` has the (number, first position) of each existing segment. `size` is the number of
-    log bytes that recovery read.
+    `position` is the sequence number of the last frame, and `number` is that of the newest segment.
+    `segments` lists (segment number, sequence number of its first frame) for each existing segment.
+    `size` is the number of log bytes that were read at startup.
     """
 
     def __init__(
@@ -135,9 +142,10 @@ class Log:
         return self._number
 
     def append(self, records: Records) -> int:
-        """Append the records, all or none, without syncing. Return the last frame's position.
+        """Append all of the records or none, and return the sequence number of the last frame.
 
-        Raises AppendFailedError, RecordTooLargeError, or SyncFailedError when switching segments.
+        The records are not synced. Raises AppendFailedError or RecordTooLargeError. Raises
+        SyncFailedError if a new segment is needed and an fsync for it fails.
         """
         if self.starts_segment:
             self._start()
@@ -155,7 +163,7 @@ class Log:
         self._write(iter([([], b"")]), CLOSED)
 
     def sync(self) -> int:
-        """Make all appends durable, and return the last synced position. Raises SyncFailedError."""
+        """Fsync the log, and return its last frame's sequence number. Raises SyncFailedError."""
         path, position = self._tail
         if position > self._synced:
             self._disk.sync(path)
@@ -163,10 +171,10 @@ class Log:
         return position
 
     def rewrite_tail(self) -> None:
-        """Rewrite the newest segment, to make it durable after an earlier fsync failed.
+        """Rewrite the newest log segment, to make it durable after an fsync of it has failed.
 
-        The data may now exist only in the page cache, and a second fsync would succeed without
-        writing it. Older segments are already synced. Raises WriteFailedError, SyncFailedError.
+        Repeating the fsync is not enough, because the OS may report success without writing the
+        data. Raises WriteFailedError, SyncFailedError.
         """
         path = self._tail[0]
         with suppress(MissingFileError, ReadFailedError):  # recovery could not read it either
@@ -175,29 +183,38 @@ class Log:
                 replace_file(self._disk, path, content)
 
     def rotate(self) -> int:
-        """Sync and close the current segment. Return the last position. Raises SyncFailedError."""
+        """Sync the log and end its current segment, so that the next append starts a new one.
+
+        Returns the sequence number of the last frame. Raises SyncFailedError.
+        """
         self.sync()
         if self.position >= self._first:
             self._end_segment()
         return self.position
 
     def has_until(self, through: int) -> bool:
-        """Return whether the log has frames, and its oldest segment ends by position `through`."""
+        """Return whether all frames of the oldest segment have sequence numbers up to `through`.
+
+        Returns False if the log is empty.
+        """
         last = self.segments[1][1] - 1 if len(self.segments) > 1 else self.position
         return last <= through and self.held > SEGMENT_BYTES
 
     def begin_segment(self) -> None:
-        """Create a pending new segment now instead of at the next append. Raises like `append`."""
+        """If the next append would have to create a new segment file, create that file now.
+
+        Raises AppendFailedError, SyncFailedError.
+        """
         if self.starts_segment:
             self._start()
 
     def cut(self, through: int) -> int:
-        """Delete the segments that end at or before position `through`, and return their count.
+        """Delete the log segments that hold no frame with a sequence number above `through`.
 
-        The newest segment is always kept. The oldest is deleted first, so that a crash leaves no
-        gap. Raises WriteFailedError.
+        The newest segment is always kept. Returns the number deleted. Raises WriteFailedError.
         """
         removed = 0
+        # Delete the oldest segment first, so that a crash leaves no gap in the log.
         while len(self.segments) > 1 and self.segments[1][1] <= through + 1:
             size = _size(self._disk, self.segments[0][0])
             self._disk.remove(segment_path(self.segments[0][0]))
@@ -246,7 +263,10 @@ class Log:
         return position
 
     def _cut_back(self, error: WriteFailedError) -> AppendFailedError:
-        """Truncate a failed write, or else abandon the segment. Return the error to raise."""
+        """Roll back a failed append by truncating the segment, and return the error to raise.
+
+        If the truncation fails too, the next append starts a new segment.
+        """
         try:
             self._disk.truncate(self._path, self._size)
         except WriteFailedError:

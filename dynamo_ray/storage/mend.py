@@ -1,8 +1,9 @@
-"""Repairs a damaged data directory offline.
+"""Repairs a damaged data directory while its node is stopped.
 
-A repair runs the normal recovery, saves which partitions are doubted, and writes a snapshot of the
-recovered data. Only then does it move damaged log segments to `quarantine/`. Their undamaged frames
-stay in the log, because their put ids are needed to recognise retries (rule known-outcomes).
+A repair runs the normal startup recovery, saves which partitions are doubted, and writes a snapshot
+of the recovered data. It then moves each damaged log segment to `quarantine/`, and replaces it with
+a copy of its intact frames. Those frames are kept because a node reads old put ids from the log to
+recognise retried puts (rule known-outcomes).
 """
 
 from __future__ import annotations
@@ -36,10 +37,11 @@ from dynamo_ray.storage.views import PATH as VIEW
 
 
 def mend(disk: Disk, opening: Opening, random8: bytes, judge: Judge | None = None) -> Recovery:
-    """Repair a data directory, and return the result of the recovery, including the damage found.
+    """Repair a data directory, and return the recovered data and the damage that was found.
 
-    `random8` is the random part of the new incarnation. An interrupted repair is safe to run again.
-    Raises DirectoryRefusedError if a node could not start there, or another StorageError.
+    The repair starts a new incarnation, and `random8` is the 8 random bytes for its id. An
+    interrupted repair is safe to run again. Raises DirectoryRefusedError if a node could not start
+    with this directory, and another StorageError if a disk operation fails.
     """
     judge = judge or judge_of(opening.partitions)
     store = Store.open(disk, opening)
@@ -101,7 +103,7 @@ def _replace(disk: Disk, owner: Owner, number: int, partitions: int, judge: Judg
 
 
 def _first(disk: Disk, owner: Owner, number: int) -> int | None:
-    """Return the position of a segment's first frame, or None if nothing is readable."""
+    """Return the sequence number of a log segment's first frame, or None if it cannot be found."""
     content = disk.read(segment_path(number), 0, SEGMENT_BYTES_READ)
     first = first_position(content[:SEGMENT_BYTES], owner, number)
     if first is not None:

@@ -1,7 +1,8 @@
-"""Checks which node may open a data directory, and inspects directories without opening a store.
+"""Checks whether a node may open a data directory, and inspects directories without opening them.
 
-A directory belongs permanently to the node named in its IDENTITY file, and LOCK restricts it to one
-process at a time. Other nodes, and releases too old to read it, are refused before any change.
+A directory belongs permanently to the node named in its IDENTITY file, and a lock file restricts it
+to one process at a time. Another node, or a release that is too old to read the directory, gets an
+error before any data is changed.
 """
 
 from __future__ import annotations
@@ -36,11 +37,11 @@ LOCK = "LOCK"
 
 @dataclass(frozen=True, slots=True)
 class Opening:
-    """The arguments for opening a data directory: the node, its settings, and the boot id.
+    """The arguments for opening a node's data directory.
 
     If `node_id` is None, the id stored in the directory is used, or `fresh_id` if the directory is
-    empty. `first_start` is True if the node has never run. If it is False, an empty directory means
-    that the disk was lost, and all partitions are doubted.
+    empty. `first_start` is True if the node has never run. If a node that has run before finds its
+    directory empty, it assumes that its disk was lost, and doubts all partitions.
     """
 
     cluster_id: bytes
@@ -94,7 +95,10 @@ def is_in_use(folder: Path) -> bool:
 
 
 def created(disk: Disk, opening: Opening) -> Identity:
-    """Create the file IDENTITY. Raises DamagedIdentityError if it already has data."""
+    """Initialise a new data directory by writing its IDENTITY file, and return the identity.
+
+    Raises DamagedIdentityError if the directory already contains a log or snapshots.
+    """
     if segments_on(disk) or generations_on(disk):
         raise DamagedIdentityError(
             f"{disk.name} holds a log or snapshots but no {identities.PATH};"

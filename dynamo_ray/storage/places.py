@@ -47,7 +47,9 @@ def open_place(where: str, *, new: bool = False) -> Folder:
     """Open a backup location, creating it if `new`. Raises MissingFileError, NoPlaceError."""
     local = where
     if typo := ONE_SLASH.match(where):
-        raise NoPlaceError(where, f"a slash is missing; such a URI begins with {typo[1]}://")
+        raise NoPlaceError(
+            where, f"a slash is missing after '{typo[1]}:/'; such a URI begins with {typo[1]}://"
+        )
     if "://" in where:
         try:
             system, path = fs.FileSystem.from_uri(where)
@@ -59,9 +61,9 @@ def open_place(where: str, *, new: bool = False) -> Folder:
     local = os.path.abspath(os.path.expanduser(local))
     if not os.path.isdir(local):
         if not new:
-            raise MissingFileError(f"{local} is not a folder")
+            raise MissingFileError(f"{local} does not exist or is not a folder")
         if os.path.lexists(local):
-            raise NoPlaceError(local, "it is not a folder")
+            raise NoPlaceError(local, "the path exists but is not a folder; choose another path")
     return RealDisk(local)
 
 
@@ -86,7 +88,7 @@ class RemoteFolder:
         with self._reading(path):
             found = self._system.get_file_info(self._where(path))
         if found.type == fs.FileType.NotFound:
-            raise MissingFileError(f"{self.name}/{path}")
+            raise MissingFileError(f"{self.name}/{path} does not exist")
         if found.type != fs.FileType.File:
             raise UnsafePathError(f"{self.name}/{path} is not a regular file; remove it")
         return int(found.size)
@@ -145,7 +147,7 @@ class RemoteFolder:
         try:
             yield
         except FileNotFoundError as error:
-            raise MissingFileError(f"{self.name}/{path}") from error
+            raise MissingFileError(f"{self.name}/{path} does not exist") from error
         except PROBLEMS as error:
             raise ReadFailedError(f"{self.name}/{path}", str(error), ADVICE) from error
 

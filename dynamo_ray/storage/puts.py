@@ -1,8 +1,10 @@
-"""The file PUTS, which preserves the put ids of log segments that were deleted early.
+"""Reads and writes the file PUTS, which keeps put ids when the log is deleted to free disk space.
 
-A node recognises retries by their put ids (rule known-outcomes), and normally recovers the ids from
-the log. When disk space is low, the log is deleted as soon as a snapshot covers it, and the ids are
-saved here at 54 bytes each. A damaged file counts as empty. Older releases ignore the file.
+A node recognises a retried put by its put id (rule known-outcomes). After a restart, it normally
+reads the recent put ids from old log segments, which are kept for that purpose. When disk space is
+low, those segments are deleted early, and their put ids are saved in this much smaller file.
+
+A damaged file is treated as empty. Older releases ignore the file.
 """
 
 from __future__ import annotations

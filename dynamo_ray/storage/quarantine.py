@@ -1,7 +1,8 @@
-"""The folder `quarantine`, which keeps damaged data for the operator. Nodes never load it.
+"""Manages the folder `quarantine`, where damaged data is kept for the operator to inspect.
 
-Small damaged ranges are copied there. Unusable files are moved, because they may be large. Startup
-ignores failures to do so, since it must work on a full disk, but an offline repair raises them.
+Damaged byte ranges are copied there, and wholly unusable files are moved there. Nodes never load
+data from this folder. If a copy or move fails, a starting node carries on, because it must be able
+to start on a full disk. An offline repair raises an error instead.
 """
 
 from __future__ import annotations
@@ -32,12 +33,13 @@ def move(disk: Disk, path: str) -> None:
 
 
 def move_generation(disk: Disk, number: int) -> None:
-    """Move a snapshot to quarantine. The manifest goes last, so the rest never looks unfinished."""
+    """Move all files of the snapshot with this number to the quarantine folder."""
     try:
         names = set(disk.names(directory(number))) - {MANIFEST}
     except StorageError:  # the snapshot's name is a symlink or a file, not a directory
         move(disk, directory(number))
         return
+    # The manifest is moved last, because a snapshot without one would look merely unfinished.
     for name in [*sorted(names), MANIFEST]:
         move(disk, f"{directory(number)}/{name}")
 
@@ -45,7 +47,8 @@ def move_generation(disk: Disk, number: int) -> None:
 def replace(disk: Disk, path: str, successor: str) -> None:
     """Durably move a file to quarantine, and rename the file `successor` to take its place.
 
-    `successor` must already be synced, or be "" for none. Raises WriteFailedError, SyncFailedError.
+    The caller must have synced `successor`. If `successor` is "", nothing takes the file's place.
+    Raises WriteFailedError, SyncFailedError.
     """
     disk.make_dir(FOLDER)
     place, copies = place_of(path), 1

@@ -12,9 +12,12 @@ from dynamo_ray.storage.snapshot import Generation
 class Recovery:
     """The data that recovery loaded from a node's directory, and the problems that it found.
 
-    `maps` has one {key: state} map per partition, and `hints` maps keys to node ids. `quarantined`
-    lists the partitions with known damage. `suspect` is True if data was lost from unknown
-    partitions. `notes` lists all anomalies, and `damages` those that a crash cannot explain.
+    maps         one {key: state} dict per partition
+    hints        for each key held as a stand-in, the ids of the owners that it is kept for
+    quarantined  the partitions that are known to have lost data
+    suspect      True if data was lost, but the affected partitions are unknown
+    damages      the corrupt or missing data, excluding writes torn by an ordinary crash
+    notes        a message for each problem, including torn writes
     """
 
     maps: list[dict[bytes, bytes]]
@@ -33,5 +36,5 @@ class Recovery:
 
     @property
     def complete(self) -> bool:
-        """Whether no partition is doubted, so that all of the node's copies count towards R."""
+        """Whether the node is sure to hold all writes that it acknowledged, in every partition."""
         return not self.doubted

@@ -1,13 +1,13 @@
 """Recovers a node's data at startup by loading the newest valid snapshot and replaying the log.
 
-Frames have consecutive positions, so a missing position reveals a lost frame. Damage never raises
-an error, but is handled as follows:
+Damaged data never raises an error. It is handled as follows:
 
-    a torn write at the end of the log  is truncated, if a crash can explain it
-    a damaged snapshot file or payload  makes the affected partitions doubted
-    a missing frame                     makes all partitions doubted
+- A write at the end of the log that a crash left incomplete is discarded.
+- If a snapshot file or the payload of a log frame is corrupt, its partitions become doubted.
+- If a whole log frame is missing, all partitions become doubted, because any could be affected.
+  Frames are numbered consecutively, so a gap in the numbers reveals a missing frame.
 
-Damaged parts of a segment are copied to `quarantine/`, and unusable files are moved there.
+Damaged parts of the log are copied to `quarantine/`, and unusable files are moved there.
 """
 
 from __future__ import annotations
@@ -58,9 +58,10 @@ NO_STOP = 1 << 63
 
 
 class Replay:
-    """Loads a node's snapshot and replays its log. `run` stores the result in `found`.
+    """Loads a node's snapshot and replays its log. Call `run`, then read the result from `found`.
 
-    `reached` is the end of the log according to the file REACHED, or None if that is unreadable.
+    `reached` is the point where the log is expected to end, or None if the file that records this
+    is unreadable. A log that ends earlier has lost data.
     """
 
     def __init__(
@@ -114,7 +115,7 @@ class Replay:
         self.found.quarantined = frozenset(self._quarantined)
 
     def _check_end(self, reached: Reached | None) -> None:
-        """Record damage if the log ends before `reached`, its separately recorded end."""
+        """Report damage if the log is shorter than expected. `reached` is its expected end."""
         if reached is None:
             self._damage(REACHED, (0, 0), "the file that records the log's end is unreadable", NODE)
         elif self.segment < reached.segment:
@@ -192,7 +193,10 @@ class Replay:
         return 0
 
     def _skip_empty(self, number: int) -> None:
-        """Classify a trailing segment that has no valid header or frames as torn or damaged."""
+        """Report a segment at the end of the log that has no valid header and no valid frames.
+
+        It counts as damage, unless a crash merely interrupted the creation of the file.
+        """
         path = segment_path(number)
         self.ends_closed = False
         if self._content(number) is None:
@@ -211,7 +215,11 @@ class Replay:
     def _read_segment(
         self, number: int, first: int | None, stop: int | None, is_last: bool
     ) -> None:
-        """Replay a log segment, ignoring frames from position `stop` (the next segment's) on."""
+        """Replay the frames of one log segment.
+
+        `first` and `stop` are the sequence numbers at which this segment and the next one begin, if
+        known. Frames numbered `stop` or higher were left by a failed write, and are ignored.
+        """
         path, frames = segment_path(number), 0
         self.ends_closed = False
         content = self._content(number)
@@ -260,13 +268,16 @@ class Replay:
         self._note(f"the creation of log segment {number} was interrupted; it held no records")
 
     def _unreadable_segment(self, number: int) -> None:
-        """Record an unreadable segment as damage, and quarantine it because it cannot be synced."""
+        """Report an unreadable log segment as damage, and move it to the quarantine folder."""
         text = f"log segment {number} cannot be read"
         self._damage(segment_path(number), (0, 0), text, NODE)
-        quarantine.move(self._disk, segment_path(number))
+        quarantine.move(self._disk, segment_path(number))  # it could not be synced either
 
     def _skip_gap(self, gap: Gap, content: bytes, number: int, is_void: bool) -> None:
-        """Quarantine invalid bytes in a segment. `is_void` means that a failed write left them."""
+        """Report an invalid byte range of a log segment, and copy it to the quarantine folder.
+
+        If `is_void` is true, a crash or a failed write left the bytes, and they are not damage.
+        """
         text = f"{_bytes(gap)} of log segment {number} are not a valid frame"
         if is_void:
             self._note(f"{text}; a crash or a failed write left them, and they are ignored")
@@ -338,7 +349,10 @@ class Replay:
     def _replay_fast(
         self, content: bytes, at: int, number: int, stop: int | None
     ) -> tuple[int, int, int]:
-        """Replay as many frames as possible in C. Return (end offset, count, last position)."""
+        """Replay log frames in C, from offset `at` up to the first one that needs Python.
+
+        Returns (offset reached, number of frames read, sequence number of the last one).
+        """
         if self._judge is not None or self._native is None:
             return at, 0, 0
         found = self.found
@@ -376,13 +390,11 @@ class Replay:
         return without(columns, {one.row for one in misfits})
 
     def _invalid_tail(self, gap: Gap, content: bytes, number: int) -> None:
-        """Classify invalid bytes at the end of the log as a torn write or as damage.
-
-        A process crash can leave only a truncated frame, so anything else is damage unless the
-        machine has rebooted. After a reboot, bytes that are neither a truncated frame nor zeros
-        could be either, and set `ends_unclear` (rule proven-copies).
-        """
+        """Report invalid bytes at the end of the log, either as a torn write or as damage."""
         self.ends_closed = False
+        # A process crash can leave only a truncated frame, so other invalid bytes are damage unless
+        # the machine has rebooted. After a reboot, bytes that are neither a truncated frame nor
+        # zeros could be a torn write or damage, so the end is unclear (rule proven-copies).
         if not gap.is_cut and self._is_same_boot:
             text = f"{_bytes(gap)} at the end of log segment {number} are damaged"
             self._damage(segment_path(number), gap[:2], text, NODE)
@@ -398,7 +410,7 @@ class Replay:
                 self._disk.truncate(segment_path(number), gap.start)
 
     def _expect(self, position: int, number: int) -> None:
-        """Record a loss if any frame before `position` is missing."""
+        """Report damage if log frames are missing before the frame numbered `position`."""
         missing = position - self.found.position - 1
         if missing > 0:
             text = f"{missing} frames are missing before frame {position} in log segment {number}"

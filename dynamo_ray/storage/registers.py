@@ -1,7 +1,8 @@
 """Helpers for opening and checking the store of a node's exact keys, in the folder `exact/`.
 
-It is an ordinary store that holds registers instead of states. A repair drops unreadable registers
-and doubts their partitions, so the node queries the other owners before it votes again.
+That store has the same log and snapshots as the main store, but holds registers instead of states.
+An offline repair drops unreadable registers and marks their partitions as doubted. The node then
+queries the other owners of those partitions before it votes again.
 """
 
 from __future__ import annotations
@@ -28,9 +29,10 @@ LOST = Damage(FOLDER, 0, 0, "the folder of exact keys is gone, so the node's vot
 
 
 def void(maps: list[dict[bytes, bytes]], doubted: frozenset[int]) -> None:
-    """Record in `maps` that the node may be missing votes for the `doubted` partitions.
+    """Mark the `doubted` partitions as possibly missing some of this node's votes on exact keys.
 
-    The change is made only in memory, so that it also works when the disk is full.
+    `maps` has one {key: register} dict per partition, and is changed in place. Nothing is written
+    to disk, so this also works when the disk is full.
     """
     for partition in doubted:
         registers = maps[partition]
@@ -40,7 +42,7 @@ def void(maps: list[dict[bytes, bytes]], doubted: frozenset[int]) -> None:
 
 @contextmanager
 def saying_what_to_do(disk: Disk) -> Iterator[None]:
-    """Re-raise a DamagedIdentityError of the exact keys' store with advice on how to recover."""
+    """Add recovery advice to a DamagedIdentityError raised while opening the exact keys' store."""
     try:
         yield
     except DamagedIdentityError as error:
@@ -51,7 +53,7 @@ def saying_what_to_do(disk: Disk) -> Iterator[None]:
 
 
 def opening_from(home: Disk, opening: Opening) -> Opening:
-    """Adapt the main store's `opening` arguments to the store of exact keys."""
+    """Return the arguments for opening the store of exact keys, given those of the main store."""
     return replace(opening, durability=SYNCED, first_start=not has_voted(home))
 
 

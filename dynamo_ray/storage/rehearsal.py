@@ -17,8 +17,9 @@ KEPT_BYTES = 16 << 20
 
 
 class Act(NamedTuple):
-    """A file change recorded by a dry run. `verb` is make, write, add, cut, move or remove.
+    """A file change that a dry run recorded instead of making it.
 
+    `verb` is "make" (a directory), "write", "add" (append), "cut" (truncate), "move" or "remove".
     `size` is the file's resulting length, and `to` is the destination of a move.
     """
 
@@ -29,10 +30,13 @@ class Act(NamedTuple):
 
 
 class Shown(NamedTuple):
-    """The simulated content of a file during a dry run.
+    """The content that a file would have if the changes of a dry run had been made.
 
-    It consists of the first `kept` bytes of the real file `base` (all of it if None), then `more`,
-    then `unkept` bytes whose content was discarded to save memory.
+    The content has three consecutive parts:
+
+    1. The first `kept` bytes of the real file `base`, or the whole file if `kept` is None.
+    2. The bytes `more`, which the dry run wrote.
+    3. A further `unkept` written bytes, which were only counted, to save memory.
     """
 
     base: str
@@ -57,7 +61,8 @@ class Rehearsal:
         file = self._simulated(path)
         stop = self.size(path) if size is None else start + size
         if file.unkept:
-            raise ReadFailedError(f"{self.name}/{path}", "the file is too large for a dry run")
+            reason = f"a dry run keeps only the first {KEPT_BYTES >> 20} MiB of a file it writes"
+            raise ReadFailedError(f"{self.name}/{path}", reason)
         kept = self._kept(file)
         content = (
             self._disk.read(file.base, start, min(stop, kept) - start) if start < kept else b""
@@ -136,12 +141,14 @@ class Rehearsal:
             return Shown(path, None, b"")
         file = self._files[path]
         if file is None:
-            raise MissingFileError(f"{self.name}/{path}")
+            raise MissingFileError(f"{self.name}/{path} does not exist")
         return file
 
     def _changing(self, path: str) -> Shown:
         if not self.exists(path):
-            raise WriteFailedError(f"{self.name}/{path}", 0, "there is no such file")
+            raise WriteFailedError(
+                f"{self.name}/{path}", 0, "the dry run tried to change a file that does not exist"
+            )
         return self._simulated(path)
 
     def _kept(self, file: Shown) -> int:

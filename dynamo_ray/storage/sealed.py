@@ -33,9 +33,13 @@ def unseal(sealed: bytes, name: str = "the file") -> dict[str, Any]:
         content.pop("checksum")
         is_intact = seal(content) == sealed
     except (ValueError, TypeError, AttributeError, KeyError, RecursionError) as error:
-        raise DamagedFileError(f"{name} is not JSON with a checksum field ({error})") from error
+        raise DamagedFileError(
+            f"{name} should be JSON with a checksum field, but is corrupt ({error})"
+        ) from error
     if not is_intact:
-        raise DamagedFileError(f"the checksum stored in {name} does not match its content")
+        raise DamagedFileError(
+            f"the checksum stored in {name} does not match its content, so the file is corrupt"
+        )
     return dict(content)
 
 
@@ -43,11 +47,16 @@ def seal_bytes(content: bytes) -> bytes:
     return blake2b(content, digest_size=DIGEST_BYTES).digest() + content
 
 
-def unseal_bytes(sealed: bytes) -> bytes:
-    """Verify and strip the leading checksum. Raises DamagedFileError if it does not match."""
+def unseal_bytes(sealed: bytes, name: str = "the file") -> bytes:
+    """Verify the checksum at the start of a file's bytes, and return the content that follows it.
+
+    Raises DamagedFileError if the checksum does not match. `name` is the file's name for the error.
+    """
     content = sealed[DIGEST_BYTES:]
     if seal_bytes(content) != sealed:
-        raise DamagedFileError("the checksum at the start of the file does not match its content")
+        raise DamagedFileError(
+            f"the checksum stored in {name} does not match its content, so the file is corrupt"
+        )
     return content
 
 
@@ -75,7 +84,10 @@ def replace_file(disk: Folder, path: str, content: bytes) -> None:
 def read_sealed(disk: Folder, path: str) -> dict[str, Any]:
     """Read a checksummed JSON file. Raises DamagedFileError, MissingFileError, ReadFailedError."""
     if (size := disk.size(path)) > BYTES_MAX:
-        raise DamagedFileError(f"{path} is too long: {size:,} bytes; the limit is {BYTES_MAX:,}")
+        raise DamagedFileError(
+            f"{path} is too long to be a valid metadata file: it has {size:,} bytes, and the limit"
+            f" is {BYTES_MAX:,}"
+        )
     return unseal(disk.read(path), path)
 
 

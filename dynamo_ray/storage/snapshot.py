@@ -46,7 +46,11 @@ UINT32 = pa.uint32()
 
 
 class Generation(NamedTuple):
-    """A finished snapshot, covering the log up to `position` in the segment numbered `segment`."""
+    """The description of a finished snapshot, as read from its manifest.
+
+    The snapshot includes all log frames up to sequence number `position`. `segment` is the number
+    of the log's newest segment when the snapshot began. `files` describes each partition's file.
+    """
 
     number: int
     position: int
@@ -77,9 +81,9 @@ def generations_on(disk: Disk) -> list[int]:
 class NewSnapshot:
     """Writes a new snapshot. Call `write` for each partition, then `finish` or `abandon`.
 
-    It may run in another thread while the log is appended to. It may include records newer than
-    `position`, provided they are in the log before `finish`. A failed append invalidates the
-    snapshot (`is_void`), because it may contain changes that were rolled back.
+    The snapshot may be written in another thread while the node keeps accepting writes. Every
+    change that it includes must be in the log before `finish` is called. If a log append fails
+    meanwhile, `finish` raises an error, because the snapshot may include a rolled-back change.
     """
 
     def __init__(
@@ -128,8 +132,8 @@ class NewSnapshot:
         """Write the manifest, then remove all other snapshots. Raises SnapshotFailedError."""
         if self.is_void:
             raise SnapshotFailedError(
-                f"{self._disk.name}/{directory(self.number)} was abandoned because an append failed"
-                " while the snapshot was being written; take another one"
+                f"the snapshot {self._disk.name}/{directory(self.number)} was abandoned because"
+                " an append failed on the log while the snapshot was written; take another one"
             )
         with _snapshot_errors(self._disk, self.number):
             self._disk.sync_dir(directory(self.number))
@@ -169,20 +173,29 @@ def remove_others(disk: Disk, number: int) -> None:
 
 
 def read_manifest(disk: Disk, owner: Owner, partitions: int, number: int) -> Generation:
-    """Read a snapshot's manifest. Raises StorageError if it is missing, damaged or foreign."""
-    content = read_sealed(disk, f"{directory(number)}/{MANIFEST}")
+    """Read and validate the manifest of the snapshot with this number.
+
+    Raises StorageError if the manifest is missing or corrupt, or was written by another node.
+    """
+    path = f"{directory(number)}/{MANIFEST}"
+    content = read_sealed(disk, path)
     try:
         stored = content["format"], content["cluster_id"], content["node_id"], content["partitions"]
         if stored != (ours := (FORMAT, owner.cluster_id.hex(), owner.node_id.hex(), partitions)):
             raise DamagedFileError(
-                f"the manifest's format, cluster, node and partitions are {stored}; expected {ours}"
+                f"{path} does not belong to this node: its (format, cluster id, node id, partition"
+                f" count) is {stored}, but this node's is {ours}"
             )
         files = seals_in(content["files"], partitions)
         if (named := content["generation"]) != number:
-            raise DamagedFileError(f"the manifest is for snapshot {named!r}; expected {number}")
+            raise DamagedFileError(
+                f"{path} is in the folder of snapshot {number}, but describes snapshot {named!r}"
+            )
         return Generation(number, _count(content["position"]), _count(content["segment"]), files)
     except (KeyError, TypeError, ValueError, AttributeError) as error:
-        raise DamagedFileError(f"the manifest has a missing or invalid field ({error})") from error
+        raise DamagedFileError(
+            f"{path} is corrupt: a field is missing or invalid ({error})"
+        ) from error
 
 
 def file_name(partition: int) -> str:
@@ -194,10 +207,16 @@ def listed(files: dict[int, FileSeal]) -> dict[str, list[Any]]:
 
 
 def seals_in(listing: dict[str, Any], partitions: int) -> dict[int, FileSeal]:
-    """Parse a manifest's file list into {partition: entry}. Raises DamagedFileError if invalid."""
+    """Parse a manifest's list of files into {partition: (size, checksum, record count)}.
+
+    Raises DamagedFileError if the list is invalid.
+    """
     files = {_partition(name): _seal(*seal) for name, seal in listing.items()}
     if wrong := [partition for partition in files if partition >= partitions]:
-        raise DamagedFileError(f"the manifest lists partition {wrong[0]}, which does not exist")
+        raise DamagedFileError(
+            f"corrupt manifest: it lists a file for partition {wrong[0]}, but the partitions are"
+            f" numbered 0 to {partitions - 1}"
+        )
     return files
 
 
@@ -207,7 +226,10 @@ def write_arrow(disk: Folder, path: str, records: Iterable[Record]) -> FileSeal 
 
 
 def write_slices(disk: Folder, path: str, slices: Iterable[Columns]) -> FileSeal | None:
-    """Write and sync an Arrow file of non-empty batches. Return its manifest entry, or None."""
+    """Write batches of records to an Arrow file, and sync it. No batch may be empty.
+
+    Returns the file's size, checksum and record count, or None if there are no batches.
+    """
     source = iter(slices)
     first = next(source, None)
     if first is None:
@@ -226,10 +248,15 @@ def read_sealed_file(disk: Folder, path: str, seal: FileSeal) -> bytes:
     """Read a file. Raises StorageError unless its length and checksum match its manifest entry."""
     size, checksum, _ = seal
     if (found := disk.size(path)) != size:
-        raise DamagedFileError(f"the length of {path} is {found} bytes; its manifest says {size}")
+        raise DamagedFileError(
+            f"the length of {path} is {found} bytes, but its manifest says {size} bytes,"
+            " so the file is corrupt"
+        )
     content = disk.read(path)
     if _checksum(content).hexdigest() != checksum:
-        raise DamagedFileError(f"the checksum of {path} does not match the one in its manifest")
+        raise DamagedFileError(
+            f"the checksum of {path} does not match the one in its manifest, so the file is corrupt"
+        )
     return content
 
 
@@ -238,16 +265,19 @@ def columns_in(content: bytes, path: str, partition: int, seal: FileSeal) -> Col
     columns = read_arrow(content)
     if not 0 < seal.records == len(columns.keys) == columns.partitions.count(partition):
         raise DamagedFileError(
-            f"the records in {path} do not match its manifest: found {len(columns.keys)},"
-            f" expected {seal.records}, all in partition {partition}"
+            f"the records in {path} do not match its manifest, so the file is corrupt: expected"
+            f" {seal.records} records of partition {partition}, but found {len(columns.keys)}"
+            f" records, {columns.partitions.count(partition)} of them in that partition"
         )
     return columns
 
 
 def map_in(content: bytes, partition: int, records: int) -> dict[bytes, bytes] | None:
-    """Parse a partition's Arrow file into {key: state} in C. Raises MalformedBatchError.
+    """Decode a partition's Arrow file into a {key: state} dict, using the C extension for speed.
 
-    Returns None unless the file has `records` distinct keys in `partition`, without nulls or hints.
+    Returns None if the caller must use the Python decoder instead: if the extension is missing, if
+    the file has hints or nulls, or if it does not hold exactly `records` distinct keys of
+    `partition`. Raises MalformedBatchError if the file is corrupt.
     """
     native = module()
     if native is None:
@@ -277,26 +307,38 @@ def read_arrow(content: bytes) -> Columns:
 def _batches(content: bytes) -> Iterator[pa.RecordBatch]:
     try:
         if not content.startswith(ARROW_MAGIC):
-            raise MalformedBatchError("the partition file does not start with the magic ARROW1")
+            raise MalformedBatchError(
+                "corrupt snapshot or backup file: it does not start with the magic bytes 'ARROW1'"
+            )
         # After its magic bytes, an Arrow file can be read as a stream, without its footer.
         messages = pa.ipc.MessageReader.open_stream(pa.py_buffer(content).slice(len(ARROW_MAGIC)))
         schema = pa.ipc.read_schema(messages.read_next_message())
         if not schema.equals(SCHEMA, check_metadata=True):
-            raise MalformedBatchError("the Arrow file does not have dynamo_ray's record schema")
+            raise MalformedBatchError(
+                "invalid snapshot or backup file: its Arrow schema is not the one that"
+                " dynamo_ray writes"
+            )
         for message in messages:
             if message.type != "record batch" or _is_compressed(message.metadata):
-                raise MalformedBatchError("the Arrow file has a compressed or non-batch message")
+                raise MalformedBatchError(
+                    "invalid snapshot or backup file: it must contain only uncompressed Arrow"
+                    " record batches, but has a compressed batch or another kind of message"
+                )
             batch = pa.ipc.read_record_batch(message, SCHEMA)
             batch.validate(full=True)
             yield batch
     except (pa.ArrowException, OSError, StopIteration, struct.error) as error:
-        raise MalformedBatchError(f"the partition file is not valid Arrow IPC: {error}") from error
+        raise MalformedBatchError(
+            f"corrupt snapshot or backup file: it cannot be parsed as Arrow IPC ({error})"
+        ) from error
 
 
 def _lists(batch: pa.RecordBatch) -> Iterator[list[Any]]:
     partitions, keys, states, hints = batch.columns
     if partitions.null_count or keys.null_count:
-        raise MalformedBatchError("the Arrow file has a record whose partition or key is null")
+        raise MalformedBatchError(
+            "corrupt snapshot or backup file: it has a record whose partition or key is null"
+        )
     yield from (partitions.to_pylist(), keys.to_pylist(), states.to_pylist())
     if hints.null_count == batch.num_rows:  # the usual case; this shortcut is ten times as fast
         yield [b""] * batch.num_rows
@@ -385,9 +427,9 @@ def _batch(columns: Columns) -> pa.RecordBatch:
 
 
 def _is_compressed(metadata: pa.Buffer) -> bool:
-    """Return whether a RecordBatch message is compressed, judging by its metadata alone.
+    """Return whether an Arrow record batch is compressed, judging by its metadata alone.
 
-    Call it before pyarrow reads the batch, because 33 KB can decompress to a gigabyte.
+    Check this before pyarrow reads the batch, because a small batch can decompress to gigabytes.
     """
     table = memoryview(metadata)
     message = struct.unpack_from("<I", table, 0)[0]
@@ -407,19 +449,27 @@ def _field(table: memoryview, at: int, number: int) -> int:
 def _partition(name: str) -> int:
     match = FILE.fullmatch(name)
     if match is None:
-        raise DamagedFileError(f"the manifest lists {name!r}; expected a name like 'p00012.arrow'")
+        raise DamagedFileError(
+            f"corrupt manifest: it lists the file {name!r}, but file names must look like"
+            " 'p00012.arrow'"
+        )
     return int(match[1])
 
 
 def _seal(size: Any, checksum: Any, records: Any) -> FileSeal:
     if type(checksum) is not str:
-        raise DamagedFileError(f"the manifest has {checksum!r} as a checksum; expected a string")
+        raise DamagedFileError(
+            f"corrupt manifest: a file's checksum must be a string, but is {checksum!r}"
+        )
     return FileSeal(_count(size), checksum, _count(records))
 
 
 def _count(stored: Any) -> int:
     if type(stored) is not int or not 0 <= stored < 1 << 63:
-        raise DamagedFileError(f"the manifest has {stored!r} where a size or count is expected")
+        raise DamagedFileError(
+            "corrupt manifest: a size or count must be a non-negative 64-bit integer, but is"
+            f" {stored!r}"
+        )
     return stored
 
 

@@ -1,12 +1,15 @@
 """The Store class, which manages a node's data directory: its identity, log and snapshots.
 
 Call `open`, `recover` and `new_incarnation` in that order, then `append` and `sync` as needed, and
-finally `close`. A failed append requires a new incarnation, and a failed sync requires a restart.
-The caller decides, by durability level, whether to sync before it acknowledges a write.
+finally `close`. After a failed append, call `new_incarnation` again. After a failed sync, restart
+the node. The store never sleeps, reads the time or generates random numbers.
 
-The store never sleeps, reads the time or generates random numbers. Calls must not overlap, except
-that these may run during `append`: `sync`, a snapshot's `write` and `finish`, and one at a time of
-`new_incarnation`, `proved`, `doubt` and `grant`.
+The store is not thread-safe, except that other threads may call these during an `append`:
+
+- `sync`
+- `write` and `finish` of a snapshot
+- the methods that rewrite the IDENTITY file (`new_incarnation`, `proved`, `doubt` and `grant`), but
+  only one of them at a time
 """
 
 from __future__ import annotations
@@ -91,12 +94,12 @@ class Store:
 
     @property
     def log_bytes(self) -> int:
-        """The size of the log on disk, including segments that a snapshot already covers."""
+        """The total size in bytes of the log's segment files on disk."""
         return self._ready.held
 
     @property
     def has_covered(self) -> bool:
-        """Whether the log has a segment that the last snapshot covers, and that can be deleted."""
+        """Whether a log segment can be deleted because the last snapshot includes its records."""
         self._update_covered()
         return self._ready.has_until(self._covered)
 
@@ -115,11 +118,13 @@ class Store:
         on_progress: Progress | None = None,
         judge: Judge | None = None,
     ) -> Recovery:
-        """Load the snapshot and replay the log. Call this once, right after `open`.
+        """Load the snapshot, replay the log, and return the recovered data and any damage found.
 
-        Damage is reported in the result, not raised. `on_replaced` is called for each state that a
-        replayed record replaces. `on_progress` is called periodically with (records read, bytes
-        read, total bytes). Records that the validator `judge` rejects are quarantined.
+        Call this once, right after `open`. The callbacks are optional:
+
+        - `on_replaced` gets (key, old state, new state) when a log record overwrites a state.
+        - `on_progress` periodically gets (records read, bytes read, total bytes).
+        - `judge` gets each batch of records and yields the invalid ones, which are not loaded.
         """
         assert self._log is None
         identity, boot_id = self.identity, self._opening.boot_id
@@ -188,11 +193,12 @@ class Store:
         return renewed.incarnation
 
     def _open_log(self) -> None:
-        """Start a new segment, so that the log no longer looks cleanly closed.
+        """Start a new log segment, so that the log no longer ends with a clean-shutdown marker.
 
-        Durability `memory` acknowledges writes before appending them. After a crash, the previous
-        closing frame would hide their loss. Raises WriteFailedError, SyncFailedError.
+        Raises WriteFailedError, SyncFailedError.
         """
+        # Durability `memory` acknowledges writes before it appends them. If they were lost in a
+        # crash, a log that still ended with the old marker would look complete.
         try:
             self._ready.begin_segment()
         except AppendFailedError as error:
@@ -200,10 +206,11 @@ class Store:
         self._closed_at = -1
 
     def passing_incarnation(self, now_ms: int, random8: bytes) -> bytes:
-        """Return a temporary, unsaved incarnation id, so that a node with a full disk can read.
+        """Return a new incarnation id without saving it, for a node whose disk is full.
 
-        Later incarnations are greater. Also syncs the recovered log. Raises WriteFailedError if the
-        log must be rewritten first, or SyncFailedError.
+        The node may use this id to serve reads, but not to mint. Also syncs the recovered log.
+        Raises SyncFailedError if that fails, or WriteFailedError if an fsync failed in an earlier
+        run.
         """
         if self._disk.exists(UNSYNCED):
             reason = "an earlier fsync failed, so the log must be rewritten first"
@@ -215,14 +222,15 @@ class Store:
 
     @property
     def earlier_incarnation(self) -> bytes:
-        """The previous process's incarnation id, or b"" once this process has saved its own."""
+        """The incarnation id found on disk at startup, or b"" once a new one has been saved."""
         return b"" if self._is_renewed else self.identity.incarnation
 
     def append(self, records: Sequence[Record]) -> int:
-        """Append the records, all or none, without syncing. Return the last frame's position.
+        """Append all of the records to the log or none. Return the last frame's sequence number.
 
-        After an AppendFailedError, the caller must roll back its in-memory changes and start a new
-        incarnation (rule persist-first). Also raises RecordTooLargeError, SyncFailedError.
+        The records are not synced. After an AppendFailedError, the caller must roll back its
+        in-memory changes and start a new incarnation (rule persist-first). Also raises
+        RecordTooLargeError, SyncFailedError.
         """
         return self.append_columns(columns_of(records)) if records else self.position
 
@@ -231,7 +239,11 @@ class Store:
             raise self._failure
         try:
             if not self._is_renewed:
-                raise AppendFailedError(True, "no incarnation has been saved since startup")
+                raise AppendFailedError(
+                    True,
+                    "the node cannot write yet, because no incarnation id has been saved to disk"
+                    " since it started",
+                )
             return self._ready.append(columns)
         except AppendFailedError:
             if self._snapshot is not None:
@@ -242,7 +254,7 @@ class Store:
             raise
 
     def sync(self) -> int:
-        """Make all appended records durable, and return the last synced position.
+        """Make all appended records durable, and return the sequence number of the last log frame.
 
         A SyncFailedError is fatal. Later writes raise it again, and the node must be restarted,
         after which all its partitions are doubted.
@@ -274,19 +286,21 @@ class Store:
         return self._snapshot
 
     def cut_log(self, through: int | None = None) -> int:
-        """Delete the log segments that the last finished snapshot covers. Return their count.
+        """Delete the log segments whose records are all in the last snapshot. Return their count.
 
-        Frames after position `through` are kept, because their put ids are needed to recognise
-        retries (rule known-outcomes). Raises WriteFailedError.
+        If `through` is given, segments with a frame numbered higher than that are kept. This lets
+        the caller keep recent put ids, which a restarted node reads from the log to recognise
+        retried puts (rule known-outcomes). Raises WriteFailedError.
         """
         self._update_covered()
         limit = self._covered if through is None else min(through, self._covered)
         return self._ready.cut(limit)
 
     def release_log(self) -> int:
-        """Delete all log segments that the last snapshot covers, even the newest. Return how many.
+        """Free disk space by deleting every log segment whose records are in the last snapshot.
 
-        Their put ids are lost unless the caller saves them (puts.py). Must not run during an
+        Returns the number deleted. A restarted node reads put ids from the log to recognise retried
+        puts, so the caller should save those ids elsewhere (puts.py). Must not run during an
         append. Raises AppendFailedError, SyncFailedError, WriteFailedError.
         """
         self._update_covered()
@@ -296,7 +310,7 @@ class Store:
         return self._ready.cut(self._covered)
 
     def proved(self, partitions: Iterable[int]) -> None:
-        """Durably mark partitions as complete, so no longer doubted (rule proven-copies)."""
+        """Durably record that these partitions are no longer doubted (rule proven-copies)."""
         self._update_identity(doubted=self.identity.doubted - frozenset(partitions))
 
     def doubt(self, partitions: Iterable[int]) -> None:
@@ -310,20 +324,30 @@ class Store:
         return not self.identity.level and is_earlier(self._disk)
 
     def begin_level(self, level: int) -> None:
-        """Stop supporting releases before 0.3, and record the feature level now required."""
+        """End the data directory's compatibility with releases before 0.3.
+
+        If such a release has used the directory, `level` is saved as the feature level needed to
+        open it, so that the old release refuses the directory from now on.
+        """
+        # No old release has used the directory of a node that joined. It gets no level, because
+        # release 0.3 could not read one.
         if not has_joined(self._disk):
             self._update_identity(level=max(level, self.identity.level))
         end_earlier(self._disk)
 
     @property
     def granted(self) -> Mapping[int, tuple[int, int]]:
-        """The slots that this node has promised to keep, as {partition: (slot, generation)}."""
+        """The slots that this node received in moves, as {partition: (slot, generation)}.
+
+        The node has promised each slot's giver to keep the slot's data.
+        """
         return self.identity.granted
 
     def grant(self, promises: Mapping[int, tuple[int, int]]) -> None:
-        """Durably record that this node will keep the slots it received (rule sealed-handover).
+        """Durably record the node's promise to keep the data of slots that it receives in moves.
 
-        `promises` is {partition: (slot, generation)}. These partitions are no longer doubted.
+        `promises` is {partition: (slot, generation)}. The givers have sent all their data for these
+        partitions, so the partitions also stop being doubted (rule sealed-handover).
         """
         known = self.identity
         doubted, granted = known.doubted.difference(promises), {**known.granted, **promises}
@@ -332,7 +356,8 @@ class Store:
     def close(self, is_complete: bool = True) -> None:
         """Mark the log as cleanly closed, sync it, and unlock the directory. Idempotent.
 
-        Pass `is_complete=False` if records are unwritten. The next startup then doubts all data.
+        Pass `is_complete=False` if some records could not be appended to the log. The node will
+        then doubt all its partitions at the next startup.
         """
         log, self._log = self._log, None
         try:
@@ -340,7 +365,8 @@ class Store:
                 self._snapshot.abandon()
             if log is not None and self._failure is None:
                 if not is_complete:
-                    note_unsynced(self._disk, AppendFailedError(True, "the disk was full"))
+                    reason = "the disk was full, so the node stopped with records still unwritten"
+                    note_unsynced(self._disk, AppendFailedError(True, reason))
                 elif self._is_renewed:
                     self._mark_closed(log)
         finally:
@@ -386,7 +412,7 @@ class Store:
         return reached if all(type(one) is int and one >= 0 for one in reached) else None
 
     def _is_proved(self, replay: Replay, is_same_boot: bool) -> bool:
-        """Return whether the end of the log is certain to contain every acknowledged write."""
+        """Return whether it is certain that no acknowledged write was lost from the log's end."""
         if self._disk.exists(UNSYNCED):
             return False
         if replay.ends_closed or not self.identity.incarnation:

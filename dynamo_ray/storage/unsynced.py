@@ -1,7 +1,8 @@
-"""The marker file UNSYNCED, which records that an fsync of the log failed.
+"""Manages the marker file UNSYNCED, which records that an fsync of the log failed.
 
-The log's data may then be readable but not on disk. The OS reports the failure only once, so it is
-recorded here, and the next startup doubts all partitions (rule proven-copies).
+After a failed fsync, data may be readable from the page cache although it is not on disk. The OS
+reports the failure only once, so a restarted node could not detect it without this file. A node
+that finds the file at startup doubts all its partitions (rule proven-copies).
 """
 
 from __future__ import annotations

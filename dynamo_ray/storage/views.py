@@ -1,7 +1,8 @@
-"""The file VIEW, in which a node saves its latest view of the cluster.
+"""Reads and writes the file VIEW, in which a node saves its latest view of the cluster.
 
-A node saves changes to its own slots here before it sends them to others (rule single-writer). A
-damaged file is treated as missing, and the node learns the view again from the other nodes.
+When a node changes one of its own slots, it saves the view before it tells other nodes about the
+change (rule single-writer). If the file is damaged, the node ignores it and learns the view again
+from the other nodes.
 """
 
 from __future__ import annotations

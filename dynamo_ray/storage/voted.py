@@ -1,8 +1,9 @@
-"""The marker file VOTED, which records that a node may have voted on exact keys.
+"""Manages the marker file VOTED, which records that a node may have voted on exact keys.
 
-A node that lost its votes but started like a new node could vote twice. So this file is created
-before the first vote, both in the data directory and in `exact/`. If either copy exists but the
-registers do not, the node knows that it has lost votes.
+A node that has lost its Paxos votes must not behave like a new node, or it could contradict its
+earlier promises. To detect such a loss, the node creates this file before its first vote, both in
+its data directory and in the subfolder `exact/` that holds the votes. If either copy exists but the
+registers are gone, the node knows that it has lost votes.
 """
 
 from __future__ import annotations

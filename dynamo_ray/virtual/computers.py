@@ -33,7 +33,10 @@ class Computer:
         return f"{self.name}, boot {self.boots}"
 
     def lose_power(self) -> None:
-        """Simulate a power loss, which may discard unsynced data. Kill the processes first."""
+        """Simulate a power loss, which may discard unsynced data on the computer's disk.
+
+        The caller must kill the computer's processes first.
+        """
         self.boots += 1
         self.disk.lose_power()
 
@@ -116,7 +119,10 @@ class OpenFolder:
         path, locks = self._prefix + path, self._computer.locks
         holder = locks.get(path)
         if holder is not None and not holder._process.is_dead:
-            raise DirectoryInUseError(f"{self.name} is in use")
+            raise DirectoryInUseError(
+                f"the simulated data directory {self.name} is in use by another simulated process;"
+                " stop that process first"
+            )
         locks[path] = self
 
     def close(self) -> None:

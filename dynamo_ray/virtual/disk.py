@@ -116,7 +116,10 @@ class SimulatedDisk:
     # ---- faults
 
     def end_process(self) -> None:
-        """Simulate a process exit: release the lock, and maybe evict files whose fsync failed."""
+        """Simulate the exit of the process that uses this disk, which releases the disk's lock.
+
+        If a failed fsync left data only in the page cache, that data may also be lost now.
+        """
         self._is_locked = False
         for _, file in self._files():
             if file.dropped and self._chance.random() < 0.5:
@@ -143,7 +146,10 @@ class SimulatedDisk:
             file.flip(self._chance.randrange(8 * len(file.content)))
 
     def spoil_reads(self, where: str = "") -> None:
-        """Make reads of one random file fail or come up short. Its path starts with `where`."""
+        """Make reads of a random log or snapshot file raise an error or return too few bytes.
+
+        Only files whose path starts with `where` are chosen.
+        """
         if damageable := self._damageable(where):
             path = self._chance.choice(damageable)[0]
             self.unreadable[path] = self._chance.random() < 0.5
@@ -241,7 +247,10 @@ class SimulatedDisk:
 
     def lock(self, path: str) -> None:
         if self._is_locked:
-            raise DirectoryInUseError(f"{self.name} is in use")
+            raise DirectoryInUseError(
+                f"the simulated data directory {self.name} is in use by another simulated process;"
+                " stop that process first"
+            )
         self._is_locked = True
 
     def close(self) -> None:
@@ -252,7 +261,7 @@ class SimulatedDisk:
     def _file(self, path: str) -> _File:
         file = self._names.get(path)
         if file is None:
-            raise MissingFileError(path)
+            raise MissingFileError(f"{path} does not exist on the simulated disk {self.name}")
         return file
 
     def _fitting(self, content: bytes) -> int:

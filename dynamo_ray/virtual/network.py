@@ -29,8 +29,8 @@ class Weather:
     """The latency and reliability of all simulated network links.
 
     `loss` is the probability that data is delayed by a retransmission. `kept_by_cut` is the
-    probability that a connection with pending data survives a cut link. `split_share` is the
-    probability that a write arrives in two chunks.
+    probability that a connection survives if a network partition has blocked its data.
+    `split_share` is the probability that a write arrives in two chunks.
     """
 
     delay_us: int = 500
@@ -84,7 +84,10 @@ class Network:
         self._release()
 
     def _release(self) -> None:
-        """For each connection on a restored link, deliver its blocked data or randomly reset it."""
+        """Deliver the data that was blocked on links that work again, or reset its connection.
+
+        The choice between the two is random for each connection.
+        """
         for stream in list(self._streams):
             is_cut = self._cuts[stream.host, stream.other.host]
             if stream.has_held and not is_cut and self.chance.random() >= self.weather.kept_by_cut:
@@ -103,7 +106,10 @@ class Network:
             end.lose(ConnectionResetError("connection reset"), self.delay_s())
 
     def drop_output(self, process: Process) -> None:
-        """Reset about half of an exiting process's connections, as TCP does if data is unread."""
+        """Reset a random half of the connections of an exiting process, losing data in flight.
+
+        This imitates TCP, which resets a connection if its socket is closed with unread data.
+        """
         for stream in [one for one in self._streams if one.process is process]:
             if self.chance.random() < 0.5:
                 stream.other.lose(ConnectionResetError("connection reset by peer"), self.delay_s())
@@ -165,12 +171,18 @@ class Network:
     def carry(
         self, source: str, to: str, process: Process | None, act: Callable[..., None], *args: Any
     ) -> None:
-        """Run `act` at host `to` after a random network delay, once the link is not cut."""
+        """Simulate a packet from host `source` to host `to`, and call `act(*args)` on its arrival.
+
+        The packet takes a random time. If the link is down, it first waits until the link is back.
+        """
         if not self.hold(source, to, lambda: self.carry(source, to, process, act, *args)):
             self.world.after(self.delay_s(), process, act, *args)
 
     def hold(self, source: str, to: str, act: Callable[[], None]) -> bool:
-        """If the link is cut, defer `act` until it is restored. Return whether it was deferred."""
+        """If the link from `source` to `to` is down, defer `act` until it is back and return True.
+
+        Otherwise return False without calling `act`.
+        """
         if not self._cuts.get((source, to)):
             return False
         self._held.append(act)
@@ -273,7 +285,7 @@ class Stream(asyncio.Transport):
 
     @property
     def has_held(self) -> bool:
-        """True if data written to this stream is waiting for a cut link to be restored."""
+        """True if data written to this stream is blocked because the network link is down."""
         return bool(self._held)
 
     def attach(self, protocol: Any) -> None:

@@ -96,8 +96,8 @@ class Threads:
     ) -> bool:
         """Block until `is_over()` returns True. Return False if the timeout expires first.
 
-        The thread waits in the list `waiting`, so code that changes the condition must call
-        `wake(waiting)`. If called from an event loop, this blocks the whole loop.
+        The blocked thread is added to the list `waiting`. Code that may make `is_over()` true must
+        call `wake(waiting)`. If called from an event loop, this blocks the whole loop.
         """
         thread, world = self.current, self._world
         if thread is None:

@@ -180,7 +180,8 @@ class World:
             process.let_go("blocked")
         if not is_in_time and timeout_s is None:
             raise TimeoutError(
-                f"a call was still blocked after {LONGEST_BLOCK_S:g} virtual seconds"
+                "possible deadlock in the simulation: a blocking call without a timeout was still"
+                f" waiting after {LONGEST_BLOCK_S:g} virtual seconds"
             )
         return is_in_time
 
@@ -214,7 +215,10 @@ class World:
         return task.result()
 
     def keep_tasks(self, process: Process) -> None:
-        """Keep references to a killed process's tasks, so that GC runs no `finally` blocks."""
+        """Keep references to the asyncio tasks of a killed process.
+
+        Otherwise the garbage collector would run their `finally` blocks, which SIGKILL never does.
+        """
         tasks = sorted(asyncio.all_tasks(process), key=lambda task: task.get_name())
         self._tasks += [(process, task) for task in tasks]
 

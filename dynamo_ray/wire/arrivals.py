@@ -1,7 +1,8 @@
-"""Accepts sockets, and peeks at their first byte to tell TLS (22) from plaintext (`D`).
+"""Accepts sockets, and peeks at their first byte to tell TLS clients from plaintext clients.
 
-An asyncio server reports a TLS connection only after the TLS handshake, too late to count it or
-time it out. A listener that uses TLS therefore accepts its sockets through this module.
+A listener that uses TLS accepts its sockets here, not through an asyncio server. An asyncio server
+reports a connection only after its TLS handshake, so the listener could not limit the number or the
+duration of unfinished handshakes.
 """
 
 from __future__ import annotations
@@ -26,7 +27,8 @@ _OUT_OF_RESOURCES = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 class Arrival:
     """An accepted socket that is waiting for its first byte.
 
-    Calls `on_heard` with that byte, or `on_gone` if the socket closes or `limit_s` passes first.
+    Calls `on_heard` when that byte arrives. Calls `on_gone` instead if the client disconnects, or
+    sends nothing for `limit_s` seconds.
     """
 
     def __init__(
@@ -64,7 +66,10 @@ class Arrival:
         return self._socket
 
     def refuse(self, code: RefusalCode, sentence: str) -> None:
-        """Close the socket, first sending a plaintext refusal if no data has arrived yet."""
+        """Refuse the client and close its socket.
+
+        If the client has sent nothing yet, it first gets `code` and `sentence` in plaintext.
+        """
         if not self._is_taken:
             hang_up(self.take(), b"" if self._is_over else pack(refusal(code, sentence)))
 

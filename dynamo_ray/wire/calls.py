@@ -35,18 +35,22 @@ class Channel(Protocol):
         on_failure: OnFailure,
         timeout_s: float | None = None,
     ) -> int:
-        """Send a request, and return its call id, or 0 if the call was refused immediately.
+        """Send a request, and return its call id.
 
-        Exactly one of `on_reply` and `on_failure` is called, once.
+        Either `on_reply` or `on_failure` is called, exactly once. If the request cannot be sent,
+        `on_failure` is called immediately and the call id is 0.
         """
         raise NotImplementedError
 
     def listen(self) -> Callable[[], bool]:
-        """Return a function that tells whether the member has sent anything since this call."""
+        """Start a liveness check of the member at the other end of this channel.
+
+        Returns a function that reports whether the member has sent any data since the check began.
+        """
         return lambda: True
 
     def remote_expiry(self, timeout_ms: int) -> int:
-        """Return the expiry time, in ms on the member's monotonic clock, of a request sent now."""
+        """Return the time `timeout_ms` from now, in ms on the remote member's monotonic clock."""
         raise NotImplementedError
 
     def set_address(self, address: tuple[str, int]) -> None:
@@ -59,7 +63,8 @@ class Channel(Protocol):
 class Calls:
     """The calls of one connection that are waiting for a reply, with their deadlines.
 
-    `last` is the newest call id, and `sent` is the newest one written to the transport.
+    `last` is the id of the newest call, and `sent` is the id of the newest call that has been
+    written to the socket.
     """
 
     __slots__ = ("_deadlines", "last", "sent", "waiting")
@@ -93,7 +98,10 @@ class Calls:
         return self._deadlines[0][0] if self._deadlines else None
 
     def take_all(self) -> list[tuple[Waiting, Failure]]:
-        """Remove all pending calls. Return (callbacks, LOST if sent or else UNSENT) for each."""
+        """Remove all pending calls, and return a (callbacks, failure code) pair for each.
+
+        The code is LOST if the call was already written to the socket, and UNSENT otherwise.
+        """
         ended = [
             (waiting, Failure.LOST if call <= self.sent else Failure.UNSENT)
             for call, waiting in self.waiting.items()

@@ -49,13 +49,19 @@ class Files:
     authority: str
 
     def stamp(self) -> _Stamp:
-        """Return the mtime, inode and size of each file. Raises CertificateError."""
+        """Return the mtime, inode and size of each TLS file, for detecting changes to the files.
+
+        Raises CertificateError if a file is missing or inaccessible.
+        """
         return tuple(map(_stamp_of, (self.certificate, self.key, self.authority)))
 
 
 @dataclass(frozen=True, slots=True)
 class Loaded:
-    """A certificate and its TLS contexts. It expires at Unix time `ends`; renew it from `due`."""
+    """A loaded certificate, with TLS contexts for accepting and for making connections.
+
+    `ends` is the Unix time at which it expires, and `due` the time from which it should be renewed.
+    """
 
     accepting: ssl.SSLContext
     connecting: ssl.SSLContext
@@ -107,7 +113,7 @@ class Certificates:
         if host in ANYWHERE:
             raise CertificateError(
                 f"no certificate can match the wildcard address {host};"
-                " let members listen on the one address at which others reach them"
+                " configure each member to listen on the specific address that others connect to"
             )
         try:
             _test_handshake(self._loaded.accepting, self._loaded.connecting, host)
@@ -120,19 +126,27 @@ class Certificates:
 
 @lru_cache(maxsize=64)
 def certificates_in(place: str) -> Certificates:
-    """Return the cached certificates of a folder, or Ray's for "ray". Raises CertificateError."""
+    """Load the TLS certificate, key and CA files in the folder `place`. The result is cached.
+
+    If `place` is "ray", Ray's own TLS files are used. Raises CertificateError.
+    """
     return Certificates(place)
 
 
 def files_in(place: str) -> Files:
-    """Return the certificate paths in a folder, or Ray's for "ray". Raises CertificateError."""
+    """Return the paths of the TLS certificate, key and CA files in the folder `place`.
+
+    If `place` is "ray", the paths come from Ray's TLS environment variables, and CertificateError
+    is raised if one of those is not set.
+    """
     if place != RAY:
         return Files(*(str(Path(place) / name) for name in FILES))
     missing = [name for name in RAY_FILES if not os.environ.get(name)]
     if missing:
         raise CertificateError(
-            f"{' and '.join(missing)} must name Ray's certificate files; set the missing variables"
-            " in every Ray process, or use a folder of certificates instead"
+            f"cannot find Ray's TLS certificates, because the environment lacks"
+            f" {' and '.join(missing)}; set Ray's TLS variables in every Ray process, or use a"
+            " folder of certificates instead"
         )
     return Files(*(os.environ[name] for name in RAY_FILES))
 
@@ -157,7 +171,10 @@ def load(files: Files) -> Loaded:
     except ssl.SSLCertVerificationError as error:
         raise CertificateError(_rejection_message(error, files)) from error
     except ssl.SSLError as error:
-        raise CertificateError(f"TLS rejects {files.certificate}: {in_short(error)}") from error
+        raise CertificateError(
+            f"the certificate in {files.certificate} failed a test TLS handshake"
+            f" ({in_short(error)}); replace it with one that is valid for TLS 1.3"
+        ) from error
     connecting.check_hostname = True
     parsed, content = session.getpeercert(), session.getpeercert(binary_form=True)
     assert parsed is not None and content is not None
@@ -167,13 +184,13 @@ def load(files: Files) -> Loaded:
 
 
 def open_key(path: str) -> Iterator[str]:
-    """Yield a warning if all users of this machine can access the private key file.
+    """Yield a warning if every user of this machine can access the private key file at `path`.
 
-    Group access is accepted. So are Kubernetes secret mounts, which are world-readable by default
-    and are recognised by a folder name that begins with two dots.
+    Files in a Kubernetes secret mount are exempt, because they are world-readable by default.
     """
     with suppress(OSError):
         mode = os.stat(path).st_mode & 0o777
+        # Kubernetes keeps a mounted secret in a folder whose name begins with two dots.
         is_mounted = any(part.startswith("..") for part in Path(path).resolve().parts)
         if mode & 0o007 and not is_mounted:
             yield f"every user of this machine can use the key {path} (mode {mode:o}); chmod 600 it"
@@ -195,7 +212,10 @@ def _context(protocol: int, authority: bytes, where: str) -> ssl.SSLContext:
     try:
         context.load_verify_locations(cadata=authority.decode("ascii", "ignore"))
     except (ssl.SSLError, ValueError) as error:
-        raise CertificateError(f"{where} has no certificates in PEM format") from error
+        raise CertificateError(
+            f"{where} has no certificates in PEM format; it must contain the cluster's CA"
+            " certificate"
+        ) from error
     return context
 
 
@@ -207,7 +227,8 @@ def _load_pair(context: ssl.SSLContext, files: Files) -> None:
     except ssl.SSLError as error:
         if error.reason == "KEY_VALUES_MISMATCH":
             raise CertificateError(
-                f"the key in {files.key} does not belong to the certificate in {files.certificate}"
+                f"the key in {files.key} does not belong to the certificate in {files.certificate};"
+                " install a matching key and certificate"
             ) from error
         raise CertificateError(
             f"{files.certificate} and {files.key} could not be loaded; they must be a certificate"
@@ -265,4 +286,6 @@ def _stamp_of(path: str) -> tuple[int, int, int]:
 
 
 def _unreadable(path: str, error: OSError) -> CertificateError:
-    return CertificateError(f"{path} cannot be read ({error.strerror})")
+    return CertificateError(
+        f"the TLS file {path} cannot be read ({error.strerror}); check its path and permissions"
+    )

@@ -1,12 +1,16 @@
 """An authenticated connection that carries calls, replies, one-way messages and pings.
 
-A call or one-way message fails immediately if too many calls are in flight or too many bytes are
-queued. Replies and pings are exempt, so that an overloaded member does not look dead. Instead, the
-accepting side stops reading while its replies pile up. The connecting side never does, which avoids
-deadlock. A connection is closed if the other side accepts no data for `stall_s`.
+Backpressure works as follows:
 
-The failure callback of a refused call may run before `call` returns. An exception in a callback
-goes to the event loop's exception handler, and the connection stays open.
+- A call fails immediately if too many calls are in flight or too many bytes are queued. The limit
+  on bytes also applies to one-way messages.
+- Replies and pings are always queued, so that an overloaded member does not look dead.
+- If too many replies are queued, the side that accepted the connection stops reading requests. The
+  side that connected always keeps reading, so that the two cannot deadlock.
+- The connection is closed if the other side accepts no data for `Options.stall_s` seconds.
+
+An exception in a callback goes to the event loop's exception handler, and the connection stays
+open.
 """
 
 from __future__ import annotations
@@ -33,35 +37,41 @@ _LINGER_S = 1.0  # how long a closing connection may take to send its queued dat
 
 
 class FrameInterceptor(Protocol):
-    """A hook that handles incoming frames before they are decoded, for the fast path.
+    """A hook through which the fast path handles incoming messages before Python decodes them.
 
-    If `in_order` is true, then after it declines a message other than a ping, it is not offered the
-    rest of that chunk.
+    The hook may decline a message, which then takes the slow path. If `in_order` is true, all later
+    messages from the same socket read take the slow path too, which preserves their order. A
+    declined ping does not have that effect.
     """
 
     in_order: bool
 
     def begin(self, size: int) -> bool:
-        """Prepare for a received chunk of `size` bytes. Return False to decline the whole chunk."""
+        """Prepare to handle `size` bytes from a socket read. Return False to decline them all."""
 
     def take_frames(self, chunk: bytes) -> int:
-        """Handle the chunk's leading short frames until one is declined. Return the bytes used."""
+        """Handle frames from the start of `chunk`, and return the number of bytes consumed.
+
+        Stops at the first frame that is incomplete or that the fast path does not handle.
+        """
 
     def take(self, payload: memoryview) -> bool:
         """Handle one encoded message and return True, or return False to decline it."""
 
     def end(self, connection: Connection) -> None:
-        """Finish the current chunk, and send the replies to the messages that were handled."""
+        """Finish one socket read, and send the replies to the messages that were handled."""
 
 
 class Connection(asyncio.Protocol):
     """An authenticated connection, created by connect() or serve() and bound to one event loop.
 
-    role        the role of the connecting side, "peer" or "client"
-    welcome     the accepting side's handshake result, or None if this is the accepting side
+    role        the role of the side that connected, "peer" or "client"
+    welcome     what the server sent about itself in the handshake, or None if this is the server
     knows_tls   whether the other side's release supports TLS
-    knows_rows  whether the other side supports a separate `degraded` flag for each key of a reply
-    reading_ms  the other side's last reported monotonic time, which was received at `heard_at`
+    knows_rows  whether the other side accepts get replies that say, for each key separately,
+                whether fewer than R owners answered
+    reading_ms  the last time that the other side reported from its monotonic clock
+    heard_at    the local monotonic time at which that report arrived
     """
 
     def __init__(
@@ -208,7 +218,11 @@ class Connection(asyncio.Protocol):
     # ---- for callers that encode their calls themselves
 
     def open_calls(self) -> tuple[int, int] | None:
-        """Return (last call id, remote time in ms), or None if the connection is busy or closed."""
+        """Return the values that the fast path needs to encode calls for this connection.
+
+        They are the last call id used, and the current time on the other side's monotonic clock in
+        ms. Returns None if the connection is closed, or has too many pending calls or unsent bytes.
+        """
         is_busy = self._paused or self._out_bytes > self._busy_bytes
         if self.closed_by is not None or is_busy or len(self._waiting) >= self._max_in_flight:
             return None
@@ -216,11 +230,18 @@ class Connection(asyncio.Protocol):
         return self._calls.last, clock_ms
 
     def open_now(self) -> tuple[int, int] | None:
-        """Return (last call id, remote time in ms) if calls can be written right now, else None."""
+        """Return the values needed to encode a call, provided that it can be written immediately.
+
+        They are the last call id used, and the current time on the other side's monotonic clock in
+        ms. Returns None if the call would have to be queued, or if the connection is closed.
+        """
         return None if self._turn.receiving or self._out else self.open_calls()
 
     def send_now(self, frames: bytes, last: int) -> None:
-        """Send already encoded calls with ids up to `last`, without registering callbacks."""
+        """Send calls that the caller has already encoded. `last` is the highest call id in them.
+
+        No callbacks are registered for the replies. Use `await_call` to add them.
+        """
         self._calls.last = last
         if self._out or self._paused:
             self._queue(frames)
@@ -243,7 +264,7 @@ class Connection(asyncio.Protocol):
     # ---- liveness and closing
 
     def copy_clock_reading(self, other: Connection) -> None:
-        """Copy the remote monotonic time from `other`, another connection to the same process."""
+        """Update our estimate of the remote process's clock from another connection to it."""
         self.reading_ms, self.heard_at = other.reading_ms, other.heard_at
 
     def ping(self, on_pong: Callable[[float], None] = ignore) -> bool:
@@ -277,15 +298,19 @@ class Connection(asyncio.Protocol):
         return await result
 
     def remote_expiry(self, timeout_ms: int) -> int:
-        """Return the expiry time, in ms on the other side's clock, of a request sent now.
+        """Return the time `timeout_ms` from now, in ms on the other side's monotonic clock.
 
-        The estimate ignores network delay, so a request may expire slightly early. It can expire
-        late only if the other machine was suspended after it last reported its time.
+        This is an estimate from the time that the other side last reported. It ignores network
+        delay, so it tends to be slightly early.
         """
+        # The result is late only if the other machine was suspended after it reported its time.
         return self.reading_ms + int((self._clock() - self.heard_at) * 1000) + timeout_ms
 
     def close(self, reason: str = CLOSED_HERE) -> None:
-        """Fail all pending calls and close, allowing queued data up to a second to be sent."""
+        """Fail all pending calls and close the connection.
+
+        Data that is still queued gets up to one second to be sent.
+        """
         if self.closed_by is None:
             self._paused = False  # the transport buffers what it cannot send yet
             if self._unwritten:
@@ -364,7 +389,10 @@ class Connection(asyncio.Protocol):
     # ---- internal
 
     def _write_pieces(self, chunk: bytes | memoryview) -> None:
-        """Write `chunk` in pieces until the transport pauses, so TLS never buffers all of it."""
+        """Write `chunk` to a TLS transport in pieces, to limit how much the transport buffers.
+
+        If the transport pauses writing, the rest of the chunk is kept until it resumes.
+        """
         size = self._options.high_water_bytes
         while len(chunk) > size and not self._paused:
             self._transport.write(memoryview(chunk)[:size])

@@ -1,12 +1,14 @@
-"""Sets up TLS for connections, and lets the connecting side discover which method to use.
+"""Sets up TLS for connections, and lets the connecting side discover how a cluster uses TLS.
 
-There are two methods. The first uses pre-shared keys derived from the cluster's secret. The second
-uses certificates, which members verify mutually and clients verify for the member only.
+A cluster uses either pre-shared keys derived from its secret, or certificates. With certificates,
+members verify each other. A client verifies the member, but needs no certificate of its own.
 
 The connecting side needs no configuration. It first tries plaintext, and a server that requires TLS
-replies with the method and the certificate authority (CA) to trust. That reply has a MAC under the
-shared key, so it cannot be forged, and it is cached for later connections. A man in the middle
-cannot force plaintext, because the handshake's proofs cover the TLS channel (`channel_of`).
+replies with the method to use and the certificate authority (CA) to trust. That reply is
+authenticated with the key that both sides share, and is cached for later connections.
+
+The authentication handshake also covers whether and how TLS is used, so a man in the middle cannot
+downgrade a connection to plaintext.
 """
 
 from __future__ import annotations
@@ -123,7 +125,11 @@ _trusting = lru_cache(maxsize=64)(trusting)
 
 
 class Lock:
-    """A listener's TLS configuration. `how` is "" (no TLS), "secret", "ray" or a folder path."""
+    """A listener's TLS configuration.
+
+    `how` is "" for no TLS, "secret" for keys derived from the cluster's secret, "ray" for Ray's
+    certificates, or the path of a folder of certificates.
+    """
 
     def __init__(self, how: str) -> None:
         check_way(how)
@@ -140,7 +146,10 @@ class Lock:
         self._keys = {key_id(key).hex(): tls_key(key) for key in keys}
 
     def next(self) -> tuple[ssl.SSLContext, bytes]:
-        """Return (TLS context, channel binding for the handshake) for a new incoming connection."""
+        """Return the TLS context and the channel binding for a new incoming connection.
+
+        The channel binding is a value that ties the authentication handshake to the TLS connection.
+        """
         if self._by_secret is not None:
             return self._by_secret, BY_SECRET
         assert self._certificates is not None
@@ -148,7 +157,10 @@ class Lock:
         return loaded.accepting, loaded.digest
 
     def secured(self, transport: Any, channel: bytes) -> Secured:
-        """Return a connection's TLS properties for its handshake. `channel` is b"" in plaintext."""
+        """Return how an incoming connection is encrypted, and which roles may log in over it.
+
+        `channel` is the connection's TLS channel binding, or b"" if the connection is in plaintext.
+        """
         if not self.how:
             return IN_THE_CLEAR
         if not channel:
@@ -188,9 +200,10 @@ class Lock:
 
 
 def channel_of(transport: Any) -> bytes:
-    """Return the client's channel binding, which ties the handshake to the TLS connection.
+    """Return the channel binding of an outgoing connection, which ties authentication to TLS.
 
-    It is the digest of the server's certificate, a constant for a pre-shared key, or b"" if no TLS.
+    The binding is the digest of the server's certificate. With a pre-shared key it is a constant,
+    and without TLS it is b"".
     """
     tls = transport.get_extra_info("ssl_object")
     if tls is None:
@@ -211,7 +224,7 @@ def shows_certificate(encryption: EncryptionInfo, credentials: Credentials) -> b
 
 
 def is_of_tls(error: Exception) -> bool:
-    """Return whether TLS may have caused a connection error, so that plaintext is worth trying."""
+    """Return whether a failed connection attempt may have been caused by a TLS problem."""
     return isinstance(error.__cause__, TLS_ENDS) or isinstance(error, UnacceptedError)
 
 

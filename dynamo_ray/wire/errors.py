@@ -10,7 +10,10 @@ from enum import StrEnum
 
 
 class Failure(StrEnum):
-    """Why a call got no reply. The request may have been delivered only if LOST or TIMED_OUT."""
+    """The reason why a call got no reply.
+
+    After LOST or TIMED_OUT, the other side may have received the request. Otherwise it has not.
+    """
 
     UNSENT = "unsent"  # not connected, or the frame never left this side
     OVERLOADED = "overloaded"  # not sent, because too many calls or bytes were pending
@@ -96,7 +99,8 @@ class BusyError(UnreachableError):
 class UnacceptedError(UnreachableError):
     """The server hung up right after the TLS handshake, and may have rejected our certificate.
 
-    The cause is uncertain, because a TLS 1.3 client finishes before the server checks it.
+    This is only a guess: in TLS 1.3, the client completes its handshake before the server checks
+    the client's certificate, so a rejection looks like any other disconnect.
     """
 
 

@@ -1,8 +1,7 @@
-"""Batches outgoing messages, so that each connection writes them with a single call.
+"""Batches outgoing messages, so that a connection sends many of them in a single socket write.
 
-Messages sent while a received chunk is being handled are written when the chunk is done. Other
-messages are written in the next event loop iteration. No message waits for a timer, and batches
-grow with the load.
+Messages that are sent while incoming data is being handled are written once that data has been
+handled. Other messages are written in the next event loop iteration. No message waits for a timer.
 
 Callbacks passed to `before_flush` run just before the write, so their messages join the batch.
 Their exceptions go to the event loop's exception handler.
@@ -23,7 +22,10 @@ class Speaker(Protocol):
 
 
 class FlushScheduler:
-    """Flushes one event loop's pending writes in batches, and holds its TLS handshake queues."""
+    """Writes the queued messages of all connections on one event loop in batches.
+
+    It also holds the queues in which the loop's TLS handshakes wait for their turn.
+    """
 
     __slots__ = ("_acts", "_scheduled", "accepting", "connecting", "dirty", "receiving")
 

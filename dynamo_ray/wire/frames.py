@@ -59,7 +59,10 @@ def _renew_packer() -> None:
 
 
 class FrameReader:
-    """Decodes messages from chunks of any size, in order. After invalid input it always raises."""
+    """Decodes a byte stream, fed in chunks of any size, into messages.
+
+    Once it has seen an invalid frame, it raises FrameError for all further input.
+    """
 
     __slots__ = ("_fault", "_held", "_max_bytes", "_max_list_items", "_need")
 
@@ -79,9 +82,11 @@ class FrameReader:
     ) -> list[Message]:
         """Consume a chunk of bytes, and return up to `most` complete messages. Raises FrameError.
 
-        The remaining bytes are buffered. Each payload is first offered to `take`, and is skipped if
-        `take` returns True. If `in_order` is true, `take` gets no more payloads from this chunk
-        after it declines one that is not a ping.
+        Leftover bytes are buffered for the next call.
+
+        `take` is an optional hook that sees each message before it is decoded. If the hook returns
+        True, it has handled the message, which is left out of the result. If `in_order` is true and
+        the hook declines a message other than a ping, the rest of the chunk bypasses the hook.
         """
         if self._fault:
             raise self._fault
@@ -105,7 +110,10 @@ class FrameReader:
                 break
             payload = view[body:end]
             if crc32(payload) != checksum:
-                self._refuse(FrameFault.BAD_CHECKSUM, f"a {length}-byte frame failed its CRC check")
+                self._refuse(
+                    FrameFault.BAD_CHECKSUM,
+                    f"received a corrupt frame: its {length}-byte payload failed the CRC check",
+                )
             if take is None or has_declined or not take(payload):
                 messages.append(message := self._decode(payload))
                 has_declined = has_declined or (in_order and message[1] != PING)
@@ -144,17 +152,36 @@ class FrameReader:
             and message[1] >= 0
         ):
             return message
-        self._refuse(FrameFault.NOT_A_MESSAGE, "the frame's payload is not [call id, kind, ...]")
+        self._refuse(
+            FrameFault.NOT_A_MESSAGE,
+            "received a frame whose payload is not a list that starts with two non-negative"
+            " integers, the call id and the message kind",
+        )
 
     def _refuse_header(self, prefix: int, length: int) -> NoReturn:
         magic, version, flags = prefix >> 16, prefix >> 8 & 0xFF, prefix & 0xFF
         if magic != PREFIX >> 16:
-            self._refuse(FrameFault.BAD_MAGIC, f"a frame starts with {magic:#06x}, not with 'DR'")
+            self._refuse(
+                FrameFault.BAD_MAGIC,
+                f"received data that starts with {magic:#06x} instead of the magic bytes 'DR';"
+                " the sender is probably not using the dynamo_ray protocol",
+            )
         if version != VERSION:
-            self._refuse(FrameFault.BAD_VERSION, f"frame version is {version}; expected {VERSION}")
+            self._refuse(
+                FrameFault.BAD_VERSION,
+                f"received a frame in format version {version}, but this release supports only"
+                f" version {VERSION}",
+            )
         if flags:
-            self._refuse(FrameFault.BAD_FLAGS, f"frame flags are {flags:#04x}; expected 0")
-        self._refuse(FrameFault.TOO_LONG, f"frame has {length} bytes; limit is {self._max_bytes}")
+            self._refuse(
+                FrameFault.BAD_FLAGS,
+                f"received a frame with the unsupported header flags {flags:#04x}; expected 0",
+            )
+        self._refuse(
+            FrameFault.TOO_LONG,
+            f"received a frame of {length} bytes, which exceeds this connection's limit of"
+            f" {self._max_bytes} bytes",
+        )
 
     def _refuse(self, fault: FrameFault, detail: str) -> NoReturn:
         self._fault = FrameError(fault, detail)

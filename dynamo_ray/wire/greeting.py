@@ -3,8 +3,8 @@
 The handshake decodes one small frame at a time, so an unauthenticated client costs at most a few
 kilobytes and one timer.
 
-`connect` reuses the encryption method that the cluster last required. The first attempt is made in
-plaintext, and the server replies if it requires TLS (encryption.py).
+`connect` first tries plaintext. If the server replies that it requires TLS, `connect` reconnects
+with TLS, and remembers to use it for later connections to that cluster (encryption.py).
 """
 
 from __future__ import annotations
@@ -136,7 +136,12 @@ class Greeting(asyncio.Protocol):
             connection.data_received(rest)
 
     def _on_timeout(self) -> None:
-        self.drop(UnreachableError(f"the handshake took longer than {self._limit_s:g} s"))
+        self.drop(
+            UnreachableError(
+                f"the authentication handshake took longer than {self._limit_s:g} s;"
+                " the other side may be overloaded or unreachable"
+            )
+        )
 
     def _end(self, result: Connection | WireError) -> None:
         ended, self._ended = self._ended, None
@@ -156,9 +161,11 @@ async def connect(
 ) -> Connection:
     """Connect to a member, authenticate, and return the Connection.
 
-    The time limit is `options.connect_s`. If `patience_s` is given, the handshake gets that long
-    once TCP is connected, and raises BusyError if it takes longer. Also raises RefusedError,
-    FrameError and UnreachableError.
+    Raises UnreachableError if that fails or takes longer than `options.connect_s`, RefusedError if
+    either side rejects the other, and FrameError if the server sends invalid data.
+
+    A non-zero `patience_s` gives the handshake its own timeout, which starts once TCP is connected.
+    Exceeding that timeout raises BusyError.
     """
     attempt = _Attempt(host, port, credentials, handler, options, patience_s)
     return await attempt.connection()

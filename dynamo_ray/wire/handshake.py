@@ -69,8 +69,8 @@ class Welcome:
 class Admitted:
     """What the server learns about the connecting side from a successful handshake.
 
-    `knows_tls` says whether that side supports TLS. `knows_rows` says whether it supports a
-    separate `degraded` flag for each key in the reply to a get.
+    `knows_tls` says whether that side supports TLS. `knows_rows` says whether it accepts get
+    replies that report, for each key separately, whether fewer than R owners answered.
     """
 
     role: str
@@ -95,11 +95,12 @@ class EncryptionInfo:
 
 @dataclass(frozen=True)
 class Secured:
-    """The TLS properties of an incoming connection, which the server needs for the handshake.
+    """The TLS properties of an incoming connection, which the server needs to authenticate it.
 
-    channel  identifies the TLS channel in the proofs, and is empty in plaintext
-    admits   the roles allowed on this connection; with certificates, a peer must present one
-    wants    the encryption for (peers, clients) if TLS is required but was not used, else None
+    channel  the TLS channel binding, which the handshake's MACs cover; empty in plaintext
+    admits   the roles ("peer", "client") that may authenticate on this connection
+    wants    None, unless the connection is in plaintext although TLS is required. It then holds
+             the encryption methods that peers and clients, in that order, must reconnect with
     """
 
     channel: bytes = b""
@@ -156,7 +157,10 @@ class ConnectingHandshake:
         raise _malformed(f"the server sent an unexpected handshake message of kind {kind}")
 
     def _refused(self, message: Message) -> RefusedError:
-        """Convert a REFUSAL to an exception. A demand for TLS is honoured only with a valid MAC."""
+        """Convert the server's refusal message to an exception.
+
+        A refusal that asks for TLS yields EncryptedError, but only if the refusal's MAC is valid.
+        """
         refused, more = _refusal_in(message), message[4:]
         if refused.code is not RefusalCode.ENCRYPTED or len(more) < 3:
             return refused
@@ -308,12 +312,15 @@ def _mac(key: bytes, label: bytes, *fields: Message) -> bytes:
 
 
 def _channel_binding(channel: bytes) -> list[Message]:
-    """Return the extra MAC input that binds a proof to its TLS channel. Empty in plaintext."""
+    """Return the extra MAC input that ties the handshake to its TLS connection, or [] if no TLS."""
     return [[channel]] if channel else []
 
 
 def _fields(message: Message, *types: type | tuple[type, ...]) -> Message:
-    """Check and return a message's first fields. Extra fields from newer releases are ignored."""
+    """Return a message's leading fields, or raise RefusedError if they do not match `types`.
+
+    Any further fields are ignored, so that newer releases can add some.
+    """
     fields = message[2 : 2 + len(types)]
     if len(fields) < len(types) or not all(map(isinstance, fields, types)):
         raise _malformed("a handshake message has too few fields, or a field of the wrong type")
@@ -330,7 +337,7 @@ def _refusal_in(message: Message) -> RefusedError:
     code, reason = _fields(message, str, str)
     known = RefusalCode(code) if code in tuple(RefusalCode) else RefusalCode.OTHER
     printable = "".join(char if char.isprintable() else "?" for char in reason[:_REFUSAL_CHARS])
-    return RefusedError(known, f"refused by the other side: {printable}")
+    return RefusedError(known, f"the handshake was refused by the other side: {printable}")
 
 
 def _malformed(reason: str) -> RefusedError:
@@ -342,4 +349,7 @@ def _impostor(reason: str) -> RefusedError:
 
 
 def _other_cluster() -> RefusedError:
-    return RefusedError(RefusalCode.OTHER_CLUSTER, "the server belongs to a different cluster")
+    return RefusedError(
+        RefusalCode.OTHER_CLUSTER,
+        "the server belongs to a different cluster than the one requested; check the address",
+    )

@@ -2,7 +2,9 @@
 
 Members use the peer key, which allows all messages. Clients use the client key, which allows only
 client requests and is handed out as a text token. Neither key reveals the secret or the other key.
-A key's id is sent in plaintext, so a server can accept two secrets while one replaces the other.
+
+Each key has a public id, which the connecting side sends to say which key it uses. This lets a
+server accept both the old and the new keys while the secret is being rotated.
 """
 
 from __future__ import annotations
@@ -58,7 +60,9 @@ def client_key(token: str) -> bytes:
     try:
         content = base64.b64decode(token[len(_TOKEN_PREFIX) :], altchars=b"-_", validate=True)
     except (binascii.Error, ValueError):
-        raise TokenError("the client token is incomplete or has invalid characters") from None
+        raise TokenError(
+            "the client token is incomplete or has invalid characters; copy it again in full"
+        ) from None
     key, check = content[:-_TOKEN_CHECK_BYTES], content[-_TOKEN_CHECK_BYTES:]
     if len(key) != SECRET_BYTES or check != _check(key):
         raise TokenError("the client token is damaged (wrong checksum); copy it again in full")

@@ -1,8 +1,8 @@
 """Listens on a port, and authenticates incoming connections.
 
-A connection that is not yet authenticated is called a stranger. Their number is limited, and one
-that violates the protocol is closed. The first byte, the TLS handshake and authentication may each
-take `handshake_s`. A new identity, secret or certificate affects only new connections.
+The number of unauthenticated connections ("strangers") is limited. A stranger is disconnected if it
+violates the protocol, or if any step of its handshake takes longer than `Options.handshake_s`.
+Changing the listener's identity, secrets or certificate affects only new connections.
 
 A TLS listener tells plaintext clients how to reconnect. A plaintext listener rejects TLS clients.
 """
@@ -85,7 +85,7 @@ class Listener:
         self.honour(door.secrets)
 
     def honour(self, secrets: Sequence[bytes]) -> None:
-        """Set the secrets that new connections may authenticate with, directly or by token."""
+        """Set the cluster secrets that are accepted from now on, along with their client tokens."""
         self._honoured = honoured_keys(secrets)
         self.lock.honour(key for _, key in self._honoured.values())
 
@@ -127,7 +127,7 @@ class Listener:
     # ---- unauthenticated connections
 
     def _is_full(self) -> bool:
-        """Return whether a connection limit is reached, and if so count a rejected connection."""
+        """Return whether a new connection would exceed a connection limit, and count it if so."""
         is_full = len(self.connections) >= self.options.max_connections
         if is_full or len(self.strangers) >= self.options.max_strangers:
             self.counts["turned away"] += 1
@@ -181,7 +181,7 @@ class Listener:
         await loop.connect_accepted_socket(lambda: stranger, arrival.take(), **tls)
 
     def _warn(self, message: str) -> None:
-        """Log a warning unless it repeats the last one, because rejected members keep retrying."""
+        """Log a warning, unless it is the same as the previous one."""
         if message != self._last_warning:
             self._last_warning = message
             _log.warning("%s", message)
@@ -244,8 +244,8 @@ class _Stranger(Greeting):
     def data_received(self, chunk: bytes) -> None:
         is_first, self._has_received = not self._has_received, True
         if is_first and chunk[0] == TLS_BYTE and not self._listener.lock.speaks_tls:
-            fault = FrameError(FrameFault.BAD_MAGIC, "the other side uses TLS, this side does not")
-            self._end(fault)
+            detail = "a client tried to connect with TLS, but this server has encryption turned off"
+            self._end(FrameError(FrameFault.BAD_MAGIC, detail))
             self.transport.write(NO_TLS)
             self.transport.close()
         else:

@@ -42,7 +42,9 @@ class Options:
     def __post_init__(self) -> None:
         for name, value in vars(self).items():
             if name != "encrypt" and not value > 0:
-                raise ValueError(f"{name} must be greater than 0, not {value!r}")
+                raise ValueError(
+                    f"the connection option {name} must be greater than 0, not {value!r}"
+                )
 
 
 DEFAULTS = Options()

@@ -2,14 +2,11 @@
 
 While disconnected, calls fail immediately, so that the caller can try another member.
 
-While connected, the other side is pinged, and any received data shows that it is alive. After
-several missed pings in a row the connection is closed, because TCP can stay stalled long after a
-network fault. Missed pings are counted rather than timed, so that a process that was itself
-suspended does not blame the other side.
+While connected, the other side is pinged regularly. If no data arrives for several pings in a row,
+the connection is closed and reopened, because TCP can stay stalled long after a network fault.
 
-If two members are connected in both directions, only one needs to ping (`leave_pinging`). A side
-pings only after its previous ping was answered, so a received ping proves as much as a reply. The
-other member still pings occasionally, and whenever its own connection has pending work.
+If two members each have a connection to the other, one of them can skip most of its pings and rely
+on the pings that it receives (`leave_pinging`).
 """
 
 from __future__ import annotations
@@ -127,14 +124,21 @@ class Peer(Channel):
         return None if self.connection is None else self.connection.round_trip_s
 
     def ping_every(self, interval_s: float) -> None:
-        """Set the ping interval, scaling the missed-ping limit to keep about the same timeout."""
+        """Set the interval between pings.
+
+        The number of pings that may go unanswered is adjusted too, so that detecting a dead
+        connection takes about as long as before.
+        """
         options = self._options
         self._interval_s = interval_s
         most = round(options.missed_pings * options.interval_s / interval_s)
         self._most_missed = max(most, min(LEAST_MISSED, options.missed_pings))
 
     def leave_pinging(self, incoming: Connection) -> None:
-        """Skip our own pings while the other side pings us on `incoming`, its connection to us."""
+        """Skip most of our pings for as long as the other member pings us instead.
+
+        `incoming` is the connection that the other member has opened to us.
+        """
         incoming.on_pinged = self._on_pinged
 
     def start(self) -> None:
@@ -176,9 +180,10 @@ class Peer(Channel):
             self.start()
 
     def listen(self) -> Callable[[], bool]:
-        """Send a ping, and return a function that tells whether any data has arrived since.
+        """Send a ping, and return a function that reports whether any data has arrived since.
 
-        That function also returns True after a disconnect, because pending calls then fail anyway.
+        That function also returns True if the connection is down. Pending calls then fail by
+        themselves, so the caller need not detect the silence.
         """
         connection = self.connection
         if connection is None:
@@ -188,7 +193,10 @@ class Peer(Channel):
         return lambda: connection.chunks != before or connection is not self.connection
 
     def remote_expiry(self, timeout_ms: int) -> int:
-        """Return when a request sent now expires on the remote clock (ms), or 0 if disconnected."""
+        """Return the time `timeout_ms` from now, in ms on the remote member's monotonic clock.
+
+        Returns 0 while disconnected.
+        """
         return 0 if self.connection is None else self.connection.remote_expiry(timeout_ms)
 
     async def wait_connected(self, timeout_s: float) -> bool:
@@ -243,10 +251,13 @@ class Peer(Channel):
         if welcome.identity.server_id != self._server_id:
             connection.abort("connected to a different member than expected")
             host, port = self.address
-            raise UnreachableError(f"{host}:{port} is now the address of another member")
+            raise UnreachableError(
+                f"cannot reach the expected member at {host}:{port}, because another member now"
+                " listens at that address"
+            )
 
     def _warn_of(self, error: WireError) -> None:
-        """Log a member's certificate error, unless the previous attempt failed in the same way."""
+        """Log `error` if a certificate problem kept two members from connecting. Skip repeats."""
         is_repeat = str(error) == str(self.problem)
         if isinstance(error, RefusedError) and error.code is RefusalCode.CERTIFICATE:
             if self.credentials.role == PEER and not is_repeat:
@@ -313,11 +324,14 @@ class Peer(Channel):
         if can_skip or connection.ping(self._hooks.on_heard) or arrived:
             self._missed = 0
             return
+        # Count missed pings instead of timing them, so that a suspension of this process is not
+        # blamed on the other side.
         self._missed += 1  # a ping is in flight, and nothing has arrived since the last one
         if self._missed >= self._most_missed:
             connection.abort(f"no response for {self._missed} ping intervals")
 
     def _on_pinged(self, incoming: Connection) -> None:
+        # A side pings only after its last ping was answered, so this shows that both ways work.
         self._is_pinged, connection = True, self.connection
         if connection is None:
             return
