@@ -153,7 +153,7 @@ def test_unsupported_value_is_refused(name: str, value: Any, kind: type) -> None
 @pytest.mark.parametrize("name", ["bytes", "utf8", "json", "msgpack", "arrow", "cloudpickle"])
 def test_decode_refuses_input_that_is_not_bytes(name: str, tmp_path: Path) -> None:
     """decode must not treat an int as a count of zero bytes, or a str as a file name."""
-    with pytest.raises(WrongTypeError, match=f'codec."{name}".: cannot decode None; the key has'):
+    with pytest.raises(WrongTypeError, match=f'codec."{name}".: cannot decode None; check that'):
         codec(name).decode(None)  # type: ignore[arg-type]
     file = tmp_path / "table"
     file.write_bytes(codec("arrow").encode({"n": [1]}))

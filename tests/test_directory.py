@@ -253,10 +253,10 @@ def test_replicas_are_on_distinct_machines_with_two_nodes_each() -> None:
 @pytest.mark.parametrize(
     ("wrong", "words"),
     [
-        (on(THREE, n=4), "n is 4 and 3 machines of the Ray cluster have the label dynamo-ray/mach"),
-        (on(THREE[:1], n=2), "n is 2 and 1 machine of the Ray cluster has the label"),
-        (on(THREE, nodes=2), "n is 3 and 2 nodes are asked for"),
-        (on(THREE[:2], nodes=5), "n is 3 and 2 machines"),
+        (on(THREE, n=4), "but only 3 machines of the Ray cluster have the label dynamo-ray/mach"),
+        (on(THREE[:1], n=2), "but only 1 machine of the Ray cluster has the label"),
+        (on(THREE, nodes=2), "but only 2 nodes were requested"),
+        (on(THREE[:2], nodes=5), "n=3 copies on separate machines, but only 2 machines"),
         (on(THREE, zones=("a", "b")), "set the label dynamo-ray/zone"),
         (on(THREE, weights=(1.0, 2.0)), "2 weights for 3 nodes"),
     ],
@@ -294,7 +294,7 @@ def test_cores_option_gives_one_node_per_core(
     assert len(each("cores").charter("x").members) == 16
     assert len(each(4).charter("x").members) == 4
     assert each("cores", settings={"partitions": 8}).charter("x").settings.partitions == 8
-    with pytest.raises(SettingsError, match="n is 3, but there are only 2 nodes"):
+    with pytest.raises(SettingsError, match="n is 3 .*, but there are only 2 nodes"):
         each(2).charter("x")
 
 
@@ -343,7 +343,7 @@ def test_start_tolerates_some_missing_machines_but_not_all() -> None:
     assert nodes_away(known, THREE[1:], "ray") == ["n1"]
     strangers = [Machine("q", "a", "192.0.2.9")]
     for there in ([], strangers):
-        with pytest.raises(SettingsError, match=r"the data of cluster 'carts' is on x, y, z, and"):
+        with pytest.raises(SettingsError, match=r"cluster 'carts' is on the machines x, y, z, but"):
             nodes_away(known, there, "ray")
 
 

@@ -373,7 +373,7 @@ def test_cluster_file_has_required_settings() -> None:
     assert not files and given["file_mounts"]["~/dynamo_ray"] == "dist"
     assert labels.count(f"$(cat {DATA}/") == 2, "labels must be read from the data disk"
     assert settings_of(head) >= settings_of(workers)
-    assert "NOT TRIED" in text
+    assert "NOT TESTED" in text
 
 
 def pinned_ray() -> str:

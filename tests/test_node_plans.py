@@ -70,7 +70,7 @@ def test_weight_or_zone_of_wrong_type_is_refused() -> None:
             new_member("n6", weight=wrong)
         with pytest.raises(WrongTypeError, match=r"weight is .*; give a number"):
             weighing("n1", wrong)
-    with pytest.raises(WrongTypeError, match="a zone is a name, not 5"):
+    with pytest.raises(WrongTypeError, match="zone must be a string, not 5"):
         zone_among(RING, 5)  # type: ignore[arg-type]
     assert new_member("n6", weight=Decimal("0.5")).weight == 0.5
 

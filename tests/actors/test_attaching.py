@@ -98,7 +98,7 @@ def test_missing_local_ray_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
         raise ConnectionError("Could not find any running Ray instance.")
 
     monkeypatch.setattr(attaching, "canonicalize_bootstrap_address", none)
-    with pytest.raises(ClusterNotFoundError, match="no Ray was started on this machine"):
+    with pytest.raises(ClusterNotFoundError, match="no Ray cluster was started on this"):
         attaching.attach_ray("auto")
 
 
@@ -183,7 +183,7 @@ def test_reason_for_failed_join_is_reported(launched: dict[str, Any], tmp_path: 
     assert another.startswith("RayMismatchError") and "this program has Ray 2.9.9" in another
     grpc = [port for port, host in ports_of(launched).items() if len(host) > 8]
     raylet_s = next(port for port in grpc if port not in launched["address"])
-    assert "another port of Ray" in join(launched, f"127.0.0.1:{raylet_s}", **right)
+    assert "port is probably wrong" in join(launched, f"127.0.0.1:{raylet_s}", **right)
 
 
 def ports_of(ray_info: dict[str, Any]) -> dict[str, str]:

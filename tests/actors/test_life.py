@@ -97,7 +97,7 @@ def test_requested_snapshots_are_taken_under_load(whole: dynamo_ray.Cluster) -> 
     reported = {node.name: node.snapshot for node in whole.status().nodes}
     assert reported == taken
     assert whole.snapshot(30, nodes=["n2"])["n2"]["generation"] > taken["n2"]["generation"]
-    with pytest.raises(dynamo_ray.BadRequestError, match="no node 'n9'; it has n1"):
+    with pytest.raises(dynamo_ray.BadRequestError, match="no node 'n9'; its nodes are n1"):
         whole.snapshot(nodes=["n9"])
 
 

@@ -167,7 +167,7 @@ def test_node_change_without_terminal_requires_yes_option(
         (("add", "--weight", "inf"), "a weight must be finite"),
         (("add", "--weight", "-1"), "greater than or equal to 0"),
         (("add", "a/b"), "cannot be a name"),
-        (("drain", "n9"), "no node 'n9'; there are n1, n2"),
+        (("drain", "n9"), "no node 'n9'; the cluster's nodes are n1, n2"),
         (("remove", "n9"), "no node 'n9'"),
         (("replace", "n9"), "no node 'n9'"),
         (("replace", "n2"), "'n2' is up"),

@@ -343,7 +343,7 @@ def test_data_commands_exit_2_without_data_directory(dr: Command, tmp_path: Path
     (tmp_path / "empty").mkdir()
     for command in ("inspect", "verify", "repair"):
         done = dr("data", command, str(tmp_path / "empty"))
-        assert done.code == 2 and "holds no storage node's directory" in done.err
+        assert done.code == 2 and "holds no storage node's data" in done.err
     assert list((tmp_path / "empty").iterdir()) == []
 
 

@@ -207,7 +207,7 @@ def test_exact_load_keeps_only_first_of_concurrent_values(dr: Command, tmp_path:
     lines = file.read_text().splitlines()
     file.write_text("\n".join(line for line in lines if "e-two" in line or "schema" in line))
     loaded = dr("load", str(file), "--exact")
-    assert loaded.code == 1 and "further concurrent value" in loaded.err
+    assert loaded.code == 1 and "an exact key can hold only one" in loaded.err
     assert dr("get", "e-two", "--exact").out == b"first"
 
 

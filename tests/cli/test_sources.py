@@ -316,7 +316,7 @@ def test_base64_fields_are_decoded(tmp_path: Path) -> None:
     file = ndjson(tmp_path, json.dumps({"key_base64": coded, "value_base64": coded}))
     assert read(file, "key", "value")[0] == {b"\xff": b"\xff"}
     file = ndjson(tmp_path, '{"key": "a", "value_base64": "???"}')
-    assert read(file, "key", "value")[1] == {"line 1": "value_base64 is not base64"}
+    assert read(file, "key", "value")[1] == {"line 1": "the field value_base64 is not valid base64"}
 
 
 # ---- CSV
@@ -1086,10 +1086,12 @@ def test_float32_is_written_with_shortest_digits(tmp_path: Path) -> None:
 def test_nan_key_is_refused(tmp_path: Path) -> None:
     """NaN counts as a missing key. Otherwise all such rows would overwrite each other."""
     file = parquet(tmp_path, {"key": [float("nan"), 1.5, float("nan")], "v": [b"1", b"2", b"3"]})
-    refused = {f"row {row}": "the row has no 'key' value" for row in (1, 3)}
+    refused = {f"row {row}": "the row has no value in the column 'key'" for row in (1, 3)}
     assert read(file, None, "v") == ({b"1.5": b"2"}, refused)
     items, found = read(ndjson(tmp_path, '{"key": NaN}', '{"key": NaN, "v": 1}', '{"key": 2.5}'))
-    assert set(items) == {b"2.5"} and set(found.values()) == {"the row has no 'key' value"}
+    assert set(items) == {b"2.5"} and set(found.values()) == {
+        "the row has no value in the column 'key'"
+    }
 
 
 def test_parquet_nan_becomes_null_with_note(tmp_path: Path) -> None:
@@ -1126,7 +1128,7 @@ def test_parquet_rows_are_read(tmp_path: Path) -> None:
     file = parquet(tmp_path, {"id": [1, 2, None], "v": [b"\xff", b"", b"x"]})
     items, refused = read(file, "id", "v")
     assert items == {b"1": b"\xff", b"2": b""}
-    assert refused == {"row 3": "the row has no 'id' value"}
+    assert refused == {"row 3": "the row has no value in the column 'id'"}
 
 
 def test_whole_parquet_row_can_be_value(tmp_path: Path) -> None:

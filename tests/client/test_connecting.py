@@ -252,7 +252,7 @@ def test_conflicting_name_and_address_options_are_refused(token: str) -> None:
         with pytest.raises(dynamo_ray.BadRequestError, match="coordination must be"):
             connect("carts", **wrong)
     for wrong in ({"coordination": "client"}, {"transport": "ray"}):
-        with pytest.raises(dynamo_ray.BadRequestError, match="need a name"):
+        with pytest.raises(dynamo_ray.BadRequestError, match="by the cluster's name"):
             connect(address="a:1", token=token, **wrong)
 
 
@@ -490,9 +490,9 @@ def test_wrong_certificate_authority_is_explained(
         assert "is stopped" not in str(caught.value)
         return str(caught.value)
 
-    assert refusal().startswith(f"{AUTHORITY}: {path} cannot be read (No such file")
+    assert refusal().startswith(f"{AUTHORITY}: the TLS file {path} cannot be read (No such file")
     path.write_text("none")
-    assert refusal() == f"{AUTHORITY}: {path} has no certificates in PEM format"
+    assert refusal().startswith(f"{AUTHORITY}: {path} has no certificates in PEM format")
     path.write_bytes(trustme.CA().cert_pem.bytes())
     assert refusal().endswith(
         f"{AUTHORITY}={path} requires TLS with that CA, so correct or unset it"

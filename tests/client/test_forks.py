@@ -117,5 +117,5 @@ def test_calls_that_need_ray_are_refused_after_fork() -> None:
     ):
         by_ray.get()
     for end in (attached, started):
-        with pytest.raises(dynamo_ray.ClusterNotFoundError, match="cannot use Ray; start it"):
+        with pytest.raises(dynamo_ray.ClusterNotFoundError, match="cannot use Ray, because"):
             end.get()

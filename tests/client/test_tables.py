@@ -227,16 +227,16 @@ FINE = Dataset({"key": pa.string(), "value": pa.binary(), "n": pa.int64()})
     ("dataset", "given", "words"),
     [
         (None, {}, "takes a Ray Dataset, not NoneType"),
-        (FINE, {"ttl": 1}, "has no option 'ttl'; it has ttl_s, w, strict, timeout_s"),
+        (FINE, {"ttl": 1}, "has no option 'ttl'; its options are ttl_s, w, strict, timeout_s"),
         (FINE, {"ttl_s": "5"}, "ttl_s must be a number of seconds, not str"),
         (FINE, {"timeout_s": 0}, "timeout_s must be above 0"),
         (FINE, {"w": "2"}, "w must be an integer"),
         (FINE, {"strict": "no"}, "strict must be True or False"),
-        (FINE, {"columns": "id"}, "columns takes two names"),
+        (FINE, {"columns": "id"}, "columns must be the names"),
         (FINE, {"columns": ("id", "value")}, "no column 'id'; it has key, value, n"),
-        (FINE, {"columns": ("n", "value")}, "'n' is int64; keys must be text or bytes"),
-        (FINE, {"columns": ("key", "n")}, "'n' is int64; values must be bytes, so convert"),
-        (FINE, {"columns": ("value", "key")}, "'key' is string; values must be bytes"),
+        (FINE, {"columns": ("n", "value")}, "'n' has type int64, but keys must be text"),
+        (FINE, {"columns": ("key", "n")}, "'n' has type int64, but values must be bytes"),
+        (FINE, {"columns": ("value", "key")}, "'key' has type string, but values must be"),
     ],
 )
 def test_invalid_write_options_are_refused_before_dataset_runs(

@@ -140,7 +140,7 @@ def test_replicas_of_key_are_in_all_zones(carts: Machines) -> None:
 
 def test_start_with_more_replicas_than_machines_is_refused(carts: Machines) -> None:
     output = carts.head.refused(f"RAY_ADDRESS={carts.ray} dynamo-ray start more --n 4 --w 3")
-    assert "n is 4 and 3 machines of the Ray cluster have the label" in " ".join(output.split())
+    assert "but only 3 machines of the Ray cluster have the label" in " ".join(output.split())
 
 
 def test_added_node_shares_machine_but_no_replicas_with_its_node(carts: Machines) -> None:

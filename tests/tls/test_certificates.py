@@ -74,7 +74,7 @@ def test_certificate_for_another_address_is_refused(renew: Callable[..., Path]) 
 
 @pytest.mark.parametrize("host", ["0.0.0.0", "::"])
 def test_wildcard_listen_address_is_refused_with_certificates(folder: Path, host: str) -> None:
-    with pytest.raises(CertificateError, match="let members listen on the one"):
+    with pytest.raises(CertificateError, match="listen on the specific address"):
         Certificates(str(folder)).check_address(host)
 
 
@@ -163,7 +163,7 @@ def test_ray_certificate_paths_come_from_environment_variables(
     monkeypatch.delenv("RAY_TLS_CA_CERT", raising=False)
     monkeypatch.setenv("RAY_TLS_SERVER_CERT", str(folder / "tls.crt"))
     monkeypatch.setenv("RAY_TLS_SERVER_KEY", str(folder / "tls.key"))
-    with pytest.raises(CertificateError, match="RAY_TLS_CA_CERT must name"):
+    with pytest.raises(CertificateError, match="lacks RAY_TLS_CA_CERT"):
         files_in(RAY)
     monkeypatch.setenv("RAY_TLS_CA_CERT", str(folder / "ca.crt"))
     assert Certificates(RAY).now().ends

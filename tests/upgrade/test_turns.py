@@ -305,7 +305,7 @@ def test_upgrade_to_unusable_encryption_restarts_no_member(
     with pytest.raises(SettingsError, match='give "secret", "ray"'):
         upgrading.upgrade("carts", dry_run=False, timeout_s=5, encrypt="tls")
     fake.found["n3"] = replace(fake.found["n3"], runs="0.3.0")
-    with pytest.raises(BadRequestError, match=r"^n3 cannot use TLS yet; first upgrade all members"):
+    with pytest.raises(BadRequestError, match=r"^members n3 cannot use TLS yet, .*; first run"):
         upgrading.upgrade("carts", dry_run=False, timeout_s=5, encrypt="/tls")
     assert fake.done == kept == []
 
