@@ -243,8 +243,7 @@ class RayFloor(RayContestant):
         return found
 
     async def put_many(self, mapping: Mapping[bytes, bytes]) -> None:
-        fields = list(mapping), list(mapping.values())
-        await self.answer(self.door.write.remote("put_many", *fields))
+        await self.answer(self.door.write.remote("put_many", list(mapping), list(mapping.values())))
 
     async def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
         found: list[bytes | None] = await self.answer(self.door.read.remote("get_many", keys))

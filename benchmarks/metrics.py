@@ -96,8 +96,15 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=15)
     parser.add_argument("--seconds", type=float, default=300, help="time limit for all rounds")
     options = parser.parse_args()
-    limits = options.keys, options.rounds, options.seconds
-    print("\n".join(told(uvloop.run(compare(options.than.resolve(), *limits)))))
+    print(
+        "\n".join(
+            told(
+                uvloop.run(
+                    compare(options.than.resolve(), options.keys, options.rounds, options.seconds)
+                )
+            )
+        )
+    )
 
 
 if __name__ == "__main__":

@@ -87,8 +87,11 @@ class Served:
         for member in self._charter.members:
             await self.add(member, is_founder=True)
         for i in range(COORDINATORS):
-            args = self._charter, self._secrets, f"c{i + 1}", HOST, self.nodes[-1].view
-            self.coordinators.append(await open_coordinator(*args))
+            self.coordinators.append(
+                await open_coordinator(
+                    self._charter, self._secrets, f"c{i + 1}", HOST, self.nodes[-1].view
+                )
+            )
         records = [one.record for one in self.coordinators if one.record is not None]
         credentials = client_credentials(client_token(self._secrets[0]))
         session = Session([(record.host, record.port) for record in records], credentials)
@@ -104,8 +107,9 @@ class Served:
         """Start a node and wait until it is connected. Only a founder starts with slots."""
         known = self.nodes[0].view if self.nodes else View()
         data_dir = str(self._folder / member.name)
-        args = self._charter, self._secrets, member, data_dir, HOST, known, is_founder
-        server = await open_node(*args)
+        server = await open_node(
+            self._charter, self._secrets, member, data_dir, HOST, known, is_founder
+        )
         self.nodes.append(server)
         for one in self.nodes:
             one.learn(server.view)

@@ -79,8 +79,16 @@ class Shape:
             if per_machine_text and per_machine_text.isdecimal()
             else per_machine_text
         )
-        rest = self.node_memory or "", per_machine, self.encrypt or ""
-        return StartArguments(settings, self.nodes, zones, (), machines, *rest)
+        return StartArguments(
+            settings,
+            self.nodes,
+            zones,
+            (),
+            machines,
+            self.node_memory or "",
+            per_machine,
+            self.encrypt or "",
+        )
 
 
 @dataclass(frozen=True, slots=True)

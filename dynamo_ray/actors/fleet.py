@@ -97,8 +97,9 @@ def create_node(
     ClusterExistsError if the actor already exists.
     """
     where, founding = placement.pinned(member.machine), {**place.founding(), "first_start": is_new}
-    args = where, founding, row_of(member), data_dir, host
-    return create(place.charter.name, NODE, member.name, *args)
+    return create(
+        place.charter.name, NODE, member.name, where, founding, row_of(member), data_dir, host
+    )
 
 
 def create_coordinator(place: Place, name: str, machines: Sequence[Machine], host: str = "") -> Any:

@@ -195,8 +195,9 @@ class _Batch(NamedTuple):
     states: list[bytes]
 
     def part(self, rows: slice) -> _Batch:
-        columns = self.keys[rows], self.partitions[rows], self.states[rows]
-        return _Batch(self.owners, self.epoch, *columns)
+        return _Batch(
+            self.owners, self.epoch, self.keys[rows], self.partitions[rows], self.states[rows]
+        )
 
 
 class _Restoring:

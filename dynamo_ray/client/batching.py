@@ -155,8 +155,14 @@ class Batch:
                 columns, weight = tuple(zip(*[row for row, _, _ in awaited], strict=True)), 0
             futures = [future for _, future, _ in awaited]
             self._in_flight += 1
-            callbacks = partial(self._on_answer, futures), partial(_is_awaited, futures)
-            self._sender.send(columns, self._options, awaited[0][2], *callbacks, weight)
+            self._sender.send(
+                columns,
+                self._options,
+                awaited[0][2],
+                partial(self._on_answer, futures),
+                partial(_is_awaited, futures),
+                weight,
+            )
         if self._waiting:
             self._hold()
             if self._timer is None:

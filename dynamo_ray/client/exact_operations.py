@@ -109,8 +109,9 @@ class ExactWrites(OperationKind):
     def error_of(self, failure: Failure) -> DynamoError:
         """Convert the failure of one write to the exception that its caller receives."""
         if failure.code == Code.UNKNOWN:
-            details = failure.required, failure.received, True, failure.text
-            return OperationTimeoutError(*details, MAYBE_DONE)
+            return OperationTimeoutError(
+                failure.required, failure.received, True, failure.text, MAYBE_DONE
+            )
         if failure.code == Code.EXPIRED:
             return ForgottenError(0, 0, False, failure.text)
         return error_of_key(failure, True, self._settings.limits, self._traffic.retry_after_s)

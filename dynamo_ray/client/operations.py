@@ -179,9 +179,16 @@ class OperationKind(ABC):
     ) -> Request:
         """Continue on the slow path an operation that the fast path has sent but cannot finish."""
         columns = tuple(zip(row))
-        request = self.message(columns, options), self.weight(columns), options.timeout_s, sent_at
         settle = partial(settle_one, self._settle, future)
-        return self._traffic.resume(channel, *request, settle, lambda row: not future.done())
+        return self._traffic.resume(
+            channel,
+            self.message(columns, options),
+            self.weight(columns),
+            options.timeout_s,
+            sent_at,
+            settle,
+            lambda row: not future.done(),
+        )
 
     def left_s(self, since: float, timeout_s: float) -> float:
         return self._traffic.left_s(since, timeout_s)
@@ -282,8 +289,9 @@ class OperationKind(ABC):
         return results
 
     def error_of(self, failure: Failure) -> DynamoError:
-        details = self.is_write, self._settings.limits, self._traffic.retry_after_s
-        return error_of_key(failure, *details)
+        return error_of_key(
+            failure, self.is_write, self._settings.limits, self._traffic.retry_after_s
+        )
 
     def error_of_request(self, refused: Refused) -> DynamoError:
         quorum = self._settings.w if self.is_write else self._settings.r
@@ -360,10 +368,17 @@ class _Part:
         if self.is_late:
             self._on_answer(self._kind.unsent(self._since), True)
         else:
-            details = self._options, self._since, self._on_answer
             awaits: Awaits = lambda row: not self.results.done()  # noqa: E731
             # Skip the deduplication in GetOperations.send: these keys are already distinct.
-            OperationKind.send(self._kind, self._columns, *details, awaits, self.weight)
+            OperationKind.send(
+                self._kind,
+                self._columns,
+                self._options,
+                self._since,
+                self._on_answer,
+                awaits,
+                self.weight,
+            )
 
     def _on_answer(self, reply: Any, is_last: bool) -> None:
         if is_last and not self.results.done():

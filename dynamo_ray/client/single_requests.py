@@ -62,9 +62,14 @@ class SingleRequests:
 
     def _create_courier(self, connection: Connection, channel: Any) -> Any:
         loop = self._traffic.loop
-        callbacks = partial(self._begin, connection, channel), partial(self._hand_over, connection)
         self._channels[connection] = channel
-        courier = self._compiled(connection, loop, runtime.monotonic, *callbacks)
+        courier = self._compiled(
+            connection,
+            loop,
+            runtime.monotonic,
+            partial(self._begin, connection, channel),
+            partial(self._hand_over, connection),
+        )
         connection.interceptor = courier
         return courier
 
@@ -112,6 +117,10 @@ class SingleRequests:
         channel = self._channels[connection]
         is_put, row, options, future, call, sent_at = pending
         request = self._kinds[is_put].resume(channel, row, options, future, sent_at)
-        callbacks = partial(request.on_reply, channel), partial(request.on_failure, channel)
         left_s = max(0.0, self._traffic.left_s(sent_at, options.timeout_s))
-        connection.await_call(call, *callbacks, left_s + STRAGGLER_S)
+        connection.await_call(
+            call,
+            partial(request.on_reply, channel),
+            partial(request.on_failure, channel),
+            left_s + STRAGGLER_S,
+        )

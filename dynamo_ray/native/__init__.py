@@ -189,9 +189,16 @@ def compiled_coordinator(routing: RoutingContext) -> Any:
     if compiled is None:
         return None
     settings, limits = routing.settings, routing.settings.limits
-    bounds = limits.key_bytes, limits.value_bytes, limits.batch_keys, limits.batch_bytes
-    usual = settings.times.linger_s, settings.r, settings.w
-    return compiled.Front(*routing.contexts.sealing, *bounds, *usual)
+    return compiled.Front(
+        *routing.contexts.sealing,
+        limits.key_bytes,
+        limits.value_bytes,
+        limits.batch_keys,
+        limits.batch_bytes,
+        settings.times.linger_s,
+        settings.r,
+        settings.w,
+    )
 
 
 def compiled_node(node: Node, settings: Settings) -> CompiledNode | None:

@@ -293,9 +293,15 @@ class ClientFrames:
         if now >= expires or not machine.allows_fast_path(connection, now):
             return None
         deadline = min(expires, now + self._server.settings.times.timeout_max_s)
-        times = deadline, now, self._wall_ms
         begun = FastPathRequest(
-            self._server.to(connection, call), None, is_put, connection, *times, weight
+            self._server.to(connection, call),
+            None,
+            is_put,
+            connection,
+            deadline,
+            now,
+            self._wall_ms,
+            weight,
         )
         machine.on_begun(begun)
         self._server.requests += 1

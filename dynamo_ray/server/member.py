@@ -96,8 +96,9 @@ class Member:
             encrypt=encrypt,
         )
         self._chance = runtime.chance()
-        callbacks = self.learn, self.on_told
-        self._gossip = Gossiping(view, self.peers, self._accepted, self._chance, *callbacks)
+        self._gossip = Gossiping(
+            view, self.peers, self._accepted, self._chance, self.learn, self.on_told
+        )
         self._tasks = OrderedSet[asyncio.Task[None]]()
         self._closing = False
         self._turn: FlushScheduler | None = None

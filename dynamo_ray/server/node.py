@@ -601,9 +601,20 @@ async def open_node(
         host, port = await server.open(host, before.port if before else 0, identity)
     except PortInUseError:
         host, port = await server.open(host, 0, identity)
-    who = incarnation, FIRST_REVISION, member.node, NODE_ROLE, member.name
     place = (before.zone, before.weight) if before else (member.zone, member.weight)
-    server.join(MemberRecord(*who, host, port, *place, member.machine))
+    server.join(
+        MemberRecord(
+            incarnation,
+            FIRST_REVISION,
+            member.node,
+            NODE_ROLE,
+            member.name,
+            host,
+            port,
+            *place,
+            member.machine,
+        )
+    )
     if not server.incarnation:
         server.renew()
     return server

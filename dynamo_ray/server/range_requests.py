@@ -82,8 +82,11 @@ class RangeRequests:
                 pages = await self._pages(request, effects, until, machine.suffices)
                 effects = machine.on_pages(pages)
         span = effects[0]
-        counts = span.received, span.incomplete, span.old
-        answer(RangeDone(span.keys, span.end, span.last, needed, *counts))
+        answer(
+            RangeDone(
+                span.keys, span.end, span.last, needed, span.received, span.incomplete, span.old
+            )
+        )
 
     async def _pages(
         self,

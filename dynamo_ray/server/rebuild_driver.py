@@ -34,8 +34,11 @@ class RebuildDriver:
     def on_tick(self, unreachable: frozenset[bytes], now: float) -> None:
         node, replica = self._server.node, self._server.node.replica
         if replica.in_doubt:
-            what = node.to_prove, replica.owned, unreachable, now, node.was_quiet
-            self._perform(self._machine.on_tick(*what))
+            self._perform(
+                self._machine.on_tick(
+                    node.to_prove, replica.owned, unreachable, now, node.was_quiet
+                )
+            )
 
     def on_ring(self, ring: Ring) -> None:
         self._machine.on_ring(ring)

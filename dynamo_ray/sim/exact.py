@@ -159,8 +159,13 @@ class ExactProgram(Program):
             if first.kind is Kind.GET:
                 return [await exact.get(first.key, timeout_s=self.timeout_s)]
             if len(keys) > 1:
-                columns = [one.value for one in operations], [one.condition for one in operations]
-                writes = Writes(first.kind, keys, *columns, first.ttl_ms)
+                writes = Writes(
+                    first.kind,
+                    keys,
+                    [one.value for one in operations],
+                    [one.condition for one in operations],
+                    first.ttl_ms,
+                )
                 return await exact._write_many(writes, self.timeout_s)
             row = first.key, first.value, int(first.kind), first.condition, first.ttl_ms
             return [await exact._write(row, self.timeout_s, is_repeated=self.repeats > 0)]

@@ -169,8 +169,9 @@ class CoordinatorHost(Host):
         cluster = self.cluster
         view = merge_views(cluster.first_view, cluster.view())
         old = [one.port for one in view.coordinators() if one.name == self.name]
-        args = cluster.charter, [cluster.secret], self.name, self.name
-        return await open_coordinator(*args, view, old[0] if old else 0)
+        return await open_coordinator(
+            cluster.charter, [cluster.secret], self.name, self.name, view, old[0] if old else 0
+        )
 
     async def close(self, server: CoordinatorServer) -> None:
         await server.leave(self.cluster.settings.times.timeout_s)
@@ -203,8 +204,15 @@ class NodeHost(Host):
     async def open(self) -> NodeServer:
         cluster = self.cluster
         is_first = self.is_founder and not self.has_started and not self.is_damaged
-        args = cluster.charter, [cluster.secret], self.member, f"/{self.name}", self.name
-        return await open_node(*args, self.founding, is_first)
+        return await open_node(
+            cluster.charter,
+            [cluster.secret],
+            self.member,
+            f"/{self.name}",
+            self.name,
+            self.founding,
+            is_first,
+        )
 
     def join(self, view: View) -> None:
         """Start this node as a new member of an existing cluster, whose current view is `view`."""

@@ -212,8 +212,9 @@ class Run:
         work = self.prefixes
         if not work.clients:
             return ()
-        found = work.pages, work.silent, self.plan.partitions
-        return on_prefixes(self.history, self.exact.history, *found)
+        return on_prefixes(
+            self.history, self.exact.history, work.pages, work.silent, self.plan.partitions
+        )
 
     def _breach(self, rule: str, text: str) -> None:
         self.history.breach(rule, self.cluster.now_us, text)

@@ -132,8 +132,9 @@ def encode_columns(columns: Columns) -> bytes:
     key = _lay_out(keys)
     state = _lay_out(states)
     hint = _lay_out([one or None for one in hints]) if any(hints) else _all_nulls(rows)
-    sizes = len(key.content), len(state.content), len(hint.content)
-    head = _head(rows, *sizes, state.nulls, hint.nulls)
+    head = _head(
+        rows, len(key.content), len(state.content), len(hint.content), state.nulls, hint.nulls
+    )
     parts: list[bytes | memoryview] = [head, places, PADDING[len(places) & 7]]
     for _, bits, ends, content in (key, state, hint):
         parts += bits, PADDING[len(bits) & 7], ends, PADDING[len(ends) & 7]

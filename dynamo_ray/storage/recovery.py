@@ -356,10 +356,16 @@ class Replay:
         if self._judge is not None or self._native is None:
             return at, 0, 0
         found = self.found
-        place = content, at, self._owner.seed, number, found.position, self.covered
-        most = stop or NO_STOP, FRAMES_A_RUN
         frames, records, end, position, last = self._filling.replay(
-            self._native.replay, *place, *most
+            self._native.replay,
+            content,
+            at,
+            self._owner.seed,
+            number,
+            found.position,
+            self.covered,
+            stop or NO_STOP,
+            FRAMES_A_RUN,
         )
         if frames:
             self.ends_closed = False

@@ -294,8 +294,14 @@ class AcceptingHandshake:
             reason = "authentication failed: the key is wrong, or the message was altered"
             raise RefusedError(RefusalCode.WRONG_TOKEN, reason)
         max_frame_bytes = max(max_frame_bytes, STRANGER_FRAME_BYTES)
-        knows = self._hello[8:9] == [1], self._hello[9:10] == [1]
-        self.outcome = Admitted(self._role, reading_ms, self._challenge[2], max_frame_bytes, *knows)
+        self.outcome = Admitted(
+            self._role,
+            reading_ms,
+            self._challenge[2],
+            max_frame_bytes,
+            self._hello[8:9] == [1],
+            self._hello[9:10] == [1],
+        )
         ids = self._identity
         fields = [ids.cluster_id, ids.server_id, ids.incarnation, now_ms, self._max_frame_bytes]
         mac = _mac(self._key, b"accepting", self._hello, self._challenge, proof, fields)

@@ -172,8 +172,15 @@ class PutRequest(RowResults):
     def _mint(self, rows: list[int], partitions: list[int]) -> Mint:
         message = self._message
         if len(rows) == len(message.keys):
-            columns = message.values, self._clocks, message.put_ids, message.ttls_ms
-            return Mint(message.keys, partitions, *columns, again=message.options.again)
+            return Mint(
+                message.keys,
+                partitions,
+                message.values,
+                self._clocks,
+                message.put_ids,
+                message.ttls_ms,
+                again=message.options.again,
+            )
         return Mint(
             [message.keys[row] for row in rows],
             partitions,

@@ -42,8 +42,14 @@ class Request:
         if self._left or self._is_answered:
             return None
         self._is_answered = True
-        ends = self._ends, self._versions, self._values, self._left_ms
-        return ExactDone(*ends, self._clock, tuple(sorted(self._failures)))
+        return ExactDone(
+            self._ends,
+            self._versions,
+            self._values,
+            self._left_ms,
+            self._clock,
+            tuple(sorted(self._failures)),
+        )
 
 
 class PendingOperation:

@@ -188,9 +188,18 @@ def _record(row: Iterable[Any]) -> MemberRecord:
         raise ValueError(
             f"invalid view: member {name!r} has weight {weight!r}; expected a finite number >= 0"
         )
-    since = _bytes(incarnation), _number(revision), _bytes(member)
-    place = str(zone), float(weight), str(machine)
-    return MemberRecord(*since, role, str(name), str(host), port, *place)
+    return MemberRecord(
+        _bytes(incarnation),
+        _number(revision),
+        _bytes(member),
+        role,
+        str(name),
+        str(host),
+        port,
+        str(zone),
+        float(weight),
+        str(machine),
+    )
 
 
 def _number(raw: Any) -> int:
