@@ -151,13 +151,16 @@ class Deployment:
         day.censuses = {name: census_of(root) for name, root in roots.items()}
         for name in roots:
             day.resources[f"tasks of {name}"] = len(asyncio.all_tasks(self.processes[name]))
+        disk_bytes = []
         for name, computer in self.computers.items():
             files = [file for _, file in computer.disk._files()]
             day.resources[f"files of {name}"] = len(files)
-            day.resources[f"KiB on the disk of {name}"] = sum(len(f.content) for f in files) >> 10
+            disk_bytes.append(sum(len(file.content) for file in files))
             node = self.servers[name].node
             day.copies += sum(map(len, node.replica.maps))
             day.copies += sum(bool(key) for of in node.exact.registers.maps for key in of)
+        # The size of one disk varies widely with the time of the node's last snapshots.
+        day.resources["KiB on the fullest disk"] = max(disk_bytes) >> 10
         day.resources["connections"] = len(self.network._streams)
         day.resources["timers"] = sum(not entry.cancelled() for *_, entry in self.world._timers)
 
