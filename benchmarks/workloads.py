@@ -12,7 +12,7 @@ import gc
 import itertools
 import random
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from time import perf_counter
 from typing import Protocol
 
@@ -230,8 +230,3 @@ async def compare(
                     taken = await measure(contestant, workload, space, seconds, idle)
                     results.setdefault((workload.name, contestant.name), []).append(taken)
     return results
-
-
-def shortened(workloads: Sequence[Workload], share: float) -> list[Workload]:
-    """Return copies of the workloads with their call counts scaled by `share`, for a quick run."""
-    return [replace(w, calls=max(w.in_flight, int(w.calls * share))) for w in workloads]

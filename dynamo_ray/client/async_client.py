@@ -413,7 +413,7 @@ class AsyncClient:
         """
         from dynamo_ray.client.staleness import measured
 
-        return await measured(self, timeout_of(for_s))
+        return await measured(self, timeout_of(for_s, "for_s"))
 
     async def ask(self, kind: int, fields: Sequence[Any]) -> list[Any]:
         """Send an administrative request, such as status, to a coordinator; return the reply."""

@@ -259,13 +259,13 @@ def bool_of(name: str, given: Any) -> bool:
     raise WrongTypeError(f"{name} must be True or False, not {' '.join(repr(given).split())}")
 
 
-def timeout_of(timeout_s: float) -> float:
+def timeout_of(timeout_s: float, name: str = "timeout_s") -> float:
     """Validate a `timeout_s` argument and return it as a float. Raises BadRequestError."""
     # Add a microsecond, so that an explicit time-out never equals the default. traffic.py must tell
     # them apart, because only an explicit time-out includes the time spent in the queue.
-    wanted_s = seconds_of("timeout_s", timeout_s)
+    wanted_s = seconds_of(name, timeout_s)
     if not 0 < wanted_s < 3600:
-        raise BadRequestError(f"timeout_s must be above 0 and below 3600, not {timeout_s}")
+        raise BadRequestError(f"{name} must be above 0 and below 3600, not {timeout_s}")
     return wanted_s + 1e-6
 
 

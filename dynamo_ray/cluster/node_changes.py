@@ -104,12 +104,12 @@ def settle(name: str, timeout_s: float, moved: Moved = nobody, forced: bool = Fa
     _wait_while(remaining, timeout_s)
 
 
-def _wait_while(remaining: Callable[[], str], timeout_s: float) -> None:
+def _wait_while(remaining: Callable[[], str], timeout_s: float, spent_s: float = 0.0) -> None:
     """Poll `remaining` until it returns "". Raises TimeoutError with its last message."""
     began = time.monotonic()
     while copies := remaining():
         passed_s = time.monotonic() - began
-        if passed_s > timeout_s:
+        if spent_s + passed_s > timeout_s:
             raise TimeoutError(
                 f"the node change did not finish within {timeout_s:g} s ({copies}); copying"
                 " continues in the background"
@@ -338,7 +338,7 @@ class NodeChanges:
                 return ""
             return f"{name} still holds copies for other nodes"
 
-        _wait_while(remaining, timeout_s - (time.monotonic() - began))
+        _wait_while(remaining, timeout_s, spent_s=time.monotonic() - began)
         node = member_of(observe(self.name)[0].ring, name).node
         fleet.publish(self.name, View(ends={node: b""}))
         time.sleep(1.0)  # let the node redirect late requests to the new owners

@@ -31,7 +31,7 @@ def taken(held: bytes | None, record: bytes) -> bytes:
 
 
 def taken_into(held: bytes | None, record: bytes) -> tuple[bytes, bool]:
-    """Apply a log record to the state `held`. Return (new state, whether a version was removed)."""
+    """Apply a log record to `held`. Return (new state, whether versions may have been removed)."""
     if held is None:
         return state_in(record), False
     if not is_delta(record):
