@@ -149,7 +149,6 @@ async def restore(
 
 
 def inside_of(name: str) -> Inside:
-    """Look up a running cluster through Ray; return a handle that holds the cluster's secret."""
     from dynamo_ray.cluster.lifecycle import inside
     from dynamo_ray.profiles import load_profile
 

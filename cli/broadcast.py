@@ -1,7 +1,4 @@
-"""Serves the live monitoring page from a background thread while the demo runs.
-
-The page is available before the cluster has started, and shows each step of the demo.
-"""
+"""Serves the live monitoring page from a background thread while the demo runs."""
 
 from __future__ import annotations
 
@@ -38,7 +35,6 @@ class Broadcast:
             self._service.watch.notes.append((time.time(), sentence))
 
     def end(self, sentence: str) -> None:
-        """Show the closing message `sentence` on the demo's page. Later calls are ignored."""
         if self._service is not None and not self._service.watch.ended:
             self._service.watch.ended = sentence
 
@@ -59,7 +55,6 @@ class Broadcast:
             self.is_ready.set()
 
     async def _open(self) -> tuple[Session, str]:
-        """Wait until the cluster has started, connect, and return the session and client token."""
         from dynamo_ray.cluster.connecting import Way, open_with_token
         from dynamo_ray.profiles import load_profile
 

@@ -178,11 +178,7 @@ class KeyRecorder:
     async def put_many(
         self, items: Mapping[bytes, bytes], *, contexts: Mapping[bytes, bytes], **terms: Any
     ) -> None:
-        """Write the items, and record the keys that were written, for the count of duplicates.
-
-        Keys in `contexts` are not recorded: their values are added as siblings and overwrite
-        nothing.
-        """
+        # Keys in `contexts` are not recorded, because they add siblings and overwrite nothing.
         from dynamo_ray.errors import BatchError
 
         new = items.keys() - contexts.keys()
@@ -272,7 +268,6 @@ def _raise_incomplete(tally: Tally, skipped: int, dry_run: bool, name: str = "")
 
 
 def stopped_meanwhile(name: str) -> str:
-    """Return an error message if the named cluster has been stopped, otherwise an empty string."""
     from dynamo_ray.profiles import is_kept, load_profile, missing
 
     return missing(name) if name and is_kept(name) and load_profile(name) is None else ""
@@ -445,7 +440,6 @@ def _pages(
 
 
 async def _scan_exact(connection: Connection, prefix: bytes) -> AsyncIterator[list[ExactRow]]:
-    """Yield batches of the exact keys that start with `prefix`, with their values."""
     from dynamo_ray.core.reading.listing import ExactRow
 
     rows: list[ExactRow] = []
@@ -460,10 +454,6 @@ async def _scan_exact(connection: Connection, prefix: bytes) -> AsyncIterator[li
 
 
 def _dump_rows(page: sweep.Rows, counts: dict[str, int]) -> list[dict[str, Any]]:
-    """Convert a page of keys and their states to dump rows, one per unexpired value.
-
-    Also adds the page's keys, values and bytes to the totals in `counts`.
-    """
     from dynamo_ray.client.results import shown_at
 
     now_ms = time.time_ns() // 1_000_000

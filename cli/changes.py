@@ -208,8 +208,6 @@ def _show_giving(left: int, giving: list[dict[str, Any]]) -> None:
 
 
 class _Bar(render.Progress):
-    """A progress bar for slot moves. 100 % is the highest number of pending moves seen so far."""
-
     _total = 0
 
     def moved(self, left: int, size: int) -> None:

@@ -56,16 +56,6 @@ def start(
 
 
 def _name_to_start(folder: Path | None) -> str:
-    """Choose the name of the cluster to start, when the user gave `start` no name.
-
-    The first rule that applies decides:
-
-    1. $DYNAMO_RAY_CLUSTER, if it is set.
-    2. If `folder` is given: the cluster stored in that directory, or "default" if there is none.
-    3. "default", if a cluster of that name exists.
-    4. The user's only cluster, or only stopped cluster.
-    5. "default".
-    """
     from dynamo_ray.cluster.running import profile_of_running
     from dynamo_ray.profiles import cluster_in, known_clusters
 
@@ -142,10 +132,6 @@ def _start(
 
 
 def _is_up(profile: Profile) -> bool:
-    """Return whether the cluster is running.
-
-    If `start` launched a Ray instance for the cluster, only that instance is checked.
-    """
     from dynamo_ray.cluster.running import has_ray, is_over
 
     return has_ray(profile) if profile.ray.get("started_here") else not is_over(profile)
@@ -171,7 +157,6 @@ def _normalised(address: str) -> str:
 
 
 def _plan(name: str, arguments: StartArguments, folder: Path) -> str:
-    """Validate the arguments of `start`, and return a summary of the cluster to be started."""
     from dynamo_ray.cluster.directory import check_start, encryption_in
 
     arguments = arguments.plain()
@@ -222,7 +207,6 @@ def _start_members(
 def _start_with_ray(
     name: str, folder: Path, begin: Callable[[str], None], old: Profile | None
 ) -> None:
-    """Launch a background Ray instance and start the cluster on it. Stop both if either fails."""
     from dynamo_ray.cluster import running
     from dynamo_ray.profiles import Profile, load_profile, note_start, remove_profile, save_profile
 
@@ -320,7 +304,6 @@ def stop(target: Target, change: Change, name: str | None = NAME, as_json: bool 
 
 
 def _name_to_stop(target: Target) -> str | None:
-    """Return the name of the cluster to stop, or None if several exist and none is running."""
     from dynamo_ray.cluster.running import unfinished_clusters
     from dynamo_ray.errors import ClusterNotFoundError
     from dynamo_ray.profiles import known_clusters
@@ -342,7 +325,6 @@ def _is_stopped(name: str) -> bool:
 
 
 def _remove_leftovers(name: str) -> None:
-    """Clean up after a cluster that died: stop its Ray processes and delete its saved profile."""
     from dynamo_ray.cluster import running
     from dynamo_ray.profiles import load_profile, load_stopped, remove_profile
 
@@ -393,10 +375,7 @@ def _check_gone(profile: Profile | None, error: DynamoError) -> None:
 
 
 def _release_ray(name: str, instance: dict[str, Any]) -> None:
-    """Stop the Ray instance launched for cluster `name`, unless another cluster still uses it.
-
-    In that case, the other cluster becomes responsible for stopping the instance.
-    """
+    """Stop the Ray instance launched for cluster `name`, unless another cluster still uses it."""
     from dynamo_ray.cluster import running
     from dynamo_ray.cluster.running import hand_on
 
@@ -423,7 +402,6 @@ def _report_stopped(name: str, message: str, as_json: bool, ray_ended: object = 
 
 
 def attached(target: Target) -> Cluster:
-    """Attach to the target cluster through Ray, and return its administrative handle."""
     from dynamo_ray.profiles import load_profile
 
     name = name_of(target)
@@ -455,10 +433,6 @@ def _ray_address(profile: Profile | None) -> str | None:
 
 
 def reach_ray(profile: Profile | None) -> str | None:
-    """Prepare to connect to the Ray instance in a cluster's saved `profile`.
-
-    Sets up Ray's authentication token, if any. Returns Ray's address, or None if it is unknown.
-    """
     from dynamo_ray.cluster import running
 
     if profile and "token_path" in profile.ray:

@@ -37,10 +37,6 @@ def _size(count: int | None) -> str:
 
 
 async def _row(name: str, changing: str | None) -> dict[str, Any]:
-    """Return a cluster's row in the output of `dynamo-ray clusters`.
-
-    `changing` is "starting" or "stopping" while the cluster is doing so, and otherwise None.
-    """
     from dynamo_ray.errors import BadRequestError
     from dynamo_ray.profiles import data_dir_of, is_held, is_kept, load_profile, mount_missing
 
@@ -88,7 +84,6 @@ async def _is_reachable(addresses: list[str], token: str) -> bool:
 
 
 def size_of(folder: Path) -> int:
-    """Return the disk space used by the files under `folder`, ignoring files that disappear."""
     total = 0
     for parent, _, names in os.walk(folder):
         for name in names:

@@ -39,8 +39,6 @@ LONE_RETURN = (
 
 
 class Dialect(NamedTuple):
-    """A CSV delimiter, and whether to skip the spaces that follow it (`is_spaced`)."""
-
     delimiter: str
     is_spaced: bool = False
 
@@ -183,7 +181,6 @@ class CsvSource(TextSource):
         return item
 
     def _open(self) -> tuple[RowReader, list[str]]:
-        """Find the header, and return a reader for the data rows and the column names."""
         lines = self._lines()
         first, skipped = next(lines, ""), 0
         if declared := EXCEL.fullmatch(first):
@@ -233,12 +230,6 @@ class CsvSource(TextSource):
             yield line if len(line) < self._text.most else line + self._text.rest_of(line)
 
     def _reader(self, lines: Callable[[], Iterator[str]]) -> RowReader:
-        """Return a row reader for `lines`, detecting the delimiter unless the user specified one.
-
-        A delimiter is recognised by splitting the header and finding the key and value columns in
-        it.
-        """
-
         def tried(dialect: Dialect) -> RowReader:
             reader = RowReader(lines(), self._text, dialect)
             if reader.fault and not reader.header:
@@ -288,7 +279,6 @@ class CsvSource(TextSource):
 
 
 def _parse_delimiter(text: str) -> Dialect:
-    """Parse the value of --delimiter: `tab`, or one character optionally followed by a space."""
     character, is_spaced = NAMED_DELIMITERS.get(text.lower(), text[:1]), text[1:] == " "
     if (
         len(character) != 1

@@ -1,8 +1,4 @@
-"""The `demo` command, which runs a two-minute demonstration on a temporary cluster.
-
-This module starts and removes the cluster; story.py has the steps. The cluster gets a temporary
-directory and its own Ray instance, which are always removed unless the demo gets SIGKILL.
-"""
+"""The `demo` command, which runs a two-minute demonstration on a temporary cluster."""
 
 from __future__ import annotations
 
@@ -105,11 +101,6 @@ def _summary(measures: Measures) -> str:
 
 @contextmanager
 def _environment(keep: bool, narrator: Narrator) -> Iterator[Path]:
-    """Yield a temporary directory for the demo, and isolate the demo from the user's clusters.
-
-    Within the block, environment variables point dynamo-ray at that directory. On exit, they are
-    restored, and the directory is deleted unless `keep` is true.
-    """
     folder = Path(tempfile.mkdtemp(prefix="dynamo-ray-demo-"))
     before = dict(os.environ)
     for name in FOREIGN:
@@ -168,7 +159,6 @@ def _start_command() -> str:
 
 
 def _end(starting: subprocess.Popen[bytes]) -> None:
-    """Wait for the `start` subprocess to exit, then stop the Ray instance that it launched."""
     from dynamo_ray.cluster import running
     from dynamo_ray.profiles import load_profile
 

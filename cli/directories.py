@@ -243,7 +243,6 @@ def repair(folder: Directory, change: Change, as_json: bool = JSON) -> None:
 
 
 def _lines(place: Place, acts: list[Act]) -> list[str]:
-    """Format a repair plan as lines of text, grouping snapshot files that get the same action."""
     groups: dict[str, list[Act]] = {}
     for act in acts:
         folder = act.path.rpartition("/")[0]

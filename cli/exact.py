@@ -52,11 +52,7 @@ async def holds(client: AsyncClient, key: str, exact: bool, timeout_s: float) ->
 
 
 async def other(client: AsyncClient, key: str, exact: bool, timeout_s: float) -> str:
-    """Return advice to append to a "key not found" message, or "" if there is none.
-
-    Exact and ordinary keys have separate namespaces. If the key exists in the one that the user did
-    not choose, the advice is to add or omit --exact.
-    """
+    """Return advice to append to a "key not found" message, or "" if there is none."""
     if not await holds(client, key, not exact, timeout_s):
         return ""
     if exact:
@@ -67,7 +63,6 @@ async def other(client: AsyncClient, key: str, exact: bool, timeout_s: float) ->
 async def deleted(
     client: AsyncClient, key: str, exact: bool, timeout_s: float, was_there: bool | None
 ) -> str:
-    """Return the message to print after a delete. `was_there` is whether the key had a value."""
     name, elsewhere = render.quoted(key), await other(client, key, exact, timeout_s)
     return (f"{name} held nothing" if was_there is False else f"deleted {name}") + elsewhere
 
@@ -154,10 +149,7 @@ class ExactWriter:
 
 @contextmanager
 def refusal_as_json(key: str, as_json: bool) -> Iterator[None]:
-    """Report a ConditionFailedError from the block as JSON, if `as_json` is true, and re-raise.
-
-    The JSON shows the key's current version and value.
-    """
+    """Report a ConditionFailedError from the block as JSON, if `as_json` is true, and re-raise."""
     from dynamo_ray.errors import ConditionFailedError
 
     try:

@@ -26,8 +26,6 @@ class Exit(IntEnum):
 
 
 class Ending(NamedTuple):
-    """A command's exit code, and the message to print on stderr (`sentence`, may be empty)."""
-
     code: Exit
     sentence: str = ""
 
@@ -53,7 +51,8 @@ def ending_of(error: BaseException) -> Ending | None:
     if isinstance(error, KeyboardInterrupt) or isinstance(error.__cause__, KeyboardInterrupt):
         return Ending(Exit.INTERRUPTED, "interrupted")
     if type(error).__module__.partition(".")[0] == "ray":
-        return Ending(Exit.CANNOT_CONNECT, f"Ray: {_first_line(error)}")
+        first_line = (str(error).strip().splitlines() or [type(error).__name__])[0]
+        return Ending(Exit.CANNOT_CONNECT, f"Ray: {first_line}")
     code = _code_of(error)
     if code is not None and type(error).__module__ == "builtins" and isinstance(error, OSError):
         return Ending(code, _format_os_error(error))
@@ -100,7 +99,3 @@ def _cwd_exists() -> bool:
         return bool(os.getcwd())
     except FileNotFoundError:
         return False
-
-
-def _first_line(error: BaseException) -> str:
-    return (str(error).strip().splitlines() or [type(error).__name__])[0]

@@ -43,11 +43,7 @@ class Form:
 
 
 class Source:
-    """An input of `load`, such as a file or folder. Iterate over it once to get its items.
-
-    `done` and `total` measure progress, in bytes or rows; `total` is 0 if unknown. `notes` maps
-    each warning to the number of rows that it applies to.
-    """
+    """An input of `load`, such as a file or folder. Iterate over it once to get its items."""
 
     def __init__(self, total: float) -> None:
         self.total = total
@@ -63,8 +59,6 @@ class Source:
 
 
 class TextSource(Source):
-    """Base class for text inputs of `load` (CSV and JSON). Progress is measured in bytes."""
-
     def __init__(self, text: Text, columns: Columns, bounds: Bounds) -> None:
         super().__init__(text.opened.total)
         self._text, self._columns, self._bounds = text, columns, bounds
@@ -74,10 +68,7 @@ class TextSource(Source):
         return self._text.opened.done
 
     def again(self, command: str, options: dict[str, str]) -> str:
-        """Return a shell pipeline that filters this file through `command` and then loads it.
-
-        The pipeline repeats the user's `load` options, overridden by `options`.
-        """
+        """Return a shell pipeline that filters this file through `command` and then loads it."""
         text, columns = self._text, self._columns
         steps = ["gzip -dc"] * text.opened.is_gzip
         if not text.encoding.startswith("utf-8"):
@@ -96,10 +87,6 @@ class TextSource(Source):
 
 
 def open_source(path: Path, form: Form | None, columns: Columns, bounds: Bounds) -> Source:
-    """Open a file, a folder or stdin as input for `load`.
-
-    The file format is detected automatically unless `form` names one.
-    """
     form = form or Form()
     if form.encoding is not None:
         check_encoding(form.encoding)
@@ -151,8 +138,6 @@ def _detect_format(head: bytes) -> str | None:
 
 
 class Folder(Source):
-    """Yields one item per regular file in a folder. The key is the file's relative path."""
-
     def __init__(self, folder: Path, bounds: Bounds, skip: frozenset[str] = frozenset()) -> None:
         lengths = [length for _, _, length, _ in _walk(folder, skip)]
         if not lengths:

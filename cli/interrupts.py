@@ -52,7 +52,6 @@ def signals_interrupt() -> AbstractContextManager[None]:
 
 
 def signals_ignored() -> AbstractContextManager[None]:
-    """Ignore SIGINT, SIGTERM and SIGHUP within the block. Use it only for brief cleanup."""
     return _handled(signal.SIG_IGN, signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 

@@ -58,10 +58,6 @@ class Bounds:
     prefix: bytes = b""
 
     def problem(self, key: bytes, length: int) -> str:
-        """Check `key` and the `length` of its value against the size limits.
-
-        Returns an error message, or "" if both are valid.
-        """
         if not key:
             return "the key is empty"
         key_length = len(self.prefix + key)
@@ -102,10 +98,7 @@ class Columns:
         return replace(self, key=key, value=self.value and _match_column(self.value, names))
 
     def check_unique(self, names: Sequence[str]) -> None:
-        """Raise UsageError if the header `names` has duplicates and whole rows are stored as JSON.
-
-        The column names become the keys of a JSON object, so they must be unique.
-        """
+        """Raise UsageError if `names` has duplicate columns and whole rows are stored as JSON."""
         name, times = Counter(filter(None, names)).most_common(1)[0] if any(names) else ("", 1)
         if times > 1 and self.value is None:
             raise UsageError(
@@ -168,11 +161,7 @@ class Repeated:
 
 
 class Converter:
-    """Converts input rows to key-value items, and counts the resulting warnings in `notes`.
-
-    If `keeps_bytes` is true, text that cannot be decoded is stored as the original bytes. Otherwise
-    the row is rejected with the message "the row contains <undecodable>".
-    """
+    """Converts input rows to key-value items, and counts the resulting warnings in `notes`."""
 
     def __init__(
         self,
@@ -216,7 +205,6 @@ class Converter:
         return Item(self._bounds.prefix + key, value, is_beside, expiry_ms)
 
     def _cell(self, row: dict[str, Any], column: str, is_key: bool = False) -> bytes:
-        """Convert a cell to bytes: text to UTF-8, numbers and structures to JSON."""
         found = row.get(column)
         if isinstance(found, str):
             text = found
@@ -269,7 +257,6 @@ class Converter:
             return self._verbatim_json(value)
 
     def _verbatim_json(self, value: Any) -> str:
-        """Serialise a value as JSON, keeping numbers as written, with null for NaN or infinity."""
         if isinstance(value, Number):
             return value.text
         if isinstance(value, float) and not math.isfinite(value):
@@ -300,7 +287,6 @@ def _is_whole_column(found: Any) -> bool:
 
 
 def _to_text(value: Any) -> str:
-    """Convert a value that JSON cannot represent to text, such as base64 or an ISO date."""
     if isinstance(value, Repeated):
         raise ValueError(str(value))
     if isinstance(value, Number):
@@ -315,7 +301,6 @@ def _to_text(value: Any) -> str:
 
 
 def _duration(value: timedelta) -> str:
-    """Format a duration like `str(timedelta)`, adding the nanoseconds of a pandas Timedelta."""
     text = str(timedelta(value.days, value.seconds, value.microseconds))
     rest = getattr(value, "nanoseconds", 0)
     return f"{text if value.microseconds else f'{text}.000000'}{rest:03}" if rest else text

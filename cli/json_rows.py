@@ -76,11 +76,7 @@ class Decoder(json.JSONDecoder):
 
 
 class JsonSource(TextSource):
-    """A JSON input of `load`, which yields one item per JSON object.
-
-    In NDJSON, a line with a syntax error is skipped. In a JSON document, reading stops at the
-    error.
-    """
+    """A JSON input of `load`, which yields one item per JSON object."""
 
     def __init__(self, text: Text, columns: Columns, bounds: Bounds) -> None:
         super().__init__(text, columns, bounds)
@@ -109,7 +105,6 @@ class JsonSource(TextSource):
             self._text.close()
 
     def _is_document(self, line: str) -> bool:
-        """Return whether the first `line` of a file begins a JSON document rather than NDJSON."""
         if line.lstrip()[:1] == "[" or line.strip() == "{":
             return True
         with suppress(ValueError, RecursionError):
@@ -129,7 +124,6 @@ class JsonSource(TextSource):
             yield Refusal(where, TOO_DEEP)
 
     def _document(self, number: int, text: str) -> Iterator[Given]:
-        """Yield an item for each object of a JSON document, reading the file incrementally."""
         limit, line_end = self._text.most, self._text.line_end
         at, depth, at_eof = 0, 0, False
         while True:
@@ -203,7 +197,6 @@ class JsonSource(TextSource):
         return columns
 
     def _advice(self, row: dict[str, Any], name: str) -> str:
-        """Return advice on how to load a file whose first object lacks the key field `name`."""
         inner = list(row.values())
         is_table = {"columns", "data"} <= row.keys() or {"schema", "data"} <= row.keys()
         if is_table or (len(inner) > 1 and all(_has(one, name) for one in inner)):
@@ -232,5 +225,4 @@ def _skip_separators(text: str, at: int) -> int:
 
 
 def _on_one_line(text: str) -> str:
-    """Reformat JSON text onto one line, leaving numbers and strings unchanged."""
     return LAID_OUT.sub(lambda part: part[1] or (f"{part[2]} " if part[2] else ""), text)

@@ -1,8 +1,7 @@
 """The `lock` command, which runs a command under a cluster-wide lock, like flock(1).
 
-The lock is an exact key with a TTL. It is acquired by a put-if-absent, renewed after each third of
-the TTL, and deleted when the command exits. If renewal fails, the command is terminated before the
-lock can expire and pass to another process.
+The lock is an exact key with a TTL. If its renewal fails, the command is terminated before the lock
+can expire and pass to another process.
 
 This process never overestimates the time left: it starts counting the TTL before it sends a
 request, whereas the key's owners start when they receive it. Its timer also keeps running while the
@@ -170,10 +169,6 @@ class Lease:
         return True
 
     async def _hold(self, version: int, max_s: float) -> None:
-        """Acquire or renew the lock for a full TTL, with a write that is conditional on `version`.
-
-        `version` is the expected version number of the lock's key, or 0 if the lock should be free.
-        """
         from dynamo_ray.errors import ConditionFailedError, OperationTimeoutError
 
         timeout_s = min(self._timeout_s, max_s)
@@ -252,7 +247,6 @@ async def _spawn(argv: Sequence[str], has_group: bool) -> asyncio.subprocess.Pro
 
 @contextmanager
 def _signals_forwarded(send: Callable[[int], None], has_group: bool) -> Iterator[None]:
-    """Within the block, forward SIGINT, SIGTERM and SIGHUP to the command by calling `send`."""
     loop = asyncio.get_running_loop()
     handled = [signum for signum in FORWARDED if signal.getsignal(signum) != signal.SIG_IGN]
     for signum in handled:

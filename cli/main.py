@@ -56,7 +56,6 @@ CALLED_HERE |= {"import": "load", "export": "dump", "create": "start", "init": "
 
 class _Suggesting:
     def resolve_command(self: Any, ctx: Any, args: list[str]) -> Any:
-        """Look up a subcommand. If it belongs to another tool (`ls`), suggest our equivalent."""
         if here := CALLED_HERE.get(args[0]):
             ctx.fail(f"No such command {args[0]!r}. Did you mean {here!r}?")
         return super().resolve_command(ctx, args)  # type: ignore[misc]
@@ -145,7 +144,6 @@ def _show_version() -> None:
 
 
 def run(arguments: Sequence[str] | None = None) -> NoReturn:
-    """Run the command line, then exit the process. Errors are printed on stderr."""
     try:
         args = list(sys.argv[1:] if arguments is None else arguments)
         _prepare_streams()
@@ -162,10 +160,6 @@ def run(arguments: Sequence[str] | None = None) -> NoReturn:
 
 
 def _prepare_streams() -> None:
-    """Open /dev/null in place of any closed standard stream, and set the encoding of stdout.
-
-    Output to a pipe or file is always UTF-8, whatever the locale.
-    """
     # If the shell closed a stream (`>&-`), a socket could otherwise reuse its file descriptor.
     for number, name in enumerate(("stdin", "stdout", "stderr")):
         if getattr(sys, name) is None:
@@ -201,7 +195,6 @@ def _report_error(error: BaseException) -> int:
 
 
 def _exit(code: Any) -> NoReturn:
-    """Flush stdout and exit with `code`. A broken pipe is not treated as an error."""
     try:
         sys.stdout.flush()
     except BrokenPipeError:

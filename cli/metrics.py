@@ -53,7 +53,6 @@ async def metrics(
 
 
 def listening_at(given: str) -> tuple[str, int]:
-    """Parse `HOST:PORT` or `PORT` into (host, port). The host defaults to 127.0.0.1."""
     host, _, port = given.strip().rpartition(":")
     if not (port.isascii() and port.isdigit() and int(port) < 65_536) or any(
         map(str.isspace, host)
@@ -75,7 +74,6 @@ def opener(target: Target) -> Opens:
 
 
 def own_token() -> str:
-    """Return the validated value of $DYNAMO_RAY_WATCH_TOKEN, or an empty string if it is unset."""
     token = os.environ.get(TOKEN_VARIABLE, "").strip()
     if token and not re.fullmatch(r"[A-Za-z0-9._~-]{16,}", token):
         raise UsageError(
@@ -97,7 +95,6 @@ async def _print(target: Target) -> None:
 
 
 async def watch_token(target: Target) -> str:
-    """Return the token that remote clients need to access the metrics and the live page."""
     from dynamo_ray.cluster.connecting import open_with_token
     from dynamo_ray.watch.access import token_for
 
@@ -110,7 +107,6 @@ async def watch_token(target: Target) -> str:
 
 
 async def _serve(target: Target, host: str, port: int) -> None:
-    """Serve the metrics over HTTP until SIGTERM or SIGINT, even if the cluster is not up yet."""
     import asyncio
 
     from dynamo_ray.errors import ClusterNotFoundError

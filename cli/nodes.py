@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from . import render
 from .cluster import attached
 from .exits import CommandError, Exit
@@ -31,11 +29,8 @@ def snapshot(
     else:
         for name, one in sorted(taken.items()):
             if name not in failed:
-                render.show(f"{name}: {_describe(one)}")
+                written = f"{one['records']:,} records, {render.size(one['bytes'])}"
+                render.show(f"{name}: {written}, in {one['seconds']:.1f} s")
     if failed:
         reasons = "; ".join(f"{name}: {taken[name]['problem']}" for name in failed)
         raise CommandError(Exit.FAILED if len(failed) == len(taken) else Exit.DEGRADED, reasons)
-
-
-def _describe(one: dict[str, Any]) -> str:
-    return f"{one['records']:,} records, {render.size(one['bytes'])}, in {one['seconds']:.1f} s"

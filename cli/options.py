@@ -47,14 +47,12 @@ def argument(help: str, default: Any = None, empty: bool = False, **settings: An
 
 
 def running_clusters(incomplete: str) -> list[str]:
-    """Return the names of running clusters that start with `incomplete`, for shell completion."""
     from dynamo_ray.profiles import list_profiles
 
     return [name for name in list_profiles() if name.startswith(incomplete)]
 
 
 def known_clusters(incomplete: str) -> list[str]:
-    """Shell completion: return running and stopped clusters whose names start with `incomplete`."""
     from dynamo_ray.profiles import known_clusters as known
 
     return [name for name in known() if name.startswith(incomplete)]
@@ -158,7 +156,6 @@ class _StrictArguments:
     may_be_empty: frozenset[str] = frozenset()
 
     def parse_args(self: Any, ctx: Any, args: list[str]) -> list[str]:
-        """Reject unknown options and empty values, then parse the arguments as usual."""
         parser = self.make_parser(ctx)
         # Refuse unknown options here, because the parser ignores them to allow negative numbers.
         parser.ignore_unknown_options = False
@@ -302,11 +299,6 @@ def _options_of(group: type) -> list[inspect.Parameter]:
 
 
 def _build_group(group: type, values: dict[str, Any], defaults: Any) -> Any:
-    """Build the option dataclass `group` from the parsed command-line `values`.
-
-    `defaults` holds the --cluster, --address and --token that were given before the subcommand.
-    They apply unless they are given again after it.
-    """
     options = group(**{one.name: values.pop(one.name) for one in fields(group)})
     if group is Target and isinstance(defaults, Target):
         missing = {f.name for f in fields(group) if getattr(options, f.name) is None}

@@ -44,8 +44,6 @@ EXACT_SCHEMA = pa.schema(
 
 
 class ParquetSource(Source):
-    """Yields one item per row of a Parquet file, reading a few hundred rows at a time."""
-
     def __init__(self, opened: Opened, columns: Columns, bounds: Bounds) -> None:
         if not opened.head.startswith(MAGIC):  # check before copying a pipe to a temporary file
             raise CommandError(Exit.FAILED, f"{opened.name} cannot be read: not a Parquet file")
@@ -109,10 +107,7 @@ def _check_zones(name: str, kind: pa.DataType) -> None:
 
 
 def _rows(batch: pa.RecordBatch) -> Iterator[dict[str, Any] | Exception]:
-    """Yield each row of a record batch as a dict.
-
-    For a row that Python cannot represent, such as a date in the year 12000, yield the exception.
-    """
+    # If Python cannot represent a row, such as a date in the year 12000, yield the exception.
     try:
         columns = [_cells(column) for column in batch.columns]
     except (ValueError, OverflowError) as error:
@@ -128,11 +123,8 @@ def _rows(batch: pa.RecordBatch) -> Iterator[dict[str, Any] | Exception]:
 
 
 def _cells(column: pa.Array) -> list[Any]:
-    """Convert an Arrow column to a list of Python values.
-
-    Times with nanoseconds become strings, because Python's types cannot hold them. 32-bit floats
-    keep their shortest decimal form: 0.1, not 0.10000000149011612.
-    """
+    # Times with nanoseconds become strings, because Python's types cannot hold them.
+    # 32-bit floats keep their shortest decimal form: 0.1, not 0.10000000149011612.
     as_text = _replace_float32(column.type, pa.string())
     if as_text != column.type:
         column = column.cast(as_text).cast(_replace_float32(column.type, pa.float64()))
@@ -151,10 +143,7 @@ def _cells(column: pa.Array) -> list[Any]:
 
 
 def _replace_float32(kind: pa.DataType, instead: pa.DataType) -> pa.DataType:
-    """Return the Arrow type `kind` with every float32 in it replaced by `instead`.
-
-    Also changes the time zone "utc" to "UTC", so that it can be looked up.
-    """
+    # This also changes the time zone "utc" to "UTC", so that it can be looked up.
     types = pa.types
     if types.is_timestamp(kind) and (kind.tz or "").upper() == "UTC":
         return pa.timestamp(kind.unit, "UTC")
@@ -183,8 +172,6 @@ def _with_nanoseconds(one: datetime | time, rest: int) -> str:
 
 
 class ParquetSink:
-    """Writes a dump to a Parquet file, with one row group per call of `write`."""
-
     def __init__(self, path: Path, exact: bool = False) -> None:
         self._schema = schema = EXACT_SCHEMA if exact else SCHEMA
         self._writer = pq.ParquetWriter(path, schema, compression="zstd", write_page_checksum=True)

@@ -151,7 +151,6 @@ def _sample(found: Sequence[bytes]) -> str:
 async def _delete(
     space: Any, found: Sequence[bytes], options: dict[str, Any]
 ) -> dict[bytes, DynamoError]:
-    """Delete the keys in batches, and return a mapping from each failed key to its error."""
     from dynamo_ray.errors import BatchError
 
     failures: dict[bytes, DynamoError] = {}

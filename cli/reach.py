@@ -1,7 +1,4 @@
-"""Connects to the cluster selected by `--cluster`, `--address` and `--token`.
-
-Ray is only needed to look up a cluster name for which this user has no saved profile.
-"""
+"""Connects to the cluster selected by `--cluster`, `--address` and `--token`."""
 
 from __future__ import annotations
 
@@ -22,8 +19,6 @@ TOKEN_VARIABLE = "DYNAMO_RAY_TOKEN"
 
 
 class Connection(NamedTuple):
-    """A connected client, and the credentials for sending requests directly to members."""
-
     client: AsyncClient
     credentials: Any
 
@@ -34,7 +29,6 @@ class Connection(NamedTuple):
 
 
 def way_to(target: Target) -> Way:
-    """Resolve the command-line options to a cluster's name, addresses and client token."""
     from dynamo_ray.cluster.connecting import Way, parse_addresses
     from dynamo_ray.profiles import load_profile
 
@@ -50,7 +44,6 @@ def way_to(target: Target) -> Way:
 
 
 def name_of(target: Target) -> str:
-    """Return the cluster name from --cluster or $DYNAMO_RAY_CLUSTER, or the only running one."""
     from dynamo_ray.cluster.running import only_cluster
 
     return target.cluster or only_cluster()
@@ -58,10 +51,7 @@ def name_of(target: Target) -> str:
 
 @asynccontextmanager
 async def connected(target: Target, members_only: bool = False) -> AsyncIterator[Connection]:
-    """Yield a connection to the target cluster, and close it on exit.
-
-    If `members_only` is true, connecting succeeds even if no coordinator is up.
-    """
+    """Yield a connection to the target cluster, and close it on exit."""
     from dynamo_ray.cluster.connecting import credentials_of, open_with_token
 
     client, token = await open_with_token(way_to(target), members_only)
@@ -72,10 +62,6 @@ async def connected(target: Target, members_only: bool = False) -> AsyncIterator
 
 
 def _token_for(target: Target, addresses: list[str]) -> str:
-    """Return the client token from the saved profile of the target cluster.
-
-    The profile is selected by --cluster if that was given, and otherwise by `addresses`.
-    """
     from dynamo_ray.profiles import list_profiles, load_profile
 
     for name in [target.cluster] if target.cluster else list_profiles():

@@ -1,8 +1,4 @@
-"""Formats the command line's output: tables, colours, sizes and progress bars.
-
-Data goes to stdout; messages and progress go to stderr. Colours and progress bars are used only on
-terminals, and NO_COLOR is honoured (no-color.org).
-"""
+"""Formats the command line's output: tables, colours, sizes and progress bars."""
 
 from __future__ import annotations
 
@@ -40,7 +36,6 @@ def styled(text: str, style: str, stream: TextIO | None = None) -> str:
 
 
 def say(text: str = "", style: str = "") -> None:
-    """Print a human-readable message on stderr, clearing any progress bar first."""
     Progress.clear()
     shown = text.encode(errors="backslashreplace").decode()  # a file's name may not be valid text
     print(styled(shown, style, sys.stderr) if style else shown, file=sys.stderr, flush=True)
@@ -48,8 +43,6 @@ def say(text: str = "", style: str = "") -> None:
 
 @contextmanager
 def log_printed(log: str) -> Iterator[None]:
-    """Within the block, print the messages of the logger named `log` on stderr."""
-
     class Printer(logging.Handler):
         def emit(self, record: logging.LogRecord) -> None:
             say(record.getMessage(), "dim")
@@ -128,21 +121,18 @@ def _aligned(
 
 
 def size(count: float) -> str:
-    """Format a byte count, for example as `11.2 MB`."""
     from dynamo_ray.watch.formatting import size as formatted
 
     return formatted(count)
 
 
 def duration(seconds: float) -> str:
-    """Format a rounded duration, for example as `40 s`, `12 min` or `3 h 20 min`."""
     from dynamo_ray.watch.formatting import duration as formatted
 
     return formatted(seconds)
 
 
 def as_text(value: bytes) -> dict[str, str]:
-    """Return `{"utf8": text}` if `value` is valid UTF-8, otherwise `{"base64": encoded}`."""
     try:
         return {"utf8": value.decode()}
     except UnicodeDecodeError:
@@ -150,7 +140,6 @@ def as_text(value: bytes) -> dict[str, str]:
 
 
 def named(name: str, value: bytes) -> dict[str, str]:
-    """Return `{name: text}` if `value` is valid UTF-8, otherwise `{name + "_base64": encoded}`."""
     try:
         return {name: value.decode()}
     except UnicodeDecodeError:
@@ -158,7 +147,6 @@ def named(name: str, value: bytes) -> dict[str, str]:
 
 
 def quoted(key: str) -> str:
-    """Quote a key for a message; bytes that are not UTF-8 are shown as `\\xff`."""
     try:
         key.encode()
     except UnicodeEncodeError:

@@ -144,7 +144,6 @@ def _planner_of(add: Sequence[str], remove: Sequence[str], replace: Sequence[str
 
 
 def _parse_new_member(text: str, placed: Ring) -> Member:
-    """Parse the NAME[:ZONE[:WEIGHT]] of `ring plan --add` into a member with a dummy node id."""
     from dynamo_ray.cluster.node_plans import zone_among
     from dynamo_ray.core.membership.ring import Member
     from dynamo_ray.profiles import check_name
@@ -163,7 +162,6 @@ def _parse_new_member(text: str, placed: Ring) -> Member:
 
 
 def _replacement(text: str, placed: Ring) -> tuple[str, Member]:
-    """Parse OLD:NEW into the old node's name and a new member with the same zone and weight."""
     from dataclasses import replace as changed
 
     from dynamo_ray.profiles import check_name
@@ -183,7 +181,6 @@ def _placeholder_id(name: str) -> bytes:
 
 
 def _described(planned: Plan, status: Status) -> dict[str, Any]:
-    """Convert a planned membership change to a dict for display, estimating the bytes to move."""
     from dynamo_ray.cluster.node_plans import living
     from dynamo_ray.core.membership.ring import by_name
 

@@ -25,7 +25,6 @@ DEGRADED = "fewer owners than R answered; this is what they and stand-ins hold"
 
 
 async def get(reading: Reading, quorum: Quorum, target: Target, exact: bool, as_json: bool) -> None:
-    """Print every key that starts with `reading.prefix`, with its value."""
     prefix, every = reading.prefix or "", reading.every
     options = {} if exact else {"r": reading.r}
     is_empty, is_degraded, ambiguous = True, False, 0
@@ -63,10 +62,6 @@ async def get(reading: Reading, quorum: Quorum, target: Target, exact: bool, as_
 
 
 def _show(key: bytes, values: Sequence[bytes]) -> int:
-    """Print a `key<TAB>value` line for each value, and return the number of ambiguous lines.
-
-    A line is ambiguous to a script if the key contains a tab or newline, or the value a newline.
-    """
     if sys.stdout.isatty():
         name = prefixes.printable(key)
         width = max(LEAST_CELLS, shutil.get_terminal_size().columns - len(name) - 2)

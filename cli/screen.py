@@ -1,8 +1,4 @@
-"""Renders the screen of `dynamo-ray top` as lines of text that fit a terminal.
-
-From top to bottom, the screen shows a health summary, graphs of the request rate and latency, a
-table of members, and recent events. The graphs and members share a time axis of up to two minutes.
-"""
+"""Renders the screen of `dynamo-ray top` as lines of text that fit a terminal."""
 
 from __future__ import annotations
 
@@ -23,7 +19,6 @@ SHOWN_S, SHORTEST_S, LATE_S = 120.0, 30.0, 2.0
 BLOCKS = "▁▂▃▄▅▆▇█"
 SIGNS = {"good": ("●", "green"), "heals": ("◆", "cyan"), "warn": ("▲", "yellow")}
 TROUBLE = ("✖", "red")
-# The character and style that represent each member state on the time axis.
 UP, GONE = ("━", "dim"), (" ", "")
 TRACKS = {"up": UP, "left": GONE, "removed": GONE, "down": ("╳", "red"), "silent": ("╳", "red")}
 OTHER = ("╱", "yellow")
@@ -67,7 +62,6 @@ def _known(format_number: Callable[[float], str], name: str) -> Callable[[Row], 
 
 
 def latency(seconds: float) -> str:
-    """Format a latency: `0.42 ms`, `7.3 ms`, `214 ms`, `1.2 s`."""
     if seconds >= 0.9995:
         return f"{seconds:.1f} s"
     ms = seconds * 1000
@@ -216,7 +210,6 @@ def _logs(numbers: Sequence[float | None]) -> list[float | None]:
 
 
 def _sparkline(numbers: Sequence[float | None], least: float | None = None) -> str:
-    """Return a sparkline with one character per number, and a space for each None."""
     known = [number for number in numbers if number is not None]
     if not known:
         return ""
@@ -230,7 +223,6 @@ def _sparkline(numbers: Sequence[float | None], least: float | None = None) -> s
 
 
 def _visible_members(members: Sequence[Row], height: float) -> list[Row]:
-    """Return the members to show in `height` lines, preferring unhealthy ones if not all fit."""
     if len(members) <= height:
         return list(members)
     order = sorted(members, key=lambda row: (row.state == "up", not row.odd))

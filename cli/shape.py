@@ -16,8 +16,6 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """The `start` options for a new cluster's size, quorums, durability, memory and encryption."""
-
     PANEL = "Shape"
 
     nodes: int | None = option(
@@ -66,7 +64,6 @@ class Shape:
     )
 
     def arguments(self, machines: Sequence[Machine] = ()) -> StartArguments:
-        """Convert these options to the arguments for starting a cluster on `machines`."""
         from dynamo_ray.cluster.directory import StartArguments
 
         names = ("n", "r", "w", "partitions", "durability")

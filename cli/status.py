@@ -63,11 +63,6 @@ async def status(
 
 
 async def _fetch_status(connection: Connection) -> tuple[Status, dict[int, int]]:
-    """Return the cluster status, and a histogram of how many copies of partitions are readable.
-
-    For example, {3: 60, 2: 4} means that 60 partitions have three owners that answer reads, and 4
-    have two.
-    """
     known = await connection.status()
     placed = connection.client.session.placement().ring
     names = {member.node: member.name for member in placed.members}
@@ -217,7 +212,6 @@ def _remarks(known: Status, copies: dict[int, int]) -> list[str]:
 
 
 def _advice(nodes: Sequence[NodeStatus]) -> Iterator[str]:
-    """Yield each distinct node warning once, prefixed with the nodes that report it."""
     reporters: dict[str, list[str]] = {}
     for node in nodes:
         for warning in node.advice:
@@ -261,7 +255,6 @@ def _names_by_encryption(known: Status) -> dict[bool, list[str]]:
 
 
 def _trouble(known: Status, node: NodeStatus) -> str:
-    """Return why a node is down, or "" if the reason is unknown or the node is not down."""
     from dynamo_ray.restarts import trouble
 
     if node.state != "down":

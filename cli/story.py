@@ -1,8 +1,5 @@
 """The steps of the demo, and their measurements.
 
-The demo loads a folder and kills a node a third of the way through. After the node has recovered,
-it verifies every value by SHA-256, then merges two concurrent updates to a shopping cart.
-
 A single writer sends one request at a time and never retries, so the measured pauses and failures
 are those that a user would see.
 """
@@ -74,10 +71,7 @@ class Measures:
 
 
 class Narrator:
-    """Prints the steps of the demo on stderr, each with the time since the demo began.
-
-    `tell` only prints a message. `do` also shows it on the demo's web page.
-    """
+    """Prints the steps of the demo on stderr, each with the time since the demo began."""
 
     def __init__(self, begun: float) -> None:
         self._started = begun
@@ -106,7 +100,6 @@ class Story:
         self.measures = Measures()
 
     async def play(self) -> Measures:
-        """Run all steps of the demo and return the measurements."""
         client = await self._connect()
         watcher: asyncio.Task[None] | None = None
         try:
@@ -121,7 +114,6 @@ class Story:
         return self.measures
 
     async def _load(self, client: AsyncClient) -> asyncio.Task[None]:
-        """Load all files, killing a node partway through. Return the task that monitors it."""
         source = Folder(self._folder, Bounds(), SKIPPED)
         self._narrator.do(f"loading {self._folder}, {render.size(source.total)}")
         progress = render.Progress("loading", source.total)
@@ -279,7 +271,6 @@ class Story:
                 self.measures.lost += 1
 
     async def _shop(self, client: AsyncClient) -> None:
-        """Update one shopping cart from two clients concurrently, then merge the siblings."""
         from dynamo_ray.resolvers import union_of_sets
 
         other = await self._connect()

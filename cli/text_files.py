@@ -1,7 +1,4 @@
-"""Opens a file or standard input for `load`, decompressing gzip and decoding text.
-
-Text is read as UTF-8, unless it has a byte-order mark or the user specifies an encoding.
-"""
+"""Opens a file or standard input for `load`, decompressing gzip and decoding text."""
 
 from __future__ import annotations
 
@@ -98,8 +95,6 @@ class _Counted(io.RawIOBase):
 
 
 class Opened:
-    """An open binary input (a file or stdin), which is decompressed if it is gzipped."""
-
     def __init__(self, path: Path) -> None:
         self._path = path
         self.name = "the standard input" if path == STANDARD_INPUT else str(path)
@@ -238,10 +233,6 @@ def check_encoding(name: str) -> None:
 
 
 def _encoding_of(head: bytes) -> str | None:
-    """Detect a file's encoding from its first bytes, or return None if they do not reveal it.
-
-    Recognises byte-order marks, and the zero bytes in UTF-16 text that has no such mark.
-    """
     for mark, name in MARKS:
         if head.startswith(mark):
             return name
@@ -254,6 +245,5 @@ def _same_family(one: str, other: str) -> bool:
 
 
 def _line_end(head: bytes, encoding: str) -> str:
-    """Detect the line terminator from the first line: CR (as on old Macs) or LF."""
     newline = re.search("[\r\n]+", QUOTED.sub("", head.decode(encoding, errors="ignore")))
     return "\r" if newline and "\n" not in newline[0] else "\n"

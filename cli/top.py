@@ -1,8 +1,4 @@
-"""The `top` command, which shows a cluster's state in the terminal and refreshes it every second.
-
-The terminal is restored on exit and on Ctrl-Z. If stdout is not a terminal, the state is printed
-once. screen.py does the drawing.
-"""
+"""The `top` command, which shows a cluster's state in the terminal and refreshes it each second."""
 
 from __future__ import annotations
 
@@ -88,7 +84,6 @@ async def _poll(collector: Collector, history: History, draw: Callable[[], None]
 def _full_screen(
     console: Console, history: History, ended: asyncio.Event
 ) -> Iterator[Callable[[], None]]:
-    """Switch the terminal to full-screen mode, and yield a function that redraws the screen."""
     from rich.live import Live
     from rich.text import Text
 
@@ -99,7 +94,6 @@ def _full_screen(
         live.update(Text("\n").join(lines or [Text("Asking the members …")]), refresh=True)
 
     def suspend() -> None:
-        """Handle Ctrl-Z: give the terminal back to the shell until this process continues."""
         live.stop()
         keyboard.give_back()
         os.kill(os.getpid(), signal.SIGSTOP)
@@ -117,8 +111,6 @@ def _full_screen(
 
 
 class _Keyboard:
-    """A context manager that reads key presses without echo, and sets `ended` on q or Escape."""
-
     def __init__(self, ended: asyncio.Event) -> None:
         self._ended = ended
         self._before: list[Any] = []

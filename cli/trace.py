@@ -34,7 +34,6 @@ class Traces:
         self.tell = self._requests.append if is_wanted else None
 
     def as_json(self) -> dict[str, Any]:
-        """Remove the collected traces and return `{"traces": […]}`, or `{}` if tracing is off."""
         if self.tell is None:
             return {}
         traces = [one.to_dict() for one in self._requests]

@@ -54,7 +54,6 @@ async def ui(
 
 
 def _open_in_browser(link: str) -> bool:
-    """Open `link` in a desktop browser, and return whether that succeeded."""
     has_desktop = any(map(os.environ.get, ("DISPLAY", "WAYLAND_DISPLAY")))
     if sys.platform == "linux" and not has_desktop:  # a text browser would take over the terminal
         return False
@@ -64,10 +63,7 @@ def _open_in_browser(link: str) -> bool:
 async def served(
     stack: AsyncExitStack, opens: Opens, place: tuple[str, int] | None = None, token: str = ""
 ) -> Service:
-    """Start the web server of the monitoring page, which runs until `stack` is closed.
-
-    It listens at `place` (host, port), or on a free port of localhost if `place` is None.
-    """
+    """Start the web server of the monitoring page, which runs until `stack` is closed."""
     from dynamo_ray.errors import BadRequestError
     from dynamo_ray.watch.site import serving
 

@@ -2,10 +2,6 @@
 
 On loopback, a malicious web page could read the data by DNS rebinding. To prevent that, the `Host`
 header must be `localhost` or an IP address.
-
-Clients send the token as `Authorization: Bearer TOKEN`, or open a link with `?token=TOKEN`, which
-sets a cookie. The token is an HMAC derived from the cluster's token, so it stays the same across
-restarts and grants access only to this server.
 """
 
 from __future__ import annotations
@@ -23,6 +19,7 @@ PURPOSE = b"dynamo_ray: look at the cluster"
 
 
 def token_for(cluster_token: str) -> str:
+    # A derived token stays the same across restarts, and grants access only to this server.
     return hmac.new(cluster_token.strip().encode(), PURPOSE, sha256).hexdigest()[:32]
 
 
@@ -34,11 +31,7 @@ def is_loopback(host: str) -> bool:
 
 
 class Access:
-    """Decides which HTTP requests the monitoring server may serve.
-
-    Requests must present `token`, unless the server listens on loopback (`is_local`). An empty
-    `token` matches no request.
-    """
+    """Decides which HTTP requests the monitoring server may serve."""
 
     def __init__(self, is_local: bool, token: str = "") -> None:
         self.token = token

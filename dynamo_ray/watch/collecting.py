@@ -1,8 +1,7 @@
 """Collects the status of all members repeatedly, over persistent connections.
 
 Each poll has a deadline, and each member has at most one request in flight. A member that misses
-the deadline is reported as `silent`, or as `down` if its port accepts no connections. Each poll
-also fetches one member's view, so that joining and leaving members are noticed quickly.
+the deadline is reported as `silent`, or as `down` if its port accepts no connections.
 """
 
 from __future__ import annotations
@@ -78,7 +77,6 @@ class Collector:
         return placement
 
     def _connect_to(self, records: list[MemberRecord]) -> dict[str, _MemberConnection]:
-        """Return a connection for each member, replacing those whose address has changed."""
         before, self._connections = self._connections, {}
         for record in records:
             member = before.get(record.name)
@@ -91,6 +89,7 @@ class Collector:
         return self._connections
 
     def _query_view(self, members: list[_MemberConnection]) -> None:
+        # Each poll fetches a view, so that joining and leaving members are noticed quickly.
         # Rotate through the members, because any one of them may be cut off from the others.
         self._turn += 1
         connection = members[self._turn % len(members)].connection
@@ -119,11 +118,6 @@ class _MemberConnection:
         return self._querying
 
     def answer(self) -> Answer:
-        """Return the member's reply to the current status request.
-
-        If there is no reply yet, return a placeholder status that says "silent" if the member's
-        port is open, and None if the member is down.
-        """
         if self._querying is not None and self._querying.done():
             return self._querying.result()
         return silent(self._record) if self._is_listening else None
@@ -155,10 +149,6 @@ class _MemberConnection:
         return None
 
     async def _reach(self) -> bool:
-        """Try to connect to the member, and return whether that succeeded.
-
-        After a failure, also record whether the member's process seems to be hung rather than down.
-        """
         loop = asyncio.get_running_loop()
         began = loop.time()
         try:

@@ -30,14 +30,10 @@ class Part:
         self._known: dict[Series, bytes | bytearray] = {}
 
     def begin(self, at: float) -> None:
-        """Start a new sample at time `at`. Later `put` calls add their values to this sample."""
         self.times.append(at)
 
     def put(self, series: Series, numbers: Mapping[Place, float]) -> None:
-        """Add values to one metric of one member (`series`) in the current sample.
-
-        The keys of `numbers` identify the columns, by label values and histogram bucket.
-        """
+        """Add values to one metric of one member (`series`) in the current sample."""
         count = len(self.times)
         known = self._known.setdefault(series, bytearray())
         assert isinstance(known, bytearray)

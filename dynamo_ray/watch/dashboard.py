@@ -1,7 +1,4 @@
-"""Generates the Grafana dashboard, which shows one cluster on one page, with problems first.
-
-The JSON is built from short panel descriptions, because Grafana's format is very repetitive.
-"""
+"""Generates the Grafana dashboard, which shows one cluster on one page, with problems first."""
 
 from __future__ import annotations
 

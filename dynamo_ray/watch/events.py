@@ -24,8 +24,6 @@ TOGETHER_S = 2.5
 
 
 class Kind(NamedTuple):
-    """A type of event: its severity, short label, and singular and plural message templates."""
-
     level: str  # bad, good, or "" for neither
     label: str
     one: str  # `{}` stands for the member names, and `{much}` for a duration or a count
@@ -83,8 +81,6 @@ KINDS = {
 
 
 class Event(NamedTuple):
-    """An event on the cluster's timeline, such as a member going down, or a free-text note."""
-
     at: float
     kind: str
     members: tuple[str, ...]
@@ -124,20 +120,13 @@ def events_in(history: History) -> list[Event]:
 
 
 def states_in(history: History) -> dict[str, str]:
-    """Return each member's current state, such as "up" or "down", by member name.
-
-    A member that has been unresponsive or suspected for less than 2.5 seconds still counts as up.
-    """
+    """Return each member's current state, such as "up" or "down", by member name."""
     names = history.latest.states if history.latest is not None else ()
     return {name: _debounced(history, history.runs[name])[-1].state for name in names}
 
 
 def runs_in(history: History) -> dict[str, list[Run]]:
-    """Return, for each member, the list of periods in which its state stayed the same.
-
-    A period in which a running member was unresponsive or suspected is ignored if it lasted less
-    than 2.5 seconds.
-    """
+    """Return, for each member, the list of periods in which its state stayed the same."""
     return {member: _debounced(history, runs) for member, runs in history.runs.items()}
 
 
@@ -197,7 +186,6 @@ def _outage_cause(runs: Sequence[Run], place: int) -> str:
 
 
 def _catch_ups(history: History) -> Iterator[Event]:
-    """Yield a "caught up" event whenever a member has received all its hints after an outage."""
     times = history.times()
     for member, runs in history.runs.items():
         away = [
@@ -237,7 +225,6 @@ def _nonzero_periods(
 
 
 def _merged(events: Sequence[Event], order: Sequence[str]) -> list[Event]:
-    """Merge events of the same kind that happened to several members at once."""
     found: list[Event] = []
     latest: dict[str, int] = {}
     for event in events:

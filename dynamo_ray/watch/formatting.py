@@ -6,7 +6,6 @@ from collections.abc import Iterable, Sequence
 
 
 def size(count: float) -> str:
-    """Format a number of bytes, such as `11.2 MB`."""
     for unit in ("B", "kB", "MB", "GB"):
         if count < 1000:
             return f"{count:.0f} {unit}" if unit == "B" else f"{count:.1f} {unit}"
@@ -15,7 +14,6 @@ def size(count: float) -> str:
 
 
 def duration(seconds: float) -> str:
-    """Format a duration with suitable rounding, such as `40 s`, `12 min` or `3 h 20 min`."""
     if round(seconds) < 100:
         return f"{seconds:.0f} s"
     minutes = round(seconds / 60)
@@ -35,7 +33,6 @@ def listed(names: Sequence[str], most: int = 3) -> str:
 
 
 def counted(count: int, one: str, many: str = "") -> str:
-    """Format a count with its noun: `1 hint`, `1,204 hints`."""
     return f"{count:,} {one if count == 1 else many or one + 's'}"
 
 

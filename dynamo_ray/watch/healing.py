@@ -1,8 +1,4 @@
-"""Describes the outages and repairs in progress, with the work left and an estimated duration.
-
-Repairs include hint delivery, rebuilding after a lost disk, and partition moves. The estimate
-extrapolates the progress of the last 20 seconds.
-"""
+"""Describes the outages and repairs in progress, with the work left and an estimated duration."""
 
 from __future__ import annotations
 
@@ -26,25 +22,16 @@ Numbers = Sequence[float | None]
 
 
 class Heal(NamedTuple):
-    """One outage or repair in progress, as a row of texts for display.
-
-    - `what` names the outage or repair.
-    - `much` gives its extent, such as "12 partitions left".
-    - `takes` says how long it will last.
-    - `more` gives further details.
-    - `share` is the fraction that is done, or None if that is unknown.
-    """
+    """One outage or repair in progress, as a row of texts for display."""
 
     what: str
-    much: str
-    takes: str
+    much: str  # its extent, such as "12 partitions left"
+    takes: str  # how long it will last
     more: str
-    share: float | None = None
+    share: float | None = None  # the fraction that is done, if known
 
 
 class Pace(NamedTuple):
-    """The progress of a repair: the fraction done, and the estimated seconds left, if known."""
-
     share: float
     left_s: float | None
 
@@ -101,11 +88,7 @@ def pace_of(times: Sequence[float], numbers: Numbers) -> Pace:
 
 
 def missed(history: History) -> dict[str, int]:
-    """Return {owner: number of hints that other nodes hold for it}.
-
-    An owner that is up is included only if hints for it have been pending for the last 4.5 seconds.
-    That hides the short-lived hints which one slow reply causes.
-    """
+    """Return {owner: number of hints that other nodes hold for it}."""
     kept: dict[str, int] = {}
     for node in history.now.status.nodes:
         for owner, count in node.hints.items():

@@ -29,25 +29,19 @@ Life = tuple[int, str, float]  # identifies a process: (pid, incarnation, uptime
 
 
 class Run(NamedTuple):
-    """A period, starting at time `at`, in which a member's state and process did not change.
-
-    `state` is a word such as "up", "down", "recovering" or "left". `pid` is 0 if the member did not
-    respond.
-    """
+    """A period, starting at time `at`, in which a member's state and process did not change."""
 
     at: float
-    state: str
-    pid: int = 0
+    state: str  # such as "up", "down", "recovering" or "left"
+    pid: int = 0  # 0 if the member did not respond
     incarnation: str = ""
 
 
 class History:
     """The last hour of a cluster's metrics and member states.
 
-    - `latest` is the result of the most recent poll.
-    - `runs` maps each member to its successive states, with the time at which each began.
-    - `copies_up` tracks how many partitions have 0, 1, 2, ... owners up. It gets a new entry,
-      (time, {number of owners up: number of partitions}), whenever those counts change.
+    `copies_up` tracks how many partitions have 0, 1, 2, ... owners up. It gets a new entry,
+    (time, {number of owners up: number of partitions}), whenever those counts change.
     """
 
     def __init__(self, keep_s: float = HOUR_S) -> None:
@@ -60,7 +54,6 @@ class History:
         self.copies_up: deque[tuple[float, dict[int, int]]] = deque()
         self._parts: deque[Part] = deque()
         self._processes: dict[str, Life] = {}  # the processes that answered the last poll
-        # All counters at the last reading, by family and member.
         self._counters: dict[tuple[str, str], dict[Place, float]] = {}
 
     def add(self, reading: Reading) -> None:
@@ -91,7 +84,6 @@ class History:
 
     @property
     def now(self) -> Reading:
-        """The most recent reading. At least one must have been added."""
         assert self.latest is not None
         return self.latest
 
@@ -182,10 +174,6 @@ class History:
         return self._parts[-1]
 
     def _follow_members(self, reading: Reading) -> set[str]:
-        """Record the changes in the members' states that `reading` shows.
-
-        Returns the names of the members whose process is the same as at the previous poll.
-        """
         now = {node.name: (node.state, node.pid, node.incarnation) for node in reading.status.nodes}
         processes = {name: (pid, incarnation, 0.0) for name, (_, pid, incarnation) in now.items()}
         for one in reading.status.coordinators:
@@ -205,6 +193,7 @@ class History:
             self._processes,
             {name: process for name, process in processes.items() if process[0]},
         )
+        # Return the members whose process is the same as at the previous poll.
         return {
             name
             for name, process in self._processes.items()
@@ -212,18 +201,13 @@ class History:
         }
 
     def _backfill_recovery(self, node: NodeStatus, at: float) -> None:
-        """Add a "recovering" period to the history of a node that has just come back up.
-
-        A node cannot be polled while it loads its data, so it appears to be down. Afterwards its
-        status reports how long the recovery took.
-        """
+        # A node cannot be polled while it loads its data, so it appeared to be down meanwhile.
         runs, seconds = self.runs.get(node.name), node.recovery.get("seconds", 0.0)
         if node.pid and runs and runs[-1].state == "down" and seconds >= LONG_RECOVERY_S:
             if all(run.incarnation != node.incarnation for run in runs):
                 runs.append(Run(max(runs[-1].at, at - seconds), RECOVERING))
 
     def _forget(self, horizon: float) -> None:
-        """Discard history older than `horizon`, but keep each member's state as of that time."""
         while self._parts[0].times[-1] < horizon:
             self._parts.popleft()
         for name, runs in tuple(self.runs.items()):

@@ -1,8 +1,4 @@
-"""Polls a cluster every second, and reconnects if the cluster has moved to other addresses.
-
-It waits for a cluster that is not running yet, and finds a restarted cluster at its new ports.
-While it searches, polling continues and reports all members as down.
-"""
+"""Polls a cluster every second, and reconnects if the cluster has moved to other addresses."""
 
 from __future__ import annotations
 
@@ -28,7 +24,6 @@ _log = logging.getLogger("dynamo_ray.watch")
 class Watch:
     """Polls a cluster every second, and records the results.
 
-    - `history` holds the last hour of readings.
     - `problem` is the current polling error, or "" if there is none.
     - `notes` is a list to which callers can add (Unix time, message) pairs for the event timeline.
     - `ended` can be set to a final message for viewers, which also stops the recording.

@@ -27,9 +27,7 @@ class Reading:
     """The status and metrics of all members of a cluster, collected in one poll.
 
     at       Unix time of the poll; strictly increasing from one reading to the next
-    took_s   duration of the poll
     owners   the owners' names for each partition; the object is reused while they are unchanged
-    metrics  the metrics that each member reported, by member name
     """
 
     at: float
@@ -52,10 +50,7 @@ class Reading:
 
     @cached_property
     def copies_up(self) -> dict[int, int]:
-        """Counts the partitions by how many of their owners can serve reads.
-
-        For example, {2: 10, 3: 54} means that 10 partitions have two such owners and 54 have three.
-        """
+        """Counts the partitions by how many of their owners can serve reads."""
         up = {node.name for node in self.status.nodes if node.answers_reads}
         counts: Counter[int] = Counter()
         for owners, partitions in Counter(self.owners).items():  # many have the same owners
@@ -69,9 +64,8 @@ class Reading:
             found[name] = {_MEMBER_UP.name: [[int(state in UP)]]}
         for node in self.status.nodes:
             if node.pid:
-                found[node.name] |= dict(
-                    _computed({**_OF_MEMBERS, **_OF_NODES}, _shallow_dict(node))
-                )
+                fields = {name: getattr(node, name) for name in NodeStatus.__dataclass_fields__}
+                found[node.name] |= dict(_computed({**_OF_MEMBERS, **_OF_NODES}, fields))
         for one in self.status.coordinators:
             found[one["name"]] |= dict(_computed({**_OF_MEMBERS, **_OF_COORDINATORS}, one))
         for name, families in self.metrics.items():
@@ -88,10 +82,6 @@ _Of = dict[Family, Callable[[Any], Any]]
 
 
 def _plain(name: str, about: str, *path: str) -> _Of:
-    """Define a metric whose value is found under the nested keys `path` in a member's status.
-
-    The metric is a counter if `name` ends in `_total`, and otherwise a gauge.
-    """
     kind = COUNTER if name.endswith("_total") else GAUGE
 
     def of(status: Any) -> Any:
@@ -204,7 +194,6 @@ _OF_CLUSTER: _Of = {
 _MEMBER_UP = Family(
     "dynamo_member_up", GAUGE, "1 if the member answers and no other member suspects it, else 0"
 )
-# All metric families that a reading can contain, by name.
 KNOWN = {
     family.name: family
     for family in (*_OF_CLUSTER, _MEMBER_UP, *_OF_MEMBERS, *_OF_NODES, *_OF_COORDINATORS)
@@ -217,12 +206,7 @@ def _computed(families: _Of, one: Any) -> Iterator[tuple[str, Rows]]:
             yield family.name, number if isinstance(number, list) else [[number]]
 
 
-def _shallow_dict(node: NodeStatus) -> dict[str, Any]:
-    return {name: getattr(node, name) for name in NodeStatus.__dataclass_fields__}
-
-
 def _is_known(name: str, rows: Rows) -> bool:
-    """True if this release knows the metric `name`, and `rows` has the expected format."""
     family = KNOWN.get(name)
     if family is None or any(len(row) != len(family.labels) + 1 for row in rows):
         return False

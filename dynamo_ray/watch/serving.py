@@ -1,7 +1,4 @@
-"""A small read-only HTTP/1.1 server for GET and HEAD, with limits on sizes and waiting times.
-
-If there are too many connections, the one that has been idle for longest is closed.
-"""
+"""A small read-only HTTP/1.1 server for GET and HEAD, with limits on sizes and waiting times."""
 
 from __future__ import annotations
 
@@ -61,8 +58,6 @@ def sentence(status: int, text: str, **headers: str) -> Answer:
 
 
 class _Bad(Exception):
-    """A malformed or unsupported HTTP request. The server replies and then disconnects."""
-
     def __init__(self, status: int, text: str) -> None:
         super().__init__(text)
         self.answer = sentence(status, text)
@@ -116,7 +111,6 @@ class Server:
             writer.close()
 
     async def _handle(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> bool:
-        """Handle one request; return True if another one may follow."""
         self._idle[writer] = None
         async with asyncio.timeout(IDLE_S):
             first = await reader.readexactly(1)

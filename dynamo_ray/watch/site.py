@@ -93,7 +93,6 @@ class Site:
         return Answer(json.dumps(found).encode(), "application/json")
 
     def _reading(self) -> Reading | None:
-        """Return the latest reading, or None if there is none from the last STALE_S seconds."""
         latest = self._watch.history.latest
         return latest if latest and time.time() - latest.at < STALE_S else None
 
@@ -124,7 +123,6 @@ class Service:
 
     @property
     def address(self) -> str:
-        """The URL of the live page, without the access token."""
         host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(self.host, self.host)
         return f"http://{f'[{host}]' if ':' in host else host}:{self.port}/"
 

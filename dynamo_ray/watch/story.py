@@ -1,9 +1,4 @@
-"""Builds the "story": the summary of a cluster that the live page and `dynamo-ray top` show.
-
-It combines a health verdict (verdict.py), events (events.py), repairs in progress (healing.py) and
-a table of members. The time series are returned separately by `seconds`, so that a client can fetch
-only the new samples.
-"""
+"""Builds the "story": the summary of a cluster that the live page and `dynamo-ray top` show."""
 
 from __future__ import annotations
 
@@ -54,7 +49,6 @@ class Row:
     """One row of the members table, measured over the last ten seconds. None means unknown.
 
     rate      keys per second at a coordinator, or requests per second at a node
-    p99_s     99th percentile of the request latency
     busy      the fraction of the time in which the event loop was working
     odd       {metric: multiple of the median} for each metric in which the member is an outlier
     """
@@ -103,7 +97,6 @@ class Story:
 
 
 def story_of(history: History, notes: Notes = ()) -> Story | None:
-    """Summarise the cluster's history for display, or return None if it has no readings yet."""
     reading = history.latest
     if reading is None:
         return None
@@ -160,11 +153,7 @@ def story_json(
 
 
 def seconds(history: History, since: float = 0.0) -> dict[str, list[float | None]]:
-    """Return the time series for the live page's charts, with the samples after time `since`.
-
-    The dict has the sample times (`at`), the per-second rates of `reads`, `writes` and `failed`
-    operations, and the latency percentiles `p50_s` and `p99_s`.
-    """
+    """Return the time series for the live page's charts, with the samples after time `since`."""
     after = nextafter(since, inf)
     reads, writes = _reads_and_writes(history, after)
     failed = _sum(history.rate(OPERATIONS, after, outcome=one) for one in FAILED)
@@ -244,7 +233,6 @@ def _held(node: NodeStatus) -> dict[str, Any]:
 
 
 def _with_outliers(history: History, rows: Sequence[Row]) -> list[Row]:
-    """Return the rows with outliers flagged. Nodes and coordinators are compared separately."""
     odd: dict[str, dict[str, float]] = {row.name: {} for row in rows}
     for role in ("node", "coordinator"):
         compared = {row.name: _compared(history, row) for row in rows if row.role == role}
@@ -256,7 +244,6 @@ def _with_outliers(history: History, rows: Sequence[Row]) -> list[Row]:
 
 
 def _compared(history: History, row: Row) -> dict[str, float]:
-    """Return a member's metrics for outlier detection, omitting those with too few samples."""
     since = history.now.at - MINUTE_S
     took = {"p99_s": _served(history, row.name, row.role, since)}
     took["fsync_s"] = history.durations(FSYNCS, since, member=row.name)
@@ -294,16 +281,11 @@ def _sum(columns: Iterable[Sequence[float | None]]) -> list[float | None]:
 
 
 def _rounded(numbers: Sequence[float | None]) -> list[float | None]:
-    # Three significant digits are enough for a chart.
     return [None if number is None else float(f"{number:.3g}") for number in numbers]
 
 
 def outliers(numbers: Mapping[str, float], least: float) -> dict[str, float]:
-    """Return {member: value / median} for each member whose value is far above the median.
-
-    An outlier exceeds three times the median. It also lies above the median by more than `least`,
-    and by more than five times the median absolute deviation.
-    """
+    """Return {member: value / median} for each member whose value is far above the median."""
     if len(numbers) < FEWEST:
         return {}
     typical = median(numbers.values())

@@ -1,9 +1,4 @@
-"""Summarises a cluster's health in one sentence: what is wrong, and whether requests succeed.
-
-Availability is inferred from the members' states: reads need R owners of each partition, writes
-need any W nodes with free capacity, and exact keys need a majority of the owners. Observed request
-failures override this inference.
-"""
+"""Summarises a cluster's health in one sentence: what is wrong, and whether requests succeed."""
 
 from __future__ import annotations
 
@@ -31,7 +26,6 @@ BUSY, STARVED = "dynamo_loop_busy_seconds_total", "dynamo_loop_starved_seconds_t
 MUCH = 1 / 3
 # Failure rates up to this fraction do not affect the verdict.
 FEW = 0.01
-# State -> (singular, plural) description.
 WRONG = {
     "down": ("is down", "are down"),
     "recovering": ("reads its data back", "read their data back"),
@@ -44,19 +38,13 @@ WRONG = {
 
 
 class ClusterHealth(NamedTuple):
-    """A cluster's health: a severity `level`, a one-sentence summary, and further details."""
-
     level: str  # good, heals (repairing), warn (degraded), bad (requests fail), away (unreachable)
     sentence: str
     more: str = ""
 
 
 def copies_up(history: History) -> dict[int, int]:
-    """Count the partitions by how many of their owners are up.
-
-    For example, {2: 10, 3: 54} means that 10 partitions have two owners up and 54 have three. An
-    owner that has been unresponsive or suspected for less than 2.5 seconds still counts as up.
-    """
+    """Count the partitions by how many of their owners are up."""
     reading = history.latest
     if reading is None:
         return {}
@@ -122,7 +110,6 @@ def _problems(history: History, states: Mapping[str, str]) -> Iterator[str]:
 
 
 def _refused(history: History, states: Mapping[str, str]) -> str:
-    """Describe which requests must fail given the members' states, or return "" if none."""
     status = history.now.status
     if _no_coordinator_up(history, states):
         return "nothing can be read or written without a coordinator"
@@ -167,7 +154,6 @@ def _heals(history: History, status: Status) -> str:
 
 
 def waited(history: History, member: str, since: float) -> float | None:
-    """Return the fraction of the time that a member waited for a CPU, or None if unknown."""
     known = [one for one in history.rate(STARVED, since, member=member) if one is not None]
     return sum(known) / len(known) if known else None
 
