@@ -49,11 +49,7 @@ class ClientMetrics:
     def awaiting(
         self, message: Any, began: float, answer: Callable[[Any], Any]
     ) -> Callable[[Any], None]:
-        """Wrap the reply callback `answer` so that it also records the request's metrics.
-
-        Only gets, puts and key listings are measured. For other requests, `answer` is returned
-        unchanged.
-        """
+        """Wrap the reply callback `answer` so that it also records the request's metrics."""
         if not isinstance(message, ClientPut | ClientGet | ClientExact | ClientRange):
             return answer
         return partial(self._on_reply, message, began, answer)
@@ -75,11 +71,7 @@ class ClientMetrics:
                 ends[end] += 1
 
     def on_too_long(self, op: str, keys: int) -> None:
-        """Correct the outcome counts for a successful request whose reply was too long to send.
-
-        The request's keys (`keys` is their number) were counted as "ok", and now count as
-        "invalid".
-        """
+        """Correct the outcome counts for a successful request whose reply was too long to send."""
         self._outcomes[op, OK] -= keys
         self._outcomes[op, _outcome(op, Code.TOO_LONG)] += keys
 

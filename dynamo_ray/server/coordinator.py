@@ -104,10 +104,7 @@ class CoordinatorServer(Member):
         answer: Callable[[Any], None],
         client: Hashable = None,
     ) -> None:
-        """Decode and start a client's request, and call `answer` once with the reply.
-
-        `client` identifies the sender, so that capacity can be shared fairly between clients.
-        """
+        """Decode and start a client's request, and call `answer` once with the reply."""
         try:
             expires_ms, *body = fields
             message = from_fields(kind, body)
@@ -151,7 +148,6 @@ class CoordinatorServer(Member):
         client: Hashable = None,
         steps: Steps | None = None,
     ) -> None:
-        """Start a request on the slow path, or refuse it if it needs a feature that nodes lack."""
         is_exact, levels = isinstance(message, ClientExact), self._levelling
         if is_exact and levels.is_missing(Level.EXACT):
             answer(TOO_OLD)
@@ -209,11 +205,7 @@ class CoordinatorServer(Member):
         self._levelling.on_tick()
 
     async def leave(self, timeout_s: float) -> None:
-        """Shut down gracefully: announce it, refuse new requests, and finish those in flight.
-
-        Waits at most `timeout_s`. Clients retry refused and interrupted requests at another
-        coordinator, with the same put ids.
-        """
+        """Shut down gracefully: announce it, refuse new requests, and finish those in flight."""
         self.leaving = True
         if self.record is not None:
             self.learn(View().with_records([last_word(self.record, wall_ms())]))
@@ -260,7 +252,6 @@ class CoordinatorServer(Member):
 
     @property
     def in_flight(self) -> int:
-        """The number of requests that are unanswered or are still being replicated."""
         fast = self._fast_path.under_way if self._fast_path else 0
         return self.coordinator.in_flight + self.exact_requests.in_flight + fast
 
@@ -275,7 +266,6 @@ def _answer(connection: Any, call: int, message: Any) -> Refused | None:
 async def open_coordinator(
     charter: Charter, secrets: list[bytes], name: str, host: str, view: View, port: int = 0
 ) -> CoordinatorServer:
-    """Start a coordinator on `host` and `port`, and announce it to the storage nodes."""
     me, incarnation = (
         runtime.random_bytes(8),
         wall_ms().to_bytes(6, "big") + runtime.random_bytes(8),

@@ -69,8 +69,6 @@ class CoordinatorFastPath:
         ends: tuple[Any, Any] = self._compiled.ends()
         return ends
 
-    # ---- requests
-
     def ask(
         self,
         message: ClientPut | ClientGet,
@@ -163,10 +161,7 @@ class CoordinatorFastPath:
         keys: int,
         done: bytes | tuple[Any, ...],
     ) -> None:
-        """Send the client the result of a request that the fast path has completed.
-
-        `done` is an encoded reply frame if the client is remote, and otherwise the reply's fields.
-        """
+        # `done` is an encoded reply frame for a remote client, and otherwise the reply's fields.
         if out := self._server.coordinator.on_answered(begun, found, keys, now):
             self._server.ordinary.perform(out)
         if type(done) is not bytes:
@@ -188,8 +183,6 @@ class CoordinatorFastPath:
             sent[self._nodes[line], kind, key] = SentCall(call, at, reply)
         return sent
 
-    # ---- routes and connections
-
     def forget(self) -> None:
         """Discard the fast path's cached routes, and pass its pending requests to the slow path.
 
@@ -207,7 +200,6 @@ class CoordinatorFastPath:
         self._is_known = False
 
     def on_tick(self, now: float) -> None:
-        """Pass overdue requests to the slow path, and update the latency estimate of each node."""
         if self._compiled.under_way:
             self._compiled.leave_late(now, self._server.settings.times.tick_s)
             self.end()
@@ -241,11 +233,7 @@ class CoordinatorFastPath:
         self._compiled.connect(line, self._connections[line], *patience_s)
 
     def _encoded(self, route: Route, epoch: bytes) -> tuple[bytes, tuple[int, ...], int]:
-        """Encode a route for the C code as (epoch, indexes of the healthy owners, mode).
-
-        The mode says which requests the fast path may serve: ALL, only GETS, or gets and non-strict
-        puts (SLOPPY).
-        """
+        """Encode a route for the C code as (epoch, indexes of the healthy owners, mode)."""
         owners = tuple(self._lines[one] for one in route.healthy_owners if one in self._lines)
         if len(owners) == len(route.owners):
             return epoch, owners, ALL
@@ -254,8 +242,6 @@ class CoordinatorFastPath:
 
 
 class ClientFrames:
-    """Passes the request frames on one client's connection to the coordinator's fast path."""
-
     in_order = True
 
     def __init__(
@@ -283,11 +269,6 @@ class ClientFrames:
     def _admit(
         self, call: int, is_put: bool, weight: int, expires_ms: int
     ) -> FastPathRequest | None:
-        """Register a client's request as running on the fast path, and return its tracking record.
-
-        Returns None if the request must take the slow path, for example because its deadline has
-        passed.
-        """
         connection, now, expires = self._connection, self._now, expires_ms / 1000
         machine = self._server.coordinator
         if now >= expires or not machine.allows_fast_path(connection, now):
@@ -309,8 +290,6 @@ class ClientFrames:
 
 
 class NodeFrames:
-    """Passes the reply frames on one storage node's connection to the coordinator's fast path."""
-
     in_order = False  # replies may be processed in any order
 
     def __init__(self, compiled: Any, line: int) -> None:

@@ -1,7 +1,4 @@
-"""Runs a coordinator's state machine: performs its effects and feeds the results back to it.
-
-The effects are requests to storage nodes, replies to clients, view exchanges and timers.
-"""
+"""Runs a coordinator's state machine: performs its effects and feeds the results back to it."""
 
 from __future__ import annotations
 
@@ -44,7 +41,6 @@ class EffectRunner:
         client: Hashable = None,
         steps: Steps | None = None,
     ) -> None:
-        """Start a client's request and call `answer` with the reply. `steps` collects a trace."""
         begin, now = self._machine.on_request, runtime.monotonic()
         self.perform(begin(answer, message, expires, now, wall_ms(), client, steps))
 

@@ -26,11 +26,7 @@ READY_S = 5.0
 
 
 class Inside:
-    """An in-memory connection between a client and a coordinator in the same process.
-
-    Requests and replies are passed as encoded frames, as on a socket, so that the fast paths of
-    client and coordinator can process them. All other frames are decoded by this class.
-    """
+    """An in-memory connection between a client and a coordinator in the same process."""
 
     role = CLIENT
 
@@ -65,7 +61,6 @@ class Inside:
         on_failure: OnFailure,
         timeout_s: float,
     ) -> None:
-        """Register the callback for the reply to `call`. No timeout is needed in-process."""
         self._waiting[call] = on_reply
 
     # ---- called by the coordinator
@@ -111,11 +106,9 @@ class EmbeddedChannel(Channel):
         return self._last
 
     def ask(self, message: Any, timeout_s: float, answer: Callable[[Any], None]) -> None:
-        """Send a request to the in-process coordinator, and call `answer` with the reply."""
         self._server.ask(message, runtime.monotonic() + timeout_s, answer, self.connection)
 
     def remote_expiry(self, timeout_ms: int) -> int:
-        """Return the deadline `timeout_ms` from now, in this process's monotonic milliseconds."""
         return monotonic_ms() + timeout_ms
 
     def close(self) -> None:
@@ -133,11 +126,7 @@ class _Caller:
 
 
 async def embedded_channel(charter: Charter, secrets: list[bytes], view: View) -> EmbeddedChannel:
-    """Start a coordinator inside this process, and return a channel to it.
-
-    An unconnected node looks failed, so this first waits for connections to all nodes, for at most
-    the failure detector's timeout. It then waits up to READY_S more until N nodes are connected.
-    """
+    """Start a coordinator inside this process, and return a channel to it."""
     server = CoordinatorServer(charter, secrets, runtime.random_bytes(8), view)
     server.start_without_door()
     await server.reach_nodes(charter.settings.times.suspect_s)

@@ -47,7 +47,6 @@ class ExactKeyDriver:
         """True if saving the view must wait until a loss of votes has been recorded on disk."""
 
     def begin(self) -> None:
-        """Start voting on the exact keys of the slots that this node currently owns."""
         server, registers = self._server, self._registers
         placement, doubted_partitions = server.placement, registers.doubted
         if self._has_lost_view:
@@ -72,10 +71,7 @@ class ExactKeyDriver:
             self._begin_note()
 
     def page(self, to: Any, request: Copy) -> list[Reply]:
-        """Return the reply to a request to copy this node's exact keys: one page of registers.
-
-        The page is empty if the node has not started to serve exact keys yet.
-        """
+        """Return the reply to a request to copy this node's exact keys: one page of registers."""
         if self.owner is None:  # the empty page is complete only if the node has never voted
             return [Reply(to, Copied([], [], PAGE_KEYS, self._registers.is_new))]
         return page(self.owner, to, request)
@@ -104,11 +100,6 @@ class ExactKeyDriver:
             self._server.spawn(self._note())
 
     async def _note(self) -> None:
-        """Prepare for the node's first vote on an exact key, and then log the waiting votes.
-
-        The preparation saves the view and creates the file VOTED, which records that the node has
-        voted. If either step fails, the waiting votes are rolled back.
-        """
         storage, registers = self._server.storage, self._registers
         try:
             is_kept = await asyncio.to_thread(storage.keep_view, self._server.view)

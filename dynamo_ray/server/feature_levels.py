@@ -74,10 +74,7 @@ class NodeFeatureNegotiation(FeatureNegotiation):
             server.node.replica.whole_bytes = sys.maxsize  # so that no delta is logged
 
     def on_tick(self) -> None:
-        """Enable the new features once all nodes run a release that supports them.
-
-        From then on, this node can no longer be downgraded to the old release.
-        """
+        """Enable the new features once all nodes run a release that supports them."""
         if not self._holds_back:
             return
         super().on_tick()

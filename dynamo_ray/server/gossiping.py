@@ -31,14 +31,7 @@ OnReply = Callable[[int, list[Any]], None]
 
 
 class Gossiping:
-    """Exchanges one member's view with other members by gossip.
-
-    - `peers` maps storage nodes to the connections that this member has opened to them.
-    - `incoming()` returns the connections that other members, including coordinators, have opened.
-    - `learn(view)` is called with each view that is received.
-    - `on_told(node, view)` is called after each exchange with a node. `view` is what that node is
-      now known to have, or None if it did not reply.
-    """
+    """Exchanges one member's view with other members by gossip."""
 
     def __init__(
         self,
@@ -78,7 +71,6 @@ class Gossiping:
                 one.send(NEWS, (rows,))
 
     def exchange(self, node: bytes) -> None:
-        """Exchange views with `node`, so that both sides end up with the merged view."""
         shown = self._view
 
         def on_failure() -> None:

@@ -64,11 +64,7 @@ def memory() -> int:
 
 
 def cores() -> int:
-    """Return the number of CPU cores to plan for on this machine or container, at least one.
-
-    This is the number of usable cores, but at most one per 512 MiB of memory, because the members
-    that are started for each core need that much memory.
-    """
+    """Return the number of CPU cores to plan for on this machine or container, at least one."""
     try:
         found = len(os.sched_getaffinity(0))
     except AttributeError:  # not on macOS
@@ -94,7 +90,6 @@ def resident() -> int:
 
 
 def _limits(controller: str, name: str, v1_name: str) -> list[Path]:
-    """Return the cgroup files (v1 and v2) that may hold a resource limit for this process."""
     found = []
     with suppress(OSError):
         for line in OWN_GROUPS.read_text().splitlines():

@@ -1,7 +1,4 @@
-"""Monitors a storage node's memory and disk usage, takes snapshots, and truncates the log.
-
-The measurements decide whether the node accepts new data (core/node/room.py).
-"""
+"""Monitors a storage node's memory and disk usage, takes snapshots, and truncates the log."""
 
 from __future__ import annotations
 
@@ -45,7 +42,6 @@ class Housekeeping:
         return self.space is not None and self.space.is_tight
 
     def on_logged(self, size: int) -> None:
-        """Account for `size` logged bytes, and recheck memory and disk after large writes."""
         self._trusted_bytes -= size
         if self._trusted_bytes < 0:
             self._next_check_s = 0.0
@@ -93,12 +89,7 @@ class Housekeeping:
         return asyncio.shield(self._taken)
 
     async def shorten_log(self) -> None:
-        """Delete the log segments whose data is already in the last snapshot.
-
-        Recent segments are normally kept, because a restarted node reads their put ids to recognise
-        retried puts. If disk space is low, they are deleted too, and the put ids are saved to a
-        file.
-        """
+        """Delete the log segments whose data is already in the last snapshot."""
         server = self._server
         try:
             if self.is_tight:

@@ -21,11 +21,6 @@ from dynamo_ray.wire.peers import Peer
 
 
 class IncomingConnections:
-    """Matches incoming connections to storage nodes, so that only one node of each pair pings.
-
-    `me` is this node's id, and `peers` holds its outgoing connections by node id.
-    """
-
     def __init__(self, me: bytes, peers: Mapping[bytes, Peer]) -> None:
         self._me = me
         self._peers = peers

@@ -64,7 +64,6 @@ class LogSyncWatchdog:
         self._process.wait()
 
     def dismiss(self) -> None:
-        """Stop the watchdog after the node has closed its log cleanly, and wait for it to exit."""
         with suppress(OSError, subprocess.TimeoutExpired):
             self._process.communicate(CLOSED, timeout=END_S)
 
@@ -93,7 +92,6 @@ def close_for(data_dir: str, lock: str, earlier: str = "") -> bool:
 
 
 def main(data_dir: str, lock: str, earlier: str = "") -> None:
-    """Wait for the node to exit, and then fsync its log unless the node closed it cleanly."""
     for signum in IGNORED:
         signal.signal(signum, signal.SIG_IGN)
     if not os.read(0, 1):

@@ -119,7 +119,6 @@ class Member:
     # ---- hooks for subclasses
 
     def on_message(self, connection: Any, call: int, kind: int, fields: list[Any]) -> None:
-        """Handle a request that is specific to storage nodes or to coordinators."""
         raise NotImplementedError
 
     def on_open(self, connection: Connection) -> None:
@@ -178,10 +177,7 @@ class Member:
             "suspected": sorted(self._name(node) for node in self.detector.suspected),
         }
 
-    # ---- opening and closing
-
     async def open(self, host: str, port: int, identity: Identity) -> tuple[str, int]:
-        """Start listening for connections, and return the (host, port) that was bound."""
         door = Door(identity, self._secrets, self.on_open)
         self.listener = await serve(host, port, self._on_call, door=door, options=self._options)
         return host, self.listener.port
@@ -195,7 +191,6 @@ class Member:
         self.spawn(self._ticking())
 
     async def reach_nodes(self, timeout_s: float, at_least: int | None = None) -> None:
-        """Wait up to `timeout_s` until `at_least` storage nodes (default: all) are connected."""
         self._follow_view()
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s
@@ -206,10 +201,7 @@ class Member:
             await asyncio.sleep(REACH_POLL_S)
 
     def start_without_door(self) -> None:
-        """Start a coordinator that is embedded in a client, and connect it to the storage nodes.
-
-        Unlike a regular member, it listens on no port and publishes no membership record.
-        """
+        """Start a coordinator that is embedded in a client, and connect it to the storage nodes."""
         self._follow_view()
         self.spawn(self._ticking())
 
@@ -221,7 +213,6 @@ class Member:
             self.at_the_end_of_this_turn(self._spread)
 
     async def close(self) -> None:
-        """Stop listening, cancel all background tasks, and close all connections."""
         self._closing = True
         for task in tuple(self._tasks):
             task.cancel()
@@ -243,13 +234,10 @@ class Member:
             _log.error("background task %s failed", task.get_coro(), exc_info=error)
 
     def at_the_end_of_this_turn(self, act: Callable[[], None]) -> None:
-        """Schedule `act` for the end of this loop iteration, just before sockets are flushed."""
         if self._turn is None:
             self._loop = asyncio.get_running_loop()
             self._turn = turn_of(self._loop)
         self._turn.before_flush(act, self._loop)
-
-    # ---- messages
 
     def _on_call(self, connection: Connection, call: int, kind: int, fields: list[Any]) -> None:
         begun = runtime.monotonic()
@@ -257,20 +245,14 @@ class Member:
         self.held_since(begun)
 
     def held_since(self, begun: float) -> float:
-        """Return how many seconds the caller has blocked the event loop since the time `begun`.
-
-        The longest such duration is kept in `longest_hold_s`.
-        """
+        """Return how many seconds the caller has blocked the event loop since the time `begun`."""
         held = runtime.monotonic() - begun
         if held > self.longest_hold_s:
             self.longest_hold_s = held
         return held
 
     def handle(self, connection: Any, call: int, kind: int, fields: list[Any]) -> None:
-        """Handle an incoming request, by passing it to the handler for its message kind.
-
-        `connection` can be any object with a `role` attribute and a `reply` method.
-        """
+        """Handle an incoming request, by passing it to the handler for its message kind."""
         if kind == VIEW:
             connection.reply(call, VIEWED, (self.view.to_rows(), self._charter_json))
         elif kind in (NEWS, DIGESTS):
@@ -288,8 +270,6 @@ class Member:
         else:
             text = "a WHERE request must contain exactly one key, as bytes"
             connection.reply(call, Refused.KIND, (int(Code.BAD_REQUEST), text))
-
-    # ---- peers
 
     def _accepted(self) -> list[Connection]:
         here = self.listener.connections if self.listener is not None else ()
@@ -356,8 +336,6 @@ class Member:
     def _spread(self) -> None:
         if not self._closing:
             self._gossip.spread()
-
-    # ---- the periodic tick
 
     async def _ticking(self) -> None:
         tick_s = self.settings.times.tick_s

@@ -211,7 +211,6 @@ class NodeServer(Member):
         return None
 
     def _list(self, connection: Any, call: int, kind: int, fields: list[Any]) -> None:
-        """Reply to a SCAN, COPY or LIST request with one page of a partition's keys or states."""
         prefix = b""
         if kind == COPY and len(fields) == 4:
             *fields, prefix = fields
@@ -245,11 +244,7 @@ class NodeServer(Member):
             reply_to(connection, call, reply.message.KIND, to_fields(reply.message))
 
     def _repair(self, connection: Any, call: int, fields: list[Any]) -> None:
-        """Handle a request to run anti-entropy now, for one partition or (given -1) for all.
-
-        The request may also tell the node to resume voting on exact keys although earlier votes
-        were lost. That option requires the cluster's secret.
-        """
+        # `accepts_loss` resumes voting on exact keys although earlier votes were lost.
         # Clients may request a plain repair, since the work is limited and harmless.
         accepts_loss = len(fields) == 2 and fields[1] is True and connection.role == PEER
         partition = fields[0] if len(fields) == 1 or accepts_loss else None
@@ -279,7 +274,6 @@ class NodeServer(Member):
     # ---- effects
 
     def perform(self, out: Sequence[Out]) -> None:
-        """Perform the state machine's effects. Log appends are batched per loop iteration."""
         self._do(out)
         if self._appends:
             self._log.write_soon()
@@ -330,12 +324,8 @@ class NodeServer(Member):
 
     # ---- the log
 
-    @property
-    def _appending(self) -> bool:
-        return self._log.is_busy
-
     def _may_append_now(self, size: int) -> bool:
-        return size <= INLINE_BYTES and not self._appending and not self.storage.starts_segment
+        return size <= INLINE_BYTES and not self._log.is_busy and not self.storage.starts_segment
 
     def _on_append(
         self, batch: list[Persist], size: int, problem: AppendFailedError | None
@@ -376,11 +366,7 @@ class NodeServer(Member):
         self._renewing = False
 
     async def prove(self, partitions: frozenset[int]) -> None:
-        """Stop doubting these partitions, whose data is now known to be complete.
-
-        The change is saved to disk first. After that, the node's replies for these partitions count
-        towards read quorums again.
-        """
+        """Stop doubting these partitions, whose data is now known to be complete."""
 
         def still_to_prove() -> frozenset[int]:
             # Exclude partitions that this node has inherited in the meantime.
@@ -396,10 +382,7 @@ class NodeServer(Member):
         self._keeping = False
 
     async def _publish(self, effect: Publish) -> None:
-        """Announce new owners of slots: save the changed view to disk, and then gossip it.
-
-        If saving fails, nothing is announced (rule single-writer).
-        """
+        # If the view cannot be saved, the new owners are not announced (rule single-writer).
         view = View(slots=effect.slots)
         known, doubted = merge_views(self.view, view), effect.doubted
         is_durable = not doubted or await self.with_the_log(self.storage.doubt, doubted)
@@ -410,10 +393,7 @@ class NodeServer(Member):
         self.perform(self.node.on_published(is_durable))
 
     async def _grant(self) -> None:
-        """Save this node's promise to keep the slots that it has received in moves.
-
-        The promise is written only after the slots' data is in the log.
-        """
+        # A promise to keep received slots is written only after their data is in the log.
         grants: list[Grant] = []
 
         def still_valid() -> list[Grant]:
@@ -436,11 +416,9 @@ class NodeServer(Member):
             self.say(replace(self.record, incarnation=incarnation, revision=FIRST_REVISION))
 
     def vote(self) -> None:
-        """Start voting on exact keys. Before this call, the node serves no exact keys."""
         self._exact_keys.begin()
 
     def weigh(self, weight: float) -> None:
-        """Set and publish this node's weight, which determines its share of the slots."""
         assert self.record is not None
         self.say(replace(self.record, weight=weight, revision=self.record.revision + 1))
 
@@ -470,7 +448,6 @@ class NodeServer(Member):
         return self.housekeeping.snapshot()
 
     async def with_the_log(self, act: Callable[..., Any], *args: Any) -> Any:
-        """Call `act` in the log's thread after all pending appends, and return its result."""
         return await self._log.run(act, *args)
 
     async def all_is_logged(self) -> None:
@@ -558,7 +535,6 @@ class NodeServer(Member):
             await asyncio.wait([self._syncing])
 
     def abandon(self) -> None:
-        """Simulate a kill: release the data directory without writing anything more."""
         self._log.abandon()
         self.storage.abandon()
 

@@ -16,8 +16,6 @@ NO_PING = 32  # chunks below this size can hold only a ping, so they skip the fa
 
 
 class NodeFastPath:
-    """Passes each chunk of bytes that a storage node receives to its fast path in C."""
-
     in_order = True
 
     def __init__(self, server: NodeServer, compiled: CompiledNode) -> None:

@@ -67,15 +67,7 @@ class SnapshotSchedule:
         self._taken_at = runtime.monotonic()
 
     def is_due(self, space: Space | None, log_bytes: int, has_more: bool) -> bool:
-        """Return whether to take a snapshot now.
-
-        The disk must have enough free space for it, and one of these conditions must hold:
-
-        - The recovery at startup found damage.
-        - The last snapshot is `snapshot_s` seconds old, and records were logged since (`has_more`).
-        - Disk space is low, and a snapshot would free enough of the log.
-        - The log is larger than the node's data, and larger than 64 MiB.
-        """
+        """Return whether to take a snapshot now. `has_more` is True if the log has new records."""
         held = space.held if space is not None else 0
         if space is not None and space.free <= held:
             return False
@@ -136,7 +128,6 @@ class NodeStorage:
     # ---- the log
 
     def append(self, batch: Sequence[Persist]) -> AppendFailedError | None:
-        """Append a batch of records to the log in one write. Return the error, if any."""
         try:
             self._store.append_columns(batch[0] if len(batch) == 1 else together(batch))
         except AppendFailedError as error:
@@ -221,7 +212,6 @@ class NodeStorage:
         return self._store.starts_segment
 
     def begin_snapshot(self) -> NewSnapshot:
-        """Start a new log segment and a snapshot. Must not run concurrently with an append."""
         self._snapshots.begin()
         return self._store.begin_snapshot()
 
@@ -230,15 +220,10 @@ class NodeStorage:
 
     @property
     def wants_cut(self) -> bool:
-        """True if it is time for the periodic deletion of old log segments."""
         return runtime.monotonic() - self._cut_from > self._keep_s * CUT_AFTER
 
     def cut_log(self) -> int:
-        """Delete old log segments whose data is in the last snapshot, and return their number.
-
-        Recent segments are kept, because a restarted node reads their put ids to recognise retried
-        puts.
-        """
+        """Delete old log segments whose data is in the last snapshot, and return their number."""
         self._cut_from = runtime.monotonic()
         horizon = self._cut_from - self._keep_s
         through = 0
@@ -282,7 +267,6 @@ class NodeStorage:
         return self._try_write(self._store.proved, partitions)  # rule proven-copies
 
     def doubt(self, partitions: frozenset[int]) -> bool:
-        """Record on disk that these partitions may be incomplete. Return False on failure."""
         return self._try_write(self._store.doubt, partitions)
 
     def is_kept(self, view: View) -> bool:
@@ -315,10 +299,6 @@ class NodeStorage:
         return self._store.granted
 
     def grant(self, promises: Sequence[Grant]) -> bool:
-        """Save this node's promises to keep the slots that it has received in moves.
-
-        Returns False if they could not be written to disk.
-        """
         what = {one.partition: (one.slot, one.generation) for one in promises}
         return self._try_write(self._store.grant, what)  # rule sealed-handover
 
@@ -327,7 +307,6 @@ class NodeStorage:
         return self._store.is_held_back
 
     def begin_level(self, level: int) -> bool:
-        """Mark the directory as requiring feature level `level`. Return False on failure."""
         return self._try_write(self._store.begin_level, level)
 
     def _try_write(self, write: Callable[..., None], *what: Any) -> bool:
@@ -357,7 +336,6 @@ class NodeStorage:
             self._store.close(is_complete=not has_unlogged)
 
     def abandon(self) -> None:
-        """Simulate a kill: release the data directory without writing anything more."""
         self._disk.close()
 
     def _remember(self, key: bytes, before: bytes, after: bytes | None) -> None:

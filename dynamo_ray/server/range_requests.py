@@ -95,7 +95,6 @@ class RangeRequests:
         until: float,
         suffices: Callable[[Pages], bool],
     ) -> Pages:
-        """Request a page from each node, and return {node: reply, or None if none came in time}."""
         ends = {ask.node: self._send(request, ask, until) for ask in pages}
         waiting = set(ends.values())
         while waiting and runtime.monotonic() < until:

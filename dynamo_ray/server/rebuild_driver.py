@@ -1,8 +1,4 @@
-"""Rebuilds a node's doubted partitions from their other owners, using core/repair/rebuild.py.
-
-It fetches the other owners' data page by page, and merges each page into this node like a write
-from a peer. Once all pages are in the log, the partition is recorded on disk as complete.
-"""
+"""Rebuilds a node's doubted partitions from their other owners, using core/repair/rebuild.py."""
 
 from __future__ import annotations
 

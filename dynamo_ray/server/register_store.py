@@ -3,9 +3,6 @@
 Paxos is safe only if a node remembers its votes. So a vote is always fsynced before it is sent,
 whatever the cluster's durability level. Concurrent votes share one append and one fsync. If
 recovery finds the store damaged or missing, it reports the partitions whose votes may be lost.
-
-One writer (server/writer.py) appends to the log and truncates it, while snapshots are written in
-parallel (server/snapshots.py). Log segments are deleted as soon as a snapshot covers them.
 """
 
 from __future__ import annotations
@@ -53,7 +50,6 @@ from dynamo_ray.storage.voted import FOLDER, has_voted, note_voted
 
 # Minimum time between two checks of the free disk space and of the log's growth.
 LOOK_S = 0.05
-# Delay before a failed snapshot is retried.
 AGAIN_S = 5.0
 Folder = tuple[RealDisk, Store]
 _log = logging.getLogger("dynamo_ray.server")
@@ -147,7 +143,6 @@ class RegisterStore:
         self._writer.write_soon()
 
     def status(self) -> dict[str, Any]:
-        """Return the key count, estimated data size, log size and duration of the last fsync."""
         return {
             "keys": sum(len(of) - (MEMORY in of) for of in self.maps),
             "bytes": self._held_bytes(),
@@ -156,7 +151,6 @@ class RegisterStore:
         }
 
     async def close(self) -> None:
-        """Write the pending records, run their callbacks, and close the log cleanly. Idempotent."""
         self._is_closed = True
         if self._taking is not None:
             self._taking.cancel()
@@ -193,8 +187,6 @@ class RegisterStore:
         assert self._folder is not None
         return self._folder[1]
 
-    # ---- the log
-
     def _on_written(
         self, batch: list[Record], size: int, problem: AppendFailedError | None
     ) -> None:
@@ -225,10 +217,6 @@ class RegisterStore:
         return None
 
     def _reopen(self) -> bool:
-        """Try again to create the store's directory, after a full disk prevented that.
-
-        Returns whether the store can now be written.
-        """
         # If the directory already contains data, only a restart can load that data.
         folder = self._opens()
         if folder is None or any(folder[1].recover().maps):
@@ -237,11 +225,7 @@ class RegisterStore:
         return True
 
     def _renew(self) -> None:
-        """Start a new incarnation of the register store's log, unless this process has done so.
-
-        This must precede the first append, because it makes the recovered records durable. If the
-        disk is full, the error is logged, and the next append tries again.
-        """
+        # This must precede the first append, because it makes the recovered records durable.
         if self._is_renewed or self._folder is None:
             return
         try:
@@ -265,8 +249,6 @@ class RegisterStore:
             end_process(error)
         except StorageError as error:
             _log.error("could not save that partitions have all their votes again: %s", error)
-
-    # ---- snapshots
 
     def _held_bytes(self) -> int:
         return sum(map(len, self.maps)) * self._logged_bytes // max(1, self._logged)

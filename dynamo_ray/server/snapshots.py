@@ -49,10 +49,7 @@ class Held(Protocol):
 
 
 class Taking(ABC):
-    """Base class for the task of writing one snapshot in the background.
-
-    `hold_s` is the longest time, in seconds, for which the task has blocked the event loop.
-    """
+    """Base class for the task of writing one snapshot in the background."""
 
     def __init__(self, held: Held) -> None:
         self.hold_s = 0.0
@@ -106,8 +103,6 @@ class Taking(ABC):
         return runtime.monotonic() - began
 
     async def _in_thread(self, taking: NewSnapshot, act: Callable[[NewSnapshot], None]) -> None:
-        """Run one snapshot step in a thread. On cancellation, wait for the thread to finish."""
-
         def run_or_abandon() -> None:
             try:
                 act(taking)

@@ -42,7 +42,6 @@ def advice() -> list[str]:
 
 
 def _is_open() -> bool:
-    """True if Ray accepts clients without a token; the default depends on Ray's version."""
     ray = sys.modules.get("ray._raylet")
     return ray is not None and ray.get_authentication_mode() != ray.AuthenticationMode.TOKEN
 

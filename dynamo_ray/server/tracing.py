@@ -38,7 +38,6 @@ def ask_traced(
     answer: Callable[[Any], None],
     client: Hashable,
 ) -> None:
-    """Start a traced request. `answer` gets the reply with its trace, or Refused if invalid."""
     try:
         if traced.kind not in KINDS:
             raise BadMessageError(
@@ -56,8 +55,6 @@ def ask_traced(
 
 
 class _DelayedReply:
-    """A reply callback that delays the reply to a traced request until its trace is complete."""
-
     def __init__(
         self,
         server: CoordinatorServer,
@@ -75,10 +72,6 @@ class _DelayedReply:
         self._timer: asyncio.TimerHandle | None = None
 
     def __call__(self, message: Any) -> None:
-        """Accept the request's reply, or a Steps object as the signal that its trace is complete.
-
-        The reply is sent when both have arrived, or when the wait for the trace times out.
-        """
         if not isinstance(message, Steps):
             self._reply = message
             self._count(message)

@@ -23,12 +23,7 @@ Written = Callable[[list[Record], int, AppendFailedError | None], None]
 
 
 class _Turn(NamedTuple):
-    """A function call that waits in the log writer's queue for the records that precede it.
-
-    `after` is the total number of records that must have been written before the call runs.
-    """
-
-    after: int
+    after: int  # the total number of records that must be written before the call runs
     decide: Callable[[], Any]
     act: Callable[[Any], Any]
     done: asyncio.Future[tuple[Any, Any]]
@@ -74,7 +69,6 @@ class Writer(Generic[Record]):
             (self._soon or asyncio.get_running_loop().call_soon)(self.go_on)
 
     def go_on(self) -> None:
-        """Process queued records and calls until the queue is empty or the thread is busy."""
         self._is_due = False
         while not self.is_busy:
             if self._turns and self._turns[0].after <= self._taken:
@@ -117,7 +111,6 @@ class Writer(Generic[Record]):
         return seen, got
 
     async def written(self) -> None:
-        """Wait until all records and calls queued so far are done or have failed."""
         await self.run(lambda: None)
 
     async def close(self, last: Callable[[], None]) -> None:
@@ -131,8 +124,6 @@ class Writer(Generic[Record]):
         self.is_busy = self._is_over = True
         self._clear_queue()
         self._thread.shutdown(cancel_futures=True)
-
-    # ---- internals
 
     def _finish(self, last: Callable[[], None]) -> None:
         try:

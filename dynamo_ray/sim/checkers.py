@@ -36,8 +36,6 @@ TOLD_US = 2_000 * MILLISECOND  # the time allowed for a put to spread from one o
 
 
 class Verdict(NamedTuple):
-    """The result of one checker. `evidence` has one message for each violation found."""
-
     checker: str
     evidence: tuple[str, ...]
 
@@ -73,10 +71,7 @@ class KeyTruth:
         return found
 
     def forgettable(self) -> set[Dot]:
-        """Return the dots that a clock of this key may lack because of garbage collection.
-
-        These are all dots that a node's clock covered when the node collected data of the key.
-        """
+        """Return the dots that a clock of this key may lack because of garbage collection."""
         found: set[Dot] = set()
         for one in self.reaped:
             found |= self.covered(decode(one.before).clock)
@@ -100,10 +95,7 @@ class KeyTruth:
         return found
 
     def covered(self, clock: Clock) -> set[Dot]:
-        """Return the dots of this key that `clock` has seen.
-
-        If the clock has a mark for a put, all dots that were minted for that put count as seen.
-        """
+        """Return the dots of this key that `clock` has seen."""
         found = {dot for dot in self.mints if clock.covers(dot)}
         for put_id in marked_puts(clock):
             found.update(self.of_write.get(self.of_put_id.get(put_id, -1), ()))
@@ -111,8 +103,6 @@ class KeyTruth:
 
 
 class Truth:
-    """Records which version replaced which, for every key of a run. Shared by all checkers."""
-
     def __init__(self, history: History) -> None:
         self.history = history
         self.writes: dict[int, Write] = {write.number: write for write in history.writes}
@@ -338,11 +328,7 @@ def nothing_revived(truth: Truth) -> Iterable[str]:
 
 
 def nothing_reappears(truth: Truth) -> Iterable[str]:
-    """Check that a replaced value does not reappear because its put was minted twice.
-
-    A retried put may be minted by two nodes, and so get two dots. A later write that replaces one
-    of the dots must hide the other one too.
-    """
+    """Check that a replaced value does not reappear because its put was minted twice."""
     # Two cases are exempt: reads within TOLD_US of the last mint, while the owners still exchange
     # states, and reads so late that the nodes have discarded the put's id.
     keep_us = truth.history.terms.keep_us
@@ -391,7 +377,6 @@ def elements_kept(truth: Truth) -> Iterable[str]:
 
 
 def no_breach(truth: Truth) -> Iterable[str]:
-    """Report the invariant violations that were detected while the simulation was running."""
     for breach in truth.history.breaches:
         yield f"{breach.rule}, at {breach.at / 1e6:.6f} s: {breach.text}"
 
@@ -468,7 +453,6 @@ def _merged(states: Iterable[bytes]) -> list[Version]:
 
 
 def _shown(history: History) -> Iterable[tuple[str, bytes, bytes]]:
-    """Yield (description, key, state) for each distinct read result and final state on a node."""
     seen: set[tuple[bytes, bytes]] = set()
     for read in history.reads:
         if read.state is not None and (read.key, read.state) not in seen:
@@ -482,11 +466,7 @@ def _shown(history: History) -> Iterable[tuple[str, bytes, bytes]]:
 
 
 def _shown_at(history: History) -> Iterable[tuple[str, bytes, bytes, int]]:
-    """Yield the states returned by reads with R + W > N, and then the nodes' final states.
-
-    Each item is (description of the source, key, state, time at which the read began). Final states
-    have the time FOR_EVER.
-    """
+    """Yield the states returned by reads with R + W > N, and then the nodes' final states."""
     for read in history.reads:
         if read.state is not None and read.r + history.terms.w > history.terms.n:
             yield _reader(read), read.key, read.state, read.invoked

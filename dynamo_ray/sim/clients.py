@@ -52,7 +52,6 @@ class Program:
         return self.task is not None and not self.task.done()
 
     def error(self) -> BaseException | None:
-        """Return the exception that crashed this client's task, or None if it has not crashed."""
         return None if self.task is None or self.is_busy else self.task.exception()
 
     def start(self, work: Any) -> None:
@@ -64,7 +63,6 @@ class Program:
             await work
 
     async def connect(self) -> None:
-        """Connect to the cluster, retrying until a member responds."""
         while True:
             session = await self._session()
             try:
@@ -93,8 +91,6 @@ class Program:
 
     async def rest(self) -> None:
         await asyncio.sleep(self.chance.random() * 2 * self.think_s)
-
-    # ---- operations
 
     async def put(self, writes: Sequence[Write]) -> None:
         first = writes[0]

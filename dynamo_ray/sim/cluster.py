@@ -62,9 +62,7 @@ class Cluster:
         self.requested_at: dict[str, int] = {}
         """The time in µs at which each client sent its latest prefix query."""
         self.embedded: list[CoordinatorServer] = []
-        """The coordinators that are embedded in client processes."""
         self.first_view = View()
-        """The cluster's initial view, which Ray would pass to a restarted coordinator."""
         self.upgrading = Upgrading(self, plan.release)
         self.operator = Operator(self)
         chance = world.stream("ids")
@@ -97,7 +95,6 @@ class Cluster:
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        """Use simulated clocks, network and disks for the duration of a `with` block."""
         log = logging.getLogger("dynamo_ray")
         errors, before = _Errors(self), (log.propagate, log.handlers)
         with ExitStack() as stack:
@@ -111,7 +108,6 @@ class Cluster:
                 log.propagate, log.handlers = before
 
     def start(self) -> None:
-        """Start the nodes and then the coordinators, as `dynamo_ray.start` does."""
         for node in self.nodes:
             node.start()
         self._wait_for(lambda: all(node.is_known for node in self.nodes))
@@ -143,7 +139,6 @@ class Cluster:
         return view
 
     def teach(self) -> None:
-        """Merge the views of all running members, and send the merged view to each of them."""
         view = self.view()
         for host in self.members.values():
             if host.serves:
@@ -151,7 +146,6 @@ class Cluster:
 
     @property
     def now_us(self) -> int:
-        """The virtual time since the start of the run, in microseconds."""
         return int(self.world.now * SECOND)
 
     def mend_all(self) -> None:
@@ -185,11 +179,9 @@ class Cluster:
         return LATEST if host is None else host.level
 
     def node(self, name: str) -> NodeHost:
-        """Return the node with this name, even if it has not joined the cluster yet."""
         return next(host for host in self.directory.values() if host.name == name)
 
     def owners(self, key: bytes) -> tuple[str, ...]:
-        """Return the names of a key's owners, in the order in which they are asked to mint."""
         return self.order(key)[: self.plan.n]
 
     def order(self, key: bytes) -> tuple[str, ...]:
@@ -200,7 +192,6 @@ class Cluster:
         return tuple(self.directory[node].name for node in preference)
 
     def is_connected(self) -> bool:
-        """Return whether each running member is connected to all live nodes and suspects none."""
         serving = [host for host in self.members.values() if host.serves]
         nodes = [host.id for host in serving if isinstance(host, NodeHost)]
         for server in (host.server for host in serving):
@@ -221,10 +212,7 @@ class Cluster:
             return False
         return self.operator.is_done and self.upgrading.is_done
 
-    # ---- votes on exact keys
-
     def lost_votes(self) -> set[int]:
-        """Return the partitions in which a majority of owners lost their votes on exact keys."""
         return {partition for partition, n in self._heirs().items() if n > self.plan.n // 2}
 
     def has_votes(self) -> bool:
@@ -242,7 +230,6 @@ class Cluster:
                 node.within(node.node.exact.accept_loss, range(self.plan.partitions))
 
     def _heirs(self) -> Counter[int]:
-        """Count the heirs (owners that lack their slot's earlier votes) in each partition."""
         remaining = [node.node.exact for node in self.nodes if node.serves and not node.ended]
         acceptors = [owner.acceptor for owner in remaining if owner is not None]
         return Counter(one for acceptor in acceptors for one in acceptor.without_votes)
@@ -257,8 +244,6 @@ class Cluster:
             states = [node.witness.logged.get(write.key) for node in self.nodes]
             states += [node.witness.owed(write.key) for node in self.nodes]
             self.history.on_acknowledged(write, now_us, states)
-
-    # ---- events
 
     def happened(self, host: str, event: str) -> None:
         """Report an event at `host`, so that faults scheduled for that event are triggered."""
@@ -299,8 +284,6 @@ class Cluster:
 
 
 class _Errors(logging.Handler):
-    """A log handler that records every exception logged by dynamo_ray as a violation."""
-
     def __init__(self, cluster: Cluster) -> None:
         super().__init__(logging.ERROR)
         self._cluster = cluster

@@ -1,8 +1,4 @@
-"""Simulated clients for exact keys, and the recording and checking of their operations.
-
-The clients run random gets, puts, deletes and adds, and may retry an operation with the same id if
-its outcome is unknown. linearizable.py checks the recorded history.
-"""
+"""Simulated clients for exact keys, and the recording and checking of their operations."""
 
 from __future__ import annotations
 
@@ -36,8 +32,6 @@ PATIENCE_S = 30.0
 
 @dataclass(slots=True)
 class OwnerRequest:
-    """The record of one client operation on an exact key: its arguments, times and result."""
-
     client: str
     key: bytes
     kind: Kind
@@ -70,8 +64,6 @@ class OwnerRequest:
 
 
 class Counts(NamedTuple):
-    """Counts of operations on exact keys, and of keys and partitions that could not be checked."""
-
     operations: int = 0
     done: int = 0
     undecided: int = 0
@@ -95,8 +87,6 @@ NO_COUNTS = Counts()
 
 @dataclass(slots=True)
 class ExactHistory:
-    """All operations on exact keys in a run, grouped by key, with the results that clients got."""
-
     of: dict[bytes, list[OwnerRequest]] = field(default_factory=dict)
     lost: set[int] = field(default_factory=set)
     """The partitions in which a majority of owners lost their votes, so that data may be lost."""
@@ -108,11 +98,6 @@ class ExactHistory:
     wrong: list[bytes] = field(default_factory=list)
 
     def verdicts(self) -> tuple[Verdict, ...]:
-        """Check the operations on exact keys, and return the verdicts of two checkers.
-
-        The first checks that each key's history is linearizable. The second checks that each key
-        could be read and written after the faults had stopped.
-        """
         evidence = []
         for key, requests in self.of.items() if self.is_promised else ():
             history = [one.operation() for one in requests if _is_informative(one)]
@@ -223,7 +208,6 @@ class ExactWork:
                     self._known[program.name, one.key] = one.version
 
     def _operation(self, program: ExactProgram, key: bytes, kind: Kind) -> OwnerRequest:
-        """Return an operation of this kind with random arguments. Every put has a unique value."""
         chance, one = program.chance, OwnerRequest(program.name, key, kind)
         if kind is Kind.GET:
             return one
@@ -239,8 +223,6 @@ class ExactWork:
             if kind is Kind.PUT and chance.random() < 0.3:
                 one.condition = 0
         return one
-
-    # ---- the end of a run
 
     def verdicts(self) -> tuple[Verdict, ...]:
         return self.history.verdicts() if self.clients else ()

@@ -68,7 +68,6 @@ class Fault:
 
 
 def draw_tape(plan: Plan, chance: Random) -> tuple[Fault, ...]:
-    """Return a random fault schedule that spans the time in which the clients are active."""
     kinds = sorted(plan.faults)
     if not kinds:
         return ()
@@ -83,7 +82,6 @@ def draw_tape(plan: Plan, chance: Random) -> tuple[Fault, ...]:
 
 
 def draw_exact_points(plan: Plan, chance: Random) -> tuple[Fault, ...]:
-    """Return extra random faults that are triggered by events of the exact-key protocol."""
     kinds = sorted(plan.faults & {"crash", "power", "full", "pause", "coordinator"})
     if not plan.exact_clients or not kinds:
         return ()
@@ -101,10 +99,6 @@ def draw_exact_points(plan: Plan, chance: Random) -> tuple[Fault, ...]:
 
 
 def draw_upgrade(plan: Plan, chance: Random) -> tuple[Fault, ...]:
-    """Return the faults that upgrade the cluster at a random time, if it runs an old release.
-
-    In half of these runs, the upgrade is later rolled back and then started again.
-    """
     if not plan.is_mixed:
         return ()
     span_us = plan.operations * plan.think_us * 2

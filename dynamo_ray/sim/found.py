@@ -23,11 +23,6 @@ from dynamo_ray.sim.prefixes import Page
 def on_prefixes(
     history: History, exact: ExactHistory, pages: Iterable[Page], silent: Iterable[str], q: int
 ) -> tuple[Verdict, ...]:
-    """Check the prefix queries of a run, and return the verdicts of two checkers.
-
-    `keys_found` checks that the result `pages` list the right keys. `prefixes_answered` reports
-    `silent`, which has an error message for each unanswered query. `q` is the number of partitions.
-    """
     return _keys_found(history, exact, pages, q), Verdict("prefixes_answered", tuple(silent))
 
 
@@ -55,7 +50,6 @@ def _name(page: Page) -> str:
 
 
 def _shape_errors(page: Page) -> Iterator[str]:
-    """Yield error messages about a page's key order, key range, size and continuation key."""
     done = page.done
     assert done is not None
     if any(one >= other for one, other in pairwise([page.after, *done.keys])):
@@ -67,8 +61,6 @@ def _shape_errors(page: Page) -> Iterator[str]:
 
 
 class Ordinary:
-    """Checks prefix query results for ordinary keys against the true history of their versions."""
-
     def __init__(self, truth: Truth) -> None:
         self._truth = truth
         self._below: dict[bytes, dict[Dot, set[Dot]]] = {}
@@ -84,11 +76,7 @@ class Ordinary:
                     yield f"lists {key!r}, which had no value"
 
     def _required_writes(self, page: Page, key: bytes) -> list[int]:
-        """Return the ids of the writes that oblige a prefix query to list `key`.
-
-        `page` is the query's result. A write qualifies if the query was guaranteed to see it, and
-        the key was not deleted and did not expire between that write and the end of the query.
-        """
+        """Return the ids of the writes that oblige a prefix query to list `key`."""
         of, below = self._truth.of(key), self._replaced(key)
         minted_dots = [dot for dot, minted in of.mints.items() if minted.at <= page.ended]
         dead = [dot for dot in minted_dots if not self._is_live(of, dot, page, surely=True)]
@@ -100,11 +88,6 @@ class Ordinary:
         ]
 
     def _may_be_listed(self, page: Page, key: bytes) -> bool:
-        """Return whether the query result `page` is allowed to list `key`.
-
-        It is allowed if the query could have seen a value of the key that was not deleted or
-        expired.
-        """
         of, below = self._truth.of(key), self._replaced(key)
         gone: set[Dot] = set()
         for write in self._visible_writes(page, key):
@@ -116,10 +99,7 @@ class Ordinary:
         )
 
     def _visible_writes(self, page: Page, key: bytes) -> Iterator[Write]:
-        """Yield the writes of `key` that the prefix query of `page` was guaranteed to see.
-
-        These are strict writes that were acknowledged before the query began, with R + W > N.
-        """
+        """Yield the writes of `key` that the prefix query of `page` was guaranteed to see."""
         history = self._truth.history
         assert page.done is not None
         read = Read(page.client, key, page.done.needed, True, page.sent_at, page.ended)
@@ -146,7 +126,6 @@ class Ordinary:
         return expiry_ms > ms(page.ended) + 1 if surely else expiry_ms >= ms(page.sent_at)
 
     def _replaced(self, key: bytes) -> Mapping[Dot, set[Dot]]:
-        """Map each dot of `key` to the set of itself and all dots that it transitively replaced."""
         if key not in self._below:
             of = self._truth.of(key)
             self._below[key] = {dot: of.closure([dot]) for dot in of.mints}
@@ -156,11 +135,7 @@ class Ordinary:
 def _wrong_exact(
     page: Page, history: Mapping[bytes, Sequence[OwnerRequest]]
 ) -> Iterator[tuple[bytes, str]]:
-    """Yield (key, error message) for each exact key that `page` wrongly lists or omits.
-
-    A key must be listed if its last change before the query was certainly a put without a TTL. It
-    must be omitted if it was never put, or if its last change was certainly a delete.
-    """
+    """Yield (key, error message) for each exact key that `page` wrongly lists or omits."""
     assert page.done is not None
     for key in sorted({*history, *page.done.keys}):
         if not page.follows(key):
@@ -181,10 +156,6 @@ def _may_be_done(one: OwnerRequest, page: Page) -> bool:
 
 
 def _is_last(one: OwnerRequest, others: Iterable[OwnerRequest], page: Page) -> bool:
-    """Return whether the operation `one` certainly ran after all `others` and before a query.
-
-    `page` is the result of that prefix query, and holds the time at which the query was sent.
-    """
     if not one.is_done or one.answered is None or one.answered >= page.sent_at:
         return False
     return all(

@@ -1,10 +1,4 @@
-"""The history of a simulated run: client operations, and the mints and log records of the nodes.
-
-Clients see only outcomes and opaque contexts. The checkers also need to know what really happened,
-so the simulator records every log append, and every mint with the versions that it replaced. Some
-violations are detected as they happen, such as a reply that is sent before its data is logged. Each
-of these is stored as a `Breach`, with its time.
-"""
+"""The history of a simulated run: client operations, and the mints and log records of the nodes."""
 
 from __future__ import annotations
 
@@ -24,7 +18,6 @@ OK, FAILED, UNKNOWN, OPEN = "ok", "failed", "unknown", "open"
 
 @lru_cache(maxsize=8192)
 def decode(state: bytes) -> State:
-    """Decode a state. Results are cached, because most copies of a state have identical bytes."""
     return _decode(state)
 
 
@@ -71,8 +64,6 @@ class Read:
 
 
 class Minted(NamedTuple):
-    """The record of one mint: the new dot, its write, and the key's state before and after."""
-
     dot: Dot
     write: int
     key: bytes
@@ -112,8 +103,6 @@ class Breach(NamedTuple):
 
 @dataclass(slots=True)
 class Terms:
-    """The cluster settings that determine which guarantees the checkers may expect."""
-
     n: int = 3
     r: int = 2
     w: int = 2
@@ -171,12 +160,7 @@ class History:
         before: bytes | None,
         after: bytes | None,
     ) -> Minted | None:
-        """Record that `node` minted a version of `key`, and return the record.
-
-        `before` and `after` are the node's states of the key. Returns None if the state is
-        unchanged. Also returns None, and reports a violation, if no client sent the put or the mint
-        did not add exactly one dot.
-        """
+        """Record that `node` minted a version of `key`, and return the record."""
         if after is None or after == before:
             return None
         seen = decode(before) if before is not None else State()
@@ -294,7 +278,6 @@ class History:
             self.read_at_ousted.setdefault(key, []).append(at)
 
     def forgot(self, write: Write) -> list[int]:
-        """Return the times at which a node lost its copy of `write`."""
         return [at for at in self.forgotten.get(write.number, ()) if at >= write.invoked]
 
     def _dots_of(self, key: bytes) -> dict[int, list[Dot]]:
@@ -314,10 +297,7 @@ class History:
             del self.known_at[where]
 
     def on_acknowledged(self, write: Write, at: int, states: Iterable[bytes | None]) -> None:
-        """Check that at least W nodes have logged a write that was just acknowledged.
-
-        `states` holds each node's logged state of the key.
-        """
+        """Check that at least W nodes have logged a write that was just acknowledged."""
         # A delete is exempt if its tombstone was removed before a late acknowledgement arrived,
         # because removal requires that all owners held the tombstone (rule joint-removal).
         clocks = [decode(state).clock for state in states if state is not None]
@@ -330,12 +310,7 @@ class History:
             self.breach("quorum", at, text)
 
     def _check_replaced(self, minted: Minted, seen: State) -> None:
-        """Check that a mint replaced the right versions of `seen`, the key's previous state.
-
-        A put with a context must replace the versions that the context covers. A put without one
-        must replace all versions, and a put flagged as concurrent must replace none (rule
-        put-modes).
-        """
+        """Check that a mint replaced the right versions of the state `seen` (rule put-modes)."""
         known: set[Dot] = set()
         if minted.context is None:
             due = {version.dot for version in seen.versions}

@@ -1,9 +1,4 @@
-"""Hosts, which run the real node and coordinator servers in simulated processes.
-
-A host represents one member across restarts. It keeps the member's name, id and disk, and the data
-that the checkers collect about it. If the server fails to start, for example because the disk is
-full, the host tries again, as Ray would.
-"""
+"""Hosts, which run the real node and coordinator servers in simulated processes."""
 
 from __future__ import annotations
 
@@ -36,8 +31,6 @@ LEAVE_S = 2.0  # how long a removed node keeps running, so that others learn of 
 
 
 class Host:
-    """One member of a simulated cluster. It outlives the processes that run its server."""
-
     def __init__(self, cluster: Cluster, name: str) -> None:
         self.cluster, self.name = cluster, name
         self.world = cluster.world
@@ -49,10 +42,7 @@ class Host:
         """The server in the current process, or None while the member is starting or down."""
         self.ended = self.is_closing = False
         self.was_closed = False
-        """True if the previous process shut down gracefully."""
         self.runs = 0
-
-    # ---- process lifecycle
 
     @property
     def up(self) -> bool:
@@ -103,7 +93,6 @@ class Host:
         raise error
 
     def stop(self, power_loss: bool = False) -> None:
-        """Kill the process immediately, like SIGKILL."""
         if self.process is not None and self.up:
             self.cluster.network.drop_output(self.process)
             self.process.kill()
@@ -131,11 +120,9 @@ class Host:
             self.world.after(away_s, None, self.start_again)
 
     def start_later(self) -> None:
-        """Restart the member after a short delay, as Ray does when an actor dies."""
         self.world.after(RESTART_S, None, self.start_again)
 
     def within(self, act: Callable[..., Any], *args: Any) -> Any:
-        """Call `act(*args)` inside this member's simulated process, and return the result."""
         assert self.process is not None
         before = self.world.current
         self.world.enter(self.process)
@@ -148,8 +135,6 @@ class Host:
         """Merge `view` into the server's view, as admin commands do through Ray."""
         self.within(self.server.learn, view)
 
-    # ---- time
-
     @property
     def now_us(self) -> int:
         return self.cluster.now_us
@@ -160,12 +145,9 @@ class Host:
 
 
 class CoordinatorHost(Host):
-    """The host of a simulated coordinator. It has no disk, so it is given a view at each start."""
-
     server: CoordinatorServer | None
 
     async def open(self) -> CoordinatorServer:
-        """Start the coordinator server, on the same port as before if this is a restart."""
         cluster = self.cluster
         view = merge_views(cluster.first_view, cluster.view())
         old = [one.port for one in view.coordinators() if one.name == self.name]
@@ -187,7 +169,6 @@ class NodeHost(Host):
         self.is_founder = is_founder
         self.computer: Computer = cluster.computers[member.name]
         self.founding = View()
-        """The view that the node was given when it first started."""
         self.last: NodeServer
         """The latest server that recovered its data, even if its process has since exited."""
         self.weight = member.weight
@@ -198,7 +179,6 @@ class NodeHost(Host):
         self.is_damaged = self.lost_power = self.has_bad_sync = False
         """Flags for the disk faults that have occurred since the node last started."""
         self.was_full = False
-        """True if the node's disk has been full at any time since the node last started."""
         self.witness = Witness(self)
 
     async def open(self) -> NodeServer:
@@ -215,7 +195,6 @@ class NodeHost(Host):
         )
 
     def join(self, view: View) -> None:
-        """Start this node as a new member of an existing cluster, whose current view is `view`."""
         self.founding = view
         others = [node for node in self.cluster.nodes if node.is_member]
         self.joined_early = any(node.level < Level.EXACT for node in others)
@@ -228,7 +207,6 @@ class NodeHost(Host):
             self.cluster.teach()
 
     def on_failed_start(self, error: Exception) -> None:
-        """Record a failed startup as a violation, unless a damaged or full disk explains it."""
         has_bad_disk = self.is_damaged or self.has_bad_sync
         if not (has_bad_disk or self.computer.disk.room is not None):
             self.breach(
@@ -236,7 +214,6 @@ class NodeHost(Host):
             )
 
     def stop(self, power_loss: bool = False) -> None:
-        """Kill the node's process. If `power_loss` is True, also cut the power of its computer."""
         super().stop()
         self.witness.on_stop(power_loss)
         self.lost_power = self.lost_power or power_loss
@@ -246,10 +223,7 @@ class NodeHost(Host):
         else:
             self.computer.disk.end_process()
 
-    # ---- membership
-
     def on_view(self) -> None:
-        """Handle a new view: record the node's partitions, and stop the node if it was removed."""
         self.witness.ever_owned |= self.replica.owned
         if self.id in self.placement.view.ends and not self.ended:
             self.ended = True
@@ -265,10 +239,7 @@ class NodeHost(Host):
             if server.record.weight:
                 self.within(server.weigh, 0.0)
 
-    # ---- disk faults
-
     def fill(self, is_full: bool) -> None:
-        """Make the disk full or nearly full, or free its space again if `is_full` is False."""
         disk, chance = self.computer.disk, self.world.stream(f"room {self.name}")
         room = chance.randint(0, ROOM) if is_full and chance.random() < 0.4 else 0
         disk.room = room if is_full else None
@@ -303,8 +274,6 @@ class NodeHost(Host):
         self.stop()
         self.start_later()
         raise KilledError
-
-    # ---- state for the checkers
 
     def breach(self, rule: str, text: str) -> None:
         self.history.breach(rule, self.now_us, text)
@@ -359,26 +328,19 @@ class NodeHost(Host):
 
     @property
     def has_started(self) -> bool:
-        """True once the node has recovered its data for the first time."""
         return hasattr(self, "last")
 
     @property
     def is_member(self) -> bool:
-        """True if the node has started at least once, and has not been removed or replaced."""
         return self.counts and self.has_started
 
     @property
     def is_known(self) -> bool:
-        """True if the node is serving and has published its membership record."""
         return self.serves and self.server is not None and self.server.record is not None
 
     @property
     def has_lost_votes(self) -> bool:
-        """True if this node's votes on exact keys may be missing.
-
-        That is the case if its disk was damaged, if it was replaced, or if it joined while some
-        node ran a release without exact keys.
-        """
+        """True if this node's votes on exact keys may be missing."""
         is_lost = self.was_damaged or self.ousted or (self.ended and self.weight > 0)
         return is_lost or self.joined_early
 

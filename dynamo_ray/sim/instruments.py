@@ -1,10 +1,6 @@
 """Patches server internals during a simulated run, so that the checkers can observe them.
 
-The patches wrap the original functions, so production code needs no hooks. They report:
-
-- each mint, with the states before and after it (`Node.on_request` and the fast path);
-- each log append and fsync (`NodeStorage`);
-- the data recovered at startup, and each change of the view (`NodeServer`).
+The patches wrap the original functions, so production code needs no hooks.
 """
 
 from __future__ import annotations
@@ -48,9 +44,10 @@ SLOW_US = 1000  # slower appends run in the log's thread, as large appends alway
 @contextmanager
 def installed(cluster: Cluster) -> Iterator[None]:
     before: Replaced = []
+    restricted = restrictions(cluster.release_here) if cluster.plan.is_mixed else []
     try:
         # Install the release restrictions first, because the instruments must wrap them.
-        for where, new in chain(_restrictions(cluster), _instruments(cluster)):
+        for where, new in chain(restricted, _instruments(cluster)):
             before.append((where, {name: vars(where)[name] for name in new}))
             _replace(where, new)
         yield
@@ -62,10 +59,6 @@ def installed(cluster: Cluster) -> Iterator[None]:
 def _replace(where: Any, functions: dict[str, Any]) -> None:
     for name, function in functions.items():
         setattr(where, name, function)
-
-
-def _restrictions(cluster: Cluster) -> Replaced:
-    return restrictions(cluster.release_here) if cluster.plan.is_mixed else []
 
 
 def _instruments(cluster: Cluster) -> Iterator[tuple[Any, dict[str, Any]]]:

@@ -17,7 +17,6 @@ def draw_ladder(
     key: bytes,
     notes: Sequence[tuple[int, str]] = (),
 ) -> str:
-    """Return a sequence diagram of the messages about `key` and their replies, ordered by time."""
     columns = {name: 12 + i * WIDTH for i, name in enumerate(hosts)}
     lines = ["t (ms)".ljust(12) + "".join(name.ljust(WIDTH) for name in hosts)]
     note_rows = [(at, f"{at / 1000:10.2f}  ** {text} **") for at, text in notes]

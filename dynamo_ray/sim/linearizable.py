@@ -39,7 +39,6 @@ SURE_DIGITS = 18
 """Adding numbers of up to this many digits always succeeds, because the sum cannot be too long."""
 
 LINES = 12
-"""The maximum number of operations in each list of a failure report."""
 
 
 class NoEnd(Enum):
@@ -153,7 +152,6 @@ def _with_version(state: _State, version: int) -> _State | None:
 
 
 def _without_version(state: _State, version: int) -> _State | None:
-    """Narrow `state` to exclude the version number `version`. Return None if that is impossible."""
     if state.value is None or version == 0:
         return state if (state.value is None) != (version == 0) else None
     if state.is_exact or version < state.version:
@@ -167,10 +165,6 @@ def _without_version(state: _State, version: int) -> _State | None:
 def _changed(
     state: _State, content: bytes | None, version: int | None, ends: float = inf
 ) -> _State | None:
-    """Return the key's state after a write of `content` that reported the number `version`.
-
-    Returns None if that write is impossible, because version numbers must increase.
-    """
     least = state.version + 1
     if version is not None and version < least:
         return None
@@ -179,7 +173,6 @@ def _changed(
 
 
 def _after(state: _State, operation: Operation) -> _State | None:
-    """Apply `operation` to `state`. Return None if its reply is impossible in that state."""
     if operation.end is End.DONE and operation.kind is Kind.GET:
         return _after_read(state, operation)
     if operation.end is End.REFUSED:
@@ -283,8 +276,6 @@ class _Place(NamedTuple):
 
 
 class _Search:
-    """A depth-first search for a linearization of operations that are sorted by call time."""
-
     def __init__(self, operations: Sequence[Operation], work: int) -> None:
         useful = {id(one) for one in _useful(operations)}
         self.definite = [
@@ -304,7 +295,6 @@ class _Search:
         """The search has found a valid order for at least all replies up to this time."""
 
     def run(self) -> Finding:
-        """Search until a valid order is found, none is possible, or the step limit is reached."""
         if not self.definite:
             return Finding.LINEARIZABLE
         start = _Place(0, 0, 0, _State(), False)
@@ -323,7 +313,6 @@ class _Search:
         return Finding.WRONG
 
     def _successors(self, place: _Place) -> Iterator[_Place]:
-        """Yield the search states that can follow `place`, the most promising ones first."""
         candidates, until, end = self._candidates(place)
         self.work -= len(candidates) + 1
         self.reached = max(self.reached, until)
@@ -349,12 +338,7 @@ class _Search:
         yield from self._spontaneous(place, until)
 
     def _candidates(self, place: _Place) -> tuple[list[int], float, int]:
-        """Find the operations that may be linearized next, given the search state `place`.
-
-        An operation qualifies if it was called before any remaining operation got its reply.
-        Returns the indexes of these operations, the time of that earliest reply, and the index of
-        the first operation that was called later.
-        """
+        """Find the operations that may be linearized next, given the search state `place`."""
         candidates, until = [], inf
         index, ahead = place.first, place.ahead
         while index < len(self.definite) and self.definite[index].called <= until:
@@ -399,7 +383,6 @@ class _Search:
 
 
 def _is_definite(operation: Operation) -> bool:
-    """Return whether the operation got a definite reply, which a linearization must match."""
     if isinstance(operation.end, NoEnd):
         return False
     is_read = operation.kind is Kind.GET and operation.end is End.DONE
@@ -407,10 +390,7 @@ def _is_definite(operation: Operation) -> bool:
 
 
 def _alike(operations: Sequence[Operation]) -> list[tuple[int, list[int]]]:
-    """Group the operations that would have identical effects, and so are interchangeable.
-
-    Each group is returned as a pair: a bit mask of its indexes in `operations`, and a list of them.
-    """
+    """Group interchangeable operations. Return (bit mask, list) of indexes for each group."""
     # A TTL counts from the call, so operations with a TTL match only if their call times are equal.
     groups: dict[tuple[object, ...], list[int]] = {}
     for index, one in enumerate(operations):
@@ -442,10 +422,6 @@ def _useful(operations: Sequence[Operation]) -> list[Operation]:
 
 
 def _saw_unknown_value(operation: Operation, known: Set[int | None]) -> bool:
-    """Return whether the operation saw a version of the key whose value is unknown.
-
-    `known` holds the version numbers whose values the history reveals.
-    """
     if _is_write(operation):
         return bool(operation.condition) and operation.condition not in known
     return operation.shown is None and operation.version != 0 and operation.version not in known
@@ -475,7 +451,6 @@ class _Explanation:
         self._trim_middle()
 
     def text(self) -> str:
-        """Format the contradictory replies, and the other writes that may have affected them."""
         answers = [self.originals[index] for index in self.kept]
         lines = ["no order explains these answers:", *_lines(answers)]
         if (
@@ -497,7 +472,6 @@ class _Explanation:
         return "\n".join(lines + _lines(others))
 
     def _trim_end(self, reached: float) -> None:
-        """Discard all replies after the first one that makes the history non-linearizable."""
         ends = sorted({_until(self.operations[index]) for index in self.kept})
         right, wrong, step = bisect_left(ends, reached) - 1, len(ends) - 1, 1
         while wrong - right > 1:
@@ -509,7 +483,6 @@ class _Explanation:
                 right, step = middle, 2 * step
 
     def _trim_start(self) -> None:
-        """Shorten the counterexample by dropping early operations that it does not need."""
         starts, until = [], -inf
         for index, following in pairwise(self.kept):
             one = self.operations[index]
@@ -522,12 +495,7 @@ class _Explanation:
             back *= 2
 
     def _begin_at(self, start: int) -> bool:
-        """Try to shorten the counterexample so that it begins at the operation with index `start`.
-
-        The earlier operations are replaced by one write of the content that the key had at that
-        point. Returns True if the history is still not linearizable. Otherwise the change is
-        undone.
-        """
+        """Replace the operations before `start` by one write, if the violation remains."""
         before = self.operations, self.originals, self.kept
         first = _equivalent_write(self.operations[start], any(one.ttl for one in self.operations))
         over = {index for index in self.kept if index < start}
@@ -545,7 +513,6 @@ class _Explanation:
         return False
 
     def _trim_middle(self) -> None:
-        """Discard replies that the counterexample does not need, trying large groups first."""
         size = len(self.kept)
         while size > 1:
             size, start = (size + 1) // 2, self.pinned
@@ -566,11 +533,7 @@ class _Explanation:
         return finding is Finding.WRONG
 
     def _relaxed(self, kept: Sequence[int]) -> list[Operation]:
-        """Return a copy of the history in which only the operations in `kept` have their replies.
-
-        `kept` holds indexes. Operations that were called after the last of those replies are left
-        out.
-        """
+        """Return the history with replies only for the operations at the indexes `kept`."""
         end = max(_until(self.operations[index]) for index in kept)
         answered = set(kept)
         return [

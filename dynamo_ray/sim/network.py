@@ -1,7 +1,4 @@
-"""A simulated network that decodes every message and reports when it is sent and received.
-
-The simulator uses these reports to check replies, and to trigger faults at specific messages.
-"""
+"""A simulated network that decodes every message and reports when it is sent and received."""
 
 from __future__ import annotations
 
@@ -42,7 +39,6 @@ class Frame(NamedTuple):
 
 
 def message_of(kind: int, fields: Sequence[Any]) -> Any:
-    """Decode a frame's fields into a message object, or return None if they cannot be decoded."""
     fields = fields[:2] if kind == kinds.COPY else fields[HEADS.get(kind, 0) :]
     try:
         return from_fields(kind, fields)
@@ -111,7 +107,6 @@ class WatchedStream(Stream):
 
 
 def mint_in(payload: memoryview) -> Mint | None:
-    """Decode a frame's payload if it is a Mint request. Return None for any other message."""
     _, kind, *fields = msgpack.unpackb(payload)
     return from_fields(kind, fields[HEADS[kind] :]) if kind == Mint.KIND else None
 

@@ -19,8 +19,6 @@ LOOK_S = 0.33
 
 
 class Operator:
-    """Adds, removes and replaces simulated nodes, and retries until each change is complete."""
-
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._chance = cluster.world.stream("operator")
@@ -57,10 +55,7 @@ class Operator:
         return True
 
     def leave(self, node: NodeHost) -> bool:
-        """Start removing `node` from the cluster, and return whether the removal has started.
-
-        It is refused if the node is down or already leaving, or if fewer than N nodes would remain.
-        """
+        """Start removing `node` from the cluster, and return whether the removal has started."""
         staying = [one for one in self._cluster.nodes if one.counts and one.weight > 0]
         if len(staying) <= self._cluster.plan.n or node.weight == 0 or node.ended or not node.up:
             return False
@@ -91,11 +86,7 @@ class Operator:
         self._cluster.world.after(LOOK_S, None, self._poll)
 
     def _update_isolated(self, node: NodeHost) -> None:
-        """Send the view of `node` to members whose known peers have all been removed or replaced.
-
-        Such members cannot find the cluster on their own. In a real cluster, admin commands reach
-        them through Ray.
-        """
+        # A member whose known peers are all gone cannot find the cluster without an admin command.
         cluster = self._cluster
         ousted = [one for one in cluster.nodes if one.ousted and not one.ended]
         for host in (*cluster.coordinators, *ousted):

@@ -36,8 +36,6 @@ STYLES = ("mixed", "set", "cart", "blind", "concurrent")
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """The parameters of one simulated run: cluster settings, workload and kinds of faults."""
-
     nodes: int = 3
     zones: int = 1
     coordinators: int = 2
@@ -110,7 +108,6 @@ class Plan:
 
     @property
     def repairs(self) -> bool:
-        """True if anti-entropy is frequent enough to repair copies during the run."""
         return self.repair_s < 60
 
     def settings(self) -> Settings:
@@ -241,7 +238,6 @@ def _with_membership_changes(plan: Plan, chance: Random) -> Plan:
 
 
 def _with_tombstone_removal(plan: Plan, chance: Random) -> Plan:
-    """Return a variant of `plan` whose grace period is so short that tombstones get removed."""
     return replace(
         plan,
         operations=plan.operations * 2,
@@ -259,7 +255,6 @@ def _with_tombstone_removal(plan: Plan, chance: Random) -> Plan:
 
 
 def draw_weather(chance: Random) -> Weather:
-    """Return random latency and loss settings for the network. Half of all runs have no loss."""
     return Weather(
         delay_us=chance.choice((100, 500, 3_000)),
         tail_us=chance.choice((50, 500, 5_000)),

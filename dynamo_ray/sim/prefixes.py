@@ -31,7 +31,6 @@ class Page:
     """The time in µs at which the successful attempt was sent."""
     ended: int = 0
     done: RangeDone | None = None
-    """The reply, or None if no complete reply arrived in time."""
 
     def follows(self, key: bytes) -> bool:
         """Return whether `key` matches the query's prefix and lies in this page's key range."""

@@ -1,13 +1,4 @@
-"""Emulates members of earlier releases by restricting the current server code.
-
-Depending on its feature level (core/membership/levels.py), such a member:
-
-- refuses message kinds and fields that were added later, and has no fast path;
-- does not publish its level in its membership record or its status;
-- neither stores nor votes on exact keys;
-- logs whole states, and cannot read deltas;
-- refuses a data directory whose IDENTITY file requires a later level.
-"""
+"""Emulates members of earlier releases by restricting the current server code."""
 
 from __future__ import annotations
 

@@ -3,8 +3,7 @@
 In the fault phase ("storm"), clients run their workloads while faults are injected. In the recovery
 phase ("calm"), all faults are undone, the cluster settles, and every key is read with R = N.
 
-The same seed always produces exactly the same run. The report of a failed run shows the violations
-and the command that reproduces it.
+The same seed always produces exactly the same run.
 """
 
 from __future__ import annotations
@@ -56,11 +55,9 @@ class Result:
 
     @property
     def wrong(self) -> list[str]:
-        """All violations that the checkers found, each prefixed with the name of its checker."""
         return [f"{one.checker}: {text}" for one in self.verdicts for text in one.evidence]
 
     def report(self) -> str:
-        """Return a one-line summary, plus the plan, faults and violations if the run failed."""
         head = (
             f"seed {self.seed}: {'ok' if self.ok else 'FAILED'}, digest {self.digest}, "
             f"{self.events} events in {self.virtual_seconds:.1f} virtual seconds, "
@@ -141,10 +138,7 @@ class Run:
                 self._breach("error", f"{client.name}: {''.join(format_exception(error))}")
 
     def calm(self) -> None:
-        """Run the recovery phase: undo all faults, let the cluster settle, and read every key.
-
-        The reads use R = N. If anti-entropy runs, they wait until it has made all copies equal.
-        """
+        """Run the recovery phase: undo all faults, let the cluster settle, and read every key."""
         run, cluster, plan = self.world.run, self.cluster, self.plan
         self.storm.end()
         quiet = self._until_quiet()
@@ -176,7 +170,6 @@ class Run:
         self.prefixes.look()
 
     def result(self, ladder: bool = False) -> Result:
-        """Run the checkers and return the result, with a sequence diagram if `ladder` is True."""
         for text in self.world.problems:
             self._breach("error", text)
         self.world.problems.clear()
@@ -197,10 +190,6 @@ class Run:
         )
 
     def _diagram(self) -> str:
-        """Return a sequence diagram of the messages about one key, to help debug a failed run.
-
-        It shows the first exact key that failed its check, or else the most used ordinary key.
-        """
         wrong, cluster = self.exact.history.wrong, self.cluster
         clients = self.exact.clients if wrong else self.clients
         hosts = [*clients, *cluster.coordinators, *cluster.nodes]
@@ -240,7 +229,6 @@ class Run:
         return found
 
     def _collect(self) -> None:
-        """Store the final states, and check that each node's log agrees with them."""
         self.history.finals = self._held()
         for key in self.keys:
             self.history.owners[key] = self.cluster.owners(key)
@@ -258,12 +246,7 @@ def run_seed(
     ladder: bool = True,
     **changes: Any,
 ) -> Result:
-    """Run the simulation for one seed, and return the result.
-
-    `plan` and `tape` override the parameters and the fault schedule that the seed would generate,
-    and `changes` overrides single parameters. If the run fails and `ladder` is True, it is repeated
-    to record a sequence diagram.
-    """
+    """Run the simulation for one seed, and return the result."""
     if "faults" in changes:
         changes["faults"] = frozenset(changes["faults"])
     if changes:

@@ -102,7 +102,6 @@ def soak(
 
 
 def work() -> None:
-    """Run the seeds in `sys.argv[1]` in this worker process, printing one JSON line for each."""
     gc.set_threshold(100_000)  # 7 % faster, and safe because a run needs little memory
     for seed in _parse_seeds(sys.argv[1]):
         try:

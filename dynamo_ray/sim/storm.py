@@ -19,8 +19,6 @@ Mend = Callable[[], None]
 
 
 class Storm:
-    """Injects the faults of a schedule (`tape`) into a simulated cluster, until `end` is called."""
-
     def __init__(self, cluster: Cluster, tape: Iterable[Fault]) -> None:
         self.cluster = cluster
         self.happened: list[tuple[int, Fault]] = []
@@ -124,7 +122,6 @@ def _join(cluster: Cluster) -> Mend | None:
 
 
 def _replace(cluster: Cluster, host: NodeHost) -> Mend | None:
-    """Permanently remove a node as if its disk were lost, and start a new node in its place."""
     if not cluster.newcomers:
         return None
     before = host.kept
@@ -140,7 +137,6 @@ def _replace(cluster: Cluster, host: NodeHost) -> Mend | None:
 
 
 def _oust(cluster: Cluster, host: NodeHost) -> Mend | None:
-    """Replace a node that is still running, as an operator might who believes that it is dead."""
     if not cluster.newcomers or not host.up:
         return None
     if not cluster.operator.join(cluster.newcomers[0], instead_of=host):

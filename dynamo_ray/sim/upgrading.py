@@ -1,9 +1,4 @@
-"""Rolling upgrades of a simulated cluster.
-
-Members restart one at a time, in the same order and under the same conditions as in a real cluster
-(core/membership/rolling.py). A member that restarts for any other reason also picks up the
-installed release. An upgrade can be rolled back as long as some node still runs the old release.
-"""
+"""Rolling upgrades of a simulated cluster."""
 
 from __future__ import annotations
 
@@ -22,8 +17,6 @@ LOOK_S = 0.2
 
 
 class Upgrading:
-    """Restarts simulated members one at a time until all of them run the installed release."""
-
     def __init__(self, cluster: Cluster, release: int) -> None:
         self.installed = self._earlier = release
         """The feature level of the installed release. Each member adopts it at its next start."""
@@ -84,7 +77,6 @@ def _found(host: Host, installed: str) -> Found:
 
 
 def _status(host: Host, lost: set[int]) -> dict[str, Any]:
-    """Return the member's status, from which the upgrade decides whether a restart is safe."""
     if not host.serves or (isinstance(host, NodeHost) and not host.is_known):
         return {"state": "down"}
     status = {"state": "up", **host.within(host.server.status)}

@@ -1,8 +1,4 @@
-"""Observes the internals of a simulated node, and records its mints, log writes and data losses.
-
-It also reports violations as they happen, such as a reply that is sent before its data is logged, a
-copy that is deleted too early, or acknowledged data that is missing after a restart.
-"""
+"""Observes the internals of a simulated node, and records its mints, log writes and data losses."""
 
 from __future__ import annotations
 
@@ -34,21 +30,13 @@ ANSWERED = frozenset({Mint.KIND, Merge.KIND, Fetch.KIND, Copy.KIND, Range.KIND})
 
 
 class Row(NamedTuple):
-    """One key's entry in a simulated node's log.
-
-    `state` is None if the entry removes the key. `hints` encodes the owners for which the node
-    keeps this copy as a stand-in.
-    """
-
     partition: int
     key: bytes
-    state: bytes | None
-    hints: bytes
+    state: bytes | None  # None if this log entry removes the key
+    hints: bytes  # the owners for which the node keeps this copy as a stand-in
 
 
 class Witness:
-    """Tracks what one simulated node logs and fsyncs across restarts, and reports violations."""
-
     def __init__(self, host: NodeHost) -> None:
         self._host = host
         self.logged: dict[bytes, bytes] = {}
@@ -66,14 +54,11 @@ class Witness:
         self._submitted: set[tuple[bytes, bytes | None]] = set()
         self._versions: dict[bytes, set[Version]] = {}  # only for keys with deltas in the log
 
-    # ---- restarts
-
     def on_stop(self, power_loss: bool) -> None:
         self._stopped_at = self._host.now_us
         self._is_whole = self._is_whole and not power_loss
 
     def on_start(self, server: NodeServer) -> None:
-        """Check the data that a restarted server recovered, and observe that server from now on."""
         host = self._host
         is_first = not host.has_started
         before = {} if is_first else host.kept
@@ -106,14 +91,12 @@ class Witness:
         self._is_whole = True
 
     def _check_complete(self, recovery: dict[str, Any], was_in_doubt: bool) -> None:
-        """Check that recovery after a graceful shutdown found no new problems in the log."""
         notes = [note for note in recovery["notes"] if note not in self._notes]
         if notes or (recovery["suspect"] and not was_in_doubt):
             text = f"{self._host.name} found log problems after a graceful shutdown: {notes}"
             self._host.breach("storage", text)
 
     def _compare(self, found: dict[bytes, bytes], hints: dict[bytes, bytes]) -> None:
-        """Check that a restart recovered exactly the states and hints that had been logged."""
         # Compare only which keys have hints, because membership changes may alter their owners.
         if found != self.logged or hints.keys() != self._hinted.keys():
             differ = sorted(k for k, _ in found.items() ^ self.logged.items())
@@ -149,10 +132,7 @@ class Witness:
                 host.breach("recovery", f"{host.name} lost writes of {key!r} {why}")
 
     def record_lost(self, before: dict[bytes, bytes]) -> None:
-        """Record that this node is permanently gone, and that its data is lost.
-
-        `before` maps each key that the node held to its state.
-        """
+        """Record that this node is permanently gone, and that its data is lost."""
         host = self._host
         host.history.forget_what(host.name)
         for key, state in before.items():
@@ -166,7 +146,6 @@ class Witness:
             )
 
     def _check_recovered(self) -> None:
-        """Check that every recovered state is a logged state or a merge of logged states."""
         if self._has_deltas and self._host.level < Level.DELTAS:
             text = f"{self._host.name} has deltas in its log, but its release cannot read them"
             self._host.breach("level", text)
@@ -175,25 +154,19 @@ class Witness:
                 text = f"{self._host.name} recovered a state of {key!r} that it never logged"
                 self._host.breach("recovery", text)
 
-    # ---- mints
-
     def states(self, message: Mint) -> list[bytes | None]:
         maps = self._host.replica.maps
         rows = zip(message.partitions, message.keys, strict=True)
         return [maps[partition].get(key) for partition, key in rows]
 
     def record_mints(self, message: Mint, before: list[bytes | None]) -> None:
-        """Record the mints of one Mint request. `before` holds the keys' states before it ran."""
         host = self._host
         after = self.states(message)
         rows = zip(message.keys, message.put_ids, message.contexts, before, after, strict=True)
         for key, put_id, context, old, new in rows:
             host.history.on_minted(host.name, host.now_us, key, put_id, context, old, new)
 
-    # ---- the log
-
     def on_given(self, batch: Sequence[Persist]) -> list[Row]:
-        """Record a batch that the node is about to append to its log. Return one Row per key."""
         rows = [row for persist in batch for row in _rows(persist)]
         for row in rows:
             self._submitted.add((row.key, row.state))
@@ -273,13 +246,8 @@ class Witness:
     def on_synced(self, covered: dict[bytes, bytes]) -> None:
         self.synced = covered
 
-    # ---- replies
-
     def check_answer(self, request: Any, message: Any) -> None:
-        """Check that the node logged the states in its reply `message` before it sent the reply.
-
-        If the durability level or the request demands it, the states must also have been fsynced.
-        """
+        """Check that the node logged the states in its reply `message` before it sent the reply."""
         host = self._host
         level = host.cluster.durability
         durable = level.survives_power or (isinstance(request, Merge) and request.durable)
@@ -312,8 +280,6 @@ class Witness:
                 text = f"{host.name} answered {type(request).__name__} of {key!r} before logging it"
                 host.breach("persist", text)
 
-    # ---- releases
-
     def check_request(self, sender: str, kind: int, fields: Sequence[Any]) -> None:
         """Record a violation if this node's release is too old to understand a received message.
 
@@ -330,10 +296,6 @@ class Witness:
                 host.breach("level", f"{sender} sent {to} the unsupported message kind {kind}")
 
     def check_level(self, level: int, what: str) -> None:
-        """Record a violation if this node uses feature level `level` before all nodes support it.
-
-        `what` is a verb that describes the use in the violation's message.
-        """
         host = self._host
         members = [host.cluster.directory[one.node] for one in host.placement.ring.members]
         behind = sorted(one.name for one in members if one.is_member and one.level < level)

@@ -24,8 +24,6 @@ from dynamo_ray.sim.plan import Plan
 
 
 class Workload:
-    """Generates random operations on ordinary keys for all clients, and numbers their writes."""
-
     def __init__(self, plan: Plan, keys: list[bytes]) -> None:
         self.plan, self.keys = plan, keys
         self.styles = dict(zip(keys, plan.styles, strict=False))
@@ -53,7 +51,6 @@ class Workload:
     def write(
         self, program: Program, key: bytes, value: bytes | None, context: bytes | None
     ) -> Write:
-        """Create a write with random options, whose value starts with a unique write number."""
         self._last += 1
         chance, plan = program.chance, self.plan
         body = None if value is None else b"%d%b" % (self._last, value)

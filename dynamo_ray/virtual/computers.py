@@ -1,8 +1,4 @@
-"""Simulated computers, each with a disk that survives process crashes and power losses.
-
-A disk call from a thread takes a random amount of virtual time, during which other threads and
-event loops run. A disk call from an event loop takes no time.
-"""
+"""Simulated computers, each with a disk that survives process crashes and power losses."""
 
 from __future__ import annotations
 

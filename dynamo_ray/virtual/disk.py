@@ -34,8 +34,6 @@ DAMAGEABLE = re.compile(r"(exact/)?(log-.*|snap-.*/.*|REACHED)")
 
 
 class _File:
-    """A simulated file: its cached bytes, its durable bytes, and ranges lost by failed fsyncs."""
-
     __slots__ = ("content", "dropped", "durable", "is_new")
 
     def __init__(self) -> None:
@@ -48,7 +46,6 @@ class _File:
         self.content, self.dropped, self.is_new = bytearray(content), [], True
 
     def sync(self) -> None:
-        """Make the cached content durable, except for byte ranges that a failed fsync lost."""
         self.durable = self._without_dropped()
         self.is_new = False
 
@@ -61,10 +58,7 @@ class _File:
         self.content, self.dropped = bytearray(self._without_dropped()), []
 
     def lose_power(self, chance: Random) -> None:
-        """Simulate a power loss: keep the synced bytes and a random prefix of the unsynced ones.
-
-        A file that was overwritten keeps either its old content or a prefix of the new content.
-        """
+        # A file that was overwritten keeps either its old content or a prefix of the new content.
         kept, durable = self._without_dropped(), self.durable
         if not self.is_new and len(kept) >= len(durable):
             kept = durable + kept[len(durable) : chance.randint(len(durable), len(kept))]
@@ -126,7 +120,6 @@ class SimulatedDisk:
                 file.evict()
 
     def lose_power(self) -> None:
-        """Simulate a power loss, in which unsynced data and directory changes may be lost."""
         self._is_locked = False
         names = dict(self._durable)
         for changes in self._changes[: self._chance.randint(0, len(self._changes))]:
@@ -140,16 +133,11 @@ class SimulatedDisk:
         self.unreadable.clear()
 
     def flip(self, where: str = "") -> None:
-        """Flip a random bit in a random log or snapshot file whose path starts with `where`."""
         if damageable := self._damageable(where):
             file = self._chance.choice(damageable)[1]
             file.flip(self._chance.randrange(8 * len(file.content)))
 
     def spoil_reads(self, where: str = "") -> None:
-        """Make reads of a random log or snapshot file raise an error or return too few bytes.
-
-        Only files whose path starts with `where` are chosen.
-        """
         if damageable := self._damageable(where):
             path = self._chance.choice(damageable)[0]
             self.unreadable[path] = self._chance.random() < 0.5
@@ -230,7 +218,6 @@ class SimulatedDisk:
         self._changes = []
 
     def rename(self, before: str, after: str) -> None:
-        """Atomically rename a file, or a directory with everything in it."""
         moved = [p for p in self._names if p == before or p.startswith(f"{before}/")]
         changes: list[Change] = []
         for path in moved:
@@ -255,8 +242,6 @@ class SimulatedDisk:
 
     def close(self) -> None:
         self._is_locked = False
-
-    # ---- helpers
 
     def _file(self, path: str) -> _File:
         file = self._names.get(path)

@@ -1,10 +1,4 @@
-"""Simulated TCP connections between simulated processes.
-
-Bytes arrive in order after a random delay, and one write may arrive in two chunks. Because TCP
-retransmits, packet loss appears only as extra delay. Data sent over a cut link arrives once the
-link is restored, unless the connection breaks first. A reset discards the data in flight, and both
-sides get an error.
-"""
+"""Simulated TCP connections between simulated processes."""
 
 from __future__ import annotations
 
@@ -46,8 +40,6 @@ CALM = Weather()
 
 
 class Network:
-    """The simulated network: all links, listening ports and connections of a run."""
-
     def __init__(self, world: World, weather: Weather = CALM) -> None:
         self.world = world
         self.weather = weather
@@ -67,8 +59,6 @@ class Network:
     def new_stream(self, process: Process, here: Address, there: Address) -> Stream:
         return Stream(self, process, here, there)
 
-    # ---- faults
-
     def cut(self, source: str, to: str) -> None:
         """Block traffic from host `source` to host `to`. Each call needs its own call to `heal`."""
         self._cuts[source, to] += 1
@@ -84,10 +74,6 @@ class Network:
         self._release()
 
     def _release(self) -> None:
-        """Deliver the data that was blocked on links that work again, or reset its connection.
-
-        The choice between the two is random for each connection.
-        """
         for stream in list(self._streams):
             is_cut = self._cuts[stream.host, stream.other.host]
             if stream.has_held and not is_cut and self.chance.random() >= self.weather.kept_by_cut:
@@ -97,7 +83,6 @@ class Network:
             act()
 
     def reset(self, host: str) -> None:
-        """Reset all connections of a host, discarding the data in flight."""
         for stream in [one for one in self._streams if one.host == host]:
             self._break(stream)
 
@@ -114,10 +99,7 @@ class Network:
             if self.chance.random() < 0.5:
                 stream.other.lose(ConnectionResetError("connection reset by peer"), self.delay_s())
 
-    # ---- the interface for processes
-
     def listen(self, process: Process, factory: Any, host: str, port: int) -> Listener:
-        """Listen on `port`, or on a free port if `port` is 0."""
         if not port:
             port = self._ports[host] = self._ports.get(host, 7000) + 1
         if (host, port) in self._listeners:
@@ -156,8 +138,6 @@ class Network:
         self.carry(process.host, host, None, arrive)
         return await connected
 
-    # ---- delivery
-
     def delay_s(self, size: int = 0) -> float:
         weather, chance = self.weather, self.chance
         delay_us = weather.delay_us + 4 * weather.tail_us * chance.random() * chance.random()
@@ -171,10 +151,6 @@ class Network:
     def carry(
         self, source: str, to: str, process: Process | None, act: Callable[..., None], *args: Any
     ) -> None:
-        """Simulate a packet from host `source` to host `to`, and call `act(*args)` on its arrival.
-
-        The packet takes a random time. If the link is down, it first waits until the link is back.
-        """
         if not self.hold(source, to, lambda: self.carry(source, to, process, act, *args)):
             self.world.after(self.delay_s(), process, act, *args)
 
@@ -281,11 +257,8 @@ class Stream(asyncio.Transport):
     def abort(self) -> None:
         self.close()
 
-    # ---- connection lifecycle
-
     @property
     def has_held(self) -> bool:
-        """True if data written to this stream is blocked because the network link is down."""
         return bool(self._held)
 
     def attach(self, protocol: Any) -> None:

@@ -24,11 +24,9 @@ MEMORY_BYTES = 4 << 30
 
 @contextmanager
 def simulated(world: World, computers: dict[str, Computer] | None) -> Iterator[None]:
-    """Patch dynamo_ray to run in the simulated `world` for the duration of a `with` block.
-
-    If `computers` is None, disk access and process exit are not simulated.
-    """
-    replaced: dict[Any, dict[str, Any]] = {runtime: _runtime(world), host: _memory()}
+    """Patch dynamo_ray to run in the simulated `world` for the duration of a `with` block."""
+    replaced: dict[Any, dict[str, Any]] = {runtime: _runtime(world)}
+    replaced[host] = {"memory": lambda: MEMORY_BYTES, "resident": _resident}
     replaced[housekeeping] = {"resident": _resident}
     # The resource usage of the real process would make runs non-deterministic.
     replaced[process_metrics.ProcessMetrics] = {"metrics": lambda self: {}}
@@ -96,10 +94,6 @@ def _disks(world: World, computers: dict[str, Computer]) -> dict[str, Any]:
         return opened(computers, _running(world), folder)
 
     return {"disk_at": disk_at, "boot_id": lambda: computers[_running(world).host].boot_id()}
-
-
-def _memory() -> dict[str, Any]:
-    return {"memory": lambda: MEMORY_BYTES, "resident": _resident}
 
 
 def _resident() -> int:

@@ -28,8 +28,6 @@ class KilledError(BaseException):
 
 
 class Thread:
-    """A simulated thread that runs one function call and delivers the result to a future."""
-
     def __init__(self, process: Process, act: Callable[[], Any], queue: deque[Thread]) -> None:
         self.process = process
         self.future = process.create_future()
@@ -43,7 +41,6 @@ class Thread:
 
     @property
     def has_begun(self) -> bool:
-        """True if the thread has started and has not finished yet."""
         return bool(self._stack)
 
     @property
@@ -51,7 +48,6 @@ class Thread:
         return bool(self._stack.dead)
 
     def run(self) -> None:
-        """Switch from the scheduler to this thread, until the thread suspends or finishes."""
         self._stack.switch()
 
     def give_way(self) -> None:
@@ -76,7 +72,6 @@ class Threads:
         self._running: dict[Thread, None] = {}
 
     def start(self, process: Process, executor: Executor | None, func: Any, args: Any) -> Any:
-        """Run `func(*args)` in a simulated thread of `process`. Return a future for the result."""
         queue = deque[Thread]() if executor is None else executor.queue
         thread = Thread(process, lambda: func(*args), queue)
         queue.append(thread)
@@ -118,7 +113,6 @@ class Threads:
         return True
 
     def wake(self, waiting: list[Thread]) -> None:
-        """Wake the waiting threads, so that each checks its wait condition again."""
         for thread in waiting:
             if thread.continues is not None:
                 thread.continues.cancel()
@@ -176,8 +170,6 @@ def _finish(thread: Thread) -> None:
 
 
 class Executor:
-    """A simulated `ThreadPoolExecutor` with a single thread, for use with `run_in_executor`."""
-
     def __init__(self, threads: Threads) -> None:
         self.queue: deque[Thread] = deque()
         self._threads = threads
@@ -251,7 +243,6 @@ class Answer:
 
 
 def call_in_loop(threads: Threads, work: Coroutine[Any, Any, T], loop: Process) -> T:
-    """Run a coroutine on the event loop `loop`, and block the calling thread for its result."""
     is_done = Event(threads)
     task: asyncio.Task[T] = loop.create_task(work)
     task.add_done_callback(lambda _: is_done.set())

@@ -57,8 +57,6 @@ class Entry:
 
 
 class World:
-    """The scheduler of a simulation, which owns the virtual time and the random generators."""
-
     def __init__(self, seed: int) -> None:
         self.seed = seed
         self.now = 0.0
@@ -83,8 +81,6 @@ class World:
     def note(self, content: bytes) -> None:
         """Mix `content` and the current virtual time into the digest that identifies this run."""
         self.digest = crc32(content, crc32(_TIME.pack(self.now), self.digest))
-
-    # ---- the queue
 
     def entry(self, process: Process | None, callback: Any, *args: Any) -> Entry:
         return Entry(process, callback, args, None, self.now)
@@ -113,10 +109,7 @@ class World:
         return self.at(self.now + delay_s, process, callback, *args)
 
     def run(self, for_s: float, until: Callable[[], bool] | None = None) -> bool:
-        """Run the simulation for `for_s` virtual seconds, or until `until()` returns True.
-
-        Return False if `until` was given and the time ran out first.
-        """
+        """Run the simulation for `for_s` virtual seconds, or until `until()` returns True."""
         end, before = self.now + for_s, self.current
         try:
             while True:
@@ -186,12 +179,9 @@ class World:
         return is_in_time
 
     def enter(self, process: Process | None) -> None:
-        """Make `process` the current process, and set it as asyncio's running event loop."""
         if process is not self.current:
             self.current = process
             events._set_running_loop(process)
-
-    # ---- processes
 
     def process(self, name: str, host: str) -> Process:
         process = Process(self, name, host)  # type: ignore[abstract]
@@ -258,7 +248,6 @@ class Process(asyncio.AbstractEventLoop):
         self.on_end: list[Callable[[], None]] = []
 
     def kill(self) -> None:
-        """Kill the process immediately, like SIGKILL."""
         if self.is_dead:
             return
         self.is_dead = self.is_held = True
@@ -270,15 +259,12 @@ class Process(asyncio.AbstractEventLoop):
 
     @property
     def is_paused(self) -> bool:
-        """True while the process is paused, which suspends both its event loop and its threads."""
         return "paused" in self._holds
 
     def pause(self) -> None:
-        """Suspend the process, like SIGSTOP."""
         self.hold("paused")
 
     def resume(self) -> None:
-        """Resume the paused process, like SIGCONT."""
         self.let_go("paused")
 
     def hold(self, reason: str) -> None:
