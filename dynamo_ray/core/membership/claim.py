@@ -12,8 +12,6 @@ A partition's cells are Q apart, and no member covers more than Q cells, so no m
 copies of a partition. The same holds for zones if there are at least N of them. A zone that covers
 at least Q cells gets at least one copy of each partition. Owners change only at the boundary
 between two members, so many partitions have the same owners.
-
-membership/settle.py rebalances the assignment when the members change later.
 """
 
 from __future__ import annotations
@@ -73,12 +71,7 @@ def _levelled(
 
 
 def lay_out(paths: Sequence[Path], weights: Sequence[Fraction], q: int, n: int) -> list[Row]:
-    """Return the `n` owners of each of the `q` partitions of a new cluster, as member indexes.
-
-    `paths` is the sorted list of the members' (zone, machine, node). Members get slots in
-    proportion to their `weights`. The role of first owner, which mints a partition's versions, is
-    shared out in the same proportion.
-    """
+    """Return the `n` owners of each of the `q` partitions of a new cluster, as member indexes."""
     arcs = list(_arcs(shares(paths, weights, q, n), q, n))
     due = [weight * q / sum(weights) for weight in weights]
     blocks = []
@@ -90,7 +83,6 @@ def lay_out(paths: Sequence[Path], weights: Sequence[Fraction], q: int, n: int) 
 
 
 def _arcs(widths: list[Fraction], q: int, n: int) -> Iterator[tuple[int, Row]]:
-    """Yield (number of partitions, owners) for each run of partitions with the same owners."""
     ends, end = [], Fraction(0)
     for width in widths:
         end += width
@@ -129,10 +121,6 @@ def deal(arcs: Sequence[tuple[int, Row]], due: Sequence[Fraction]) -> list[dict[
 def _chain(
     arcs: Sequence[tuple[int, Row]], dealt: list[dict[int, int]], excess: list[Fraction]
 ) -> list[tuple[int, int, int]]:
-    """Find a chain of reassignments from a member with too many slots to one with too few.
-
-    Each step is (giving member, index in `arcs`, receiving member). Return [] if there is no chain.
-    """
     least = min(excess)
     for start in sorted(range(len(excess)), key=lambda member: (-excess[member], member)):
         if excess[start] - least <= 1:

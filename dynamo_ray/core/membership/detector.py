@@ -9,10 +9,6 @@ Phi is computed from a normal distribution fitted to the recent intervals betwee
 tolerate rare long pauses, the standard deviation is raised until the longest recent interval is
 within four deviations of the mean. The resulting timeout is clamped to between one and four times
 the setting `suspect_s`.
-
-Of two nodes that watch each other, only one sends pings, which serve as signs of life for both. A
-member that watches more than ten nodes pings each of them less often, to keep its load constant,
-and so detects failures later.
 """
 
 from __future__ import annotations
@@ -34,10 +30,7 @@ LN_10 = 2.302585092994046
 
 
 def beat_s(times: Times, nodes: int) -> float:
-    """Return the seconds between two pings to the same node, when `nodes` nodes are watched.
-
-    The interval grows with the number of watched nodes, but stays below `times.suspect_s`.
-    """
+    """Return the seconds between two pings to the same node, when `nodes` nodes are watched."""
     # Use a whole number of heartbeats, so that all members on a machine wake up together. Cap it so
     # that even a late first ping arrives within `suspect_s`.
     most = max(1, int((times.suspect_s - times.heartbeat_s) / times.heartbeat_s + 1e-9))
@@ -50,8 +43,6 @@ def leads(me: bytes, other: bytes) -> bool:
 
 
 class HeartbeatHistory:
-    """The time of a node's last sign of life, and the recent intervals between such signs."""
-
     __slots__ = ("intervals", "last", "sample_from")
 
     def __init__(self, now: float) -> None:
@@ -61,12 +52,6 @@ class HeartbeatHistory:
 
 
 class Silence(NamedTuple):
-    """The failure detector's reading for one node.
-
-    `silence_s` is the time since the node's last sign of life, and `phi` is the resulting suspicion
-    level. The node is suspected once `silence_s` exceeds `suspect_s`.
-    """
-
     silence_s: float
     phi: float
     suspect_s: float
@@ -176,7 +161,6 @@ class Detector:
         history.sample_from = at
 
     def _is_stalled(self, now: float) -> bool:
-        """Return whether this process has itself been stalled, judging by its missed ticks."""
         return self._last_tick is not None and now - self._last_tick > self._stalled_s
 
     def _timeout_s(self, history: HeartbeatHistory) -> float:

@@ -31,17 +31,12 @@ _PARTS = tuple(part.name for part in fields(View))
 
 @value
 class News:
-    """Gossip message that pushes new view entries to a member, which acknowledges them."""
-
     view: View
 
 
 @value
 class Digests:
-    """Gossip request that asks a peer for the parts of its view that differ from the sender's.
-
-    A view's entries are divided into buckets, and `digests` has the sender's digest of each bucket.
-    """
+    """Gossip request that asks a peer for the parts of its view that differ from the sender's."""
 
     digests: bytes
 
@@ -84,7 +79,6 @@ class Gossip:
         self._news = merge_views(self._news, added)
 
     def take_news(self) -> News | None:
-        """Return the view entries added since the last call, or None if there are none."""
         news, self._news = self._news, View()
         return News(news) if news != View() else None
 

@@ -44,7 +44,6 @@ FIRST_REVISION = LATEST * REVISIONS
 
 
 def published_level(record: MemberRecord) -> int:
-    """Return the feature level in a membership record, or 0 if the member publishes none."""
     return record.revision // REVISIONS
 
 
@@ -55,17 +54,13 @@ def level_from_status(status: Mapping[str, Any]) -> int:
 
 
 class Levels:
-    """Tracks the feature level of each node, from its membership record or its status reply."""
-
     def __init__(self) -> None:
         self._from_status: dict[tuple[NodeId, bytes], int] = {}
 
     def without_level(self, view: View) -> list[MemberRecord]:
-        """Return the records of the nodes whose level is not known yet."""
         return [record for record in view.nodes().values() if not self._of(record)]
 
     def on_status(self, record: MemberRecord, status: Mapping[str, Any]) -> None:
-        """Infer a node's level from its status reply, and remember it for that incarnation."""
         self._from_status[record.member, record.incarnation] = level_from_status(status)
 
     def all_support(self, level: int, view: View, nodes: Iterable[NodeId]) -> bool:

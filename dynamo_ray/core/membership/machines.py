@@ -25,8 +25,6 @@ PARTITIONS_A_NODE = 8  # with three copies, each node then owns 24 slots, give o
 
 @dataclass(frozen=True, slots=True, order=True)
 class Machine:
-    """A machine that may hold data: its name, zone (empty if unknown), address and cores."""
-
     name: str
     zone: str
     address: str
@@ -99,26 +97,17 @@ def nodes_on(
 
 
 def nodes_here(cores: int, copies: int, each: int | str) -> int:
-    """Return how many storage nodes to start for a cluster that runs on a single machine.
-
-    `each` is either that number, or "cores" for one node per core but at least `copies` nodes.
-    """
+    """Return how many storage nodes to start for a cluster that runs on a single machine."""
     return max(cores, copies) if each == CORES else int(each)
 
 
 def partitions_for(nodes: int, least: int) -> int:
-    """Return the number of partitions for a new cluster of `nodes` storage nodes.
-
-    This is the smallest power of two that gives each node 8 partitions, or `least` if that is more.
-    """
+    """Return the number of partitions for a new cluster of `nodes` storage nodes."""
     return max(least, 1 << (nodes * PARTITIONS_A_NODE - 1).bit_length())
 
 
 def freest(machines: Sequence[Machine], used: Iterable[str], by_cores: bool = False) -> Machine:
-    """Return the machine with the fewest nodes, or with the fewest per core if `by_cores`.
-
-    `used` lists the machine name of every existing node.
-    """
+    """Return the machine with the fewest nodes, or with the fewest per core if `by_cores`."""
     counts = Counter(used)
     return min(machines, key=lambda one: counts[one.name] / (one.cores if by_cores else 1))
 

@@ -57,11 +57,7 @@ class MemberRecord:
 
 
 class Slot(NamedTuple):
-    """The entry in the view that names the current owner of a slot.
-
-    `generation` grows each time the slot changes hands. When two views are merged, the entry with
-    the higher generation wins.
-    """
+    """The entry in the view that names the current owner of a slot."""
 
     generation: int
     owner: bytes
@@ -85,8 +81,6 @@ class TransferRequest(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class View:
-    """One member's knowledge of the cluster: its members, slot owners and requested moves."""
-
     records: Mapping[Key, MemberRecord] = field(default_factory=dict)
     slots: Mapping[int, Slot] = field(default_factory=dict)
     transfer_requests: Mapping[int, TransferRequest] = field(default_factory=dict)

@@ -29,10 +29,7 @@ class Move(NamedTuple):
 
 @dataclass(frozen=True)
 class Plan:
-    """A planned membership change: the ring before it and the ring after it.
-
-    `dead` holds the ids of the failed nodes that the change replaces.
-    """
+    """A planned membership change: the ring before it and the ring after it."""
 
     before: Ring
     after: Ring

@@ -72,10 +72,7 @@ def _by_number(name: str) -> tuple[int, str]:
 
 
 def last_word(record: MemberRecord, wall_ms: int) -> MemberRecord:
-    """Return the membership record which announces that a coordinator has left the cluster.
-
-    It is a copy of the coordinator's `record` with a later incarnation and an empty host.
-    """
+    """Return the membership record which announces that a coordinator has left the cluster."""
     incarnation = _later(record.incarnation, wall_ms, bytes(CHANCE_BYTES))
     return replace(record, incarnation=incarnation, host=NOWHERE)
 
@@ -89,11 +86,7 @@ def last_word_on(name: str, view: View) -> MemberRecord | None:
 def contradiction(
     record: MemberRecord, word: MemberRecord, wall_ms: int, chance: bytes
 ) -> MemberRecord:
-    """Return a membership record that overrides an announcement that this coordinator has left.
-
-    `word` is the announcement. The result is a copy of the coordinator's `record` with a later
-    incarnation than `word`, built from the time `wall_ms` and the random bytes `chance`.
-    """
+    """Return a membership record that overrides an announcement that this coordinator has left."""
     return replace(record, incarnation=_later(word.incarnation, wall_ms, chance))
 
 

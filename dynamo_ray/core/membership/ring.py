@@ -47,7 +47,6 @@ CIRCLE = 1 << 8 * NODE_ID_BYTES
 
 
 def partition_of(key: bytes, partitions: int) -> int:
-    """Return the partition of `key`: its 128-bit MD5 hash, scaled to `range(partitions)`."""
     digest: bytes = md5(key, usedforsecurity=False).digest()
     if 256 % partitions:  # otherwise the first byte alone determines the result
         return int.from_bytes(digest, "big") * partitions >> 128
@@ -84,7 +83,6 @@ class Member:
 
     @property
     def place(self) -> tuple[str, str]:
-        """The node's failure domain, as (zone, machine)."""
         return self.zone, self.machine
 
 
@@ -162,10 +160,7 @@ class Ring:
 
     @cached_property
     def preferences(self) -> tuple[tuple[NodeId, ...], ...]:
-        """The distinct preference lists of this ring, indexed by `route_key(partition)`.
-
-        Each list has the owners first, followed by all other nodes as possible stand-ins.
-        """
+        """The distinct preference lists of this ring, indexed by `route_key(partition)`."""
         # The other nodes follow clockwise by id from the first owner, interleaved by zone and
         # machine. This order depends only on the owners and the members, so moves in other
         # partitions do not change it, and the partitions of a failed node get different stand-ins.
@@ -209,7 +204,6 @@ class Ring:
         return tuple(keys.setdefault(owners, len(keys)) for owners in self._owners)
 
     def _in_rounds(self, owners: tuple[NodeId, ...], spares: list[NodeId]) -> tuple[NodeId, ...]:
-        """Return `owners` followed by `spares`, ordered to alternate between zones and machines."""
         for depth in (2, 1) if self.places else ():
             met = Counter(self.places[node][:depth] for node in owners)
             rounds = {}

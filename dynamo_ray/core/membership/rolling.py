@@ -64,7 +64,6 @@ def encrypted_otherwise(found: Iterable[Found], how: str) -> set[str]:
 
 
 def without_tls(found: Iterable[Found]) -> tuple[str, ...]:
-    """Return the names of the members that run a release without TLS support."""
     known = [(one.name, one.runs.split(".")) for one in found if one.runs]
     return tuple(
         name
@@ -74,7 +73,6 @@ def without_tls(found: Iterable[Found]) -> tuple[str, ...]:
 
 
 def in_order(found: Iterable[Found]) -> tuple[Found, ...]:
-    """Sort members by name (n2 before n10), with storage nodes before coordinators."""
     return tuple(sorted(found, key=lambda one: _place(one.role, one.name)))
 
 
@@ -83,10 +81,7 @@ def _place(role: str, name: str) -> tuple[bool, int, str]:
 
 
 def hindrances(statuses: Mapping[str, Mapping[str, Any]], moving: int) -> Iterator[str]:
-    """Yield a message for each reason why it is unsafe to stop a member now.
-
-    `statuses` has each member's status by name. `moving` is the number of slots that are moving.
-    """
+    """Yield a message for each reason why it is unsafe to stop a member now."""
     down = {name for name, status in statuses.items() if status["state"] != "up"}
     for name, status in statuses.items():
         yield from _reasons(name, status, down)
@@ -113,7 +108,6 @@ def to_blame(statuses: Mapping[str, Mapping[str, Any]], moving: int, waiting: It
 
 
 def _without(name: str, status: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a copy of a member's `status`, with `name` removed from its suspects and its hints."""
     parts = {part: dict(status.get(part, {})) for part in ("suspected", "hints")}
     for part in parts.values():
         part.pop(name, None)

@@ -23,11 +23,7 @@ Move = tuple[list[int], int, int]  # row, copy, taker
 
 
 def settle(rows: Sequence[Row], paths: Sequence[Path], weights: Sequence[Fraction]) -> list[Row]:
-    """Return a rebalanced copy of `rows`, which lists the owners of each partition.
-
-    Slots without an owner (`HOLE`) are filled. Any other slot moves only to spread its partition
-    over more zones or machines, or to bring members closer to their shares.
-    """
+    """Return a rebalanced copy of `rows`, which lists the owners of each partition."""
     layout = _Layout(rows, paths, weights)
     for copy in range(len(rows[0])):
         layout.fill(copy)
@@ -48,8 +44,6 @@ def settle(rows: Sequence[Row], paths: Sequence[Path], weights: Sequence[Fractio
 
 
 class _Layout:
-    """A mutable slot assignment that tracks how far each member is above or below its share."""
-
     def __init__(
         self, rows: Sequence[Row], paths: Sequence[Path], weights: Sequence[Fraction]
     ) -> None:
@@ -64,7 +58,6 @@ class _Layout:
                 self._count(member, copy, +1)
 
     def fill(self, copy: int) -> None:
-        """Assign an owner to every unowned slot at position `copy` of its partition."""
         holes: dict[Row, list[list[int]]] = {}
         for row in self.rows:
             if row[copy] == HOLE:
@@ -89,10 +82,6 @@ class _Layout:
                 self._move(row, copy, min(free, key=lambda m: (self.excess[m], m)))
 
     def relieve(self, wanted: Callable[[int, int, int], bool]) -> bool:
-        """Move slots from members above their share to members below it. Return whether any moved.
-
-        A move is made only if `wanted(giver, receiver, position in the partition)` is true.
-        """
         moved = False
         for copy in self.copies:
             for row in self.rows:
@@ -159,11 +148,7 @@ class _Layout:
         return tuple(m for m, crowd in zip(free, crowds, strict=True) if crowd == min(crowds))
 
     def _crowd(self, row: Sequence[int], copy: int, member: int) -> int:
-        """Rate how close `member` is to the other owners of a partition, as listed in `row`.
-
-        The owner at position `copy` is ignored. Return 2 if `member` shares a machine with another
-        owner, 1 if it shares only a zone, and otherwise 0.
-        """
+        """Rate how close `member` is to the other owners of a partition, as listed in `row`."""
         others = [self.paths[m] for c, m in enumerate(row) if c != copy and m != HOLE]
         zone, machine, _ = self.paths[member]
         if any(other[:2] == (zone, machine) for other in others):

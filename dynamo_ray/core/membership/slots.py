@@ -71,10 +71,7 @@ class Placement:
         }
 
     def inherited(self, node: NodeId) -> dict[int, Slot]:
-        """Return the slots that `node` took over from replaced or removed nodes, without a move.
-
-        Each slot number maps to the view entry with which `node` publishes that it is the owner.
-        """
+        """Return the slots that `node` took over from replaced or removed nodes, without a move."""
         if not self.view.ends:
             return {}
         found: dict[int, Slot] = {}
@@ -115,7 +112,6 @@ class Placement:
         return merge_views(self.view, View(transfer_requests=transfer_requests))
 
     def _transfer_requests(self) -> Iterable[tuple[int, TransferRequest]]:
-        """Yield (slot, request) for each transfer request that matches the slot's generation."""
         for slot, request in sorted(self.view.transfer_requests.items()):
             if slot < len(self.ring.slots) and request.generation == self.view.generation(slot):
                 yield slot, request
@@ -160,10 +156,7 @@ def _ring_of(charter: Charter, founded: Ring, view: View) -> Ring:
 def _with_heirs(
     slots: list[NodeId], present: Mapping[NodeId, Member], ends: Mapping[NodeId, NodeId]
 ) -> list[NodeId]:
-    """Return the owners in `slots`, with each replaced node exchanged for its replacement.
-
-    An owner that is not in `present` and has no replacement there becomes b"".
-    """
+    """Return the owners in `slots`, with each replaced node exchanged for its replacement."""
     heirs: dict[NodeId, NodeId] = {}
     for node in set(slots):
         heir, met = node, {node}
@@ -175,11 +168,7 @@ def _with_heirs(
 
 
 def _reassign(slots: list[NodeId], named: list[NodeId], copies: int, ids: list[NodeId]) -> None:
-    """Give a new owner to each slot that has none, or whose owner is in the partition twice.
-
-    `slots` is changed in place. `named` has each slot's original owner. The new owner is the next
-    node after it in the sorted `ids` that does not own the partition yet.
-    """
+    """Give a new owner to each slot that has none, or whose owner is in the partition twice."""
     for first in range(0, len(slots), copies):
         row = slots[first : first + copies]
         if b"" not in row and len(set(row)) == copies:

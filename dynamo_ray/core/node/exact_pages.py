@@ -31,7 +31,6 @@ def page(owner: Owner, to: Any, request: Copy) -> list[Reply]:
 
 
 def has_all_votes(owner: Owner, partition: int) -> bool:
-    """Return whether this node has the full voting history of its slot in `partition`."""
     slot, memory = owner.acceptor.slot_of(partition), owner.acceptor.memory(partition)
     return slot is not None and memory.holds(*slot, slot[0] % (len(memory.lines) // LINE_BYTES))
 

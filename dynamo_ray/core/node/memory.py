@@ -3,10 +3,6 @@
 Below its limit, a node accepts everything. From the limit on, it refuses new data from clients but
 still accepts copies from other nodes. From 1.25 times the limit on, it refuses those too.
 Writes that need no additional memory are always accepted.
-
-Usage is estimated from the long-lived data: keys, states, put ids, hints and Merkle trees. It is
-also measured, as the process's resident size minus the memory that has been freed for reuse. The
-larger of the two figures counts.
 """
 
 from __future__ import annotations
@@ -51,7 +47,6 @@ class Memory:
 
     @property
     def is_over(self) -> bool:
-        """Whether usage is so far above the limit that even copies from peers are refused."""
         return 0 < self.bound * OVER <= self.used
 
     @property
@@ -60,7 +55,6 @@ class Memory:
 
     @property
     def most_put_ids(self) -> int:
-        """The number of put ids that fit into a tenth of the memory limit."""
         return int(self.bound / 10 / A_PUT_ID) if self.bound else 1 << 40
 
     def on_look(self, count: int, resident: int, bound: int) -> None:

@@ -155,7 +155,6 @@ class Node:
         replica.doubted |= unsure
 
     def begin_exact(self, exact: Owner) -> None:
-        """Start serving exact keys. Until this is called, requests for them are refused."""
         self.exact = exact
         self.handover.begin_votes(exact.acceptor)
         self._ranges.begin_exact(exact)
@@ -322,7 +321,6 @@ class Node:
             self.exact.on_incarnation(incarnation)
 
     def on_tick(self, now_ms: int, wall_ms: int, unreachable: frozenset[bytes]) -> list[Out]:
-        """Run the background work that is due, such as hint delivery, repair and slot moves."""
         self._now_ms, self._wall_ms = now_ms, wall_ms
         skip = unreachable | self.room.resting(now_ms)
         effects: list[Any] = [*self.replica.on_tick(now_ms, skip), *self._ranges.on_tick(now_ms)]
@@ -341,12 +339,10 @@ class Node:
         return self._perform(effects)
 
     def on_stop(self) -> list[Out]:
-        """Retry failed log appends one last time before the node stops."""
         return self._perform(self._unlogged.again(self.replica))
 
     @property
     def has_unlogged(self) -> bool:
-        """True if an acknowledged change is missing in the log because an append failed."""
         return self._unlogged.has_missed
 
     def on_wake(self, now_ms: int) -> list[Out]:
@@ -464,10 +460,6 @@ class Node:
 
 
 def _check_deadline(message: Any, expires_ms: int, now_ms: int, most_ms: int) -> Refused | None:
-    """Return a refusal if the request's deadline has passed or is invalid, and otherwise None.
-
-    `expires_ms` is the deadline, or 0 for none. A mint must have a deadline within `most_ms`.
-    """
     if expires_ms and expires_ms < now_ms:
         return EXPIRED
     # A mint that is delayed for longer could resurrect a key whose tombstone was removed.

@@ -62,11 +62,6 @@ class Ranges:
         self._waiting = deque((to, None) for to, _ in self._waiting)
 
     def on_tick(self, now_ms: int) -> Sequence[Any]:
-        """Do the periodic upkeep of the sorted key indexes that prefix queries use.
-
-        This drops the index of exact keys if it has gone unused. If queries are waiting for an
-        index to be built, it returns a timer that continues the build after `REST_MS`.
-        """
         self._orders[True].on_tick(now_ms)
         # A node's state machines all receive each other's timers, so duplicate timers can build up
         # between ticks. The pause gets rid of them, because `on_wake` ignores early timers.

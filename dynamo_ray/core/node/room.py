@@ -63,7 +63,6 @@ class Room:
 
     @property
     def shortage(self) -> str:
-        """The resource that the node has run out of: "disk", "memory", or "" for neither."""
         if self.log_failed or (self.disk.is_short and not self.disk.is_passing):
             return "disk"
         return "memory" if self.memory.is_full else ""
@@ -93,7 +92,6 @@ class Room:
         return [_widened(effect, rows, count, code) for effect in effects]
 
     def refuses(self, message: Any) -> Refused | None:
-        """Return a refusal if `message` is a Merge that the node has no space for, else None."""
         if not isinstance(message, Merge):
             return None
         is_for_other, memory, disk = bool(message.hint_for), self.memory, self.disk
@@ -115,7 +113,6 @@ class Room:
         return self._refusal() if is_short else None
 
     def on_not_delivered(self, node: bytes, reply: Any, now_ms: int) -> None:
-        """Handle a failed hint delivery, and pause deliveries to `node` if it is out of space."""
         self._replica.on_not_delivered(node)
         if isinstance(reply, Refused) and reply.code in NO_ROOM:
             self._paused[node] = now_ms + REST_MS

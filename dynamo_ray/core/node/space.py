@@ -5,9 +5,6 @@ enough space for one snapshot of every node that shares the disk. When free spac
 reserve, the node refuses new data from clients. Below half the reserve, it also refuses values from
 other nodes (rule bounded-resources). To avoid both, a node takes a snapshot early when its log
 grows too large for the remaining space.
-
-If a snapshot will free enough space, refused clients are told to retry. If not, for example because
-another program filled the disk, the node refuses writes until an operator frees space.
 """
 
 from __future__ import annotations
@@ -50,20 +47,12 @@ class Space:
 
     @property
     def is_tight(self) -> bool:
-        """Whether disk space is low enough that the node should shrink its log early.
-
-        That is the case when the log and one snapshot together are at least as large as the free
-        space divided by the number of nodes on the disk.
-        """
+        """Whether disk space is low enough that the node should shrink its log early."""
         return self.nodes * (self.log + self.held) >= self.free
 
     @property
     def wants_snapshot(self) -> bool:
-        """Whether to take a snapshot ahead of schedule, so that the old log can be deleted.
-
-        This is true if disk space is low but still enough for a snapshot, and the log has grown
-        since the last snapshot by more than 1 MiB and more than 1/8 of the data size.
-        """
+        """Whether to take a snapshot ahead of schedule, so that the old log can be deleted."""
         return (
             self.is_tight and self.held < self.free and self.grown > max(LEAST, self.held // WORTH)
         )
@@ -100,7 +89,6 @@ class Disk:
 
     @property
     def is_over(self) -> bool:
-        """Whether the disk is so full that even values from other nodes are refused."""
         return self.space is not None and 2 * self.space.free < self.space.reserve
 
     @property

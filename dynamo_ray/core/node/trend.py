@@ -9,8 +9,6 @@ DAY_S = 86_400.0
 
 
 class Trend:
-    """Samples of a resource's usage over the last day, one per minute."""
-
     def __init__(self) -> None:
         self._seen: deque[tuple[float, int]] = deque()
 

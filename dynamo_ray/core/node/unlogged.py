@@ -21,8 +21,6 @@ MOST_BYTES = 16 << 20
 
 
 class Unlogged:
-    """Tracks records that are waiting to be appended, and the keys of appends that failed."""
-
     def __init__(self) -> None:
         self._pending: deque[Persist] = deque()
         self._bytes = 0
@@ -35,7 +33,6 @@ class Unlogged:
 
     @property
     def is_long(self) -> bool:
-        """Whether the log's backlog exceeds `MOST_BYTES`, so that replies must wait for the log."""
         return self._bytes > MOST_BYTES
 
     @property
@@ -52,14 +49,12 @@ class Unlogged:
             self._bytes -= _size_of(self._pending.popleft())
 
     def on_append_failed(self) -> None:
-        """Treat all pending records as lost, and remember their keys to log them again."""
         for record in self._pending:
             self._missed.update(zip(record.keys, record.partitions, strict=True))
         self._pending.clear()
         self._bytes = 0
 
     def again(self, replica: Replica) -> list[Persist]:
-        """Return a log record with the current states of all keys whose append failed, or []."""
         if not self._missed:
             return []
         keys, partitions = list(self._missed), list(self._missed.values())

@@ -52,7 +52,6 @@ def answer_comparison(replica: Replica, to: Any, message: ComparisonRequest) -> 
 
 
 def _page(replica: Replica, to: Any, message: Enumerate) -> Reply:
-    """Return the next page of keys in the requested buckets, with their digests and sizes."""
     held, after = replica.maps[message.partition], message.after
     there = replica.forest.keys_in(message.partition, message.buckets)
     keys = nsmallest(PAGE_KEYS + 1, (key for key in there if key > after))

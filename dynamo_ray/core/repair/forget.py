@@ -33,12 +33,7 @@ def purge(replica: Replica, partition: int, purged: Mapping[bytes, bytes]) -> li
 
 
 def confirm(replica: Replica, to: Any, message: Confirm, limit_ms: int) -> list[Effect]:
-    """Reply, for each key in `message`, whether this node agrees to its garbage collection.
-
-    An owner agrees if its state of the key has the digest given in `message`, and the key was
-    deleted, expired or last written by the wall time `limit_ms`. Any other node agrees if it does
-    not hold the key.
-    """
+    """Reply, for each key in `message`, whether this node agrees to its garbage collection."""
     # The reply waits for an fsync, so that a power loss cannot bring back an older state afterwards
     # (rule durable-release).
     rows = zip(message.keys, message.partitions, message.digests, strict=True)

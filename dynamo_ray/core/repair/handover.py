@@ -6,15 +6,8 @@ continue, and other owners and stand-ins accept the writes. The receiver *seals*
 the data and promises to keep it. Only then does the giver publish the new owner (rules
 single-writer, same-ring and sealed-handover).
 
-If anything fails or either node restarts, the giver is still the owner and starts over. The
-transfer request is still in the view, and the next Merkle comparison skips data that was already
-sent.
-
 Slots are copied one at a time, but are closed, sealed and published in batches, because every
 member must process each change of the ring, which costs more than copying a small partition.
-
-This module also publishes the slots that the node inherited from a replaced node, and keeps them
-closed until all other owners know about them (repair/inheriting.py).
 """
 
 from __future__ import annotations
@@ -61,13 +54,7 @@ SETTLED = Step.SEALED, Step.PUBLISHING
 
 
 class SlotTransfer:
-    """The giver's state machine for the move of one slot.
-
-    The giver offers the slot, sends its votes on exact keys, and then copies keys until few differ.
-    Next, `close` blocks writes, and the giver sends the remaining keys and votes. The move is ready
-    to be published once the receiver promises to keep the data. After any failure, the giver starts
-    over with a new instance.
-    """
+    """The giver's state machine for the move of one slot."""
 
     def __init__(
         self,
@@ -98,7 +85,6 @@ class SlotTransfer:
 
     @property
     def is_copying(self) -> bool:
-        """Whether the move is still copying the bulk of the data, with writes not yet blocked."""
         return self.step in (Step.OFFERING, Step.ENTRUSTING, Step.COPYING)
 
     @property
@@ -120,7 +106,6 @@ class SlotTransfer:
         return self._send(Offer(self.partition, self.slot, self.request.generation + 1))
 
     def close(self, now_ms: int) -> list[Effect]:
-        """Block writes to the partition, and begin the final phase of the move."""
         self.step = Step.CLOSING
         self._closed_ms, self._closed_at = now_ms, self._replica.queue.last
         if now_ms - self._replied_ms <= SILENCE_MS:
@@ -138,7 +123,6 @@ class SlotTransfer:
         return is_own or self.sync.has_sent(request)
 
     def on_peer(self, request: Any, reply: Any, now_ms: int) -> list[Effect]:
-        """Handle the receiver's reply to `request`, and return the next request, if any."""
         self._replied_ms = now_ms
         if self.sync.has_sent(request):
             return [*self.sync.on_end(reply, now_ms), *self._seal_if_due()]
@@ -204,7 +188,6 @@ class SlotTransfer:
 
     @property
     def is_waited_for(self) -> bool:
-        """Whether to skip throttling, because writes are blocked or the copy cannot keep up."""
         return self.is_closed or self.is_hurried
 
     def on_end(self, task: ComparisonTask, began_ms: int, is_done: bool) -> None:
@@ -223,10 +206,6 @@ class SlotTransfer:
             self._sent_before = self.sync.keys_sent
 
     def _is_near(self, sent: int) -> bool:
-        """Return whether the receiver has nearly caught up, so that the final phase will be short.
-
-        `sent` is the number of keys that the last comparison sent.
-        """
         changed = self._replica.forest.changed(self.partition)
         return sent <= NEAR_KEYS and changed <= NEAR_KEYS
 
@@ -288,7 +267,6 @@ class Handover:
         return self._inheriting.partitions
 
     def begin_votes(self, acceptor: Acceptor) -> None:
-        """Include the votes on exact keys in all slot moves, and restart the moves in progress."""
         self._acceptor = acceptor
         for transfer in list(self._transfers.values()):
             if transfer.step is not Step.PUBLISHING:
@@ -318,11 +296,6 @@ class Handover:
     def on_tick(
         self, now_ms: int, unreachable: frozenset[bytes], is_quiet: bool = False
     ) -> list[Out]:
-        """Advance the moves of all slots that this node is giving away.
-
-        `is_quiet` is true if the node served no reads or writes since the last tick. The moves then
-        run without pauses, up to their byte rate limit.
-        """
         self._now_ms, self._unreachable = now_ms, unreachable
         self._allowance.on_tick(now_ms, 1.0 if is_quiet else TRANSFER_SHARE / self._givers)
         if self.is_idle:
@@ -357,7 +330,6 @@ class Handover:
         return out + self._advance()
 
     def on_published(self, is_durable: bool) -> list[Out]:
-        """Finish the moves whose new owners were saved to disk, or restart them if that failed."""
         published, self._publishing = self._publishing, {}
         receivers: dict[bytes, None] = {}
         for transfer in [self._transfers[slot] for slot in published if slot in self._transfers]:
@@ -386,8 +358,6 @@ class Handover:
             "keys": self._keys + sum(transfer.sync.keys_sent for transfer in transfers),
             "bytes": self._bytes + sum(transfer.sync.bytes_moved for transfer in transfers),
         }
-
-    # ---- scheduling of moves
 
     def _advance(self) -> list[Out]:
         self._open_failed()
@@ -443,7 +413,6 @@ class Handover:
         return [*out]
 
     def _is_batch_due(self, ready: list[SlotTransfer]) -> bool:
-        """Return whether to finish the `ready` moves now, rather than wait for a larger batch."""
         is_last = not any(transfer.is_copying for transfer in self._transfers.values())
         if is_last or len(ready) >= AT_ONCE or any(transfer.is_hurried for transfer in ready):
             return True
@@ -466,8 +435,6 @@ class Handover:
         if transfer.is_hurried:
             self._hurried.add(transfer.slot)
 
-    # ---- publishing
-
     def _due_to_publish(self) -> list[Out]:
         inheriting, due = self._inheriting, self._inheriting.to_publish()
         slots = {s: own for s, own in self._taken_back.items() if s not in inheriting.slots} | due
@@ -483,10 +450,7 @@ class Handover:
         return [Publish(slots, frozenset(slot // self._copies for slot in due))]
 
     def _sealed(self) -> list[SlotTransfer]:
-        """Return the moves whose receivers have promised to keep the data, for publishing.
-
-        While other moves of the same batch are unfinished, return [] for up to `SEALED_MS_MAX`.
-        """
+        """Return the moves whose receivers have promised to keep the data, for publishing."""
         closed = [transfer for transfer in self._transfers.values() if transfer.is_closed]
         sealed = [transfer for transfer in closed if transfer.step is Step.SEALED]
         waits = any(transfer.step not in SETTLED for transfer in closed)

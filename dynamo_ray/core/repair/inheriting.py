@@ -69,11 +69,6 @@ class Inheriting:
         self._open()
 
     def exchanges_due(self, unreachable: frozenset[bytes]) -> list[Exchange]:
-        """Return requests to exchange views with the owners that may not know of a takeover yet.
-
-        A takeover is this node's claim to a slot of a replaced node. Unreachable owners are
-        skipped.
-        """
         unaware: set[bytes] = set().union(*map(self._unaware, self.slots))
         return [Exchange(node) for node in sorted(unaware - unreachable)]
 

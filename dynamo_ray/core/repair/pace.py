@@ -46,7 +46,6 @@ class Allowance:
         self._now_ms = NEVER
 
     def on_tick(self, now_ms: int, share: float | None = None) -> None:
-        """Refill the budget up to the monotonic time `now_ms`, and set a new `share` if given."""
         passed_s = min(1.0, (now_ms - self._now_ms) / 1000)
         self._bytes = min(self._bytes_a_second, self._bytes + self._bytes_a_second * passed_s)
         self._now_ms = now_ms
@@ -56,7 +55,6 @@ class Allowance:
             self._share = share
 
     def spend(self, size: int, took_ms: int = 0) -> None:
-        """Charge `size` bytes and `took_ms` of waiting for a reply against the budget."""
         self._bytes -= size
         if took_ms:
             took = min(took_ms, LONGEST_S * 1000)
@@ -64,14 +62,10 @@ class Allowance:
             self._free_ms = began_ms + took / self._share
 
     def is_enough(self, is_waited_for: bool) -> bool:
-        """Return whether the rate limits allow another request now.
-
-        If `is_waited_for` is true, the work is urgent and only the limit on bytes applies.
-        """
+        """Return whether the rate limits allow another request now."""
         return self._bytes > 0 and (is_waited_for or self._free_ms <= self._now_ms)
 
     @property
     def rest_ms(self) -> int:
-        """The milliseconds until the budget allows the next request."""
         bytes_ms = -self._bytes * 1000 / self._bytes_a_second
         return max(1, ceil(max(self._free_ms - self._now_ms, bytes_ms)))

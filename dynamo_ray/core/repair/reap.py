@@ -45,8 +45,6 @@ BATCHES = 64
 
 @dataclass(slots=True)
 class Batch:
-    """Keys of one partition that are candidates for removal, with the digests of their states."""
-
     partition: int
     keys: list[bytes]
     digests: list[bytes]
@@ -77,7 +75,6 @@ class Reaper:
         self._reaping: set[bytes] = set()
 
     def on_ring(self, ring: Ring) -> None:
-        """Switch to a new ring, and abandon all key removals that are still being confirmed."""
         self._ring = ring
         self._members = [member.node for member in ring.members]
         self._candidates.clear()
@@ -90,7 +87,6 @@ class Reaper:
         return bool(self._reaping)
 
     def on_tick(self, now_ms: int, wall_ms: int, unreachable: frozenset[bytes]) -> list[Effect]:
-        """Scan a few keys for garbage, and ask all nodes to confirm the next batch of removals."""
         effects = self._scan(wall_ms)
         if not self._candidates and self._request is None and not self._candidate_keys:
             return effects
@@ -135,8 +131,6 @@ class Reaper:
         """Record that the Reap request to `node` has finished, successfully or not."""
         self._reaping.discard(node)
 
-    # ---- finding keys
-
     def _walk(self) -> Iterator[tuple[int, list[bytes]]]:
         while True:
             count = sum(map(len, self._replica.maps))
@@ -168,11 +162,6 @@ class Reaper:
     def _scan_keys(
         self, partition: int, keys: list[bytes], wall_ms: int, effort: int, effects: list[Effect]
     ) -> tuple[int, int]:
-        """Purge expired values among `keys`, and collect the keys that may be removed.
-
-        `effort` is the work done so far in this tick, and the scan stops when it reaches
-        `EFFORT_A_TICK`. Return the number of keys scanned and the new `effort`.
-        """
         of = self._replica.maps[partition]
         leads = self._ring.owners(partition)[0] == self._replica.node
         purged: dict[bytes, bytes] = {}
@@ -207,8 +196,6 @@ class Reaper:
     def _forget(self, batch: Batch) -> None:
         self._candidate_keys.difference_update(batch.keys)
 
-    # ---- removal
-
     def _confirm_next(self, now_ms: int) -> list[Effect]:
         due = [i for i, one in enumerate(self._candidates) if (one.due_ms or 0) <= now_ms]
         if not due:
@@ -227,10 +214,6 @@ class Reaper:
         return Batch(self._confirming.partition, keys, digests, None, True)
 
     def _reap(self, batch: Batch) -> list[Effect]:
-        """Tell all owners to remove the garbage in the keys of `batch`.
-
-        Keys that have changed since the nodes confirmed their removal are skipped.
-        """
         of = self._replica.maps[batch.partition]
         unchanged = Batch(batch.partition, [], [])
         writers: list[bytes | None] = []

@@ -60,8 +60,6 @@ Out = RequestCopy | MergeHere | MarkComplete
 
 
 class _Comparison:
-    """The progress of one partition's rebuild: which owners were copied, and the current page."""
-
     __slots__ = ("after", "complete", "is_last", "merged", "node", "tried", "until")
 
     def __init__(self) -> None:
@@ -117,7 +115,6 @@ class Rebuild:
         return out
 
     def on_ring(self, ring: Ring) -> None:
-        """Switch to a new ring, and restart the rebuild of partitions whose owners changed."""
         before, self._ring = self._ring, ring
         for partition, current in list(self._comparisons.items()):
             if before.owners(partition) != ring.owners(partition):
@@ -145,10 +142,6 @@ class Rebuild:
         return self._continue(request.partition, current) if current is not None else []
 
     def on_merged(self, partition: int, is_merged: bool) -> list[Out]:
-        """Continue a partition's rebuild after the attempt to store a page from another owner.
-
-        `is_merged` is false if the page could not be stored and was rolled back.
-        """
         if partition == FSYNC_PROBE:
             return self._on_fsynced(is_merged)
         current = self._comparisons.get(partition)
@@ -161,10 +154,6 @@ class Rebuild:
         return self._continue(partition, current)
 
     def on_marked(self) -> None:
-        """Clean up after the attempt to record on disk that rebuilt partitions are complete.
-
-        If the attempt failed, the partitions stay doubted and are rebuilt again.
-        """
         for partition in self._marking:
             self._comparisons.pop(partition, None)
         self._marking = frozenset()

@@ -54,8 +54,6 @@ class Grant:
 
 @dataclass(slots=True)
 class Session:
-    """A slot move that this node is receiving. It expires after `SESSION_MS` without a message."""
-
     slot: int
     generation: int
     token: bytes
@@ -63,8 +61,6 @@ class Session:
 
 
 class Receiver:
-    """The state machine that accepts slots from other nodes and cleans up unowned copies."""
-
     def __init__(self, replica: Replica, granted: Mapping[int, tuple[int, int]]) -> None:
         self._replica = replica
         self._granted = dict(granted)  # partition -> (slot, generation) promised to a giver
@@ -75,10 +71,6 @@ class Receiver:
         self._keys = self._walk()
 
     def on_placement(self, placement: Placement) -> None:
-        """Handle a new view: forget the incoming moves that have finished or were cancelled.
-
-        This also releases the node from its promises to keep the data of those moves.
-        """
         self._placement, view = placement, placement.view
         if self._granted:
             slots, copies = placement.inherited(self._replica.node), placement.ring.copies
@@ -97,35 +89,25 @@ class Receiver:
         return frozenset(self._granted)
 
     def stands(self, grant: Grant) -> bool:
-        """Return whether this node's promise to keep a received slot (`grant`) still applies."""
         return self._granted.get(grant.partition) == (grant.slot, grant.generation)
 
     def expects(self, partition: int) -> bool:
-        """Return whether this node must keep its data of `partition`, as an owner or a receiver.
-
-        This is also true for every partition of a node that was removed or replaced.
-        """
+        """Return whether this node must keep its data of `partition`, as an owner or a receiver."""
         return not self._may_remove(partition)
 
     def on_activity(self, partition: int, now_ms: int) -> None:
-        """Reset the inactivity timeout of the incoming move of `partition`, if there is one."""
         session = self._sessions.get(partition)
         if session is not None:
             session.active_ms = now_ms
 
     def offered(self, partition: int, token: bytes) -> tuple[int, int] | None:
-        """Return the (slot, generation) that a giver has offered to this node for `partition`.
-
-        `token` is the id that this node gave the move when it accepted the offer. Return None if
-        there is no move with that id, or if this node already owns the partition.
-        """
+        """Return the (slot, generation) that a giver has offered to this node for `partition`."""
         session = self._sessions.get(partition)
         if session is None or session.token != token or partition in self._replica.owned:
             return None
         return session.slot, session.generation
 
     def on_offer(self, to: Any, message: Offer, now_ms: int) -> list[Effect | Grant]:
-        """Accept a giver's offer of a slot, unless this node would then own the partition twice."""
         refused = self._refused(message) if self._replica.lives.begun else NOT_BEGUN
         if refused is not None:
             return [Reply(to, refused)]
@@ -145,11 +127,6 @@ class Receiver:
         return [Grant(to, message.partition, message.slot, message.generation)]
 
     def on_granted(self, grant: Grant, is_durable: bool) -> list[Effect | Grant]:
-        """Reply to the giver after the attempt to save this node's promise to keep a slot.
-
-        If the promise was saved (`is_durable`) and still applies, the reply confirms the move once
-        the data is fsynced. Otherwise it is a refusal.
-        """
         if not self.stands(grant):
             return [Reply(grant.to, FORGOTTEN)]
         if not is_durable:
@@ -158,7 +135,6 @@ class Receiver:
         return [Reply(grant.to, Sealed(), self._replica.queue.last, durable=True)]
 
     def on_tick(self, now_ms: int) -> list[Effect]:
-        """Clean up a few copies in unowned partitions, by deleting them or adding hints."""
         self._now_ms = now_ms
         changes = Changes()
         for _ in range(KEYS_A_TICK):
@@ -170,10 +146,7 @@ class Receiver:
 
     @property
     def strays(self) -> int:
-        """The number of partitions that this node holds data for without owning them.
-
-        Partitions that it has given away in a move are not counted.
-        """
+        """The number of partitions that this node holds data for without owning them."""
         maps, owned = self._replica.maps, self._replica.owned
         held = (partition for partition, keys in enumerate(maps) if keys)
         return sum(one not in owned and not self._was_given_away(one) for one in held)

@@ -75,10 +75,6 @@ class Rounds:
         self.on_ring(ring)
 
     def on_ring(self, ring: Ring) -> None:
-        """Update the schedule for a new ring, keeping the last comparison times that still apply.
-
-        Comparisons in progress are abandoned and scheduled again.
-        """
         before, self._ring = self._ring, ring
         affected = {task.partition for task in self._running}
         affected.update(at for other in self._others.values() for at, _, _ in other.again)
@@ -123,23 +119,14 @@ class Rounds:
 
     @property
     def demanded(self) -> int:
-        """The number of operator-requested comparisons that have not started yet."""
         return sum(len(other.demanded) for other in self._others.values())
 
     @property
     def is_waited_for(self) -> bool:
-        """Whether an operator-requested comparison is queued or running."""
         queued = any(other.demanded for other in self._others.values())
         return queued or any(task.demanded for task in self._running)
 
     def status(self) -> dict[str, Any]:
-        """Return the anti-entropy statistics for the node's status.
-
-        round_s   the seconds since the least recently compared partition was compared, or None
-                  if some partition still lacks a successful comparison
-        demanded  the number of operator-requested comparisons that are queued or running
-        failed    the number of operator-requested comparisons that have failed
-        """
         oldest_ms = self.oldest_ms
         running = sum(task.demanded for task in self._running)
         return {
@@ -150,11 +137,7 @@ class Rounds:
 
     @property
     def oldest_ms(self) -> int:
-        """The monotonic time at which the most overdue partition was last compared with a peer.
-
-        Only the comparisons that this node initiates on schedule count. The result is `NEVER` if
-        one of them has not succeeded yet or is waiting for a retry.
-        """
+        """The monotonic time at which the most overdue partition was last compared with a peer."""
         oldest = self._now_ms
         for other in self._others.values():
             if any(leads for _, _, leads in other.again):
@@ -192,7 +175,6 @@ class Rounds:
         return skipped_nodes
 
     def next(self) -> ComparisonTask | None:
-        """Remove and return the next comparison that is due, or None if none is."""
         for node, other in self._others.items():
             if other.reachable and other.demanded:
                 partition = next(iter(other.demanded))
@@ -212,7 +194,6 @@ class Rounds:
         return task
 
     def on_end(self, task: ComparisonTask, began_ms: int, is_done: bool) -> None:
-        """Reschedule a finished comparison. If it failed, it is retried after a pause."""
         if task not in self._running:
             return  # the ring has changed, and `on_ring` has scheduled it again
         self._running.remove(task)

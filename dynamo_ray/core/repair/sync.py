@@ -64,14 +64,9 @@ class Comparison:
 
 
 class Schedule(Protocol):
-    """Chooses the next comparison to run, and is notified when each one finishes."""
-
     @property
     def is_waited_for(self) -> bool:
-        """Whether comparisons are urgent and should run without pauses.
-
-        They are urgent if an operator requested them, or if a slot move is blocking writes.
-        """
+        """Whether comparisons are urgent and should run without pauses."""
 
     def next(self) -> ComparisonTask | None: ...
 
@@ -83,11 +78,7 @@ PAGE_BYTES = 512 * 1024
 
 
 class Sync:
-    """The state machine that runs a node's anti-entropy comparisons, as chosen by `schedule`.
-
-    `allowance` throttles its requests. If `push_only` is true, the node sends its states to the
-    peer but fetches none.
-    """
+    """The state machine that runs a node's anti-entropy comparisons, as chosen by `schedule`."""
 
     def __init__(
         self,
@@ -109,7 +100,6 @@ class Sync:
 
     @property
     def rest_ms(self) -> int:
-        """The milliseconds until throttling allows the next request, or 0 if not throttled."""
         is_free = self._request is None and self._current is not None
         may_send = self._allowance.is_enough(self._schedule.is_waited_for)
         return self._allowance.rest_ms if is_free and not may_send else 0
@@ -119,7 +109,6 @@ class Sync:
         return self.advance(now_ms)
 
     def stop(self) -> None:
-        """Abandon the comparison in progress. The reply to its request is ignored."""
         self._current = self._request = None
 
     def has_sent(self, request: Any) -> bool:
@@ -150,8 +139,6 @@ class Sync:
             "keys_sent": self.keys_sent,
             "bytes": self.bytes_moved,
         }
-
-    # ---- requests
 
     def advance(self, now_ms: int = NEVER) -> list[Effect]:
         self._now_ms = max(self._now_ms, now_ms)
@@ -209,10 +196,6 @@ class Sync:
         return Fetch(keys, [current.task.partition] * len(keys))
 
     def _merge(self, current: Comparison) -> Merge:
-        """Return a Merge message with the next page of states to send to the peer.
-
-        States that are not in this node's log yet are left for a later page.
-        """
         held, queue = self._replica.maps[current.task.partition], self._replica.queue
         page = current.push[:PAGE_KEYS]
         is_logged = not queue.shown_at([key for key, _ in page])
@@ -236,8 +219,6 @@ class Sync:
         self.keys_sent += len(keys)
         self._spend(sum(map(len, states)))
         return Merge(keys, [current.task.partition] * len(keys), states)
-
-    # ---- replies
 
     def _on_reply(self, current: Comparison, request: Any, reply: Any) -> bool:
         if isinstance(request, Compare) and isinstance(reply, Compared):
@@ -325,7 +306,6 @@ def _is_in(key: bytes, after: bytes, page: Enumerated) -> bool:
 
 
 def _is_page(after: bytes, page: Enumerated) -> bool:
-    """Return whether `page` is well formed, with keys that ascend and all sort after `after`."""
     columns = page.keys, page.digests, page.sizes
     follows = all(before < key for before, key in pairwise([after, *page.keys]))
     leads_on = page.last or len(page.keys) > 0

@@ -138,12 +138,10 @@ class Forest:
         return len(self._maps[partition]) if tree is None else tree.stale.count(1)
 
     def branches(self, partition: int) -> bytes:
-        """Return the concatenated branch digests of the partition's tree, as last computed."""
         tree = self._trees.get(partition)
         return tree.branches if tree is not None else bytes(WIDTH)
 
     def buckets(self, partition: int, branch: int) -> bytes:
-        """Return the concatenated bucket digests of one branch, as last computed."""
         tree = self._trees.get(partition)
         return tree.buckets(branch) if tree is not None else bytes(WIDTH)
 

@@ -24,8 +24,6 @@ def owners_in(hints: bytes) -> list[bytes]:
 
 
 class Hints:
-    """The hints of one node, indexed both by key and by owner."""
-
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
         self._bytes = 0
@@ -51,7 +49,6 @@ class Hints:
         return sorted(owner for owner, keys in self._for_owner.items() if keys)
 
     def has_room(self, size: int) -> bool:
-        """Return whether `size` more bytes of hinted copies fit within the limit."""
         return self._bytes + size <= self._bytes_max
 
     def add(self, owner: bytes, key: bytes, partition: int, size: int) -> None:
@@ -89,7 +86,6 @@ class Hints:
             self._bytes -= self._sizes.pop(key, 0)
 
     def restore(self, key: bytes, partition: int, owners: bytes, size: int) -> None:
-        """Reset the hints of `key` to `owners`, to roll back a change of the key."""
         before = owners_in(owners)
         for owner in owners_in(self.of(key)):
             if owner not in before:
@@ -98,10 +94,7 @@ class Hints:
             self.add(owner, key, partition, size)
 
     def next_for(self, owner: bytes, most: int) -> list[tuple[bytes, int]]:
-        """Return up to `most` (key, partition) pairs that have a hint for `owner`, oldest first.
-
-        Return [] while a delivery to `owner` is in progress.
-        """
+        """Return up to `most` (key, partition) pairs that have a hint for `owner`, oldest first."""
         if owner in self._in_flight:
             return []
         return list(islice(self._for_owner.get(owner, {}).items(), most))

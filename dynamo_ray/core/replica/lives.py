@@ -17,8 +17,6 @@ from dynamo_ray.core.versions.version import clock_of
 
 
 class Lives:
-    """Allocates dots for the current incarnation of a node, and tracks the life of each key."""
-
     def __init__(self, node: bytes) -> None:
         self._node = node
         self.prefix = b""
@@ -63,7 +61,6 @@ class Lives:
             self.ended.add(key)
 
     def on_minted(self, key: bytes, dot: Dot, after: bytes, with_context: bool) -> None:
-        """Record that `dot` was minted for `key`, which now has the state `after`."""
         # The put's context may contain a later life of this node, which must not be resumed.
         newest = own_dot(after, self.prefix) if with_context else dot
         if newest is not None and newest.writer != dot.writer:

@@ -5,8 +5,6 @@ bucket's digest covers its keys and the digests of their states. A branch's dige
 buckets' digests, and the root covers the branches' digests. Empty buckets and branches have an
 all-zero digest. A tree takes 17 KB, regardless of the number of keys.
 
-Changing a key only flags its bucket as stale. replica/forest.py rehashes stale buckets later.
-
 Invariant: two trees have the same root if and only if they cover the same keys and states.
 """
 
@@ -27,8 +25,6 @@ _EMPTY = bytes(WIDTH)
 
 
 class Tree:
-    """The Merkle tree of one partition. `stale` flags the buckets that need rehashing."""
-
     __slots__ = ("_branches", "_buckets", "stale")
 
     def __init__(self) -> None:
@@ -42,11 +38,7 @@ class Tree:
         return taken
 
     def on_hashed(self, taken: bytearray, digests: Mapping[int, bytes]) -> None:
-        """Store the new `digests` of rehashed buckets, and update the digests of their branches.
-
-        `taken` has a non-zero byte for each rehashed bucket. If such a bucket is not in `digests`,
-        it is empty.
-        """
+        """Store the new `digests` of rehashed buckets, and update the digests of their branches."""
         changed: Collection[int] = digests
         if 0 in taken:
             changed = _marked(taken)

@@ -26,8 +26,6 @@ KEYS_A_SLICE = 10_000  # about a millisecond
 
 
 class Orders:
-    """A sorted index of the keys in `maps`, built on demand and dropped when it goes unused."""
-
     def __init__(self, maps: Sequence[Mapping[bytes, bytes]]) -> None:
         self._maps = maps
         self._tables: Any = [] if isinstance(maps[0], dict) else maps
@@ -88,7 +86,6 @@ class Orders:
         return [key for key, _ in islice(self._keys_in_order(partition, prefix, after), most)]
 
     def on_tick(self, now_ms: int) -> None:
-        """Drop the sorted index if it has not been used for `KEPT_MS`."""
         if self._was_used:
             self._was_used, self._has_lists, self._used_ms = False, True, now_ms
         elif self._has_lists and now_ms - self._used_ms >= KEPT_MS:

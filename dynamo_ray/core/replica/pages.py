@@ -20,11 +20,7 @@ SCAN_KEYS = 2000
 
 
 def page_of(replica: Replica, to: Any, message: Copy | Scan, most_bytes: int) -> Reply:
-    """Return the reply to a request for one page of a partition's keys.
-
-    The reply to a `Copy` also has the keys' states. These total at most `most_bytes`, unless the
-    first one alone is larger.
-    """
+    """Return the reply to a request for one page of a partition's keys."""
     partition, after = message.partition, message.after
     is_complete = partition not in replica.in_doubt
     if isinstance(message, Scan):

@@ -65,18 +65,13 @@ class RememberedPuts:
         self.settle()
 
     def on_replayed(self, before: bytes, after: bytes | None) -> None:
-        """During recovery, remember the put ids of the versions that a log record removes.
-
-        `before` and `after` are the key's states before and after the record. `after` is None if
-        the record deletes the key.
-        """
+        """During recovery, remember the put ids of the versions that a log record removes."""
         gone = replaced(before, after)
         # If `before` comes from a snapshot that is newer than the record, nothing was replaced.
         if gone and (after is None or not _has_seen(before, after)):
             self.remember(gone)
 
     def all(self) -> dict[bytes, bytes]:
-        """Return a map from every remembered put id to its dot, older ids first."""
         ids = self._new_map()
         for generation in (self._old, self._young):
             ids.update(generation)
@@ -94,7 +89,6 @@ class RememberedPuts:
         return self._young.get(put_id) or self._old.get(put_id)
 
     def on_tick(self, now_ms: int) -> None:
-        """Expire old put ids in bulk, once every `keep_ms`. `now_ms` is a monotonic time."""
         if now_ms - self._rotated_ms >= self._keep_ms:
             self._rotated_ms = now_ms
             self._rotate()

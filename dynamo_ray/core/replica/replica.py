@@ -189,11 +189,6 @@ class Replica:
         return effects
 
     def on_delivered(self, owner: bytes, expects: Callable[[int], bool]) -> list[Effect]:
-        """Delete the hints for the copies that `owner` has just fsynced.
-
-        Each copy is deleted too, unless it has a hint for another owner, or `expects(partition)`
-        reports that this node needs the partition itself.
-        """
         changes = Changes()
         for key, sent in self.hints.settled(owner).items():
             partition = self.hints.partition_of(owner, key)
@@ -221,11 +216,9 @@ class Replica:
         del self.maps[partition][key]
 
     def on_not_delivered(self, owner: bytes) -> None:
-        """Handle a failed delivery of hinted copies to `owner`. The next tick retries it."""
         self.hints.settled(owner)
 
     def _send_reads(self, to: Any, done: FastResults) -> list[Effect]:
-        """Return the replies to fast-path reads, each delayed until its keys are persisted."""
         waits = [self.queue.shown_at(keys) for _, _, keys in done.read_keys]
         if not any(waits):
             return [Reply(to, Frames(done.reads))]
@@ -278,10 +271,6 @@ class Replica:
     def _result_of_retry(
         self, held: bytes | None, earlier: Dot, context: bytes | None
     ) -> MintedRow:
-        """Return the result for a retried put that was already minted with the dot `earlier`.
-
-        The result is success if the key's state `held` has seen that dot, and otherwise "unknown".
-        """
         self.recognised += 1
         # This node may have deleted the key since, and then received it again without the put.
         if held is None or not decode(clock_of(held)).clock.covers(earlier):
@@ -289,10 +278,6 @@ class Replica:
         return Code.OK, held, context_again(held, earlier, context)
 
     def _has_too_many_siblings(self, held: bytes | None, state: bytes) -> bool:
-        """Return whether a put that changes `held` to `state` must be refused for its siblings.
-
-        It must if it leaves their number or total size above the limit and larger than before.
-        """
         count, limits = siblings(state), self._limits
         if count == 1:
             return False
@@ -346,11 +331,7 @@ class Replica:
         return effects
 
     def _replaced_of(self, held: bytes, state: bytes) -> set[bytes]:
-        """Return the ids of the puts in the incoming `state` that were already overwritten here.
-
-        This finds retried puts that were minted twice: `held` has replaced one of the two versions,
-        and `state` contains the other.
-        """
+        """Return the ids of the puts in the incoming `state` that were already overwritten here."""
         dots = {one: dot for one in put_ids_of(state) if (dot := self.puts.get(one)) is not None}
         if not dots:
             return set()
@@ -406,7 +387,6 @@ class Replica:
         return [record, Reply(to, message, record.position, durable)]
 
     def record(self, changes: Changes) -> Persist:
-        """Queue `changes` for the log and return the Persist effect that writes them."""
         self._mark(changes.partitions, changes.keys)
         position = self.queue.add(changes)
         hints = [self.hints.of(key) for key in changes.keys] if len(self.hints) else ()

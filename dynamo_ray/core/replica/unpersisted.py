@@ -112,8 +112,6 @@ class Changes:
 
 
 class Unpersisted:
-    """The queue of changes that are waiting to be logged, ordered by log position."""
-
     def __init__(self) -> None:
         self.held = 0  # total bytes of all keys and states in memory
         self._queue: deque[tuple[int, Changes]] = deque()
@@ -163,11 +161,7 @@ class Unpersisted:
     def undo(
         self, maps: list[dict[bytes, bytes]], puts: RememberedPuts, hints: Hints, appended: int
     ) -> list[Changes]:
-        """Roll back all queued changes after log position `appended`, and return them.
-
-        This restores the keys' states in `maps` and their `hints`, and removes from `puts` the put
-        ids that the changes added.
-        """
+        """Roll back all queued changes after log position `appended`, and return them."""
         # Appended changes stay even if they are not fsynced yet, because recovery will read them.
         # Put ids are removed so that a retry of a rolled-back put is not reported as applied. Hints
         # are restored so that restored copies are still delivered (rule copy-with-hint).
@@ -189,7 +183,6 @@ class Unpersisted:
 def growth_of(
     keys: Sequence[bytes], before: Sequence[bytes | None], after: Sequence[bytes | None]
 ) -> int:
-    """Return the change in the total size of keys and states, in bytes."""
     if None not in before and None not in after:
         return sum(map(len, after)) - sum(map(len, before))  # type: ignore[arg-type]
     grown = sum(map(len, filter(None, after))) - sum(map(len, filter(None, before)))
@@ -199,7 +192,6 @@ def growth_of(
 
 
 def size_of(maps: Sequence[Mapping[bytes, bytes]]) -> int:
-    """Return the total size of all keys and states, in bytes."""
     counted = [getattr(of, "content", None) for of in maps]
     return sum(
         sum(map(len, of)) + sum(map(len, of.values())) if size is None else size

@@ -38,7 +38,6 @@ class Dot(NamedTuple):
 
 
 def writer_id(node: bytes, incarnation: bytes, life: int) -> bytes:
-    """Return the writer id `node#incarnation.life` as its 30 canonical bytes."""
     return node + incarnation + life.to_bytes(LIFE_BYTES, "big")
 
 

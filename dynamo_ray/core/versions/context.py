@@ -44,10 +44,7 @@ class ContextKeys:
         return self.tokens((key,), (clock,))[0]
 
     def seals(self, keys: Iterable[bytes], clocks: Iterable[bytes]) -> list[bytes]:
-        """Sign each pair of key and clock, and return the context tokens without their clocks.
-
-        Each result is a header and a MAC. Appending the clock to it gives the complete token.
-        """
+        """Sign each pair of key and clock, and return the context tokens without their clocks."""
         copy, head, pack = self._sealing.copy, self._head, LENGTH.pack
         seals: list[bytes] = []
         for key, clock in zip(keys, clocks, strict=True):

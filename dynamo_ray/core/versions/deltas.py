@@ -26,7 +26,6 @@ def state_in(record: bytes) -> bytes:
 
 
 def taken(held: bytes | None, record: bytes) -> bytes:
-    """Apply a log record to a key's state `held` (None if absent) and return the new state."""
     return taken_into(held, record)[0]
 
 

@@ -39,7 +39,6 @@ from dynamo_ray.core.versions.repeats import (
 )
 from dynamo_ray.core.versions.version import (
     COUNTER_AT,
-    LENGTH,
     LENGTH_IN_VERSION,
     PUT_ID,
     PUT_ID_AT,
@@ -49,8 +48,6 @@ from dynamo_ray.core.versions.version import (
     SIMPLE_WRITER,
     VERSION,
 )
-
-_number = LENGTH.unpack_from
 
 
 def merge(a: bytes, b: bytes) -> bytes:
@@ -128,10 +125,7 @@ class Side(NamedTuple):
 def _replaced_puts(
     one: Side, other: Side, kept: Mapping[bytes, bytes], replaced_here: Collection[bytes]
 ) -> set[bytes]:
-    """Return the ids of puts that were minted twice, with one version overwritten and one left.
-
-    `one` and `other` are the two copies being merged, and `kept` has the surviving versions.
-    """
+    """Return the ids of puts that were minted twice, with one version overwritten and one left."""
     replaced = one.replaced(kept) | other.replaced(kept) | set(replaced_here)
     return replaced and replaced & {version[PUT_ID] for version in kept.values()}
 

@@ -48,8 +48,6 @@ CONCURRENT = EMPTY_CLOCK
 
 
 class Body(NamedTuple):
-    """All fields of a new version except its dot."""
-
     kind: int
     wall_ms: int
     expiry_ms: int
@@ -58,8 +56,6 @@ class Body(NamedTuple):
 
 
 class Minted(NamedTuple):
-    """The result of a mint: the key's new state, the put's delta, and the replaced versions."""
-
     state: bytes
     delta: bytes
     gone: list[RemovedVersion]
@@ -82,7 +78,6 @@ def operation_id(
 
 
 def stored_put_id(put_id: bytes, value: bytes | None, context: bytes | None, ttl_ms: int) -> bytes:
-    """Return the put id to store in the version of a put, or of a delete if `value` is None."""
     kind = Kind.TOMBSTONE if value is None else Kind.VALUE
     return operation_id(put_id, kind, value or b"", context, ttl_ms)
 
@@ -106,7 +101,6 @@ def mint(state: bytes | None, dot: Dot, context: bytes | None, body: Body) -> Mi
 
 
 def _next(dot: Dot, body: Body, gone: list[RemovedVersion]) -> Minted:
-    """Return the result of a mint that leaves the key with one writer and one version."""
     counter = dot.counter.to_bytes(8, "big")
     event = dot.writer + counter
     kind, wall_ms, expiry_ms, put_id, payload = body

@@ -52,7 +52,6 @@ def table_of(clock: Clock) -> list[bytes]:
 
 
 def cut(state: bytes) -> Pieces:
-    """Split a state into its decoded clock and its encoded versions."""
     return Pieces(decode(clock_of(state)).clock, versions_of(state))
 
 
@@ -71,10 +70,7 @@ def by_dot(pieces: Pieces, table: list[bytes]) -> dict[bytes, bytes]:
 
 
 def not_covered(dots: Iterable[bytes], table: list[bytes], seen: Clock) -> list[bytes]:
-    """Return those of the encoded `dots` that the clock `seen` does not cover.
-
-    Each dot names its writer by an index into `table`, a list of writer ids.
-    """
+    """Return those of the encoded `dots` that the clock `seen` does not cover."""
     last = [seen.vector.get(writer, 0).to_bytes(8, "big") for writer in table]
     numbers = _numbers(table) if seen.beyond else {}
     beyond = {

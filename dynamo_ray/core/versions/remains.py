@@ -39,7 +39,6 @@ def is_alive(state: bytes) -> bool:
 
 
 def last_change_ms(state: State) -> int:
-    """Return the wall time at which the newest version was minted, or 0 if there is none."""
     return max((version.wall_ms for version in state.versions), default=0)
 
 
@@ -54,24 +53,18 @@ def dead_since_ms(state: State) -> int:
 
 
 def may_leave(state: State, limit_ms: int) -> bool:
-    """Return whether `state` has garbage that dates from the wall time `limit_ms` or earlier.
-
-    A key that was deleted or expired by that time is garbage as a whole. In a key that has not
-    changed since that time, the clock entries of writers without a version are garbage.
-    """
+    """Return whether `state` has garbage that dates from the wall time `limit_ms` or earlier."""
     if since_ms := dead_since_ms(state):
         return since_ms <= limit_ms
     return bool(idle_writers(state)) and last_change_ms(state) <= limit_ms
 
 
 def idle_writers(state: State) -> tuple[bytes, ...]:
-    """Return the writers that appear in the state's clock but have no version left."""
     writers = {*state.clock.vector, *(dot.writer for dot in state.clock.beyond)}
     return tuple(sorted(writers - _used_writers(state)))
 
 
 def without_writers(state: bytes, writers: Iterable[bytes]) -> bytes:
-    """Return `state` with `writers` removed from its clock, except those that have a version."""
     held = decode(state)
     gone = set(writers) - _used_writers(held)
     vector = {writer: n for writer, n in held.clock.vector.items() if writer not in gone}

@@ -52,11 +52,7 @@ _TIMES = range(1_600_000_000_000, 4_000_000_000_000)
 
 
 def mark_of(put_id: bytes, stored_id: bytes) -> Dot:
-    """Return the mark which records in a key's clock that a possibly duplicated put was seen.
-
-    `put_id` is the id that the client sent, and supplies the mark's timestamp. `stored_id` is the
-    hashed id that the put's versions carry.
-    """
+    """Return the mark which records in a key's clock that a possibly duplicated put was seen."""
     time_ms = int.from_bytes(put_id[:TIME_BYTES], "big")
     return Dot(MARK + stored_id + _SEEN, time_ms if time_ms in _TIMES else 1)
 
@@ -74,7 +70,6 @@ def marks_of(puts: Collection[bytes], clock: Clock) -> set[bytes]:
 
 
 def has_marks(state: bytes) -> bool:
-    """Return whether the clock of an encoded state contains a mark for a duplicated put."""
     # Marks sort before all real writers, so checking the first writer is enough.
     return state.startswith(MARK, WRITER_AT)
 
@@ -92,11 +87,7 @@ def replaced_puts(clock: Clock) -> set[bytes]:
 
 
 def kept_in_sight(clock: Clock) -> set[bytes]:
-    """Return the ids of duplicated puts that were overwritten, but must stay visible to readers.
-
-    This happens when concurrent puts overwrite each other, so that hiding them would hide every
-    value of the key.
-    """
+    """Return the ids of duplicated puts that were overwritten, but must stay visible to readers."""
     return _puts_with(_SHOWN, clock)
 
 
@@ -115,10 +106,7 @@ def with_replaced(state: bytes, puts: Collection[bytes]) -> bytes:
 
 
 def hidden_puts(state: State) -> set[bytes]:
-    """Return the ids of the puts whose versions in `state` are hidden from readers.
-
-    A version is hidden if its put was minted twice and the other version has been overwritten.
-    """
+    """Return the ids of the puts whose versions in `state` are hidden from readers."""
     replaced = replaced_puts(state.clock)
     if not replaced:
         return replaced
@@ -127,29 +115,20 @@ def hidden_puts(state: State) -> set[bytes]:
 
 
 def shown(state: bytes, now_ms: int) -> bytes:
-    """Return `state` as a reader should see it at the wall time `now_ms`.
-
-    Expired values are replaced by their hashes. So are leftover duplicates of overwritten puts.
-    """
+    """Return `state` as a reader should see it at the wall time `now_ms`."""
     if has_marks(state) and (hidden := hidden_puts(decode(state))):
         state = hide_puts(state, hidden)
     return hide_expired(state, now_ms)
 
 
 def with_mark(state: bytes, mark: Dot) -> bytes:
-    """Return the encoded state or clock with `mark` added to its version vector."""
     before = decode(state)
     vector = {**before.clock.vector, mark.writer: mark.counter}
     return encode(State(Clock(vector, before.clock.beyond), before.versions))
 
 
 def settled(state: bytes) -> bytes:
-    """Return `state` with the marks in its clock brought up to date after a merge.
-
-    A put that is marked as replaced is normally hidden from readers. If that would hide all of the
-    key's versions, they are marked to stay visible. Of the marks for puts that have no version
-    left, only the newest `MOST` are kept.
-    """
+    """Return `state` with the marks in its clock brought up to date after a merge."""
     before = decode(state)
     held = {version.put_id for version in before.versions}
     vector = dict(before.clock.vector)

@@ -56,8 +56,6 @@ HASH_LENGTH = HASH_BYTES.to_bytes(4, "big")
 
 
 class Kind(IntEnum):
-    """The kind of a version's payload: a value, nothing (a delete), or an expired value's hash."""
-
     VALUE = 0
     TOMBSTONE = 1
     PURGED = 2
@@ -145,7 +143,6 @@ def decode_strict(data: bytes) -> State:
 
 
 def is_canonical(state: bytes) -> bool:
-    """Return whether `state` is a valid state in the canonical encoding."""
     if state.startswith(SIMPLE_HEAD) and len(state) >= PAYLOAD_AT:
         counter, index, dot_counter, kind, length = CANONICAL.unpack_from(state, COUNTER_AT)
         is_whole = length == len(state) - PAYLOAD_AT and kind in PAYLOADS
@@ -255,7 +252,6 @@ def is_expired(version: Version, now_ms: int) -> bool:
 
 
 def never_expires(state: bytes) -> bool:
-    """Check quickly whether `state` has a single writer and a single version, with no expiry."""
     return state.startswith(SIMPLE_HEAD) and state[SIMPLE_EXPIRY] == NEVER
 
 
@@ -328,5 +324,4 @@ def put_ids_of(state: bytes) -> list[bytes]:
 
 
 def dot_from(data: bytes) -> Dot:
-    """Decode a dot from its 38 bytes: the writer id followed by the counter."""
     return Dot(data[:WRITER_BYTES], int.from_bytes(data[WRITER_BYTES:], "big"))
