@@ -1,8 +1,4 @@
-"""The `value` decorator, for dataclasses that only the type checker treats as frozen.
-
-Instances of a frozen dataclass are slow to create, and each put creates about twenty messages and
-effects. With `value`, assigning to a field is a mypy error, but nothing is checked at run time.
-"""
+"""The `value` decorator, for dataclasses that only the type checker treats as frozen."""
 
 from __future__ import annotations
 

@@ -47,8 +47,6 @@ STRANGE = Refused(Code.BAD_REQUEST, unknown(ClientExact.KIND))
 
 @value
 class Attempt:
-    """Effect: send the request to this coordinator, after `wait_s` seconds."""
-
     coordinator: Any
     message: Any
     wait_s: float = 0.0
@@ -62,8 +60,6 @@ class Answered:
 
 
 class Attempts:
-    """The state machine that tries one request at `coordinators`, in order, until one answers."""
-
     def __init__(self, message: Any, coordinators: Sequence[Any]) -> None:
         self._message = message
         self._left = [
@@ -86,7 +82,6 @@ class Attempts:
         return self._try_next()
 
     def on_reply(self, reply: Any, request: Any = None) -> list[Attempt | Answered]:
-        """Handle a coordinator's reply to `request`, and return the next attempt or the answer."""
         if self.answered:
             return []
         self._pending -= 1
@@ -124,10 +119,7 @@ class Attempts:
         return self._try_next()
 
     def on_silence(self, silent: Any, reachable: Sequence[Any] = ()) -> list[Attempt | Answered]:
-        """Try another coordinator in parallel, because the coordinator `silent` has not replied.
-
-        `reachable` lists the coordinators that the client can currently reach.
-        """
+        """Try another coordinator in parallel, because the coordinator `silent` has not replied."""
         if self.answered:
             return []
         if self._retried_rows is not None:
@@ -152,7 +144,6 @@ class Attempts:
         return self._answer(Refused(Code.UNKNOWN, "no coordinator answered before the time-out"))
 
     def _mark_maybe_applied(self) -> None:
-        """Record that a coordinator may have applied the write, and flag all resends as retries."""
         self._maybe_applied = True
         if isinstance(self._message, ClientExact):
             self._message = replace(self._message, again=True)
@@ -186,7 +177,6 @@ class Attempts:
         return [attempt]
 
     def _try_other(self) -> list[Attempt | Answered]:
-        """Send the keys that were reported as unavailable to a coordinator not yet tried."""
         rows, fresh = unavailable_rows(self._partial), self._untried()
         if self._has_other or not rows or not fresh:
             return [] if self._pending else self._answer(self._partial)
@@ -212,11 +202,7 @@ class Attempts:
         return self._answer(filled(self._partial, rows, reply, is_strict(self._message)))
 
     def _end_second(self, maybe_applied: bool) -> list[Attempt | Answered]:
-        """Handle a retry of unavailable keys that got no result from the second coordinator.
-
-        If `maybe_applied` is False, a third coordinator is tried. Otherwise the caller gets the
-        first coordinator's answer, with the retried writes reported as "outcome unknown".
-        """
+        """Handle a retry of unavailable keys that got no result from the second coordinator."""
         rows, self._retried_rows = self._retried_rows or (), None
         if not maybe_applied:
             self._has_other = False
@@ -338,11 +324,7 @@ def narrowed(message: Any, rows: Sequence[int]) -> Any:
 
 
 def filled(reply: Any, rows: Sequence[int], part: Any, strict: bool) -> Any:
-    """Merge the reply to a partial retry into the original reply, and return the result.
-
-    `rows` are the indexes of the retried keys in the original request, and `part` is the reply to
-    the retry. `strict` says whether the request used a strict quorum.
-    """
+    """Merge the reply to a partial retry into the original reply, and return the result."""
     affected = set(rows)
     failures = [failure for failure in reply.failures if failure.index not in affected]
     failures += [failure._replace(index=rows[failure.index]) for failure in part.failures]

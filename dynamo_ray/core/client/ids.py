@@ -19,8 +19,6 @@ SET_BACK_MS = 1000
 
 
 class IdClock:
-    """Generates one client's operation ids from a hybrid logical clock."""
-
     def __init__(self, client: bytes) -> None:
         assert len(client) == CLIENT_BYTES
         self._client = client
@@ -50,11 +48,7 @@ class IdClock:
         return min(self._open, default=self._latest_ms)
 
     def learn(self, met_ms: int, wall_ms: int, is_refused: bool = False) -> None:
-        """Make the timestamps of future ids greater than `met_ms`, the timestamp in a reply.
-
-        `is_refused` means that the reply refused an id because of its timestamp. In that case,
-        timestamps that are more than SET_BACK_MS ahead of `met_ms` are set back to it.
-        """
+        """Make the timestamps of future ids greater than `met_ms`, the timestamp in a reply."""
         if met_ms > self._latest_ms:
             self._ahead_ms = max(self._ahead_ms, met_ms + 1 - wall_ms)
         elif is_refused and 0 < met_ms < self._latest_ms - SET_BACK_MS:

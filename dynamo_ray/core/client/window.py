@@ -3,10 +3,6 @@
 A request that does not fit into the window waits in a queue in the client. Its time-out starts
 only when it is sent, so waiting does not make it fail.
 
-The window doubles with each round trip. It is halved when a request times out, is refused because
-of overload, or is slow. A request is slow if its latency exceeds the lowest one seen by more than a
-fixed margin. As in TCP, recent latencies also determine how long the client waits for an answer.
-
 Data is measured as a weight: a request's bytes, plus KEY_WEIGHT per key. Times are in seconds.
 """
 
@@ -28,8 +24,6 @@ HALF_LIFE_S = 10.0  # the half-life of that estimate while no answer arrives
 
 
 class Window:
-    """A client's congestion window. If nothing is in flight, a request of any size may be sent."""
-
     def __init__(self, late_s: float) -> None:
         self.size = float(FIRST)
         self.in_flight = 0
@@ -53,10 +47,7 @@ class Window:
         self.in_flight += weight
 
     def on_answer(self, weight: int, sent_at: float, now: float, is_load: bool = False) -> None:
-        """Grow or shrink the window after a request of size `weight` has finished.
-
-        `is_load` is True if the request timed out or was refused because of overload.
-        """
+        """Grow or shrink the window after a request of size `weight` has finished."""
         was_full = 2 * self.in_flight >= self.size
         self.in_flight -= weight
         took_s = now - sent_at

@@ -1,8 +1,4 @@
-"""Combines the replies to a message that was split across several nodes after a ring change.
-
-If all parts succeed, their replies are joined into one. If any part fails, the whole message counts
-as failed. Only merges and fetches are split this way, never mints.
-"""
+"""Combines the replies to a message that was split across several nodes after a ring change."""
 
 from __future__ import annotations
 
@@ -16,10 +12,7 @@ from dynamo_ray.core.values import value
 
 @value
 class Failed:
-    """The result of a call that got no reply.
-
-    `maybe_applied` is True if the node may have executed the request nevertheless.
-    """
+    """The result of a call that got no reply."""
 
     maybe_applied: bool
 

@@ -4,8 +4,6 @@ The limit keeps the nodes busy without building long queues there. As in TCP Veg
 estimates how much work is queued by comparing each latency with the lowest one seen. The limit
 grows while the estimate is below the target QUEUED, and shrinks otherwise.
 
-While only one client is active, longer queues delay no other client, so a higher limit applies.
-
 Work is measured as a weight: the bytes of the values, plus KEY_COST per key. Times are in seconds.
 """
 
@@ -26,8 +24,6 @@ LATELY = 8  # about how many answers the moving averages cover
 
 
 class ConcurrencyLimit:
-    """Tracks the work in progress at the nodes, and adapts its limit to the measured latency."""
-
     __slots__ = ("_quickest_s", "_throughput", "in_progress", "is_shared", "size", "took_s")
 
     def __init__(self) -> None:

@@ -3,10 +3,6 @@
 A client's request is split into groups of keys with the same route, and each group gets its own Put
 or Get state machine. It keeps running after the client has its answer, to finish replication or
 read repair. The base class (coordination/owner_calls.py) queues requests and tracks deadlines.
-
-If a mint takes unusually long, another owner is tried as well (coordination/speculation.py). If a
-node refuses a request because it has a different ring, the request goes to the current owners
-(coordination/rerouting.py).
 """
 
 from __future__ import annotations
@@ -56,19 +52,12 @@ class Coordinator(OwnerCalls[Operation]):
     def __init__(self, routing: RoutingContext) -> None:
         super().__init__(routing)
         self.repaired = 0
-        """The number of outdated copies that read repair has updated."""
         self.missed = StaleReads()
         self.speculation = Speculation()
         self._removed: frozenset[bytes] = frozenset()
 
-    # ---- the fast path handles simple requests until something unusual happens
-
     def allows_fast_path(self, client: Hashable, now: float) -> bool:
-        """True if the client's next request may take the fast path.
-
-        It may not if the coordinator has queued requests or is at its limits, if some node is slow
-        to mint, or if this client has recently read large values.
-        """
+        """True if the client's next request may take the fast path."""
         fairness, limit = self._fairness, self._limit
         limit.is_shared = fairness.is_shared(client, now)
         has_room = limit.has_room and self._unanswered < self._limits.in_flight
@@ -126,7 +115,6 @@ class Coordinator(OwnerCalls[Operation]):
         return self._effects(), awaited
 
     def _begin_again(self, request: FastPathRequest, sent: SentCalls) -> list[Out]:
-        """Create and start the state machines for a fast-path request. Return their effects."""
         assert request.message is not None
         self._now, self._wall_ms = request.began, request.wall_ms
         queued = QueuedRequest(request.client, request.to, request.message, request.deadline)
@@ -143,8 +131,6 @@ class Coordinator(OwnerCalls[Operation]):
         # Replay the replies in their order of arrival, so that the answer is computed from the same
         # R replies as on the fast path.
         return sorted(effects, key=replied_at)
-
-    # ---- all other requests
 
     def on_ring(self, ring: Ring, now: float, wall_ms: int) -> list[Out]:
         """Switch to a new ring, and stop counting replies from nodes that it no longer contains."""
@@ -166,7 +152,6 @@ class Coordinator(OwnerCalls[Operation]):
         return self.speculation.wakes_at()
 
     def on_wake(self, now: float, wall_ms: int, silence_s: Silence) -> list[Out]:
-        """Send each overdue mint request to a second owner as well, subject to a rate limit."""
         self._now, self._wall_ms = now, wall_ms
         for call in self.speculation.late(now, silence_s):
             operation = self._by_call[call]
@@ -187,8 +172,6 @@ class Coordinator(OwnerCalls[Operation]):
                 self._perform(operation, put.retry_deferred())
         return out + self._effects()
 
-    # ---- operations
-
     def _split(self, request: QueuedRequest) -> tuple[RowResults, list[Operation]]:
         return self._operations(request, self.speculation.slow)
 
@@ -208,10 +191,7 @@ class Coordinator(OwnerCalls[Operation]):
             self._begin(Operation(before.request, before.results, group, self.routing))
 
     def _split_put(self, operation: Operation, send: Send) -> None:
-        """Split a batch of puts whose keys no longer have the same owners after a ring change.
-
-        The keys are regrouped by their new owners, and each group starts as a separate operation.
-        """
+        """Split a batch of puts whose keys no longer have the same owners after a ring change."""
         put, results = operation.state_machine, operation.results
         assert isinstance(put, Put) and isinstance(results, PutRequest)
         # Do not split while another node is minting these puts: a second mint would add siblings.
@@ -239,7 +219,6 @@ class Coordinator(OwnerCalls[Operation]):
         self._answer_if_done(operation.request, results)
 
     def _perform(self, operation: Operation, effects: Sequence[Send | Done]) -> None:
-        """Perform the effects of an operation's state machine, and close it if it has finished."""
         machine, now = operation.state_machine, self._now
         ring, suspected = self.routing.ring, self.routing.suspected
         is_closed, may_send = machine.closed, now < operation.end
@@ -273,8 +252,6 @@ class Coordinator(OwnerCalls[Operation]):
         for call in operation.calls:
             self.speculation.on_end(call)
         super()._close(operation)
-
-    # ---- calls
 
     def _send(self, operation: Operation, sent: Call, is_awaited: bool = True) -> None:
         operation.on_sent(sent)
@@ -347,5 +324,4 @@ class Coordinator(OwnerCalls[Operation]):
 
 
 def _key_of(effect: ToNode) -> tuple[bytes, int, bytes]:
-    """Return (node, message kind, first key), which identifies a call that the fast path sent."""
     return effect.node, effect.message.KIND, effect.message.keys[0]

@@ -1,12 +1,4 @@
-"""Handles requests for exact keys at a coordinator, by forwarding each operation to one owner.
-
-That owner proposes the change, and all owners vote on it (core/exact/). Any owner can propose, but
-the coordinator picks the first healthy one, so that proposers rarely compete. If that owner refuses
-or fails, the next one is tried. Once all owners were tried, the operation fails, unless a refusal
-was temporary or a write may still take effect. In those cases it is retried after a pause.
-
-The base class (coordination/owner_calls.py) queues requests and tracks deadlines.
-"""
+"""Handles requests for exact keys at a coordinator, by forwarding each operation to one owner."""
 
 from __future__ import annotations
 
@@ -42,10 +34,7 @@ class RowGroup(KeyGroup):
 
 
 class OwnerRequest:
-    """A coordinator's attempt to have one owner run a group of operations on exact keys.
-
-    It also records which owners were tried before and why they refused.
-    """
+    """A coordinator's attempt to have one owner run a group of operations on exact keys."""
 
     __slots__ = (
         "again",
@@ -99,8 +88,6 @@ class ExactRequests(OwnerCalls[RowGroup]):
         self._quorum = routing.settings.n // 2 + 1
         self._paused: dict[OwnerRequest, float] = {}
 
-    # ---- events
-
     def wakes_at(self) -> float | None:
         return min(self._paused.values(), default=None)
 
@@ -117,8 +104,6 @@ class ExactRequests(OwnerCalls[RowGroup]):
         out = super().on_tick(now, wall_ms)
         self._paused = {one: at for one, at in self._paused.items() if one.group in self._groups}
         return out
-
-    # ---- groups
 
     def _split(self, request: QueuedRequest) -> tuple[ExactResults, list[RowGroup]]:
         message, ring = request.message, self.routing.ring
@@ -152,8 +137,6 @@ class ExactRequests(OwnerCalls[RowGroup]):
             self._fairness.on_found(group.request.client, results.size(reads), len(reads))
         self._close(group)
         self._answer_if_done(group.request, results)
-
-    # ---- replies of owners
 
     def _handle(self, group: RowGroup, call: int, request: OwnerRequest, end: Any) -> None:
         failures: Sequence[Failure]
@@ -205,8 +188,6 @@ class ExactRequests(OwnerCalls[RowGroup]):
         else:
             results.copies[row] -= 1
             request.on_refused(failure)
-
-    # ---- trying the next owner
 
     def _resume(self, group: RowGroup, request: OwnerRequest) -> None:
         self._send_to_next(request)

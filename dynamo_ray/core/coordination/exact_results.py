@@ -65,11 +65,6 @@ class ExactResults(RowResults):
         )
 
     def reply(self, wall_ms: int = 0) -> ExactDone:
-        """Build the reply to the client.
-
-        A write whose condition failed normally returns the key's current value. These values are
-        omitted if together they exceed the limit `batch_bytes`.
-        """
         refused = [row for row, end in enumerate(self._ends) if end != End.DONE]
         if self.size(refused) > self._most_bytes:
             for row in refused:

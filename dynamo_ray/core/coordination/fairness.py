@@ -1,10 +1,4 @@
-"""Fair queueing at a coordinator, so that a busy client does not slow down the others.
-
-While the nodes are at capacity (concurrency_limit.py), requests wait here in one queue per client,
-and the queues are served by deficit round robin. A large request is started one group of keys at a
-time, so other clients get turns in between. A small request of a client with little in progress
-bypasses the queues.
-"""
+"""Fair queueing at a coordinator, so that a busy client does not slow down the others."""
 
 from __future__ import annotations
 
@@ -116,7 +110,6 @@ class Fairness:
                 turns.popleft()
 
     def on_turn(self, weight: int, is_done: bool) -> None:
-        """Deduct `weight` from the current client's credit. Dequeue its request if `is_done`."""
         queue = self._turns[0]
         queue.credit -= weight
         if is_done:
@@ -139,17 +132,11 @@ class Fairness:
             self._queues.clear()
             self._turns.clear()
 
-    # ---- groups in progress
-
     def weight(self, client: Hashable, weight: int, reads: int) -> int:
-        """Estimate a request's total work: `weight`, plus the expected bytes of `reads` values.
-
-        The size of a value is estimated from the client's recent gets.
-        """
+        """Estimate a request's total work: `weight`, plus the expected bytes of `reads` values."""
         return weight + self._value_sizes.get(client, 0) * reads
 
     def reads_much(self, client: Hashable) -> bool:
-        """True if the client's recent gets returned large values."""
         return client in self._value_sizes
 
     def on_found(self, client: Hashable, size: int, keys: int) -> None:

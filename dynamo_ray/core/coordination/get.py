@@ -54,11 +54,6 @@ class Get:
         self.missed: list[bytes] = []
 
     def start(self) -> list[OperationEffect]:
-        """Send the read to all healthy owners.
-
-        If there are fewer than R, also send it to suspected owners and, unless the get is strict,
-        to stand-ins.
-        """
         suspected = self._route.suspected
         healthy = [owner for owner in self._route.owners if owner not in suspected]
         effects = [effect for owner in healthy for effect in self._fetch_from(owner)]
@@ -92,10 +87,6 @@ class Get:
     def on_refused(
         self, node: bytes, code: int, request: Any = None, text: str = ""
     ) -> list[OperationEffect]:
-        """Handle a node's refusal of the read.
-
-        If the node refused because its reply would exceed the size limit, the whole get fails.
-        """
         if code == Code.TOO_LONG and not self.answered:
             return self._give_up(Code.TOO_LONG)
         if code in BUSY and node in self._pending.intersection(self._route.owners):
@@ -111,7 +102,6 @@ class Get:
         return self._replace(node) + self._check()
 
     def on_unsent(self, send: Send) -> list[OperationEffect]:
-        """Handle a fetch that was not sent because its node is now suspected."""
         return self.on_failure(send.node, False)
 
     def on_suspected(self, node: bytes) -> list[OperationEffect]:
@@ -151,7 +141,6 @@ class Get:
         return [Send(node, self._fetch)]
 
     def _replace(self, node: bytes) -> list[OperationEffect]:
-        """Read from stand-ins if, without `node`, too few owners remain to reach R."""
         if self.answered or node not in self._route.owners:
             return []
         waiting = self._pending.intersection(self._route.owners) - self._not_awaited

@@ -52,8 +52,9 @@ class MintedKeys:
         if minted.codes:
             codes = minted.codes
             self.live = [row for row, code in enumerate(codes) if code == Code.OK]
+            # A refusal is not final if another node may have applied the put (rule known-outcomes).
             self._failures = [
-                _failure(row, _reported_code(code, doubtful), w)
+                _failure(row, Code.UNKNOWN if doubtful and code not in ALWAYS_REFUSED else code, w)
                 for row, code in enumerate(codes)
                 if code != Code.OK
             ]
@@ -61,10 +62,7 @@ class MintedKeys:
         return states != minted.states
 
     def on_late(self, minted: Minted) -> bool:
-        """Merge the reply of a second node that minted the same puts into the recorded results.
-
-        Returns True if that changed the state of any key.
-        """
+        """Merge the reply of a second node that minted the same puts into the recorded results."""
         states, contexts = list(self._merge.states), list(self._contexts)
         late_contexts = minted.clocks
         at = {key: position for position, key in enumerate(self._merge.keys)}
@@ -85,10 +83,6 @@ class MintedKeys:
         return self._merge if owner is None else replace(self._merge, hint_for=owner)
 
     def outcome(self, code: Code, w: int, received: int, reason: str) -> PutOutcome:
-        """Build the result of the batch of puts.
-
-        Keys that were minted get the status `code`. The others keep the failure from their mint.
-        """
         if code == Code.OK:
             return PutOutcome(self._contexts, tuple(self._failures))
         failures = [
@@ -116,11 +110,7 @@ def _marks(mint: Mint) -> list[Dot]:
 
 
 def _merged_siblings(mint: Mint, states: Sequence[bytes | None]) -> Sequence[bytes | None]:
-    """Return `states` with all concurrent puts to the same key combined into one state.
-
-    `states` has one entry per put. The entry of a key's last concurrent put holds the combined
-    state, and the entries of its earlier ones become None.
-    """
+    """Return `states` with all concurrent puts to the same key combined into one state."""
     if mint.contexts.count(CONCURRENT) < 2:
         return states
     merged, added = list(states), dict[int, list[bytes]]()
@@ -138,14 +128,8 @@ def _merged_siblings(mint: Mint, states: Sequence[bytes | None]) -> Sequence[byt
 
 
 def _failure(row: int, code: int, w: int) -> Failure:
-    """Return the Failure to report for one key that the minting node refused with `code`."""
     if code == Code.READ_ONLY:
         return Failure(row, Code.UNAVAILABLE, w, 0, NO_WRITES)
     if code == Code.OVERLOADED:
         return Failure(row, code, w, 0, TOO_MUCH)
     return Failure(row, code, w, 0)
-
-
-def _reported_code(code: int, doubtful: bool) -> int:
-    # If another node may have applied the put, this refusal is not final (rule known-outcomes).
-    return Code.UNKNOWN if doubtful and code not in ALWAYS_REFUSED else code

@@ -1,8 +1,4 @@
-"""Chooses the nodes that are to mint a put.
-
-Candidates are tried one at a time. If one is slow, the next is tried in parallel, and the first
-reply counts.
-"""
+"""Chooses the nodes that are to mint a put."""
 
 from __future__ import annotations
 

@@ -82,7 +82,6 @@ class Operation(KeyGroup):
         self.reached: dict[bytes, set[bytes]] = {}
 
     def is_obsolete(self, send: Send) -> bool:
-        """True if `send` is a mint request whose reply the put is no longer waiting for."""
         if not isinstance(send.message, Mint):
             return False
         return not (isinstance(self.state_machine, Put) and self.state_machine.mints_at(send.node))
@@ -101,10 +100,7 @@ class Operation(KeyGroup):
         return len({ring.owners(partition) for partition in message.partitions}) > 1
 
     def retry_parts(self, call: Call, ring: Ring, suspected: frozenset[bytes]) -> list[Part] | None:
-        """Redirect a call to the current owners, after a node refused it due to a ring change.
-
-        Returns the messages to send, one per node, or None if the call cannot be retried.
-        """
+        """Redirect a call to the current owners, after a node refused it due to a ring change."""
         send = call.send
         if call.tries >= TRIES or self.is_obsolete(send):
             return None
@@ -120,7 +116,6 @@ class Operation(KeyGroup):
             self.reached[node] = {meant}
 
     def on_end(self, send: Send, reply: Any) -> list[OperationEffect]:
-        """Pass a node's reply to the state machine. An unexpected reply counts as a failure."""
         machine, node, message = self.state_machine, send.node, send.message
         if isinstance(reply, Refused) and reply.code != Code.UNKNOWN:
             return machine.on_refused(node, reply.code, message, reply.text)

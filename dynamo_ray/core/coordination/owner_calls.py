@@ -1,10 +1,5 @@
 """The base class of coordinators: it queues client requests and tracks the calls to nodes.
 
-It starts requests in a fair order (coordination/fairness.py), matches replies to calls, and handles
-deadlines and suspected nodes. If a node refuses a call because its ring differs, the coordinator
-exchanges views with that node and retries. The subclasses `Coordinator` (ordinary keys) and
-`ExactRequests` (exact keys) interpret the replies.
-
 A coordinator holds only the requests in flight, so any coordinator can serve any request, and
 losing one loses no data. Callers pass in the time: `now` is monotonic time in seconds, and
 `wall_ms` is wall time.
@@ -51,12 +46,7 @@ Out = ToNode | ToClient | Exchange
 
 
 class KeyGroup:
-    """Keys of a client's request that are processed together, because they have the same owners.
-
-    `rows` are the indexes of these keys in the request, and `results` collects the results of the
-    whole request. `weight` estimates the work for the owners (coordination/concurrency_limit.py).
-    `reads` is the number of keys to read. `calls` holds the open calls by call number.
-    """
+    """Keys of a client's request that are processed together, because they have the same owners."""
 
     __slots__ = (
         "begun_at",
@@ -112,10 +102,7 @@ class OwnerCalls(ABC, Generic[G]):
 
     @property
     def in_flight(self) -> int:
-        """The number of queued requests, plus the number of key groups still being processed."""
         return len(self._groups) + self._fairness.waiting
-
-    # ---- events
 
     def on_request(
         self,
@@ -127,11 +114,7 @@ class OwnerCalls(ABC, Generic[G]):
         client: Hashable = None,
         steps: Steps | None = None,
     ) -> list[Out]:
-        """Start, queue or refuse a client's request, and return the effects.
-
-        `expires` is the deadline in this coordinator's monotonic time. `client` identifies the
-        sender for fair queueing. `steps`, if given, records a trace.
-        """
+        """Start, queue or refuse a client's request, and return the effects."""
         fairness, limit, most = self._fairness, self._limit, self._limits.in_flight
         limit.is_shared = fairness.is_shared(client, now)
         # Only unanswered requests count against the limit. Answered ones may stay open while a node
@@ -236,8 +219,6 @@ class OwnerCalls(ABC, Generic[G]):
     def _on_deadline(self, group: G) -> None:
         """Finish a group of keys whose deadline has passed."""
 
-    # ---- queueing
-
     def _effects(self) -> list[Out]:
         """Start queued requests while the nodes have capacity, and return all pending effects."""
         fairness, limit = self._fairness, self._limit
@@ -252,10 +233,7 @@ class OwnerCalls(ABC, Generic[G]):
         return out
 
     def _start_next(self, request: QueuedRequest, is_light: bool = False) -> int:
-        """Start a queued request's next group of keys, and return the group's estimated work.
-
-        If `is_light` is set, the request bypasses the queue and its work counts as 0.
-        """
+        """Start a queued request's next group of keys, and return the group's estimated work."""
         if request.waiting is None:
             results, groups = self._split(request)
             request.waiting = list(reversed(groups))
@@ -306,8 +284,6 @@ class OwnerCalls(ABC, Generic[G]):
         took_s = self._now - group.begun_at
         self._count_answered(group.request.client, group.weight, group.reads > 0, took_s)
 
-    # ---- calls
-
     def _new_call(
         self,
         group: G,
@@ -317,7 +293,6 @@ class OwnerCalls(ABC, Generic[G]):
         is_awaited: bool = True,
         is_owner: bool = True,
     ) -> int:
-        """Register a call to a node, add it to the request's trace, and return its number."""
         self._last_call = call = self._last_call + 1
         if is_awaited:
             self._by_call[call] = group

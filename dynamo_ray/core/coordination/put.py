@@ -1,9 +1,5 @@
 """The state machine of a put: mint at one owner, copy to the others, answer after W copies.
 
-The coordinator sends the value to one owner, which mints a version and returns the delta. The
-coordinator then sends the delta to the other owners. If the first owner refuses, fails or is slow,
-the next node is asked to mint the same put, and the first reply counts.
-
 A node counts towards W once it has persisted the delta. The copy for an unresponsive or overloaded
 owner goes to a stand-in, which counts towards W unless the put is strict (Dynamo §4.5, §4.6). If
 there is no stand-in, the put keeps trying the owner until the deadline.
@@ -35,8 +31,6 @@ from dynamo_ray.core.messages.messages import (
 
 
 class QuorumState(Enum):
-    """Whether a quorum is met, can no longer be met (LOST), or is still undecided."""
-
     PENDING = "pending"
     MET = "met"
     LOST = "lost"
@@ -134,7 +128,6 @@ class Put:
         return not self._minting.in_progress
 
     def mints_at(self, node: bytes) -> bool:
-        """True if the put is waiting for `node` to mint, and no other node has minted it yet."""
         return self._phase is Phase.MINTING and node in self._minting.in_progress
 
     def on_merged(self, node: bytes) -> list[OperationEffect]:
@@ -175,7 +168,6 @@ class Put:
         return [] if effects is None else effects + self._check_quorum()
 
     def on_unsent(self, send: Send) -> list[OperationEffect]:
-        """Handle a message that was not sent because its node is now suspected."""
         if isinstance(send.message, Merge):
             return self.on_deferred(send.node)
         return self.on_failure(send.node, False, send.message)
@@ -205,7 +197,6 @@ class Put:
         return bool(self._deferred) and not self.answered
 
     def retry_deferred(self) -> list[OperationEffect]:
-        """Resend the put to nodes that could not store it, with exponential backoff."""
         self._retry_ticks += 1
         if self._retry_ticks & (self._retry_ticks - 1):
             return []
@@ -222,10 +213,6 @@ class Put:
         return [effect for node in held for effect in self._send(node)]
 
     def on_deadline(self) -> list[OperationEffect]:
-        """Time out the put with the result "outcome unknown".
-
-        If the caller already has its answer, stop replicating the put instead.
-        """
         if self.answered:
             self._phase = Phase.CLOSED
             return []

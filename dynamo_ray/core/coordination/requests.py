@@ -1,12 +1,4 @@
-"""Validates a client's put or get request, splits it by route, and builds the reply.
-
-Each group of keys with the same route gets its own Put or Get state machine. An invalid key does
-not affect the other keys. If all keys fail because of overload, the whole request is refused,
-because clients retry such refusals automatically.
-
-This module also converts between the opaque context tokens that clients see and the clocks that
-storage nodes see (versions/context.py).
-"""
+"""Validates a client's put or get request, splits it by route, and builds the reply."""
 
 from __future__ import annotations
 

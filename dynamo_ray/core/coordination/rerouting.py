@@ -3,10 +3,6 @@
 A message for the previous owner of a slot goes to the current owner, whose reply counts instead.
 That is safe, because the current owner holds all writes that the previous one acknowledged (rule
 sealed-handover).
-
-If the keys of one message now have different owners, the message is split and the replies are
-combined (coordination/combined_reply.py). Mints are the exception: the coordinator starts a
-separate put for each new group of keys.
 """
 
 from __future__ import annotations
@@ -63,10 +59,6 @@ def rerouted(
 def _redirect(
     present: tuple[NodeId, ...], owners: tuple[NodeId, ...], meant_for: NodeId, message: Any
 ) -> tuple[NodeId, Any] | None:
-    """Return the node and message to use after the owners changed from `owners` to `present`.
-
-    Returns None if that node could count twice towards the quorum.
-    """
     if meant_for in owners:
         node = present[owners.index(meant_for)]
         # A node that owned another slot gets its own message, and must not count twice.

@@ -18,10 +18,7 @@ Place = tuple[str, str]  # zone, computer
 
 @value
 class Route:
-    """A partition's owners and possible stand-ins (`spares`), each in order of preference.
-
-    `places` maps each node to its zone and machine.
-    """
+    """A partition's owners and possible stand-ins (`spares`), each in order of preference."""
 
     owners: tuple[NodeId, ...]
     spares: tuple[NodeId, ...]
@@ -51,11 +48,7 @@ def routes(ring: Ring, suspected: frozenset[NodeId] = frozenset()) -> tuple[Rout
 def minters(
     route: Route, strict: bool = False, slow: frozenset[NodeId] = frozenset()
 ) -> tuple[NodeId, ...]:
-    """Return the nodes that may mint, in the order in which to try them.
-
-    Healthy owners come first (the `slow` ones last), then healthy stand-ins, then suspected owners.
-    Under a strict quorum stand-ins are omitted, because their copies do not count.
-    """
+    """Return the nodes that may mint, in the order in which to try them."""
     spares = () if strict else route.healthy_spares
     healthy = route.healthy_owners
     if slow:

@@ -14,10 +14,7 @@ CROWDED = "the request timed out in the coordinator's queue, because the cluster
 
 
 class RowResults(ABC):
-    """Collects one result per key of a request. `left` holds the indexes of unfinished keys.
-
-    Keys and values of invalid size fail at once, without affecting the others.
-    """
+    """Collects one result per key of a request. `left` holds the indexes of unfinished keys."""
 
     def __init__(self, message: ClientPut | ClientGet | ClientExact, limits: Limits) -> None:
         self.left = set(range(len(message.keys)))
@@ -38,7 +35,6 @@ class RowResults(ABC):
         self._failures.append(why._replace(index=row))
 
     def on_not_started(self, rows: Iterable[int], copies: int) -> None:
-        """Fail the keys at `rows`, because they timed out in the coordinator's queue."""
         for row in rows:
             code = Code.UNKNOWN if self.is_doubtful(row) else Code.OVERLOADED
             self.fail(row, Failure(row, code, copies, 0, CROWDED))

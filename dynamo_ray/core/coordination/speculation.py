@@ -5,9 +5,6 @@ two versions, and a later write might replace only one of them. To make that rar
 drops the request unless it can start it within twice its p99 latency. The second node is asked only
 after that time, plus the time for a reply (rule known-outcomes).
 
-A node that was slow is tried after the other healthy owners, until it acknowledges a write. At most
-about 5 % of all mints are speculative, so that speculation does not worsen an overload.
-
 Times are in seconds of the coordinator's monotonic time.
 """
 
@@ -62,10 +59,7 @@ class Speculation:
         return begin_s, begin_s + max(ANSWER_S, usual_s)
 
     def on_paces(self, node: bytes, mints: int, took_s: Sequence[float]) -> None:
-        """Record that the fast path sent `mints` mint requests to `node`.
-
-        `took_s` holds the latencies of a sample of them.
-        """
+        """Record that the fast path sent `mints` mint requests to `node`."""
         self._tokens = min(BURST, self._tokens + SHARE * mints)
         for one_s in (one_s for one_s in took_s if one_s <= FAULT_S):
             self._latencies.setdefault(node, Latencies()).add(one_s)
@@ -111,11 +105,7 @@ class Speculation:
         self._tokens -= 1.0
 
     def late(self, now: float, silence_s: Silence) -> list[int]:
-        """Return the call numbers of overdue mints, and record their nodes as slow.
-
-        `silence_s(node)` is the time since the node's last message. A node that has sent other
-        messages since the mint request gets more time, because its reply is probably on its way.
-        """
+        """Return the call numbers of overdue mints, and record their nodes as slow."""
         found = []
         while self._timers and self._timers[0][0] <= now:
             due, call = heappop(self._timers)
@@ -146,10 +136,7 @@ ENOUGH = 50  # the least number of samples for a quantile
 
 
 class Latencies:
-    """A latency histogram, in seconds, in which old samples gradually lose their weight.
-
-    Each bucket is 25 % wider than the previous one, so quantiles are up to 25 % too high.
-    """
+    """A latency histogram, in seconds, in which old samples gradually lose their weight."""
 
     __slots__ = ("_counts", "_samples", "_weight")
 
@@ -167,7 +154,6 @@ class Latencies:
             self._weight /= 2
 
     def quantile(self, share: float) -> float | None:
-        """Return the latency at quantile `share` (0 to 1), or None if there are too few samples."""
         if self._samples < ENOUGH:
             return None
         wanted, below = share * self._weight, 0.0

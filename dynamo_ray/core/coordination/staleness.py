@@ -103,7 +103,6 @@ def misses(probes: Iterable[Probe], lag_of: Mapping[str, Lag]) -> dict[Pair, lis
 
 
 def share_above(ages: Sequence[float], age: float) -> float:
-    """Return the fraction of the sorted `ages` that are greater than `age`."""
     return (len(ages) - bisect_right(ages, age)) / len(ages) if ages else 0.0
 
 
@@ -170,16 +169,11 @@ class Probes:
 def stale_reads(
     observations: Sequence[Observation], pair: Pair, low: float, high: float
 ) -> tuple[int, int]:
-    """Return (stale reads, all reads) under the (W, R) in `pair`.
-
-    Only reads that started from `low` to `high` ms after the write's acknowledgement are counted.
-    """
+    """Return (stale reads, all reads) under the (W, R) in `pair`."""
     w, r = pair
     fitting = [one for one in observations if low <= one.age(w) < high]
     return sum(one.is_missed(r) for one in fitting), len(fitting)
 
-
-# ---- stale reads that actually occurred
 
 EDGES_MS = (1, 2, 5, 10, 20, 50, 100, 200, 500, 1000, 10_000)
 
@@ -198,7 +192,6 @@ class StaleReads:
         self._counts = [0] * (len(EDGES_MS) + 1)
 
     def add(self, age_ms: float) -> None:
-        """Count a read that missed a write `age_ms` old. Negative ages are ignored."""
         if age_ms >= 0:
             self._counts[bisect_left(EDGES_MS, age_ms)] += 1
 

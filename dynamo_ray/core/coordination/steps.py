@@ -20,8 +20,6 @@ HOLD_S = 1.0
 
 
 class TracedCall:
-    """The trace of one call to a node. `kind` is mint, merge, fetch, operate or repair."""
-
     __slots__ = (
         "end",
         "ended_at",
@@ -51,8 +49,6 @@ class TracedCall:
 
 
 class Steps:
-    """Records the trace of one client request: its calls to nodes and their replies."""
-
     def __init__(self, now: float) -> None:
         self._began = now
         self._answered: float | None = None
@@ -98,10 +94,7 @@ class Steps:
     def on_closed(self, group: Hashable) -> None:
         self._open_groups.discard(group)
 
-    # ---- the finished trace
-
     def to_dict(self, name: Callable[[bytes], str], now: float) -> dict[str, Any]:
-        """Return the trace as a dict for JSON. `name` maps a node id to the node's name."""
         latest = self._latest()
         called = {call.node for call in self._all_calls}
         return {
@@ -138,7 +131,6 @@ class Steps:
         return row
 
     def _latest(self) -> dict[Hashable, Any]:
-        """Return the merge of all states that nodes returned, for each group of keys."""
         columns: dict[Hashable, list[Any]] = {}
         for call in self._all_calls:
             if isinstance(call.end, Fetched):

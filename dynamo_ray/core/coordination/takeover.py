@@ -24,8 +24,6 @@ class FastPathRequest:
 
 
 class SentCall(NamedTuple):
-    """A call that the fast path sent to a node, with the reply (or None) and its arrival time."""
-
     call: int
     at: float
     reply: Any

@@ -46,8 +46,6 @@ Row = tuple[int, bytes, bytes | None]  # partition, key, register
 
 
 class BallotRequest(NamedTuple):
-    """A proposer's read, prepare or accept request for one key."""
-
     ballot: bytes
     content: bytes | None
     following: bytes
@@ -71,8 +69,6 @@ class Acceptor:
         """The partitions in which this node owns a slot but lacks its earlier votes."""
         self._since: dict[tuple[int, bytes], tuple[bytes, int]] = {}
         self._placed: tuple[Mapping[int, Slot], Ring] | None = None
-
-    # ---- the slots for which this node may vote
 
     def on_placement(self, placement: Placement) -> list[Record]:
         slots, ring = placement.view.slots, placement.ring
@@ -107,10 +103,7 @@ class Acceptor:
                 yield slot // self._copies, (slot, published.generation)
 
     def record_founding(self, partitions: Iterable[int]) -> list[Record]:
-        """Mark this node's votes as complete in partitions where no vote was ever cast.
-
-        Returns the records to log.
-        """
+        """Mark this node's votes as complete in partitions where no vote was ever cast."""
         rows: list[Row] = []
         for partition in partitions:
             slot, generation = self._slots[partition]
@@ -132,10 +125,7 @@ class Acceptor:
         return memory
 
     def take_over(self, partition: int, memory: Memory) -> None:
-        """Treat the ballot `memory.reserved` as promised for all keys of the partition.
-
-        Promises up to that ballot are not logged, so a restart or a move may have lost them.
-        """
+        """Treat the ballot `memory.reserved` as promised for all keys of the partition."""
         self._promised[partition] = max(memory.reserved, self._promised.get(partition, NO_BALLOT))
 
     def mark_incomplete(self, partitions: Iterable[int]) -> list[Record]:
@@ -182,8 +172,6 @@ class Acceptor:
         merged = memory.with_lines(lines) if len(lines) == len(memory.lines) else memory
         return [] if merged is memory else [self.store(partition, merged)]
 
-    # ---- votes
-
     def on_vote(self, to: Any, message: Vote, now_ms: int) -> list[Record | Reply]:
         """Vote on each key of a request. The reply is held back until the votes are fsynced."""
         rows: list[Row] = []
@@ -219,10 +207,7 @@ class Acceptor:
         return Register(promised, register.accepted, register.content)
 
     def age_ms(self, partition: int, key: bytes, content: bytes, now_ms: int) -> int:
-        """Return how many ms ago this node first saw the write that set the value's lifetime.
-
-        Returns 0 if the value never expires.
-        """
+        """Return how many ms ago this node first saw the write that set the value's lifetime."""
         ttl_ms, since = lifetime_of(content)
         if not ttl_ms:
             if self._since:
@@ -236,7 +221,6 @@ class Acceptor:
     def _vote(
         self, place: Place, memory: Memory, request: BallotRequest, rows: list[Row], now_ms: int
     ) -> KeyVote:
-        """Handle a read, prepare or accept for one key. Records to log are appended to `rows`."""
         ballot, content, following, sender_accepted = request
         promised, accepted, held = self.register(*place)
         if ballot != NO_BALLOT:

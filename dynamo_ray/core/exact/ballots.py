@@ -61,8 +61,6 @@ def is_under(ballot: bytes, lines: bytes) -> bool:
 
 
 class Register(NamedTuple):
-    """An owner's Paxos state of an exact key: promised ballot, accepted ballot and content."""
-
     promised: bytes = NO_BALLOT
     accepted: bytes = NO_BALLOT
     content: bytes = b""

@@ -58,8 +58,6 @@ class Result(NamedTuple):
 
 
 class Content(NamedTuple):
-    """An exact key's value, version, lifetime and recent operations (`done`, oldest first)."""
-
     value: bytes | None = None
     version: int = 0
     ttl_ms: int = 0
@@ -102,7 +100,6 @@ def lifetime_of(given: bytes) -> tuple[int, bytes]:
 
 
 def expired(content: Content) -> Content:
-    """Return the content with its expired value deleted and its version incremented."""
     return content._replace(value=None, version=content.version + 1, ttl_ms=0, since=NO_ID)
 
 
@@ -126,7 +123,6 @@ def apply(content: Content, operation: Operation) -> tuple[Content, Result]:
 
 
 def _written(content: Content, operation: Operation) -> Content | End:
-    """Return the content after a write, or the reason why the write is refused."""
     kind, value, condition, ttl_ms, id_, *_ = operation
     version = content.version + 1
     if kind == Kind.RESTORE:
@@ -162,7 +158,6 @@ def _sum(held: bytes | None, amount: bytes | None) -> int | None:
 
 
 def _remembered(content: Content, id_: bytes) -> Result | None:
-    """Return the stored result of the write with id `id_`, or None if the content has none."""
     done, at = content.done, content.done.find(id_)
     while at >= 0 and at % ENTRY.size:
         at = done.find(id_, at + 1)
@@ -175,15 +170,11 @@ def _remembered(content: Content, id_: bytes) -> Result | None:
 
 
 def _may_be_forgotten(content: Content, id_: bytes) -> bool:
-    """True if the write `id_` is so old that the content no longer shows whether it was applied."""
     return id_ <= content.forgotten or TIME.unpack_from(id_)[0] < _settled_ms(content.done, id_)
 
 
 def _settled_ms(done: bytes, id_: bytes) -> int:
-    """Return the time before which all operations of the client that issued `id_` have finished.
-
-    The time is read from `done`, the key's encoded list of recent writes. It is 0 if not known.
-    """
+    """Return the time before which all operations of the client that issued `id_` have finished."""
     client = id_[CLIENT]
     at = done.rfind(client)
     while at >= 0 and at % ENTRY.size != CLIENT.start:
@@ -195,7 +186,6 @@ def _settled_ms(done: bytes, id_: bytes) -> int:
 
 
 def _remembering(content: Content, operation: Operation, result: Result) -> Content:
-    """Return the content with the operation's id and result added to its list of recent writes."""
     is_sum = result.end == End.DONE and result.value is not None
     total, id_ = int(result.value or b"0") if is_sum else NO_SUM, operation.id
     assert result.end is not None

@@ -44,8 +44,6 @@ VOTES_MISSING = Refused(
 
 
 class Heir:
-    """The progress of an heir that copies one partition's registers from the other owners."""
-
     __slots__ = ("after", "copied", "lines", "memory", "open_requests", "registers", "since_ms")
 
     def __init__(self, lines: bytes, now_ms: int) -> None:
@@ -59,7 +57,6 @@ class Heir:
         self.memory: Memory | None = None
 
     def add_page(self, page: Inherited) -> None:
-        """Merge an owner's page of registers, keeping the greatest accepted ballot per key."""
         for key, register in zip(page.keys, page.registers, strict=True):
             held = self.registers.get(key)
             if accepted_in(register) > (accepted_in(held) if held is not None else NO_BALLOT):
@@ -152,8 +149,6 @@ class Heirs:
         is_all = len(heir.copied) == self._ring.copies - 1
         return [self._recover_with_loss(partition, heir)] if is_all else []
 
-    # ---- replies to heirs
-
     def on_inherit(self, to: Any, message: Inherit) -> list[Record | Reply]:
         """Send an heir a page of registers, after durably storing the lines in its request."""
         acceptor, partition = self._acceptor, message.partition
@@ -181,10 +176,7 @@ class Heirs:
             size += len(key) + len(register)
         return keys, registers, True
 
-    # ---- copying
-
     def _begin(self, partition: int, now_ms: int) -> Iterator[Any]:
-        """Start to copy a partition's registers from the other owners, and yield the effects."""
         acceptor, owned = self._acceptor, self._acceptor.slot_of(partition)
         assert owned is not None
         memory, copy = acceptor.memory(partition), owned[0] % self._ring.copies
@@ -214,10 +206,7 @@ class Heirs:
         return [Send(node, request)]
 
     def _recover_with_loss(self, partition: int, heir: Heir) -> Record:
-        """Finish a recovery from the surviving registers, although some writes may be lost.
-
-        All version numbers are raised, so that those of lost writes are never used again.
-        """
+        """Finish a recovery from the surviving registers, although some writes may be lost."""
         own = self._acceptor.registers.maps[partition]
         keys = [key for key in own if key != KEY]
         memory = self._acceptor.memory(partition)

@@ -83,10 +83,7 @@ class Owner:
     def on_request(
         self, to: Any, message: Any, expires_ms: int, now_ms: int, no_room: Refused | None = None
     ) -> list[Out]:
-        """Handle a request about exact keys, and return the effects.
-
-        If the node is out of space, `no_room` is the refusal for writes that make a value larger.
-        """
+        """Handle a request about exact keys, and return the effects."""
         if isinstance(message, Operate):
             if self._proposer.in_flight >= self._max_in_flight:
                 return [Reply(to, TOO_MUCH)]

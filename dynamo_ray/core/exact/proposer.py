@@ -1,9 +1,5 @@
 """One owner's proposals on exact keys (the proposer of CASPaxos).
 
-All operations that wait for the same key are batched into one round. If they change nothing, the
-proposer only checks that a majority has accepted the same ballot. Otherwise it runs the prepare and
-accept phases. Each accept also prepares the next ballot, so the next round can skip its prepare.
-
 A refused round is retried with a greater ballot, after exponential backoff. The key stores the ids
 of applied operations, so the retry applies none twice (rules one-promise and known-outcomes).
 """
@@ -53,12 +49,9 @@ class Step(Enum):
     PREPARING = 2
     ACCEPTING = 3
     PAUSED = 4
-    """The round is backing off before a retry, because too few owners voted."""
 
 
 class Round:
-    """A CASPaxos round in progress for one key, with the owners' replies in its current phase."""
-
     __slots__ = (
         "applied",
         "ballot",
@@ -90,12 +83,10 @@ class Round:
         self.lines = b""
         self.content = Content()
         self.applied: list[PendingOperation] = []
-        """The operations that change the key in this round."""
         self.is_removal = not waiting
         """True if the round removes a tombstone, rather than running clients' operations."""
 
     def begin_step(self, step: Step, lines: bytes, ballot: bytes, now_ms: int) -> None:
-        """Start the next phase of the round, and discard the votes of the previous one."""
         self.step, self.lines, self.ballot, self.began_ms = step, lines, ballot, now_ms
         self.votes: dict[bytes, KeyVote] = {}  # the successful replies
         self.refused: set[bytes] = set()
@@ -119,7 +110,6 @@ class Proposer:
         self._unreachable: frozenset[bytes] = frozenset()
         self.now_ms = 0
         self.wall_ms = 0
-        """The wall time at the last tick."""
 
     @property
     def quorum(self) -> int:
@@ -129,8 +119,6 @@ class Proposer:
     def in_flight(self) -> int:
         """The number of Paxos rounds in progress. A round that is waiting to retry counts twice."""
         return len(self._rounds) + len(self._pauses)
-
-    # ---- events
 
     def on_operate(
         self,
@@ -225,10 +213,7 @@ class Proposer:
         self._prepare_again(current)
         return self._flush()
 
-    # ---- rounds
-
     def _begin_next(self, place: Place, out: list[Effect]) -> None:
-        """Start a round for a key's queued operations, unless one is already in progress."""
         queue, current = self._queues.get(place), self._rounds.get(place)
         if not queue or (current is not None and not current.is_removal):
             return
@@ -246,7 +231,6 @@ class Proposer:
             self._begin_round(current, out)
 
     def _begin_round(self, current: Round, out: list[Effect]) -> None:
-        """Start a round in the first phase that it needs: read, prepare or accept."""
         acceptor, place = self._acceptor, current.place
         register = acceptor.register(*place)
         lines = acceptor.memory(place[0]).lines
@@ -282,7 +266,6 @@ class Proposer:
     def _on_vote(
         self, current: Round, node: bytes, vote: KeyVote | None, out: list[Effect]
     ) -> None:
-        """Count an owner's vote in the current phase. `vote` is None if it did not reply."""
         if vote is None:
             current.lost.add(node)
         elif not vote.done:
@@ -368,7 +351,6 @@ class Proposer:
         self._end(current, out)
 
     def _on_refused(self, current: Round, out: list[Effect]) -> None:
-        """Handle a round that missed its majority: retry later, or fail if too few can vote."""
         able = self._ring.copies - len(current.lost | current.without_votes)
         if able < self.quorum:
             count = len(current.without_votes)
@@ -399,8 +381,6 @@ class Proposer:
             self._answer(one, out)
         self._begin_next(current.place, out)
 
-    # ---- contents
-
     def _applied(self, current: Round, before: Content, age_ms: int) -> Content:
         current.results, current.applied, content = [], [], before
         for one in current.waiting:
@@ -413,8 +393,6 @@ class Proposer:
             current.results.append((one, answer, left_ms))
         current.content = pruned(content) if current.applied else content
         return current.content
-
-    # ---- ballots, expiry and messages
 
     def _next_ballot(self, lines: bytes) -> bytes:
         self._number += 1
@@ -439,7 +417,6 @@ class Proposer:
             out.append(Reply(one.request.to, reply))
 
     def _flush(self) -> list[Effect]:
-        """Return the pending vote requests, batching keys that have the same owners."""
         outbox, self._outbox = self._outbox, []
         groups: dict[tuple[bytes, ...], list[Round]] = {}
         for one in outbox:
@@ -471,10 +448,7 @@ class Proposer:
 
 
 def _latest(votes: list[KeyVote]) -> tuple[Content, int]:
-    """Return the content with the greatest accepted ballot among the votes, and its age in ms.
-
-    If no owner has accepted a content, return an empty one based on the owners' floors.
-    """
+    """Return the content with the greatest accepted ballot among the votes, and its age in ms."""
     latest = max([vote.accepted for vote in votes])
     shown = [vote for vote in votes if vote.accepted == latest]
     # The greatest age is safe, because the value was written before any owner saw it.

@@ -79,11 +79,7 @@ class PendingOperation:
         self.request.on_failure(self.row, (code, required, received, text), clock)
 
     def end(self, answer: Result, left_ms: int, forgotten: bytes) -> None:
-        """Finish the operation with the result `answer`.
-
-        `left_ms` is the value's remaining lifetime. `forgotten` is the greatest operation id that
-        the key no longer stores, from which the client learns which timestamps are still accepted.
-        """
+        """Finish the operation with the result `answer`."""
         if self.is_over:
             return
         self.is_over = True

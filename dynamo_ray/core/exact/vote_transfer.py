@@ -23,8 +23,6 @@ NEAR_KEYS = 100
 
 
 class VoteTransfer:
-    """The giver's side of a move of exact keys: tracks the registers that are still to be sent."""
-
     def __init__(self, acceptor: Acceptor, partition: int, page_bytes: int) -> None:
         self._acceptor = acceptor
         self._partition = partition
@@ -39,11 +37,7 @@ class VoteTransfer:
         return not self._is_first and len(self._left) <= NEAR_KEYS
 
     def next(self, token: bytes, is_closed: bool) -> Entrust:
-        """Return the next page of registers to send to the receiver of the move.
-
-        `is_closed` is True once the giver has stopped voting. The final page after that also
-        contains the partition's metadata.
-        """
+        """Return the next page of registers to send to the receiver of the move."""
         stored, keys = self._acceptor.registers.maps[self._partition], list[bytes]()
         registers, size = list[bytes | None](), 0
         for key in list(self._left):
@@ -69,7 +63,6 @@ class VoteTransfer:
         return is_stored
 
     def end(self) -> None:
-        """Stop tracking changed registers, because the move has succeeded or failed."""
         self._acceptor.registers.unwatch(self._partition)
 
 

@@ -51,11 +51,7 @@ def epoch_for(ring: Ring, message: Any) -> bytes:
 def judge(
     ring: Ring, owned: frozenset[int], closed: frozenset[int], message: Any, epoch: bytes | None
 ) -> Refused | None:
-    """Return a refusal if this node must not serve the request, or None if it may.
-
-    A request is refused if its `epoch` does not match the node's `ring`, or if it writes to a
-    partition in `closed`, which the node is moving away. `owned` holds the node's partitions.
-    """
+    """Return a refusal if this node must not serve the request, or None if it may."""
     if epoch is None:
         return None
     if isinstance(message, Mint | Merge | Fetch | Vote | Operate | Forget):
@@ -68,7 +64,7 @@ def judge(
         return None if epoch == ring.epoch else OTHER_EPOCH
     else:
         partitions = (message.partition,)
-        if not _is_partition(ring, message.partition):
+        if not (type(message.partition) is int and 0 <= message.partition < ring.partitions):
             return None  # an invalid partition number, which repair/compare.py refuses
     if epoch == OWNERS and isinstance(message, Merge):
         if not owned.issuperset(partitions):
@@ -79,7 +75,3 @@ def judge(
     if closed and writes and not closed.isdisjoint(partitions):
         return CLOSED
     return None
-
-
-def _is_partition(ring: Ring, partition: Any) -> bool:
-    return type(partition) is int and 0 <= partition < ring.partitions

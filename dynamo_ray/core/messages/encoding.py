@@ -176,10 +176,7 @@ def _decode_overload(failure: Failure) -> Failure:
 
 
 def _mint_getter(cls: Any) -> Callable[[Any], tuple[Any, ...]]:
-    """Return an encoder for Mint that omits the field `again` if it is False.
-
-    Releases before 0.6 reject a Mint that has this field.
-    """
+    # Releases before 0.6 reject a Mint that has the field `again`, so omit it if it is False.
     getter = _getter(cls)
     return lambda message: getter(message) if message.again else getter(message)[:-1]
 

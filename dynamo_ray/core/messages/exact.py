@@ -1,9 +1,5 @@
 """Messages about exact keys, each of which is a linearizable register (core/exact/).
 
-A client sends ClientExact to a coordinator. The coordinator sends Operate to one owner, and that
-owner sends Vote to all owners. Inherit and Entrust copy registers to a new owner, and Forget
-removes tombstones.
-
 An operation has a kind, a value and a condition. The condition is the version number that the key
 must have: 0 means that the key must be absent, and None accepts any version.
 """
@@ -91,8 +87,6 @@ class ExactDone:
 
 @value
 class Operate:
-    """A coordinator's request that an owner propose a client's operations on exact keys."""
-
     KIND: ClassVar[int] = 62
     keys: Sequence[bytes]
     partitions: Sequence[int]
@@ -215,8 +209,6 @@ class Entrust:
 
 @value
 class Entrusted:
-    """The receiver's acknowledgement that it has stored a page of registers during a move."""
-
     KIND: ClassVar[int] = 69
 
 
@@ -236,6 +228,4 @@ class Forget:
 
 @value
 class Forgotten:
-    """An owner's acknowledgement of a request to remove tombstones of exact keys."""
-
     KIND: ClassVar[int] = 71

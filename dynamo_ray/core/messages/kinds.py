@@ -20,8 +20,6 @@ A request to an owner may also include an epoch.
 
 REPAIR takes an optional second field. If it is True, exact keys are recovered even if that loses
 writes, and the sender must hold the cluster's secret.
-
-The kinds of puts and gets are in messages.py. Kind 0 belongs to the package `wire`.
 """
 
 from __future__ import annotations

@@ -14,8 +14,6 @@ HEAD = struct.Struct(">QI")
 
 
 class Mark(NamedTuple):
-    """An owner's summary of an exact key: the accepted ballot, the version and the value's size."""
-
     ballot: bytes
     version: int
     size: int

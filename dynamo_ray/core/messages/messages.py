@@ -2,10 +2,6 @@
 
 A message covers a list of keys and has parallel lists (columns), whose i-th entries belong to the
 i-th key. A request's deadline, epoch and call number are sent in the frame around the message.
-
-Clients send ClientPut and ClientGet to a coordinator, which replies with PutDone and GetDone.
-Coordinators send Mint, Merge and Fetch to nodes, which reply with Minted, Merged and Fetched. Any
-request may also be answered with Refused.
 """
 
 from __future__ import annotations
@@ -21,8 +17,6 @@ from dynamo_ray.core.versions.version import clock_of
 
 
 class Code(IntEnum):
-    """Status codes: the outcome of an operation, or the reason why a request was refused."""
-
     OK = 0
     UNAVAILABLE = 1
     UNKNOWN = 2
@@ -88,8 +82,6 @@ class Merge:
 
 @value
 class Fetch:
-    """A request for a node's complete states of these keys."""
-
     KIND: ClassVar[int] = 12
     keys: Sequence[bytes]
     partitions: Sequence[int]
@@ -103,7 +95,6 @@ COLUMNS: dict[type, tuple[str, ...]] = {
 
 
 def with_rows(message: Any, columns: Iterable[str], rows: Sequence[int]) -> Any:
-    """Return a copy of the message in which each list in `columns` has only the indexes `rows`."""
     return replace(
         message, **{name: [getattr(message, name)[row] for row in rows] for name in columns}
     )
@@ -124,7 +115,6 @@ class Minted:
 
     @property
     def clocks(self) -> Sequence[bytes | None]:
-        """The context of each key, derived from its delta if the reply omitted the contexts."""
         return self.contexts or [clock_of(state or b"") for state in self.states]
 
 
@@ -339,23 +329,17 @@ class Renew:
 
 @value
 class Wake:
-    """Effect: set a timer that calls `on_wake` after `after_ms` milliseconds."""
-
     after_ms: int
 
 
 @value
 class PutOutcome:
-    """The result of a list of puts: the context (a clock) of each key, or None if it failed."""
-
     contexts: Sequence[bytes | None]
     failures: Sequence[Failure] = ()
 
 
 @value
 class GetOutcome:
-    """The result of a list of gets: the merged state of each key, or None if there is none."""
-
     states: Sequence[bytes | None]
     degraded: bool = False
     failures: Sequence[Failure] = ()

@@ -3,9 +3,6 @@
 They are the last fields of the request on the wire, with newer options last. Trailing options that
 have their default value are not sent, so an earlier release accepts any request that uses no newer
 option. If it refuses a request, the client resends the request without the newest option.
-
-The fast path supports only the original options, `quorum` and `strict`. Requests with other options
-take the slow path.
 """
 
 from __future__ import annotations

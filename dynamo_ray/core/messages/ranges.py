@@ -31,8 +31,6 @@ NO_LENGTH = bytes(4)
 
 @value
 class Range:
-    """A request to a node for up to `most` keys that begin with `prefix` and sort after `after`."""
-
     KIND: ClassVar[int] = 72
     prefix: bytes
     after: bytes
@@ -57,8 +55,6 @@ class Ranged:
 
 @value
 class ClientRange:
-    """A client's request for up to `most` keys that begin with `prefix` and sort after `after`."""
-
     KIND: ClassVar[int] = 74
     prefix: bytes
     after: bytes

@@ -1,10 +1,4 @@
-"""Messages between storage nodes for background work.
-
-- Confirm and Reap remove tombstones (repair/reap.py).
-- Copy and Scan read a partition page by page (replica/pages.py).
-- Compare, Descend and Enumerate find differing keys in two Merkle trees (repair/sync.py).
-- Offer and Seal move a slot to another node (repair/handover.py).
-"""
+"""Messages between storage nodes for background work."""
 
 from __future__ import annotations
 
@@ -45,8 +39,6 @@ class Reap:
 
 @value
 class Copy:
-    """A request for the next page of a partition's keys and states, after the key `after`."""
-
     KIND: ClassVar[int] = 38
     partition: int
     after: bytes
@@ -64,8 +56,6 @@ class CopyWithin(Copy):
 
 @value
 class Scan:
-    """A request for the next page of a partition's keys (no states), after the key `after`."""
-
     KIND: ClassVar[int] = 36
     partition: int
     after: bytes
@@ -82,8 +72,6 @@ class Compare:
 
 @value
 class Descend:
-    """A request for the bucket digests below these branches of a partition's Merkle tree."""
-
     KIND: ClassVar[int] = 16
     partition: int
     branches: Sequence[int]
@@ -101,10 +89,7 @@ class Enumerate:
 
 @value
 class Offer:
-    """A giver's offer to move a slot to the receiver.
-
-    `generation` is the generation that the slot will have after the move.
-    """
+    """A giver's offer to move a slot to the receiver."""
 
     KIND: ClassVar[int] = 18
     partition: int
@@ -136,15 +121,11 @@ class Offered:
 
 @value
 class Sealed:
-    """The receiver's reply that it has fsynced a moved slot's data and its promise to keep it."""
-
     KIND: ClassVar[int] = 29
 
 
 @value
 class Confirmed:
-    """A node's reply that says, for each key, whether the key is safe to garbage-collect."""
-
     KIND: ClassVar[int] = 24
     same: Sequence[bool]
 
@@ -165,10 +146,7 @@ class Copied:
 
 @value
 class Scanned:
-    """A page of a partition's sorted keys. A page with fewer than `size` keys is the last.
-
-    `complete` is False if the node may lack writes that it acknowledged.
-    """
+    """A page of a partition's sorted keys. A page with fewer than `size` keys is the last."""
 
     KIND: ClassVar[int] = 37
     keys: Sequence[bytes]
@@ -178,10 +156,7 @@ class Scanned:
 
 @value
 class Compared:
-    """The concatenated digests of a Merkle tree's branches, or b"" if the roots were equal.
-
-    `complete` is False if the node may lack writes that it acknowledged.
-    """
+    """The concatenated digests of a Merkle tree's branches, or b"" if the roots were equal."""
 
     KIND: ClassVar[int] = 25
     branches: bytes

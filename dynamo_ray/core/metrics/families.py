@@ -17,8 +17,6 @@ Rows = list[list[Any]]
 
 
 class Family(NamedTuple):
-    """The definition of a metric. Every metric also has the labels `cluster` and `member`."""
-
     name: str
     kind: str
     about: str

@@ -16,8 +16,6 @@ BOUNDS = tuple(
 
 
 class Histogram:
-    """A histogram of durations with fixed buckets, the last of which has no upper limit."""
-
     __slots__ = ("counts", "total_s")
 
     def __init__(self, counts: Iterable[int] = (), total_s: float = 0.0) -> None:

@@ -13,8 +13,6 @@ TRIES = 50
 
 
 class StaleRingRetries:
-    """Limits how often a request is retried with the same epoch. A new epoch resets the count."""
-
     def __init__(self) -> None:
         self._epoch = b""
         self._refused = 0

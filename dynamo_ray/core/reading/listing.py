@@ -20,8 +20,6 @@ from dynamo_ray.core.values import value
 
 
 class ExactRow(NamedTuple):
-    """An exact key with its value, version and minimum remaining lifetime (0 if unlimited)."""
-
     key: bytes
     value: bytes
     version: int
@@ -63,11 +61,7 @@ Answer = Page | OtherOwners | Unsupported | None
 
 
 class Listing:
-    """The state machine that lists the exact keys of one partition, page by page.
-
-    The listing needs a majority of owners that have all their votes. If too few have them and
-    `is_patient` is set, it waits a few seconds for owners to recover their votes.
-    """
+    """The state machine that lists the exact keys of one partition, page by page."""
 
     def __init__(self, owners: Sequence[bytes], epoch: bytes, is_patient: bool = True) -> None:
         self._owners, self._epoch, self._is_patient = owners, epoch, is_patient
@@ -78,12 +72,10 @@ class Listing:
         return [RequestPage(node, self._after, self._epoch) for node in self._owners]
 
     def on_ring(self, _: Sequence[bytes], owners: Sequence[bytes], epoch: bytes) -> list[Effect]:
-        """Switch to the owners and epoch of a newly fetched view, and request the page again."""
         self._owners, self._epoch = owners, epoch
         return self.start()
 
     def on_pages(self, pages: Mapping[bytes, Answer]) -> list[Effect]:
-        """Handle one round of page replies by node. None means that the node did not reply."""
         most_without = len(self._owners) // 2
         if sum(isinstance(page, Unsupported) for page in pages.values()) > most_without:
             return []

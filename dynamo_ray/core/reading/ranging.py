@@ -6,9 +6,6 @@ may not appear. Copies at stand-ins are included if they arrive in time.
 
 All replies for one page must use the same ring, so that the old and the new owner of a slot are not
 both counted (rule same-ring).
-
-For exact keys, the quorum is a majority of the owners, and other nodes are ignored. The reply with
-the greatest ballot decides whether a key exists.
 """
 
 from __future__ import annotations
@@ -30,12 +27,7 @@ from dynamo_ray.core.versions.merge import merge
 
 @value
 class Span:
-    """Effect: deliver a finished page of a key listing, which covers all keys up to `end`.
-
-    - `received`: the lowest number of replies that any partition got from undoubted owners.
-    - `incomplete`: the number of partitions with too few replies, whose keys may be missing.
-    - `old`: the number of nodes whose release cannot list keys.
-    """
+    """Effect: deliver a finished page of a key listing, which covers all keys up to `end`."""
 
     keys: list[bytes]
     end: bytes
@@ -74,7 +66,6 @@ class Ranging:
         ]
 
     def on_ring(self, ring: Ring, away: Collection[bytes]) -> list[Effect]:
-        """Continue with a newly fetched ring, discarding the replies so far if it has changed."""
         if ring.epoch != self._ring.epoch:
             self._pages.clear()
             self._silent.clear()
@@ -89,7 +80,6 @@ class Ranging:
         return [self._end()]
 
     def on_pages(self, pages: Mapping[bytes, Answer]) -> list[Effect]:
-        """Handle one round of page replies by node. None means that the node did not reply."""
         refusing = [node for node, page in pages.items() if isinstance(page, OtherOwners)]
         for node, page in pages.items():
             if isinstance(page, Ranged):

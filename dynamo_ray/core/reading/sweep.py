@@ -43,8 +43,6 @@ class OtherOwners:
 
 @value
 class RequestPage:
-    """Effect: request a node's next page of keys, starting after the key `after`."""
-
     node: bytes
     after: bytes
     epoch: bytes | None = None  # None for a sweep's requests to stand-ins
@@ -60,8 +58,6 @@ class FetchView:
 
 @value
 class Rows:
-    """Effect: deliver the partition's next sorted keys, each with its merged state."""
-
     keys: Sequence[bytes]
     states: Sequence[bytes]
 
@@ -77,8 +73,6 @@ Effect = RequestPage | FetchView | Rows | Swept
 
 
 class Sweep:
-    """The state machine that reads one whole partition from its stand-ins and owners."""
-
     def __init__(
         self, stand_ins: Sequence[bytes], owners: Sequence[bytes], epoch: bytes = b""
     ) -> None:
@@ -92,7 +86,6 @@ class Sweep:
         return self._request(self._stand_ins) or self._request_from_owners()
 
     def on_pages(self, pages: Mapping[bytes, Page | OtherOwners | None]) -> list[Effect]:
-        """Handle one round of page replies by node. None means that the node did not reply."""
         refusing = [node for node, page in pages.items() if isinstance(page, OtherOwners)]
         for node, page in pages.items():
             if page is None:
@@ -147,7 +140,6 @@ class Sweep:
 
 
 def merged(pages: Iterable[Page], end: bytes | None) -> Rows:
-    """Merge the pages key by key, up to and including the key `end`, or entirely if it is None."""
     held: dict[bytes, bytes] = {}
     for page in pages:
         count = len(page.keys) if end is None else bisect_right(page.keys, end)
