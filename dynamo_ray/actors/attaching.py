@@ -98,7 +98,6 @@ def attach_ray(address: str | None = None) -> bool:
 
 
 def _latest_here() -> str:
-    """Resolve "auto" to the address of the Ray cluster most recently started on this machine."""
     try:
         found = canonicalize_bootstrap_address("auto")
     except ConnectionError:
@@ -165,7 +164,6 @@ def _check_version(address: str) -> None:
 
 
 def _explained(error: Exception, address: str) -> Exception:
-    """Convert an error from connecting to Ray into a library error that says what to do."""
     causes = list(_causes(error))
     messages = "\n".join(map(str, causes))
     is_refused = any(isinstance(one, ray.exceptions.AuthenticationError) for one in causes)

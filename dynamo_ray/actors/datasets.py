@@ -53,8 +53,6 @@ class ClusterSource(ray_data.Datasource):
 
 
 class ClusterSink(ray_data.Datasink[Any]):
-    """A Ray Data sink that calls `write` in each task and collects the results."""
-
     def __init__(self, write: Write) -> None:
         super().__init__()
         self._write = write
@@ -73,11 +71,7 @@ class ClusterSink(ray_data.Datasink[Any]):
 def dataset_of(
     read: Read, partitions: int, schema: pa.Schema | None, tasks: int | None, is_small: bool
 ) -> Any:
-    """Return a Ray Dataset whose read tasks each call `read` on a share of the partitions.
-
-    If `tasks` is None, Ray Data chooses the number of tasks, unless `is_small` says that little
-    data is expected. Then there is one task per CPU.
-    """
+    """Return a Ray Dataset whose read tasks each call `read` on a share of the partitions."""
     attach_ray()
     if tasks is None and is_small:
         resources: dict[str, float] = ray.cluster_resources()

@@ -63,7 +63,6 @@ class Place:
     encrypt: str = ""
 
     def founding(self) -> dict[str, Any]:
-        """Return the cluster configuration that is passed to each member's constructor."""
         return {
             "charter": self.charter.to_dict(),
             "secrets": self.secrets,
@@ -82,7 +81,6 @@ class Place:
 
     @property
     def addresses(self) -> list[str]:
-        """Return the addresses of all members, coordinators first."""
         records = [*serving(self.view), *self.view.nodes().values()]
         return [f"{record.host}:{record.port}" for record in records]
 
@@ -93,8 +91,7 @@ def create_node(
     """Create the Ray actor of a storage node, and return its handle.
 
     Set `is_new` for the nodes of a new cluster, so that they do not take their empty data
-    directories for data loss. If `host` is empty, the node listens at its machine's address. Raises
-    ClusterExistsError if the actor already exists.
+    directories for data loss. Raises ClusterExistsError if the actor already exists.
     """
     where, founding = placement.pinned(member.machine), {**place.founding(), "first_start": is_new}
     return create(
@@ -105,15 +102,14 @@ def create_node(
 def create_coordinator(place: Place, name: str, machines: Sequence[Machine], host: str = "") -> Any:
     """Create the Ray actor of a coordinator, and return its handle.
 
-    Coordinator c1 prefers the first of `machines`, c2 the second, and so on. If `host` is empty, it
-    listens at its machine's address. Raises ClusterExistsError if the actor already exists.
+    If `host` is empty, it listens at its machine's address. Raises ClusterExistsError if the actor
+    already exists.
     """
     where = placement.preferred(int(name[1:]) - 1, machines)
     return create(place.charter.name, COORDINATOR, name, where, place.founding(), name, host)
 
 
 def recreate(place: Place, role: str, name: str, folder: Path, host: str = "") -> None:
-    """Create a new actor for an existing node or coordinator whose actor is gone."""
     if role == COORDINATOR:
         create_coordinator(place, name, placement.machines(), host)
         return
@@ -123,7 +119,6 @@ def recreate(place: Place, role: str, name: str, folder: Path, host: str = "") -
 
 
 def remove(cluster: str, role: str, names: Collection[str]) -> None:
-    """Kill these members' actors permanently, and wait until Ray no longer lists them."""
     for name in names:
         with contextlib.suppress(ClusterNotFoundError):  # it is gone already
             ray.kill(find(cluster, role, name), no_restart=True)
@@ -171,7 +166,6 @@ def find(cluster: str, role: str, name: str) -> Any:
 
 
 def temp_dir() -> str:
-    """Return the temporary directory of the Ray cluster that this process started."""
     node: Any = ray._private.worker._global_node
     return str(node.get_temp_dir_path())
 
@@ -185,7 +179,6 @@ def member_names(cluster: str, role: str) -> list[str]:
 
 
 def _members() -> list[list[str]]:
-    """Return [cluster, role, name] for each member actor that Ray lists."""
     attach_ray()
     named = ray.util.list_named_actors(all_namespaces=True)
     split = [one["name"].split("/") for one in named if one["namespace"] == NAMESPACE]
@@ -216,11 +209,6 @@ def locate(cluster: str) -> Place:
 
 
 def survey(cluster: str) -> tuple[Place, dict[str, dict[str, Any]]]:
-    """Query all nodes of a cluster, and return (place, statuses).
-
-    `place` holds the cluster's charter, its secrets, and the merged views of the nodes. `statuses`
-    maps each node's name to its status.
-    """
     place = locate(cluster)
     described = describe(members(cluster, NODE), ASK_AGAIN_S)
     return replace(place, view=merged(place.view, described.values())), described
@@ -236,7 +224,6 @@ def members(cluster: str, *roles: str) -> dict[str, Any]:
 
 
 def describe(actors: Mapping[str, Any], timeout_s: float) -> dict[str, dict[str, Any]]:
-    """Return each member's status by name. A member that does not answer is reported as "down"."""
     answers = replies({name: one.describe.remote() for name, one in actors.items()}, timeout_s)
     return {name: answers.get(name, {"state": "down"}) for name in actors}
 
@@ -250,10 +237,7 @@ def publish(cluster: str, view: View) -> None:
 
 
 def join(cluster: str, member: Member, data_dir: str, view: View) -> None:
-    """Start a new node in a running cluster, and wait until it is up. Raises UnavailableError.
-
-    The node starts with the cluster's current view merged with `view`.
-    """
+    """Start a new node in a running cluster, and wait until it is up. Raises UnavailableError."""
     place, _ = survey(cluster)
     view = placed(place.charter, place.view).learn(view).view
     hosts = [record.host for record in place.view.nodes().values()]
@@ -281,7 +265,6 @@ def set_weight(cluster: str, node: str, weight: float) -> None:
 
 
 def end(cluster: str, node: str) -> None:
-    """Stop a node's actor permanently. Do nothing if it has no actor."""
     with contextlib.suppress(ClusterNotFoundError):
         stop([find(cluster, NODE, node)])
 
@@ -337,7 +320,6 @@ def wait_until_up(handles: dict[str, Any], timeout_s: float = START_S) -> dict[s
 
 
 def snapshot(cluster: str, names: Sequence[str], timeout_s: float) -> dict[str, dict[str, Any]]:
-    """Take a snapshot on each named node. Return each node's statistics or error, by name."""
     handles = members(cluster, NODE)
     results = {name: {"problem": "it is not running"} for name in names if name not in handles}
     calls = {n: handles[n].snapshot.remote(timeout_s) for n in names if n in handles}
@@ -354,7 +336,6 @@ def snapshot(cluster: str, names: Sequence[str], timeout_s: float) -> dict[str, 
 
 
 def send_view(handles: list[Any], view: View) -> None:
-    """Send a view to these members, which gossip any entries that are new to them."""
     rows = view.to_rows()
     calls = [handle.learn.remote(rows) for handle in handles]
     ray.wait(calls, num_returns=len(calls), timeout=ASK_S)

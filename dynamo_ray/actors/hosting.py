@@ -1,8 +1,7 @@
 """Runs an actor's server in a uvloop event loop on a dedicated thread.
 
-The actor's other threads only pass calls to that loop and wait for the results. If the server fails
-to start, the error appears in the actor's status. It is not raised, because Ray never restarts an
-actor whose constructor raises.
+If the server fails to start, the error appears in the actor's status. It is not raised, because Ray
+never restarts an actor whose constructor raises.
 """
 
 from __future__ import annotations
@@ -28,8 +27,6 @@ AGAIN_S, AT_LEAST_EACH_S = 1.0, 15.0
 
 
 class Hosted:
-    """Runs the server that `opener` creates, in an event loop on a dedicated thread."""
-
     def __init__(self, opener: Callable[[], Coroutine[Any, Any, Any]]) -> None:
         self.server: Any = None
         self.problem = ""
@@ -42,7 +39,6 @@ class Hosted:
         asyncio.run_coroutine_threadsafe(self._start(opener), self._loop)
 
     async def _start(self, opener: Callable[[], Coroutine[Any, Any, Any]]) -> None:
-        """Start the server, retrying with exponential backoff until it succeeds."""
         pause_s = AGAIN_S
         while not await self._open(opener):
             await asyncio.sleep(pause_s)
@@ -65,7 +61,6 @@ class Hosted:
         return self.server is not None
 
     def describe(self, wait_s: float) -> dict[str, Any]:
-        """Return the server's status, waiting up to `wait_s` if it is still starting."""
         concurrent.futures.wait([self._first_attempt], timeout=wait_s)
         if self.problem:
             return {"state": "failed", "problem": self.problem, "pid": os.getpid()}
@@ -90,7 +85,6 @@ class Hosted:
         return cast(T, self.run(called()))
 
     def handle(self, request: bytes, role: str) -> bytes:
-        """Pass a msgpack-encoded request to the server, and return the encoded reply."""
         call, kind, *fields = msgpack.unpackb(request, raw=False, use_list=True)
         response: concurrent.futures.Future[bytes] = concurrent.futures.Future()
         caller = _Caller(role, response)
@@ -122,10 +116,7 @@ class Hosted:
 
 
 class _Caller:
-    """A substitute for a TCP connection, used for a request that arrived as a Ray call.
-
-    The server's reply is stored in a future instead of being written to a socket.
-    """
+    """A substitute for a TCP connection, used for a request that arrived as a Ray call."""
 
     def __init__(self, role: str, response: concurrent.futures.Future[bytes]) -> None:
         self.role = role

@@ -29,12 +29,7 @@ _TRIED = " from dynamo_ray.actors.tls_preflight import answer; answer()"
 
 
 def running(actor: Any, label: str) -> dict[str, Any]:
-    """Describe the process of the member in which this function runs.
-
-    The result has the keys `runs` (the release), `machine` (the value of the Ray label `label`, or
-    else the host name), `encrypt` (the encryption mode) and `lasts` (whether Ray can still restart
-    the actor after a failed import).
-    """
+    """Describe the process of the member in which this function runs."""
     machine = ray.get_runtime_context().get_node_labels().get(label) or socket.gethostname()
     class_names = {each.__name__ for each in type(actor).__mro__}  # see lasting.py for `Lasting`
     version = str(getattr(sys.modules.get("dynamo_ray"), "__version__", ""))
@@ -48,7 +43,6 @@ def running(actor: Any, label: str) -> dict[str, Any]:
 
 
 def installed(actor: Any) -> dict[str, str]:
-    """Return the release installed on this member's machine, or the error from importing it."""
     output, problem = _in_a_new_process(_LOADED)
     if output and not problem:
         return {"installed": output.split()[-1], "problem": ""}
@@ -56,18 +50,13 @@ def installed(actor: Any) -> dict[str, str]:
 
 
 def tried(actor: Any, encrypt: str, host: str, others: dict[str, str]) -> dict[str, str]:
-    """Test in a new process whether this member's machine can use the encryption mode `encrypt`.
-
-    `others` maps the other machines to their CA certificates. Returns a dict with `problem`, an
-    error message or "", and `authority`, this machine's CA certificate.
-    """
+    """Test in a new process whether this member's machine can use the encryption mode `encrypt`."""
     arguments = {"encrypt": encrypt, "host": host, "others": others}
     output, problem = _in_a_new_process(_TRIED, json.dumps(arguments))
     return {"problem": problem, "authority": ""} if problem else dict(json.loads(output))
 
 
 def old_clients(actor: Any) -> dict[str, list[str]]:
-    """Return the hosts of connected clients that are too old for TLS."""
     server = getattr(actor, "member", actor).hosted.server
     connections = () if server is None else tuple(server.listener.connections)
     old = [

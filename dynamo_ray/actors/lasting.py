@@ -2,8 +2,7 @@
 
 Ray never restarts an actor whose class fails to load or whose constructor raises. Both can happen
 if a member restarts while `pip install` is replacing the package. So the wrappers are pickled by
-value, and their constructor never raises. If it cannot create the real member, the process logs the
-error and exits after a pause, and Ray starts a new process.
+value, and their constructor never raises.
 
 Ray keeps the pickled wrappers even across upgrades. They rely only on `dynamo_ray.actors.members`
 having classes with unchanged names and constructor arguments.
@@ -27,8 +26,6 @@ MEMBERS = "dynamo_ray.actors.members"
 
 
 class Lasting:
-    """An actor that wraps a node or coordinator, and records startup errors instead of raising."""
-
     def __init__(self, *args: Any) -> None:
         self.member: Any = None
         self.problem = ""
@@ -66,10 +63,7 @@ def _forwarder(name: str) -> Callable[..., Any]:
 
 
 def lasting(member: type) -> type:
-    """Return a wrapper for the actor class `member` whose constructor never raises.
-
-    The wrapper class has the same name and the same public methods as `member`.
-    """
+    """Return a wrapper for the actor class `member` whose constructor never raises."""
     methods = {n: _forwarder(n) for n in dir(member) if not n.startswith("_")}
     return type(member.__name__, (Lasting,), {**methods, "__module__": __name__})
 

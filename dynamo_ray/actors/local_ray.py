@@ -59,8 +59,6 @@ T = TypeVar("T")
 
 
 def _retried(start: Callable[[], T]) -> Callable[[], T]:
-    """Decorate a function that starts Ray, so that it is retried once if the startup times out."""
-
     @wraps(start)
     def start_with_retry() -> T:
         try:
@@ -105,7 +103,6 @@ def start_here() -> None:
 
 @contextmanager
 def _loopback_only() -> Iterator[None]:
-    """Temporarily configure Ray to listen only on loopback and not to upload the current folder."""
     from ray._private import ray_constants
 
     before = os.environ.get(LOOPBACK_ONLY)
@@ -132,10 +129,7 @@ def reachable(address: str) -> str:
 
 
 def keep_token_private(make: bool = False) -> None:
-    """Make ~/.ray/auth_token readable only by its owner; Ray creates it world-readable.
-
-    If `make` is true and Ray uses token authentication, first create the file if it is missing.
-    """
+    """Make ~/.ray/auth_token readable only by its owner; Ray creates it world-readable."""
     if os.environ.get("RAY_AUTH_TOKEN_PATH") or os.environ.get(TOKEN):
         return
     path = Path.home() / ".ray" / "auth_token"
@@ -162,7 +156,6 @@ def own_handlers() -> Iterator[None]:
 
 
 def _end_here(temp_dir: str, owner: int) -> None:
-    """Shut down the local Ray cluster, but only if this process's pid is `owner`."""
     if os.getpid() != owner:
         return
     import ray
@@ -262,7 +255,6 @@ def end(instance: dict[str, Any]) -> None:
 
 
 def leave(instance: dict[str, Any]) -> None:
-    """Disconnect this process from Ray if it is connected to the local Ray cluster `instance`."""
     # Ray's own disconnect at exit takes half a second, and Ray prints errors if it is killed first.
     ray = sys.modules.get("ray")
     if ray is None or not ray.is_initialized() or "address" not in instance:
@@ -288,10 +280,7 @@ def _environment(instance: dict[str, Any]) -> dict[str, str]:
 
 
 def _pids_of(temp_dir: str, known: Set[int] = frozenset()) -> set[int]:
-    """Return the pids of all processes of the Ray cluster that uses this temporary directory.
-
-    Pids in `known`, which were found earlier, are included too if they are still running.
-    """
+    """Return the pids of all processes of the Ray cluster that uses this temporary directory."""
     inside = re.compile(re.escape(temp_dir.encode()) + rb"(/|\0|\s|$)")
     setting = f"RAY_TMPDIR={temp_dir}".encode()
     parents: dict[int, int] = {}
@@ -321,7 +310,6 @@ def _in_proc() -> Iterator[tuple[int, int, str, bytes]]:
 
 
 def _by_ps() -> Iterator[tuple[int, int, str, bytes]]:
-    """Yield (pid, parent pid, state, command line) of every process, using `ps` (for macOS)."""
     for line in _ps("-A", "-o", "pid=,ppid=,stat=,command=").splitlines():
         pid, parent, state, *command = line.split(None, 3)
         yield int(pid), int(parent), state.decode(), b"".join(command)
@@ -333,7 +321,6 @@ def command_of(pid: int) -> bytes:
 
 
 def _read_process(pid: int, file: str, *ps_options: str) -> bytes:
-    """Read /proc/PID/`file`, or run `ps` if there is no /proc. Return b"" if that fails."""
     if not PROC.is_dir():
         return _ps(*ps_options, "-o", "command=", "-p", str(pid))
     try:

@@ -19,11 +19,6 @@ _members: set[int] = set()
 
 
 class _SkipPattern:
-    """A regex-like object that matches the Ray log lines to hide.
-
-    It matches the warnings that dynamo_ray suppresses, and whatever the user's own pattern matches.
-    """
-
     def __init__(self, before: Any) -> None:
         self._before = before
 

@@ -174,11 +174,9 @@ class MemberActor:
         return view_from(self.founding["view"])
 
     def describe(self, wait_s: float = 0.0) -> dict[str, Any]:
-        """Return the member's status, waiting up to `wait_s` if its server is still starting."""
         return self.hosted.describe(wait_s)
 
     def introduce(self) -> Founding:
-        """Return the cluster's charter, secrets and current view to a new client or coordinator."""
         described = self.describe(5.0)
         return {**self.founding, "view": described.get("view", self.founding["view"])}
 
@@ -203,8 +201,6 @@ class MemberActor:
 
 
 class NodeActor(MemberActor):
-    """The Ray actor of a storage node. If `host` is empty, it listens at its machine's address."""
-
     _role = PEER
 
     def __init__(self, founding: Founding, member: list[Any], data_dir: str, host: str) -> None:
@@ -225,7 +221,6 @@ class NodeActor(MemberActor):
         super().__init__(founding, self.member.name)
 
     def describe(self, wait_s: float = 0.0) -> dict[str, Any]:
-        """Return the node's status, with its data directory and the progress of any recovery."""
         status = super().describe(wait_s)
         if status["state"] == "starting" and self.recovering.has_begun:
             status |= {"state": "recovering", "recovery": self.recovering.to_dict()}
@@ -235,10 +230,6 @@ class NodeActor(MemberActor):
         self.hosted.call(lambda: self.hosted.server.weigh(weight))
 
     def snapshot(self, timeout_s: float) -> dict[str, Any]:
-        """Snapshot the node's data to disk, and return a dict of statistics.
-
-        If that fails or exceeds `timeout_s`, the dict has an error message under the key `problem`.
-        """
         server = self.hosted.server
         if server is None:
             return {"problem": "it has not started yet"}
@@ -252,7 +243,6 @@ class NodeActor(MemberActor):
             return {"problem": f"the snapshot is still running after {timeout_s:g} s"}
 
     def stop(self, timeout_s: float = DOOR_S) -> bool:
-        """Stop the server gracefully, then stop the node's watchdog process, if it has one."""
         super().stop(timeout_s)
         if self.closer is not None:
             self.closer.dismiss()
@@ -279,13 +269,10 @@ class NodeActor(MemberActor):
         return server
 
     def _is_first_start(self) -> bool:
-        """Return whether this is the node's first start, when an empty directory is expected."""
         return bool(self.founding["first_start"]) and not _was_restarted()
 
 
 class CoordinatorActor(MemberActor):
-    """The Ray actor of a coordinator. If `host` is empty, it listens at its machine's address."""
-
     def __init__(self, founding: Founding, name: str, host: str) -> None:
         self._has_machine_label, self._is_watching = not host, False
         self.host = host or own_address()
@@ -293,17 +280,13 @@ class CoordinatorActor(MemberActor):
         super().__init__(founding, name)
 
     def describe(self, wait_s: float = 0.0) -> dict[str, Any]:
-        """Return the coordinator's status. During shutdown, that is only the state and the pid."""
         server = self.hosted.server
         if self.leaving or (server is not None and server.leaving):
             return {"state": LEAVING, "pid": os.getpid()}
         return super().describe(wait_s)
 
     def leave(self, timeout_s: float) -> bool:
-        """Give pending requests up to `timeout_s` to finish, then stop the coordinator.
-
-        If the coordinator is already doing that, stop it immediately.
-        """
+        """Give pending requests up to `timeout_s` to finish, then stop the coordinator."""
         first, self.leaving = not self.leaving, True
         if first and self.hosted.server is not None:
             self.hosted.run(self.hosted.server.leave(timeout_s))

@@ -3,9 +3,6 @@
 Each machine carries its name in a Ray label. A storage node is pinned to that label, so it waits
 for its machine and never starts elsewhere with an empty disk. A coordinator prefers one machine but
 can run on any. A Ray cluster without these labels must consist of a single machine.
-
-If a disk is moved to a new machine, the new machine gets the old one's name, and Ray may list both
-for a while. The one that does not answer counts as replaced and gets no more members.
 """
 
 from __future__ import annotations
@@ -73,7 +70,6 @@ def _alive() -> list[dict[str, Any]]:
 
 
 def _unresponsive_duplicates() -> dict[str, str]:
-    """Return {Ray node id: machine name} for unresponsive nodes that share a name with another."""
     nodes = [node for node in _alive() if node["Labels"].get(MACHINE)]
     names = Counter(node["Labels"][MACHINE] for node in nodes)
     duplicates = [node for node in nodes if names[node["Labels"][MACHINE]] > 1]
@@ -108,7 +104,6 @@ def _responsive(nodes: Sequence[dict[str, Any]]) -> dict[str, int]:
 
 
 def _reachable_ids(nodes: Sequence[dict[str, Any]]) -> list[str]:
-    """Return the ids of the Ray nodes reachable by TCP, or of all nodes if none is reachable."""
     with ThreadPoolExecutor(min(len(nodes), AT_ONCE)) as threads:
         reached = list(threads.map(_is_reachable, nodes))
     ids = [node["NodeID"] for node in nodes]
@@ -128,7 +123,6 @@ def _is_reachable(node: dict[str, Any]) -> bool:
 
 
 def _run_probes(ids: Sequence[str]) -> Mapping[str, int]:
-    """Run a test task on each Ray node, and return {id: number of cores} for those that finish."""
     calls = {_on_ray_node(one, cores).remote(): one for one in ids}
     done, unresponsive = ray.wait(list(calls), num_returns=len(calls), timeout=TASK_S)
     for call in unresponsive:
@@ -138,13 +132,11 @@ def _run_probes(ids: Sequence[str]) -> Mapping[str, int]:
 
 
 def pinned(machine: str) -> dict[str, Any]:
-    """Return the Ray options that pin an actor to `machine`, or {} if `machine` is empty."""
     # Without a resource request, a random Ray node schedules the actor, and that node may be dead.
     return {"label_selector": _on([machine]), "memory": 1} if machine else {}
 
 
 def _on(names: Iterable[str]) -> dict[str, str]:
-    """Return a Ray label selector for these machines that excludes replaced Ray nodes."""
     wanted = {MACHINE: f"in({','.join(sorted(names))})"}
     excluded = replaced()
     return wanted | ({NODE_ID: f"!in({','.join(excluded)})"} if excluded else {})
@@ -160,7 +152,6 @@ def replaced() -> list[str]:
 
 
 def preferred(turn: int, machines: Sequence[Machine]) -> dict[str, Any]:
-    """Return Ray options that prefer `machines[turn % len(machines)]` but allow any of them."""
     if not machines:
         return {}
     return {
@@ -190,7 +181,6 @@ def do_on(machine: str, act: Callable[..., Any], *args: Any) -> Any:
 
 
 def do_on_each(act: Callable[..., Any], *args: Any) -> list[Any]:
-    """Run `act(*args)` on every Ray node, and return the results that arrive in time."""
     ids = [node["NodeID"] for node in _alive()]
     return [*replies({one: _on_ray_node(one, act).remote(*args) for one in ids}, TASK_S).values()]
 

@@ -1,8 +1,6 @@
 """Starting and stopping coordinators, at cluster startup and when their number is changed.
 
-All members learn of new coordinators before old ones stop. A coordinator that stops announces this
-in its membership record. If it is unresponsive, this module kills it and then publishes that record
-on its behalf.
+All members learn of new coordinators before old ones stop.
 """
 
 from __future__ import annotations
@@ -29,9 +27,7 @@ _log = logging.getLogger("dynamo_ray.pool")
 def begin(place: Place, names: Sequence[str], host: str) -> tuple[list[Any], View]:
     """Start coordinators and wait until they are up. Return (actor handles, updated view).
 
-    They listen at `host`, unless the machines have Ray labels; then each uses its machine's
-    address. If one fails to start, all are stopped and ClusterExistsError or UnavailableError is
-    raised.
+    If one fails to start, all are stopped and ClusterExistsError or UnavailableError is raised.
     """
     handles: dict[str, Any] = {}
     try:
@@ -48,13 +44,11 @@ def begin(place: Place, names: Sequence[str], host: str) -> tuple[list[Any], Vie
 
 
 def plan(cluster: str, count: int) -> Scaling:
-    """Return which coordinators must start and which must stop so that `count` are running."""
     described = fleet.describe(fleet.members(cluster, COORDINATOR), ANSWER_S)
     return scaling(count, {name: one["state"] for name, one in described.items()})
 
 
 def scale(place: Place, change: Scaling, host: str) -> Place:
-    """Start and stop coordinators as `change` says, and return `place` with the updated view."""
     cluster, view = place.charter.name, place.view
     _stop_coordinators(cluster, [name for name in change.ends if name in change.starts])
     if change.starts:
@@ -70,7 +64,6 @@ def scale(place: Place, change: Scaling, host: str) -> Place:
 
 
 def _stop_coordinators(cluster: str, names: Collection[str]) -> None:
-    """Stop coordinators gracefully, kill their actors, and wait until Ray no longer lists them."""
     members = fleet.members(cluster, COORDINATOR)
     calls = {name: members[name].leave.remote(LEAVE_S) for name in names if name in members}
     left = replies(calls, LEAVE_S + ANSWER_S)

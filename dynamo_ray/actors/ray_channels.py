@@ -24,8 +24,6 @@ READ_S = 2.0
 
 
 class RayChannel(Channel):
-    """A channel that sends requests to a coordinator as Ray actor calls."""
-
     def __init__(self, handle: Any, find: Callable[[], Any]) -> None:
         self._handle = handle
         self._find = find
@@ -55,7 +53,6 @@ class RayChannel(Channel):
         return self._last
 
     def start(self) -> None:
-        """Start looking up the coordinator's actor in the background, unless found or under way."""
         if self._handle is None and not self._waiting:
             self._spawn(self._find_actor())
 
@@ -75,16 +72,12 @@ class RayChannel(Channel):
         task.add_done_callback(self._waiting.discard)
 
     def remote_expiry(self, timeout_ms: int) -> int:
-        """Return the deadline `timeout_ms` from now, in ms on the coordinator's monotonic clock.
-
-        Returns 0 if the coordinator has not reported its time yet.
-        """
+        """Return the deadline `timeout_ms` from now, in ms on the coordinator's monotonic clock."""
         if not self._reading_ms:
             return 0
         return self._reading_ms + int((time.monotonic() - self._reading_at) * 1000) + timeout_ms
 
     def take_reading(self, reading_ms: int) -> None:
-        """Record the coordinator's current monotonic time, for computing request deadlines."""
         self._reading_ms, self._reading_at = reading_ms, time.monotonic()
 
     async def _call(
@@ -141,7 +134,6 @@ def ray_channels(name: str) -> dict[str, Any]:
 
 
 def ray_channel(name: str, record: MemberRecord) -> RayChannel:
-    """Open a channel to one coordinator, looking up its actor in the background."""
     channel = RayChannel(None, partial(find, name, COORDINATOR, record.name))
     channel.start()
     return channel

@@ -1,8 +1,6 @@
 """Selection of the Ray cluster in which `start` and `attach` operate.
 
-The order of preference is: the Ray cluster that this process is connected to, the `ray_address`
-argument, then RAY_ADDRESS. If there is none of these, `start` launches a local Ray cluster, and
-`attach` uses the Ray address that `start` saved on this machine. Ray is imported only to connect.
+Ray is imported only to connect.
 """
 
 from __future__ import annotations
@@ -63,7 +61,6 @@ os.register_at_fork(before=_before_fork, after_in_child=_after_fork)
 
 
 def is_chosen(ray_address: str | None) -> bool:
-    """Return whether this process is connected to Ray, or `ray_address` or RAY_ADDRESS is set."""
     return is_connected() or bool(ray_address) or "RAY_ADDRESS" in os.environ
 
 
@@ -82,10 +79,7 @@ def ensure(ray_address: str | None) -> bool:
 
 
 def attach_to_ray_of(cluster: str, ray_address: str | None) -> None:
-    """Connect to the Ray cluster in which `cluster` runs, unless already connected to Ray.
-
-    Uses `ray_address`, or else RAY_ADDRESS, or else the address that `start` saved on this machine.
-    """
+    """Connect to the Ray cluster in which `cluster` runs, unless already connected to Ray."""
     check_fork()
     if not is_chosen(ray_address):
         profile = load_profile(cluster)

@@ -3,7 +3,6 @@
 dynamo_ray configures Ray to wait 15 minutes before it declares a machine dead, so that members
 survive a network partition. If a dead machine's disk is attached to a new machine, that wait is
 needless. The new machine joins Ray under the old one's name, which shows that the old one is gone.
-A coordinator that notices this kills the old actors and recreates them on the new machine.
 """
 
 from __future__ import annotations
@@ -25,10 +24,7 @@ _log = logging.getLogger("dynamo_ray.pool")
 
 
 def keep_looking(cluster: str, me: str) -> None:
-    """Poll forever for machines that were replaced, and restart their members on the new ones.
-
-    This runs in each coordinator on a labelled machine; `me` is that coordinator's name.
-    """
+    """Poll forever for machines that were replaced, and restart their members on the new ones."""
     since: dict[str, float] = {}
     while True:
         time.sleep(LOOK_S)

@@ -84,10 +84,7 @@ def observe(cluster: str) -> Observed:
 
 
 def with_installed(observed: Observed) -> tuple[Found, ...]:
-    """Find out which release is installed on each member's machine.
-
-    Returns copies of `observed.members` that have this release in their field `installed`.
-    """
+    """Find out which release is installed on each member's machine."""
     places = {one.name: (one.machine, "") for one in observed.members}
     results = _run_at_each(observed, places, lambda _: (installed.installed,))
     silent = {"installed": "", "problem": SILENT}
@@ -116,7 +113,6 @@ def encryption_problems(observed: Observed, encrypt: str) -> dict[str, str]:
 
 
 def old_clients(observed: Observed) -> list[str]:
-    """Return the hosts of connected clients that are too old for TLS."""
     calls = {
         name: _run_at(handle, installed.old_clients)
         for name, handle in fleet.members(observed.place.charter.name).items()
@@ -134,11 +130,7 @@ def _run_at_each(
     places: Mapping[str, tuple[str, str]],
     what: Callable[[str], tuple[Any, ...]],
 ) -> dict[tuple[str, str], dict[str, str]]:
-    """Run a function once per (machine, host) pair, inside any member there that answers.
-
-    `places` maps each member's name to its pair. `what(host)` returns the function to run, followed
-    by its arguments. Returns the function's results by pair.
-    """
+    """Run a function once per (machine, host) pair, inside any member there that answers."""
     results: dict[tuple[str, str], dict[str, str]] = {}
     waiting = [one for one in observed.members if places[one.name][0]]
     while first := {places[one.name]: one for one in reversed(waiting)}:
@@ -153,7 +145,6 @@ def _run_at_each(
 
 
 def describe(cluster: str, member: Found) -> dict[str, Any]:
-    """Return a member's status. If the member is up, the key `runs` holds its release."""
     try:
         handle = fleet.find(cluster, member.role, member.name)
     except ClusterNotFoundError:
@@ -195,7 +186,6 @@ def start_substitute(observed: Observed, encrypt: str) -> None:
 
 
 def stop_substitute(observed: Observed) -> None:
-    """Stop the temporary coordinator of an upgrade, after it has finished its requests."""
     pool.scale(observed.place, Scaling(_pool(observed), (), (SUBSTITUTE,)), observed.place.host)
 
 

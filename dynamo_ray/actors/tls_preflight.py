@@ -45,7 +45,6 @@ def tried(encrypt: str, host: str, others: Mapping[str, str]) -> dict[str, str]:
 
 
 def _is_signed_by(encrypt: str, authority: str) -> bool:
-    """Return whether this machine's certificate is signed by the CA certificate `authority`."""
     with NamedTemporaryFile("w", encoding="ascii") as file:
         file.write(authority)
         file.flush()
@@ -57,5 +56,4 @@ def _is_signed_by(encrypt: str, authority: str) -> bool:
 
 
 def answer() -> None:
-    """Run the encryption check with JSON arguments from stdin, and print the result as JSON."""
     print(json.dumps(tried(**json.load(sys.stdin))))

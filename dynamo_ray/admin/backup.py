@@ -40,8 +40,6 @@ __all__ = ["Backup", "Listed", "OnProgress", "backup_in", "create", "listing", "
 
 
 class Listed(NamedTuple):
-    """One entry in a listing of backups: its name, and its manifest or why that is unreadable."""
-
     name: str
     state: str
     backup: Backup | None = None
@@ -104,7 +102,6 @@ def opened(where: str) -> tuple[Folder, Backup]:
 
 
 def verify(folder: Folder, backup: Backup, on_progress: OnProgress) -> dict[str, str]:
-    """Read a whole backup, and return {path: error message} for each damaged file."""
     damaged, done, keys, size = {}, 0, 0, 0
     files = len(backup.files) + len(backup.exact_files)
     for path, seal, problem in archive.verify(folder, backup):
@@ -120,8 +117,6 @@ class _ReadError(Exception):
 
 
 class _Writing:
-    """Writes one backup. The event loop reads partitions, and worker threads write the files."""
-
     def __init__(
         self, reader: Reader, values: Values | None, new: NewBackup, on_progress: OnProgress
     ) -> None:
@@ -219,7 +214,6 @@ def _listed(folder: Folder, name: str) -> Listed:
 
 
 def backup_in(place: str, name: str) -> str:
-    """Return the path or URI of the backup `name` inside the folder `place`."""
     path, options = _split(place)
     return f"{path.rstrip('/')}/{name}{options}"
 
@@ -235,7 +229,6 @@ def _parted(where: str) -> tuple[str, str]:
 
 
 def _split(where: str) -> tuple[str, str]:
-    """Split a URI into (path, query string with its "?"). A local path is never split."""
     path, mark, options = where.partition("?") if "://" in where else (where, "", "")
     return path, mark + options
 

@@ -1,8 +1,4 @@
-"""Listing and reading the exact keys of a whole cluster.
-
-Keys are listed per partition by its owners, then read in batches with linearizable gets. Each value
-was current at some moment during the scan; there is no snapshot across keys.
-"""
+"""Listing and reading the exact keys of a whole cluster."""
 
 from __future__ import annotations
 
@@ -66,10 +62,6 @@ class Values:
     async def _restored(
         self, rows: Sequence[ExactRow], ids: Sequence[bytes], deadline: float
     ) -> list[Any]:
-        """Send one restore operation per row, and return each row's result.
-
-        `ids` are the operation ids, which stay the same when an operation is retried.
-        """
         ends: list[Any] = [None] * len(rows)
         left, options = [*range(len(rows))], OPTIONS
         while left:
@@ -80,7 +72,7 @@ class Values:
                 [int(Kind.RESTORE)] * len(some),
                 [row.version for row in some],
                 [row.left_ms for row in some],
-                [ids[at] for at in left],
+                [ids[at] for at in left],  # a retried operation keeps its id
             )
             failed = []
             for at, end in zip(left, await self._writes.many(columns, options), strict=True):
@@ -109,7 +101,6 @@ def _must_repeat(result: Ended | DynamoError, deadline: float) -> bool:
 async def rows_of(
     reader: Reader, values: Values, partition: int, lost: set[int] | None = None
 ) -> AsyncGenerator[list[ExactRow], None]:
-    """Yield batches of a partition's exact keys with their values, skipping deleted keys."""
     async for keys in keys_of(reader, partition, lost):
         found = zip(keys, await values.get(keys), strict=True)
         yield [
@@ -152,7 +143,6 @@ async def keys_of(
 
 
 def parts_of(rows: Sequence[T], sizes: Sequence[int]) -> Iterator[list[T]]:
-    """Split rows into non-empty batches that are small enough for one request."""
     part: list[T] = []
     size = 0
     for row, more in zip(rows, sizes, strict=True):
@@ -168,7 +158,6 @@ def parts_of(rows: Sequence[T], sizes: Sequence[int]) -> Iterator[list[T]]:
 async def scan_exact(
     session: Session, credentials: Credentials
 ) -> AsyncGenerator[list[bytes], None]:
-    """Yield all exact keys of the cluster in pages, partition by partition, each key once."""
     async with reading(session, credentials) as reader:
         for partition in range(reader.charter.settings.partitions):
             async for keys in keys_of(reader, partition):

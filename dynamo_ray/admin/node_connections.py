@@ -1,9 +1,4 @@
-"""Direct connections from an admin command to a cluster's storage nodes.
-
-A command first fetches every node's view, to discover nodes that have just joined. It fetches the
-views again whenever a node refuses a request because the ring has changed
-(core/reading/following.py). An unreachable node is retried after a pause.
-"""
+"""Direct connections from an admin command to a cluster's storage nodes."""
 
 from __future__ import annotations
 
@@ -62,14 +57,12 @@ class Nodes:
             await self.learn(new)
 
     async def learn(self, nodes: Sequence[bytes]) -> None:
-        """Fetch the views of these nodes and merge them into ours, skipping nodes that fail."""
         for reply in (await self.ask_all(nodes, VIEW)).values():
             if reply is not None and reply[0] == VIEWED:
                 with suppress(TypeError, ValueError, IndexError):
                     self._placement = self._placement.learn(view_from(reply[1][0]))
 
     async def reach(self, nodes: Sequence[bytes]) -> None:
-        """Connect to these nodes, skipping any that are connected or were tried recently."""
         if self._connections.keys() >= set(nodes):
             return
         async with self._reaching:  # a concurrent call waits for this one, even for other nodes
@@ -97,12 +90,10 @@ class Nodes:
     async def ask_all(
         self, nodes: Collection[bytes], kind: int, fields: Sequence[Any] = ()
     ) -> dict[bytes, tuple[int, list[Any]] | None]:
-        """Send the same request to several nodes; return the replies by node."""
         replies = await asyncio.gather(*(self.ask(node, kind, fields) for node in nodes))
         return dict(zip(nodes, replies, strict=True))
 
     async def statuses(self, nodes: Collection[bytes]) -> dict[bytes, dict[str, Any] | None]:
-        """Return each node's status by node id, with None for a node that does not answer."""
         return json_in(await self.ask_all(nodes, STATUS), STATUSED)
 
     async def ask_owner(
@@ -132,7 +123,6 @@ class Nodes:
 def json_in(
     replies: dict[bytes, tuple[int, list[Any]] | None], kind: int
 ) -> dict[bytes, dict[str, Any] | None]:
-    """Decode each node's reply as JSON. A missing reply, or one of another `kind`, becomes None."""
     return {
         node: json.loads(reply[1][0]) if reply is not None and reply[0] == kind else None
         for node, reply in replies.items()

@@ -1,10 +1,4 @@
-"""On-demand anti-entropy: makes the nodes compare and repair all copies, and waits for them.
-
-A comparison is one anti-entropy exchange between two owners of a partition. Each node is asked to
-run now the comparisons that it normally starts on a schedule (core/repair/rounds.py), and is polled
-until it is done. If a node goes down, the result reports that. If a partition's owners change
-meanwhile, the partition is compared again.
-"""
+"""On-demand anti-entropy: makes the nodes compare and repair all copies, and waits for them."""
 
 from __future__ import annotations
 
@@ -28,8 +22,6 @@ Moved = Callable[[int, int, int], None]
 
 @dataclass(frozen=True, slots=True)
 class NodeRepair:
-    """One node's statistics from an on-demand repair."""
-
     name: str
     comparisons: int = 0
     keys_received: int = 0
@@ -58,11 +50,7 @@ async def repair(
     partition: int | None = None,
     moved: Moved = lambda left, total, keys: None,
 ) -> Repaired:
-    """Run anti-entropy now on all partitions, or only on `partition`, and wait until it is done.
-
-    `moved` is a progress callback. It receives the number of comparisons between owners that are
-    left, their total number, and the number of keys exchanged so far.
-    """
+    """Run anti-entropy now on all partitions, or only on `partition`, and wait until it is done."""
     with closing(Nodes(session.placement(), credentials, lambda: session.view)) as nodes:
         work = _Comparisons(nodes, moved)
         await nodes.meet()
@@ -88,7 +76,6 @@ class _Comparisons:
         self._left_out: dict[bytes, set[str]] = {}
 
     async def run(self, partitions: Sequence[int]) -> None:
-        """Ask all nodes to run anti-entropy on these partitions, and wait until they are done."""
         self._names = {member.node: member.name for member in self._nodes.ring.members}
         await self._nodes.reach([*self._names])
         self._after = {}

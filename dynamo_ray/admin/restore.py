@@ -5,9 +5,6 @@ of partitions. The owners merge the key's state as they would one from another r
 newer data stays, a deleted key stays deleted while its tombstone exists, and restoring twice
 changes nothing. Nodes never mint under a writer id from a backup, so new dots cannot collide with
 restored ones (core/replica/lives.py).
-
-Exact keys are written through coordinators instead (Kind.RESTORE in core/messages/exact.py). An
-exact key is skipped if the cluster has the same or a later version, or has deleted it.
 """
 
 from __future__ import annotations
@@ -49,10 +46,7 @@ PASSING = frozenset({Code.OVERLOADED, Code.NOT_READY, Code.EXPIRED})
 
 
 class Inside(NamedTuple):
-    """A running cluster's charter, view and secrets.
-
-    With the secrets, an admin command can authenticate as a member rather than as a client.
-    """
+    """A running cluster's charter, view and secrets."""
 
     charter: Charter
     view: View
@@ -67,12 +61,6 @@ def peer_connections(cluster: Inside) -> Nodes:
 
 @dataclass(slots=True)
 class Comparison:
-    """The result of a dry-run restore: how the backup's keys compare with the cluster's.
-
-    Each key is counted as missing from the cluster, newer in the backup, concurrent with the
-    cluster's state, or already contained in it.
-    """
-
     new: int = 0
     newer_in_backup: int = 0
     concurrent: int = 0
@@ -92,8 +80,6 @@ class Comparison:
 
 @dataclass(slots=True)
 class ExactRestored:
-    """How many exact keys the backup has, and how many of them a restore has written."""
-
     keys: int = 0
     written: int = 0
     comparison: Comparison | None = None
@@ -107,14 +93,8 @@ class ExactRestored:
 
 @dataclass(slots=True)
 class Restored:
-    """The result of a restore.
-
-    `keys` is the number of ordinary keys. `behind` names the owners that did not receive all of
-    theirs.
-    """
-
-    keys: int
-    behind: list[str]
+    keys: int  # the number of ordinary keys
+    behind: list[str]  # the owners that did not receive all of their keys
     comparison: Comparison | None = None
     exact: ExactRestored | None = None
 
@@ -179,15 +159,11 @@ async def _restore_exact(
 
 
 class _RingChangedError(Exception):
-    """Some nodes refused a batch because their view has different owners for its keys."""
-
     def __init__(self, nodes: list[bytes]) -> None:
         self.nodes = nodes
 
 
 class _Batch(NamedTuple):
-    """Keys and states from a backup that have the same owners, sent in one request."""
-
     owners: tuple[bytes, ...]
     epoch: bytes
     keys: list[bytes]
@@ -201,8 +177,6 @@ class _Batch(NamedTuple):
 
 
 class _Restoring:
-    """One run of a restore, which merges a backup's states into the cluster or compares them."""
-
     def __init__(
         self,
         nodes: Nodes,
@@ -233,7 +207,6 @@ class _Restoring:
         return Restored(self._keys, self._failed_names(), self._comparison if dry_run else None)
 
     def _read(self, partition: int) -> list[_Batch]:
-        """Read one partition's backup file, and split it into batches by owners."""
         try:
             columns = archive.read_file(self._folder, self._backup, partition)
         except StorageError as error:  # the file was damaged after it was verified
@@ -244,7 +217,6 @@ class _Restoring:
         return list(self._batches(columns.keys, columns.states))
 
     def _batches(self, keys: Sequence[bytes], states: Sequence[bytes | None]) -> Iterator[_Batch]:
-        """Group keys and states by their current owners, into batches of limited size."""
         batches: dict[tuple[bytes, ...], _Batch] = {}
         sizes: dict[tuple[bytes, ...], int] = {}
         for key, state in zip(keys, states, strict=True):
@@ -263,7 +235,6 @@ class _Restoring:
         yield from batches.values()
 
     async def _handle(self, batch: _Batch, dry_run: bool) -> None:
-        """Restore a batch, or compare it in a dry run. If its owners change, regroup and retry."""
         retries, left = StaleRingRetries(), [batch]
         while left:
             part = left.pop()
@@ -303,7 +274,6 @@ class _Restoring:
             raise RestoreStoppedError(self._settings.w, accepted, self._failed_names())
 
     async def _fetch(self, batch: _Batch) -> dict[bytes, bytes | None]:
-        """Read a batch's keys from at least R owners, and return each key's merged state."""
         message = Fetch(batch.keys, batch.partitions)
         answers = await self._ask_all(batch.owners, batch.epoch, message)
         fetched = [answer for answer in answers if isinstance(answer, Fetched)]
@@ -329,10 +299,7 @@ class _Restoring:
         return answers
 
     async def _ask(self, node: bytes, epoch: bytes, message: Any) -> Any:
-        """Send a message to a node and return its reply, retrying transient failures.
-
-        If the retries time out, return None and skip that node for the rest of the restore.
-        """
+        """Send a message to a node and return its reply, retrying transient failures."""
         loop = asyncio.get_running_loop()
         deadline, wait_s = loop.time() + RETRY_FOR_S, RETRY_FIRST_S
         while node not in self._failed:

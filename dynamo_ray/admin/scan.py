@@ -1,9 +1,4 @@
-"""Reads a whole cluster, partition by partition, from all its nodes in parallel.
-
-This module does the I/O for the state machines in core/reading/sweep.py (ordinary keys) and
-listing.py (exact keys). Partitions are read in pages, so memory use is limited to one page per
-node. A scan continues if nodes fail or join while it runs.
-"""
+"""Reads a whole cluster, partition by partition, from all its nodes in parallel."""
 
 from __future__ import annotations
 
@@ -54,11 +49,9 @@ class Reader:
 
     @property
     def members(self) -> list[Member]:
-        """All nodes that the scan has tried to read, sorted by name."""
         return sorted(self._members.values(), key=by_name)
 
     async def open(self) -> None:
-        """Connect to all nodes, including any that only other nodes know about."""
         await self._nodes.meet()
 
     async def states(self, partition: int, prefix: bytes = b"") -> AsyncGenerator[Rows, None]:
@@ -77,11 +70,7 @@ class Reader:
     async def exact(
         self, partition: int, is_patient: bool = True
     ) -> AsyncGenerator[Listed | TooFewOwners, None]:
-        """Yield pages of a partition's exact keys, as listed by a majority of its owners.
-
-        If no majority can list them, the last item is a TooFewOwners. With `is_patient`, first wait
-        for owners that are still recovering their votes.
-        """
+        """Yield pages of a partition's exact keys, as listed by a majority of its owners."""
         _, owners, epoch = await self._owners_of(partition)
         machine = Listing(owners, epoch, is_patient)
         async for effect in self._run(machine, LIST, partition):
@@ -107,7 +96,6 @@ class Reader:
     async def _run(
         self, machine: Sweep | Listing, kind: int, partition: int, prefix: bytes = b""
     ) -> AsyncGenerator[Any, None]:
-        """Drive a scan's state machine, fetching the pages it requests and yielding results."""
         effects: Sequence[Any] = machine.start()
         while True:
             asks = []
@@ -157,10 +145,7 @@ class Reader:
     async def _page_within(
         self, partition: int, ask: RequestPage, prefix: bytes
     ) -> Page | OtherOwners | Unsupported | None:
-        """Fetch from one node the next page of a partition's keys that begin with `prefix`.
-
-        If the node's release is too old to filter by prefix, the page is filtered here.
-        """
+        """Fetch from one node the next page of a partition's keys that begin with `prefix`."""
         if ask.node not in self._old:
             fields = partition, ask.after, ask.epoch, prefix
             answer = message_in(await self._nodes.ask(ask.node, Copy.KIND, fields))
@@ -174,7 +159,6 @@ class Reader:
     async def _page(
         self, kind: int, partition: int, ask: RequestPage
     ) -> Page | OtherOwners | Unsupported | None:
-        """Fetch the next page of a partition from one node. Return None if the request fails."""
         epoch = () if ask.epoch is None else (ask.epoch,)
         answer = message_in(await self._nodes.ask(ask.node, kind, (partition, ask.after, *epoch)))
         if kind == LIST and isinstance(answer, Refused) and answer.code in UNVERSED:
@@ -208,14 +192,12 @@ def before(prefix: bytes, most: int) -> bytes:
 
 
 def cut(page: Page, prefix: bytes) -> Page:
-    """Return the leading keys of a sorted page that begin with `prefix`, as a new page."""
     count = sum(key.startswith(prefix) for key in page.keys)
     is_last = page.last or count < len(page.keys)
     return Page(page.keys[:count], page.states[:count], is_last, page.complete)
 
 
 def _page_of(answer: Any, after: bytes) -> Page | None:
-    """Convert a node's reply to a Page of the keys that follow `after`. Return None if invalid."""
     if not isinstance(answer, Copied | Scanned):
         return None
     keys = answer.keys

@@ -1,7 +1,4 @@
-"""Collects a cluster's status by querying every member directly, without Ray.
-
-The list of members comes from the client's view. A member that cannot be reached is shown as down.
-"""
+"""Collects a cluster's status by querying every member directly, without Ray."""
 
 from __future__ import annotations
 
@@ -99,7 +96,6 @@ class Status:
 
 
 async def status(session: Session, credentials: Credentials) -> Status:
-    """Query every member and return the cluster's status. Takes at most about two seconds."""
     records = members_in(session.view)
     answers = await asyncio.gather(*(_ask(record, credentials) for record in records))
     known = {record.name: answer for record, answer in zip(records, answers, strict=True)}
@@ -113,10 +109,7 @@ def members_in(view: View) -> list[MemberRecord]:
 def status_from(
     placement: Placement, known: Mapping[str, dict[str, Any] | None]
 ) -> tuple[Status, Metrics]:
-    """Combine the members' status replies, and return (cluster status, metrics by member name).
-
-    `known` maps each member's name to its reply, or to None if the member is down.
-    """
+    """Combine the members' status replies, and return (cluster status, metrics by member name)."""
     charter, settings = placement.charter, placement.charter.settings
     metrics = {name: answer.get("metrics", {}) for name, answer in known.items() if answer}
     answers = [answer for answer in known.values() if answer]
@@ -206,7 +199,6 @@ async def listens(record: MemberRecord) -> bool:
 
 
 def is_local(host: str) -> bool:
-    """Return whether a host name or IP address belongs to this machine."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as one:
         one.bind((host, 0))

@@ -1,9 +1,7 @@
 """Read-only check that all owners of each partition hold the same data. Needs no Ray.
 
-The owners' Merkle trees are compared (core/replica/merkle.py), and keys are listed only where the
-trees differ. A write in progress also makes copies differ, so each difference is checked again
-after a pause before it is reported. If a partition's owners change meanwhile, its check starts
-over.
+A write in progress also makes copies differ, so each difference is checked again after a pause
+before it is reported.
 """
 
 from __future__ import annotations
@@ -44,8 +42,6 @@ Moved = Callable[[int, int], None]
 
 @dataclass(frozen=True, slots=True)
 class Difference:
-    """The number of keys that differ between a partition's owners, with some examples."""
-
     partition: int
     owners: list[str]
     keys: int
@@ -55,8 +51,6 @@ class Difference:
 
 @dataclass(frozen=True, slots=True)
 class Verified:
-    """The result of comparing the owners' copies of each partition."""
-
     partitions: int
     differences: list[Difference]
     unread: dict[int, list[str]]  # by partition, the owners that did not answer
@@ -71,8 +65,6 @@ class Verified:
 
 
 class _Comparison:
-    """One attempt to compare the copies that a partition's owners hold."""
-
     def __init__(self, nodes: Nodes, placement: Placement, partition: int) -> None:
         ring = placement.ring
         self.owners = ring.owners(partition)
@@ -88,7 +80,6 @@ class _Comparison:
         self._rechecks = RECHECKS_IF_MOVING if is_moving else 1
 
     async def run(self) -> None:
-        """Compare the owners' copies, and store any differing keys in `self.difference`."""
         await self._nodes.reach(self.owners)
         replies = await asyncio.gather(*(self._branches(node) for node in self.owners))
         trees = {n: one for n, one in zip(self.owners, replies, strict=True) if one is not None}
@@ -123,7 +114,6 @@ class _Comparison:
         return answer
 
     async def _branches(self, node: bytes) -> Compared | None:
-        """Fetch the top level of a node's Merkle tree, waiting if it is still being hashed."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + PATIENCE_S
         while True:
@@ -186,7 +176,6 @@ async def verify(
     partitions: Sequence[int] | None = None,
     moved: Moved = lambda done, of: None,
 ) -> Verified:
-    """Compare the owners' copies of `partitions` (default: all), reporting progress to `moved`."""
     semaphore = asyncio.Semaphore(AT_ONCE)
     results: dict[int, _Comparison] = {}
 
@@ -209,7 +198,6 @@ async def verify(
 
 
 async def _compared(nodes: Nodes, partition: int) -> _Comparison:
-    """Compare the copies of one partition, starting over if its owners change meanwhile."""
     retries = StaleRingRetries()
     while True:
         comparison = _Comparison(nodes, nodes.placement, partition)

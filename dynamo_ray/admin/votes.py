@@ -1,9 +1,5 @@
 """Inspection of the owners' votes on exact keys, and recovery after votes were lost.
 
-A write to an exact key needs only a majority of the owners, so it is normal for one owner to have
-an older version. An owner that has lost its votes, for example with its disk, is different: it must
-not vote until it has recovered.
-
 If a majority of a partition's owners have lost their votes, acknowledged writes may be gone. The
 owners then wait until an operator accepts the loss, and continue with the latest content that any
 of them has. All nodes must be up for this, because a node that is down may hold later content.
@@ -38,8 +34,6 @@ WAIT_S = 60.0
 
 @dataclass(frozen=True, slots=True)
 class Vote:
-    """What one owner has accepted for an exact key."""
-
     name: str
     version: int | None = None  # None if the owner did not answer, 0 if it has no value
     votes: bool = False  # the owner has its slot's complete voting history, so it may vote
@@ -48,12 +42,6 @@ class Vote:
 
 @dataclass(slots=True)
 class Compared:
-    """The result of comparing the owners' votes on exact keys.
-
-    It counts the keys on which no majority agrees, and lists the owners that did not answer or have
-    lost votes.
-    """
-
     keys: int = 0
     split: int = 0  # keys on which no majority agrees; the next read settles each
     examples: list[bytes] = field(default_factory=list)
@@ -115,7 +103,6 @@ def _votes(names: Sequence[str], answers: Iterable[Any], key: bytes) -> list[Vot
 async def compare(
     session: Session, credentials: Credentials, partitions: Sequence[int] | None = None
 ) -> Compared:
-    """Compare the owners' accepted ballots for the exact keys in `partitions` (default: all)."""
     found = Compared()
     async with reading(session, credentials) as reader:
         settings = reader.charter.settings
@@ -133,8 +120,6 @@ async def compare(
 
 @dataclass(frozen=True, slots=True)
 class Losses:
-    """The nodes that have lost votes on exact keys, and the nodes that did not answer."""
-
     lacking: dict[str, int]  # the number of affected partitions, by node name
     away: tuple[str, ...] = ()
 

@@ -26,10 +26,7 @@ def whole_number(name: str, given: Any, what: str = "a whole number") -> int:
 
 
 def plain_number(name: str, given: Any, what: str = "a number") -> int | float:
-    """Convert the argument `given` to int or float. A magnitude of 2**64 or more becomes ±inf.
-
-    Otherwise raises WrongTypeError, which says that the argument `name` must be `what`.
-    """
+    """Convert the argument `given` to int or float. Raises WrongTypeError."""
     for kind in (int_of, seconds_of):
         try:
             number = kind(name, given)

@@ -4,10 +4,6 @@ Connecting by address and token does not need Ray. A cluster name is looked up i
 
 1. in the Ray cluster that this process is connected to, or else in the one at RAY_ADDRESS,
 2. in the cluster's profile, a file that `start` saved on this machine.
-
-If this process is not connected to Ray or was forked, it tries cached addresses first, and then
-queries Ray through a subprocess (actors/inquiry.py). A client repeats the lookup if the cluster's
-addresses change or the process forks.
 """
 
 from __future__ import annotations
@@ -66,10 +62,7 @@ ASK_RAY_AGAIN_S = 15.0
 
 @dataclass(frozen=True, slots=True)
 class Way:
-    """The arguments of `connect`, kept as plain values so that a client can be pickled.
-
-    If both a name and an address are set, the address is tried first.
-    """
+    """The arguments of `connect`, kept as plain values so that a client can be pickled."""
 
     name: str | None = None
     address: str | None = None
@@ -143,7 +136,6 @@ async def open_async(way: Way, members_only: bool = False) -> AsyncClient:
 
 
 async def open_with_token(way: Way, members_only: bool = False) -> tuple[AsyncClient, str]:
-    """Connect to the cluster and return (client, the cluster's client token)."""
     session, location = await _reach(way, members_only)
     return _client(way, session), location.token
 
@@ -173,7 +165,6 @@ def parse_address(text: str) -> tuple[str, int]:
 
 
 def parse_addresses(given: str | Sequence[str]) -> list[str]:
-    """Return a list of "host:port" from a list or a comma-separated string, validating each."""
     several = [given] if isinstance(given, str) else given
     if not isinstance(several, Iterable) or not all(isinstance(one, str) for one in several):
         raise WrongTypeError(f"{given!r} is not an address; write it as 'host:port'")
@@ -194,7 +185,6 @@ def way_to(
     transport: str,
     defaults: dict[str, Any],
 ) -> Way:
-    """Validate the arguments of `connect` and bundle them into one picklable object."""
     if name is not None and address is not None:
         raise BadRequestError("connect takes a cluster's name or address=..., not both")
     if address is None:
@@ -234,10 +224,7 @@ def way_to(
 async def _reach(
     way: Way, members_only: bool = False, known: Location | None = None
 ) -> tuple[Session, Location]:
-    """Try the cluster's possible addresses in turn, and return (open session, location used).
-
-    If `known` is given, that location is tried first.
-    """
+    """Try the cluster's possible addresses in turn, and return (open session, location used)."""
     if way.transport == "ray" and parents_ray():
         raise BadRequestError(
             "transport='ray' does not work in a process that was forked after connecting to Ray;"
@@ -305,8 +292,6 @@ async def _embedded(location: Location) -> EmbeddedChannel:
 
 @dataclass(frozen=True, slots=True)
 class Location:
-    """The addresses and client token with which to try to reach a cluster."""
-
     addresses: list[str]
     token: str = field(repr=False)
     patience_s: float = CONNECT_S
@@ -316,9 +301,8 @@ class Location:
 def locations_of(way: Way, remembered: bool = True, by_ray: bool = True) -> Iterator[Location]:
     """Yield the locations (addresses and token) at which a named cluster may be, likeliest first.
 
-    If `remembered` is true, cached results of earlier lookups are included. If `by_ray` is true,
-    Ray may be queried, which can take seconds. Raises ClusterNotFoundError or AuthenticationError
-    if no location is found.
+    If `by_ray` is true, Ray may be queried, which can take seconds. Raises ClusterNotFoundError or
+    AuthenticationError if no location is found.
     """
     name = check_name(way.name or "")
     needs_ray = way.coordination == "client" or way.transport == "ray"
@@ -358,7 +342,6 @@ def _is_in(known: Profile, ray_address: str) -> bool:
 
 
 def _query_ray(name: str, ray_address: str) -> dict[str, Any]:
-    """Look up a cluster in Ray: directly, or through a subprocess if `ray_address` is given."""
     from dynamo_ray.actors import inquiry
 
     if not ray_address:
@@ -378,11 +361,6 @@ def located(way: Way) -> Way:
 
 
 class _Finder:
-    """Looks up a cluster's current addresses by name.
-
-    A cluster that has the same name but a different client token is ignored.
-    """
-
     def __init__(self, way: Way, token: str) -> None:
         self._way = way
         self._token = token
@@ -392,7 +370,6 @@ class _Finder:
         return [parse_address(one) for found in await self._find() for one in found.addresses]
 
     async def embedded(self) -> EmbeddedChannel | None:
-        """Start an in-process coordinator for the cluster. Return None if Ray cannot find it."""
         found = [location for location in await self._find() if location.details]
         return await _embedded(found[0]) if found else None
 

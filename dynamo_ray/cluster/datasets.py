@@ -1,9 +1,4 @@
-"""Ray Data integration: read a cluster into a Dataset, or write a Dataset to a cluster.
-
-Each read task scans a share of the partitions into Arrow blocks. Each write task sends its rows
-with `put_many`. Tasks connect to the cluster by address and client token. Ray Data itself is
-imported only on first use, by actors/datasets.py.
-"""
+"""Ray Data integration: read a cluster into a Dataset, or write a Dataset to a cluster."""
 
 from __future__ import annotations
 
@@ -59,15 +54,12 @@ from dynamo_ray.resolvers import Resolver, Sibling, resolved_bytes
 TABLE_ROWS = 4096
 TABLE_BYTES = 8 << 20
 ERROR, LIST = "error", "list"
-# Names of Arrow types whose values are bytes, or text.
 BYTES = frozenset(("binary", "large_binary", "binary_view", "fixed_size_binary"))
 TEXT = frozenset(("string", "large_string", "string_view"))
 
 
 @dataclass(frozen=True, slots=True)
 class Reading:
-    """The arguments of `read_dataset` that are sent to each of its Ray tasks."""
-
     way: Way
     siblings: str | Resolver
     codec: str | None
@@ -75,7 +67,6 @@ class Reading:
 
     @property
     def schema(self) -> pa.Schema | None:
-        """The Arrow schema of the dataset, or None if it depends on what the codec returns."""
         if self.codec is not None:
             return None
         value = pa.list_(pa.binary()) if self.siblings == LIST else pa.binary()
@@ -259,7 +250,6 @@ def _missing_column(what: str, names: Sequence[str], wanted: Sequence[str]) -> s
 
 
 def _cannot_be(kind: Any, wanted: frozenset[str]) -> bool:
-    """Return True if the Arrow type `kind` is known and is not one of the `wanted` type names."""
     if not isinstance(kind, pa.DataType) or isinstance(kind, pa.BaseExtensionType):
         return False
     if pa.types.is_dictionary(kind):
@@ -305,7 +295,6 @@ async def _tables(read: Reading, partitions: Sequence[int]) -> AsyncGenerator[pa
 
 
 def _value(read: Reading, key: bytes, siblings: Sequence[Sibling]) -> Any:
-    """Return a key's entry for the dataset's `value` column, handling siblings as `read` says."""
     decode: Any = codec_named(read.codec).decode if read.codec is not None else bytes
     try:
         if read.siblings == LIST:
@@ -349,10 +338,6 @@ def _cells(batch: pa.RecordBatch, column: str) -> list[Any]:
 
 
 def _item(key: Any, value: Any, encode: Callable[[Any], bytes], problem: str) -> Item | Failure:
-    """Encode one dataset row for writing, or return a Failure if the row is invalid.
-
-    If `problem` is not empty, the row fails with that error message.
-    """
     coded = None
     try:
         if key is not None:

@@ -100,7 +100,6 @@ def find_stopped(name: str, data_dir: str | os.PathLike[str] | None = None) -> S
 
 
 def _on_machines(stopped: StoppedCluster, ray_address: str | None) -> Callable[..., Any]:
-    """Return a function `do_on(machine, function, *args)` that runs code on the data's machines."""
     if not stopped.machines:
         return do_here
     if not ray_selection.is_chosen(ray_address):

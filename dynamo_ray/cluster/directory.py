@@ -1,8 +1,4 @@
-"""A cluster's data directory, which is created at the first start and checked at later ones.
-
-It contains CLUSTER.json, with the charter and the secrets, and one directory per node. Most
-settings are fixed when the cluster is created, so a later start with different values is refused.
-"""
+"""A cluster's data directory, which is created at the first start and checked at later ones."""
 
 from __future__ import annotations
 
@@ -72,13 +68,6 @@ ENCRYPTIONS = f'"{SECRET}", "{RAY}", "{OFF}", or the path of a folder with certi
 
 @dataclass(frozen=True, slots=True)
 class StartArguments:
-    """The arguments of `start` that describe the cluster: settings, nodes, memory and encryption.
-
-    `machines` lists the labelled machines of the Ray cluster. If there are any, they determine the
-    zones and the default number of nodes. `nodes_per_machine`, a number or "cores", is an
-    alternative to `nodes`. An empty `node_memory` or `encrypt` keeps the value of the last start.
-    """
-
     settings: dict[str, Any]
     nodes: int | None
     zones: Sequence[str]
@@ -175,7 +164,6 @@ class StartArguments:
                 )
 
     def _pairs(self, charter: Charter) -> Iterator[tuple[str, Any, Any]]:
-        """Yield (name, requested value, the cluster's value) for each argument that was given."""
         members = charter.members
         if self.nodes is not None:
             yield "nodes", self.nodes, len(members)
@@ -196,10 +184,6 @@ class StartArguments:
                 yield name, given, actual
 
     def encrypted(self, before: str) -> str:
-        """Return the requested encryption mode, or `before` if none was requested.
-
-        An empty result means no encryption.
-        """
         return way_of(self.encrypt) if self.encrypt else before
 
     def check_running(self, name: str, node_memory: str, encrypt: str = "") -> None:
@@ -226,8 +210,6 @@ class StartArguments:
 
 @dataclass(frozen=True, slots=True)
 class StoredCluster:
-    """A cluster's directory and the contents of its CLUSTER.json."""
-
     folder: Path
     charter: Charter
     secrets: list[bytes]
@@ -236,10 +218,6 @@ class StoredCluster:
     encrypt: str = ""  # "" means no encryption (wire/encryption.py)
 
     def placement(self, machines: Iterable[str], do_on: Callable[..., Any]) -> Placement:
-        """Return the current owners of all slots, from the views that the nodes have saved on disk.
-
-        `do_on(machine, function, *args)` must call a function on the given machine.
-        """
         views = (view_from(do_on(machine, views_in, self.folder)) for machine in machines)
         return placed(self.charter, reduce(merge_views, views, View()))
 
@@ -253,7 +231,6 @@ def check_encrypt(given: str) -> None:
 
 
 def way_of(given: str) -> str:
-    """Normalise the `encrypt` argument: make a path absolute, and turn "off" into ""."""
     if os.sep in given:
         return os.path.abspath(os.path.expanduser(given))
     return "" if given == OFF else given
@@ -288,7 +265,6 @@ def _plain_setting(name: str, given: Any) -> Any:
 
 
 def views_in(folder: Path) -> list[Any]:
-    """Merge the views saved by all nodes in `folder`, and return the result in serialised form."""
     paths = sorted(folder.glob(f"*/{VIEW}"))
     return reduce(merge_views, (read_view(p.parent) or View() for p in paths), View()).to_rows()
 
@@ -370,10 +346,6 @@ def remember_start(started: StoredCluster) -> None:
 
 
 def keep_encryption(folder: Path, cluster_id: bytes, encrypt: str) -> bool:
-    """Save the encryption mode in the CLUSTER.json in `folder`, and return True.
-
-    Returns False if the file is missing or belongs to another cluster.
-    """
     stored = stored_in(folder)
     if stored is None or stored.charter.cluster_id != cluster_id:
         return False
@@ -395,8 +367,7 @@ def encryption_in(folder: Path) -> str:
 def check_encryption(folder: Path, arguments: StartArguments, host: str) -> None:
     """Raise SettingsError if the encryption mode that this start would use cannot work here.
 
-    The cause may be a Python that is too old, or unusable certificates. Certificates are checked
-    only if `host`, the address at which members will listen, is given.
+    Certificates are checked only if `host`, the address at which members will listen, is given.
     """
     encrypt = arguments.encrypted(encryption_in(folder))
     try:
@@ -414,8 +385,7 @@ def check_encryption(folder: Path, arguments: StartArguments, host: str) -> None
 def nodes_away(placement: Placement, machines: Sequence[Machine], ray: str) -> list[str]:
     """Return the names of the nodes whose machines are missing from `machines`.
 
-    Raises SettingsError if that applies to all nodes. `ray` is the Ray address to show in the
-    error.
+    Raises SettingsError if that applies to all nodes.
     """
     present = {machine.name for machine in machines}
     homes = {m.name: m.machine for m in placement.ring.members if m.machine}
@@ -437,7 +407,6 @@ def nodes_away(placement: Placement, machines: Sequence[Machine], ray: str) -> l
 
 
 def do_here(machine: str, function: Callable[..., Any], *args: Any) -> Any:
-    """Call `function(*args)` in this process, ignoring `machine`. For single-machine clusters."""
     return function(*args)
 
 
@@ -445,7 +414,7 @@ def undo(created: StoredCluster, do_on: Callable[..., Any] = do_here) -> None:
     """Remove the files of a new cluster that failed to start, so that it can be created again.
 
     Nothing is removed if a node is running or has accepted a write, or if a machine does not
-    answer. `do_on(machine, function, *args)` must call a function on the given machine.
+    answer.
     """
     if not created.is_new:
         return
@@ -460,7 +429,6 @@ def undo(created: StoredCluster, do_on: Callable[..., Any] = do_here) -> None:
 
 
 def are_kept(nodes: Sequence[Path]) -> bool:
-    """Return whether any of these node directories is in use or has ever been written to."""
     return _are_in_use(nodes) or any(map(holds_records, nodes))
 
 
@@ -485,7 +453,6 @@ def refuse_running(folder: Path, name: str) -> None:
 
 
 def node_folders(folder: Path) -> list[Path]:
-    """Return the node directories in `folder`, including those of removed nodes."""
     return sorted(path.parent for path in folder.glob(f"*/{IDENTITY}"))
 
 
@@ -525,13 +492,10 @@ def _exists(path: Path) -> bool:
 
 
 def _holds_other_files(folder: Path) -> bool:
-    """Return whether `folder` is not empty and yet has no CLUSTER.json.
-
-    Temporary files from a concurrent attempt to write CLUSTER.json are ignored.
-    """
     if not folder.is_dir():
         return False
     try:
+        # Ignore temporary files from a concurrent attempt to write CLUSTER.json.
         is_empty = all(file.name.startswith(f".{CHARTER_FILE}.") for file in folder.iterdir())
     except OSError as error:
         raise DataDirectoryError(
@@ -566,11 +530,7 @@ def _write(cluster: StoredCluster, overwrite: bool = True) -> bool:
 
 
 def _read(path: Path, name: str = "") -> StoredCluster:
-    """Parse the CLUSTER.json at `path`.
-
-    Raises DataDirectoryError if it is unreadable, or if `name` is given and the file belongs to a
-    cluster with another name.
-    """
+    """Parse the CLUSTER.json at `path`. Raises DataDirectoryError."""
     try:
         content = json.loads(path.read_text())
         version = content["format"]

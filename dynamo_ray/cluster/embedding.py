@@ -25,8 +25,6 @@ Anew = Callable[[], Awaitable[EmbeddedChannel | None]]
 
 
 class Embedding(EmbeddedChannel):
-    """A channel to an in-process coordinator, which it replaces if the cluster moves."""
-
     def __init__(self, first: EmbeddedChannel, anew: Anew) -> None:
         self._last = 0
         self._use(first)

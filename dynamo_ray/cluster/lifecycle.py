@@ -1,8 +1,4 @@
-"""Start, attach to, inspect and stop a cluster.
-
-`start` creates a cluster, or restarts one from its data directory. A running cluster needs no
-central process, so a Cluster object can be discarded and obtained again with `attach`.
-"""
+"""Start, attach to, inspect and stop a cluster."""
 
 from __future__ import annotations
 
@@ -440,7 +436,6 @@ def _pool(count: int) -> tuple[str, ...]:
 
 
 def machines(ray_address: str) -> list[Machine]:
-    """Connect to Ray at `ray_address` and return the machines that are labelled to hold data."""
     from dynamo_ray.actors import fleet, placement
 
     fleet.attach_ray(ray_address)
@@ -460,7 +455,6 @@ def _machines(host: str | None) -> list[Machine]:
 
 
 def _undo(stored: StoredCluster) -> None:
-    """Clean up after a failed start, deleting the files of a cluster that was just created."""
     from dynamo_ray.actors import fleet, placement
 
     name = stored.charter.name
@@ -473,7 +467,6 @@ def _undo(stored: StoredCluster) -> None:
 def _launch(
     stored: StoredCluster, host: str, names: Sequence[str], machines: Sequence[Machine]
 ) -> Cluster:
-    """Start the storage nodes, then the coordinators in `names` (a default set if it is empty)."""
     from dynamo_ray.actors import fleet, placement, pool
 
     charter, folder = stored.charter, stored.folder.absolute()

@@ -1,10 +1,5 @@
 """Commands that add, drain, remove and replace storage nodes (Dynamo §4.8.1, §4.9).
 
-    add       start a new node, which joins the cluster and receives its share of the slots
-    drain     set a node's weight to 0, so that its slots move to others; it stays a member
-    remove    drain a node, then remove it from the cluster and stop its process
-    replace   give a dead node's slots to a new node, which copies the data from the other owners
-
 A command only writes transfer requests into the view and polls for progress. The owners move their
 slots themselves (core/repair/handover.py), so an interrupted command is harmless and can be rerun.
 Whenever no slot is moving, a command recomputes its plan from the current ring. So the ring ends up
@@ -119,8 +114,6 @@ def _wait_while(remaining: Callable[[], str], timeout_s: float, spent_s: float =
 
 @dataclass(frozen=True, slots=True)
 class Site:
-    """The identity and data directory chosen for a new node."""
-
     member: Member  # its id decides which slots move, so a change reuses its dry run's Site
     folder: str
 
@@ -130,9 +123,8 @@ def site_for(
 ) -> Site:
     """Choose the name, machine, zone and directory of a new node in the cluster `name`.
 
-    `node` is the new node's name, by default the next free one. If it replaces the node `old`, it
-    gets that node's machine and zone. Otherwise it goes to the machine with the fewest nodes.
-    Raises BadRequestError if the name is invalid or its directory already exists.
+    `node` is the new node's name, by default the next free one. Raises BadRequestError if the name
+    is invalid or its directory already exists.
     """
     from dynamo_ray.actors.placement import do_on
 
@@ -168,10 +160,6 @@ def names_in(folder: Path) -> list[str]:
 
 
 def _home(placement: Placement, replaced: Member | None) -> Machine | None:
-    """Choose the machine for a new node, preferring that of the node which it replaces.
-
-    Returns None if the cluster does not use machine labels.
-    """
     from dynamo_ray.actors.placement import machines
 
     used = [member.machine for member in placement.ring.members]
@@ -192,7 +180,6 @@ def _home(placement: Placement, replaced: Member | None) -> Machine | None:
 def join(
     name: str, site: Site, forced: bool = False, timeout_s: float = 600.0, moved: Moved = nobody
 ) -> str:
-    """Start a new node, wait until it has its share of the slots, and return its name."""
     from dynamo_ray.actors import fleet
 
     _plan(name, node_plans.adding(site.member), forced)
@@ -209,7 +196,6 @@ def replace(
     timeout_s: float = 600.0,
     moved: Moved = nobody,
 ) -> str:
-    """Replace the node `old` with a new one, wait until that has all data, and return its name."""
     from dynamo_ray.actors import fleet
 
     plan = _plan(name, node_plans.replacing(old, site.member, forced), forced)
@@ -229,10 +215,7 @@ def replace(
 
 
 def doubted(name: str, node: str) -> int:
-    """Return how many partitions of `node` are doubted (rule proven-copies).
-
-    If the node is down, all its partitions count.
-    """
+    """Return how many partitions of `node` are doubted (rule proven-copies)."""
     placement, _, described = observe(name)
     status = described.get(node, {"state": "down"})
     owned = len(placement.owned(member_of(placement.ring, node).node))

@@ -52,7 +52,6 @@ def zone_among(ring: Ring, given: str) -> str:
 
 
 def adding(member: Member) -> Planner:
-    """Return a function that plans the addition of `member` to the ring."""
     return lambda ring, states: _validated(lambda: plan(ring, add=[member]))
 
 
@@ -86,13 +85,10 @@ def weighing(name: str, weight: float) -> Planner:
 
 
 def balancing() -> Planner:
-    """Return a function that plans the moves that give each node its share by weight."""
     return lambda ring, states: rebalanced(ring)
 
 
 def replacing(old: str, new: Member, forced: bool = False) -> Planner:
-    """Return a function that plans replacing the node `old` with `new`, at the same weight."""
-
     def planner(ring: Ring, states: States) -> Plan:
         known = member_of(ring, old)
         state = states.get(old, "down")

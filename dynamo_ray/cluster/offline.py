@@ -1,8 +1,7 @@
 """Offline tools that inspect, verify and repair the data directories of stopped nodes.
 
 Only `repair` changes files; `plan` is its dry run. None of the tools needs Ray. Each locks the
-directory so that no node starts meanwhile. If a node is already running there, only `inspect`
-works.
+directory so that no node starts meanwhile.
 """
 
 from __future__ import annotations
@@ -52,8 +51,6 @@ from dynamo_ray.storage.voted import has_voted
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """The path of a node's directory, with its cluster's charter and its ring member if known."""
-
     folder: Path
     charter: Charter | None = None
     member: Member | None = None
@@ -69,8 +66,6 @@ class Place:
 
 @dataclass(frozen=True, slots=True)
 class DirectoryCheck:
-    """The result of verifying a node's data directory."""
-
     place: Place
     damages: list[Damage]
     notes: list[str] = field(default_factory=list)
@@ -92,8 +87,6 @@ class DirectoryCheck:
 
 @dataclass(frozen=True, slots=True)
 class Picture:
-    """A summary of a node's data directory, as returned by `inspect`."""
-
     place: Place
     examined: Examination
     segments: list[Segment]
@@ -106,7 +99,6 @@ class Picture:
 
     @property
     def damages(self) -> list[Damage]:
-        """The damage found among ordinary and exact keys, not counting torn writes from a crash."""
         return self.examined.damages + self.exact.damages
 
     @property
@@ -248,10 +240,7 @@ def _repair_registers(folder: Disk, home: Disk, opening: Opening, incarnation_id
 
 
 def _owned(place: Place, identity: identities.Identity) -> frozenset[int]:
-    """Return the partitions that the node owns according to the view in its directory.
-
-    If the cluster's CLUSTER.json is missing, the owners are unknown, so return all partitions.
-    """
+    """Return the partitions that the node owns according to the view in its directory."""
     charter = _charter_in(place.folder.absolute().parent)
     if charter is None:
         return frozenset(range(identity.partitions))
@@ -263,7 +252,6 @@ def _is_damaged(found: Recovery) -> bool:
 
 
 def _examine_registers(home: RealDisk, place: Place) -> Recovery:
-    """Check a node's store of exact keys the way recovery does, without changing it."""
     folder = registers.folder_in(home)
     if folder is None or not folder.names(""):
         return Recovery([], damages=[registers.LOST] if has_voted(home) else [])
@@ -282,7 +270,6 @@ def _examine_registers(home: RealDisk, place: Place) -> Recovery:
 
 @contextmanager
 def _opened(place: Place) -> Iterator[RealDisk]:
-    """Open a node's directory, converting storage errors to the library's public errors."""
     try:
         disk = RealDisk(place.folder, create=False)
         try:
@@ -296,7 +283,6 @@ def _opened(place: Place) -> Iterator[RealDisk]:
 
 
 def _opening(disk: RealDisk, place: Place) -> Opening:
-    """Return the parameters for opening a node's store, taking ids from the charter if known."""
     identity = identities.load(disk)
     if identity is None:
         raise DirectoryRefusedError(

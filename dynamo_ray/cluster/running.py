@@ -1,9 +1,4 @@
-"""Detection of this user's running clusters, and the choice of one when no name is given.
-
-`start` saves a profile file for each cluster, and `stop` deletes it. The file alone proves nothing,
-because a cluster can exit without `stop`. So this module also checks whether a node directory is
-locked and whether a process listens at any member's address.
-"""
+"""Detection of this user's running clusters, and the choice of one when no name is given."""
 
 from __future__ import annotations
 
@@ -63,10 +58,7 @@ def only_cluster() -> str:
 
 
 def running_clusters() -> list[str]:
-    """Return the names of this user's running clusters.
-
-    If only one cluster is recorded as running, it is returned without checking that it still runs.
-    """
+    """Return the names of this user's running clusters."""
     known = list_profiles()
     return known if len(known) < 2 else [name for name in known if profile_of_running(name)]
 
@@ -78,10 +70,7 @@ def unfinished_clusters() -> list[str]:
 
 
 def profile_of_running(name: str) -> Profile | None:
-    """Return the saved details of the cluster `name` if it is running, or else None.
-
-    It counts as running if any of its members runs, or the Ray cluster that was launched for it.
-    """
+    """Return the saved details of the cluster `name` if it is running, or else None."""
     profile = load_profile(name)
     if profile is None and name not in under_way():
         left = load_stopped(name)
@@ -90,7 +79,6 @@ def profile_of_running(name: str) -> Profile | None:
 
 
 def has_ray(profile: Profile) -> bool:
-    """Return whether a Ray cluster was launched for this cluster and is still running."""
     return bool(profile.ray.get("started_here")) and is_alive(profile.ray)
 
 
@@ -102,10 +90,7 @@ def beside(name: str, instance: dict[str, Any]) -> list[Profile]:
 
 
 def hand_on(name: str, instance: dict[str, Any]) -> bool:
-    """Pass the duty to shut down the Ray cluster `instance` from the cluster `name` to another.
-
-    Returns False if no other cluster runs in that Ray cluster.
-    """
+    """Pass the duty to shut down the Ray cluster `instance` from the cluster `name` to another."""
     others = beside(name, instance)
     if others:
         save_profile(replace(others[0], ray={**instance, "started_here": True}))
@@ -124,15 +109,11 @@ def end_left(name: str) -> None:
 
 
 def neighbours(name: str) -> list[str]:
-    """Return the names of all clusters except `name` in the Ray cluster this process is using."""
     return [one for one in _in_this_ray() if one != name]
 
 
 def is_over(profile: Profile) -> bool:
-    """Return whether all members of a cluster have exited.
-
-    For a cluster on other machines this cannot be verified, so the result is False.
-    """
+    """Return whether all members of a cluster have exited."""
     if profile.data_dir and is_held(profile.data_dir):
         return False
     # Members on other machines may have restarted on other ports, so a closed port proves nothing.
@@ -182,11 +163,7 @@ def _accepts(address: str) -> bool:
     return True
 
 
-# ---- Ray clusters that the command line has started on this machine (actors/local_ray.py)
-
-
 def is_alive(instance: dict[str, Any]) -> bool:
-    """Return whether a locally launched Ray cluster is running, judging by its raylet process."""
     mark = str(instance.get("temp_dir", "")).encode()  # guards against reused pids
     for command in map(command_of, instance.get("pids", ()) if mark else ()):
         program, *_ = command.split(b"\0" if b"\0" in command else None) or [b""]
@@ -203,7 +180,6 @@ def clear_abandoned() -> None:
 
 
 def _remove_abandoned(temp_dir: str) -> None:
-    """Remove a Ray cluster's temporary directory if its raylet socket refuses connections."""
     socket_path = Path(temp_dir) / RAYLET
     if not socket_path.is_socket():
         return
@@ -218,7 +194,6 @@ def _remove_abandoned(temp_dir: str) -> None:
 
 
 def is_other_version(error: Exception) -> bool:
-    """Return whether `error` means that the Ray cluster runs a different Ray or Python version."""
     from dynamo_ray.actors.attaching import RayMismatchError
 
     return isinstance(error, RayMismatchError)

@@ -1,9 +1,4 @@
-"""Rolling upgrade of a running cluster to another release or encryption mode.
-
-Members restart one at a time, and only while the cluster is healthy. Members that are already up to
-date are skipped, so an interrupted upgrade can simply be run again. During the upgrade, members
-with different encryption modes can still reach each other (wire/encryption.py).
-"""
+"""Rolling upgrade of a running cluster to another release or encryption mode."""
 
 from __future__ import annotations
 
@@ -165,8 +160,6 @@ def carry_out(
 
 
 class _Rollout:
-    """One run of a rolling upgrade, which restarts members one at a time."""
-
     def __init__(self, cluster: str, timeout_s: float, encrypt: str | None) -> None:
         self._cluster = cluster
         self._timeout_s = timeout_s
@@ -291,7 +284,6 @@ class _Rollout:
 
 
 def _save_encryption(observed: Observed, encrypt: str) -> None:
-    """Save the encryption mode in CLUSTER.json, on whichever machine has it, for later starts."""
     from dynamo_ray.actors import placement, rolling_restart
 
     folder, cluster_id = rolling_restart.folder_of(observed), observed.place.charter.cluster_id
@@ -312,7 +304,6 @@ def upgrade(
     everybody: bool = False,
     encrypt: str | None = None,
 ) -> Upgrade:
-    """Plan a rolling upgrade, carry it out unless `dry_run` is set, and return the plan."""
     upgrade_plan = plan(cluster, everybody, encrypt)
     if (upgrade_plan.turns or upgrade_plan.ends) and not dry_run:
         carry_out(cluster, timeout_s, everybody, upgrade_plan.encrypt)
