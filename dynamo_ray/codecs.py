@@ -130,8 +130,7 @@ def _dicts(value: Any) -> Iterator[dict[Any, Any]]:
 
 @dataclass(frozen=True)
 class _Encoder:
-    """A picklable wrapper that converts the exceptions of an encode function to DynamoErrors."""
-
+    # A class rather than a closure, so that codecs can be pickled.
     name: str
     encode: Callable[[Any], bytes]
 
@@ -152,8 +151,6 @@ _DECODE_ERRORS = (OSError, TypeError, NotImplementedError, RecursionError)
 
 @dataclass(frozen=True)
 class _Decoder:
-    """A wrapper around a decode function that raises WrongTypeError for input other than bytes."""
-
     name: str
     decode: Callable[[Any], Any]
 

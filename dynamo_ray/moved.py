@@ -81,8 +81,6 @@ MOVED = {
 
 
 class Moved(MetaPathFinder, Loader):
-    """An import hook that resolves the old name of a renamed module to the current module."""
-
     def find_spec(
         self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:

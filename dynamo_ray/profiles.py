@@ -1,11 +1,5 @@
 """Per-user files that record where clusters are, so that programs can find them without Ray.
 
-    ~/.dynamo_ray/clusters/NAME.json   the profile (addresses and token) of a running cluster
-    ~/.dynamo_ray/stopped/NAME.json    the data location of a stopped or partly started cluster
-    ~/.dynamo_ray/found/NAME.json      the cached profile of a cluster that was discovered via Ray
-    ~/.dynamo_ray/starting/            lock files, held while a cluster is being started or stopped
-    ~/.dynamo_ray/data/NAME/           the default data directory
-
 The files contain tokens, so only their owner can read them. Set the environment variable
 DYNAMO_RAY_HOME to use a directory other than `~/.dynamo_ray`.
 """
@@ -79,12 +73,10 @@ def load_profile(name: str) -> Profile | None:
 
 
 def save_profile(profile: Profile) -> Path:
-    """Atomically write the profile of a running cluster, and return the file's path."""
     return _save(RUNNING, profile)
 
 
 def save_addresses(name: str, cluster_id: bytes, addresses: list[str]) -> None:
-    """Update the member addresses in a cluster's profile, if this user has such a profile."""
     profile = load_profile(name)
     if profile is not None and profile.cluster_id == cluster_id.hex():
         save_profile(replace(profile, addresses=addresses))
@@ -122,12 +114,10 @@ def note_undone(name: str) -> None:
 
 
 def load_stopped(name: str) -> Profile | None:
-    """Return the saved profile of a stopped or partly started cluster, or None if there is none."""
     return _load(STOPPED, name)
 
 
 def forget(name: str) -> None:
-    """Delete everything that this user has recorded about a cluster whose data no longer exists."""
     _delete(RUNNING, STOPPED, FOUND, name=name)
     shutil.rmtree(home() / "restarts" / name, ignore_errors=True)
 
@@ -149,12 +139,10 @@ def access_to(ray_address: str, name: str) -> dict[str, Any]:
 
 
 def started_rays() -> list[dict[str, Any]]:
-    """Return the details of each Ray cluster that dynamo_ray started here, running or not."""
     return [profile.ray for profile in _readable() if profile.ray.get("temp_dir")]
 
 
 def _readable(*names: str) -> Iterator[Profile]:
-    """Yield the readable profiles, running or stopped, of the named clusters (default: all)."""
     for kind in (RUNNING, STOPPED):
         for name in names or _names_in(kind):
             with suppress(BadRequestError):
@@ -169,7 +157,6 @@ def remember_found(profile: Profile) -> None:
 
 
 def found_before(name: str, ray_address: str) -> Profile | None:
-    """Return the cached profile of a cluster discovered via Ray at `ray_address`, or None."""
     profile = _found.get(name)
     if profile is None:
         with suppress(BadRequestError):
@@ -177,15 +164,8 @@ def found_before(name: str, ray_address: str) -> Profile | None:
     return profile if profile is not None and profile.ray_address == ray_address else None
 
 
-# ---- stopped clusters
-
-
 def data_dir_of(name: str) -> Path:
-    """Return the data directory that `start` uses for the cluster `name`.
-
-    This is `~/.dynamo_ray/data/NAME` by default. If that holds no cluster, and an earlier start
-    recorded another directory that still holds this cluster, that directory is returned.
-    """
+    """Return the data directory that `start` uses for the cluster `name`."""
     default = home() / "data" / check_name(name)
     if cluster_in(default) is None:
         for profile in _readable(name):
@@ -213,7 +193,6 @@ def check_mounted(name: str, folder: str | os.PathLike[str]) -> None:
 
 
 def mount_missing(name: str) -> str:
-    """Return the mount point of the cluster's data disk if that disk is unmounted, else ""."""
     return "" if is_kept(name) else next((one.mount for one in _on_missing_disks(name)), "")
 
 
@@ -243,7 +222,6 @@ def cluster_in(folder: str | os.PathLike[str]) -> str | None:
 
 
 def known_clusters() -> list[str]:
-    """Return the names of this user's running and stopped clusters on this machine."""
     by_data = [path.parent.name for path in (home() / "data").glob(f"*/{CHARTER_FILE}")]
     kept = {*_names_in(STOPPED), *filter(NAME_PATTERN.fullmatch, by_data)}
     return sorted({*_names_in(RUNNING), *(n for n in kept if is_kept(n) or mount_missing(n))})
@@ -255,15 +233,11 @@ def is_kept(name: str) -> bool:
 
 
 def is_held(folder: str | os.PathLike[str]) -> bool:
-    """Return whether any process has locked a node directory in the cluster directory `folder`."""
     return any(map(_holder, Path(folder).glob("*/LOCK")))
 
 
 def missing(name: str, otherwise: str = "") -> str:
-    """Return an error message that explains why no running cluster called `name` was found.
-
-    `otherwise` replaces the default message for a cluster that is entirely unknown.
-    """
+    """Return an error message that explains why no running cluster called `name` was found."""
     holder = _holder(_lock_path(name), name)
     if holder is not None and not (holder.is_stop and holder.process == str(os.getpid())):
         return f"{holder}; wait for it to finish"
@@ -291,7 +265,6 @@ def nothing_runs() -> str:
 
 
 def similar(name: str, names: list[str]) -> str:
-    """Return a "did you mean ...?" hint with the `names` that resemble `name`, or "" if none do."""
     by_case = {one.lower(): one for one in names}
     # Allow one or two typos, which needs a lower similarity cutoff for short names.
     cutoff = 0.6 if len(name) < 5 else 0.75
@@ -299,12 +272,7 @@ def similar(name: str, names: list[str]) -> str:
     return f"did you mean {' or '.join(map(repr, matches))}?" if matches else ""
 
 
-# ---- locks for starting and stopping
-
-
 class UnderWay(NamedTuple):
-    """A cluster startup or shutdown in progress, with the id of the process that performs it."""
-
     process: str
     name: str
     is_stop: bool
@@ -366,7 +334,6 @@ def stopping(name: str) -> Iterator[None]:
 
 
 def under_way() -> dict[str, UnderWay]:
-    """Return the cluster startups and shutdowns that are in progress, by cluster name."""
     found = {}
     # A lock file contains no name right after it is locked, or if an older release holds it.
     with suppress(OSError):
@@ -378,7 +345,6 @@ def under_way() -> dict[str, UnderWay]:
 
 @contextmanager
 def _naming_holder(file: TextIO, name: str, is_stop: bool = False) -> Iterator[None]:
-    """Write this process's id and the cluster name into the lock file while the block runs."""
     file.truncate(0)
     file.write(f"{os.getpid()} {name}{' stops' if is_stop else ''}")
     file.flush()
@@ -396,7 +362,6 @@ def _is_at(path: Path, file: TextIO) -> bool:
 
 
 def _remove_unlocked() -> None:
-    """Delete the lock files that no process holds."""
     with suppress(OSError):
         for path in (home() / "starting").iterdir():
             with suppress(OSError), path.open() as file:
@@ -425,7 +390,6 @@ def _lock(file: TextIO, wait: bool) -> None:
 
 
 def _holder(path: Path, name: str = "?") -> UnderWay | None:
-    """Return the startup or shutdown that holds the lock file `path`, or None if it is unlocked."""
     with suppress(OSError), path.open() as file:
         try:
             fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
@@ -436,9 +400,6 @@ def _holder(path: Path, name: str = "?") -> UnderWay | None:
 
 def _lock_path(what: str) -> Path:
     return home() / "starting" / sha256(what.encode()).hexdigest()[:32]
-
-
-# ---- files
 
 
 def _without_members(profile: Profile, ray: dict[str, Any]) -> Profile:
@@ -498,10 +459,7 @@ def _delete(*kinds: str, name: str) -> None:
 
 
 def write_private(path: Path, text: str, overwrite: bool = True) -> bool:
-    """Atomically write a file that only its owner can read, creating its directory if needed.
-
-    Returns False, without writing, if the file exists and `overwrite` is False.
-    """
+    """Atomically write a file that only its owner can read, creating its directory if needed."""
     path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
     descriptor, temporary = mkstemp(prefix=f".{path.name}.", dir=path.parent)  # with mode 0600
     try:

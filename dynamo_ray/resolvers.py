@@ -24,7 +24,6 @@ Resolver = Callable[[Sequence[Sibling]], bytes]
 
 
 def resolver_of(given: Any) -> Resolver | None:
-    """Validate and return a `resolver` argument, which must be a callable or None."""
     if given is None:
         return None
     if not callable(given):

@@ -28,15 +28,12 @@ NO_MEMORY = "the machine ran out of memory, and the system killed processes"
 
 
 class Run:
-    """The crash record of a member's current process, from which its startup delay is computed.
-
-    `life` is the Ray actor id, or "" outside Ray. Earlier crashes count only if they had the same
-    id, that is, if Ray restarted the actor.
-    """
+    """The crash record of a member's current process, from which its startup delay is computed."""
 
     def __init__(self, cluster: str, member: str, life: str) -> None:
         self._path = _path(cluster, member)
         before = _read(self._path)
+        # `life` is the Ray actor id, which stays the same when Ray restarts the actor.
         is_restart = bool(life) and before.get("life") == life
         self._killed = _oom_kill_count()
         ended = int(before.get("quick_ends", 0)) + bool(before.get("has_begun", True))
@@ -68,13 +65,11 @@ class Run:
         )
 
     def note(self, problem: str) -> None:
-        """Record the problem that prevents startup. An empty string clears it."""
         if problem != self.problem:
             self.problem = problem
             self._write()
 
     def forget(self) -> None:
-        """Delete the crash record, so that the next process starts without delay."""
         with suppress(OSError):
             self._path.unlink(missing_ok=True)
 

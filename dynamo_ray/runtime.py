@@ -23,7 +23,6 @@ wall_s = time.time
 thread_s = time.thread_time  # processor time of the calling thread
 random_bytes = os.urandom
 process_id = os.getpid
-# Synchronization primitives for threaded code.
 Lock = threading.Lock
 Event = threading.Event
 Answer = Future
@@ -42,7 +41,6 @@ def chance() -> Random:
 
 
 def call_in_loop(work: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop) -> T:
-    """Run a coroutine in the event loop of another thread, and return its result."""
     return asyncio.run_coroutine_threadsafe(work, loop).result()
 
 
@@ -72,7 +70,6 @@ async def _addresses(host: str, port: int) -> list[Any]:
 
 
 async def connect(host: str, port: int) -> socket.socket:
-    """Open a TCP connection to `host`, trying each of its addresses in turn."""
     loop = asyncio.get_running_loop()
     problem = OSError("the host name did not resolve to any IP address")
     for *kind, _, address in await _addresses(host, port):

@@ -1,8 +1,4 @@
-"""AsyncClient, the asyncio client for reading and writing keys. It does not need Ray.
-
-Concurrent operations are combined into multi-key requests (batching.py). The synchronous Client in
-blocking.py has the same methods.
-"""
+"""AsyncClient, the asyncio client for reading and writing keys. It does not need Ray."""
 
 from __future__ import annotations
 
@@ -79,15 +75,12 @@ class AsyncClient:
         self._shared = SharedSession(session)
         self._in_flight = _InFlight()
         self._resolver = resolver
-        # Default options, for calls that specify none.
         self._get_options = self._put_options = BatchOptions(self._shared.traffic.usual_s)
 
     def share(self) -> AsyncClient:
         """Share connections with this event loop's other clients of the cluster. Return self."""
         self._shared = joined(self._shared)
         return self
-
-    # ---- options
 
     def with_options(
         self,
@@ -116,8 +109,6 @@ class AsyncClient:
     def timeout_s(self) -> float:
         """The default time-out of operations, in seconds."""
         return self._get_options.timeout_s
-
-    # ---- one key
 
     async def get(
         self,
@@ -266,8 +257,6 @@ class AsyncClient:
         assert unknown is not None
         raise unknown
 
-    # ---- many keys
-
     async def get_many(
         self,
         keys: Iterable[Key],
@@ -311,8 +300,6 @@ class AsyncClient:
         valid, invalid = valid_items(distinct_keys(keys))
         options = self._options(self._put_options, "w", w, strict, timeout_s)
         return await self._write_many(valid, invalid, contexts, None, options)
-
-    # ---- prefix queries
 
     def keys(
         self,
@@ -389,8 +376,6 @@ class AsyncClient:
 
         return await position.rows(lambda: self.more_keys(position), get)
 
-    # ---- exact keys
-
     @property
     def exact(self) -> AsyncExactKeys:
         """The API for exact keys, which are linearizable and have a separate namespace."""
@@ -399,11 +384,8 @@ class AsyncClient:
     def _prepare_exact(
         self, timeout_s: float | None
     ) -> tuple[SharedSession, _InFlight, BatchOptions]:
-        # Of this client's options, only the time-out applies to exact keys.
         options = self._options(self._get_options, timeout_s=timeout_s)
         return self._shared, self._in_flight, BatchOptions(options.timeout_s)
-
-    # ---- the cluster
 
     async def staleness(self, for_s: float = 5.0) -> Staleness:
         """Measure how likely a read is to miss a recent write, for each choice of R and W.
@@ -444,8 +426,6 @@ class AsyncClient:
     async def __aexit__(self, *_: object) -> None:
         await self.close()
 
-    # ---- sending operations
-
     def _options(
         self,
         usual: BatchOptions,
@@ -454,7 +434,6 @@ class AsyncClient:
         strict: bool | None = None,
         timeout_s: float | None = None,
     ) -> BatchOptions:
-        """Return the default options `usual`, overridden by the other arguments where given."""
         self._check_loop()
         if self._in_flight.closed:
             raise ClosedError("the client is closed; connect again")

@@ -1,13 +1,4 @@
-"""The background thread and event loop that all synchronous clients of a process share.
-
-A calling thread submits a coroutine to the loop and blocks until it finishes. The loop starts when
-the first client is created, and stops when the last one is closed. A forked child starts its own
-loop.
-
-The background thread is stopped just before the interpreter exits. After that, client calls from
-daemon threads block forever, and calls from `__del__` methods or exit handlers run in a temporary
-event loop.
-"""
+"""The background thread and event loop that all synchronous clients of a process share."""
 
 from __future__ import annotations
 
@@ -52,8 +43,6 @@ class User(Protocol):
 
 
 class Call:
-    """A coroutine that runs in the background event loop while another thread waits for it."""
-
     __slots__ = ("_ended", "_work", "task", "user")
 
     def __init__(self, work: Coroutine[Any, Any, Any], user: User | None) -> None:
@@ -63,7 +52,6 @@ class Call:
         self._ended: SimpleQueue[bool] = SimpleQueue()
 
     def begin(self, calls: set[Call]) -> None:
-        """Start the coroutine as a task, unless its client is closed. Runs in the event loop."""
         if self.user is not None and self.user.is_closed:
             calls.discard(self)
             self.refuse()
@@ -77,7 +65,6 @@ class Call:
         self.task.add_done_callback(end)
 
     def refuse(self) -> None:
-        """Abort the call and wake the thread that waits for it. Used if the client is closed."""
         if self.task is None:
             self._work.close()
         self._ended.put(False)
@@ -124,14 +111,12 @@ class Background:
 
     @property
     def is_here(self) -> bool:
-        """True if the current thread is the one that runs this event loop."""
         return threading.current_thread() is self.thread
 
     def run(self, work: Coroutine[Any, Any, Any], user: User) -> Any:
         """Run a coroutine in the background event loop, and block until it returns a result.
 
-        If the wait is interrupted, for example by Ctrl-C, the coroutine is cancelled. Raises
-        ClosedError if `user`, the calling client, is closed.
+        Raises ClosedError if `user`, the calling client, is closed.
         """
         call = self.begin(work, user)
         try:
@@ -142,7 +127,6 @@ class Background:
         return call.result()
 
     def begin(self, work: Coroutine[Any, Any, Any], user: User | None = None) -> Call:
-        """Submit a coroutine to the background loop, and return a Call that can be waited on."""
         call = Call(work, user)
         self._calls.add(call)
         if not self.soon(call.begin, self._calls) or self._is_over:
@@ -151,7 +135,6 @@ class Background:
         return call
 
     def soon(self, act: Callable[..., Any], *args: Any) -> bool:
-        """Schedule `act(*args)` in the event loop. Return False if the loop is closed."""
         try:
             self.loop.call_soon_threadsafe(act, *args)
         except RuntimeError:
@@ -163,7 +146,6 @@ class Background:
         return [one.task for one in tuple(self._calls) if one.user is user and one.task is not None]
 
     def leave(self, user: User) -> None:
-        """Unregister a client, and stop the event loop if no client is left. Runs in the loop."""
         self.users.discard(user)
         if self.users or self.is_ending:
             return
@@ -194,8 +176,6 @@ class Background:
 
 
 class _Process:
-    """The background event loops of this process: the active one and any still shutting down."""
-
     def __init__(self) -> None:
         self.shared: dict[str, Background] = {}
         self.loops: set[Background] = set()
@@ -206,7 +186,6 @@ _here = _Process()
 
 
 def enter(user: User) -> Background:
-    """Register a client and return the process's background loop, starting it if necessary."""
     while True:
         here = _here
         background = here.shared.get(SHARED)
@@ -233,7 +212,6 @@ def is_over() -> bool:
 
 
 def run_alone(work: Coroutine[Any, Any, Any]) -> Any:
-    """Run a coroutine in a temporary event loop, for calls made while the program exits."""
     loop = uvloop.new_event_loop()
     try:
         return loop.run_until_complete(work)

@@ -1,13 +1,4 @@
-"""Combine concurrent single-key operations into multi-key requests.
-
-If nothing is in flight, an operation is sent immediately, so an idle client adds no delay.
-Otherwise, operations share a request if they have the same options and are submitted in the same
-iteration of the event loop.
-
-When too many requests are in flight (MOST_IN_FLIGHT, or the congestion window is full), operations
-wait in a queue and are sent together once a reply arrives. An operation that times out in the queue
-fails without being applied.
-"""
+"""Combine concurrent single-key operations into multi-key requests."""
 
 from __future__ import annotations
 
@@ -27,7 +18,6 @@ MOST_ROWS = 1000
 HELD_S = 0.05  # a timer that fires this late indicates that the event loop was blocked
 READING_S = 0.5
 
-# The operations of one request, stored column by column.
 Columns = tuple[Sequence[Any], ...]
 Rows = Sequence[tuple[Any, ...]]
 # Called with a reply and a flag `is_last`, which is False while overloaded keys are being retried.
@@ -37,13 +27,10 @@ Awaits = Callable[[int], bool]
 
 
 class BatchOptions(NamedTuple):
-    """The options that operations must share to be sent in one request."""
-
     timeout_s: float
     request: RequestOptions = NO_OPTIONS
 
     def again(self) -> BatchOptions:
-        """Return a copy of these options that marks a write as a retry of an earlier attempt."""
         return self._replace(request=self.request._replace(again=True))
 
 
@@ -68,22 +55,14 @@ class BatchSender(Protocol):
         awaits: Awaits,
         weight: int,
     ) -> None:
-        """Send the operations in `columns` as one request, and pass the reply to `on_answer`.
+        """Send the operations in `columns` as one request, and pass the reply to `on_answer`."""
 
-        `since` is the time at which the oldest of them was submitted.
-        """
+    def hold(self, rows: Rows) -> None: ...
 
-    def hold(self, rows: Rows) -> None:
-        """Add the size of these operations to the memory that the client's queues use."""
-
-    def let_go(self, rows: Rows) -> None:
-        """Subtract the size of these operations from the memory that the client's queues use."""
+    def let_go(self, rows: Rows) -> None: ...
 
     def unsent(self, since: float) -> Refused:
-        """Return the error reply for operations that timed out in the queue, without being sent.
-
-        `since` is the time at which the oldest of them was submitted.
-        """
+        """Return the error reply for operations that timed out in the queue, without being sent."""
 
     def left_s(self, since: float, timeout_s: float) -> float:
         """Return the seconds that an operation submitted at `since` has left if it is sent now."""
@@ -183,7 +162,6 @@ class Batch:
             self._sender.hold([row for row, *_ in islice(reversed(self._waiting), new)])
 
     def _first_batch(self) -> Sequence[_Waiting]:
-        """Return the next batch: the oldest queued operations that have similar deadlines."""
         waiting, timeout_s = self._waiting, self._options.timeout_s
         while waiting and waiting[0][1].done():
             self._take(1)
@@ -201,7 +179,6 @@ class Batch:
         self._timer = self._loop.call_at(due, self._expire, due)
 
     def _expire(self, due: float, held_s: float = HELD_S) -> None:
-        """Fail the queued operations that have timed out, and set a timer for the next deadline."""
         waiting, now, late = self._waiting, self._loop.time(), 0
         if now > due + held_s:
             # The event loop was blocked. Wait briefly, because unread replies may free capacity.

@@ -1,9 +1,4 @@
-"""Client, the synchronous counterpart of AsyncClient.
-
-Each Client wraps an AsyncClient that runs in a shared background thread (background.py). It can
-therefore be used from many threads, inside a running event loop, and after a fork. Concurrent
-operations on the same cluster are batched into shared requests.
-"""
+"""Client, the synchronous counterpart of AsyncClient."""
 
 from __future__ import annotations
 
@@ -44,8 +39,6 @@ Operation = Callable[[AsyncClient], Coroutine[Any, Any, Any]]
 
 
 class _InnerClient:
-    """Owns the AsyncClient that serves a synchronous Client in the background event loop."""
-
     def __init__(self, opener: Opener) -> None:
         self.client: AsyncClient | None = None  # None until connected
         self.is_closed = False
@@ -54,17 +47,13 @@ class _InnerClient:
         self.background = enter(self)
 
     def run(self, work: Coroutine[Any, Any, Any]) -> Any:
-        """Run a coroutine in the background event loop, and block until it returns a result."""
         if self.background.is_here:
             work.close()
             raise RuntimeError(OWN_THREAD)
         return self.background.run(work, self)
 
     async def connected(self, operation: Operation, limit_s: float | None) -> Any:
-        """Wait up to `limit_s` seconds for the client to connect, then run `operation` on it.
-
-        Concurrent callers share one connection attempt.
-        """
+        """Wait up to `limit_s` seconds for the client to connect, then run `operation` on it."""
         if self._opening is None:
             self._opening = asyncio.get_running_loop().create_task(self._open())
         try:
@@ -110,14 +99,9 @@ class _InnerClient:
 
 
 class _Shared:
-    """The connection state that a Client shares with its `with_options` copies.
-
-    The connections are closed once all of those clients are garbage collected. `held` maps each
-    process id to that process's inner client, because a forked child needs its own connections.
-    """
-
+    # Shared by a Client and its `with_options` copies; closed once all are garbage collected.
     def __init__(self) -> None:
-        self.held: dict[int, _InnerClient] = {}
+        self.held: dict[int, _InnerClient] = {}  # by process id: a forked child needs its own
         self.is_closed = False
         weakref.finalize(self, _abandon, self.held).atexit = False
 
@@ -145,8 +129,6 @@ class Client(BlockingMethods):
         self._shared = _Shared()
         if not lazily and not is_over():
             self._connect()
-
-    # ---- operations
 
     @like(AsyncClient.get)
     def get(self, key: Key, **options: Any) -> Any:
@@ -301,8 +283,6 @@ class Client(BlockingMethods):
         function, args = self._restore
         return _restored, (function, args, self._options)
 
-    # ---- the inner client
-
     def _run(self, operation: Operation, timeout_s: float | None = None) -> Any:
         if is_over():
             return run_alone(self._once(operation))
@@ -313,7 +293,6 @@ class Client(BlockingMethods):
         return inner.run(inner.connected(partial(self._with_options, operation=operation), limit_s))
 
     def _limit_s(self, timeout_s: float | None) -> float | None:
-        """Return the seconds that a call may wait to connect, or None for the default limit."""
         if timeout_s is None:
             timeout_s = self._options.get("timeout_s")
         if timeout_s is None:  # after a fork, take it from the parent's client

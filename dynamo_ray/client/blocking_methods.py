@@ -1,7 +1,4 @@
-"""The base class and decorators for synchronous wrappers of the asynchronous clients.
-
-The decorators copy an async method's signature and docstring, so these are written only once.
-"""
+"""The base class and decorators for synchronous wrappers of the asynchronous clients."""
 
 from __future__ import annotations
 
@@ -42,7 +39,6 @@ class BlockingMethods:
     def _run(
         self, operation: Callable[[Any], Coroutine[Any, Any, Any]], timeout_s: float | None = None
     ) -> Any:
-        """Call `operation` with the asynchronous client, and return the coroutine's result."""
         raise NotImplementedError
 
     def _call(self, name: str, *args: Any, **options: Any) -> Any:

@@ -1,8 +1,6 @@
 """Bulk writes: store a stream of items using concurrent requests and bounded memory.
 
-Items with the same key are written in order. Temporary failures, such as overload or nodes that are
-down or full, are retried for RETRY_FOR_S seconds. If no write succeeds for that long, the bulk
-write is aborted.
+Items with the same key are written in order.
 """
 
 from __future__ import annotations
@@ -33,15 +31,12 @@ REFUSALS_KEPT = 1000
 
 
 class Item(NamedTuple):
-    """A key and value to write. If `beside` is True, the value is added as a sibling.
-
-    `expiry_ms` is the expiry time in ms since 1970, or 0 for none. Only exact keys use it.
-    """
+    """A key and value to write. If `beside` is True, the value is added as a sibling."""
 
     key: bytes
     value: bytes
     beside: bool = False
-    expiry_ms: int = 0
+    expiry_ms: int = 0  # ms since 1970, or 0 for no expiry
 
 
 class Refusal(NamedTuple):
@@ -239,10 +234,6 @@ class _BulkWrite:
             self._on_progress(self._tally)
 
     def _advance(self, count: int) -> None:
-        """Record that a resumed run can skip the first `count` input items.
-
-        The count is capped so that no item that failed with a temporary error is skipped.
-        """
         self._tally.passed = count if self._resume_at is None else min(count, self._resume_at)
 
     async def _write(
@@ -299,10 +290,7 @@ class _BulkWrite:
         return not is_load and len(self._retries) < RETRIES_AT_ONCE
 
     def _fail(self, key: bytes, error: DynamoError, before: int) -> None:
-        """Record that the write of `key` failed. `before` input items precede the key's batch.
-
-        If the error is temporary, a resumed run must start at that batch or earlier.
-        """
+        """Record that the write of `key` failed. `before` input items precede the key's batch."""
         self._tally.fail(key, error)
         if _is_temporary(error):
             self._tally.left += 1

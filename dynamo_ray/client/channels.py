@@ -1,10 +1,4 @@
-"""A client's channels to the coordinators, and load balancing between them.
-
-A channel is opened for each coordinator in the view. When a coordinator leaves, its channel gets no
-new requests and is closed once its outstanding requests are answered. Of two healthy coordinators,
-the less loaded one is tried first (core/membership/pool.py). A coordinator is tried last if it is
-unresponsive, or has just refused a request or lost its connection.
-"""
+"""A client's channels to the coordinators, and load balancing between them."""
 
 from __future__ import annotations
 
@@ -43,8 +37,6 @@ async def answer_of(
 
 
 class Here(Protocol):
-    """The interface for calling a coordinator in the same process directly, without a channel."""
-
     def ask(self, message: Any, timeout_s: float, answer: Callable[[Any], None]) -> None: ...
 
 
@@ -52,11 +44,6 @@ Opens = Callable[[MemberRecord], Channel]
 
 
 class Channels:
-    """A client's channels to the coordinators, keyed by coordinator name.
-
-    `opens`, if given, is called to open a channel to each coordinator that joins later.
-    """
-
     def __init__(self, first: dict[str, Channel], opens: Opens | None, turn: int) -> None:
         self._open = dict(first)
         self._opens = opens
@@ -93,17 +80,13 @@ class Channels:
             self._close_if_idle(channel)
 
     def first(self) -> Channel | None:
-        """Return the channel that the fast path should use for the next request.
-
-        Returns None if no channel is connected, or if any coordinator is marked as unhealthy.
-        """
+        """Return the channel that the fast path should use for the next request."""
         channels = [channel for channel in self._open.values() if channel.connected]
         if self._unhealthy or not channels:
             return None
         return self._by_load(channels, self._turn + 1)[0]
 
     def pass_turn(self) -> None:
-        """Advance the round-robin position, so that requests rotate among coordinators."""
         self._turn += 1
 
     def ordered(self) -> list[Channel]:
@@ -126,7 +109,6 @@ class Channels:
         return [channels[index] for index in order]
 
     def begun(self, channel: Channel, work: int) -> None:
-        """Record that a request with `work` keys was sent on `channel`, for load balancing."""
         self._outstanding[channel] = self._outstanding.get(channel, 0) + work
 
     def ended(self, channel: Channel, work: int) -> None:

@@ -1,10 +1,6 @@
 """The asyncio API for exact (linearizable) keys, available as `AsyncClient.exact`.
 
-    found = await client.exact.get("job:7")
-    await client.exact.put("job:7", b"worker-3", if_version=found.version)
-
-Each write has a unique id, so it is applied at most once even if it is resent. The synchronous API
-is in blocking_exact.py.
+Each write has a unique id, so it is applied at most once even if it is resent.
 """
 
 from __future__ import annotations
@@ -64,8 +60,6 @@ Prepare = Callable[[float | None], tuple[SharedSession, Any, BatchOptions]]
 
 # None is not the default, so that passing None by mistake cannot disable the condition.
 class _Any:
-    """The type of the sentinel that means "any version", the default for `if_version`."""
-
     def __repr__(self) -> str:
         return "any"
 
@@ -369,11 +363,7 @@ class AsyncExactKeys:
     async def _write(
         self, row: tuple[Any, ...], timeout_s: float | None, is_repeated: bool = False
     ) -> Ended:
-        """Send one write to an exact key, and return its outcome.
-
-        If the owners reject the operation id as too old, the write is retried with a new id. If it
-        times out and `is_repeated` is True, it is resent with the same id.
-        """
+        """Send one write to an exact key, and return its outcome."""
         shared, in_flight, options = self._prepare(timeout_s)
         writes = shared.exact_writes
         # Batch puts that keep their expiry separately, because older releases reject any request
@@ -425,7 +415,6 @@ class AsyncExactKeys:
         raise unknown
 
     async def _write_many(self, writes: Writes, timeout_s: float | None) -> list[Any]:
-        """Send many writes and return a list with the result or error of each."""
         shared, in_flight, options = self._prepare(timeout_s)
         kind, keys, values, conditions, ttl_ms = writes
         encoded_keys = keys_bytes(keys)
@@ -499,7 +488,6 @@ def error_of_end(ended: Ended, condition: int | None, key: Key) -> DynamoError |
 
 
 def done_of(ended: Ended, row: tuple[Any, ...]) -> Ended:
-    """Return the outcome of a write if it was applied; otherwise raise the matching error."""
     error = error_of_end(ended, row[3], row[0])
     if error is not None:
         raise error

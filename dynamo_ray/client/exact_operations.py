@@ -1,8 +1,4 @@
-"""Build requests and parse replies for operations on exact keys.
-
-Batching and flow control work as for ordinary keys (operations.py). The result of each operation is
-an `Ended` tuple or a DynamoError.
-"""
+"""Build requests and parse replies for operations on exact keys."""
 
 from __future__ import annotations
 
@@ -28,9 +24,7 @@ KEYS_A_REQUEST = 250
 
 
 class Ended(NamedTuple):
-    """The result of an exact-key operation: status code, version, value and remaining TTL."""
-
-    end: int
+    end: int  # the status code
     version: int
     value: bytes | None
     left_ms: int
@@ -41,8 +35,6 @@ class ForgottenError(OperationTimeoutError):
 
 
 class ExactGets(GetOperations):
-    """Sends reads of exact keys. Each row is a tuple that contains only the key."""
-
     key_weight = AS_MANY * KEY_WEIGHT
     answer = ExactDone
 
@@ -107,7 +99,6 @@ class ExactWrites(OperationKind):
         return _ended(reply)
 
     def error_of(self, failure: Failure) -> DynamoError:
-        """Convert the failure of one write to the exception that its caller receives."""
         if failure.code == Code.UNKNOWN:
             return OperationTimeoutError(
                 failure.required, failure.received, True, failure.text, MAYBE_DONE

@@ -1,9 +1,5 @@
 """Build requests for client operations, and convert the replies into results.
 
-Each operation is a tuple, called a row. Single-key calls are combined into batches (batching.py),
-and multi-key calls are split into requests of limited size. All requests then pass through the flow
-control in traffic.py.
-
 The result of a put is its new context. The result of a get is a tuple: the key's encoded state, the
 first bytes of its context, and whether the read was degraded (answered partly by stand-ins). The
 result of a failed operation is a DynamoError.
@@ -83,15 +79,11 @@ class OperationKind(ABC):
         self._batches: dict[tuple[Hashable, BatchOptions], Batch] = {}
 
     @abstractmethod
-    def message(self, columns: Columns, options: BatchOptions) -> Any:
-        """Build the request message for these rows."""
+    def message(self, columns: Columns, options: BatchOptions) -> Any: ...
 
     @abstractmethod
     def results(self, reply: Any) -> list[Any]:
-        """Return a list with one result per operation in `reply`.
-
-        The entries of failed operations are placeholders, which the caller replaces with errors.
-        """
+        """Return a list with one result per operation in `reply`."""
 
     @abstractmethod
     def weight(self, columns: Columns) -> int:
@@ -177,7 +169,6 @@ class OperationKind(ABC):
         future: asyncio.Future[Any],
         sent_at: float,
     ) -> Request:
-        """Continue on the slow path an operation that the fast path has sent but cannot finish."""
         columns = tuple(zip(row))
         settle = partial(settle_one, self._settle, future)
         return self._traffic.resume(
@@ -225,7 +216,6 @@ class OperationKind(ABC):
     async def many(
         self, columns: Columns, options: BatchOptions, since: float | None = None
     ) -> list[Any]:
-        """Send the rows of a multi-key call in pipelined requests; return a result per row."""
         since = self._traffic.loop.time() if since is None else since
         if refused := self._refused(columns):
             rest = [at for at in range(len(columns[0])) if at not in refused]
@@ -326,11 +316,6 @@ def settle_one(
 
 
 class _Part:
-    """One of the requests into which a multi-key call is split.
-
-    Its time-out is counted from the event loop time `since`.
-    """
-
     def __init__(
         self, kind: OperationKind, columns: Columns, options: BatchOptions, since: float
     ) -> None:
@@ -361,7 +346,6 @@ class _Part:
         return self._kind.ends_at(self._since, self._options.timeout_s)
 
     def send(self) -> None:
-        """Send the request now, unless it has timed out or its caller was cancelled."""
         self._is_sent.set()
         if self.results.done():
             return
@@ -403,8 +387,6 @@ class PutOperations(OperationKind):
 
 
 class GetOperations(OperationKind):
-    """Sends reads of ordinary keys. Each row is a tuple that contains only the key."""
-
     is_write = False
     answer: type = GetDone
 
@@ -424,7 +406,6 @@ class GetOperations(OperationKind):
         awaits: Awaits,
         weight: int = 0,
     ) -> None:
-        """Send a batch of reads. A key that occurs several times is fetched only once."""
         (requested,) = columns
         if len(requested) == 1 or len(set(requested)) == len(requested):
             super().send(columns, options, since, on_answer, awaits, weight)
@@ -476,7 +457,6 @@ class GetOperations(OperationKind):
     async def many(
         self, columns: Columns, options: BatchOptions, since: float | None = None
     ) -> list[Any]:
-        """Read many keys. If a reply is too large, retry its keys in two smaller requests."""
         since = self._traffic.loop.time() if since is None else since
         (keys,) = columns
         most = min(len(keys), self.most_keys, KEYS_A_REQUEST)
@@ -495,10 +475,7 @@ class GetOperations(OperationKind):
 
 
 def _spread(reply: Any, places: Sequence[int]) -> Any:
-    """Expand the reply to a read whose duplicate keys were removed before it was sent.
-
-    In the returned reply, entry i is entry `places[i]` of `reply`.
-    """
+    """Expand the reply to a read whose duplicate keys were removed before it was sent."""
     if isinstance(reply, Refused):
         return reply
     failed = {failure.index: failure for failure in reply.failures}

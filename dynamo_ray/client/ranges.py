@@ -1,7 +1,6 @@
 """Prefix queries: the paging and the iterators behind a client's `keys` and `scan`.
 
-Keys are fetched from a coordinator one page at a time. `scan` then reads their values with
-multi-key gets. Queries are read-only, so an unanswered request is retried at any coordinator.
+Queries are read-only, so an unanswered request is retried at any coordinator.
 """
 
 from __future__ import annotations
@@ -56,8 +55,6 @@ class Terms(ExactTerms, total=False):
 
 
 class Position:
-    """The cursor of a prefix query: its options and how far it has progressed."""
-
     def __init__(
         self,
         prefix: Key,
@@ -81,7 +78,6 @@ class Position:
         self._is_last = False
 
     async def keys(self, session: Session, r: int, timeout_s: float, exact: bool) -> list[bytes]:
-        """Fetch the next page of keys. Return an empty list when there are no more."""
         wanted = most = KEYS_A_PAGE if self._left is None else min(self._left, KEYS_A_PAGE)
         while not self._is_last and wanted:
             request = ClientRange(self._prefix, self._after, most, r, exact)
@@ -100,10 +96,7 @@ class Position:
     async def rows(
         self, next_keys: Callable[[], Awaitable[list[bytes]]], get_many: GetMany
     ) -> list[tuple[bytes, Any]]:
-        """Fetch the next (key, read result) pairs. Return an empty list when there are no more.
-
-        Keys deleted since they were listed are skipped. After an error, the next call retries.
-        """
+        """Fetch the next (key, read result) pairs. Return an empty list when there are no more."""
         while True:
             self._keys = self._keys or await next_keys()
             if not self._keys:
@@ -132,18 +125,13 @@ More = Callable[[Position], Coroutine[Any, Any, list[T]]]
 
 
 class Rows(Generic[T]):
-    """A buffer of prefetched results of a prefix query, shared by several tasks or threads."""
-
     def __init__(self, position: Position) -> None:
         self.position = position
         self.read: deque[T] = deque()
         self._reading: asyncio.Task[bool] | None = None
 
     async def read_on(self, more: More[T]) -> bool:
-        """Fetch the next page into the buffer by calling `more`. Return False if there is none.
-
-        Concurrent callers share one fetch, which continues even if a caller is cancelled.
-        """
+        """Fetch the next page into the buffer by calling `more`. Return False if there is none."""
         loop = asyncio.get_running_loop()
         if self._reading is None or self._reading.get_loop() is not loop:  # e.g. after a fork
             self._reading = loop.create_task(self._read_page(more))
@@ -250,7 +238,6 @@ def _incompleteness(page: RangeDone) -> tuple[int, int, int]:
 async def _ask(
     session: Session, channel: Channel, request: ClientRange, left_s: float
 ) -> RangeDone | Refused | None:
-    """Request a page from one coordinator. Return its reply, or None if it does not respond."""
     loop = asyncio.get_running_loop()
     ended: asyncio.Future[Any] = loop.create_future()
 

@@ -73,7 +73,6 @@ def error_of_key(
 def error_of_request(
     refused: Refused, is_write: bool, required: int, retry_after_s: float = RETRY_AFTER_S
 ) -> DynamoError:
-    """Return the exception for a request that failed as a whole, rather than key by key."""
     if refused.code in _OF_ANY_REQUEST:
         failure = Failure(0, refused.code, required, 0, refused.text)
         return error_of_key(failure, is_write, Limits(), retry_after_s)

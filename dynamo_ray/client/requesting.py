@@ -1,11 +1,4 @@
-"""Send a client request to a coordinator, and fail over to another one if necessary.
-
-If a reply is slow, the coordinator is pinged, to tell a busy coordinator from a frozen or
-unreachable one. core/client/attempts.py decides when and where to resend.
-
-While the program blocks its event loop, replies arrive but are not read. If a request's deadline
-passes meanwhile, its time-out is deferred until the loop has had a chance to read them.
-"""
+"""Send a client request to a coordinator, and fail over to another one if necessary."""
 
 from __future__ import annotations
 
@@ -33,26 +26,20 @@ class Pool(Protocol):
     @property
     def channels(self) -> Channels: ...
 
-    def ordered(self) -> list[Channel]:
-        """Return the coordinators in the order in which to try them."""
+    def ordered(self) -> list[Channel]: ...
 
-    def mark_silent(self, channel: Channel, is_alive: Callable[[], bool]) -> None:
-        """Mark a coordinator as unresponsive until `is_alive` returns True."""
+    def mark_silent(self, channel: Channel, is_alive: Callable[[], bool]) -> None: ...
 
-    def mark_failed(self, channel: Channel) -> None:
-        """Record that a coordinator rejected a request outright or lost its connection."""
+    def mark_failed(self, channel: Channel) -> None: ...
 
-    def begun(self) -> None:
-        """Increment the count of requests in flight."""
+    def begun(self) -> None: ...
 
-    def ended(self) -> None:
-        """Decrement the count of requests in flight."""
+    def ended(self) -> None: ...
 
 
 def ask_here(
     pool: Pool, here: Here, message: Any, timeout_s: float, on_answer: Callable[[Any], None]
 ) -> None:
-    """Send a request to the in-process coordinator, retrying after a temporary failure."""
     ends_at = asyncio.get_running_loop().time() + timeout_s
 
     def answered(reply: Any) -> None:
@@ -135,7 +122,6 @@ class Request:
                 self._send(effect)
 
     def _check_alive(self) -> None:
-        """Ping the current coordinator, because its reply is slow."""
         if self._current is None:
             self._set_timer(self._check_alive)
         else:
@@ -160,7 +146,6 @@ class Request:
             self._timer = loop.call_later(left_s, self._on_deadline)
 
     def _send(self, effect: Attempt) -> None:
-        """Send one attempt to a coordinator, unless the request is answered or timed out."""
         if self._attempts.answered:
             return
         left_s = self._ends_at - GRACE_S - asyncio.get_running_loop().time()
@@ -178,7 +163,6 @@ class Request:
         )
 
     def on_reply(self, channel: Channel, kind: int, fields: list[Any], request: Any = None) -> None:
-        """Handle a coordinator's reply. `request` is the message that was sent to it."""
         self._pool.channels.ended(channel, self._work)
         try:
             message = from_fields(kind, fields)
@@ -217,7 +201,6 @@ class Request:
             self._perform(self._attempts.on_failure(failure.maybe_received))
 
     def _on_deadline(self, due: float | None = None, held_s: float = HELD_S) -> None:
-        """Time out the request. If the event loop was blocked, allow time to read replies first."""
         loop = asyncio.get_running_loop()
         now = loop.time()
         if now > (due or self._ends_at) + held_s:

@@ -181,7 +181,6 @@ class Found(Kept):
 
 
 def value_to_update(found: Found, resolver: Resolver | None) -> bytes | None:
-    """Return the value to pass to the callback of `update`, merging siblings with `resolver`."""
     value = found.resolved(resolver)
     return resolved_bytes(value) if found.found else None
 

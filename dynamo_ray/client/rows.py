@@ -32,7 +32,6 @@ Checked = tuple[Mapping[Key, bytes | None], dict[Any, DynamoError]]
 # through client, coordinator and nodes without blocking any event loop for much over a millisecond,
 # and large enough to amortize the fixed cost of a request.
 KEYS_A_REQUEST = 1000
-# The maximum number of single-key operations in one batch.
 KEYS_A_BATCH = 1000
 # A member handles a message of this size in two or three milliseconds.
 BYTES_A_REQUEST = 1024 * 1024
@@ -140,10 +139,7 @@ def size_of(columns: Columns) -> int:
 def rows_that_fit(
     columns: Columns, start: int = 0, keys: int = KEYS_A_BATCH, most: int = BYTES_A_REQUEST
 ) -> int:
-    """Return how many operations, from index `start` on, fit in one request (at least one).
-
-    A request holds at most `keys` operations, and at most `most` bytes of keys and values.
-    """
+    """Return how many operations, from index `start` on, fit in one request (at least one)."""
     some = rows_from(columns, start, keys)
     if size_of(some) <= most:
         return len(some[0])
@@ -154,7 +150,6 @@ def rows_that_fit(
 
 
 def distinct_keys(keys: Iterable[Key]) -> dict[Key, None]:
-    """Remove duplicate keys, preserving order. Return them as a dict whose values are None."""
     if isinstance(keys, str | bytes) or not isinstance(keys, Iterable):
         raise WrongTypeError(f"keys must be an iterable of keys, not {type(keys).__name__}")
     key_list = list(keys)
@@ -165,26 +160,18 @@ def distinct_keys(keys: Iterable[Key]) -> dict[Key, None]:
 
 
 def read_keys(keys: Iterable[Key]) -> Iterable[Key]:
-    """Copy `keys` into a list, so that a generator is consumed in the caller's thread.
-
-    In the background event loop, a slow generator would delay all clients, and a generator that
-    calls a client would deadlock.
-    """
+    # In the background loop, a generator could delay all clients, or deadlock by calling one.
     if isinstance(keys, str | bytes) or not isinstance(keys, Iterable):
         return keys  # `distinct_keys` will raise the error
     return list(keys)
 
 
 def read_mapping(given: Mapping[Key, T] | None) -> Mapping[Key, T] | None:
-    """Convert a mapping to a plain dict. Return any other value unchanged."""
     return dict(given) if isinstance(given, Mapping) and type(given) is not dict else given
 
 
 def items_of(items: Mapping[Key, Any], caller: str = "put_many") -> Mapping[Key, Any]:
-    """Return `items` as a dict, or raise WrongTypeError if it is not a mapping.
-
-    `caller` is the name of the client method, for the error message.
-    """
+    """Return `items` as a dict, or raise WrongTypeError if it is not a mapping."""
     if not hasattr(items, "items"):
         raise WrongTypeError(
             f"{caller} needs a dict of keys and values, not {type(items).__name__};"
@@ -209,7 +196,6 @@ def valid_items(items: Mapping[Any, Any]) -> Checked:
 
 
 def valid_puts(items: Mapping[Key, Any]) -> Checked:
-    """Validate the items of `put_many`, rejecting None. Return (valid items, errors by key)."""
     items = items_of(items)
     invalid: dict[Any, DynamoError] = {}
     if NoneType in types_of(items.values()):
@@ -221,11 +207,7 @@ def valid_puts(items: Mapping[Key, Any]) -> Checked:
 
 
 def check_change(change: Any, seen: str) -> None:
-    """Raise WrongTypeError unless `change`, the callback of `update`, is a synchronous function.
-
-    For an async function, the message advises a get followed by a put. `seen` names what to pass to
-    that put: "found.context" or "found.version".
-    """
+    """Raise WrongTypeError unless `change`, the callback of `update`, is a synchronous function."""
     if not callable(change):
         raise WrongTypeError(
             f"update needs a function that maps the old value to the new one,"
@@ -270,7 +252,6 @@ def timeout_of(timeout_s: float, name: str = "timeout_s") -> float:
 
 
 def ttl_ms_of(ttl_s: float | None) -> int:
-    """Validate a `ttl_s` argument and convert it to milliseconds. None (no expiry) becomes 0."""
     if ttl_s is None:
         return 0
     ttl_ms = seconds_of("ttl_s", ttl_s) * 1000
@@ -284,10 +265,7 @@ def ttl_ms_of(ttl_s: float | None) -> int:
 
 
 def int_of(what: str, given: Any) -> int:
-    """Convert the argument `given` to an int, or raise WrongTypeError.
-
-    `what` begins the error message, for example "limit must be an integer".
-    """
+    """Convert the argument `given` to an int, or raise WrongTypeError."""
     if not isinstance(given, bool) and hasattr(given, "__index__"):
         try:
             return index(given)
@@ -312,8 +290,7 @@ def seconds_of(name: str, given: Any) -> float:
 def by_known_key(name: str, given: Mapping[Key, T] | None, keys: Iterable[Key]) -> Mapping[Key, T]:
     """Validate and return a dict argument that has an entry per key, such as `contexts`.
 
-    Returns an empty dict for None. Raises BadRequestError if the dict has a key that is not in
-    `keys`.
+    Raises BadRequestError if the dict has a key that is not in `keys`.
     """
     # A mistyped key must not be ignored: the key that was meant would be written without its
     # context or condition, and so be overwritten unconditionally.

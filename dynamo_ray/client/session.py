@@ -1,9 +1,4 @@
-"""A client's session: coordinator discovery, connections and failover within one event loop.
-
-The session fetches the coordinators' addresses from any member and keeps a channel to each
-(channels.py). If a coordinator fails, its requests are resent to another one with the same put ids
-(core/client/attempts.py).
-"""
+"""A client's session: coordinator discovery, connections and failover within one event loop."""
 
 from __future__ import annotations
 
@@ -45,8 +40,6 @@ _log = logging.getLogger("dynamo_ray.client")
 
 
 class Session:
-    """Discovers a cluster's coordinators and sends requests to them. Bound to one event loop."""
-
     def __init__(
         self,
         seeds: Sequence[tuple[str, int]],
@@ -58,7 +51,6 @@ class Session:
     ) -> None:
         """Create a session that uses the given `channels`, or else connects to `seeds` over TCP.
 
-        - `seeds`: the (host, port) addresses of some members.
         - `opens`: a function that opens a channel to a coordinator that joins later.
         - `find`: a function that looks up the cluster's current addresses. It is called when no
           known member answers.
@@ -101,18 +93,11 @@ class Session:
 
     @property
     def cluster_key(self) -> Hashable:
-        """A hashable value that is equal for two sessions if one can replace the other.
-
-        It consists of the cluster id, the credentials and the types of the channels.
-        """
+        """A hashable value that is equal for two sessions if one can replace the other."""
         transports = frozenset(type(channel) for channel in self._channels.values())
         return self._cluster_id, self._credentials, transports
 
     def adopt(self, other: Session) -> None:
-        """Copy the ways to reach the cluster from `other`, a session that this one replaces.
-
-        These are its seed addresses, and its function for looking up current addresses.
-        """
         self._seeds = list(dict.fromkeys([*self._seeds, *other._seeds]))
         self._find = self._find or other._find
 
@@ -180,7 +165,6 @@ class Session:
                 await asyncio.wait_for(self._idle.wait(), timeout_s)
 
     def ask(self, message: Any, timeout_s: float, on_answer: Callable[[Any], None]) -> None:
-        """Send a request to a coordinator. Call `on_answer` once, with the reply or a refusal."""
         here = self._channels.here
         if here is None:
             Request(self, message, timeout_s, on_answer)
@@ -188,7 +172,6 @@ class Session:
             ask_here(self, here, message, timeout_s, on_answer)
 
     async def request(self, kind: int, fields: Sequence[Any], timeout_s: float) -> list[Any]:
-        """Send an administrative request to each coordinator in turn; return the first reply."""
         for channel in self.ordered():
             answer = await answer_of(channel, kind, fields, timeout_s)
             if answer is not None:
@@ -227,7 +210,6 @@ class Session:
         )
 
     async def _refresh_often(self) -> None:
-        """Refresh the view periodically, and promptly after a connection is lost."""
         # Start with a short interval, because the first member to answer may not yet know all
         # members of a new cluster.
         pause_s = SEARCH_S
@@ -247,7 +229,6 @@ class Session:
                 self._try_nodes()
 
     def _try_nodes(self) -> None:
-        """Connect to the seeds and storage nodes, and look up the cluster's current addresses."""
         nodes = [(record.host, record.port) for record in self.view.nodes().values()]
         self._try([*self._seeds, *nodes])
         now = asyncio.get_running_loop().time()
@@ -256,7 +237,6 @@ class Session:
             self._finding = asyncio.get_running_loop().create_task(self._look_up(self._find))
 
     async def _look_up(self, find: Find) -> None:
-        """Connect to the addresses that `find` returns, and set the time of the next lookup."""
         try:
             self._try(await find())
         except Exception as error:
@@ -294,7 +274,6 @@ class Session:
         self._seed_peers = [peer for peer in self._seed_peers if not peer.closed]
 
     async def _refresh(self) -> bool:
-        """Request the view from members until one answers; return False if none does."""
         channels = self._channels
         for one in sorted([*channels.values(), *self._seed_peers], key=channels.is_unhealthy):
             if not one.connected and not (isinstance(one, Peer) and await one.wait_connected(0.02)):
@@ -340,12 +319,10 @@ class Session:
         self.on_lost()
 
     def mark_silent(self, channel: Channel, is_alive: Callable[[], bool]) -> None:
-        """Try this coordinator last until `is_alive()` is True, and trigger a view refresh."""
         self._channels.ask_last(channel, is_alive)
         self._lost.set()
 
     def mark_failed(self, channel: Channel) -> None:
-        """Briefly avoid a coordinator that rejected a request outright or lost its connection."""
         # A coordinator that fails fast appears lightly loaded, so it would otherwise attract most
         # requests. It may also have left the cluster.
         loop = asyncio.get_running_loop()

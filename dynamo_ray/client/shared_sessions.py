@@ -37,10 +37,7 @@ class SharedSession:
     async def turn(
         self, turns: UpdateQueue, key: bytes, timeout_s: float, budget: TimeBudget
     ) -> UpdateTurn:
-        """Acquire the lock that serializes the `update` calls of `key` in this process.
-
-        Also starts the call's time `budget`, and charges the wait for the lock to it.
-        """
+        """Acquire the lock that serializes the `update` calls of `key` in this process."""
         budget.begin(self.traffic.whole_s(timeout_s))
         with budget.step(self.traffic.patience_s(timeout_s)) as left_s:
             return await turns.take(key, left_s)
@@ -51,7 +48,6 @@ class SharedSession:
         other.session.close()
 
     async def leave(self, wait_s: float) -> None:
-        """Unregister a client. If it was the last, wait up to `wait_s` for requests and close."""
         self._users -= 1
         if not self._users:
             if _sessions.get(_key(self)) is self:

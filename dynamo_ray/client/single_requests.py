@@ -1,10 +1,4 @@
-"""The client's fast path: send a single operation from C when nothing else is in flight.
-
-Programs that await each operation before the next nearly always take this path. A C object, the
-courier (native/courier.c), sends the request and completes the caller's future. If the reply needs
-further handling or is late, or the connection is lost, the slow path (traffic.py, requesting.py)
-takes over the request. Without the C extension, all operations take the slow path.
-"""
+"""The client's fast path: send a single operation from C when nothing else is in flight."""
 
 from __future__ import annotations
 
@@ -25,10 +19,7 @@ LEAST_S = 4 * PATIENCE_S  # operations with a shorter time-out take the slow pat
 
 
 class SingleRequests:
-    """Turns a session's fast path on and off, and chooses the connection that it uses.
-
-    `courier` is the C object that sends fast-path requests, or None while the fast path is off.
-    """
+    """Turns a session's fast path on and off, and chooses the connection that it uses."""
 
     def __init__(self, traffic: Traffic, puts: OperationKind, gets: OperationKind) -> None:
         self.courier: Any = None
@@ -74,10 +65,7 @@ class SingleRequests:
         return courier
 
     def _begin(self, connection: Connection, channel: Channel) -> None:
-        """Start monitoring a connection that the fast path has begun to use.
-
-        Its channel is marked as busy, so that it stays open even if its coordinator leaves.
-        """
+        # Mark the channel as busy, so that it stays open even if its coordinator leaves.
         self._traffic.session.channels.begun(channel, 1)
         self._schedule_poll(connection, channel)
 
@@ -103,13 +91,11 @@ class SingleRequests:
             self._on_busy(not courier.is_used and courier.patience_s > courier.usual_s)
 
     def _on_lost(self) -> None:
-        """Move the operations that are pending on closed connections to the slow path."""
         for connection in [one for one in self._channels if not one.connected]:
             self._hand_over(connection)
             del self._channels[connection]
 
     def _hand_over(self, connection: Connection) -> None:
-        """Move the operation that is pending on this connection, if any, to the slow path."""
         courier: Any = connection.interceptor
         pending = courier.left()
         if pending is None:

@@ -1,9 +1,5 @@
 """OpenTelemetry instrumentation: record each client operation as a span.
 
-A span is named after the operation and the cluster, such as "get carts". Its attributes follow the
-semantic conventions for databases, and contain no keys or values. With
-`with_options(trace=as_spans)`, the calls to coordinators and nodes become child spans.
-
 Spans are recorded only if the program sets a tracer provider before it connects. This module never
 imports OpenTelemetry itself, so programs that do not use it pay nothing.
 """
@@ -26,7 +22,6 @@ FAILED = frozenset({"refused", "lost", "unreached", "silent"})
 
 
 def _api() -> Any:
-    """Return the `opentelemetry.trace` module if a tracer provider is set, else None."""
     api = sys.modules.get(API)
     if api is None or not hasattr(api, "ProxyTracerProvider"):  # absent, or still being imported
         return None
@@ -131,15 +126,11 @@ class _SpannedSingleRequests:
 
 
 def name_of(row: Sequence[Any]) -> str:
-    """Return the name of the operation in a request row, such as "get", "put" or "delete"."""
     if len(row) == 1:
         return "get"
     if len(row) == 6:
         return Kind(row[2]).name.lower()
     return "delete" if row[1] is None else "put"
-
-
-# ---- the steps of a trace
 
 
 def as_spans(trace: Trace) -> None:
@@ -172,10 +163,6 @@ def as_spans(trace: Trace) -> None:
 
 
 def _times(step: Step, attempt: Attempt) -> tuple[float, float]:
-    """Return the (start, end) time, in ms, of a coordinator's call to a node in a trace.
-
-    A call that got no answer ends together with the coordinator's `attempt`.
-    """
     if step.said == "sent":
         return step.from_ms, step.from_ms
     return step.from_ms, max(step.from_ms, step.until_ms or attempt.until_ms or 0.0)

@@ -1,10 +1,4 @@
-"""Measure how stale reads can be, using probes and the coordinators' counters.
-
-A probe is a traced put, followed shortly by a traced get from all owners. The traces show when each
-owner acknowledged the write, which owners lacked it during the read, and how fast each replied.
-From all probes, core/coordination/staleness.py computes the probability that a read misses a write,
-for every R, W and age of the write.
-"""
+"""Measure how stale reads can be, using probes and the coordinators' counters."""
 
 from __future__ import annotations
 
@@ -233,12 +227,7 @@ class _Probes:
 
 
 def _calls_of(trace: Trace | None, ends: Mapping[str, str], first: Trace | None) -> list[ProbeCall]:
-    """Return the timing of each call that the coordinator made to an owner in `trace`.
-
-    Times are in ms since the start of the trace `first`. `ends` selects the calls: it maps each
-    message type to its successful outcome, such as "fetch" to "fetched". Returns [] if a call
-    failed, or if the request involved a stand-in or several coordinators.
-    """
+    """Return the timing of each call that the coordinator made to an owner in `trace`."""
     if trace is None or first is None or len(trace.attempts) != 1:
         return []
     steps = [step for step in trace.attempts[0].steps if step.asks in ends]
@@ -265,7 +254,7 @@ async def _error_of(work: Awaitable[Any]) -> DynamoError | None:
 
 
 async def _sleep_until(at: float) -> None:
-    """Sleep until loop time `at`, spinning at the end because timers have only 1 ms precision."""
+    # Spin at the end, because timers have only 1 ms precision.
     loop = asyncio.get_running_loop()
     while (left_s := at - loop.time()) > 0:
         await asyncio.sleep(left_s - TIMER_S if left_s > 2 * TIMER_S else 0)

@@ -23,7 +23,6 @@ class TimeBudget:
         self._left_s: float | None = None
 
     def begin(self, timeout_s: float | None) -> None:
-        """Set the total time for all steps. With None, each step gets the default time-out."""
         self._left_s = timeout_s
 
     @property
@@ -32,10 +31,7 @@ class TimeBudget:
 
     @contextmanager
     def step(self, usual_s: float | None = None) -> Iterator[float | None]:
-        """Yield the time-out for one step, and deduct the duration of the block from the budget.
-
-        The time-out is the remaining budget, or `usual_s` if the budget is unlimited.
-        """
+        """Yield the time-out for one step, and deduct the duration of the block from the budget."""
         began = runtime.monotonic()
         try:
             yield usual_s if self._left_s is None else max(LEAST_S, self._left_s)

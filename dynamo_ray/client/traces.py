@@ -1,18 +1,4 @@
-"""Request traces, which show the coordinators and nodes that handled a request, and when.
-
-A trace prints as a timeline. Here, coordinator c1 reads a key from the nodes n2, n5 and n1:
-
-    get 'cart:42': 1.30 ms, with 2 of 3 answers
-
-    c1           ├───────────┤                  1.30 ms  answered
-      n2  fetch   ━━━━━━    ╎                   0.70 ms  found it
-      n5  fetch   ━━━━━━━━━━┿                   1.20 ms  found it
-      n1  fetch   ━━━━━━━━━━┿━━━━━━━━━━━━━━━━   2.90 ms  has an older version
-      n1  repair            ╎               ▸   2.90 ms  was sent the newer version
-
-The vertical line shows when the coordinator had enough replies to answer. Times are in ms since the
-client sent the request, assuming equal network delay to and from the coordinator.
-"""
+"""Request traces, which show the coordinators and nodes that handled a request, and when."""
 
 from __future__ import annotations
 
@@ -24,7 +10,6 @@ WIDTH = 80
 WRITES = frozenset({"put", "delete"})
 LEAST_BAR = 12
 MOST_SAID = 34
-# Display text for each outcome. Step._found builds the text for fetches.
 SAID = {
     "minted": "made the new version",
     "merged": "has a copy",
@@ -65,7 +50,6 @@ class Step:
 
     @property
     def text(self) -> str:
-        """A short description of the step's outcome, for display."""
         if self.said == "silent" and self.suspected_ms is not None:
             return "silent: suspected"
         if self.said == "refused":
@@ -153,8 +137,6 @@ class Trace:
 
 
 class _Drawing:
-    """Renders the rows of a trace's timeline. Each has a label, a bar, a time and an outcome."""
-
     def __init__(self, trace: Trace, columns: int) -> None:
         self._trace = trace
         steps = [step for one in trace.attempts for step in one.steps]
@@ -232,7 +214,6 @@ _STEP = {field.name for field in fields(Step)}
 
 
 def steps_of(told: Mapping[str, Any], shift_ms: float) -> tuple[Step, ...]:
-    """Parse the steps in a coordinator's trace report, adding `shift_ms` to their times."""
     steps = []
     for call in told.get("calls", ()):
         known = {name: one for name, one in call.items() if name in _STEP}
@@ -244,5 +225,4 @@ def steps_of(told: Mapping[str, Any], shift_ms: float) -> tuple[Step, ...]:
 
 
 def names_of(told: Mapping[str, Any]) -> Sequence[str]:
-    """Return the owners that a coordinator's trace report lists as suspected and skipped."""
     return tuple(told.get("passed_by", ()))

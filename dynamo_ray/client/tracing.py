@@ -1,9 +1,4 @@
-"""Send requests with tracing, for clients that have the `trace` option.
-
-A tracing client shares connections with other clients, but does not batch operations or use the
-fast path. Each request asks the coordinator to report its steps, which are collected into a Trace.
-If the coordinator's release does not support tracing, the request is resent untraced.
-"""
+"""Send requests with tracing, for clients that have the `trace` option."""
 
 from __future__ import annotations
 
@@ -48,7 +43,6 @@ ENDS = {
 
 
 def traced(shared: SharedSession, trace: Any) -> SharedSession:
-    """Wrap `shared` in a session that calls `trace` with the Trace of each request."""
     on_trace = calling(trace)
     if isinstance(shared, SpannedSession):
         return spanned(TracedSession(shared.inner, on_trace))
@@ -71,8 +65,7 @@ class TracedSession(SharedSession):
 
 
 class _OneByOne(OperationKind):
-    """A mixin that disables batching, so that each operation gets its own trace."""
-
+    # Disables batching, so that each operation gets its own trace.
     def add(self, row: Row, options: BatchOptions, client: Hashable = None) -> asyncio.Future[Any]:
         self.check(row)
         loop = self._traffic.loop
@@ -99,8 +92,6 @@ class _ExactWrites(_OneByOne, ExactWrites):
 
 
 class _NoFastPath:
-    """A stub that disables the fast path, which traced requests never take."""
-
     courier = None
 
 
@@ -118,8 +109,6 @@ class _RecordingSession:
 
 
 class _Record:
-    """Builds the Trace of one request by wrapping the coordinator channels that it uses."""
-
     def __init__(
         self,
         session: Session,
@@ -143,7 +132,6 @@ class _Record:
         return round(1000 * (runtime.monotonic() - self._began), 3)
 
     def _end(self, reply: Any) -> None:
-        """Call the trace callback, then deliver the reply, even if the callback raises."""
         try:
             self._context.run(self._on_trace, self._trace(reply))
         except Exception:
@@ -225,8 +213,6 @@ class _Record:
 
 
 class _TracedChannel:
-    """A channel wrapper that asks the coordinator to trace each request, and records replies."""
-
     def __init__(self, channel: Channel, name: str, record: _Record) -> None:
         self.channel = channel
         self._name = name

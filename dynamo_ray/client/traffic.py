@@ -1,9 +1,5 @@
 """Client-side flow control: limit the requests in flight to a cluster, and queue the rest.
 
-All clients in one event loop share the limit. If the cluster rejects keys because it is overloaded,
-they are retried after a pause. A program that submits too much at once thus slows down instead of
-failing. The queue is limited to MOST_HELD bytes.
-
 An explicit `timeout_s` is a hard deadline that includes the time spent in the queue. The default
 time-out is more lenient: it starts when the operation is sent, and is extended if recent replies
 were slow. With it, an operation can first wait in the queue for up to MOST_WAIT_S seconds, provided
@@ -83,7 +79,6 @@ class Traffic:
         return max(LEAST_RETRY_S, round(self._waited_s, 1))
 
     def hold(self, size: int) -> None:
-        """Add `size` bytes, which may be negative, to the memory used by queued operations."""
         self.held += size
         self.is_full = self.held > MOST_HELD
 
@@ -116,11 +111,7 @@ class Traffic:
         on_answer: OnAnswer,
         awaits: Awaits = lambda row: True,
     ) -> None:
-        """Send a request. If some keys are rejected for overload, retry them until the time-out.
-
-        `on_answer` is called with the results so far before each retry, and with the complete
-        results at the end.
-        """
+        """Send a request. If some keys are rejected for overload, retry them until the time-out."""
         _TrackedRequest(self, message, weight, timeout_s, since, on_answer, awaits).send()
 
     def resume(
@@ -133,7 +124,6 @@ class Traffic:
         on_answer: OnAnswer,
         awaits: Awaits,
     ) -> Request:
-        """Take over a request already sent on `channel`; return the handler for its reply."""
         request = _TrackedRequest(self, message, weight, timeout_s, sent_at, on_answer, awaits)
         return request.resume(channel, sent_at)
 
@@ -155,11 +145,7 @@ class Traffic:
         return min(max(since, self._answered_at) + patience_s, since + max(patience_s, MOST_WAIT_S))
 
     def since(self, begun: float, timeout_s: float) -> float:
-        """Return the time from which the time-out of a multi-key call's next request counts.
-
-        For an explicit time-out, this is `begun`, the start of the call. For the default time-out,
-        it is the time of the latest reply, if that is later.
-        """
+        """Return the time from which the time-out of a multi-key call's next request counts."""
         return max(begun, self._answered_at) if self._is_default(timeout_s) else begun
 
     def patience_s(self, timeout_s: float) -> float:
@@ -178,7 +164,6 @@ class Traffic:
         return timeout_s == self.usual_s
 
     def began(self, weight: int, since: float) -> float:
-        """Record that a request, queued at `since`, is being sent. Return the current time."""
         now = self.loop.time()
         self._waited_s = now - since
         self._window.on_sent(weight)
@@ -186,7 +171,6 @@ class Traffic:
         return now
 
     def ended(self, weight: int, sent_at: float, reply: Any) -> None:
-        """Record that a request has finished, and wake queued senders that now fit the window."""
         now = self.loop.time()
         if isinstance(reply, Refused):
             if reply.code == Code.OVERLOADED:
@@ -208,10 +192,7 @@ class Traffic:
                 self.on_busy(False)
 
     def _on_busy(self, now: float) -> None:
-        """Handle an overload rejection like a reply, so that queued operations do not time out.
-
-        After LOAD_S seconds of nothing but rejections, they no longer have this effect.
-        """
+        """Handle an overload rejection like a reply, so that queued operations do not time out."""
         if self._busy_since is None:
             self._busy_since = now
         if now < self._busy_since + LOAD_S:
@@ -219,8 +200,6 @@ class Traffic:
 
 
 class _TrackedRequest:
-    """A request in flight, whose keys are resent if the cluster rejects them for overload."""
-
     __slots__ = (
         "_awaits",
         "_busy",
@@ -309,7 +288,6 @@ class _TrackedRequest:
         self._message = narrowed(self._message, rows)
 
     def _send_again(self) -> None:
-        """Resend the keys that were rejected for overload, except those whose callers gave up."""
         # A cancelled put must not be resent, because it could overwrite a later write.
         before = self._rows or list(range(len(self._message.keys)))
         rows = [at for at, row in enumerate(before) if self._awaits(row)]
@@ -338,7 +316,6 @@ class _TrackedRequest:
 
 
 def _is_answer(reply: Any) -> bool:
-    """Return whether any key in the reply has an outcome other than a time-out or overload."""
     if not reply.failures:
         return True
     indefinite = [f for f in reply.failures if f.code in (Code.UNKNOWN, Code.OVERLOADED)]
@@ -346,7 +323,6 @@ def _is_answer(reply: Any) -> bool:
 
 
 def _shows_congestion(reply: Any) -> bool:
-    """Return whether a reply indicates congestion: an overload rejection or a time-out."""
     if isinstance(reply, Refused):
         return reply.code in BUSY or reply.code == Code.UNKNOWN
     return bool(reply.failures) and any(

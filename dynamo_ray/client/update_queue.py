@@ -19,8 +19,6 @@ HOLD_S = 5.0
 
 
 class UpdateTurn:
-    """The lock that one `update` call holds on a key, until `end` is called or HOLD_S elapses."""
-
     __slots__ = ("_key", "_timer", "_turns")
 
     def __init__(self, turns: UpdateQueue, key: bytes) -> None:
@@ -29,14 +27,12 @@ class UpdateTurn:
         self._timer: asyncio.TimerHandle | None = turns.loop.call_later(HOLD_S, self.end)
 
     def end(self) -> None:
-        """Release the lock, so that the next update of the key can start. Idempotent."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
             self._turns.pass_on(self._key)
 
     def end_soon(self) -> None:
-        """Release the lock from any thread, by scheduling the release in the event loop."""
         with contextlib.suppress(RuntimeError):  # the loop is closed, so no update is waiting
             self._turns.loop.call_soon_threadsafe(self.end)
 
@@ -64,10 +60,7 @@ class ThreadTurn:
         self._is_over = False
 
     async def begin(self, begin: Callable[..., Awaitable[tuple[UpdateTurn, T]]], *args: Any) -> T:
-        """Await `begin(*args)`, which locks and reads a key, and return the result of the read.
-
-        The lock is held until this context manager exits.
-        """
+        """Await `begin(*args)`, which locks and reads a key, and return the result of the read."""
         self._turn, found = await begin(*args)
         if self._is_over:
             self._turn.end()
@@ -83,8 +76,6 @@ class ThreadTurn:
 
 
 class UpdateQueue:
-    """A FIFO queue of waiting `update` calls for each key, bound to one event loop."""
-
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = loop
         self._waiting: dict[bytes, deque[asyncio.Future[None]]] = {}
