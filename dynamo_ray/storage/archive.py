@@ -57,8 +57,6 @@ EXACT_HEAD = struct.Struct(">QQ")
 
 @dataclass(frozen=True, slots=True)
 class Counts:
-    """The number of keys, values and tombstones (deleted or expired versions) in a backup."""
-
     keys: int = 0
     values: int = 0
     tombstones: int = 0
@@ -125,7 +123,6 @@ class NewBackup:
         folder.sync_dir("")
 
     def write(self, partition: int, records: Iterable[Record]) -> None:
-        """Write a partition's records to a file and sync it. An empty partition gets no file."""
         counting = _Counting(records)
         path = f"{self.name}/{file_name(partition)}"
         seal = write_arrow(self._folder, path, counting)
@@ -144,7 +141,6 @@ class NewBackup:
             self._exact_files[partition] = seal
 
     def finish(self, origin: Origin, exact_lost: Sequence[int] = ()) -> Backup:
-        """Write the manifest, which makes the backup valid."""
         counts = Counts()
         for one in self._counts.values():
             counts = counts.plus(one)

@@ -56,8 +56,6 @@ COLUMNS = bytes.fromhex("0000000004000000")
 
 
 class Record(NamedTuple):
-    """A key's state and hints, as stored on disk. `state` is None if the node dropped the key."""
-
     partition: int
     key: bytes
     state: bytes | None
@@ -65,8 +63,6 @@ class Record(NamedTuple):
 
 
 class Records(Protocol):
-    """Any object that holds records as parallel sequences of partitions, keys, states and hints."""
-
     @property
     def partitions(self) -> Sequence[int]: ...
     @property
@@ -87,11 +83,7 @@ class Columns(NamedTuple):
 
 
 class Laid(NamedTuple):
-    """The raw buffers of an Arrow binary column.
-
-    `nulls` is the number of nulls, `bits` the validity bitmap (empty if there are no nulls), `ends`
-    the offsets of the values, and `content` their concatenated bytes.
-    """
+    """The raw buffers of an Arrow binary column."""
 
     nulls: int
     bits: bytes | memoryview
@@ -205,7 +197,6 @@ def _fields(head: bytes) -> tuple[Any, ...]:
 def _head(
     rows: int, keys: int, states: int, hints: int, state_nulls: int, hint_nulls: int
 ) -> bytes:
-    """Build a record batch header from the row count and the columns' sizes and null counts."""
     places, ends, bits = 4 * rows, 4 * rows + 4, (rows + 7) // 8
     state_bits, hint_bits = bits if state_nulls else 0, bits if hint_nulls else 0
     a = places + 7 & -8

@@ -15,11 +15,7 @@ NOTHING, PARTITIONS, NODE = "nothing", "partitions", "node"
 
 
 class Damage(NamedTuple):
-    """A corrupt or missing byte range of a file. `end` is 0 if the whole file is affected.
-
-    `what` is a description for the operator. `cost` says which data may be lost: none (NOTHING),
-    data in the listed `partitions` (PARTITIONS), or data in any partition (NODE).
-    """
+    """A corrupt or missing byte range of a file. `end` is 0 if the whole file is affected."""
 
     path: str
     start: int
@@ -39,11 +35,7 @@ class Damage(NamedTuple):
 
 
 class Misfit(NamedTuple):
-    """A stored record whose checksum is correct but whose content is invalid.
-
-    `row` is its index in its batch, `why` describes the fault, and `partitions` are the partitions
-    that may be missing data as a result.
-    """
+    """A stored record whose checksum is correct but whose content is invalid."""
 
     row: int
     why: str

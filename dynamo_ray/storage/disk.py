@@ -50,8 +50,7 @@ class Folder(Protocol):
     """The interface to a local or remote directory. It writes whole files and cannot append."""
 
     @property
-    def name(self) -> str:
-        """The directory's path or URI, for messages."""
+    def name(self) -> str: ...
 
     @property
     def writes_whole(self) -> bool:
@@ -108,8 +107,6 @@ class Disk(Folder, Protocol):
 
 
 class Handle:
-    """Owns a file descriptor, and closes it when the last reference to this object is dropped."""
-
     __slots__ = ("fd",)
 
     def __init__(self, fd: int) -> None:
@@ -380,7 +377,6 @@ def disk_at(folder: Path) -> RealDisk:
 
 
 def boot_id() -> str:
-    """Return an id that changes each time the machine boots, or "" if the OS provides none."""
     try:
         return BOOT_ID.read_text().strip()
     except OSError:
@@ -408,7 +404,6 @@ def _read_all(fd: int, start: int, end: int) -> bytes:
 
 
 def _write_all(fd: int, content: bytes) -> tuple[int, OSError | None]:
-    """Return how many bytes were written, and the error that stopped the write, if any."""
     written, total = 0, len(content)
     try:
         written = os.write(fd, content)

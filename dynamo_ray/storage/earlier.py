@@ -1,12 +1,7 @@
 """Manages the marker file EARLIER, which keeps a node compatible with releases before 0.3.
 
 While this file exists in the data directory, the node writes nothing that those releases could not
-read. The file is created in two cases:
-
-- The node is upgraded from release 0.1 or 0.2.
-- The node joins a cluster, or has lost its disk. The other nodes may then still run 0.1 or 0.2.
-
-The file is deleted once all nodes run release 0.3 or later.
+read. The file is deleted once all nodes run release 0.3 or later.
 """
 
 from __future__ import annotations
@@ -44,8 +39,7 @@ def is_earlier(disk: Disk) -> bool:
 def has_joined(disk: Disk) -> bool:
     """Return whether the node is in compatibility mode because it started with an empty disk.
 
-    In that mode, a node writes only data that releases before 0.3 can read. A node enters it either
-    by joining a cluster with an empty disk, or by being upgraded from such a release.
+    In that mode, a node writes only data that releases before 0.3 can read.
     """
     with suppress(StorageError):
         return disk.read(EARLIER) == JOINED
@@ -53,6 +47,5 @@ def has_joined(disk: Disk) -> bool:
 
 
 def end_earlier(disk: Disk) -> None:
-    """Durably delete the marker file that restricts the node to formats of releases before 0.3."""
     disk.remove(EARLIER)
     disk.sync_dir("")  # if the file reappeared after a power loss, it would block voting

@@ -1,9 +1,4 @@
-"""Exceptions of the storage package.
-
-A DirectoryRefusedError aborts a node's startup before any file is changed. WriteFailedError,
-ReadFailedError and SyncFailedError each report one failed disk operation. AppendFailedError and
-SnapshotFailedError report that appending to the log, or writing a snapshot, failed as a result.
-"""
+"""Exceptions of the storage package."""
 
 from __future__ import annotations
 

@@ -1,9 +1,4 @@
-"""Inspects and validates a node's data directory offline.
-
-It runs the normal recovery as a dry run, which lists the changes instead of making them. In
-addition to the checksums, it checks that each state decodes strictly and that each key is in the
-right partition. This finds invalid records written by a faulty node.
-"""
+"""Inspects and validates a node's data directory offline."""
 
 from __future__ import annotations
 
@@ -63,24 +58,18 @@ ASIDE_ENDINGS = (".new", ".aside")
 
 @dataclass(frozen=True, slots=True)
 class Examination:
-    """The result of a dry-run recovery: what it found, and which file changes it would make."""
-
     identity: Identity
     found: Recovery
     acts: list[Act]
 
     @property
     def damages(self) -> list[Damage]:
-        """The corrupt or missing data that was found, not counting writes torn by a crash."""
         return self.found.damages
 
 
 @dataclass(frozen=True, slots=True)
 class Segment:
-    """A summary of a log segment file.
-
-    `first` and `last` are the sequence numbers of its first and last frame, or 0 if it has none.
-    """
+    """A summary of a log segment file."""
 
     number: int
     size: int
@@ -91,11 +80,7 @@ class Segment:
 
 @dataclass(slots=True)
 class Counts:
-    """Statistics about the data that a node stores.
-
-    `values`, `tombstones` and `expired` count versions. `siblings` counts keys with more than one
-    value. `size` is the bytes of all keys and states.
-    """
+    """Statistics about the data that a node stores."""
 
     keys: int = 0
     values: int = 0
@@ -107,7 +92,6 @@ class Counts:
 
 
 def is_node_directory(disk: Disk) -> bool:
-    """Return whether the directory contains a node's IDENTITY file, log segments or snapshots."""
     names = disk.names("")
     return identities.PATH in names or any(
         SEGMENT_NAME.fullmatch(name) or DIRECTORY.fullmatch(name) for name in names
@@ -141,11 +125,7 @@ def examine(disk: Disk, opening: Opening, judge: Judge | None = None) -> Examina
 
 
 def judge_of(partitions: int) -> Judge:
-    """Return a validator that takes a batch of stored records and yields the invalid ones.
-
-    A record is invalid if it is in the wrong partition, if its key is empty or too long, or if its
-    state is not encoded canonically.
-    """
+    """Return a validator that takes a batch of stored records and yields the invalid ones."""
 
     def judge(columns: Columns) -> Iterator[Misfit]:
         expected = partitions_of(columns.keys, partitions)
@@ -163,7 +143,6 @@ def judge_of(partitions: int) -> Judge:
 
 
 def segments_in(disk: Disk, seed: int) -> list[Segment]:
-    """Return a summary of each log segment, oldest first. An unreadable segment has 0 frames."""
     return [_segment(disk, seed, number) for number in segments_on(disk)]
 
 
@@ -209,7 +188,6 @@ def missing(name: str) -> Damage:
 
 
 def damages_to_view(disk: Disk) -> Iterator[Damage]:
-    """Check the file that stores the node's view of the cluster, and yield a Damage if corrupt."""
     try:
         unseal_bytes(disk.read(VIEW, 0, VIEW_BYTES_MAX), VIEW)
     except MissingFileError:

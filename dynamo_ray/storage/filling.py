@@ -1,8 +1,5 @@
 """Rebuilds a node's in-memory {key: state} maps at startup, from its snapshot and log records.
 
-Records are applied in the order in which they were written. A record holds either a full state,
-which replaces the key's state, or a delta, which is merged into it.
-
 Each state that gets replaced is passed to a callback. The node uses it to collect the put ids of
 overwritten versions, so that it still recognises retries of those puts (rule known-outcomes).
 """
@@ -24,11 +21,7 @@ Replaced = Callable[[bytes, bytes, bytes | None], None]
 
 
 class Filling:
-    """Rebuilds a node's in-memory data from the records in its snapshot and log.
-
-    The results are `maps`, with one {key: state} dict per partition, and `hints`, which maps a key
-    to the ids of the owners for which this node keeps a copy.
-    """
+    """Rebuilds a node's in-memory data from the records in its snapshot and log."""
 
     def __init__(self, partitions: int, on_replaced: Replaced | None) -> None:
         self.maps = [new_map() for _ in range(partitions)]
@@ -39,7 +32,6 @@ class Filling:
         self._older: dict[bytes, tuple[int, bytes]] = {}
 
     def apply(self, columns: Columns) -> None:
-        """Apply a batch of stored records to the node's in-memory states and hints."""
         maps, hints, older, on_replaced = self.maps, self.hints, self._older, self._on_replaced
         for partition, key, state, owner_ids in zip(*columns, strict=True):
             states = maps[partition]
@@ -82,11 +74,7 @@ class Filling:
             self._on_replaced(key, before, after)
 
     def replay(self, replay: Callable[..., Replayed], *where: bytes | int | None) -> Replayed:
-        """Apply consecutive log frames to the in-memory states, using the C function `replay`.
-
-        `where` is passed on to that function, and selects the frames. Returns (frames read, records
-        applied, end offset, last frame number applied, last frame number read).
-        """
+        """Apply consecutive log frames to the in-memory states, using the C function `replay`."""
         changes: list[tuple[bytes, bytes, bytes]] | None = None if self._on_replaced is None else []
         replayed = replay(*where, self.maps, self.hints, self._older, changes)
         if self._on_replaced is not None:
@@ -95,11 +83,7 @@ class Filling:
         return replayed
 
     def take_whole(self, partition: int, columns: Columns) -> bool:
-        """Try to bulk-load an empty partition from snapshot records. Return whether that worked.
-
-        Returns False and loads nothing if there are hints, dropped keys or duplicate keys. The
-        caller must then apply the records one by one.
-        """
+        """Try to bulk-load an empty partition from snapshot records. Return whether that worked."""
         if None in columns.states or any(columns.hints):
             return False
         states = new_map()
@@ -107,20 +91,12 @@ class Filling:
         return len(states) == len(columns.keys) and self.take_map(partition, states)
 
     def take_map(self, partition: int, whole: dict[bytes, bytes]) -> bool:
-        """Use the dict `whole` as the {key: state} map of `partition`, and return True.
-
-        Returns False and changes nothing if any hints have been loaded already.
-        """
         if not self.hints:
             self.maps[partition] = whole
         return not self.hints
 
     def look_at(self, columns: Columns) -> None:
-        """Scan log records that the snapshot already includes, to find overwritten states.
-
-        Each overwritten state is passed to the `on_replaced` callback, so that the node can
-        recognise retries of old puts. The recovered data is not changed.
-        """
+        """Scan log records that the snapshot already includes, to find overwritten states."""
         if self._on_replaced is None:
             return
         for partition, key, record, _ in zip(*columns, strict=True):
@@ -133,11 +109,7 @@ class Filling:
                 self._on_replaced(key, before[1], state)
 
     def leave_covered(self) -> None:
-        """Finish the log replay by reporting the remaining overwritten states.
-
-        Calls the `on_replaced` callback for each key whose last state in the log differs from its
-        recovered state. That happens if the snapshot holds a newer state than the log does.
-        """
+        """Finish the log replay by reporting the remaining overwritten states."""
         for key, (partition, state) in self._older.items():
             current = self.maps[partition].get(key)
             if current != state and self._on_replaced is not None:

@@ -37,8 +37,6 @@ KINDS = (BATCH, CLOSED, DELTAS)
 
 
 class Owner(NamedTuple):
-    """The ids of the cluster and node that a log belongs to. They seed the frames' checksums."""
-
     cluster_id: bytes
     node_id: bytes
 
@@ -59,10 +57,7 @@ class Frame(NamedTuple):
 
 
 class Gap(NamedTuple):
-    """A byte range of a log segment that is not a valid frame.
-
-    `is_cut` is True if the range is a truncated frame at the end of the file.
-    """
+    """A byte range of a log segment that is not a valid frame."""
 
     start: int
     end: int
@@ -76,10 +71,7 @@ def segment_header(owner: Owner, number: int, first: int) -> bytes:
 
 
 def first_position(header: bytes, owner: Owner, number: int) -> int | None:
-    """Return the sequence number of a log segment's first frame, read from the segment's header.
-
-    Returns None if the header is corrupt, or names another cluster, node, segment number or format.
-    """
+    """Return the sequence number of a log segment's first frame, read from the segment's header."""
     fields = _parse_header(header)
     if fields is None:
         return None
@@ -127,7 +119,6 @@ def frame(
 
 
 def scan(content: bytes, seed: int, segment: int, at: int = SEGMENT_BYTES) -> Iterator[Frame | Gap]:
-    """Yield a segment's frames and the invalid byte ranges between them, from offset `at` on."""
     at = min(at, len(content))
     while at < len(content):
         found = _frame_at(content, at, seed, segment)
@@ -141,7 +132,6 @@ def scan(content: bytes, seed: int, segment: int, at: int = SEGMENT_BYTES) -> It
 
 
 def _frame_at(content: bytes, at: int, seed: int, segment: int) -> Frame | None:
-    """Parse the frame at offset `at`. Return None if it is truncated or its header is invalid."""
     head = _head_at(content, at, seed, segment)
     if head is None:
         return None

@@ -38,11 +38,7 @@ LAST_MS = (1 << 48) - 1
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """The content of the IDENTITY file, which says which node a data directory belongs to.
-
-    `boot_id` (the machine's boot id) and `durability` (the durability level) are those of the
-    node's most recent run.
-    """
+    """The content of the IDENTITY file, which says which node a data directory belongs to."""
 
     cluster_id: bytes
     node_id: bytes

@@ -1,8 +1,5 @@
 """A node's append-only log, stored in segment files named `log-<16 hex digits>.dynr`.
 
-`append` writes a batch of records as one or more frames, and `sync` makes them durable. Frames are
-numbered consecutively across segments, and a frame's number is called its position.
-
 After a failed write, the segment is truncated to its previous length. If that fails too, the log
 continues in a new segment. A restarted node also starts a new segment. Each segment is synced
 before the next one is created, so a crash can lose frames only at the very end of the log.
@@ -69,10 +66,6 @@ def segments_on(disk: Disk) -> list[int]:
 
 
 def payloads(columns: Columns) -> Iterator[tuple[Sequence[int], bytes]]:
-    """Encode records as log frame payloads, and yield (partitions of its records, payload) pairs.
-
-    The records are split over several payloads if a single one would exceed PAYLOAD_BYTES_MAX.
-    """
     rows = len(columns.partitions)
     try:
         payload = encode_columns(columns)
@@ -91,9 +84,7 @@ def payloads(columns: Columns) -> Iterator[tuple[Sequence[int], bytes]]:
 class Log:
     """Appends frames to a node's log, and manages its segment files.
 
-    `position` is the sequence number of the last frame, and `number` is that of the newest segment.
     `segments` lists (segment number, sequence number of its first frame) for each existing segment.
-    `size` is the number of log bytes that were read at startup.
     """
 
     def __init__(
@@ -193,10 +184,7 @@ class Log:
         return self.position
 
     def has_until(self, through: int) -> bool:
-        """Return whether all frames of the oldest segment have sequence numbers up to `through`.
-
-        Returns False if the log is empty.
-        """
+        """Return whether all frames of the oldest segment have sequence numbers up to `through`."""
         last = self.segments[1][1] - 1 if len(self.segments) > 1 else self.position
         return last <= through and self.held > SEGMENT_BYTES
 
@@ -235,7 +223,6 @@ class Log:
         return self._put(b"".join(frames), len(frames))
 
     def _packed(self, records: Records) -> bytes | None:
-        """Encode the records as one frame in C, or return None if Python must encode them."""
         if self._native is None or (records.hints and any(records.hints)):
             return None
         encoded: bytes | None = self._native.record_frame(
@@ -263,10 +250,6 @@ class Log:
         return position
 
     def _cut_back(self, error: WriteFailedError) -> AppendFailedError:
-        """Roll back a failed append by truncating the segment, and return the error to raise.
-
-        If the truncation fails too, the next append starts a new segment.
-        """
         try:
             self._disk.truncate(self._path, self._size)
         except WriteFailedError:

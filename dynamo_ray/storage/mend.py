@@ -63,7 +63,6 @@ def mend(disk: Disk, opening: Opening, random8: bytes, judge: Judge | None = Non
 
 
 def _save_damaged_files(disk: Disk, found: Recovery) -> None:
-    """Copy the damaged snapshot files to quarantine, and sync everything in that folder."""
     disk.make_dir(quarantine.FOLDER)
     for damage in found.damages:
         if "/" in damage.path and disk.exists(damage.path):  # a partly valid snapshot file
@@ -83,7 +82,6 @@ def _take_snapshot(store: Store, found: Recovery) -> None:
 
 
 def _replace(disk: Disk, owner: Owner, number: int, partitions: int, judge: Judge) -> None:
-    """Move a log segment to quarantine, and replace it with a copy of its undamaged frames."""
     path = segment_path(number)
     later = [one for one in segments_on(disk) if one > number]
     stop = _first(disk, owner, later[0]) if later else None
@@ -103,7 +101,6 @@ def _replace(disk: Disk, owner: Owner, number: int, partitions: int, judge: Judg
 
 
 def _first(disk: Disk, owner: Owner, number: int) -> int | None:
-    """Return the sequence number of a log segment's first frame, or None if it cannot be found."""
     content = disk.read(segment_path(number), 0, SEGMENT_BYTES_READ)
     first = first_position(content[:SEGMENT_BYTES], owner, number)
     if first is not None:

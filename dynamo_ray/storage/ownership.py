@@ -70,7 +70,6 @@ def refuse_others(folder: Path, cluster_id: bytes, node_id: bytes, partitions: i
 
 
 def holds_records(folder: Path) -> bool:
-    """Return whether a data directory contains any log records or snapshots."""
     if not folder.is_dir():
         return False
     disk, empty = RealDisk(folder), SEGMENT_BYTES + FRAME_BYTES

@@ -1,7 +1,4 @@
-"""Opens backup locations: a local folder, or an object store accessed through pyarrow.
-
-Both implement `Folder`. In an object store, a file is visible and durable once it is fully written.
-"""
+"""Opens backup locations: a local folder, or an object store accessed through pyarrow."""
 
 from __future__ import annotations
 
@@ -24,7 +21,6 @@ from dynamo_ray.storage.errors import (
 )
 
 PROBLEMS = (pa.ArrowException, OSError)
-# The file systems of pyarrow in which a file becomes visible only when it is complete.
 OBJECT_STORES = {"s3", "gcs", "abfs"}
 # In these stores, creating a folder writes an object for each parent and needs extra permissions.
 NO_FOLDERS = {"s3", "gcs"}
@@ -68,8 +64,6 @@ def open_place(where: str, *, new: bool = False) -> Folder:
 
 
 class RemoteFolder:
-    """A remote directory, such as an S3 prefix, accessed through a pyarrow file system."""
-
     def __init__(self, system: Any, path: str, name: str) -> None:
         self.name = name
         self.writes_whole = system.type_name in OBJECT_STORES

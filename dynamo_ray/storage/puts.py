@@ -27,7 +27,6 @@ def save_puts(disk: Disk, puts: Mapping[bytes, bytes]) -> None:
 
 
 def load_puts(disk: Disk) -> dict[bytes, bytes]:
-    """Return the saved {put id: dot} map, or {} if the file is missing or unreadable."""
     try:
         rows = unseal_bytes(disk.read(PATH, 0, BYTES_MAX))
     except StorageError:

@@ -33,7 +33,6 @@ def move(disk: Disk, path: str) -> None:
 
 
 def move_generation(disk: Disk, number: int) -> None:
-    """Move all files of the snapshot with this number to the quarantine folder."""
     try:
         names = set(disk.names(directory(number))) - {MANIFEST}
     except StorageError:  # the snapshot's name is a symlink or a file, not a directory

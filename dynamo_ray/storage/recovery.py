@@ -1,13 +1,6 @@
 """Recovers a node's data at startup by loading the newest valid snapshot and replaying the log.
 
-Damaged data never raises an error. It is handled as follows:
-
-- A write at the end of the log that a crash left incomplete is discarded.
-- If a snapshot file or the payload of a log frame is corrupt, its partitions become doubted.
-- If a whole log frame is missing, all partitions become doubted, because any could be affected.
-  Frames are numbered consecutively, so a gap in the numbers reveals a missing frame.
-
-Damaged parts of the log are copied to `quarantine/`, and unusable files are moved there.
+Damaged data never raises an error. "The log" in docs/protocol.md says how it is handled.
 """
 
 from __future__ import annotations
@@ -58,11 +51,7 @@ NO_STOP = 1 << 63
 
 
 class Replay:
-    """Loads a node's snapshot and replays its log. Call `run`, then read the result from `found`.
-
-    `reached` is the point where the log is expected to end, or None if the file that records this
-    is unreadable. A log that ends earlier has lost data.
-    """
+    """Loads a node's snapshot and replays its log."""
 
     def __init__(
         self,
@@ -115,7 +104,6 @@ class Replay:
         self.found.quarantined = frozenset(self._quarantined)
 
     def _check_end(self, reached: Reached | None) -> None:
-        """Report damage if the log is shorter than expected. `reached` is its expected end."""
         if reached is None:
             self._damage(REACHED, (0, 0), "the file that records the log's end is unreadable", NODE)
         elif self.segment < reached.segment:
@@ -125,8 +113,6 @@ class Replay:
             missing = reached.position - self.found.position
             text = f"the log lacks its last {missing} frames, which existed when it was closed"
             self._damage(segment_path(reached.segment), (0, 0), text, NODE)
-
-    # ---- the snapshot
 
     def _load_snapshot(self) -> None:
         numbers = generations_on(self._disk)
@@ -174,8 +160,6 @@ class Replay:
         if not self._filling.take_whole(partition, valid):
             self._filling.apply(valid)
 
-    # ---- the log
-
     def _first(self, number: int) -> int | None:
         with suppress(StorageError):
             header = self._disk.read(segment_path(number), 0, SEGMENT_BYTES)
@@ -183,7 +167,6 @@ class Replay:
         return None
 
     def _last_with_frames(self, numbers: list[int], firsts: list[int | None]) -> int:
-        """Return the number of the newest segment with a readable header or frame, or 0."""
         for number, first in reversed(list(zip(numbers, firsts, strict=True))):
             if first is not None:
                 return number
@@ -193,10 +176,6 @@ class Replay:
         return 0
 
     def _skip_empty(self, number: int) -> None:
-        """Report a segment at the end of the log that has no valid header and no valid frames.
-
-        It counts as damage, unless a crash merely interrupted the creation of the file.
-        """
         path = segment_path(number)
         self.ends_closed = False
         if self._content(number) is None:
@@ -268,16 +247,11 @@ class Replay:
         self._note(f"the creation of log segment {number} was interrupted; it held no records")
 
     def _unreadable_segment(self, number: int) -> None:
-        """Report an unreadable log segment as damage, and move it to the quarantine folder."""
         text = f"log segment {number} cannot be read"
         self._damage(segment_path(number), (0, 0), text, NODE)
         quarantine.move(self._disk, segment_path(number))  # it could not be synced either
 
     def _skip_gap(self, gap: Gap, content: bytes, number: int, is_void: bool) -> None:
-        """Report an invalid byte range of a log segment, and copy it to the quarantine folder.
-
-        If `is_void` is true, a crash or a failed write left the bytes, and they are not damage.
-        """
         text = f"{_bytes(gap)} of log segment {number} are not a valid frame"
         if is_void:
             self._note(f"{text}; a crash or a failed write left them, and they are ignored")
@@ -293,7 +267,6 @@ class Replay:
             self._damage(segment_path(number), (0, min(size, SEGMENT_BYTES)), text, NOTHING)
 
     def _content(self, number: int) -> bytes | None:
-        """Return a segment's content, or None if it cannot be read in full."""
         path = segment_path(number)
         with suppress(StorageError):
             content = self._disk.read(path, 0, SEGMENT_BYTES_READ)
@@ -349,10 +322,7 @@ class Replay:
     def _replay_fast(
         self, content: bytes, at: int, number: int, stop: int | None
     ) -> tuple[int, int, int]:
-        """Replay log frames in C, from offset `at` up to the first one that needs Python.
-
-        Returns (offset reached, number of frames read, sequence number of the last one).
-        """
+        """Replay log frames in C, from offset `at` up to the first one that needs Python."""
         if self._judge is not None or self._native is None:
             return at, 0, 0
         found = self.found
@@ -396,7 +366,6 @@ class Replay:
         return without(columns, {one.row for one in misfits})
 
     def _invalid_tail(self, gap: Gap, content: bytes, number: int) -> None:
-        """Report invalid bytes at the end of the log, either as a torn write or as damage."""
         self.ends_closed = False
         # A process crash can leave only a truncated frame, so other invalid bytes are damage unless
         # the machine has rebooted. After a reboot, bytes that are neither a truncated frame nor
@@ -416,14 +385,11 @@ class Replay:
                 self._disk.truncate(segment_path(number), gap.start)
 
     def _expect(self, position: int, number: int) -> None:
-        """Report damage if log frames are missing before the frame numbered `position`."""
         missing = position - self.found.position - 1
         if missing > 0:
             text = f"{missing} frames are missing before frame {position} in log segment {number}"
             self._damage(segment_path(number), (0, 0), text, NODE)
             self.found.position = position - 1
-
-    # ---- reports and quarantine
 
     def _report_progress(self, size: int) -> None:
         self.found.bytes += size

@@ -53,12 +53,10 @@ def saying_what_to_do(disk: Disk) -> Iterator[None]:
 
 
 def opening_from(home: Disk, opening: Opening) -> Opening:
-    """Return the arguments for opening the store of exact keys, given those of the main store."""
     return replace(opening, durability=SYNCED, first_start=not has_voted(home))
 
 
 def folder_in(home: Disk) -> RealDisk | None:
-    """Open the folder of exact keys in the data directory `home`, or return None if missing."""
     folder = Path(home.name) / FOLDER
     return RealDisk(folder, create=False) if folder.is_dir() else None
 

@@ -1,8 +1,4 @@
-"""A dry-run disk, which records changes in memory instead of making them.
-
-Reads see the recorded changes on top of the real files, so code that modifies a directory runs on
-it unchanged. The caller must lock the real directory if needed.
-"""
+"""A dry-run disk, which records changes in memory instead of making them."""
 
 from __future__ import annotations
 
@@ -17,11 +13,7 @@ KEPT_BYTES = 16 << 20
 
 
 class Act(NamedTuple):
-    """A file change that a dry run recorded instead of making it.
-
-    `verb` is "make" (a directory), "write", "add" (append), "cut" (truncate), "move" or "remove".
-    `size` is the file's resulting length, and `to` is the destination of a move.
-    """
+    """A file change that a dry run recorded instead of making it."""
 
     verb: str
     path: str
@@ -46,8 +38,6 @@ class Shown(NamedTuple):
 
 
 class Rehearsal:
-    """A dry-run wrapper around a Disk. It lists changes in `acts` and never writes to the disk."""
-
     writes_whole = False
 
     def __init__(self, disk: Disk) -> None:

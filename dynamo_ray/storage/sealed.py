@@ -21,7 +21,6 @@ DIGEST_BYTES = 16
 
 
 def seal(content: dict[str, Any]) -> bytes:
-    """Encode `content` as JSON, with an added "checksum" field that covers the other fields."""
     digest = blake2b(_text(content).encode(), digest_size=16).hexdigest()
     return _text({**content, "checksum": digest}).encode()
 

@@ -4,9 +4,8 @@
     snap-<16 hex>/MANIFEST       the cluster and node ids, the last log position covered, and each
                                  file's length, checksum and record count
 
-The manifest is written last, so a snapshot without one is unfinished and is never read. Each file's
-checksum is verified before parsing, and only uncompressed files with the storage schema are
-accepted. A damaged file affects only its own partition.
+The manifest is written last, so a snapshot without one is unfinished and is never read. A damaged
+file affects only its own partition.
 """
 
 from __future__ import annotations
@@ -46,11 +45,7 @@ UINT32 = pa.uint32()
 
 
 class Generation(NamedTuple):
-    """The description of a finished snapshot, as read from its manifest.
-
-    The snapshot includes all log frames up to sequence number `position`. `segment` is the number
-    of the log's newest segment when the snapshot began. `files` describes each partition's file.
-    """
+    """The description of a finished snapshot, as read from its manifest."""
 
     number: int
     position: int
@@ -73,7 +68,6 @@ def file_path(number: int, partition: int) -> str:
 
 
 def generations_on(disk: Disk) -> list[int]:
-    """Return the numbers of all snapshots on the disk, finished or not, oldest first."""
     found = map(DIRECTORY.fullmatch, disk.names(""))
     return sorted(int(match[1], 16) for match in found if match)
 
@@ -117,7 +111,6 @@ class NewSnapshot:
         self.write_columns(partition, _slices(records))
 
     def write_columns(self, partition: int, slices: Iterable[Columns]) -> None:
-        """Write a partition's file from non-empty batches of records, consumed one at a time."""
         assert 0 <= partition < self._partitions and partition not in self._files
         with _snapshot_errors(self._disk, self.number):
             seal = write_slices(self._disk, file_path(self.number, partition), slices)
@@ -221,15 +214,11 @@ def seals_in(listing: dict[str, Any], partitions: int) -> dict[int, FileSeal]:
 
 
 def write_arrow(disk: Folder, path: str, records: Iterable[Record]) -> FileSeal | None:
-    """Write and sync an Arrow file. Return its manifest entry, or None if there are no records."""
     return write_slices(disk, path, _slices(records))
 
 
 def write_slices(disk: Folder, path: str, slices: Iterable[Columns]) -> FileSeal | None:
-    """Write batches of records to an Arrow file, and sync it. No batch may be empty.
-
-    Returns the file's size, checksum and record count, or None if there are no batches.
-    """
+    """Write batches of records to an Arrow file, and sync it. No batch may be empty."""
     source = iter(slices)
     first = next(source, None)
     if first is None:
@@ -275,9 +264,8 @@ def columns_in(content: bytes, path: str, partition: int, seal: FileSeal) -> Col
 def map_in(content: bytes, partition: int, records: int) -> dict[bytes, bytes] | None:
     """Decode a partition's Arrow file into a {key: state} dict, using the C extension for speed.
 
-    Returns None if the caller must use the Python decoder instead: if the extension is missing, if
-    the file has hints or nulls, or if it does not hold exactly `records` distinct keys of
-    `partition`. Raises MalformedBatchError if the file is corrupt.
+    Returns None if the caller must use the Python decoder instead. Raises MalformedBatchError if
+    the file is corrupt.
     """
     native = module()
     if native is None:
@@ -383,8 +371,6 @@ class _ArrowFile:
 
 
 class _snapshot_errors:
-    """A context manager that converts write and sync errors to SnapshotFailedError."""
-
     def __init__(self, disk: Disk, number: int) -> None:
         self._where = f"{disk.name}/{directory(number)}"
 

@@ -94,7 +94,6 @@ class Store:
 
     @property
     def log_bytes(self) -> int:
-        """The total size in bytes of the log's segment files on disk."""
         return self._ready.held
 
     @property
@@ -120,11 +119,7 @@ class Store:
     ) -> Recovery:
         """Load the snapshot, replay the log, and return the recovered data and any damage found.
 
-        Call this once, right after `open`. The callbacks are optional:
-
-        - `on_replaced` gets (key, old state, new state) when a log record overwrites a state.
-        - `on_progress` periodically gets (records read, bytes read, total bytes).
-        - `judge` gets each batch of records and yields the invalid ones, which are not loaded.
+        Call this once, right after `open`.
         """
         assert self._log is None
         identity, boot_id = self.identity, self._opening.boot_id
@@ -160,7 +155,7 @@ class Store:
             found.position,
             replay.segment,
             segments=replay.segments,
-            on_segment=self._on_segment,
+            on_segment=lambda number: self._save_reached(Reached(number)),
             segment_bytes=self._segment_bytes,
             size=replay.size,
         )
@@ -324,11 +319,7 @@ class Store:
         return not self.identity.level and is_earlier(self._disk)
 
     def begin_level(self, level: int) -> None:
-        """End the data directory's compatibility with releases before 0.3.
-
-        If such a release has used the directory, `level` is saved as the feature level needed to
-        open it, so that the old release refuses the directory from now on.
-        """
+        """End the data directory's compatibility with releases before 0.3."""
         # No old release has used the directory of a node that joined. It gets no level, because
         # release 0.3 could not read one.
         if not has_joined(self._disk):
@@ -337,10 +328,7 @@ class Store:
 
     @property
     def granted(self) -> Mapping[int, tuple[int, int]]:
-        """The slots that this node received in moves, as {partition: (slot, generation)}.
-
-        The node has promised each slot's giver to keep the slot's data.
-        """
+        """The slots that this node received in moves, as {partition: (slot, generation)}."""
         return self.identity.granted
 
     def grant(self, promises: Mapping[int, tuple[int, int]]) -> None:
@@ -396,9 +384,6 @@ class Store:
             identities.save(self._disk, identity)
         self.identity = identity
 
-    def _on_segment(self, number: int) -> None:
-        self._save_reached(Reached(number))
-
     def _save_reached(self, reached: Reached) -> None:
         # This is a separate file, because another thread may be writing IDENTITY.
         write_sealed(self._disk, REACHED, reached._asdict())
@@ -412,7 +397,6 @@ class Store:
         return reached if all(type(one) is int and one >= 0 for one in reached) else None
 
     def _is_proved(self, replay: Replay, is_same_boot: bool) -> bool:
-        """Return whether it is certain that no acknowledged write was lost from the log's end."""
         if self._disk.exists(UNSYNCED):
             return False
         if replay.ends_closed or not self.identity.incarnation:
@@ -434,6 +418,5 @@ class Store:
             raise
 
     def _give_up(self, error: SyncFailedError) -> None:
-        """Disable the store after a failed fsync, and make the next startup doubt all data."""
         self._failure = error
         note_unsynced(self._disk, error)

@@ -26,7 +26,6 @@ def save_view(disk: Disk, view: View) -> None:
 
 
 def load_view(disk: Disk) -> View | None:
-    """Return the saved view, or None if the file is missing or unreadable."""
     try:
         return view_from(msgpack.unpackb(unseal_bytes(disk.read(PATH, 0, BYTES_MAX)), raw=False))
     except (StorageError, ValueError, TypeError):

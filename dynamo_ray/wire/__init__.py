@@ -1,9 +1,4 @@
-"""Authenticated TCP connections that carry framed messages between processes.
-
-A message is a list [call id, kind, *fields]. This package delivers messages without interpreting
-them, authenticates the other side, and checks that it is alive. The modules frames, keys, handshake
-and calls do no I/O. The other modules run them on asyncio and add TLS.
-"""
+"""Authenticated TCP connections that carry framed messages between processes."""
 
 from dynamo_ray.wire.calls import OnFailure, OnReply
 from dynamo_ray.wire.connections import Connection

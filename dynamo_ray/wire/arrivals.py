@@ -25,11 +25,7 @@ _OUT_OF_RESOURCES = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 
 
 class Arrival:
-    """An accepted socket that is waiting for its first byte.
-
-    Calls `on_heard` when that byte arrives. Calls `on_gone` instead if the client disconnects, or
-    sends nothing for `limit_s` seconds.
-    """
+    """An accepted socket that is waiting for its first byte."""
 
     def __init__(
         self,
@@ -66,10 +62,7 @@ class Arrival:
         return self._socket
 
     def refuse(self, code: RefusalCode, sentence: str) -> None:
-        """Refuse the client and close its socket.
-
-        If the client has sent nothing yet, it first gets `code` and `sentence` in plaintext.
-        """
+        """Refuse the client and close its socket."""
         if not self._is_taken:
             hang_up(self.take(), b"" if self._is_over else pack(refusal(code, sentence)))
 
@@ -108,7 +101,6 @@ class Arrival:
 
 
 def hang_up(one: socket.socket, last_words: bytes) -> None:
-    """Try to send `last_words` without blocking, then close the socket."""
     with suppress(OSError):
         one.send(last_words)
         one.recv(1 << 16)  # closing with unread input would discard the data just sent

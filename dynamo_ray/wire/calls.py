@@ -21,8 +21,6 @@ _STALE_MIN = 64
 
 
 class Channel(Protocol):
-    """The interface for sending requests to a member, over TCP, through Ray or in-process."""
-
     @property
     def connected(self) -> bool:
         return True
@@ -61,11 +59,7 @@ class Channel(Protocol):
 
 
 class Calls:
-    """The calls of one connection that are waiting for a reply, with their deadlines.
-
-    `last` is the id of the newest call, and `sent` is the id of the newest call that has been
-    written to the socket.
-    """
+    """The calls of one connection that are waiting for a reply, with their deadlines."""
 
     __slots__ = ("_deadlines", "last", "sent", "waiting")
 
@@ -98,10 +92,7 @@ class Calls:
         return self._deadlines[0][0] if self._deadlines else None
 
     def take_all(self) -> list[tuple[Waiting, Failure]]:
-        """Remove all pending calls, and return a (callbacks, failure code) pair for each.
-
-        The code is LOST if the call was already written to the socket, and UNSENT otherwise.
-        """
+        """Remove all pending calls, and return a (callbacks, failure code) pair for each."""
         ended = [
             (waiting, Failure.LOST if call <= self.sent else Failure.UNSENT)
             for call, waiting in self.waiting.items()

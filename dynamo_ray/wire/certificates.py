@@ -1,10 +1,4 @@
-"""Loads and validates this process's TLS certificate files, and reloads them when they change.
-
-The files are tls.crt, tls.key and ca.crt, as in Kubernetes, or those named by Ray's TLS environment
-variables. New files are tested with an in-memory handshake, which detects a mismatched key, a wrong
-certificate authority (CA) or an expired certificate. If the test fails, the problem is logged and
-the previous certificate stays in use.
-"""
+"""Loads and validates this process's TLS certificate files, and reloads them when they change."""
 
 from __future__ import annotations
 
@@ -58,10 +52,7 @@ class Files:
 
 @dataclass(frozen=True, slots=True)
 class Loaded:
-    """A loaded certificate, with TLS contexts for accepting and for making connections.
-
-    `ends` is the Unix time at which it expires, and `due` the time from which it should be renewed.
-    """
+    """A loaded certificate, with TLS contexts for accepting and for making connections."""
 
     accepting: ssl.SSLContext
     connecting: ssl.SSLContext
@@ -72,8 +63,6 @@ class Loaded:
 
 
 class Certificates:
-    """A certificate, key and CA file, which are reloaded whenever they change on disk."""
-
     def __init__(self, place: str) -> None:
         self.files = files_in(place)
         self.problem = ""  # why the last reload failed, if it did
@@ -82,7 +71,6 @@ class Certificates:
         self._retry_at = inf
 
     def now(self) -> Loaded:
-        """Return the current certificate and TLS contexts, reloading the files if they changed."""
         before, self._stamp = self._stamp, ()  # stays empty if a file is missing now
         try:
             self._stamp = self.files.stamp()

@@ -8,9 +8,6 @@ Backpressure works as follows:
 - If too many replies are queued, the side that accepted the connection stops reading requests. The
   side that connected always keeps reading, so that the two cannot deadlock.
 - The connection is closed if the other side accepts no data for `Options.stall_s` seconds.
-
-An exception in a callback goes to the event loop's exception handler, and the connection stays
-open.
 """
 
 from __future__ import annotations
@@ -37,12 +34,7 @@ _LINGER_S = 1.0  # how long a closing connection may take to send its queued dat
 
 
 class FrameInterceptor(Protocol):
-    """A hook through which the fast path handles incoming messages before Python decodes them.
-
-    The hook may decline a message, which then takes the slow path. If `in_order` is true, all later
-    messages from the same socket read take the slow path too, which preserves their order. A
-    declined ping does not have that effect.
-    """
+    """A hook through which the fast path handles incoming messages before Python decodes them."""
 
     in_order: bool
 
@@ -50,10 +42,7 @@ class FrameInterceptor(Protocol):
         """Prepare to handle `size` bytes from a socket read. Return False to decline them all."""
 
     def take_frames(self, chunk: bytes) -> int:
-        """Handle frames from the start of `chunk`, and return the number of bytes consumed.
-
-        Stops at the first frame that is incomplete or that the fast path does not handle.
-        """
+        """Handle frames from the start of `chunk`, and return the number of bytes consumed."""
 
     def take(self, payload: memoryview) -> bool:
         """Handle one encoded message and return True, or return False to decline it."""
@@ -65,9 +54,7 @@ class FrameInterceptor(Protocol):
 class Connection(asyncio.Protocol):
     """An authenticated connection, created by connect() or serve() and bound to one event loop.
 
-    role        the role of the side that connected, "peer" or "client"
     welcome     what the server sent about itself in the handshake, or None if this is the server
-    knows_tls   whether the other side's release supports TLS
     knows_rows  whether the other side accepts get replies that say, for each key separately,
                 whether fewer than R owners answered
     reading_ms  the last time that the other side reported from its monotonic clock
@@ -126,8 +113,6 @@ class Connection(asyncio.Protocol):
         self._alarm: asyncio.TimerHandle | None = None
         self._stall: asyncio.TimerHandle | None = None
 
-    # ---- calls and messages
-
     @property
     def connected(self) -> bool:
         return self.closed_by is None
@@ -157,7 +142,6 @@ class Connection(asyncio.Protocol):
         on_failure: OnFailure,
         timeout_s: float | None = None,
     ) -> int:
-        """Send a request. Return its call id, or 0 if `on_failure` was called immediately."""
         calls = self._calls
         if self.closed_by is not None:
             return _refused(on_failure, Failure.UNSENT)
@@ -215,8 +199,6 @@ class Connection(asyncio.Protocol):
         if self._paused and self._accepting:  # this write filled the transport's buffer
             self._pause_reading()
 
-    # ---- for callers that encode their calls themselves
-
     def open_calls(self) -> tuple[int, int] | None:
         """Return the values that the fast path needs to encode calls for this connection.
 
@@ -261,17 +243,11 @@ class Connection(asyncio.Protocol):
         if calls.limit(call, self._clock() + timeout_s):
             self._set_alarm(timeout_s)
 
-    # ---- liveness and closing
-
     def copy_clock_reading(self, other: Connection) -> None:
-        """Update our estimate of the remote process's clock from another connection to it."""
         self.reading_ms, self.heard_at = other.reading_ms, other.heard_at
 
     def ping(self, on_pong: Callable[[float], None] = ignore) -> bool:
-        """Send a ping, and call `on_pong` with the local monotonic time when the reply arrives.
-
-        Returns False without sending if the connection is closed or another ping is in flight.
-        """
+        """Send a ping, and call `on_pong` with the local monotonic time when the reply arrives."""
         if self.closed_by is not None or self._pings:
             return False
         calls = self._calls
@@ -307,10 +283,7 @@ class Connection(asyncio.Protocol):
         return self.reading_ms + int((self._clock() - self.heard_at) * 1000) + timeout_ms
 
     def close(self, reason: str = CLOSED_HERE) -> None:
-        """Fail all pending calls and close the connection.
-
-        Data that is still queued gets up to one second to be sent.
-        """
+        """Fail all pending calls and close the connection."""
         if self.closed_by is None:
             self._paused = False  # the transport buffers what it cannot send yet
             if self._unwritten:
@@ -322,11 +295,8 @@ class Connection(asyncio.Protocol):
             self._loop.call_later(_LINGER_S, self._transport.abort)
 
     def abort(self, reason: str = CLOSED_HERE) -> None:
-        """Close the connection immediately, discarding queued data."""
         self._end(reason)
         self._transport.abort()
-
-    # ---- callbacks of the transport
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         # A cast is needed because uvloop's transports do not inherit from asyncio.Transport.
@@ -386,13 +356,8 @@ class Connection(asyncio.Protocol):
         if self._reading_paused:
             self._loop.call_soon(self._resume_reading)
 
-    # ---- internal
-
     def _write_pieces(self, chunk: bytes | memoryview) -> None:
-        """Write `chunk` to a TLS transport in pieces, to limit how much the transport buffers.
-
-        If the transport pauses writing, the rest of the chunk is kept until it resumes.
-        """
+        """Write `chunk` to a TLS transport in pieces, to limit how much the transport buffers."""
         size = self._options.high_water_bytes
         while len(chunk) > size and not self._paused:
             self._transport.write(memoryview(chunk)[:size])
@@ -461,7 +426,6 @@ class Connection(asyncio.Protocol):
         return True
 
     def _resume_reading(self) -> None:
-        """Handle the messages that were read before the pause, and resume reading."""
         if not self._reading_paused or self._paused or self.closed_by is not None:
             return
         self._reading_paused = False
@@ -471,7 +435,6 @@ class Connection(asyncio.Protocol):
             self._transport.resume_reading()
 
     def _pause_reading(self) -> None:
-        """Pause reading if more than `max_out_bytes` are waiting to be sent."""
         if not self._reading_paused and self.unsent_bytes > self._max_out_bytes:
             self._reading_paused = True
             self._transport.pause_reading()

@@ -1,12 +1,5 @@
 """Sets up TLS for connections, and lets the connecting side discover how a cluster uses TLS.
 
-A cluster uses either pre-shared keys derived from its secret, or certificates. With certificates,
-members verify each other. A client verifies the member, but needs no certificate of its own.
-
-The connecting side needs no configuration. It first tries plaintext, and a server that requires TLS
-replies with the method to use and the certificate authority (CA) to trust. That reply is
-authenticated with the key that both sides share, and is cached for later connections.
-
 The authentication handshake also covers whether and how TLS is used, so a man in the middle cannot
 downgrade a connection to plaintext.
 """
@@ -59,14 +52,12 @@ _known: dict[bytes, EncryptionInfo] = {}
 
 
 def known_encryption(credentials: Credentials) -> EncryptionInfo | None:
-    """Return the encryption method to use with these credentials, or None if not yet known."""
     if credentials.role == CLIENT and (path := os.environ.get(AUTHORITY)):
         return EncryptionInfo(path, is_fixed=True)
     return _known.get(credentials.key)
 
 
 def remember(credentials: Credentials, encryption: EncryptionInfo | None) -> None:
-    """Cache the encryption method for these credentials, or clear the entry if it is None."""
     if encryption is None:
         _known.pop(credentials.key, None)
     else:
@@ -82,9 +73,6 @@ def check_way(how: str, host: str = "") -> None:
         certificates.now()
         if host:
             certificates.check_address(host)
-
-
-# ---- contexts
 
 
 def connecting_by(encryption: EncryptionInfo, credentials: Credentials) -> ssl.SSLContext:
@@ -146,10 +134,7 @@ class Lock:
         self._keys = {key_id(key).hex(): tls_key(key) for key in keys}
 
     def next(self) -> tuple[ssl.SSLContext, bytes]:
-        """Return the TLS context and the channel binding for a new incoming connection.
-
-        The channel binding is a value that ties the authentication handshake to the TLS connection.
-        """
+        """Return the TLS context and the channel binding for a new incoming connection."""
         if self._by_secret is not None:
             return self._by_secret, BY_SECRET
         assert self._certificates is not None
@@ -157,10 +142,7 @@ class Lock:
         return loaded.accepting, loaded.digest
 
     def secured(self, transport: Any, channel: bytes) -> Secured:
-        """Return how an incoming connection is encrypted, and which roles may log in over it.
-
-        `channel` is the connection's TLS channel binding, or b"" if the connection is in plaintext.
-        """
+        """Return how an incoming connection is encrypted, and which roles may log in over it."""
         if not self.how:
             return IN_THE_CLEAR
         if not channel:
@@ -175,7 +157,6 @@ class Lock:
             self._certificates.check_address(host)
 
     def status(self) -> dict[str, Any]:
-        """Return a status dict with the encryption method and any certificate's expiry time."""
         if self._certificates is None:
             return {"by": self.how} if self.how else {}
         status = {"by": "certificates", "expires": self._certificates.now().ends}
@@ -200,11 +181,7 @@ class Lock:
 
 
 def channel_of(transport: Any) -> bytes:
-    """Return the channel binding of an outgoing connection, which ties authentication to TLS.
-
-    The binding is the digest of the server's certificate. With a pre-shared key it is a constant,
-    and without TLS it is b"".
-    """
+    """Return the channel binding of an outgoing connection, which ties authentication to TLS."""
     tls = transport.get_extra_info("ssl_object")
     if tls is None:
         return b""
@@ -212,10 +189,7 @@ def channel_of(transport: Any) -> bytes:
     return BY_SECRET if certificate is None else sha256(certificate).digest()
 
 
-# ---- errors
-
 DOUBTED = "; if this repeats, the other side rejects this side's certificate: see its log"
-# Errors with which a TLS handshake can fail.
 TLS_ENDS = (ssl.SSLError, ConnectionResetError, ConnectionAbortedError)
 
 
@@ -224,7 +198,6 @@ def shows_certificate(encryption: EncryptionInfo, credentials: Credentials) -> b
 
 
 def is_of_tls(error: Exception) -> bool:
-    """Return whether a failed connection attempt may have been caused by a TLS problem."""
     return isinstance(error.__cause__, TLS_ENDS) or isinstance(error, UnacceptedError)
 
 

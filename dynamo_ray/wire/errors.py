@@ -56,16 +56,12 @@ class WireError(Exception):
 
 
 class FrameError(WireError):
-    """The received bytes are not a valid frame. The connection is closed."""
-
     def __init__(self, fault: FrameFault, detail: str) -> None:
         super().__init__(f"{fault}: {detail}")
         self.fault = fault
 
 
 class RefusedError(WireError):
-    """One side refused the handshake. `sentence` is the error message."""
-
     def __init__(self, code: RefusalCode, sentence: str) -> None:
         super().__init__(sentence)
         self.code = code
@@ -73,10 +69,7 @@ class RefusedError(WireError):
 
 
 class EncryptedError(RefusedError):
-    """The server refused a plaintext connection because it requires TLS.
-
-    `how` is the encryption method to use, and `authority` is the CA certificate to trust, if any.
-    """
+    """The server refused a plaintext connection because it requires TLS."""
 
     def __init__(self, sentence: str, how: str, authority: bytes) -> None:
         super().__init__(RefusalCode.ENCRYPTED, sentence)
@@ -116,8 +109,6 @@ class PortInUseError(WireError, OSError):
 
 
 class CallError(WireError):
-    """An awaited request got no reply. `failure` is the reason."""
-
     def __init__(self, failure: Failure) -> None:
         super().__init__(f"the request failed without a reply ({failure})")
         self.failure = failure

@@ -2,9 +2,6 @@
 
 Messages that are sent while incoming data is being handled are written once that data has been
 handled. Other messages are written in the next event loop iteration. No message waits for a timer.
-
-Callbacks passed to `before_flush` run just before the write, so their messages join the batch.
-Their exceptions go to the event loop's exception handler.
 """
 
 from __future__ import annotations
@@ -22,10 +19,7 @@ class Speaker(Protocol):
 
 
 class FlushScheduler:
-    """Writes the queued messages of all connections on one event loop in batches.
-
-    It also holds the queues in which the loop's TLS handshakes wait for their turn.
-    """
+    """Writes the queued messages of all connections on one event loop in batches."""
 
     __slots__ = ("_acts", "_scheduled", "accepting", "connecting", "dirty", "receiving")
 
@@ -42,7 +36,6 @@ class FlushScheduler:
             self._schedule(loop)
 
     def before_flush(self, act: Callable[[], None], loop: asyncio.AbstractEventLoop) -> None:
-        """Schedule `act` to be called once, just before the next batch of messages is written."""
         self._acts.append(act)
         if not self.receiving and not self._scheduled:
             self._schedule(loop)
@@ -89,7 +82,6 @@ _turns: WeakKeyDictionary[asyncio.AbstractEventLoop, FlushScheduler] = WeakKeyDi
 
 
 def turn_of(loop: asyncio.AbstractEventLoop) -> FlushScheduler:
-    """Return the event loop's FlushScheduler, creating it on first use."""
     turn = _turns.get(loop)
     if turn is None:
         turn = _turns[loop] = FlushScheduler()

@@ -42,7 +42,6 @@ _packer = msgpack.Packer(autoreset=True)
 
 
 def pack(fields: Sequence[Any]) -> bytes:
-    """Encode the message [call, kind, *fields] as a frame."""
     frame = packed(fields)
     if frame is not None:
         return frame
@@ -59,10 +58,7 @@ def _renew_packer() -> None:
 
 
 class FrameReader:
-    """Decodes a byte stream, fed in chunks of any size, into messages.
-
-    Once it has seen an invalid frame, it raises FrameError for all further input.
-    """
+    """Decodes a byte stream, fed in chunks of any size, into messages."""
 
     __slots__ = ("_fault", "_held", "_max_bytes", "_max_list_items", "_need")
 
@@ -81,8 +77,6 @@ class FrameReader:
         in_order: bool = True,
     ) -> list[Message]:
         """Consume a chunk of bytes, and return up to `most` complete messages. Raises FrameError.
-
-        Leftover bytes are buffered for the next call.
 
         `take` is an optional hook that sees each message before it is decoded. If the hook returns
         True, it has handled the message, which is left out of the result. If `in_order` is true and

@@ -2,9 +2,6 @@
 
 The handshake decodes one small frame at a time, so an unauthenticated client costs at most a few
 kilobytes and one timer.
-
-`connect` first tries plaintext. If the server replies that it requires TLS, `connect` reconnects
-with TLS, and remembers to use it for later connections to that cluster (encryption.py).
 """
 
 from __future__ import annotations
@@ -62,8 +59,6 @@ _KEEPALIVE = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 3}
 
 
 class Greeting(asyncio.Protocol):
-    """Runs the handshake on a socket, then calls `ended` with the new Connection or an error."""
-
     def __init__(
         self,
         handshake: ConnectingHandshake | AcceptingHandshake,
@@ -281,14 +276,12 @@ class _Attempt:
 
 
 def _cancel_attempt(future: asyncio.Future[Connection]) -> None:
-    """Cancel a connection attempt, and close the connection if it has just been established."""
     future.cancel()
     if not future.cancelled() and future.exception() is None:
         future.result().abort()
 
 
 def _keep_alive(transport: asyncio.Transport) -> None:
-    """Enable TCP keep-alive on the transport's socket, with short timers where supported."""
     connected = transport.get_extra_info("socket")
     if connected is None or connected.family not in (socket.AF_INET, socket.AF_INET6):
         return

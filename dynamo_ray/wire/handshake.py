@@ -15,9 +15,6 @@ Only TLS protects the messages after the handshake. A server that requires TLS r
 HELLO with authenticated instructions for reconnecting (wire/encryption.py). Any other REFUSAL is
 unauthenticated and can only end the attempt. Its message is truncated and stripped of control
 characters before it is shown.
-
-Each side is a state machine. `on_message` takes a message and returns the reply, and `outcome` is
-None until the handshake has ended.
 """
 
 from __future__ import annotations
@@ -48,8 +45,6 @@ _IS_ENCRYPTED = (
 
 @dataclass(frozen=True)
 class Identity:
-    """The ids that identify a server. They are sent only after the client has authenticated."""
-
     cluster_id: bytes
     server_id: bytes
     incarnation: bytes
@@ -57,8 +52,6 @@ class Identity:
 
 @dataclass(frozen=True)
 class Welcome:
-    """What the connecting side learns about the server from a successful handshake."""
-
     identity: Identity
     reading_ms: int  # the other side's monotonic clock when it sent this
     version: int
@@ -67,11 +60,7 @@ class Welcome:
 
 @dataclass(frozen=True)
 class Admitted:
-    """What the server learns about the connecting side from a successful handshake.
-
-    `knows_tls` says whether that side supports TLS. `knows_rows` says whether it accepts get
-    replies that report, for each key separately, whether fewer than R owners answered.
-    """
+    """What the server learns about the connecting side from a successful handshake."""
 
     role: str
     reading_ms: int
@@ -112,8 +101,6 @@ IN_THE_CLEAR = Secured()
 
 
 class ConnectingHandshake:
-    """The client side of the handshake. Send `hello`, then pass each reply to `on_message`."""
-
     def __init__(
         self,
         credentials: Credentials,
@@ -157,10 +144,7 @@ class ConnectingHandshake:
         raise _malformed(f"the server sent an unexpected handshake message of kind {kind}")
 
     def _refused(self, message: Message) -> RefusedError:
-        """Convert the server's refusal message to an exception.
-
-        A refusal that asks for TLS yields EncryptedError, but only if the refusal's MAC is valid.
-        """
+        """Convert the server's refusal message to an exception."""
         refused, more = _refusal_in(message), message[4:]
         if refused.code is not RefusalCode.ENCRYPTED or len(more) < 3:
             return refused
@@ -271,7 +255,6 @@ class AcceptingHandshake:
         return self._challenge
 
     def _redirection(self, hello: Message, refused: EncryptedError) -> Message:
-        """Return the REFUSAL fields that tell a client how to use TLS: [method, CA, MAC]."""
         fields = [refused.how, refused.authority]
         return [*fields, _mac(self._key, b"encrypted", hello, fields)]
 
@@ -313,12 +296,10 @@ def refusal(code: RefusalCode, sentence: str) -> Message:
 
 
 def _mac(key: bytes, label: bytes, *fields: Message) -> bytes:
-    """Return an HMAC of `label` and the msgpack encoding of `fields`."""
     return hmac.digest(key, b"dynamo_ray/1 " + label + pack(fields)[HEADER_BYTES:], "sha256")
 
 
 def _channel_binding(channel: bytes) -> list[Message]:
-    """Return the extra MAC input that ties the handshake to its TLS connection, or [] if no TLS."""
     return [[channel]] if channel else []
 
 

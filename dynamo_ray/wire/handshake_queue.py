@@ -18,7 +18,6 @@ class HandshakeQueue:
         self._waiting: deque[asyncio.Future[None]] = deque()
 
     async def turn(self) -> None:
-        """Wait until the caller may start a TLS handshake. One caller proceeds per iteration."""
         loop = asyncio.get_running_loop()
         future: asyncio.Future[None] = loop.create_future()
         self._waiting.append(future)

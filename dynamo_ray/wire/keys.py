@@ -74,12 +74,10 @@ def key_id(key: bytes) -> bytes:
 
 
 def tls_key(key: bytes) -> bytes:
-    """Derive the TLS pre-shared key from a peer key or a client key."""
     return _derived(key, b"tls")
 
 
 def honoured_keys(secrets: Sequence[bytes]) -> dict[bytes, tuple[str, bytes]]:
-    """Return {key id: (role, key)} for a server that accepts these secrets."""
     honoured = {}
     for secret in secrets:
         for role, key in ((PEER, peer_key(secret)), (CLIENT, client_key(client_token(secret)))):

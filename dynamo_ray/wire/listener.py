@@ -3,8 +3,6 @@
 The number of unauthenticated connections ("strangers") is limited. A stranger is disconnected if it
 violates the protocol, or if any step of its handshake takes longer than `Options.handshake_s`.
 Changing the listener's identity, secrets or certificate affects only new connections.
-
-A TLS listener tells plaintext clients how to reconnect. A plaintext listener rejects TLS clients.
 """
 
 from __future__ import annotations
@@ -62,11 +60,7 @@ class Door:
 
 
 class Listener:
-    """A server that accepts and authenticates connections. Created by serve().
-
-    `counts` tallies connections by outcome: "admitted", "refused", "redirected" (to TLS), "garbage"
-    (invalid data), "gone" (closed before authentication) and "turned away" (over the limit).
-    """
+    """A server that accepts and authenticates connections. Created by serve()."""
 
     def __init__(self, handler: Handler, door: Door, options: Options) -> None:
         self.identity = door.identity
@@ -85,7 +79,6 @@ class Listener:
         self.honour(door.secrets)
 
     def honour(self, secrets: Sequence[bytes]) -> None:
-        """Set the cluster secrets that are accepted from now on, along with their client tokens."""
         self._honoured = honoured_keys(secrets)
         self.lock.honour(key for _, key in self._honoured.values())
 
@@ -124,10 +117,7 @@ class Listener:
         if self._greeting:
             await asyncio.wait(self._greeting, timeout=_CLOSE_S)
 
-    # ---- unauthenticated connections
-
     def _is_full(self) -> bool:
-        """Return whether a new connection would exceed a connection limit, and count it if so."""
         is_full = len(self.connections) >= self.options.max_connections
         if is_full or len(self.strangers) >= self.options.max_strangers:
             self.counts["turned away"] += 1
@@ -181,7 +171,6 @@ class Listener:
         await loop.connect_accepted_socket(lambda: stranger, arrival.take(), **tls)
 
     def _warn(self, message: str) -> None:
-        """Log a warning, unless it is the same as the previous one."""
         if message != self._last_warning:
             self._last_warning = message
             _log.warning("%s", message)
@@ -220,8 +209,6 @@ class Listener:
 
 
 class _Stranger(Greeting):
-    """Runs the server side of the handshake on an incoming connection."""
-
     def __init__(self, listener: Listener, arrival: Arrival | None = None) -> None:
         limit_s = listener.options.handshake_s
         handshake = listener.handshake()

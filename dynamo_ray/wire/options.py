@@ -21,8 +21,6 @@ def ignore(*_: object) -> None:
 
 @dataclass(frozen=True)
 class Options:
-    """Limits and timeouts for connections. The defaults suit a cluster in a single data centre."""
-
     max_frame_bytes: int = MAX_FRAME_BYTES  # the longest payload that this side accepts
     max_in_flight: int = 1024  # calls without a reply, per connection
     # The limit on unsent bytes per connection. An empty queue accepts one larger frame.

@@ -1,12 +1,7 @@
 """A persistent connection to one address, which reconnects with jittered exponential backoff.
 
-While disconnected, calls fail immediately, so that the caller can try another member.
-
 While connected, the other side is pinged regularly. If no data arrives for several pings in a row,
 the connection is closed and reopened, because TCP can stay stalled long after a network fault.
-
-If two members each have a connection to the other, one of them can skip most of its pings and rely
-on the pings that it receives (`leave_pinging`).
 """
 
 from __future__ import annotations
@@ -43,8 +38,6 @@ UNTRIED = 5  # skip at most this many pings in a row, so that our own connection
 
 @dataclass(frozen=True)
 class Hooks:
-    """Callbacks for events on a Peer's connection. `handler` receives incoming requests."""
-
     on_up: Callable[[Connection], None] = ignore
     on_down: Callable[[str], None] = ignore
     on_heard: Callable[[float], None] = ignore
@@ -54,13 +47,7 @@ class Hooks:
 NO_HOOKS = Hooks()
 
 
-def _always() -> bool:
-    return True
-
-
 class Backoff:
-    """Exponential backoff with jitter. Each delay is randomly reduced by up to half."""
-
     def __init__(self, first_s: float, most_s: float, rng: Random) -> None:
         self._first_s = first_s
         self._most_s = most_s
@@ -109,8 +96,6 @@ class Peer(Channel):
         self._is_pinged, self._skipped_pings = False, 0
         self._came_up = asyncio.Event()
 
-    # ---- the interface
-
     @property
     def connected(self) -> bool:
         return self.connection is not None
@@ -124,21 +109,14 @@ class Peer(Channel):
         return None if self.connection is None else self.connection.round_trip_s
 
     def ping_every(self, interval_s: float) -> None:
-        """Set the interval between pings.
-
-        The number of pings that may go unanswered is adjusted too, so that detecting a dead
-        connection takes about as long as before.
-        """
+        """Set the interval between pings."""
         options = self._options
         self._interval_s = interval_s
         most = round(options.missed_pings * options.interval_s / interval_s)
         self._most_missed = max(most, min(LEAST_MISSED, options.missed_pings))
 
     def leave_pinging(self, incoming: Connection) -> None:
-        """Skip most of our pings for as long as the other member pings us instead.
-
-        `incoming` is the connection that the other member has opened to us.
-        """
+        """Skip most of our pings for as long as the other member pings us instead."""
         incoming.on_pinged = self._on_pinged
 
     def start(self) -> None:
@@ -154,7 +132,6 @@ class Peer(Channel):
         on_failure: OnFailure,
         timeout_s: float | None = None,
     ) -> int:
-        """Send a request. If disconnected, fail it as UNSENT, return 0, and start connecting."""
         connection = self.connection
         if connection is not None:
             return connection.call(kind, fields, on_reply, on_failure, timeout_s)
@@ -169,7 +146,6 @@ class Peer(Channel):
         return Failure.UNSENT
 
     def set_address(self, address: Address) -> None:
-        """Switch to a new address, and fail the calls that are in flight to the old one."""
         if address == self.address or self._closed:
             return
         self.address = address
@@ -187,16 +163,13 @@ class Peer(Channel):
         """
         connection = self.connection
         if connection is None:
-            return _always
+            return lambda: True
         before = connection.chunks
         connection.ping(self._hooks.on_heard)
         return lambda: connection.chunks != before or connection is not self.connection
 
     def remote_expiry(self, timeout_ms: int) -> int:
-        """Return the time `timeout_ms` from now, in ms on the remote member's monotonic clock.
-
-        Returns 0 while disconnected.
-        """
+        """Return the time `timeout_ms` from now, in ms on the remote member's monotonic clock."""
         return 0 if self.connection is None else self.connection.remote_expiry(timeout_ms)
 
     async def wait_connected(self, timeout_s: float) -> bool:
@@ -208,11 +181,8 @@ class Peer(Channel):
         return True
 
     def close(self) -> None:
-        """Close the connection, fail the calls in flight, and stop reconnecting."""
         self._closed = True
         self._stop(CLOSED_HERE)
-
-    # ---- connecting
 
     def _under_way(self) -> bool:
         return self.connection is not None or self._attempt is not None or self._timer is not None
@@ -257,7 +227,6 @@ class Peer(Channel):
             )
 
     def _warn_of(self, error: WireError) -> None:
-        """Log `error` if a certificate problem kept two members from connecting. Skip repeats."""
         is_repeat = str(error) == str(self.problem)
         if isinstance(error, RefusedError) and error.code is RefusalCode.CERTIFICATE:
             if self.credentials.role == PEER and not is_repeat:
@@ -309,8 +278,6 @@ class Peer(Channel):
             self._timer.cancel()
             self._timer = None
 
-    # ---- while it is up
-
     def _beat(self) -> None:
         connection = self.connection
         if connection is None:
@@ -342,7 +309,6 @@ class Peer(Channel):
             connection.ping(self._hooks.on_heard)
 
     def _can_skip_ping(self, connection: Connection) -> bool:
-        """Return whether this ping can be skipped because the other side has pinged us recently."""
         self._skipped_pings += 1
         can_skip = self._is_pinged and self._skipped_pings <= UNTRIED and connection.is_idle
         self._is_pinged = False
