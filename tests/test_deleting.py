@@ -89,7 +89,7 @@ def test_deletion_checks_all_machines_first(
     machines = [Machine(name, "", f"192.0.2.{i}") for i, name in enumerate("xyz")]
     folder, asked = tmp_path / "far", []
     create_or_read(folder, "far", StartArguments({}, None, (), (), machines))
-    with pytest.raises(dynamo_ray.BadRequestError, match="machines x, y, z .*; give the address"):
+    with pytest.raises(dynamo_ray.BadRequestError, match=r"machines x, y, z .*; give the address"):
         dynamo_ray.delete_cluster("far", data_dir=folder)
 
     def do_on(machine: str, act: Any, *args: Any) -> None:

@@ -294,7 +294,7 @@ def test_cores_option_gives_one_node_per_core(
     assert len(each("cores").charter("x").members) == 16
     assert len(each(4).charter("x").members) == 4
     assert each("cores", settings={"partitions": 8}).charter("x").settings.partitions == 8
-    with pytest.raises(SettingsError, match="n is 3 .*, but there are only 2 nodes"):
+    with pytest.raises(SettingsError, match=r"n is 3 .*, but there are only 2 nodes"):
         each(2).charter("x")
 
 

@@ -56,7 +56,7 @@ def test_connect_without_name_lists_several_running_clusters(
 ) -> None:
     for name in ("one", "two"):
         save_profile(Profile(name, "", [open_address], "drc1.x"))
-    with pytest.raises(dynamo_ray.BadRequestError, match="several clusters are running .one, "):
+    with pytest.raises(dynamo_ray.BadRequestError, match=r"several clusters are running .one, "):
         dynamo_ray.connect()
     monkeypatch.setenv("DYNAMO_RAY_CLUSTER", "two")
     assert only_cluster() == "two"

@@ -66,7 +66,7 @@ def test_machine_gets_a_fixed_number_of_nodes_or_one_per_core() -> None:
     a, b, c = (Machine(name, "", "", cores) for name, cores in (("a", 1), ("b", 4), ("c", 2)))
     assert nodes_on([a, b, c], None, 3, 2) == [a, b, c, a, b, c]
     assert nodes_on([a, b, c], None, 3, CORES) == [a, b, c, b, c, b, b]
-    with pytest.raises(SettingsError, match="n=3 copies .* but only 2 machines"):
+    with pytest.raises(SettingsError, match=r"n=3 copies .* but only 2 machines"):
         nodes_on([a, b], None, 3, 16)
 
 
