@@ -23,32 +23,33 @@ from tests.wire.conftest import QUICK, SECRET
 CROWD = 60
 
 
-def test_simultaneous_outgoing_tls_handshakes_are_limited(
+def test_client_begins_one_tls_handshake_per_loop_iteration(
     on_net: Any, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """With the limit, early handshakes finish long before the last, even on a slow machine."""
-    begun, most = 0, 0
-
-    def begin(*given: Any) -> Any:
-        nonlocal begun, most
-        begun += 1
-        most = max(most, begun - sum(peer.connected for peer in crowd))
-        return connecting_by(*given)
-
-    monkeypatch.setattr(greeting, "connecting_by", begin)
-    crowd: list[Any] = []
+    """This lets early handshakes finish before the last ones begin."""
 
     @on_net
     async def _(net: Any) -> None:
-        nonlocal begun, most
-        begun = most = 0
+        iteration, begun = 0, []
+
+        def count() -> None:
+            nonlocal iteration
+            iteration += 1
+            asyncio.get_running_loop().call_soon(count)
+
+        def begin(*args: Any) -> Any:
+            begun.append(iteration)
+            return connecting_by(*args)
+
+        monkeypatch.setattr(greeting, "connecting_by", begin)
         listeners = [await net.listen(options=speaking(str(folder))) for _ in range(4)]
         remember(peer_credentials(SECRET), EncryptionInfo(str(folder)))
-        crowd[:] = [net.peer(listeners[i % 4].port) for i in range(CROWD)]
+        crowd = [net.peer(listeners[i % 4].port) for i in range(CROWD)]
+        count()
         for peer in crowd:
             peer.start()
         await net.until(lambda: all(peer.connected for peer in crowd), 25)
-        assert most < 0.8 * CROWD
+        assert len(set(begun)) == len(begun) >= CROWD
 
 
 def test_server_begins_one_tls_handshake_per_loop_iteration(on_net: Any, folder: Path) -> None:
