@@ -895,7 +895,7 @@ def test_column_oriented_json_is_refused_with_advice(tmp_path: Path) -> None:
         ({"all rows": [{"key": "a"}]}, r"jq -c '.\[\"all rows\"\]\[\]' FILE"),
         ({"a": {"n": 1}, "b": {"n": 2}}, r"jq -c 'to_entries\[\]' FILE"),
         ({"id": "a", "n": 1}, "name the key's field with --key; the fields are id, n$"),
-        ({"key": None, "n": 1}, "has no 'key' value$"),
+        ({"key": None, "n": 1}, "has no value in the column 'key'$"),
     ],
 )
 def test_object_without_key_is_refused_with_advice(

@@ -235,7 +235,7 @@ class Node(Process):
             return
         view = View(slots=slots)
         self.saved = self.placement.learn(view)
-        self.world.note(f"{self.name} publishes {self.world.told(slots)}")
+        self.world.note(f"{self.name} publishes {self.world.format_slots(slots)}")
         self.learn(view)
         then(True)
         for member in self.world.members:
@@ -538,7 +538,7 @@ class World:
         if self.story is not None:
             self.story.append(f"{self.now:7.1f}  {line}")
 
-    def format_operation(self, slots: dict[int, Slot]) -> str:
+    def format_slots(self, slots: dict[int, Slot]) -> str:
         return ", ".join(
             f"slot {slot} is {self.node(own.owner).name}'s in {own.generation:#x}"
             for slot, own in slots.items()

@@ -218,7 +218,7 @@ def test_restore_needs_w_owners_and_names_nodes_that_missed_it(
             await cluster.kill_node("n2")
             assert await restored(cluster, where) == Restored(50, ["n2"])
             await cluster.kill_node("n3")
-            with pytest.raises(UnavailableError, match="n2, n3 did not") as caught:
+            with pytest.raises(UnavailableError, match="n2, n3 failed") as caught:
                 await restored(cluster, where)
             assert (caught.value.required, caught.value.alive) == (2, 1)
             assert "nothing was applied" not in str(caught.value)

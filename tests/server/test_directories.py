@@ -41,7 +41,7 @@ def test_a_directory_belongs_to_one_node_of_one_cluster(tmp_path: Path) -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
             client = await cluster.connect()
             await client.put("key", b"x", w=3)
-            await refused(cluster, "n1", DirectoryInUseError, f"in use .pid {os.getpid()}")
+            await refused(cluster, "n1", DirectoryInUseError, f"in use by another node .pid {os.getpid()}")
             await cluster.kill_node("n1")
             await cluster.kill_node("n2")
 

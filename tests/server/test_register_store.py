@@ -464,7 +464,7 @@ def test_missing_identity_error_says_how_to_recover(home: Home) -> None:
         await home.begin(store)
         await store.close()
         (home.folder / "exact" / "IDENTITY").unlink()
-        with pytest.raises(DamagedIdentityError, match=r"move .*exact aside and start again"):
+        with pytest.raises(DamagedIdentityError, match=r"move .*exact aside and restart"):
             home.start()
         (home.folder / "exact").rename(home.folder / "exact.aside")
         store = home.start()

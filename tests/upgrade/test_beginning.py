@@ -251,7 +251,7 @@ def test_exact_keys_work_once_the_last_node_supports_them(
             coordinator = await cluster.start_coordinator("c1")
             await until(lambda: coordinator._levelling.is_missing(3), 5)
             client = await cluster.connect()
-            with pytest.raises(DynamoError, match=r"earlier version.* upgrade all"):
+            with pytest.raises(DynamoError, match=r"earlier release.* upgrade all"):
                 await client.exact.put("counter", b"1")
             await cluster.nodes.pop("n3").close()
             await cluster.start_node("n3")
