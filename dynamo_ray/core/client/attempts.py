@@ -1,8 +1,7 @@
 """Client-side failover: sends a request to one coordinator after another until one answers.
 
-The client moves on to the next coordinator if the connection is lost or the request is refused. If
-a coordinator is unresponsive, the next one is tried in parallel, and the first successful answer
-counts. Resending a put is safe, because nodes recognise its put ids (rule known-outcomes).
+If a coordinator refuses or disconnects, the next one is tried. If it is unresponsive, the next one
+is tried in parallel. Resending a put is safe, because nodes recognise its put id.
 
 Retries are limited, so that they do not multiply the load during an outage:
 
@@ -119,7 +118,11 @@ class Attempts:
         return self._try_next()
 
     def on_silence(self, silent: Any, reachable: Sequence[Any] = ()) -> list[Attempt | Answered]:
-        """Try another coordinator in parallel, because the coordinator `silent` has not replied."""
+        """Handle a coordinator (`silent`) that has not replied, by trying another one in parallel.
+
+        `reachable` lists the coordinators that the client can reach now, which may include new
+        ones.
+        """
         if self.answered:
             return []
         if self._retried_rows is not None:
@@ -202,7 +205,7 @@ class Attempts:
         return self._answer(filled(self._partial, rows, reply, is_strict(self._message)))
 
     def _end_second(self, maybe_applied: bool) -> list[Attempt | Answered]:
-        """Handle a retry of unavailable keys that got no result from the second coordinator."""
+        # The retry of unavailable keys got no result from the second coordinator.
         rows, self._retried_rows = self._retried_rows or (), None
         if not maybe_applied:
             self._has_other = False
@@ -217,10 +220,8 @@ class Attempts:
         return self._answer(self._refusal or Refused(Code.UNAVAILABLE, text))
 
     def _honest(self, reply: Any) -> Any:
-        """Return `reply` with failures changed to "outcome unknown" if a write may have succeeded.
-
-        That is the case if an earlier attempt got no reply (rule known-outcomes).
-        """
+        # If an earlier attempt got no reply, it may have applied the write. Failures are then
+        # reported as "outcome unknown" (rule known-outcomes).
         if not self._maybe_applied or not changes(self._message):
             return reply
         if isinstance(reply, Refused) and reply.code not in ALWAYS_REFUSED:
@@ -277,10 +278,11 @@ def count_of(reply: Any) -> int:
 
 
 def recorded(reply: ExactDone, is_sure: bool) -> ExactDone:
-    """Return a reply about exact keys, with failed conditions changed to "outcome unknown".
+    """Return `reply` with each rejected write to an exact key reported as "outcome unknown".
 
-    An earlier attempt of the same write may still be in flight and succeed. If the caller can rule
-    that out, it sets `is_sure`, and the reply is returned unchanged.
+    A rejection, such as a failed condition, is not final while a duplicate of the write is in
+    flight and could succeed. Pass `is_sure=True` if it is known to be final, to get `reply`
+    unchanged.
     """
     rows = () if is_sure else [row for row, end in enumerate(reply.ends) if end != End.DONE]
     failed = {failure.index for failure in reply.failures}
@@ -324,7 +326,10 @@ def narrowed(message: Any, rows: Sequence[int]) -> Any:
 
 
 def filled(reply: Any, rows: Sequence[int], part: Any, strict: bool) -> Any:
-    """Merge the reply to a partial retry into the original reply, and return the result."""
+    """Return `reply` with the results at the indexes `rows` replaced by those of a retry.
+
+    `part` is the reply to that retry. `strict` is True if the request used a strict quorum.
+    """
     affected = set(rows)
     failures = [failure for failure in reply.failures if failure.index not in affected]
     failures += [failure._replace(index=rows[failure.index]) for failure in part.failures]

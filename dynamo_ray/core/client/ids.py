@@ -2,12 +2,9 @@
 
 An id has 16 bytes: a timestamp (u64, ms since 1970), the client id (5 bytes) and a counter (u24).
 
-Owners remember only recent ids. They refuse an id with an older timestamp, because they cannot tell
-whether it is a duplicate. To tolerate clients whose system clock is behind, each reply contains a
-timestamp, and the client gives its next ids later ones (a hybrid logical clock).
-
-Owners also refuse ids that are more than a day in the future. The client then sets its timestamps
-back to the time in the reply.
+Owners refuse an id whose timestamp is too old to be checked for duplicates, or more than a day in
+the future. Each reply therefore contains a timestamp, which a client with a wrong system clock uses
+to correct the timestamps of its next ids.
 """
 
 from __future__ import annotations
@@ -28,7 +25,7 @@ class IdClock:
         self._open: dict[int, int] = {}  # start time -> number of unfinished operations
 
     def begin(self, wall_ms: int, count: int) -> list[bytes]:
-        """Return `count` new operation ids. Pass them to `end` when the operations finish."""
+        """Return `count` new operation ids. Call `self.end(ids)` when the operations finish."""
         self._latest_ms = latest_ms = max(self._latest_ms, wall_ms + self._ahead_ms)
         if count:
             self._open[latest_ms] = self._open.get(latest_ms, 0) + count
@@ -48,7 +45,11 @@ class IdClock:
         return min(self._open, default=self._latest_ms)
 
     def learn(self, met_ms: int, wall_ms: int, is_refused: bool = False) -> None:
-        """Make the timestamps of future ids greater than `met_ms`, the timestamp in a reply."""
+        """Adjust the timestamps of future operation ids to `met_ms`, a timestamp from a reply.
+
+        They normally only move forward. They may move back if the cluster refused an id because of
+        its timestamp (`is_refused`). `wall_ms` is the client's current wall time.
+        """
         if met_ms > self._latest_ms:
             self._ahead_ms = max(self._ahead_ms, met_ms + 1 - wall_ms)
         elif is_refused and 0 < met_ms < self._latest_ms - SET_BACK_MS:

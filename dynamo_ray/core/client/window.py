@@ -47,7 +47,10 @@ class Window:
         self.in_flight += weight
 
     def on_answer(self, weight: int, sent_at: float, now: float, is_load: bool = False) -> None:
-        """Grow or shrink the window after a request of size `weight` has finished."""
+        """Grow or shrink the congestion window after a request of size `weight` has finished.
+
+        The window shrinks if the reply was slow, or reported overload or a time-out (`is_load`).
+        """
         was_full = 2 * self.in_flight >= self.size
         self.in_flight -= weight
         took_s = now - sent_at

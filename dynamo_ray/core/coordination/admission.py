@@ -16,9 +16,9 @@ def refusal(
 ) -> Refused | None:
     """Return the reason to refuse a client's request, or None if the request is accepted.
 
-    `is_late` means that the request has already expired. `waiting` is the current number of
-    unanswered requests. Once that reaches `limits.in_flight`, a request is accepted only if its
-    client uses less than its fair share (`has_share`), so a busy client cannot lock others out.
+    `is_late` is True if the request has already timed out. `waiting` is the number of unanswered
+    requests at the coordinator. `has_share` is True if the client has less than its fair share of
+    them, which exempts it from the limit on their number.
     """
     if is_late:
         return EXPIRED

@@ -29,7 +29,10 @@ class CombinedReply:
         self._open += len(parts) - 1
 
     def on_end(self, part: Part, end: Any) -> Any:
-        """Record one part's reply or failure. Return the combined result after the last part."""
+        """Record `end`, the reply or failure of one part of a message that was split across nodes.
+
+        Returns the combined result once all parts have finished, and None before that.
+        """
         self._ends.append((part, end))
         self._open -= 1
         if self._open:

@@ -48,7 +48,7 @@ class ConcurrencyLimit:
     def on_answer(self, weight: int, way: Any, took_s: float) -> None:
         """Count a request as finished, and adapt the concurrency limit to its latency `took_s`.
 
-        `way` distinguishes reads from writes, whose latencies are tracked separately.
+        `weight` is the request's estimated work, and `way` says whether it was a read or a write.
         """
         in_progress, self.in_progress = self.in_progress, self.in_progress - weight
         if took_s <= 0:

@@ -1,8 +1,8 @@
 """The coordinator of ordinary keys, which runs the state machines of puts and gets (Dynamo §4.5).
 
 A client's request is split into groups of keys with the same route, and each group gets its own Put
-or Get state machine. It keeps running after the client has its answer, to finish replication or
-read repair. The base class (coordination/owner_calls.py) queues requests and tracks deadlines.
+or Get state machine. These keep running after the client has its answer, to finish replication or
+read repair.
 """
 
 from __future__ import annotations
@@ -85,13 +85,11 @@ class Coordinator(OwnerCalls[Operation]):
     ) -> tuple[list[Out], list[tuple[ToNode, SentCall]]]:
         """Continue a request on the slow path after the fast path has started it.
 
-        The state machines replay the request from the start. `sent` holds the calls that the fast
-        path has already made to nodes, which are not sent again. `is_answered` is True if the
-        client already has its answer.
-
-        Returns the effects to perform, and the calls that still await a reply. Each such call is a
-        pair: the effect that the replay produced, and the fast path's record of the same call.
+        `sent` holds the calls to nodes that the fast path has made, which are not sent again.
+        `is_answered` is True if the client already has its answer. Returns the effects to perform
+        and the calls that still await a reply, each as (slow-path call, matching fast-path call).
         """
+        # The state machines replay the request from the start.
         if not is_answered:
             self._count_answered(request.client, request.weight, not request.is_put, 0.0)
         effects = deque(self._begin_again(request, sent))
@@ -191,7 +189,7 @@ class Coordinator(OwnerCalls[Operation]):
             self._begin(Operation(before.request, before.results, group, self.routing))
 
     def _split_put(self, operation: Operation, send: Send) -> None:
-        """Split a batch of puts whose keys no longer have the same owners after a ring change."""
+        """Regroup a batch of puts by owner, after a ring change gave its keys different owners."""
         put, results = operation.state_machine, operation.results
         assert isinstance(put, Put) and isinstance(results, PutRequest)
         # Do not split while another node is minting these puts: a second mint would add siblings.

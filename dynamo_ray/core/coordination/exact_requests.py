@@ -27,7 +27,7 @@ NOT_DONE = "no owner of the key could complete the operation before the time-out
 
 
 class RowGroup(KeyGroup):
-    """The operations of a client request whose keys had the same owners when it started."""
+    """A group of operations on exact keys that belong to one request and have the same owners."""
 
     __slots__ = ()
     results: ExactResults
@@ -100,7 +100,7 @@ class ExactRequests(OwnerCalls[RowGroup]):
         return self._effects()
 
     def on_tick(self, now: float, wall_ms: int) -> list[Out]:
-        """Fail timed-out operations. Those that may still take effect get the outcome unknown."""
+        """Fail timed-out operations, with "outcome unknown" if they may still take effect."""
         out = super().on_tick(now, wall_ms)
         self._paused = {one: at for one, at in self._paused.items() if one.group in self._groups}
         return out
@@ -168,6 +168,8 @@ class ExactRequests(OwnerCalls[RowGroup]):
         for at, row in enumerate(request.rows):
             if row not in results.left or at in failed:
                 continue
+            # A failed condition is final only if the owners stored it, which they do for a retry,
+            # or if no duplicate of the write is in flight (rule known-outcomes).
             if done.ends[at] == End.DONE or request.again or results.copies[row] == 1:
                 results.end(row, done, at)
             else:  # another owner may still run the operation, so wait for that owner's reply
@@ -249,7 +251,10 @@ class ExactRequests(OwnerCalls[RowGroup]):
 
 
 def _failure_of_all(message: Any, count: int) -> list[Failure]:
-    """Return `count` failures if an owner's reply is a refusal or malformed, else an empty list."""
+    """Return a failure for each of `count` operations if the reply is a refusal or malformed.
+
+    Returns an empty list if `message`, the owner's reply, contains per-operation results.
+    """
     if isinstance(message, ExactDone) and len(message.ends) == count:
         return []
     code, text = int(Code.UNKNOWN), "an owner of the key sent a malformed reply"

@@ -1,9 +1,7 @@
 """Collects the results of a client's operations on exact keys at a coordinator.
 
-The coordinator may send an operation to several owners in turn. It takes effect at most once,
-because the key stores the ids of applied operations. The id of a write whose condition failed is
-not always stored, so a duplicate of that write could still succeed. Such a failure is therefore
-reported only if it was stored or no duplicate is in flight (rule known-outcomes).
+The coordinator may send an operation to several owners in turn. It still takes effect at most once,
+because the key stores the ids of applied operations.
 """
 
 from __future__ import annotations

@@ -17,9 +17,8 @@ LATELY_S = 60.0
 class QueuedRequest:
     """A client's request that waits in the coordinator's queue.
 
-    The request is split into groups of keys with the same owners, which start one at a time.
-    `waiting` holds the groups not yet started (None before the split). Groups still waiting at the
-    time `begin_by` fail, because they would probably not finish by `deadline`.
+    It is split into groups of keys with the same owners, which are started one at a time. Groups
+    that have not started by the time `begin_by` fail.
     """
 
     __slots__ = ("begin_by", "client", "deadline", "message", "steps", "to", "waiting")
@@ -39,7 +38,7 @@ class QueuedRequest:
         self.deadline = deadline
         self.begin_by = deadline if begin_by is None else begin_by
         self.steps = steps
-        self.waiting: list[Any] | None = None  # in reverse order
+        self.waiting: list[Any] | None = None  # unstarted groups, reversed; None before the split
 
 
 class ClientQueue:
@@ -72,7 +71,10 @@ class Fairness:
         return now < self._shared_until
 
     def has_share(self, client: Hashable, most: int) -> bool:
-        """True if one more request keeps the client within its equal share of `most` requests."""
+        """True if `client` may start another request without exceeding its fair share.
+
+        The share is the coordinator's limit of `most` requests, divided by the active clients.
+        """
         clients = len(self._in_progress.keys() | self._queues.keys() | {client})
         queue = self._queues.get(client)
         count = self._in_progress.get(client, 0) + (len(queue.waiting) if queue else 0)
@@ -96,7 +98,7 @@ class Fairness:
         self.waiting += 1
 
     def next(self) -> QueuedRequest:
-        """Return the waiting request to serve next. The caller must then call `on_turn`."""
+        """Return the queued request to serve next. The caller reports its cost with `on_turn`."""
         turns = self._turns
         while True:
             queue = turns[0]
@@ -133,7 +135,10 @@ class Fairness:
             self._turns.clear()
 
     def weight(self, client: Hashable, weight: int, reads: int) -> int:
-        """Estimate a request's total work: `weight`, plus the expected bytes of `reads` values."""
+        """Return a request's estimated work in bytes, including the values that it will read.
+
+        `weight` is the work without those values, and `reads` is the number of keys to read.
+        """
         return weight + self._value_sizes.get(client, 0) * reads
 
     def reads_much(self, client: Hashable) -> bool:

@@ -1,9 +1,8 @@
 """The state machine of a get: read from the owners, answer after R replies, then read repair.
 
-A reply counts towards R only if it comes from an owner whose partition is not doubted (rule
-proven-copies). If there are fewer than R such replies, a strict get fails. A sloppy get then reads
-from stand-ins as well. It returns the states that it finds, flagged as degraded, and fails for the
-keys that it does not find.
+Only replies from owners whose partition is not doubted count towards R. With fewer than R of them,
+a strict get fails. A sloppy get reads from stand-ins too, and returns the keys that it finds with a
+"degraded" flag. It fails for the other keys, because it cannot prove that they are absent.
 
 Read repair waits for all replies, so that each outdated owner gets one message (Dynamo §4.5, §5).
 """
@@ -105,7 +104,7 @@ class Get:
         return self.on_failure(send.node, False)
 
     def on_suspected(self, node: bytes) -> list[OperationEffect]:
-        """Stop waiting for a suspected node, unless R cannot be reached without it."""
+        """Stop waiting for a suspected node's reply, unless the read quorum needs that reply."""
         if self.answered or node not in self._pending - self._not_awaited:
             return self.on_failure(node)
         self._not_awaited.add(node)

@@ -37,11 +37,10 @@ class MintedKeys:
         self.live: Sequence[int] = range(len(mint.keys))
 
     def on_minted(self, minted: Minted, w: int, doubtful: bool) -> bool:
-        """Record the new states, contexts and failures from the first reply to the mint.
+        """Record the first reply to a mint. Return True if the minting node needs updated states.
 
-        `doubtful` is True if a second node may mint the same puts. In that case each state gets a
-        mark that identifies its put (versions/repeats.py). Returns True if that changed a state,
-        which must then be sent back to the minting node.
+        `w` is the write quorum. `doubtful` is True if a second node may mint the same puts. Each
+        state then gets a mark in its clock for the put, which the minting node's copy may lack.
         """
         states, self._contexts = minted.states, minted.clocks
         if doubtful or self._mint.again:
@@ -62,7 +61,10 @@ class MintedKeys:
         return states != minted.states
 
     def on_late(self, minted: Minted) -> bool:
-        """Merge the reply of a second node that minted the same puts into the recorded results."""
+        """Merge in the reply of a second node that minted the same puts.
+
+        Returns True if that changed any of the states that are to be replicated.
+        """
         states, contexts = list(self._merge.states), list(self._contexts)
         late_contexts = minted.clocks
         at = {key: position for position, key in enumerate(self._merge.keys)}
@@ -110,7 +112,7 @@ def _marks(mint: Mint) -> list[Dot]:
 
 
 def _merged_siblings(mint: Mint, states: Sequence[bytes | None]) -> Sequence[bytes | None]:
-    """Return `states` with all concurrent puts to the same key combined into one state."""
+    # Combine the deltas of puts that add siblings to the same key into one state.
     if mint.contexts.count(CONCURRENT) < 2:
         return states
     merged, added = list(states), dict[int, list[bytes]]()

@@ -40,7 +40,7 @@ class Minting:
         return was
 
     def take_back(self, node: bytes) -> None:
-        """Undo the choice of `node`, whose mint was never sent, and make it the next candidate."""
+        """Record that the mint request for `node` was never sent, so that `node` is tried next."""
         if self.on_end(node):
             self._candidates = (node, *self._candidates[self._tried :])
             self._tried = 0

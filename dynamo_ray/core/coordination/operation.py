@@ -28,9 +28,9 @@ from dynamo_ray.core.messages.messages import (
 class Call(NamedTuple):
     """A request that a coordinator sent to a node.
 
-    `send` is the message and node that the state machine requested. `part` is the message and node
-    actually used, which can differ after a ring change. If the message was split across several
-    nodes, `combined` collects their replies.
+    `send` is the message as originally addressed, and `part` is what was actually sent. They differ
+    if a ring change redirected the message or split it across several nodes. In the latter case,
+    `combined` collects the replies of all those nodes.
     """
 
     send: Send
@@ -44,11 +44,7 @@ class Call(NamedTuple):
 
 
 class Operation(KeyGroup):
-    """A put or get in flight, for those keys of a client request that share a route.
-
-    After the monotonic time `end`, no message of the operation is sent or takes effect. Otherwise a
-    long-delayed write could bring back a key after its tombstone was removed (rule joint-removal).
-    """
+    """A put or get in flight, for those keys of a client request that share a route."""
 
     __slots__ = (
         "begun_ms",
@@ -73,6 +69,8 @@ class Operation(KeyGroup):
         self.group = group
         self.state_machine: Put | Get = group.state_machine
         self.begun_ms = 0
+        # After this time no message is sent or takes effect. Otherwise a long-delayed write could
+        # bring back a key after its tombstone was removed (rule joint-removal).
         self.end = self.deadline + 2 * routing.settings.times.linger_s
         # The suspected nodes and the ring at the start, to detect later changes.
         self.suspected = routing.suspected
@@ -100,7 +98,10 @@ class Operation(KeyGroup):
         return len({ring.owners(partition) for partition in message.partitions}) > 1
 
     def retry_parts(self, call: Call, ring: Ring, suspected: frozenset[bytes]) -> list[Part] | None:
-        """Redirect a call to the current owners, after a node refused it due to a ring change."""
+        """Return the messages that resend a refused call to the keys' current owners in `ring`.
+
+        Returns None if the call cannot be retried, for example because a new owner is suspected.
+        """
         send = call.send
         if call.tries >= TRIES or self.is_obsolete(send):
             return None
@@ -130,13 +131,16 @@ class Operation(KeyGroup):
         return machine.on_failure(node, maybe_applied, message)
 
     def _is_free(self, parts: Sequence[Part], send: Send) -> bool:
-        """True if the messages `parts` can replace `send` without one node counting twice."""
+        # The messages `parts` may replace `send` only if no node would count twice in the quorum.
         others = _held_by(parts) - _held_by([send])
         return all(self.reached.get(node, set()) <= {send.node} for node in others)
 
 
 def calls_of(send: Send, parts: Sequence[Part], before: Call | None = None) -> list[Call]:
-    """Return one Call per part of a message. `before` is the refused call that is being retried."""
+    """Return a Call record for each of `parts`, the per-node pieces of the message `send`.
+
+    If the parts are a retry, `before` is the earlier call that a node refused.
+    """
     if before is None and len(parts) == 1:
         return [Call(send, parts[0])]
     combined, tries = (before.combined, before.tries + 1) if before is not None else (None, 1)

@@ -27,7 +27,7 @@ from dynamo_ray.core.values import value
 
 @value
 class ToNode:
-    """Effect: send a request to a node, which drops it if it cannot start within `timeout_s`."""
+    """Effect: send a request to a node, which must start it within `timeout_s` or drop it."""
 
     node: bytes
     call: int
@@ -114,7 +114,10 @@ class OwnerCalls(ABC, Generic[G]):
         client: Hashable = None,
         steps: Steps | None = None,
     ) -> list[Out]:
-        """Start, queue or refuse a client's request, and return the effects."""
+        """Start, queue or refuse a client's request, and return the effects.
+
+        `to` is the reply address, and `expires` the deadline. `steps`, if given, records a trace.
+        """
         fairness, limit, most = self._fairness, self._limit, self._limits.in_flight
         limit.is_shared = fairness.is_shared(client, now)
         # Only unanswered requests count against the limit. Answered ones may stay open while a node
@@ -166,7 +169,7 @@ class OwnerCalls(ABC, Generic[G]):
     def on_suspected(
         self, suspected: frozenset[bytes], new: frozenset[bytes], now: float, wall_ms: int
     ) -> list[Out]:
-        """Set the suspected nodes, and stop waiting for those that are newly suspected (`new`)."""
+        """Update the set of suspected nodes, and stop awaiting replies from the `new` ones."""
         self._now, self._wall_ms = now, wall_ms
         self.routing = replace(self.routing, suspected=suspected)
         for group in list(self._groups) if new else ():
@@ -191,7 +194,7 @@ class OwnerCalls(ABC, Generic[G]):
 
     @abstractmethod
     def on_wake(self, now: float, wall_ms: int, silence_s: Silence) -> list[Out]:
-        """Handle timers that are due. `silence_s(node)` is the time since a node's last message."""
+        """Handle due timers. `silence_s(node)` gives the seconds since that node's last message."""
 
     # ---- implemented separately for ordinary and exact keys
 
@@ -205,11 +208,11 @@ class OwnerCalls(ABC, Generic[G]):
 
     @abstractmethod
     def _handle(self, group: G, call: int, sent: Any, end: Any) -> None:
-        """Handle the result `end` of a call, which is either the node's reply or a Failed."""
+        """Handle a finished call to a node. `end` is the reply, or a Failed if none came."""
 
     @abstractmethod
     def _resume(self, group: G, sent: Any) -> None:
-        """Retry a call that a node refused because of its epoch, after views were exchanged."""
+        """Retry the call `sent`, which a node refused for its epoch, after exchanging views."""
 
     @abstractmethod
     def _on_silent(self, group: G, calls: Sequence[Any]) -> None:

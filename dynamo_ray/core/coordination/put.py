@@ -37,7 +37,10 @@ class QuorumState(Enum):
 
 
 def verdict(required: int, received: int, possible: int) -> QuorumState:
-    """Return the state of a quorum. `possible` counts received plus outstanding acks."""
+    """Return whether a quorum of `required` acks is met, still pending or no longer reachable.
+
+    `possible` is the number of acks `received` plus those that may still arrive.
+    """
     if received >= required:
         return QuorumState.MET
     return QuorumState.LOST if possible < required else QuorumState.PENDING
@@ -120,9 +123,9 @@ class Put:
         return self._mint_at_next() if is_due else []
 
     def on_split(self, node: bytes) -> bool:
-        """Cancel the mint for `node`, because this batch's keys no longer share their owners.
+        """Cancel the unsent mint request for `node`, so that this batch of puts can be split.
 
-        Returns True if no other node is minting, in which case the caller may split the batch.
+        Returns True if the split may go ahead, which requires that no other node is minting.
         """
         self._minting.take_back(node)
         return not self._minting.in_progress
@@ -173,7 +176,10 @@ class Put:
         return self.on_failure(send.node, False, send.message)
 
     def on_suspected(self, node: bytes) -> list[OperationEffect]:
-        """Use another node in place of a suspected one, whose late reply still counts."""
+        """Send the put to another node in place of `node`, which is now suspected to be down.
+
+        If `node` replies after all, its reply still counts.
+        """
         if self._phase is Phase.MINTING and self._minting.on_end(node):
             self._silent.add(node)
             return self._mint_at_next() if self._minting.is_stuck else []
@@ -204,7 +210,7 @@ class Put:
         return [effect for node in later for effect in self._send(node)]
 
     def on_removed(self, nodes: frozenset[bytes]) -> list[OperationEffect]:
-        """Discard the acks of owners that left the cluster, and send the put to the new owners."""
+        """Discard acks from owners that left the cluster, and send the put to the new owners."""
         # A new owner may have copied the partition before the other owners had this put.
         gone = nodes.intersection(self._route.owners)
         held = sorted(self._acks & gone) if self._phase is Phase.SPREADING else []

@@ -60,8 +60,7 @@ class RoutingContext:
 class Group(NamedTuple):
     """The keys of a request that share a route, and the Put or Get that handles them.
 
-    `rows` are the indexes of the keys in the request. `epoch` is the digest of `owners` (rule
-    same-ring). `weight` estimates the work for the nodes (coordination/concurrency_limit.py).
+    `rows` are the indexes of the keys in the request, and `weight` is their estimated work.
     """
 
     rows: list[int]
@@ -88,17 +87,21 @@ class PutRequest(RowResults):
     def split_again(
         self, group: Group, routing: RoutingContext, slow: frozenset[bytes]
     ) -> list[Group]:
-        """Return the keys of an unminted put in new groups, according to their current owners."""
+        """Regroup a batch of puts by the keys' current owners, after a ring change.
+
+        `slow` holds the nodes that have been slow to mint, which the new groups try last.
+        """
         assert isinstance(group.state_machine, Put)
         return self._groups(group.rows, routing, slow, group.state_machine.doubtful)
 
     def retry_elsewhere(
         self, group: Group, outcome: PutOutcome, routing: RoutingContext, slow: frozenset[bytes]
     ) -> list[Group]:
-        """Return new groups that retry the keys which the minting node could not store.
+        """Retry the puts of `group` that the minting node refused, preferably at another node.
 
-        The retry prefers a different minting node, and the results of the other keys are recorded
-        as final. If the node stored all of the keys or none, this does nothing and returns [].
+        Returns new groups for those puts, and records the results of the others from `outcome`.
+        Returns [] and does nothing if the node refused all puts or none. `slow` nodes are tried
+        last.
         """
         refused = {f.index for f in outcome.failures if f.code in RETRIED_ELSEWHERE}
         if not 0 < len(refused) < len(group.rows):
@@ -185,7 +188,7 @@ class PutRequest(RowResults):
 
 
 class GetRequest(RowResults):
-    """A client's get request and its results. Expired values are hidden (rule dated-versions)."""
+    """Collects the results of a client's get request. The reply omits expired values."""
 
     def __init__(self, message: ClientGet, routing: RoutingContext) -> None:
         super().__init__(message, routing.settings.limits)

@@ -1,8 +1,8 @@
-"""Redirects an operation's messages if the ring has changed since it started (rule same-ring).
+"""Redirects a put's or get's messages if the ring has changed since the operation started.
 
 A message for the previous owner of a slot goes to the current owner, whose reply counts instead.
-That is safe, because the current owner holds all writes that the previous one acknowledged (rule
-sealed-handover).
+That is safe, because a slot moves only after the receiver has all of the giver's writes. See the
+rule sealed-handover in docs/architecture.md.
 """
 
 from __future__ import annotations
@@ -18,7 +18,10 @@ TRIES = 6
 
 
 class Part(NamedTuple):
-    """The part of a message that goes to one node. `rows` are its key indexes, or None for all."""
+    """The part of a batched message that goes to one node.
+
+    `rows` are the indexes of its keys in the original message, or None if it has all of them.
+    """
 
     rows: Sequence[int] | None
     node: NodeId
@@ -33,11 +36,10 @@ def rerouted(
     message: Any,
     rows: Sequence[int] | None = None,
 ) -> list[Part] | None:
-    """Redirect a message to the nodes that replace `meant_for` in the current ring.
+    """Redirect a message for the node `meant_for` to the nodes that replace it in `ring`.
 
-    `owners` are the keys' owners at the start of the operation. `rows`, if given, limits the
-    message to the keys at these indexes. Returns the messages to send, each with its node. Returns
-    None if redirecting could make one node count twice towards the quorum.
+    `owners` are the keys' original owners. `rows`, if given, selects keys of the message by index.
+    Returns one part per destination, or None if one node could count twice towards the quorum.
     """
     if type(message) not in COLUMNS:
         return None

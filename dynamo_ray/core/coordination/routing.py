@@ -48,7 +48,10 @@ def routes(ring: Ring, suspected: frozenset[NodeId] = frozenset()) -> tuple[Rout
 def minters(
     route: Route, strict: bool = False, slow: frozenset[NodeId] = frozenset()
 ) -> tuple[NodeId, ...]:
-    """Return the nodes that may mint, in the order in which to try them."""
+    """Return the nodes that may mint a put, in the order in which to try them.
+
+    A `strict` put uses no stand-ins. Owners in `slow` come after the other healthy owners.
+    """
     spares = () if strict else route.healthy_spares
     healthy = route.healthy_owners
     if slow:
@@ -70,7 +73,10 @@ class StandIns:
         self._used |= {node}
 
     def next_for(self, owner: NodeId) -> NodeId | None:
-        """Pick an unused stand-in for `owner`, preferring a zone or machine without a copy."""
+        """Pick an unused stand-in for `owner`, or return None if there is none.
+
+        Nodes in a zone or on a machine that holds no other copy of the key are preferred.
+        """
         free = [node for node in self._route.healthy_spares if node not in self._used]
         if not free:
             return None

@@ -1,9 +1,8 @@
 """Speculative mints: if a mint takes unusually long, another owner is asked to mint as well.
 
-Without this, a put would wait until the slow node is suspected. But if both nodes mint, the put has
-two versions, and a later write might replace only one of them. To make that rare, the first node
-drops the request unless it can start it within twice its p99 latency. The second node is asked only
-after that time, plus the time for a reply (rule known-outcomes).
+If both nodes mint, the put has two versions. To make that rare, the first node must start the mint
+within twice its p99 latency or drop it. The second node is asked only after that deadline has
+passed and a reply has had time to arrive.
 
 Times are in seconds of the coordinator's monotonic time.
 """
@@ -59,7 +58,7 @@ class Speculation:
         return begin_s, begin_s + max(ANSWER_S, usual_s)
 
     def on_paces(self, node: bytes, mints: int, took_s: Sequence[float]) -> None:
-        """Record that the fast path sent `mints` mint requests to `node`."""
+        """Record that the fast path sent `mints` mints to `node`, with the latencies `took_s`."""
         self._tokens = min(BURST, self._tokens + SHARE * mints)
         for one_s in (one_s for one_s in took_s if one_s <= FAULT_S):
             self._latencies.setdefault(node, Latencies()).add(one_s)
@@ -105,7 +104,10 @@ class Speculation:
         self._tokens -= 1.0
 
     def late(self, now: float, silence_s: Silence) -> list[int]:
-        """Return the call numbers of overdue mints, and record their nodes as slow."""
+        """Return the call numbers of overdue mints, and record their nodes as slow.
+
+        `silence_s(node)` gives the seconds since that node's last message.
+        """
         found = []
         while self._timers and self._timers[0][0] <= now:
             due, call = heappop(self._timers)

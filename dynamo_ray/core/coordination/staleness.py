@@ -41,15 +41,15 @@ class Probe:
 class Lag:
     """Estimates a node's lag: the time from sending it a write until reads there see the write.
 
-    `merges` holds the node's measured write latencies in ascending order, and `lags` holds the
-    quantiles of its lag. A write is assumed to be at the same quantile in both.
+    `merges` holds the node's sorted write latencies, and `lags` holds the quantiles of its lag.
     """
 
     merges: Sequence[float]
     lags: Sequence[float]
 
     def of(self, took: float) -> float:
-        """Return the ms until a write becomes visible at this node, given its latency `took`."""
+        """Estimate the ms until reads at this node see a write whose latency was `took` ms."""
+        # Assume that a write is at the same quantile of the lags as of the latencies.
         rank = bisect_left(self.merges, took) * QUANTILES // len(self.merges)
         return min(took, self.lags[min(rank, QUANTILES - 1)])
 
@@ -81,8 +81,8 @@ def lags(reads: Iterable[tuple[float, bool]]) -> list[float]:
 def misses(probes: Iterable[Probe], lag_of: Mapping[str, Lag]) -> dict[Pair, list[float]]:
     """Predict how long after its acknowledgement a write can still be missed by a read.
 
-    Returns, for each pair (W, R), a sorted list with one predicted time in ms per measurement in
-    `probes`. `lag_of` estimates for each node how long a write takes to become visible there.
+    `probes` are measured write and read latencies, and `lag_of` estimates how long a write takes to
+    become visible at each node. Returns the sorted predictions in ms for each quorum pair (W, R).
     """
     # The latencies of one probe are correlated, so they are not sampled independently.
     found: dict[Pair, list[float]] = {}
@@ -119,7 +119,7 @@ class Observation(NamedTuple):
     is_stale: Sequence[bool]
 
     def age(self, w: int) -> float:
-        """Return the time from the write's `w`-th ack to the read, which may be negative."""
+        """Return the ms from the write's `w`-th ack to the read; negative if the read was first."""
         return self.began - self.acks[w - 1]
 
     def is_missed(self, r: int) -> bool:
@@ -142,7 +142,10 @@ class Probes:
         self._reads: dict[str, list[tuple[float, bool]]] = {}
 
     def add(self, copies: Sequence[ProbeCall], reads: Sequence[ProbeCall]) -> None:
-        """Record one probe: a write to each owner (minter first) and a read from each owner."""
+        """Record one staleness measurement: a write to each owner, and a read from each owner.
+
+        `copies` holds the timings of the writes, starting with the minting node's.
+        """
         first, *others = copies
         merges = {copy.node: copy.answered - copy.sent for copy in others}
         fetches = {read.node: read.answered - read.sent for read in reads}
@@ -169,7 +172,10 @@ class Probes:
 def stale_reads(
     observations: Sequence[Observation], pair: Pair, low: float, high: float
 ) -> tuple[int, int]:
-    """Return (stale reads, all reads) under the (W, R) in `pair`."""
+    """Count the (stale reads, all reads) in `observations`, for the quorums `pair` = (W, R).
+
+    Only reads that began between `low` and `high` ms after the write was acknowledged count.
+    """
     w, r = pair
     fitting = [one for one in observations if low <= one.age(w) < high]
     return sum(one.is_missed(r) for one in fitting), len(fitting)
@@ -179,10 +185,10 @@ EDGES_MS = (1, 2, 5, 10, 20, 50, 100, 200, 500, 1000, 10_000)
 
 
 class StaleReads:
-    """Counts a coordinator's reads, and its stale reads by the age of the write that they missed.
+    """Counts a coordinator's reads, and keeps a histogram of the age of the writes they missed.
 
-    A read is found to be stale when a node replies after the client was answered, and shows a write
-    that was minted before the read began but was missing from the answer.
+    A missed write is detected when a node's late reply contains a write that is older than the read
+    but was not in the client's answer.
     """
 
     __slots__ = ("_counts", "reads")

@@ -1,12 +1,11 @@
 """An owner's votes on exact keys (the acceptor of CASPaxos).
 
-The acceptor votes only if it has all earlier votes of its slot and knows the same lines (vote
-histories) as the proposer. Otherwise it refuses, and returns the lines that it knows.
+The acceptor refuses to vote if it may have lost earlier votes of its slot, or if it disagrees with
+the proposer about the partition's lines (vote histories).
 
-To avoid an fsync for every promise, the acceptor occasionally logs an upper limit for the ballots
-that it may promise, and keeps the promises themselves in memory. After a restart or a move of the
-slot, it treats that limit as promised for every key of the partition (rules one-vote-history,
-one-promise and fsynced-votes).
+To avoid an fsync for every Paxos promise, it logs an upper limit for the ballots that it may
+promise, and keeps the promises themselves in memory. After a restart it treats that limit as
+promised for every key of the partition. See the rule fsynced-votes in docs/architecture.md.
 """
 
 from __future__ import annotations
@@ -103,7 +102,10 @@ class Acceptor:
                 yield slot // self._copies, (slot, published.generation)
 
     def record_founding(self, partitions: Iterable[int]) -> list[Record]:
-        """Mark this node's votes as complete in partitions where no vote was ever cast."""
+        """Let a new node vote in `partitions`, where it has no earlier votes to recover.
+
+        Returns the log records that store this fact.
+        """
         rows: list[Row] = []
         for partition in partitions:
             slot, generation = self._slots[partition]
@@ -125,13 +127,16 @@ class Acceptor:
         return memory
 
     def take_over(self, partition: int, memory: Memory) -> None:
-        """Treat the ballot `memory.reserved` as promised for all keys of the partition."""
+        """Refuse ballots below the highest one that an earlier run or owner may have promised.
+
+        That ballot is `memory.reserved`, and it applies to all exact keys of the partition.
+        """
         self._promised[partition] = max(memory.reserved, self._promised.get(partition, NO_BALLOT))
 
     def mark_incomplete(self, partitions: Iterable[int]) -> list[Record]:
-        """Mark these partitions as possibly lacking votes, and return the records to log.
+        """Stop voting in these partitions, because this node may have lost some of its votes there.
 
-        The node stops voting in them, even if the records cannot be logged.
+        Returns the log records that store this fact.
         """
         rows: list[Row] = []
         for partition in partitions:
@@ -198,7 +203,8 @@ class Acceptor:
         return [*changed, *self.registers.reply(to, voted, shown)]
 
     def register(self, partition: int, key: bytes) -> Register:
-        """Return a key's register, or an empty one with the floor's promised ballot if absent."""
+        """Return an exact key's register, or an empty one if this node holds none for the key."""
+        # An empty register starts from the floor, so that promises for removed keys stay in force.
         encoded = self.registers.maps[partition].get(key)
         memory = self.memory(partition)
         register = NOTHING if encoded is None else register_from(encoded)
@@ -207,7 +213,10 @@ class Acceptor:
         return Register(promised, register.accepted, register.content)
 
     def age_ms(self, partition: int, key: bytes, content: bytes, now_ms: int) -> int:
-        """Return how many ms ago this node first saw the write that set the value's lifetime."""
+        """Return the ms since this node first saw the write that set a value's lifetime (TTL).
+
+        `content` is the key's encoded content. Returns 0 if the value has no lifetime.
+        """
         ttl_ms, since = lifetime_of(content)
         if not ttl_ms:
             if self._since:

@@ -2,11 +2,11 @@
 
     line      number (u32), id (8 bytes)
     lines     one line per slot of the partition, in slot order
-    ballot    lines, number (u64), node id (8 bytes); b"" is lower than every ballot
+    ballot    lines, counter (u64), node id (8 bytes); b"" is lower than every ballot
     register  length (u16), promised ballot, length (u16), accepted ballot, content
 
-Numbers are big-endian, so comparing two ballots as bytes compares their lines first, then their
-numbers. A slot whose votes were lost gets a new line with a greater number (rule one-vote-history).
+Integers are big-endian, so ballots can be compared as bytes. A slot's new line has a greater number
+than its old one, so ballots with the new line outrank the earlier ones.
 """
 
 from __future__ import annotations
@@ -42,7 +42,10 @@ def merged_lines(one: bytes, other: bytes) -> bytes:
 
 
 def with_new_line(lines: bytes, copy: int, id_: bytes) -> bytes:
-    """Return `lines` with a new line for the slot at index `copy`. `id_` must be 8 unique bytes."""
+    """Return a partition's `lines` (vote histories) with a new line begun for one slot.
+
+    `copy` is the slot's index within the partition, and `id_` is the new line's unique 8-byte id.
+    """
     (number,) = NUMBER.unpack_from(line_of(lines, copy))
     start = LINE_BYTES * copy
     return lines[:start] + NUMBER.pack(number + 1) + id_ + lines[start + LINE_BYTES :]

@@ -1,15 +1,8 @@
 """The content of an exact key, and the pure function that applies an operation to it.
 
-Besides the value, a content stores the ids and results of recent writes, so that a retry gets the
+Besides the value, the content stores the ids and results of recent writes, so that a retry gets the
 same result and is not applied twice. An id is kept until its client reports the write as finished,
-or for `REMEMBERED_MS`. A write whose id is older than that is refused (rule known-outcomes).
-
-A content is encoded as a header, one entry per stored id, and the value:
-
-    header  has a value (u8), version (u64), lifetime in ms (u64), id of the write that set the
-            lifetime (16 bytes), greatest id no longer stored (16 bytes), number of entries (u16)
-    entry   id (16 bytes), ms by which the client's oldest unfinished write preceded it (u32),
-            outcome (u8), version (u64), result of an add (i64)
+or for about a minute. A write with an older id is refused, because it could be a duplicate.
 """
 
 from __future__ import annotations
@@ -28,7 +21,12 @@ AHEAD_MS = 86_400_000
 LEAP = 1 << 40  # exceeds the number of versions that can be used between a backup and a restore
 NO_SUM = -(1 << 63)
 LEAST, MOST = NO_SUM + 1, (1 << 63) - 1  # the range of a sum
+# A content is encoded as a HEAD, one ENTRY per stored id, and the value.
+# HEAD: has a value, version, lifetime in ms, id of the write that set the lifetime, greatest id no
+# longer stored, number of entries.
 HEAD = struct.Struct(">BQQ16s16sH")
+# ENTRY: id, ms by which the client's oldest unfinished write preceded it, outcome, version, result
+# of an add.
 ENTRY = struct.Struct(">16sIBQq")
 CLIENT = slice(8, 13)
 BEFORE_MS_MAX = (1 << 32) - 1
@@ -47,9 +45,9 @@ class Operation(NamedTuple):
 
 
 class Result(NamedTuple):
-    """The result of an operation on an exact key.
+    """The result of an operation on an exact key: a status, the key's version number and value.
 
-    `end` is the outcome. It is None if the operation was refused as too old to be deduplicated.
+    The status (`end`) is None if the operation was refused as too old to be checked for duplicates.
     """
 
     end: End | None
@@ -174,7 +172,10 @@ def _may_be_forgotten(content: Content, id_: bytes) -> bool:
 
 
 def _settled_ms(done: bytes, id_: bytes) -> int:
-    """Return the time before which all operations of the client that issued `id_` have finished."""
+    """Return a timestamp such that a client has finished all operations that it began earlier.
+
+    The client is the one that issued `id_`. `done` holds the key's encoded recent writes.
+    """
     client = id_[CLIENT]
     at = done.rfind(client)
     while at >= 0 and at % ENTRY.size != CLIENT.start:
@@ -197,7 +198,7 @@ def _remembering(content: Content, operation: Operation, result: Result) -> Cont
 
 
 def pruned(content: Content) -> Content:
-    """Return the content without the ids of writes that are finished or too old to be retried."""
+    """Drop the ids of finished or old writes from an exact key's content, and return the result."""
     if len(content.done) <= ENTRY.size:
         return content
     settled: dict[bytes, int] = {}

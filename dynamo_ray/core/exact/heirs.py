@@ -1,15 +1,11 @@
 """Recovers a slot's votes on exact keys after its node or disk was lost.
 
 The heir begins a new line (vote history), and copies all registers from enough other owners to
-overlap with every majority. It stores the registers in one log record, and then starts to vote.
+overlap with every majority. Those owners first store the new line, so that delayed votes of the
+lost node no longer count. The heir then logs the registers and starts to vote.
 
-Before an owner sends its registers, it durably stores the new line, and from then on it ignores
-votes of the old line. This keeps a delayed old vote from completing a majority for a value that the
-heir has not copied.
-
-An owner that lacks votes itself cannot be copied from. If too few others remain, the heir waits
-until an operator accepts the data loss. It then merges what all owners still have, and raises all
-version numbers far enough that none is used twice (rule one-vote-history).
+If too many other owners have lost their votes too, the heir waits until an operator accepts the
+data loss, and then merges what remains. See the rule one-vote-history in docs/architecture.md.
 """
 
 from __future__ import annotations
@@ -79,13 +75,13 @@ class Heirs:
 
     @property
     def needed(self) -> int:
-        """How many owners an heir must copy from, so that they overlap with every majority."""
+        """The number of owners that an heir must copy from to include one from every majority."""
         return self._ring.copies - (self._ring.copies // 2 + 1) + 1
 
     def on_incarnation(self, incarnation: bytes) -> None:
-        """Derive the id for new lines (vote histories) from the node's incarnation.
+        """Use the node's incarnation as the unique id of any line (vote history) that it begins.
 
-        Lost votes are not recovered until this has been called.
+        The recovery of lost votes needs a new line, so it starts only after this call.
         """
         self._id = incarnation[-8:]
 
@@ -96,9 +92,9 @@ class Heirs:
                 del self._heirs[partition]
 
     def accept_loss(self, partitions: Iterable[int]) -> set[int]:
-        """Allow these partitions to recover from whatever votes remain, even if that loses writes.
+        """Let this node rebuild its lost votes in `partitions`, even if some writes stay lost.
 
-        Returns those of the partitions in which this node lacks votes.
+        Returns the subset of `partitions` in which the node has lost votes.
         """
         lost = self._acceptor.without_votes.intersection(partitions)
         self._accepts_loss |= lost
@@ -150,7 +146,8 @@ class Heirs:
         return [self._recover_with_loss(partition, heir)] if is_all else []
 
     def on_inherit(self, to: Any, message: Inherit) -> list[Record | Reply]:
-        """Send an heir a page of registers, after durably storing the lines in its request."""
+        """Answer an heir's request for a page of this node's registers."""
+        # The reply waits until the heir's new line is fsynced, so old votes can no longer count.
         acceptor, partition = self._acceptor, message.partition
         rows = acceptor.merge_lines(partition, message.lines)
         out: list[Record | Reply] = [acceptor.registers.put(rows)] if rows else []
@@ -206,7 +203,8 @@ class Heirs:
         return [Send(node, request)]
 
     def _recover_with_loss(self, partition: int, heir: Heir) -> Record:
-        """Finish a recovery from the surviving registers, although some writes may be lost."""
+        """Finish an heir's recovery from the surviving registers, although writes may be lost."""
+        # Version numbers are raised by LEAP, so that those of lost writes are not reused.
         own = self._acceptor.registers.maps[partition]
         keys = [key for key in own if key != KEY]
         memory = self._acceptor.memory(partition)

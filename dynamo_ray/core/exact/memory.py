@@ -3,11 +3,9 @@
     lines     the partition's lines (vote histories), as far as this node knows them
     held      the slot, generation and line for which this node has all votes, or b"" if none
     floor     the greatest promised ballot, operation id and version of all removed keys
-    reserved  the highest ballot that may have been promised without a log record
+    reserved  an upper limit for the ballots that the node promised without logging them
 
-The node may vote only while `held` matches the slot that it owns, that slot's generation and its
-current line. During a move, the receiver flags `held` as SEALED, which means that it has the votes
-but may not use them until it owns the slot (rule one-vote-history).
+The node may vote only while `held` matches the current state of the slot that it owns.
 """
 
 from __future__ import annotations
@@ -25,11 +23,14 @@ KEY = b""
 """The key under which a partition's metadata is stored. Clients cannot use an empty key."""
 SIZES = struct.Struct(">HHHH")
 SLOT = struct.Struct(">BIQ")
-HELD, SEALED = 1, 2
+HELD, SEALED = 1, 2  # SEALED: a receiver has the votes, but may not use them until it owns the slot
 
 
 class Floor(NamedTuple):
-    """The promised ballot, operation id and version assumed for an exact key without a register."""
+    """The highest promised ballot, operation id and version number among removed exact keys.
+
+    A key without a register starts from these values.
+    """
 
     promised: bytes = NO_BALLOT
     id: bytes = NO_ID
@@ -72,11 +73,12 @@ class Memory(NamedTuple):
         return self.held == held_of(slot, generation, line_of(self.lines, copy))
 
     def kept(self, slot: int, generation: int, copy: int) -> Memory:
-        """Return this metadata with the node's votes carried over to `generation` of its `slot`.
+        """Return this metadata, updated so that the node may vote in `generation` of its `slot`.
 
-        Votes are carried over if the node had them in the previous generation, or received them in
-        the move that began this one. Otherwise the metadata is returned unchanged.
+        It is returned unchanged unless the node has all of the slot's earlier votes. `copy` is the
+        slot's index within the partition.
         """
+        # The node has them if it had them in the previous generation, or received them in a move.
         line = line_of(self.lines, copy)
         before = held_of(slot, generation - 1, line) if generation else b""
         if self.held in (before, held_of(slot, generation, line, SEALED)) and self.held:
@@ -84,7 +86,10 @@ class Memory(NamedTuple):
         return self
 
     def given(self, me: bytes, slots: Mapping[int, Slot]) -> Memory:
-        """Return this metadata with the votes marked invalid if node `me` has lost their slot."""
+        """Return this metadata, with the votes invalidated if their slot has moved to another node.
+
+        `me` is this node's id, and `slots` holds each slot's current owner and generation.
+        """
         if self.held:
             _, slot, generation = SLOT.unpack_from(self.held)
             now = slots.get(slot)

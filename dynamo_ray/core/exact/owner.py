@@ -1,8 +1,7 @@
 """A storage node's state machine for exact keys, which dispatches events to its components.
 
 `Proposer` runs clients' operations, `Acceptor` votes, `Heirs` recovers lost votes, and `Sweep`
-finds expired values and old tombstones. The proposer requests the node's own vote with the same
-message that it sends to the other owners (rules one-vote-history, one-promise and fsynced-votes).
+finds expired values and old tombstones.
 """
 
 from __future__ import annotations
@@ -56,7 +55,8 @@ class Owner:
     ) -> list[Record]:
         """Determine at startup in which partitions the node may vote. Return the records to log.
 
-        `unsure` lists partitions whose votes may be lost. `is_new` means that the node never voted.
+        `unsure` lists the partitions in which the node may have lost votes. `is_new` is True if the
+        node has never voted, and so has no votes to recover.
         """
         out = self.acceptor.mark_incomplete(unsure)
         self._placement = placement
@@ -83,7 +83,10 @@ class Owner:
     def on_request(
         self, to: Any, message: Any, expires_ms: int, now_ms: int, no_room: Refused | None = None
     ) -> list[Out]:
-        """Handle a request about exact keys, and return the effects."""
+        """Handle a request about exact keys, and return the effects. `to` is the reply address.
+
+        If the node is out of space, `no_room` is the refusal for writes that would enlarge a value.
+        """
         if isinstance(message, Operate):
             if self._proposer.in_flight >= self._max_in_flight:
                 return [Reply(to, TOO_MUCH)]

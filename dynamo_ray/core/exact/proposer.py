@@ -1,7 +1,7 @@
-"""One owner's proposals on exact keys (the proposer of CASPaxos).
+"""The CASPaxos proposer, with which an owner runs clients' operations on exact keys.
 
-A refused round is retried with a greater ballot, after exponential backoff. The key stores the ids
-of applied operations, so the retry applies none twice (rules one-promise and known-outcomes).
+A refused Paxos round is retried with a greater ballot, after exponential backoff. The key stores
+the ids of applied operations, so the retry applies none of them twice.
 """
 
 from __future__ import annotations
@@ -448,7 +448,7 @@ class Proposer:
 
 
 def _latest(votes: list[KeyVote]) -> tuple[Content, int]:
-    """Return the content with the greatest accepted ballot among the votes, and its age in ms."""
+    """Return the content with the greatest accepted ballot, and its elapsed lifetime in ms."""
     latest = max([vote.accepted for vote in votes])
     shown = [vote for vote in votes if vote.accepted == latest]
     # The greatest age is safe, because the value was written before any owner saw it.

@@ -2,7 +2,7 @@
 
 Paxos is safe only if a node never forgets a vote that it has sent. So at every durability level, a
 reply waits until the registers in it are fsynced. If the log fails, the unsynced changes can safely
-be rolled back, because no other node has seen them (rule fsynced-votes).
+be rolled back, because no other node has seen them.
 """
 
 from __future__ import annotations
@@ -67,9 +67,9 @@ class Registers:
         return Record(self._position, partitions, keys, states)
 
     def promise(self, place: Place, register: bytes) -> bool:
-        """Try to store a register with a new promise in memory only, without logging it.
+        """Try to store a register with a raised Paxos promise in memory only, to save a log write.
 
-        Returns False, and changes nothing, if the caller must log the register instead.
+        `place` is (partition, key). Returns False, and changes nothing, if the caller must log it.
         """
         partition, key = place
         # The promise must be logged if the key has an unsynced record, or if a failed append is
@@ -81,10 +81,10 @@ class Registers:
         return True
 
     def watch(self, partition: int) -> dict[bytes, None]:
-        """Start to track which keys of a partition change, for a move.
+        """Start to track which exact keys of a partition must still be sent to a move's receiver.
 
-        Returns a dict that initially holds all keys. The caller removes each key that it has sent,
-        and a key is added again whenever it changes.
+        Returns a dict, used as an ordered set, that initially holds all keys. The caller removes
+        each key that it has sent, and a key is added again whenever it changes.
         """
         self._watched[partition] = watched = dict.fromkeys(self.maps[partition])
         return watched
@@ -93,7 +93,10 @@ class Registers:
         self._watched.pop(partition, None)
 
     def reply(self, to: Any, message: Any, shown: Iterable[Place]) -> list[Reply]:
-        """Return the reply now if the keys in `shown` are fsynced, else defer it until they are."""
+        """Reply with `message` once the registers that it reveals (`shown`) are fsynced.
+
+        Returns [reply] if they already are. Otherwise returns [], and `on_synced` returns it later.
+        """
         pending = self._pending
         after = max([pending.get(place, 0) for place in shown], default=0) if pending else 0
         reply = Reply(to, message)
@@ -103,7 +106,10 @@ class Registers:
         return []
 
     def reply_after_all(self, to: Any, message: Any) -> list[Reply]:
-        """Return the reply now if all changes so far are fsynced, else defer it until they are."""
+        """Reply with `message` once all changes to registers so far are fsynced.
+
+        Returns [reply] if they already are. Otherwise returns [], and `on_synced` returns it later.
+        """
         if not self._queue:
             return [Reply(to, message)]
         self._waiting.append((self._position, Reply(to, message)))

@@ -38,7 +38,7 @@ class Request:
         self._left -= 1
 
     def take_reply(self) -> ExactDone | None:
-        """Return the reply, only once, when all operations have finished. Otherwise return None."""
+        """Return the reply if all operations have finished and it was not yet taken, else None."""
         if self._left or self._is_answered:
             return None
         self._is_answered = True
@@ -53,7 +53,7 @@ class Request:
 
 
 class PendingOperation:
-    """A client's operation at a proposer. `is_offered` is True once it was sent in an accept."""
+    """A client's operation on an exact key that the proposer has not finished yet."""
 
     __slots__ = ("is_offered", "is_over", "operation", "request", "row")
 
@@ -61,6 +61,7 @@ class PendingOperation:
         self.request = request
         self.row = row
         self.operation = operation
+        # `is_offered`: the operation was sent in a Paxos accept, so it may take effect.
         self.is_offered = self.is_over = False
 
     @property
@@ -70,7 +71,11 @@ class PendingOperation:
     def fail(
         self, code: Code, required: int, received: int, text: str = "", clock: int = 0
     ) -> None:
-        """Fail the operation with `code`, or with UNKNOWN if an owner may have accepted it."""
+        """Report the operation as failed with `code`, or as UNKNOWN if it may still take effect.
+
+        `required` and `received` count the owners for the quorum. `clock` is a timestamp in ms that
+        the client uses to correct the timestamps in its operation ids.
+        """
         if self.is_over:
             return
         self.is_over = True
@@ -79,7 +84,11 @@ class PendingOperation:
         self.request.on_failure(self.row, (code, required, received, text), clock)
 
     def end(self, answer: Result, left_ms: int, forgotten: bytes) -> None:
-        """Finish the operation with the result `answer`."""
+        """Finish the operation with the result `answer`.
+
+        `left_ms` is the value's remaining lifetime. `forgotten` is the newest operation id that the
+        key no longer checks for duplicates, which the client's next ids must exceed.
+        """
         if self.is_over:
             return
         self.is_over = True

@@ -1,8 +1,7 @@
 """Finds expired values and old tombstones of exact keys, so that they can be removed.
 
-At each tick a node checks a few of its exact keys. If a value has expired, the node runs a get on
-it, which replaces it with a tombstone. A tombstone is kept for as long as earlier writes may be
-retried. To remove it, all owners must first accept it under the same ballot (rule one-promise).
+At each tick a node checks a few of its exact keys. An expired value is replaced with a tombstone. A
+tombstone is removed once the writes before it can no longer be retried.
 
 The partition's first owner does this work. The other owners wait longer before they do the same, in
 case the first one lacks the key or has failed.

@@ -2,11 +2,6 @@
 
 The giver sends all registers in pages, and resends those that change. It then stops voting, and
 sends the remaining changes and the partition's metadata. It votes again only if the move fails.
-Each page carries a token that identifies the move, so the receiver can refuse delayed pages of an
-earlier attempt (repair/receive.py).
-
-A node whose release has no exact keys can receive a slot only if no votes were ever cast for it
-(rules one-vote-history and sealed-handover).
 """
 
 from __future__ import annotations
@@ -37,7 +32,10 @@ class VoteTransfer:
         return not self._is_first and len(self._left) <= NEAR_KEYS
 
     def next(self, token: bytes, is_closed: bool) -> Entrust:
-        """Return the next page of registers to send to the receiver of the move."""
+        """Return the next page of registers to send to the receiver of the move that `token` names.
+
+        `is_closed` is True once the giver has stopped voting. Only then can a page be the last one.
+        """
         stored, keys = self._acceptor.registers.maps[self._partition], list[bytes]()
         registers, size = list[bytes | None](), 0
         for key in list(self._left):
@@ -56,7 +54,8 @@ class VoteTransfer:
 
     def on_taken(self, page: Entrust, reply: Any) -> bool:
         is_stored = isinstance(reply, Entrusted)
-        if isinstance(reply, Refused) and reply.code == Code.BAD_REQUEST:  # an older release
+        if isinstance(reply, Refused) and reply.code == Code.BAD_REQUEST:
+            # A release without exact keys can receive the slot only if no votes were ever cast.
             memory = self._acceptor.memory(self._partition)
             is_stored = memory.floor == Floor() and not memory.reserved and not page.registers
         self.is_taken = is_stored and bool(page.memory)
@@ -69,7 +68,10 @@ class VoteTransfer:
 def on_entrust(
     acceptor: Acceptor, to: Any, page: Entrust, slot: int, generation: int, copies: int
 ) -> list[Any]:
-    """Store a page of registers at the receiver of a move, and acknowledge it after the fsync."""
+    """Store a page of registers at the receiver of a move, and acknowledge it after the fsync.
+
+    `generation` is the one that `slot` will have after the move, and `copies` is N.
+    """
     partition, stored = page.partition, acceptor.registers.maps[page.partition]
     memory, incoming = acceptor.memory(partition), dict(zip(page.keys, page.registers, strict=True))
     rows: list[tuple[int, bytes, bytes | None]] = []

@@ -1,11 +1,11 @@
-"""Checks that a node and the sender of a request agree on the owners (rule same-ring).
+"""Checks that a node and the sender of a request agree on the owners of the keys.
 
 If the epoch in a request differs from the node's own, the node refuses the request. Both sides then
 exchange views before a retry. Which epoch a request carries depends on its kind:
 
 - Most requests carry the epoch of one partition's owners.
 - Requests that remove tombstones or span all partitions carry the epoch of the whole ring.
-- A stand-in that delivers a copy sends the constant OWNERS, which any current owner accepts.
+- Hinted handoff uses the wildcard epoch OWNERS, which any current owner accepts.
 - A node's requests to itself, and requests that do not depend on the owners, carry None.
 """
 
@@ -34,7 +34,7 @@ CLOSED = Refused(
 
 @value
 class Exchange:
-    """Effect: exchange views with a node (rule same-ring)."""
+    """Effect: exchange views with `node`, because it disagrees about a partition's owners."""
 
     node: bytes
 
@@ -51,7 +51,10 @@ def epoch_for(ring: Ring, message: Any) -> bytes:
 def judge(
     ring: Ring, owned: frozenset[int], closed: frozenset[int], message: Any, epoch: bytes | None
 ) -> Refused | None:
-    """Return a refusal if this node must not serve the request, or None if it may."""
+    """Return a refusal if this node must not serve a request with this `epoch`, else None.
+
+    `owned` holds the node's partitions, and `closed` those that accept no writes during a move.
+    """
     if epoch is None:
         return None
     if isinstance(message, Mint | Merge | Fetch | Vote | Operate | Forget):

@@ -2,10 +2,6 @@
 
 A message is encoded as the fields of its dataclass, in order. Messages from clients are fully
 validated. Messages from members are trusted, because members hold the cluster's secret.
-
-For compatibility, a key that failed with OVERLOADED is sent as UNAVAILABLE, because old clients
-retry only that code. The failure's fields `received` and `required` are set to the same number,
-which tells newer clients to convert the code back.
 """
 
 from __future__ import annotations
@@ -163,6 +159,8 @@ def _done_getter(cls: Any) -> Callable[[Any], tuple[Any, ...]]:
 
 
 def _encode_overload(failure: Failure) -> Failure:
+    # Old clients retry only UNAVAILABLE, so OVERLOADED is sent as that code. Equal numbers in
+    # `required` and `received` tell newer clients to convert the code back.
     if failure.code != Code.OVERLOADED:
         return failure
     needed = max(1, failure.required)

@@ -45,12 +45,7 @@ class End(IntEnum):
 
 @value
 class ClientExact:
-    """A client's batch of operations on exact keys, as parallel lists.
-
-    `ids` holds a 16-byte id for each write (core/client/ids.py), and b"" for each get. `settled_ms`
-    is a time before which all of the client's operations have finished. `again` is True if the same
-    ids may have been sent before.
-    """
+    """A client's batch of operations on exact keys, as lists with one entry per operation."""
 
     KIND: ClassVar[int] = 60
     keys: Sequence[bytes]
@@ -58,30 +53,25 @@ class ClientExact:
     values: Sequence[bytes | None]
     conditions: Sequence[int | None]
     ttls_ms: Sequence[int]
-    ids: Sequence[bytes]
-    settled_ms: int = 0
-    again: bool = False
+    ids: Sequence[bytes]  # 16 bytes for a write (core/client/ids.py), b"" for a get
+    settled_ms: int = 0  # all operations that the client began before this time have finished
+    again: bool = False  # the same ids may have been sent before
 
 
 @value
 class ExactDone:
-    """The reply to a batch of operations on exact keys, as lists with one entry per operation.
+    """The reply to a batch of operations on exact keys.
 
-    - `ends`: the outcome, such as "done" or "condition not met".
-    - `versions`: the key's version number after the operation.
-    - `values`: the key's value after a get, an add or a failed condition.
-    - `left_ms`: the value's minimum remaining lifetime, or 0 if it never expires.
-
-    `failures` lists the operations that have no result. The timestamps in the client's next
-    operation ids must be greater than `clock`.
+    It holds each operation's status code, and the key's version number, value and remaining
+    lifetime. Operations that could not be completed are listed in `failures`.
     """
 
     KIND: ClassVar[int] = 61
-    ends: Sequence[int]
-    versions: Sequence[int]
-    values: Sequence[bytes | None]
-    left_ms: Sequence[int]
-    clock: int = 0
+    ends: Sequence[int]  # status codes (class End)
+    versions: Sequence[int]  # after the operation
+    values: Sequence[bytes | None]  # set after a get, an add or a failed condition
+    left_ms: Sequence[int]  # the minimum remaining lifetime, or 0 if the value never expires
+    clock: int = 0  # a timestamp in ms, which the client's next operation ids must exceed
     failures: Sequence[Failure] = ()
 
 
@@ -101,29 +91,24 @@ class Operate:
 
 @value
 class Vote:
-    """A proposer's CASPaxos request to an owner, as lists with one entry per key.
+    """A proposer's CASPaxos request to an owner: a read, a prepare or an accept for each key.
 
-    The entry in `ballots` is empty for a read. With a ballot, the request is a prepare if the entry
-    in `contents` is None, and an accept otherwise. The other lists hold:
-
-    - `following`: the next ballot, which the owner is to promise along with an accept.
-    - `lines`: the partition's lines (vote histories) as the proposer knows them.
-    - `accepted`: the proposer's own accepted ballot. An owner with the same one sends no content.
+    A read has no ballot, a prepare has only a ballot, and an accept has a ballot and a content.
     """
 
     KIND: ClassVar[int] = 64
     keys: Sequence[bytes]
     partitions: Sequence[int]
-    lines: Sequence[bytes]
+    lines: Sequence[bytes]  # the partition's lines as the proposer knows them
     ballots: Sequence[bytes]
     contents: Sequence[bytes | None]
-    following: Sequence[bytes]
-    accepted: Sequence[bytes]
+    following: Sequence[bytes]  # with an accept: the proposer's next ballot, to promise in advance
+    accepted: Sequence[bytes]  # the proposer's own; an owner with the same ballot sends no content
 
 
 @value
 class Voted:
-    """An owner's votes on several keys, as parallel lists. Sent only after they are fsynced."""
+    """An owner's reply to a CASPaxos request, with one vote per key. It is sent after the fsync."""
 
     KIND: ClassVar[int] = 65
     done: Sequence[bool]
@@ -140,31 +125,25 @@ class Voted:
 
 
 class KeyVote(NamedTuple):
-    """An owner's reply to a read, prepare or accept for one exact key.
+    """An owner's reply to a CASPaxos read, prepare or accept for one exact key.
 
-    - `done`: True if the owner granted the request, False if it refused.
-    - `lines`: the owner's lines, set if they differ from the proposer's or it cannot vote.
-    - `promised`, `accepted`: the owner's promised and accepted ballots.
-    - `content`: the accepted content, or None if the proposer already has it.
-    - `age_ms`: the time since the owner first saw the write that set the value's lifetime.
-    - `floor`: the partition's floor, set if the owner has accepted nothing for this key.
+    `done` is True if the owner granted the request, and False if it refused.
     """
 
     done: bool
-    lines: bytes = b""
+    lines: bytes = b""  # the owner's lines, if they differ from the proposer's or it cannot vote
     promised: bytes = b""
     accepted: bytes = b""
-    content: bytes | None = None
-    age_ms: int = 0
-    floor: bytes = b""
+    content: bytes | None = None  # the accepted content, or None if the proposer already has it
+    age_ms: int = 0  # the time since the owner first saw the write that set the value's lifetime
+    floor: bytes = b""  # the partition's floor, if the owner has accepted nothing for this key
 
 
 @value
 class Inherit:
     """An heir's request to another owner for a page of registers, starting after the key `after`.
 
-    If `accepts_loss` is set, an operator has accepted data loss, so even owners that lack votes
-    reply.
+    An owner that has lost votes itself refuses, unless an operator has accepted data loss.
     """
 
     KIND: ClassVar[int] = 66
@@ -176,35 +155,27 @@ class Inherit:
 
 @value
 class Inherited:
-    """A page of registers for an heir, sorted by key. `last` is True for the final page.
-
-    `memory` is the sender's encoded metadata of the partition (core/exact/memory.py). If the heir's
-    lines (vote histories) are out of date, the page is empty and `lines` holds the current ones.
-    """
+    """A page of registers that an owner sends to an heir, sorted by key."""
 
     KIND: ClassVar[int] = 67
     keys: Sequence[bytes]
     registers: Sequence[bytes]
-    memory: bytes
-    lines: bytes
+    memory: bytes  # the sender's encoded metadata of the partition (core/exact/memory.py)
+    lines: bytes  # the current lines if the heir's are out of date; the page is then empty
     last: bool
 
 
 @value
 class Entrust:
-    """A page of registers that a slot's giver sends to its receiver during a move.
-
-    `token` identifies the move. If `first` is set, the receiver drops its old registers of the
-    partition. The last page includes `memory`, the giver's metadata of the partition.
-    """
+    """A page of registers that a slot's giver sends to its receiver during a move."""
 
     KIND: ClassVar[int] = 68
     partition: int
-    token: bytes
-    first: bool
+    token: bytes  # identifies the move, so that delayed pages of an earlier attempt are refused
+    first: bool  # if set, the receiver drops its old registers of the partition
     keys: Sequence[bytes]
     registers: Sequence[bytes | None]
-    memory: bytes = b""
+    memory: bytes = b""  # on the last page only: the giver's metadata of the partition
 
 
 @value
@@ -214,10 +185,9 @@ class Entrusted:
 
 @value
 class Forget:
-    """A request to remove the tombstones of exact keys, after all owners have accepted them.
+    """A request that an owner delete the registers of exact keys that hold only a tombstone.
 
-    A key is removed only if its accepted ballot still equals the one in `ballots`. Its promise,
-    operation ids and version are merged into the partition's floor.
+    A register is deleted only if its accepted ballot still equals the key's entry in `ballots`.
     """
 
     KIND: ClassVar[int] = 70

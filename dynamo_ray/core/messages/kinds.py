@@ -1,29 +1,27 @@
-"""The kind numbers of administrative requests and their replies.
-
-Each message is shown with its fields:
-
-    request                     purpose                           reply
-    VIEW []                     get the whole view                VIEWED [entries, charter JSON]
-    NEWS [entries]              announce new entries of a view    HEARD []
-    DIGESTS [digests]           compare views (gossip.py)         KNOWN [buckets, entries]
-    STATUS []                   get a member's status             STATUSED [JSON]
-    WHERE [key]                 locate a key                      LOCATED [JSON]
-    SCAN [partition, after]     get a page of keys                SCANNED [keys, size, complete]
-    COPY [partition, after]     get a page of keys and states     COPIED [keys, states, size,
-                                                                          complete]
-    LIST [partition, after]     get a page of exact keys          COPIED, with summaries as states
-    REPAIR [partition or -1]    repair one partition or all now   REPAIRED [JSON]
-
-A page starts after the key `after`, and is the last one if it has fewer than `size` keys.
-`complete` is False if the node may lack writes or votes that it acknowledged (rule proven-copies).
-A request to an owner may also include an epoch.
-
-REPAIR takes an optional second field. If it is True, exact keys are recovered even if that loses
-writes, and the sender must hold the cluster's secret.
-"""
+"""The numeric message types of administrative requests and their replies."""
 
 from __future__ import annotations
 
+# Each message is shown with its fields:
+#
+#   request                     purpose                           reply
+#   VIEW []                     get the whole view                VIEWED [entries, charter JSON]
+#   NEWS [entries]              announce new entries of a view    HEARD []
+#   DIGESTS [digests]           compare views (gossip.py)         KNOWN [buckets, entries]
+#   STATUS []                   get a member's status             STATUSED [JSON]
+#   WHERE [key]                 locate a key                      LOCATED [JSON]
+#   SCAN [partition, after]     get a page of keys                SCANNED [keys, size, complete]
+#   COPY [partition, after]     get a page of keys and states     COPIED [keys, states, size,
+#                                                                         complete]
+#   LIST [partition, after]     get a page of exact keys          COPIED, with summaries as states
+#   REPAIR [partition or -1]    repair one partition or all now   REPAIRED [JSON]
+#
+# A page starts after the key `after`, and is the last one if it has fewer than `size` keys.
+# `complete` is False if the node may lack writes or votes that it acknowledged.
+# A request to an owner may also include an epoch.
+#
+# REPAIR takes an optional second field. If it is True, exact keys are recovered even if that loses
+# writes, and the sender must hold the cluster's secret.
 VIEW, VIEWED = 30, 31
 STATUS, STATUSED = 32, 33
 WHERE, LOCATED = 34, 35

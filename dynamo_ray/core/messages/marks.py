@@ -1,8 +1,7 @@
-"""The encoding of an exact key's summary (Mark), which nodes send in place of its value.
+"""The encoding of an exact key's summary, which nodes send in place of its value in listings.
 
-A summary consists of the version (u64, 0 if the key is absent), the size of the value (u32) and the
-accepted ballot. Among the owners' summaries of a key, the one with the greatest ballot is the
-latest. These summaries are unrelated to the marks in a clock.
+A summary consists of the version number (u64, 0 if the key is absent), the size of the value (u32)
+and the accepted ballot. Its class is named Mark, but is unrelated to the marks in a clock.
 """
 
 from __future__ import annotations

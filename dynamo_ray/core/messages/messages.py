@@ -49,9 +49,9 @@ BUSY = frozenset({Code.OVERLOADED, Code.EXPIRED})
 class Mint:
     """A request that a node create a new version of each key. A value of None is a delete.
 
-    `contexts` holds the clock that each writer had read, or None to overwrite. If the node is a
+    `contexts` holds the causal context of each put, or None to overwrite the key. If the node is a
     stand-in, `hint_for` names the owner that it replaces. `again` is True if another node may
-    already have minted these puts (versions/repeats.py).
+    already have minted these puts.
     """
 
     KIND: ClassVar[int] = 10
@@ -69,7 +69,7 @@ class Mint:
 class Merge:
     """A request that a node merge these states into its own copies of the keys.
 
-    If `durable` is set, the node replies only after the fsync (rule durable-release).
+    If `durable` is set, the node fsyncs them before it replies, whatever its durability level.
     """
 
     KIND: ClassVar[int] = 11
@@ -102,16 +102,15 @@ def with_rows(message: Any, columns: Iterable[str], rows: Sequence[int]) -> Any:
 
 @value
 class Minted:
-    """A node's reply to a mint: for each key, the delta and the context for the next put.
+    """A node's reply to a mint: for each key, the delta (`states`) and the new causal context.
 
-    A key whose code is not OK was refused, and its state and context are None. If `codes` is empty,
-    all keys are OK. If `contexts` is empty, each context equals the clock of its delta.
+    Both are None for a key that the node refused, and `codes` gives the reason.
     """
 
     KIND: ClassVar[int] = 20
     states: Sequence[bytes | None]
-    contexts: Sequence[bytes | None]
-    codes: Sequence[int] = ()
+    contexts: Sequence[bytes | None]  # empty if each context equals the clock of its delta
+    codes: Sequence[int] = ()  # empty if all keys are OK
 
     @property
     def clocks(self) -> Sequence[bytes | None]:
@@ -129,8 +128,8 @@ class Merged:
 class Fetched:
     """A node's reply to a read: the state of each key, or None if the node lacks the key.
 
-    `complete` is False if the node is a stand-in or may have lost writes, so that a missing key
-    proves nothing (rule proven-copies).
+    `complete` is False if the node is a stand-in or may have lost writes. The reply then does not
+    count towards the read quorum.
     """
 
     KIND: ClassVar[int] = 22
@@ -142,7 +141,7 @@ class Fetched:
 class Frames:
     """Replies that the fast path has already encoded for the wire.
 
-    If the log append for their writes fails, the calls numbered in `calls` are refused instead.
+    `calls` holds the numbers of their requests, so that these can be refused if logging fails.
     """
 
     frames: bytes
@@ -160,7 +159,7 @@ class Refused:
 
 @value
 class AllRefused:
-    """One refusal that is sent as the reply to each of several fast-path calls."""
+    """A refusal of several fast-path requests at once. `calls` holds their call numbers."""
 
     calls: Sequence[int]
     refused: Refused
@@ -191,7 +190,7 @@ class ClientGet:
 
 
 def is_too_new(code: int, request: Any) -> bool:
-    """True if an earlier release may have refused the request only because it has a new option."""
+    """True if the error `code` may mean that a member's release lacks an option of `request`."""
     if code != Code.BAD_REQUEST:
         return False
     if isinstance(request, ClientPut | ClientGet):
@@ -226,8 +225,8 @@ class PutDone:
 class GetDone:
     """The reply to a client's gets: each key's state, or None if it is absent or the get failed.
 
-    `seals` holds an authentication tag for each key's causal context. `degraded` lists the indexes
-    of the keys for which fewer than R owners replied; True means all keys, and False means none.
+    `seals` holds a MAC for each key's causal context, so that clients cannot forge contexts.
+    `degraded` lists the indexes of the keys that missed the read quorum, or is a bool for all keys.
     """
 
     KIND: ClassVar[int] = 51
@@ -251,7 +250,7 @@ def degraded_of(flags: Sequence[bool]) -> bool | list[int]:
 
 @value
 class ClientTraced:
-    """Wraps a client's request to have it traced. Earlier releases refuse it without effect."""
+    """Wraps a client's request, given as its `kind` and `fields`, to ask for a trace of it."""
 
     KIND: ClassVar[int] = 52
     kind: int
@@ -288,25 +287,24 @@ class Done:
 
 @value
 class Persist:
-    """Effect: append the states of these keys to the log, then call `on_persisted`.
+    """Effect: append the states of these keys to the log, then call `on_persisted(position)`.
 
-    `position` is the sequence number of this append. A state may be a delta, or None to remove the
-    key from this node. For a copy that this node keeps as a stand-in, the entry in `hints` holds
-    the concatenated ids of the owners that are to receive it (rule copy-with-hint).
+    `position` is the sequence number of this append. A state of None removes the key from this
+    node. `hints` names, for each key, the owners for which this node keeps it as a stand-in.
     """
 
     position: int
     partitions: Sequence[int]
     keys: Sequence[bytes]
-    states: Sequence[bytes | None]
-    hints: Sequence[bytes]
+    states: Sequence[bytes | None]  # whole states or deltas
+    hints: Sequence[bytes]  # concatenated node ids (rule copy-with-hint)
 
 
 @value
 class Reply:
-    """Effect: send a reply once the log is persisted up to position `after` (rule persist-first).
+    """Effect: send a reply once the log is persisted up to the append numbered `after`.
 
-    If `durable` is set, wait for the fsync at every durability level (rule durable-release).
+    If `durable` is set, wait until it is also fsynced, whatever the durability level.
     """
 
     to: Any
@@ -324,7 +322,7 @@ class LocalCaller:
 
 @value
 class Renew:
-    """Effect: start a new incarnation, because a log append failed (rule persist-first)."""
+    """Effect: start a new incarnation of this node, because an append to its log failed."""
 
 
 @value

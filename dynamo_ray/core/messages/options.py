@@ -1,8 +1,7 @@
 """The options of a client's request, which travel unchanged from the client to the coordinator.
 
 They are the last fields of the request on the wire, with newer options last. Trailing options that
-have their default value are not sent, so an earlier release accepts any request that uses no newer
-option. If it refuses a request, the client resends the request without the newest option.
+have their default value are omitted, so that an earlier release can still decode the request.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ class RequestOptions(NamedTuple):
 
     @property
     def is_basic(self) -> bool:
-        """True if no option is set that an earlier release would reject."""
+        """True if the request sets only options that every release supports."""
         return not any(self[ALWAYS_SENT:])
 
     @property
@@ -34,7 +33,7 @@ class RequestOptions(NamedTuple):
         return self[:count]
 
     def first(self, count: int) -> RequestOptions:
-        """Return only the first `count` options, for an earlier release that knows no others."""
+        """Return these options with all but the first `count` reset, to suit an earlier release."""
         known: tuple[Any, ...] = self[:count]
         return RequestOptions(*known)
 

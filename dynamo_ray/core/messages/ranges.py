@@ -1,8 +1,7 @@
 """Messages that list the keys with a given prefix, across all partitions.
 
-A client sends ClientRange to a coordinator (reading/ranging.py), which sends Range to every node.
-Nodes reply without values. For an ordinary key they send the state with its values stripped, which
-still merges correctly (rule one-merge). For an exact key they send a summary (marks.py).
+A client sends ClientRange to a coordinator, which sends Range to every node. The nodes reply with
+keys and their version metadata but no values. That is enough to tell which keys currently exist.
 """
 
 from __future__ import annotations
@@ -42,8 +41,8 @@ class Range:
 class Ranged:
     """A node's page of keys in ascending order, each with its metadata but without values.
 
-    `last` is True if the node has no further matching keys. `doubted` lists the node's partitions
-    in which it may lack writes or votes (rule proven-copies).
+    `last` is True if the node has no further matching keys. `doubted` lists the partitions in which
+    the node may have lost data.
     """
 
     KIND: ClassVar[int] = 73
@@ -65,22 +64,20 @@ class ClientRange:
 
 @value
 class RangeDone:
-    """A page of sorted keys for a client. Unless `last` is set, the next page starts after `end`.
+    """A page of sorted keys that a coordinator returns to a client that lists keys by prefix.
 
-    - `needed`: how many owners of each partition must reply for the listing to be reliable.
-    - `received`: the lowest number of replies that any partition got from undoubted owners.
-    - `incomplete`: the number of partitions with too few replies, whose keys may be missing.
-    - `old`: the number of nodes whose release cannot list keys.
+    Unless `last` is set, the next page starts after the key `end`. `incomplete` is the number of
+    partitions whose keys may be missing, because too few of their owners replied.
     """
 
     KIND: ClassVar[int] = 75
     keys: Sequence[bytes]
     end: bytes
     last: bool
-    needed: int
-    received: int
+    needed: int  # how many owners of each partition must reply
+    received: int  # the lowest number of replies that any partition got from undoubted owners
     incomplete: int = 0
-    old: int = 0
+    old: int = 0  # the number of nodes whose release cannot list keys
 
 
 def bare(state: bytes) -> bytes:

@@ -10,10 +10,10 @@ from dynamo_ray.core.values import value
 
 @value
 class Confirm:
-    """A request to check that keys are safe to garbage-collect.
+    """A request that a node confirm that these keys are safe to garbage-collect.
 
-    An owner confirms a key if its fsynced state has the given digest. Any other node confirms it if
-    it does not hold the key.
+    An owner confirms a key if its fsynced state matches the key's entry in `digests`. Any other
+    node confirms a key if it does not hold it.
     """
 
     KIND: ClassVar[int] = 13
@@ -26,8 +26,8 @@ class Confirm:
 class Reap:
     """A request to garbage-collect keys, if their states still have the given digests.
 
-    An entry of `writers` is None to remove the whole key. Otherwise it holds the concatenated
-    writer ids to remove from the key's clock (rule joint-removal).
+    An entry of `writers` is None to remove the whole key. Otherwise only the key's clock is pruned,
+    and the entry holds the concatenated writer ids to remove from it.
     """
 
     KIND: ClassVar[int] = 14
@@ -46,10 +46,7 @@ class Copy:
 
 @value
 class CopyWithin(Copy):
-    """A request for the next page of a partition's keys that have `prefix`, with their states.
-
-    It is never sent over the network.
-    """
+    """A node's internal request for a page of a partition's keys and states, filtered by prefix."""
 
     prefix: bytes
 
@@ -63,7 +60,10 @@ class Scan:
 
 @value
 class Compare:
-    """A request to compare a partition's Merkle root, and to return the branches if it differs."""
+    """A request that an owner compare `root` with the root of its Merkle tree of the partition.
+
+    If they differ, the owner replies with the digests of the root's children.
+    """
 
     KIND: ClassVar[int] = 15
     partition: int
@@ -79,7 +79,7 @@ class Descend:
 
 @value
 class Enumerate:
-    """A request for the next page of keys in these Merkle tree buckets, after the key `after`."""
+    """A request for a page of the keys in these Merkle tree leaves, starting after key `after`."""
 
     KIND: ClassVar[int] = 17
     partition: int
@@ -99,7 +99,10 @@ class Offer:
 
 @value
 class Seal:
-    """A request that a move's receiver fsync the slot's data and durably promise to keep it."""
+    """A giver's request that the receiver of a move fsync the slot's data and keep it.
+
+    The receiver records this on disk and replies. Only then does the giver hand over the slot.
+    """
 
     KIND: ClassVar[int] = 19
     partition: int
@@ -110,9 +113,9 @@ class Seal:
 
 @value
 class Offered:
-    """The receiver's acceptance of a move. The giver needs `token` to complete the move.
+    """The receiver's acceptance of a move, with a `token` that identifies this attempt.
 
-    The token becomes invalid if the receiver restarts.
+    The giver must present the token to complete the move. It is invalid once the receiver restarts.
     """
 
     KIND: ClassVar[int] = 28
@@ -132,7 +135,7 @@ class Confirmed:
 
 @value
 class Copied:
-    """A page of a partition's sorted keys and states. A page with fewer than `size` is the last.
+    """A page of a partition's sorted keys and states. It is the last if it has under `size` keys.
 
     `complete` is False if the node may lack writes that it acknowledged.
     """
@@ -156,7 +159,10 @@ class Scanned:
 
 @value
 class Compared:
-    """The concatenated digests of a Merkle tree's branches, or b"" if the roots were equal."""
+    """An owner's reply to a request that it compare Merkle tree roots.
+
+    `branches` holds the digests of its root's children, or b"" if the two roots were equal.
+    """
 
     KIND: ClassVar[int] = 25
     branches: bytes
@@ -165,7 +171,7 @@ class Compared:
 
 @value
 class Descended:
-    """The concatenated digests of the Merkle tree buckets below the requested branches."""
+    """The concatenated digests of the Merkle tree leaves (buckets) below the requested branches."""
 
     KIND: ClassVar[int] = 26
     buckets: bytes
@@ -173,7 +179,7 @@ class Descended:
 
 @value
 class Enumerated:
-    """A page of keys in order, with the digest of each state and its size in bytes."""
+    """A page of the keys in some Merkle tree leaves, with the digest and size of each state."""
 
     KIND: ClassVar[int] = 27
     keys: Sequence[bytes]

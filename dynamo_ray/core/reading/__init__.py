@@ -1,1 +1,1 @@
-"""Reading whole partitions and key ranges from all their nodes, while the owners may change."""
+"""Reads whole partitions and key ranges from their nodes, even while the owners change."""

@@ -1,9 +1,8 @@
 """Decides when a client retries a read of a partition after nodes refused its epoch.
 
-Either the client's view or the nodes' view is out of date. The client first fetches the view of
-those nodes and retries at once. If they refuse the same epoch again, it is their view that is out
-of date. A client may not change a node's view, so it retries at intervals until gossip has updated
-the nodes, and gives up after about five seconds (rule same-ring).
+The client's view may be out of date, so it fetches the view of those nodes and retries at once. If
+they refuse the same epoch again, their own view is out of date. The client then retries at
+intervals until gossip has updated them, and gives up after about five seconds.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ class StaleRingRetries:
         self._refused = 0
 
     def pause_s(self, epoch: bytes) -> float | None:
-        """Count a refusal of `epoch`. Return the seconds until a retry, or None to give up."""
+        """Return the seconds to wait after a node refused `epoch`, or None to stop retrying."""
         if epoch != self._epoch:
             self._epoch, self._refused = epoch, 0
         self._refused += 1

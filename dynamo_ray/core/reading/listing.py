@@ -1,10 +1,8 @@
-"""Lists the exact keys of a partition by merging pages from a majority of its owners.
+"""Lists the exact keys of a partition, without values, by merging pages from its owners.
 
-A write to an exact key is acknowledged only after a majority has accepted it. Any two majorities
-overlap, so at least one of the owners that are read has each acknowledged key. An owner counts only
-if it has all votes of its slot and agrees on the epoch (rules one-vote-history and same-ring).
-
-The listing returns no values. Each value must be read with a separate linearizable get.
+A write is acknowledged only after a majority of owners has accepted it, so reading from any
+majority finds every acknowledged key. An owner that may have lost data does not count towards that
+majority.
 """
 
 from __future__ import annotations
@@ -33,23 +31,22 @@ class Unsupported:
 
 @value
 class Listed:
-    """Effect: deliver the next sorted exact keys of a listing.
+    """Effect: pass the next page of a partition's exact keys, in sorted order, to the caller.
 
-    `marks[i]` maps each owner that has key i to its encoded summary of that key (ballot, version
-    and size). `incomplete` lists the owners that did not reply, refused, or lack votes.
+    `incomplete` lists the owners that were left out, because they failed or may have lost data.
     """
 
     keys: Sequence[bytes]
-    marks: Sequence[Mapping[bytes, bytes]]
+    marks: Sequence[Mapping[bytes, bytes]]  # per key: owner -> encoded ballot, version and size
     incomplete: Sequence[bytes]
 
 
 @value
 class TooFewOwners:
-    """Effect: the listing has failed, because fewer than a majority of owners could be read.
+    """Effect: listing a partition's exact keys failed, because no majority of owners was read.
 
-    `incomplete` lists the owners that did not reply, refused, or lack votes. `is_lost` is True if a
-    majority lacks votes, in which case the partition cannot recover without an operator.
+    `incomplete` lists the owners that failed or may have lost data. `is_lost` is True if a majority
+    may have lost data, in which case the partition cannot recover without an operator.
     """
 
     incomplete: Sequence[bytes]

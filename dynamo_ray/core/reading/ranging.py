@@ -2,10 +2,7 @@
 
 A key that exists throughout the listing appears exactly once, provided that a read quorum of its
 owners replies and their partition is not doubted. A key that is written or deleted meanwhile may or
-may not appear. Copies at stand-ins are included if they arrive in time.
-
-All replies for one page must use the same ring, so that the old and the new owner of a slot are not
-both counted (rule same-ring).
+may not appear.
 """
 
 from __future__ import annotations
@@ -27,7 +24,7 @@ from dynamo_ray.core.versions.merge import merge
 
 @value
 class Span:
-    """Effect: deliver a finished page of a key listing, which covers all keys up to `end`."""
+    """Effect: pass a page of listed keys to the caller. The next page starts after key `end`."""
 
     keys: list[bytes]
     end: bytes
@@ -44,8 +41,8 @@ Answer = Ranged | OtherOwners | Unsupported | None
 class Ranging:
     """The state machine that collects one page of the keys with a prefix from all nodes.
 
-    At least `needed` owners of each partition should reply. Nodes in `away` are skipped as
-    unreachable. Values that have expired at the wall time `now_ms` are ignored.
+    `needed` is the read quorum per partition. `away` holds the unreachable nodes, which are
+    skipped. Values that have expired at the wall time `now_ms` are ignored.
     """
 
     def __init__(
@@ -67,6 +64,7 @@ class Ranging:
 
     def on_ring(self, ring: Ring, away: Collection[bytes]) -> list[Effect]:
         if ring.epoch != self._ring.epoch:
+            # Start over, so that a slot's old and new owner are not both counted (rule same-ring).
             self._pages.clear()
             self._silent.clear()
         self._ring, self._away = ring, away
@@ -123,7 +121,7 @@ class Ranging:
         return partition not in page.doubted and node in self._ring.owners(partition)
 
     def _coverage(self, pages: Mapping[bytes, Ranged]) -> tuple[int, int]:
-        """Return the lowest reply count of any partition, and how many partitions have too few."""
+        """Return (fewest owner replies for any partition, number of partitions below quorum)."""
         ring = self._ring
         doubted = {node: frozenset(page.doubted) for node, page in pages.items()}
         if len(pages) == len(ring.members) and not any(doubted.values()):

@@ -1,14 +1,11 @@
 """Reads a whole partition from its owners and stand-ins, page by page, and merges the states.
 
 A stand-in deletes a key once it has delivered it to the owner. To avoid missing a key that is
-delivered during the read, each range of keys is read from the stand-ins first, then the owners.
+delivered during the read, each range of keys is read from the stand-ins first, then the owners. If
+the owners change, the current range is read again from the new owners.
 
-If the owners change during the read, nodes refuse the old epoch. The current range of keys is then
-read again from the new owners (rules same-ring and sealed-handover).
-
-Nodes that could not be read are reported as missing. A write from before the read is in the result
-if more nodes acknowledged it than are missing (an owner, its stand-in and its successor count as
-one node). The result is not a consistent snapshot across keys.
+The result is not a consistent snapshot across keys. Nodes that could not be read are reported,
+because a write that only they hold is missing from the result.
 """
 
 from __future__ import annotations
@@ -27,7 +24,7 @@ class Page:
     """One page of a node's sorted keys of a partition, with their states.
 
     `last` is True if the node has no further keys. `complete` is False if the node may lack writes
-    that it acknowledged (rule proven-copies).
+    that it acknowledged.
     """
 
     keys: Sequence[bytes]
@@ -64,8 +61,13 @@ class Rows:
 
 @value
 class Swept:
-    """Effect: the partition has been read. `missing` holds nodes that failed or may lack writes."""
+    """Effect: report that the whole partition has been read.
 
+    `missing` holds the nodes that could not be read or may have lost writes.
+    """
+
+    # An earlier write was read if more nodes acknowledged it than are missing. For this count, an
+    # owner, its stand-in and its successor are one node.
     missing: frozenset[bytes]
 
 
@@ -104,7 +106,7 @@ class Sweep:
     def on_ring(
         self, stand_ins: Sequence[bytes], owners: Sequence[bytes], epoch: bytes
     ) -> list[Effect]:
-        """Retry with a newly fetched view. If the nodes changed, re-read the current key range."""
+        """Resume reading a partition, using the nodes and epoch from a newly fetched view."""
         if (list(stand_ins), list(owners)) == (self._stand_ins, self._owners):
             return self._request_from_owners() if self._at_owners else self.start()
         self._place(stand_ins, owners, epoch)
