@@ -290,7 +290,10 @@ def _to_text(value: Any) -> str:
     if isinstance(value, Repeated):
         raise ValueError(str(value))
     if isinstance(value, Number):
-        raise TypeError("json.dumps would change how this number is written; use _verbatim_json")
+        raise TypeError(
+            "a number read from JSON input must keep its original digits, which json.dumps cannot "
+            "do; serialise the value with _verbatim_json"
+        )
     if isinstance(value, bytes):
         return base64.b64encode(value).decode()
     if isinstance(value, timedelta):

@@ -78,7 +78,8 @@ async def lock(
         raise CommandError(
             Exit.DEGRADED,
             f"the lock {lease.name} was lost before the command exited (with code {code}), "
-            "so another process may have held it while the command was running",
+            "so another process may have held it while the command was running; check "
+            "the command's results",
         )
     raise SystemExit(code)
 

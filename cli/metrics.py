@@ -77,7 +77,8 @@ def own_token() -> str:
     token = os.environ.get(TOKEN_VARIABLE, "").strip()
     if token and not re.fullmatch(r"[A-Za-z0-9._~-]{16,}", token):
         raise UsageError(
-            f"{TOKEN_VARIABLE} must have at least 16 characters, all letters, digits or -._~"
+            f"{TOKEN_VARIABLE} must have at least 16 characters, and may contain only letters, "
+            "digits, '-', '.', '_' and '~'"
         )
     return token
 

@@ -46,11 +46,18 @@ EXACT_SCHEMA = pa.schema(
 class ParquetSource(Source):
     def __init__(self, opened: Opened, columns: Columns, bounds: Bounds) -> None:
         if not opened.head.startswith(MAGIC):  # check before copying a pipe to a temporary file
-            raise CommandError(Exit.FAILED, f"{opened.name} cannot be read: not a Parquet file")
+            raise CommandError(
+                Exit.FAILED,
+                f"{opened.name} cannot be read: not a Parquet file; name its format with --format",
+            )
         try:
             self._file = pq.ParquetFile(opened.seekable(), page_checksum_verification=True)
         except (pa.ArrowException, *DAMAGED) as error:
-            raise CommandError(Exit.FAILED, f"{opened.name} cannot be read: {error}") from error
+            raise CommandError(
+                Exit.FAILED,
+                f"{opened.name} cannot be read: {error}; if the file is corrupt or incomplete, "
+                "copy or export it again",
+            ) from error
         super().__init__(self._file.metadata.num_rows)
         metadata = self._file.schema_arrow.metadata or {}
         is_dump = metadata.get(FORM_KEY) == DUMP_SCHEMA.encode()
@@ -101,8 +108,8 @@ def _check_zones(name: str, kind: pa.DataType) -> None:
         except (ValueError, LookupError) as error:
             raise CommandError(
                 Exit.FAILED,
-                f"the column {name!r} has times in the zone {zone!r}, which this machine does not "
-                "know; try `pip install tzdata`",
+                f"the column {name!r} has times in the zone {zone!r}, which is not in this "
+                "computer's time zone database; try `pip install tzdata`",
             ) from error
 
 

@@ -159,7 +159,8 @@ def _check_version(address: str) -> None:
         ours = ray.__version__, ".".join(map(str, sys.version_info[:3]))
         raise RayMismatchError(
             f"the Ray cluster at {address} has Ray {theirs[0]} and Python {theirs[1]}, but this"
-            f" program has Ray {ours[0]} and Python {ours[1]}; use the same versions here"
+            f" program has Ray {ours[0]} and Python {ours[1]}; run this program with the"
+            " same Ray and Python versions as the Ray cluster"
         ) from error
 
 

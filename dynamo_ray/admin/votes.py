@@ -149,9 +149,9 @@ async def accept_losses(cluster: Inside, wait_s: float = WAIT_S) -> Losses:
         replies = await nodes.ask_all(names, REPAIR, (-1, True))
         if refusing := [names[n] for n, reply in replies.items() if reply and reply[0] != REPAIRED]:
             raise BadRequestError(
-                f"nodes {', '.join(sorted(refusing))} refused to accept the loss of votes on exact"
-                " keys, perhaps because their release is too old; upgrade all nodes, and repeat"
-                " the command"
+                f"nodes {', '.join(sorted(refusing))} refused the request to accept the loss of"
+                " votes on exact keys, perhaps because their release is too old; run"
+                " `dynamo-ray upgrade`, and repeat the command"
             )
         while found.lacking and asyncio.get_running_loop().time() < deadline:
             await asyncio.sleep(POLL_S)

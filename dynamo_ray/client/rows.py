@@ -247,7 +247,7 @@ def timeout_of(timeout_s: float, name: str = "timeout_s") -> float:
     # them apart, because only an explicit time-out includes the time spent in the queue.
     wanted_s = seconds_of(name, timeout_s)
     if not 0 < wanted_s < 3600:
-        raise BadRequestError(f"{name} must be above 0 and below 3600, not {timeout_s}")
+        raise BadRequestError(f"{name} must be above 0 and below 3600 seconds, not {timeout_s}")
     return wanted_s + 1e-6
 
 

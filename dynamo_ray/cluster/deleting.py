@@ -94,7 +94,10 @@ def find_stopped(name: str, data_dir: str | os.PathLike[str] | None = None) -> S
         raise ClusterNotFoundError(missing(name, f"there is no cluster {name!r} in {folder}"))
     charter = stored.charter
     if charter.name != name:
-        raise DataDirectoryError(f"{folder} belongs to cluster {charter.name!r}, not to {name!r}")
+        raise DataDirectoryError(
+            f"{folder} belongs to cluster {charter.name!r}, not to {name!r}; check the cluster's"
+            " name and its data directory"
+        )
     machines = {member.machine for member in charter.members if member.machine}
     return StoppedCluster(charter, folder, tuple(sorted(machines)))
 

@@ -139,8 +139,8 @@ class StartArguments:
         if self.machines:
             if self.zones:
                 raise SettingsError(
-                    "the zones option cannot be used when the Ray nodes have machine labels; set"
-                    f" the label {ZONE} on each Ray node instead"
+                    f"the zones option cannot be used when Ray nodes have the label {MACHINE};"
+                    f" omit it, and set the label {ZONE} on each Ray node instead"
                 )
             machines = nodes_on(self.machines, self.nodes, copies, self.nodes_per_machine or 1)
             return [(machine.zone, machine.name) for machine in machines]
@@ -280,7 +280,8 @@ def check_start(folder: Path, name: str, arguments: StartArguments) -> Charter |
             raise DataDirectoryError(f"{folder} is not a directory; choose another data directory")
         if _holds_other_files(folder):
             raise DataDirectoryError(
-                f"{folder} is not empty and holds no {CHARTER_FILE}; choose another data directory"
+                f"{folder} is not empty and holds no {CHARTER_FILE}, so it is not a cluster's"
+                " directory; choose another data directory"
             )
         arguments.charter(name)
         return None
@@ -392,16 +393,17 @@ def nodes_away(placement: Placement, machines: Sequence[Machine], ray: str) -> l
     name = placement.charter.name
     if not homes and len(machines) > 1:
         raise SettingsError(
-            f"cluster {name!r} was created on one machine without the label {MACHINE}, so its data"
-            f" cannot be located among the several machines of the Ray cluster at {ray}; use a Ray"
-            " cluster that consists of the original machine only"
+            f"cluster {name!r} was created on one machine, which had no Ray label {MACHINE}, so it"
+            f" is unknown which machine of the Ray cluster at {ray} has its data; use a Ray"
+            " cluster that consists only of the original machine"
         )
     away = [node for node, machine in homes.items() if machine not in present]
     if away and len(away) == len(homes):
         raise SettingsError(
             f"the data of cluster {name!r} is on the machines"
             f" {', '.join(sorted({*homes.values()}))}, but the Ray cluster at {ray} has none of"
-            f" them; start Ray on each with --labels={MACHINE}=NAME"
+            f" them; start Ray on each with --labels={MACHINE}=NAME, where NAME is the machine's"
+            " name in this list"
         )
     return away
 

@@ -37,7 +37,7 @@ from dynamo_ray.cluster.directory import StartArguments, StoredCluster
 from dynamo_ray.cluster.node_changes import NodeChanges
 from dynamo_ray.cluster.running import clear_abandoned, end_left, only_cluster, why_not_killable
 from dynamo_ray.core.membership.charter import Charter
-from dynamo_ray.core.membership.machines import Machine
+from dynamo_ray.core.membership.machines import MACHINE, Machine
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.pool import (
     LEAST,
@@ -448,8 +448,8 @@ def _machines(host: str | None) -> list[Machine]:
     machines = placement.machines()
     if machines and host is not None:
         raise BadRequestError(
-            f"host={host} cannot be used when the Ray nodes have machine labels, because each"
-            " member then listens at its own machine's address; omit host"
+            f"host={host} cannot be used when Ray nodes have the label {MACHINE}, because each"
+            " member then listens at the address of the Ray node that it runs on; omit host"
         )
     return machines
 

@@ -95,7 +95,7 @@ def replacing(old: str, new: Member, forced: bool = False) -> Planner:
         if not forced and (_is_responsive(state) or state in _COMING_BACK):
             raise BadRequestError(
                 f"node {old!r} is {state}, and replacing a live node can lose data; drain or"
-                " remove it instead, or force the change"
+                " remove it instead, or force the change (--force, or force=True)"
             )
         member = replace(new, weight=known.weight)
         return _validated(lambda: plan(ring, replaced={old: member}))

@@ -277,7 +277,7 @@ class _Rollout:
             if now > min(progress_at + BACK_S, began + self._timeout_s):
                 why = status.get("problem") or f"it is {status['state']}"
                 raise TimeoutError(
-                    f"the upgrade stopped because {member.name} did not come back with"
+                    f"the upgrade stopped because {member.name} did not come back with release"
                     f" {self._target} after its restart ({why})"
                 )
             time.sleep(POLL_S)

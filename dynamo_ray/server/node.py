@@ -206,7 +206,8 @@ class NodeServer(Member):
         if kind not in _NODE_KINDS or not is_shaped:
             return Refused(
                 Code.BAD_REQUEST,
-                f"the node does not support requests of kind {kind}, or the request is malformed",
+                f"the node does not support requests of kind {kind}, or the request is malformed;"
+                " check that the sender and the node run compatible releases",
             )
         return None
 

@@ -159,7 +159,8 @@ class Taking(ABC):
             return seen.result(LOOP_S)
         except TimeoutError as error:
             raise SnapshotFailedError(
-                "the snapshot was aborted because the event loop was blocked for half a minute"
+                "the snapshot was aborted because the event loop was blocked for half a minute;"
+                " check whether the node is overloaded, and take another snapshot"
             ) from error
 
     # ---- on the loop

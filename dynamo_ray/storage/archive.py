@@ -13,6 +13,7 @@ from __future__ import annotations
 import re
 import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field, fields
 from itertools import pairwise
 from typing import Any
@@ -180,8 +181,9 @@ def read_backup(folder: Folder, name: str) -> Backup:
 
     Raises StorageError if the manifest is missing or corrupt, or has a newer format.
     """
-    content = read_sealed(folder, f"{name}/{MANIFEST}")
     where = f"{folder.name}/{name}"
+    with _advising_another_backup(where):
+        content = read_sealed(folder, f"{name}/{MANIFEST}")
     if content.get("kind") != KIND:
         raise ForeignDirectoryError(
             f"{where} is not a dynamo_ray backup: the field 'kind' in its {MANIFEST} is not"
@@ -200,14 +202,25 @@ def read_backup(folder: Folder, name: str) -> Backup:
                 f"{where}/{MANIFEST} is damaged: its field 'format', 'origin' or 'counts' is"
                 " invalid; use another backup"
             )
-        files = seals_in(content["files"], origin.partitions)
-        exact_files = seals_in(content.get("exact_files", {}), origin.partitions)
+        with _advising_another_backup(where):
+            files = seals_in(content["files"], origin.partitions)
+            exact_files = seals_in(content.get("exact_files", {}), origin.partitions)
         lost = [int(partition) for partition in content.get("exact_lost", [])]
         return Backup(name, origin, counts, files, exact_files, lost)
     except (KeyError, TypeError, ValueError, AttributeError) as error:
         raise DamagedFileError(
             f"{where}/{MANIFEST} is damaged: a field is missing or invalid ({error});"
             " use another backup"
+        ) from error
+
+
+@contextmanager
+def _advising_another_backup(where: str) -> Iterator[None]:
+    try:
+        yield
+    except DamagedFileError as error:
+        raise DamagedFileError(
+            f"the backup {where} is damaged ({error}); use another backup"
         ) from error
 
 
@@ -220,8 +233,8 @@ def read_file(folder: Folder, backup: Backup, partition: int) -> Columns:
             decode_strict(state or b"")
         except MalformedStateError as error:
             raise DamagedFileError(
-                f"the backup file {path} is damaged: the state of key {key!r} cannot be decoded"
-                f" ({error})"
+                f"the backup file {path} is damaged: the data stored for key {key!r} cannot be"
+                f" decoded ({error})"
             ) from error
     return columns
 
@@ -245,8 +258,8 @@ def _read(folder: Folder, path: str, backup: Backup, partition: int, seal: FileS
     columns = read_sealed_arrow(folder, path, partition, seal)
     if any(columns.hints) or None in columns.states:
         raise DamagedFileError(
-            f"the backup file {path} is damaged: it contains a hint or a key without a state,"
-            " and backups never store either"
+            f"the backup file {path} is damaged: a record in it either lacks its key's state or"
+            " carries a hint, and neither occurs in a valid backup"
         )
     if not all(a < b for a, b in pairwise(columns.keys)):
         raise DamagedFileError(

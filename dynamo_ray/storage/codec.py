@@ -170,8 +170,8 @@ def node_lists(hints: Sequence[bytes | None]) -> list[bytes]:
     lists = [ids or b"" for ids in hints]
     if any(len(ids) % NODE_ID_BYTES for ids in lists):
         raise MalformedBatchError(
-            f"corrupt Arrow record batch: a record's hints must be a list of {NODE_ID_BYTES}-byte"
-            f" node ids, but their length is not a multiple of {NODE_ID_BYTES}"
+            "corrupt Arrow record batch: the length of a record's hints field is not a multiple of"
+            f" {NODE_ID_BYTES} bytes, the size of one node id"
         )
     return lists
 
@@ -264,8 +264,8 @@ def _values(rows: int, nulls: int, message: bytes, places: Sequence[int]) -> lis
     reach = END.unpack_from(message, ends_at) + END.unpack_from(message, ends_at + 4 * rows)
     if reach != (0, content):
         raise MalformedBatchError(
-            f"corrupt Arrow record batch: a column has {content} bytes of data, but its offsets"
-            f" run from byte {reach[0]} to byte {reach[1]}"
+            f"corrupt Arrow record batch: a column's offsets run from {reach[0]} to {reach[1]},"
+            f" but must run from 0 to {content}, the length of the column's data in bytes"
         )
     if rows < MANY_TO_READ and not bits:
         ends = struct.unpack_from(f"<{rows + 1}i", message, ends_at)

@@ -293,6 +293,11 @@ class RealDisk:
         try:
             fcntl.flock(handle.fd, how | fcntl.LOCK_NB)
         except OSError as error:
+            if error.errno not in (errno.EWOULDBLOCK, errno.EACCES):  # SMB reports EACCES
+                raise DirectoryInUseError(
+                    f"the data directory {self.name} cannot be locked ({_reason(error)}); use a"
+                    " directory on a file system that supports file locks, such as a local disk"
+                ) from error
             holder = os.pread(handle.fd, 20, 0).decode("ascii", "replace").strip() or "unknown"
             raise DirectoryInUseError(
                 f"the data directory {self.name} is in use by another node (pid {holder});"

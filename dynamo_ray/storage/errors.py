@@ -23,11 +23,14 @@ class ReadFailedError(StorageError):
 class WriteFailedError(StorageError):
     """A write failed because the disk is full or faulty. About `written` bytes were written."""
 
-    def __init__(self, path: str, written: int, reason: str) -> None:
-        super().__init__(
-            f"cannot write {path} ({reason}, after {written} bytes);"
-            " free some space, or check the disk"
-        )
+    def __init__(
+        self,
+        path: str,
+        written: int,
+        reason: str,
+        advice: str = "free some space, or check the disk",
+    ) -> None:
+        super().__init__(f"cannot write {path} ({reason}, after {written} bytes); {advice}")
         self.written = written
 
 
@@ -81,7 +84,7 @@ class NewerFormatError(DirectoryRefusedError):
 
 
 class DirectoryInUseError(DirectoryRefusedError):
-    """Another running process has the directory open."""
+    """The directory cannot be locked, usually because another running process has it open."""
 
 
 class DamagedIdentityError(DirectoryRefusedError):

@@ -77,13 +77,13 @@ def load(disk: Disk) -> Identity | None:
         if isinstance(stored, int) and stored > FORMAT:
             raise NewerFormatError(
                 f"{disk.name} was written in format {stored}, but this release reads only up to"
-                f" format {FORMAT}; start the node with a newer version of dynamo_ray"
+                f" format {FORMAT}; start the node with a newer release of dynamo_ray"
             )
         identity = _from_json(content)
         if identity.level > LATEST:
             raise NewerFormatError(
                 f"{disk.name} needs feature level {identity.level}, but this release supports only"
-                f" up to {LATEST}; start the node with a newer version of dynamo_ray"
+                f" up to {LATEST}; start the node with a newer release of dynamo_ray"
             )
         return identity
     except MissingFileError:
@@ -92,7 +92,7 @@ def load(disk: Disk) -> Identity | None:
         reason = f"the field {error} is missing" if isinstance(error, KeyError) else error
         raise DamagedIdentityError(
             f"{disk.name}/{PATH} is damaged ({reason});"
-            " move the directory aside and replace the node"
+            " move the directory aside and replace the node with `dynamo-ray node replace`"
         ) from error
 
 

@@ -149,5 +149,5 @@ def _refuse_newer(disk: Disk, path: str, stored: object, known: int) -> None:
     if isinstance(stored, int) and stored > known:
         raise NewerFormatError(
             f"{disk.name}/{path} was written in format {stored}, but this release reads only up to"
-            f" format {known}; start the node with a newer version of dynamo_ray"
+            f" format {known}; start the node with a newer release of dynamo_ray"
         )

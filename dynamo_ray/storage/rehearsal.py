@@ -52,7 +52,8 @@ class Rehearsal:
         stop = self.size(path) if size is None else start + size
         if file.unkept:
             reason = f"a dry run keeps only the first {KEPT_BYTES >> 20} MiB of a file it writes"
-            raise ReadFailedError(f"{self.name}/{path}", reason)
+            advice = "the disk is not at fault; start the node, which repairs its files itself"
+            raise ReadFailedError(f"{self.name}/{path}", reason, advice)
         kept = self._kept(file)
         content = (
             self._disk.read(file.base, start, min(stop, kept) - start) if start < kept else b""
@@ -137,7 +138,10 @@ class Rehearsal:
     def _changing(self, path: str) -> Shown:
         if not self.exists(path):
             raise WriteFailedError(
-                f"{self.name}/{path}", 0, "the dry run tried to change a file that does not exist"
+                f"{self.name}/{path}",
+                0,
+                "the dry run tried to change a file that does not exist",
+                "make sure that no process is changing the directory, and run the command again",
             )
         return self._simulated(path)
 

@@ -33,11 +33,11 @@ def unseal(sealed: bytes, name: str = "the file") -> dict[str, Any]:
         is_intact = seal(content) == sealed
     except (ValueError, TypeError, AttributeError, KeyError, RecursionError) as error:
         raise DamagedFileError(
-            f"{name} should be JSON with a checksum field, but is corrupt ({error})"
+            f"{name} is corrupt: it is not a JSON object with a checksum field ({error})"
         ) from error
     if not is_intact:
         raise DamagedFileError(
-            f"the checksum stored in {name} does not match its content, so the file is corrupt"
+            f"{name} is corrupt: its 'checksum' field does not match the rest of the file"
         )
     return dict(content)
 
@@ -54,7 +54,8 @@ def unseal_bytes(sealed: bytes, name: str = "the file") -> bytes:
     content = sealed[DIGEST_BYTES:]
     if seal_bytes(content) != sealed:
         raise DamagedFileError(
-            f"the checksum stored in {name} does not match its content, so the file is corrupt"
+            f"{name} is corrupt: the checksum in its first {DIGEST_BYTES} bytes does not match the"
+            " rest of the file"
         )
     return content
 
@@ -84,8 +85,8 @@ def read_sealed(disk: Folder, path: str) -> dict[str, Any]:
     """Read a checksummed JSON file. Raises DamagedFileError, MissingFileError, ReadFailedError."""
     if (size := disk.size(path)) > BYTES_MAX:
         raise DamagedFileError(
-            f"{path} is too long to be a valid metadata file: it has {size:,} bytes, and the limit"
-            f" is {BYTES_MAX:,}"
+            f"{path} is corrupt: it is too long for a metadata file ({size:,} bytes; the limit is"
+            f" {BYTES_MAX:,})"
         )
     return unseal(disk.read(path), path)
 

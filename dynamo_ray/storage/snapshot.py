@@ -126,7 +126,8 @@ class NewSnapshot:
         if self.is_void:
             raise SnapshotFailedError(
                 f"the snapshot {self._disk.name}/{directory(self.number)} was abandoned because"
-                " an append failed on the log while the snapshot was written; take another one"
+                " an append failed in the log while the snapshot was being written; take another"
+                " one"
             )
         with _snapshot_errors(self._disk, self.number):
             self._disk.sync_dir(directory(self.number))
@@ -176,13 +177,14 @@ def read_manifest(disk: Disk, owner: Owner, partitions: int, number: int) -> Gen
         stored = content["format"], content["cluster_id"], content["node_id"], content["partitions"]
         if stored != (ours := (FORMAT, owner.cluster_id.hex(), owner.node_id.hex(), partitions)):
             raise DamagedFileError(
-                f"{path} does not belong to this node: its (format, cluster id, node id, partition"
-                f" count) is {stored}, but this node's is {ours}"
+                f"the snapshot manifest {path} does not belong to this node: its format, cluster"
+                f" id, node id and partition count are {stored}, but this node's are {ours}"
             )
         files = seals_in(content["files"], partitions)
         if (named := content["generation"]) != number:
             raise DamagedFileError(
-                f"{path} is in the folder of snapshot {number}, but describes snapshot {named!r}"
+                f"the manifest {path} is misplaced or corrupt: it describes snapshot {named!r},"
+                f" but is in the folder of snapshot {number}"
             )
         return Generation(number, _count(content["position"]), _count(content["segment"]), files)
     except (KeyError, TypeError, ValueError, AttributeError) as error:
@@ -254,9 +256,9 @@ def columns_in(content: bytes, path: str, partition: int, seal: FileSeal) -> Col
     columns = read_arrow(content)
     if not 0 < seal.records == len(columns.keys) == columns.partitions.count(partition):
         raise DamagedFileError(
-            f"the records in {path} do not match its manifest, so the file is corrupt: expected"
-            f" {seal.records} records of partition {partition}, but found {len(columns.keys)}"
-            f" records, {columns.partitions.count(partition)} of them in that partition"
+            f"the records in {path} are corrupt: the manifest lists {seal.records} records, all of"
+            f" partition {partition}, but the file holds {len(columns.keys)}, of which"
+            f" {columns.partitions.count(partition)} belong to that partition"
         )
     return columns
 
@@ -309,8 +311,8 @@ def _batches(content: bytes) -> Iterator[pa.RecordBatch]:
         for message in messages:
             if message.type != "record batch" or _is_compressed(message.metadata):
                 raise MalformedBatchError(
-                    "invalid snapshot or backup file: it must contain only uncompressed Arrow"
-                    " record batches, but has a compressed batch or another kind of message"
+                    "invalid snapshot or backup file: it contains something other than"
+                    " uncompressed Arrow record batches, which are all that dynamo_ray writes"
                 )
             batch = pa.ipc.read_record_batch(message, SCHEMA)
             batch.validate(full=True)

@@ -236,8 +236,8 @@ class Store:
             if not self._is_renewed:
                 raise AppendFailedError(
                     True,
-                    "the node cannot write yet, because no incarnation id has been saved to disk"
-                    " since it started",
+                    "the node cannot write yet, because no incarnation id (the id of its current"
+                    " run) has been saved to disk",
                 )
             return self._ready.append(columns)
         except AppendFailedError:

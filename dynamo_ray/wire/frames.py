@@ -148,8 +148,8 @@ class FrameReader:
             return message
         self._refuse(
             FrameFault.NOT_A_MESSAGE,
-            "received a frame whose payload is not a list that starts with two non-negative"
-            " integers, the call id and the message kind",
+            "received a malformed frame: its payload must be a list that starts with two"
+            " non-negative integers (the call id and the message kind)",
         )
 
     def _refuse_header(self, prefix: int, length: int) -> NoReturn:
@@ -163,8 +163,8 @@ class FrameReader:
         if version != VERSION:
             self._refuse(
                 FrameFault.BAD_VERSION,
-                f"received a frame in format version {version}, but this release supports only"
-                f" version {VERSION}",
+                f"received a frame in wire format {version}, but this release supports only format"
+                f" {VERSION}; run the same release of dynamo_ray on both sides",
             )
         if flags:
             self._refuse(

@@ -56,7 +56,10 @@ def client_token(secret: bytes) -> str:
 def client_key(token: str) -> bytes:
     """Return the key encoded in a client token. Raises TokenError if the token is malformed."""
     if not token.startswith(_TOKEN_PREFIX):
-        raise TokenError(f"the client token is invalid: it must start with {_TOKEN_PREFIX!r}")
+        raise TokenError(
+            f"the client token is invalid: it must start with {_TOKEN_PREFIX!r}; copy it again in"
+            " full"
+        )
     try:
         content = base64.b64decode(token[len(_TOKEN_PREFIX) :], altchars=b"-_", validate=True)
     except (binascii.Error, ValueError):
