@@ -1,17 +1,16 @@
-"""The initial assignment of slots to members in a new cluster, by systematic sampling.
+"""The initial assignment of slots to storage nodes in a new cluster.
 
-For Q partitions with N copies, the members are laid out on a circle of N * Q cells, grouped by zone
-and machine. Each member covers as many cells as it should own slots. Partition u is owned by the
-members that cover the cells u, u + Q, u + 2Q and so on. With the zones a, b and c:
+For Q partitions with N copies, the nodes are laid out along a row of N * Q cells, grouped by zone
+and machine. Each node covers one cell for each slot that it should own. Partition u is owned by the
+nodes that cover the cells u, u + Q, u + 2Q and so on. For example, with N = 3 and three nodes in
+each of the zones a, b and c:
 
-    cells       0 ──────────────── Q ──────────────── 2Q ──────────────── 3Q = 0
-    members     [  a1  ][  a2  ][a3 ][ b1  ][  b2  ][ b3 ][  c1  ][  c2  ][ c3 ]
-    partition       u                  u                   u                 → a1, b1, c1
+    cells       0 ──────────────── Q ──────────────── 2Q ──────────────── 3Q
+    nodes       [  a1  ][  a2  ][a3 ][ b1  ][  b2  ][ b3 ][  c1  ][  c2  ][ c3 ]
+    partition       u                  u + Q               u + 2Q            → a1, b1, c1
 
-A partition's cells are Q apart, and no member covers more than Q cells, so no member gets two
-copies of a partition. The same holds for zones if there are at least N of them. A zone that covers
-at least Q cells gets at least one copy of each partition. Owners change only at the boundary
-between two members, so many partitions have the same owners.
+A partition's cells are Q apart, and no node covers more than Q cells, so no node gets two copies of
+a partition. The same holds for zones if there are at least N of them.
 """
 
 from __future__ import annotations
@@ -27,11 +26,11 @@ Row = tuple[int, ...]  # the owners of one partition; the first one mints
 
 
 def shares(paths: Sequence[Path], weights: Sequence[Fraction], q: int, n: int) -> list[Fraction]:
-    """Return how many slots each member should own, in proportion to its weight.
+    """Return how many slots each node should own, in proportion to its entry in `weights`.
 
-    There are `q` partitions with `n` copies each. `paths` is the sorted list of the members' (zone,
-    machine, node). Shares are capped so that the copies of a partition can be in different zones.
-    If there are too few zones, the same applies to machines, and then to nodes.
+    There are `q` partitions with `n` copies each. `paths` has the (zone, machine, node) of each
+    node, sorted. The numbers are capped so that a partition's copies can be placed in different
+    zones or, if there are too few zones, on different machines.
     """
     found = [Fraction(0)] * len(paths)
 
@@ -71,7 +70,11 @@ def _levelled(
 
 
 def lay_out(paths: Sequence[Path], weights: Sequence[Fraction], q: int, n: int) -> list[Row]:
-    """Return the `n` owners of each of the `q` partitions of a new cluster, as member indexes."""
+    """Return the `n` owners of each of the `q` partitions of a new cluster.
+
+    Each owner is an index into `paths`, which has the (zone, machine, node) of each node, and into
+    `weights`, which has the nodes' relative capacities.
+    """
     arcs = list(_arcs(shares(paths, weights, q, n), q, n))
     due = [weight * q / sum(weights) for weight in weights]
     blocks = []
@@ -93,10 +96,10 @@ def _arcs(widths: list[Fraction], q: int, n: int) -> Iterator[tuple[int, Row]]:
 
 
 def deal(arcs: Sequence[tuple[int, Row]], due: Sequence[Fraction]) -> list[dict[int, int]]:
-    """Distribute groups of slots among members, so that member `m` gets about `due[m]` slots.
+    """Distribute groups of slots among nodes, so that node `m` gets about `due[m]` slots in total.
 
-    Each entry of `arcs` describes one group, as (number of slots, members that may receive them).
-    The result has one dict per group, which maps each member to the number of slots that it got.
+    Each entry of `arcs` describes one group, as (number of slots, nodes that may receive them). The
+    result has one dict per group, which maps each node to the number of slots that it got.
     """
     # Assign greedily, and then shift slots along augmenting paths (A to B in one group, B to C in
     # another). In the end every member is within 1 of its target, if that is possible.

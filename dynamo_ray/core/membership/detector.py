@@ -1,15 +1,14 @@
 """The phi accrual failure detector that each member runs (Hayashibara et al. 2004, Dynamo §4.8.3).
 
-Phi measures how unusual it is for a node to have been silent this long. A node is suspected when
-phi exceeds 8, or at once when its connection is closed or refused. After a closed connection, one
-sign of life clears the suspicion. After a timeout it takes two, because the first could be a
-delayed message. Suspicion changes routes, never membership.
-
-Phi is computed from a normal distribution fitted to the recent intervals between signs of life. To
-tolerate rare long pauses, the standard deviation is raised until the longest recent interval is
-within four deviations of the mean. The resulting timeout is clamped to between one and four times
-the setting `suspect_s`.
+Phi measures how unusual it is for a node to have been unresponsive this long. A node is suspected
+when phi exceeds 8, or at once when its connection is closed or refused. Requests are routed around
+a suspected node, but it remains a member of the cluster.
 """
+
+# Phi is computed from a normal distribution fitted to the recent intervals between signs of life.
+# To tolerate rare long pauses, the standard deviation is raised until the longest recent interval
+# is within four deviations of the mean. The resulting timeout is clamped to between one and four
+# times the setting `suspect_s`.
 
 from __future__ import annotations
 
@@ -38,7 +37,7 @@ def beat_s(times: Times, nodes: int) -> float:
 
 
 def leads(me: bytes, other: bytes) -> bool:
-    """Return whether node `me` pings node `other`. Exactly one node of each pair does."""
+    """Return whether node `me` is the one that pings `other`. Of any two nodes, only one pings."""
     return (me < other) == ((me[-1] ^ other[-1]) & 1 == 0)
 
 
@@ -58,7 +57,10 @@ class Silence(NamedTuple):
 
 
 class Detector:
-    """Decides which of the watched nodes are suspected. All times are monotonic seconds."""
+    """The failure detector: tracks which nodes are suspected to be down.
+
+    All times are monotonic, in seconds.
+    """
 
     def __init__(self, times: Times) -> None:
         self._times = times
@@ -86,7 +88,7 @@ class Detector:
         self.suspected &= wanted
 
     def on_heard(self, node: bytes, at: float) -> bool:
-        """Record a sign of life from `node`. Return True if that clears its suspicion."""
+        """Record that `node` was heard from at time `at`. Return True if that ends a suspicion."""
         history = self._histories.get(node)
         if history is None or at < history.last:
             return False

@@ -1,15 +1,10 @@
 """Gossip, which spreads changes of the view to all members (Dynamo §4.8.1).
 
-There are two mechanisms. For speed, a member pushes new entries (`News`) to a few random members,
-which forward whatever is new to them. For reliability, members also exchange digests of their views
-periodically, which makes up for any lost message (rule level-triggered).
+For speed, a member pushes new entries to a few random members, which forward whatever is new to
+them. To make up for lost messages, members also exchange digests of their views periodically.
 
-For that exchange, a view is divided into buckets with one digest each. Member A sends its
-`Digests`, B replies with its `BucketEntries` for the buckets that differ, and A sends back the
-entries that B lacks. If the views are equal, this costs half a kilobyte. The caller chooses the
-peers, because state machines do not use random numbers.
-
-Invariant: equal views have equal digests, regardless of the order in which their entries arrived.
+For that exchange, a view is divided into buckets with one digest each. Member A sends its digests,
+B replies with its entries in the buckets that differ, and A sends back the entries that B lacks.
 """
 
 from __future__ import annotations
@@ -43,9 +38,10 @@ class Digests:
 
 @value
 class BucketEntries:
-    """Gossip reply with the sender's entries in those buckets of the view whose digests differed.
+    """Gossip reply with the parts of the sender's view that differ from the requester's.
 
-    `buckets` has the numbers of those buckets, one per byte, and `view` has the entries.
+    Views are compared in hash buckets. `buckets` has the numbers of the differing buckets, one per
+    byte, and `view` has the sender's entries in those buckets.
     """
 
     buckets: bytes

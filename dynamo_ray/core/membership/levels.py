@@ -1,14 +1,14 @@
-"""Feature levels: which messages and formats each member and all nodes support.
+"""Feature levels, which let members of different releases work together during an upgrade.
 
 Each member publishes its level in its membership record, and a new feature is enabled only when all
-nodes have its level. Otherwise, during an upgrade, a member could receive requests that it does not
-understand, or write files that its old release cannot read after a rollback. A release gets a new
-level only if it adds such a feature.
-
-Older members reject records with extra fields, so the level is stored in the upper 32 bits of the
-record's revision number. Members of the earliest releases publish no level, so theirs is inferred
-from the fields in their reply to a status request.
+nodes have its level. Otherwise a member could receive requests that it does not understand, or
+write files that its old release cannot read after a rollback.
 """
+
+# A release gets a new level only if it adds such a feature. Older members reject records with extra
+# fields, so the level is stored in the upper 32 bits of the record's revision number. Members of
+# the earliest releases publish no level, so theirs is inferred from their reply to a status
+# request.
 
 from __future__ import annotations
 

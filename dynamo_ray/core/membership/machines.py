@@ -5,8 +5,7 @@
     dynamo-ray/address=10.1.2.3  the address that members listen on (default: that of the Ray node)
 
 A Ray node without the machine label holds no data. Each storage node is tied to a machine name
-permanently, because Ray node ids change on every restart and addresses may change too. The labels
-use `dynamo-ray` because Kubernetes does not allow `_` in a label prefix.
+permanently, because Ray node ids change on every restart and addresses may change too.
 """
 
 from __future__ import annotations
@@ -17,6 +16,7 @@ from dataclasses import dataclass, field
 
 from dynamo_ray.core.settings import SettingsError
 
+# The prefix is `dynamo-ray` because Kubernetes does not allow `_` in a label prefix.
 MACHINE, ZONE, ADDRESS = "dynamo-ray/machine", "dynamo-ray/zone", "dynamo-ray/address"
 RAY_ZONE = "ray.io/availability-zone"
 CORES = "cores"
@@ -61,7 +61,7 @@ def machines_from(ray_nodes: Iterable[tuple[Mapping[str, str], str]]) -> list[Ma
 
 
 def in_turns(machines: Iterable[Machine]) -> list[Machine]:
-    """Sort machines round-robin by zone, so that any prefix spans as many zones as possible."""
+    """Sort machines round-robin by zone: one machine from each zone, then a second, and so on."""
     met: dict[str, int] = {}
     ranked = []
     for machine in sorted(machines):
@@ -97,17 +97,24 @@ def nodes_on(
 
 
 def nodes_here(cores: int, copies: int, each: int | str) -> int:
-    """Return how many storage nodes to start for a cluster that runs on a single machine."""
+    """Return how many storage nodes to start for a cluster that runs on a single machine.
+
+    `each` is the requested number. If it is "cores", the result is the larger of the machine's
+    number of `cores` and the replication factor `copies`.
+    """
     return max(cores, copies) if each == CORES else int(each)
 
 
 def partitions_for(nodes: int, least: int) -> int:
-    """Return the number of partitions for a new cluster of `nodes` storage nodes."""
+    """Return the number of partitions for a new cluster of `nodes` nodes, at least `least`."""
     return max(least, 1 << (nodes * PARTITIONS_A_NODE - 1).bit_length())
 
 
 def freest(machines: Sequence[Machine], used: Iterable[str], by_cores: bool = False) -> Machine:
-    """Return the machine with the fewest nodes, or with the fewest per core if `by_cores`."""
+    """Return the machine with the fewest nodes, or with the fewest per core if `by_cores`.
+
+    `used` has the machine name of each existing node.
+    """
     counts = Counter(used)
     return min(machines, key=lambda one: counts[one.name] / (one.cores if by_cores else 1))
 

@@ -6,10 +6,9 @@
     transfer_requests  which slots should move, and to which node  an operator's command
     ends               the nodes that were removed or replaced     an operator's command
 
-Views are merged entry by entry. The record with the later incarnation wins, and so does the slot
-entry with the later generation (rule single-writer). The removal of a node is final. The merge is
-commutative, associative and idempotent, so no central service is needed. membership/slots.py
-computes the ring from a view.
+Views are merged entry by entry: a newer membership record replaces an older one, a slot entry with
+a higher generation replaces one with a lower, and the removal of a node is final. The order of
+merges does not matter, so all members converge without a central service.
 """
 
 from __future__ import annotations
@@ -29,11 +28,13 @@ Key = tuple[str, bytes | str]
 
 @dataclass(frozen=True, slots=True, order=True)
 class MemberRecord:
-    """What a member publishes about itself. The greatest (incarnation, revision) is current.
+    """A membership record: the address, zone and other data that a member publishes about itself.
 
-    Storage nodes are identified by their id, `member`. Coordinators are identified by name, because
-    they get a new random id on every restart.
+    Of two records of the same member, the one with the greater (incarnation, revision) is newer.
     """
+
+    # Storage nodes are identified by their id, `member`. Coordinators are identified by name,
+    # because they get a new random id on every restart.
 
     incarnation: bytes
     revision: int
@@ -157,7 +158,7 @@ def _latest(records: Iterable[MemberRecord]) -> Iterable[MemberRecord]:
 
 
 def view_from(rows: Iterable[Any]) -> View:
-    """Build a View from its serialised rows. Raises ValueError or TypeError if they are bad."""
+    """Build a View from the output of `to_rows`. Raises ValueError or TypeError if invalid."""
     records, slots, transfer_requests, ends = list(rows) or ([], [], [], [])
     view = View(
         {},

@@ -73,9 +73,9 @@ def plan(
 ) -> Plan:
     """Return the plan for adding, removing or replacing nodes, or for changing their weights.
 
-    `remove` lists node names, and `replaced` maps node names to their replacements. To change
-    weights, pass the complete member list with the new weights as `changed`. Raises PlanError if a
-    name is unknown, already in use or given twice, or if too few nodes would remain for N copies.
+    `add` lists new nodes, `remove` lists the names of nodes to remove, and `replaced` maps node
+    names to their replacements. To change weights, pass all nodes with their new weights as
+    `changed`. Raises PlanError if the change is impossible.
     """
     replaced = replaced or {}
     leaving, coming = [*remove, *replaced], [*add, *replaced.values()]

@@ -1,15 +1,12 @@
 """The coordinator pool: its size, how coordinators leave it, and which one a client tries first.
 
-The coordinators in a pool of N are named c1 to cN, so the pool's size alone determines which of
-them should run. A coordinator leaves by publishing a *departure record* (`last_word` in the code):
-a newer membership record with an empty host. Like any record, it is gossiped and stored on disk, so
-clients stop using the coordinator and an older view cannot bring it back (rule single-writer).
-
-Names are reused, so a new coordinator may find a departure record under its own name. It then
-publishes a record with a higher incarnation, which wins even if system clocks disagree. A command
-may also publish the departure record for an unresponsive coordinator, which stops serving when it
-sees that record.
+A pool of k coordinators uses the names c1 to ck. A coordinator leaves by publishing a membership
+record with an empty host, which tells clients to stop using it. A later coordinator with the same
+name overrides that record by publishing a newer one.
 """
+
+# The record with the empty host is called `last_word` here. A command may also publish it for an
+# unresponsive coordinator, which stops serving when it sees that record.
 
 from __future__ import annotations
 
@@ -37,7 +34,7 @@ class Scaling:
 
 
 def pool_of(count: int) -> tuple[str, ...]:
-    """Return the coordinator names for a pool of `count`. Raises PoolError for a bad count."""
+    """Return the coordinator names c1 to c<count>. Raises PoolError unless `count` is 1 to 64."""
     if type(count) is not int or not 1 <= count <= MOST:
         raise PoolError(
             f"a cluster must have 1 to {MOST} coordinators, not {count} (the command line and"
@@ -47,20 +44,19 @@ def pool_of(count: int) -> tuple[str, ...]:
 
 
 def pool_size(nodes: int) -> int:
-    """Return the number of coordinators to run for `nodes` storage nodes: about half as many.
-
-    An operation costs a coordinator 50 to 100 % of the CPU time that it costs all storage nodes
-    together (benchmarks/scaling.py).
-    """
+    """Return the number of coordinators to run for `nodes` storage nodes: about half as many."""
+    # An operation costs a coordinator 50 to 100 % of the CPU time that it costs all storage nodes
+    # together (benchmarks/scaling.py).
     return min(max(LEAST, nodes // 2), MOST)
 
 
 def scaling(count: int, present: Mapping[str, str]) -> Scaling:
     """Return which coordinators to start and to stop so that the pool has `count` of them.
 
-    `present` maps the names of existing coordinator actors to their states. A coordinator that an
-    interrupted command left in the state "leaving" is stopped, and started again if it is needed.
+    `present` maps the name of each existing coordinator to its status, such as "up" or "leaving".
     """
+    # A coordinator that an interrupted command left "leaving" is stopped, and started anew if it
+    # is still needed.
     wanted = pool_of(count)
     staying = {name for name, state in present.items() if name in wanted and state != LEAVING}
     starts = tuple(name for name in wanted if name not in staying)
@@ -72,7 +68,7 @@ def _by_number(name: str) -> tuple[int, str]:
 
 
 def last_word(record: MemberRecord, wall_ms: int) -> MemberRecord:
-    """Return the membership record which announces that a coordinator has left the cluster."""
+    """Return an update of `record` which announces that its coordinator has left the cluster."""
     incarnation = _later(record.incarnation, wall_ms, bytes(CHANCE_BYTES))
     return replace(record, incarnation=incarnation, host=NOWHERE)
 
@@ -86,7 +82,11 @@ def last_word_on(name: str, view: View) -> MemberRecord | None:
 def contradiction(
     record: MemberRecord, word: MemberRecord, wall_ms: int, chance: bytes
 ) -> MemberRecord:
-    """Return a membership record that overrides an announcement that this coordinator has left."""
+    """Return a copy of a coordinator's `record` that is newer than the record `word`.
+
+    `word` announces that an earlier coordinator of the same name has left. The copy gets a new
+    incarnation id, made from the time `wall_ms` and the random bytes `chance`.
+    """
     return replace(record, incarnation=_later(word.incarnation, wall_ms, chance))
 
 
@@ -122,7 +122,7 @@ def _left(record: MemberRecord) -> bool:
 
 
 def _later(incarnation: bytes, wall_ms: int, chance: bytes) -> bytes:
-    """Return an incarnation id that sorts after `incarnation`, even if `wall_ms` is behind it."""
+    # The result sorts after `incarnation` even if the system clock has gone backwards.
     known_ms = int.from_bytes(incarnation[:TIME_BYTES], "big")
     fresh = wall_ms.to_bytes(TIME_BYTES, "big") + chance
     return fresh if fresh > incarnation else (known_ms + 1).to_bytes(TIME_BYTES, "big") + chance

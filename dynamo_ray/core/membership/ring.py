@@ -1,18 +1,14 @@
 """The ring, which maps each key to the nodes that own it (Dynamo §4.2, §6.2).
 
-The circle of 128-bit MD5 values is cut into Q equal partitions (the paper's strategy 3). Each
-partition has N slots, one per copy, in the order in which owners are tried for mints. Its
-preference list has the owners first, followed by all other nodes as possible stand-ins.
-
-Partitions with the same owners share a preference list, whose index is their *route key*. Requests
-batch their keys by route key, so a new ring is laid out with few distinct owner lists.
-
-In a new ring, the owners of each partition span as many zones and machines as possible. As far as
-zones allow, each node gets slots in proportion to its weight, give or take one slot. The role of
-first owner is shared out in the same way. The order of the members does not matter. After a
-membership change, `reclaim` restores the spread and the slot counts with few moves, but first
-owners may then be unevenly distributed.
+The circle of 128-bit MD5 values is divided into Q equal partitions (the paper's strategy 3). Each
+partition has N owners, which span as many zones and machines as possible. As far as that allows,
+each node gets slots in proportion to its weight.
 """
+
+# Partitions with the same owners share a preference list, whose index is their *route key*.
+# Requests batch their keys by route key, so a new ring is laid out with few distinct owner lists.
+# In a new ring, the role of first owner is also shared out by weight. After a membership change,
+# `reclaim` restores the spread and the slot counts with few moves, but first owners may be uneven.
 
 from __future__ import annotations
 
@@ -63,9 +59,12 @@ def partitions_of(keys: Sequence[bytes], partitions: int) -> list[int]:
 class Member:
     """A storage node with the attributes that determine which slots it gets.
 
-    All nodes without a zone count as one zone, and likewise for machines within a zone. A node with
-    weight 0 owns nothing, but may be a stand-in. `name` is only for display.
+    A node gets slots in proportion to its `weight`. The copies of a partition are spread over
+    different values of `zone` and `machine`. `node` is the node's id, and `name` is for display.
     """
+
+    # All nodes without a zone count as one zone, and likewise for machines within a zone. A node
+    # with weight 0 owns nothing, but may be a stand-in.
 
     node: NodeId
     name: str
@@ -94,10 +93,10 @@ def by_name(member: Member) -> tuple[str, int, str]:
 
 @dataclass(frozen=True)
 class Ring:
-    """The members of the cluster and the owner of each slot.
+    """The storage nodes of the cluster (`members`) and the owner of each slot.
 
     `slots[partition * copies + i]` is the partition's i-th owner. Raises ValueError if an owner is
-    not a member or a partition has the same owner twice.
+    not in `members`, or if a partition has the same owner twice.
     """
 
     partitions: int
@@ -141,7 +140,7 @@ class Ring:
         return self._route_keys[partition]
 
     def epoch_of(self, partition: int) -> bytes:
-        """Return 8 bytes that identify the partition's owners and their order (rule same-ring)."""
+        """Return the partition's epoch: an 8-byte digest of its owners and their order."""
         return self.route_epochs[self._route_keys[partition]]
 
     @cached_property
@@ -154,13 +153,13 @@ class Ring:
 
     @cached_property
     def places(self) -> Mapping[NodeId, tuple[str, str]]:
-        """The (zone, machine) of each node, or an empty mapping if all nodes share one."""
+        """The (zone, machine) of each node, or an empty mapping if all nodes are on one machine."""
         places = {member.node: member.place for member in self.members}
         return places if len(set(places.values())) > 1 else {}
 
     @cached_property
     def preferences(self) -> tuple[tuple[NodeId, ...], ...]:
-        """The distinct preference lists of this ring, indexed by `route_key(partition)`."""
+        """The distinct preference lists. A partition's list is at index `route_key(partition)`."""
         # The other nodes follow clockwise by id from the first owner, interleaved by zone and
         # machine. This order depends only on the owners and the members, so moves in other
         # partitions do not change it, and the partitions of a failed node get different stand-ins.

@@ -1,11 +1,10 @@
 """Planning of rolling restarts: the order of the members, and when it is safe to restart one.
 
 Storage nodes restart before coordinators, because an upgraded node can serve a coordinator of the
-old release, but not the other way round. A member whose restart was interrupted goes first, because
-the cluster cannot become healthy without it.
+old release, but an old node may not understand an upgraded coordinator.
 
-Normally a member is restarted only while the cluster is healthy. The exception is a failed or
-unreachable member that is the only problem, since the cluster is already running without it.
+A member is restarted only while the cluster is healthy, unless that member is itself the only
+problem. A member whose earlier restart was interrupted goes first.
 """
 
 from __future__ import annotations
@@ -81,7 +80,10 @@ def _place(role: str, name: str) -> tuple[bool, int, str]:
 
 
 def hindrances(statuses: Mapping[str, Mapping[str, Any]], moving: int) -> Iterator[str]:
-    """Yield a message for each reason why it is unsafe to stop a member now."""
+    """Yield a message for each reason why it is unsafe to stop a member now.
+
+    `statuses` maps each member's name to its status report. `moving` counts the moves in progress.
+    """
     down = {name for name, status in statuses.items() if status["state"] != "up"}
     for name, status in statuses.items():
         yield from _reasons(name, status, down)
@@ -90,10 +92,10 @@ def hindrances(statuses: Mapping[str, Mapping[str, Any]], moving: int) -> Iterat
 
 
 def to_blame(statuses: Mapping[str, Mapping[str, Any]], moving: int, waiting: Iterable[str]) -> str:
-    """Return the name of the member that alone makes the cluster unhealthy, or "" if there is none.
+    """Return the name of the member that is the cluster's only problem, or "" if there is none.
 
-    Only the members in `waiting`, which still await their restart, are considered. A member
-    qualifies if it has failed, or if others cannot reach it and it holds no hints.
+    That member must be in `waiting`, the members still to be restarted, and must be failed or
+    unreachable. `statuses` maps names to status reports, and `moving` counts the moves in progress.
     """
     for name in waiting:
         own = statuses.get(name, {"state": GONE})
@@ -138,9 +140,9 @@ def failures(
 ) -> int | None:
     """Return how many client operations failed between two snapshots of the members' statuses.
 
-    Coordinators that restarted in between are ignored. Return None if no remaining coordinator
-    reports this metric, which was added in release 0.4.
+    Coordinators that restarted in between are ignored. Return None if the count is not available.
     """
+    # Releases before 0.4 do not report this metric.
     counted = []
     for name, status in after.items():
         earlier = before.get(name, {})

@@ -1,14 +1,14 @@
-"""Rebalancing of an existing slot assignment after members join or leave.
+"""Rebalancing of an existing slot assignment after nodes join or leave.
 
-Every move sends a partition over the network, so the algorithm moves few slots. It has four steps:
+Every move sends a partition over the network, so the algorithm moves few slots. A node's *share* is
+the number of slots that it should own, given its weight. There are four steps:
 
-    fill      give slots without an owner to members that are below their share
-    spread    move copies out of a zone or machine that holds two copies, if another has none
-    relieve   move slots from members above their share to members below it
+    fill      give slots without an owner to nodes that are below their share
+    spread    if a zone or machine has two copies of a partition and another has none, move one
+    relieve   move slots from nodes above their share to nodes below it
     shift     if no single move helps, move slots along a chain (A gives to B, B gives to C)
 
-Slots keep their position within a partition. Members are identified by index, as in
-membership/claim.py. With many nodes this takes tenths of a second, so use it only for planning.
+With many nodes this takes tenths of a second, so do not call it while serving a request.
 """
 
 from __future__ import annotations
@@ -23,7 +23,11 @@ Move = tuple[list[int], int, int]  # row, copy, taker
 
 
 def settle(rows: Sequence[Row], paths: Sequence[Path], weights: Sequence[Fraction]) -> list[Row]:
-    """Return a rebalanced copy of `rows`, which lists the owners of each partition."""
+    """Return a rebalanced copy of `rows`, which lists the owners of each partition.
+
+    Each owner is an index into `paths`, which has the (zone, machine, node) of each node, and into
+    `weights`, which has the nodes' relative capacities.
+    """
     layout = _Layout(rows, paths, weights)
     for copy in range(len(rows[0])):
         layout.fill(copy)
@@ -96,7 +100,7 @@ class _Layout:
         return moved
 
     def shift(self) -> bool:
-        """Improve the balance by one chain of slot moves. Return False if there is none."""
+        """Even out the nodes' slot counts by one chain of moves. Return False if no chain helps."""
         held: list[list[tuple[list[int], int]]] = [[] for _ in self.paths]
         for row in self.rows:
             for copy, member in enumerate(row):
@@ -148,7 +152,7 @@ class _Layout:
         return tuple(m for m, crowd in zip(free, crowds, strict=True) if crowd == min(crowds))
 
     def _crowd(self, row: Sequence[int], copy: int, member: int) -> int:
-        """Rate how close `member` is to the other owners of a partition, as listed in `row`."""
+        # 2 if `member` shares a machine with another owner in `row`, 1 if only a zone, else 0.
         others = [self.paths[m] for c, m in enumerate(row) if c != copy and m != HOLE]
         zone, machine, _ = self.paths[member]
         if any(other[:2] == (zone, machine) for other in others):

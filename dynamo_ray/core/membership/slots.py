@@ -1,4 +1,4 @@
-"""Computation of the current ring from the charter and a view (rule single-writer).
+"""Computation of the current ring from the charter and a view.
 
 The computation starts with the charter's initial ring, applies the slots that have moved, and then
 gives the slots of each replaced node to its replacement. It is deterministic, so members with the
@@ -55,12 +55,11 @@ class Placement:
         return {slot: request for slot, request in self.under_way.items() if slots[slot] == node}
 
     def taken_back(self, node: NodeId) -> dict[int, Slot]:
-        """Return the slot entries that `node` must publish to cancel impossible moves of its slots.
+        """Return the view entries that `node` must publish to cancel impossible moves of its slots.
 
         A move is impossible if its receiver already owns the partition or has left the cluster.
-        Each entry keeps `node` as the owner and increments the generation, which ends the transfer
-        request.
         """
+        # Each entry keeps `node` as the owner and increments the generation, ending the request.
         # A receiver that has promised to take a slot accepts no other slot of the partition until
         # the generation changes, so the new entry also releases that receiver.
         return {
@@ -86,10 +85,10 @@ class Placement:
         return found
 
     def unclaimed(self, node: NodeId) -> frozenset[int]:
-        """Return the partitions that `node` owns only until the real owner becomes known.
+        """Return the partitions that `node` owns provisionally, until their real owner is known.
 
-        The view can assign a slot to a node whose membership record has not arrived yet. Until it
-        arrives, the ring gives that slot to another node, such as `node`.
+        This happens when the view assigns a slot to a new node whose membership record has not
+        arrived yet. Until the record arrives, the ring assigns that slot to a known node instead.
         """
         return frozenset(
             slot // self.ring.copies
@@ -156,7 +155,7 @@ def _ring_of(charter: Charter, founded: Ring, view: View) -> Ring:
 def _with_heirs(
     slots: list[NodeId], present: Mapping[NodeId, Member], ends: Mapping[NodeId, NodeId]
 ) -> list[NodeId]:
-    """Return the owners in `slots`, with each replaced node exchanged for its replacement."""
+    # Exchange each replaced node for its replacement, and each removed or unknown node for b"".
     heirs: dict[NodeId, NodeId] = {}
     for node in set(slots):
         heir, met = node, {node}
@@ -168,7 +167,7 @@ def _with_heirs(
 
 
 def _reassign(slots: list[NodeId], named: list[NodeId], copies: int, ids: list[NodeId]) -> None:
-    """Give a new owner to each slot that has none, or whose owner is in the partition twice."""
+    # Give a new owner to each slot that has none, or whose owner is in the partition twice.
     for first in range(0, len(slots), copies):
         row = slots[first : first + copies]
         if b"" not in row and len(set(row)) == copies:

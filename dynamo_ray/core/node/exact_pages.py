@@ -1,11 +1,13 @@
 """Paginated listing of the exact keys that an owner holds, in key order.
 
-For each key, a page has the accepted ballot, the version number and the size of the value
-(messages/marks.py). A page is flagged as complete unless the node lacks earlier votes of its slot,
-as an heir does. Every acknowledged write has reached a majority of the owners, so complete pages
-from any majority include every acknowledged key. A page is sent only after the registers that it
-describes are fsynced (rule fsynced-votes).
+For each key, a page has the accepted ballot, the version number and the size of the value. A page
+also says whether it is complete. It is incomplete if the node is an heir, and so may be missing
+keys.
 """
+
+# Every acknowledged write has reached a majority of the owners, so complete pages from any majority
+# include every acknowledged key. A page is sent only after the registers that it describes are
+# fsynced (rule fsynced-votes).
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""How much memory a node uses, and how much it may use (rule bounded-resources).
+"""How much memory a node uses, and how much it may use.
 
-Below its limit, a node accepts everything. From the limit on, it refuses new data from clients but
-still accepts copies from other nodes. From 1.25 times the limit on, it refuses those too.
-Writes that need no additional memory are always accepted.
+At its limit, a node refuses new data from clients, but still accepts copies from other nodes. At
+1.25 times the limit, it refuses those too. Writes that need no additional memory are always
+accepted. See the rule bounded-resources in docs/architecture.md.
 """
 
 from __future__ import annotations

@@ -1,14 +1,11 @@
 """The top-level state machine of a storage node, which validates and dispatches requests.
 
 It refuses requests whose deadline has passed or whose epoch differs from its own. It applies the
-others to the node's data, and holds each reply until the changes are in the log. On every tick it
-drives the background work: hint delivery, tombstone removal, anti-entropy and slot moves.
+others to the node's data, and delays each reply until the changes are as durable as the durability
+level requires. On every tick it drives the background work: hint delivery, tombstone removal,
+anti-entropy and slot moves.
 
-The durability level decides whether a reply waits for the fsync, waits for the append, or is sent
-at once. Even in the last case it waits if the log has a large backlog. If another node will delete
-its copy because of a reply, that reply always waits for the fsync (rule durable-release).
-Throughout this module, `now_ms` is monotonic time, used for deadlines, and `wall_ms` is wall time,
-used for the timestamps of new versions.
+In this module, `now_ms` is monotonic time and `wall_ms` is wall time.
 """
 
 from __future__ import annotations
@@ -175,11 +172,8 @@ class Node:
 
     @property
     def to_prove(self) -> frozenset[int]:
-        """The doubted partitions that may be rebuilt from the other owners now.
-
-        A partition taken over from a replaced node is excluded until the other owners know of the
-        takeover.
-        """
+        """The doubted partitions that this node may now rebuild from the other owners' data."""
+        # A partition taken over from a replaced node must wait until the other owners know of that.
         return self.replica.doubted - self.handover.inheriting
 
     def on_request(
@@ -191,10 +185,10 @@ class Node:
         wall_ms: int,
         epoch: bytes | None = None,
     ) -> list[Out]:
-        """Handle a request from `to`, and return the resulting effects.
+        """Handle the request `message`, and return the resulting effects. The reply goes to `to`.
 
-        `expires_ms` is the deadline in this node's monotonic time, or 0 for none. `epoch` is None
-        for requests that do not depend on who owns a partition.
+        `expires_ms` is the request's deadline, or 0 for none. It is monotonic time like `now_ms`,
+        whereas `wall_ms` is wall time. `epoch` is the sender's epoch, or None to skip that check.
         """
         if epoch is not None and isinstance(message, Mint | Merge | Fetch):
             self._is_quiet = False
@@ -257,17 +251,21 @@ class Node:
         return self._perform(self.replica.on_fast_path(to, done))
 
     def reads_now(self, done: FastResults) -> bytes:
-        """Return the replies to a read-only fast-path batch, or b"" if they cannot be sent yet."""
+        """Return the encoded replies to a batch of reads that the fast path has handled.
+
+        Return b"" if the batch also changed keys, or if earlier writes are not logged yet. The
+        caller must then pass the batch to `on_fast_path`.
+        """
         self._is_quiet = False
         return done.reads if done.changes is None and self.replica.queue.is_empty else b""
 
     def record_ahead(self, done: FastResults) -> Persist | None:
-        """Return the log record of a fast-path batch if it may be appended directly, or None.
+        """Return the log record for the writes in the fast-path batch `done`, to append at once.
 
-        That is allowed if no other writes or replies are waiting, the node has no hints, and
-        replies need no fsync. After the append, call `on_logged`. If the append fails, call
-        `on_fast_path` and then `on_append_failed`.
+        After the append, call `on_logged`. Return None if the batch must be passed to
+        `on_fast_path` instead, for example because earlier writes are still waiting for the log.
         """
+        # If the append fails, the caller must call `on_fast_path` and then `on_append_failed`.
         changes, queue = done.changes, self.replica.queue
         if changes is None or self._waiting or self._answers_after_fsync:
             return None
@@ -276,7 +274,10 @@ class Node:
         return Persist(queue.next, changes.partitions, changes.keys, changes.after, ())
 
     def on_logged(self, done: FastResults, record: Persist) -> bytes:
-        """Account for a fast-path batch that is already in the log, and return its replies."""
+        """Finish the fast-path batch `done`, whose writes have just been logged as `record`.
+
+        Return the batch's encoded replies, which may now be sent.
+        """
         self._is_quiet = False
         assert done.changes is not None
         self.replica.on_logged(done.changes, record.position)
@@ -297,11 +298,10 @@ class Node:
         return self._release()
 
     def on_append_failed(self, cut_back: bool = True) -> list[Out]:
-        """Handle a failed append: roll back unlogged changes and request a new incarnation.
+        """Handle a failed log append: roll back unlogged changes and request a new incarnation.
 
-        The requests that made those changes are refused. `cut_back` is true if the failed append
-        was truncated from the log. If it was not, a restart may still replay it, so the requests
-        are answered with "outcome unknown" instead (rule known-outcomes).
+        The requests that made those changes are refused. If `cut_back` is false, the failed append
+        could not be truncated from the log, so their outcome is reported as unknown instead.
         """
         self._unlogged.on_append_failed()
         # At durability `memory` nothing is rolled back, so the waiting replies can be sent.
@@ -453,6 +453,8 @@ class Node:
         return reply.durable or self._answers_after_fsync
 
     def _is_due(self, reply: Reply) -> bool:
+        # If another node deletes its copy because of the reply, the reply waits for the fsync at
+        # every durability level (rule durable-release). A long log backlog delays any reply.
         if reply.durable or self._answers_after_fsync:
             return max(reply.after, self._unlogged.due) <= self._synced
         is_due_now = self._answers_at_once and not self._unlogged.is_long

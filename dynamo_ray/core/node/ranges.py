@@ -1,8 +1,7 @@
 """A storage node's handling of prefix queries, which it answers one page of keys at a time.
 
-A query needs a sorted index of the keys. If there is none, it is built in short slices between
-other requests, and all queries that arrive meanwhile wait for it. Like every reply, a page is sent
-only when its contents are in the log (rules persist-first and fsynced-votes).
+A query needs a sorted index of the keys. If there is none, the node builds it in short steps
+between other requests, and queries wait until it is complete.
 """
 
 from __future__ import annotations

@@ -1,16 +1,16 @@
 """Admission control: which writes a node accepts when its log has failed or it is low on space.
 
-    accepted if       the log has failed    memory is full           the disk is short of space
+Each cell of the table says which writes of that kind are still accepted:
+
+    kind of write     the log has failed    memory is at its limit   the disk is low on space
     client writes     none                  those that add no data   only deletes
     hinted copies     all                   those that add no data   only deletes
     other copies      all                   up to 1.25 × the limit   until half the reserve is used
     exact keys        all (separate log)    those that add no data   those that add no data
 
-The disk is short of space when the free space is below the reserve that snapshots need
-(node/space.py). If a snapshot will soon replace the log and so free enough space, the node reports
-that it is overloaded, so that clients retry. Reads and comparisons are never refused here. Each key
-of a batch is checked separately, so a delete succeeds even if other keys are refused (rule
-bounded-resources).
+The *reserve* is the disk space that is kept free for writing snapshots, and the disk is low on
+space when less than that is free. Reads are never refused here. See the rule bounded-resources in
+docs/architecture.md.
 """
 
 from __future__ import annotations

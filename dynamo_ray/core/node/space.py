@@ -3,8 +3,8 @@
 A snapshot lets the node delete its old log, but needs space while it is written. The *reserve* is
 enough space for one snapshot of every node that shares the disk. When free space falls below the
 reserve, the node refuses new data from clients. Below half the reserve, it also refuses values from
-other nodes (rule bounded-resources). To avoid both, a node takes a snapshot early when its log
-grows too large for the remaining space.
+other nodes. To avoid both, a node takes a snapshot early when its log grows too large for the
+remaining space.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class Space:
 
     @property
     def is_tight(self) -> bool:
-        """Whether disk space is low enough that the node should shrink its log early."""
+        """Whether the free space per node is at most the size of this node's log plus its data."""
         return self.nodes * (self.log + self.held) >= self.free
 
     @property
@@ -59,7 +59,7 @@ class Space:
 
     @property
     def missing(self) -> int:
-        """The bytes that an operator must free before the node accepts new data again, or 0."""
+        """The bytes to free on the disk before the node accepts new data again, or 0."""
         if self.free >= self.reserve or self.will_have_room:
             return 0
         frees_enough = self.grown > max(LEAST, self.held // WORTH) and self.log > self.reserve
@@ -81,7 +81,7 @@ def snapshot_bytes(replica: Replica) -> int:
 
 
 class Disk:
-    """Tracks whether a node's disk is short of space, with hysteresis to avoid flapping."""
+    """Tracks whether a node's disk has too little free space to accept new data."""
 
     def __init__(self) -> None:
         self.space: Space | None = None

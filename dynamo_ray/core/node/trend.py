@@ -20,7 +20,7 @@ class Trend:
             self._seen.popleft()
 
     def lasts_s(self, now_s: float, used: int, most: int) -> float | None:
-        """Estimate the seconds until usage reaches `most`, or None if no growth is known yet."""
+        """Estimate the seconds until usage grows from `used` to `most`, or None if not growing."""
         if not self._seen:
             return None
         since, before = self._seen[0]

@@ -1,11 +1,11 @@
 """Retrying of failed log appends at the durability level `memory`.
 
-At this level replies do not wait for the log, so changes cannot be rolled back when an append
-fails. Instead, the affected keys are logged again on every tick until an append succeeds.
-
-Until that append is fsynced, the node confirms no write as durable. A stand-in deletes its copy
-when it gets such a confirmation, so a false one could lose data (rule durable-release).
+At this durability level, writes are acknowledged before they are logged, so they cannot be rolled
+back when an append fails. Instead, the node tries to log the affected keys again on every tick.
 """
+
+# Until the retried append is fsynced, the node confirms no write as durable. A stand-in deletes its
+# copy when it gets such a confirmation, so a false one could lose data (rule durable-release).
 
 from __future__ import annotations
 

@@ -1,10 +1,12 @@
-"""The responding side of anti-entropy: read-only requests for Merkle digests and key digests.
+"""The responding side of an anti-entropy comparison. repair/sync.py is the initiating side.
 
-`Compare` returns the branch digests if the roots differ, `Descend` returns bucket digests, and
-`Enumerate` returns the keys in given buckets. repair/sync.py is the initiating side. Replies wait
-until the data that they reflect is in the log (rule persist-first). Clients may send these requests
-too, so all fields are validated.
+The initiator walks down a partition's Merkle tree with three read-only requests. `Compare` returns
+the digests of the branches if the roots differ. `Descend` returns the digests of the buckets in
+given branches. `Enumerate` returns the keys in given buckets, with the digests of their states.
 """
+
+# Replies wait until the data that they reflect is in the log (rule persist-first). Clients may send
+# these requests too, so all fields are validated.
 
 from __future__ import annotations
 

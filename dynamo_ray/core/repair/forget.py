@@ -1,9 +1,8 @@
-"""Removal of expired values, tombstones and clock entries at one node.
+"""The local steps of garbage collection, which change or check one node's own data.
 
-`purge` replaces expired values by their hashes. Merkle digests are computed from those hashes
-anyway, so each node can purge on its own without its copy appearing to differ (rule
-dated-versions). `confirm` and `reap` answer the requests with which nodes agree to remove a
-tombstone or clock entry, as repair/reap.py describes (rules joint-removal and bounded-clocks).
+A node frees the memory of expired values on its own. It removes a tombstone or an unused clock
+entry only after all nodes have agreed. repair/reap.py runs that agreement, and this module answers
+its requests.
 """
 
 from __future__ import annotations
@@ -33,7 +32,11 @@ def purge(replica: Replica, partition: int, purged: Mapping[bytes, bytes]) -> li
 
 
 def confirm(replica: Replica, to: Any, message: Confirm, limit_ms: int) -> list[Effect]:
-    """Reply, for each key in `message`, whether this node agrees to its garbage collection."""
+    """Reply, for each key in `message`, whether this node agrees to its garbage collection.
+
+    An owner agrees if it has the same state as the sender, and the garbage in it dates from the
+    wall time `limit_ms` or earlier. Any other node agrees if it does not hold the key.
+    """
     # The reply waits for an fsync, so that a power loss cannot bring back an older state afterwards
     # (rule durable-release).
     rows = zip(message.keys, message.partitions, message.digests, strict=True)

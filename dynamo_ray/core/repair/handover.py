@@ -1,14 +1,19 @@
 """The giver's side of a slot move, which runs while both nodes keep serving requests.
 
-The giver offers the slot and copies its data until little is left. It then *closes* the partition,
-which means that it refuses writes to it for a few tenths of a second, and sends the rest. Reads
-continue, and other owners and stand-ins accept the writes. The receiver *seals* the move: it fsyncs
-the data and promises to keep it. Only then does the giver publish the new owner (rules
-single-writer, same-ring and sealed-handover).
+A move has four steps:
 
-Slots are copied one at a time, but are closed, sealed and published in batches, because every
-member must process each change of the ring, which costs more than copying a small partition.
+    1. The giver copies the slot's data to the receiver until little is left.
+    2. It refuses writes to the partition for a few tenths of a second, and sends the rest. The code
+       calls this *closing* the partition. Other owners and stand-ins accept the writes meanwhile.
+    3. The receiver fsyncs the data, and records on disk that it must not delete that data. The code
+       calls this *sealing* the move.
+    4. The giver publishes the receiver as the slot's new owner in the view.
+
+See the rule sealed-handover in docs/architecture.md.
 """
+
+# Slots are copied one at a time, but steps 2 to 4 run in batches, because every member must process
+# each change of the ring, which costs more than copying a small partition.
 
 from __future__ import annotations
 
@@ -92,12 +97,11 @@ class SlotTransfer:
         return self._closed_at is not None
 
     def must_fail(self, now_ms: int, unreachable: frozenset[bytes]) -> bool:
-        """Return whether the move must be aborted.
+        """Return whether to abort the move, because the receiver is unreachable or too slow.
 
-        It must if the receiver is unreachable, or if writes have been blocked for more than
-        `CLOSED_MS_MAX`. Once the receiver has promised to keep the data, the move is never aborted.
+        Too slow means that the move has blocked writes to the partition for over `CLOSED_MS_MAX`.
         """
-        if self.step in SETTLED:
+        if self.step in SETTLED:  # a move that the receiver has sealed is never aborted
             return False
         is_late = self.is_closed and now_ms - self._closed_ms > CLOSED_MS_MAX
         return is_late or self.request.receiver in unreachable
@@ -220,10 +224,10 @@ SEALED_MS_MAX = 300  # how long a sealed slot waits for others
 
 @value
 class Publish:
-    """Effect: save the new owners of `slots` to disk, then publish them (rule single-writer).
+    """Effect: save the new owners of `slots` to disk, then announce them to the other members.
 
     `doubted` lists the partitions that this node took over without their data. They must be saved
-    as doubted first, or the node would consider them complete after a restart (rule proven-copies).
+    as doubted first, or the node would consider them complete after a restart.
     """
 
     slots: Mapping[int, Slot]
@@ -367,7 +371,7 @@ class Handover:
         return [*out, *self._close_ready(), *self._due_to_publish(), *self._schedule_wake()]
 
     def _schedule_wake(self) -> list[Out]:
-        """Set a timer for the end of the throttling pause, so that pages are evenly spaced."""
+        # Wake up when the rate limit allows the next request, so that pages are evenly spaced.
         pauses_ms = [
             transfer.sync.rest_ms for transfer in self._transfers.values() if transfer.is_copying
         ]
@@ -450,7 +454,7 @@ class Handover:
         return [Publish(slots, frozenset(slot // self._copies for slot in due))]
 
     def _sealed(self) -> list[SlotTransfer]:
-        """Return the moves whose receivers have promised to keep the data, for publishing."""
+        # Return the sealed moves once their whole batch is sealed, or one has waited too long.
         closed = [transfer for transfer in self._transfers.values() if transfer.is_closed]
         sealed = [transfer for transfer in closed if transfer.step is Step.SEALED]
         waits = any(transfer.step not in SETTLED for transfer in closed)

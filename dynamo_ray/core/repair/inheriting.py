@@ -1,19 +1,20 @@
-"""Takeover of a replaced node's slots by its replacement, without a move.
+"""Takeover of a dead node's slots by the node that replaces it.
 
-A second node may also believe that it owns such a slot, because it received the slot just before
-the old node died, or because it too was started as a replacement. Each of the two publishes a view
-entry that names itself as the owner, and all members pick the same winner. To be sure that it has
-won, the new node takes two steps (rule sealed-handover):
+Another node may also believe that it owns such a slot, for example because the slot was moved to it
+just before the old node died. To be sure that it is the only owner, the replacement takes two
+steps:
 
-    1. It waits until the partition's other owners know about the replacement, and then publishes
-       its entry. If one of them knows that the slot was given away, there is nothing to inherit.
-    2. It waits until the other owners have its entry. From then on they refuse requests that
+    1. It waits until the partition's other owners know that the old node was replaced. Unless one
+       of them reports that the slot had moved, it then publishes itself as the owner in the view.
+    2. It waits until the other owners have that view entry. From then on they refuse requests that
        assume an earlier owner.
 
-Until both steps are done, the node refuses writes to the partition and does not count towards read
-quorums. Afterwards it rebuilds the partition from the other owners (repair/rebuild.py). The steps
-are not recorded on disk: after a restart, the node repeats them if the partition is still doubted.
+During both steps, the replacement refuses writes to the partition. Afterwards it copies the
+partition's data from the other owners (repair/rebuild.py).
 """
+
+# The steps are not recorded on disk: after a restart, the node repeats them if the partition is
+# still doubted (rule sealed-handover).
 
 from __future__ import annotations
 
@@ -38,7 +39,7 @@ class Inheriting:
 
     @property
     def partitions(self) -> frozenset[int]:
-        """The partitions whose ownership by this node is not yet confirmed by the other owners."""
+        """The partitions that this node is taking over, pending confirmation by other owners."""
         return frozenset(slot // self._copies for slot in self.slots) | self._unclaimed
 
     def on_placement(self, placement: Placement, doubted: frozenset[int]) -> None:

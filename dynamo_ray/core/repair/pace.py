@@ -1,13 +1,10 @@
-"""Limits on background work, so that it yields to requests (rule background-budget, Dynamo §6.5).
+"""Rate limits that keep background work from slowing down client requests (Dynamo §6.5).
 
-Local background work runs in slices with a pause after each. The pause is long enough to keep the
-work below a byte rate, a quarter of one core, and half of the elapsed time. So on a busy machine,
-where slices take longer, the pauses are longer too.
+Local work runs in short slices. The pause after each slice keeps the work below 32 MiB/s, a quarter
+of one core, and half of the elapsed time.
 
-Requests to other nodes are throttled by an `Allowance`, which limits both bytes per second and the
-fraction of time spent waiting for replies. If either node is busy, replies are slow, so fewer
-requests are sent. For slot moves, that fraction is divided among all givers in the cluster. A giver
-without client traffic is limited only by the byte rate.
+Background requests to other nodes are limited in bytes per second, and in the fraction of time
+spent waiting for replies. If either node is busy, replies are slow, so fewer requests are sent.
 """
 
 from __future__ import annotations
@@ -25,7 +22,10 @@ NEVER = -(1 << 62)
 
 
 def rest_s(took_s: float, on_core_s: float, size: int) -> float:
-    """Return the seconds to pause after a slice of work, given its duration, CPU time and size."""
+    """Return how many seconds to pause after a slice of background work.
+
+    The slice took `took_s` seconds, used `on_core_s` seconds of CPU and processed `size` bytes.
+    """
     rest = max(took_s, RESTS_OF_A_CORE * on_core_s, size / BYTES_A_SECOND - took_s)
     return min(LONGEST_S, rest)
 
@@ -62,7 +62,10 @@ class Allowance:
             self._free_ms = began_ms + took / self._share
 
     def is_enough(self, is_waited_for: bool) -> bool:
-        """Return whether the rate limits allow another request now."""
+        """Return whether the rate limits allow another request now.
+
+        If `is_waited_for` is true, the request is urgent, and only the limit on bytes applies.
+        """
         return self._bytes > 0 and (is_waited_for or self._free_ms <= self._now_ms)
 
     @property

@@ -1,23 +1,22 @@
 """Garbage collection of tombstones, expired keys and unused clock entries.
 
-Each node scans a few keys per tick and replaces values that expired more than `purge_s` ago by
-their hashes. The first owner of a partition also looks for keys that were deleted or expired more
-than `grace_s` ago, and removes them as follows:
+Each node scans a few keys per tick. The first owner of a partition looks for keys that were deleted
+or expired more than `times.grace_s` ago, and removes each of them as follows:
 
-    1. It asks all storage nodes to confirm that every owner has fsynced exactly this state and that
-       no other node holds the key (`Confirm`).
+    1. It asks all storage nodes to confirm that the owners have fsynced the same state of the key,
+       and that no other node holds the key (`Confirm`).
     2. It waits until all earlier messages have expired, so that no older copy is still in flight.
     3. It repeats the confirmation, and then tells the owners to remove the key (`Reap`).
 
-Because every node must confirm, a wrong system clock cannot make a removal unsafe, and nothing is
-removed while any node is unreachable (rule joint-removal). An owner skips keys that have changed
-since the confirmation. If only some owners remove a tombstone, anti-entropy restores it and it is
-removed again later.
-
-The same protocol removes clock entries of writers that have no version left (rule bounded-clocks).
-This is safe even if the writer is still running, because a node that finds no entry of its own in a
-key's clock switches to a new writer id (rule new-lives).
+Every node must confirm, so nothing is removed while any node is unreachable. The same steps remove
+a writer's entry from a key's clock once none of that writer's versions is left. See the rule
+joint-removal in docs/architecture.md.
 """
+
+# The scan also replaces values that expired more than `times.purge_s` ago by their hashes. If only
+# some owners remove a tombstone, anti-entropy restores it and it is removed again later. A clock
+# entry may be removed even if its writer is still running, because a node that finds no entry of
+# its own in a key's clock switches to a new writer id (rule new-lives).
 
 from __future__ import annotations
 
@@ -122,13 +121,13 @@ class Reaper:
         return []
 
     def on_refused(self, request: Confirm) -> None:
-        """Give up removing the keys of a failed Confirm request. A later scan finds them again."""
+        """Handle a failed `request`: leave its keys for a later round of garbage collection."""
         if request is self._request:
             self._request = None
             self._forget(self._confirming)
 
     def on_reaped(self, node: bytes) -> None:
-        """Record that the Reap request to `node` has finished, successfully or not."""
+        """Record that the request to `node` to remove tombstones has ended, successfully or not."""
         self._reaping.discard(node)
 
     def _walk(self) -> Iterator[tuple[int, list[bytes]]]:

@@ -1,18 +1,16 @@
-"""Rebuilding of doubted partitions from the other owners (rule proven-copies).
+"""Rebuilding of doubted partitions by copying their data from the other owners.
 
-A node may lose acknowledged writes through a power loss (unless the durability level is `synced`),
-a failed fsync, or a damaged or lost disk. Its partitions are then doubted, and do not count towards
-read quorums. For each of them it fetches the other owners' data page by page, merges and fsyncs it,
-and records the partition as complete. It needs the data of one of these two groups:
+A node may lose acknowledged writes through a power loss, a failed fsync, or a damaged or lost disk.
+Its partitions are then doubted, and do not count towards read quorums. For each of them it fetches
+the other owners' data, merges and fsyncs it, and then stops doubting the partition. It needs the
+data of one of these two groups:
 
-    N - W + 1 other owners whose copies are complete. At least one of them has every write that
-        W owners acknowledged.
-    All other owners, even if their copies are doubted. A write that none of them has is lost
-        anyway. This lets a cluster recover when all nodes lose power, once all of them are back.
+    - N - W + 1 other owners whose copies are not doubted. Every write that W owners acknowledged
+      is on at least one of them.
+    - All other owners, even if their copies are doubted. A write that none of them has is lost
+      anyway. This lets a cluster recover after all its nodes have lost power.
 
-Owners that are unreachable or doubted are retried after a pause, for as long as it takes (rule
-level-triggered). A few partitions are rebuilt at a time, or only one while the node is serving
-client requests (rule background-budget).
+The node keeps retrying until it has that data. See the rule proven-copies in docs/architecture.md.
 """
 
 from __future__ import annotations
@@ -34,7 +32,7 @@ FSYNC_PROBE = -1
 
 @value
 class RequestCopy:
-    """Effect: request a page of a partition from `node`, which refuses if its epoch differs."""
+    """Effect: request the next page of a partition's keys and states from `node`."""
 
     node: bytes
     message: Copy
@@ -51,7 +49,7 @@ class MergeHere:
 
 @value
 class MarkComplete:
-    """Effect: store durably that these partitions are complete, then call `on_marked`."""
+    """Effect: record on disk that `partitions` are no longer doubted, then call `on_marked`."""
 
     partitions: frozenset[int]
 
@@ -101,7 +99,10 @@ class Rebuild:
         now: float,
         is_quiet: bool = True,
     ) -> list[Out]:
-        """Advance the rebuild of doubted partitions. `is_quiet` means no recent client traffic."""
+        """Advance the rebuild of the partitions that are both `doubted` and `owned` by this node.
+
+        If `is_quiet`, the node has had no recent client traffic, and rebuilds several at a time.
+        """
         self._now, self._unreachable = now, unreachable
         self._at_once = AT_ONCE if is_quiet else BESIDE_CLIENTS
         due = [p for p in sorted(doubted & owned) if self._is_due(p)]

@@ -1,16 +1,17 @@
 """The receiver's side of a slot move, and the cleanup of partitions that a node does not own.
 
-The giver starts a move with an `Offer`, and sends a `Seal` when it has sent all data. The receiver
-then fsyncs the data and saves a promise to keep it (a *grant*). The promise holds, even across
-restarts, until the slot's generation changes. Until then the receiver accepts no other slot of that
-partition. A receiver that has restarted since the `Offer` may have lost data, so it refuses the
-`Seal` (rule sealed-handover).
+When the giver has sent all data of a slot, the receiver fsyncs it and records on disk that it must
+keep that data. Without this record (a *grant*), the cleanup could delete the data before the
+receiver learns that it owns the slot. See the rule sealed-handover in docs/architecture.md.
 
-Copies in partitions that the node does not own are cleaned up a few per tick. If the node gave the
-partition away, they are simply deleted. Otherwise, for example after a failed move, they may be the
-only copies, so they get hints and are deleted once the owners have them (rule durable-release). A
-node that was removed or replaced deletes nothing (rule single-writer).
+The cleanup handles a few keys per tick. If the node gave the partition away, it simply deletes
+them. Otherwise, for example after a failed move, it may hold the only copies, so it first delivers
+them to the owners by hinted handoff.
 """
+
+# A grant holds, even across restarts, until the slot's generation changes. Until then the receiver
+# accepts no other slot of that partition. A receiver that has restarted since the `Offer` may have
+# lost data, so it refuses the `Seal`. A removed or replaced node deletes nothing.
 
 from __future__ import annotations
 
@@ -40,11 +41,14 @@ UNABLE = Refused(Code.READ_ONLY, "this node could not save the received slot to 
 
 @value
 class Grant:
-    """Effect: save this node's promise to keep a slot that it received, then call `on_granted`.
+    """Effect: record on disk that this node must keep the data that it received in a slot move.
 
-    The server first waits until the slot's data is in the log. It does not save the promise if a
-    change of the view has cancelled it by then (`Receiver.stands`).
+    The record protects the data from cleanup until the node becomes the slot's owner. When it is
+    written, the server calls `on_granted`.
     """
+
+    # The server first waits until the slot's data is in the log. It does not write the record if a
+    # change of the view has cancelled the move by then (`Receiver.stands`).
 
     to: Any
     partition: int
@@ -101,7 +105,10 @@ class Receiver:
             session.active_ms = now_ms
 
     def offered(self, partition: int, token: bytes) -> tuple[int, int] | None:
-        """Return the (slot, generation) that a giver has offered to this node for `partition`."""
+        """Return the (slot, generation) of the move that is bringing `partition` to this node.
+
+        `token` is the id that this node gave the move when it began. Return None if no move has it.
+        """
         session = self._sessions.get(partition)
         if session is None or session.token != token or partition in self._replica.owned:
             return None
@@ -146,7 +153,7 @@ class Receiver:
 
     @property
     def strays(self) -> int:
-        """The number of partitions that this node holds data for without owning them."""
+        """The number of partitions that this node has data for, but neither owns nor gave away."""
         maps, owned = self._replica.maps, self._replica.owned
         held = (partition for partition, keys in enumerate(maps) if keys)
         return sum(one not in owned and not self._was_given_away(one) for one in held)

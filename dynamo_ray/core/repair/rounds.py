@@ -1,12 +1,12 @@
 """The anti-entropy schedule: which partition to compare with which owner next (Dynamo §4.7).
 
-Of any two owners of a partition, the earlier one in the preference list *leads*: it starts a
-comparison every `repair_s` seconds. When a peer has been unreachable, every node that noticed
-starts a comparison soon after the peer returns. Failed comparisons are retried after a pause, and
-those that an operator requests run first.
-
-The schedule is kept only in memory, so after a restart all comparisons that a node leads are due.
+Of any two owners of a partition, the earlier one in the preference list *leads*, which means that
+it starts a comparison every `times.repair_s` seconds. Either owner also starts one when the other
+becomes reachable again. Comparisons that an operator requests run first, and failed periodic ones
+are retried after a pause.
 """
+
+# The schedule is kept only in memory, so after a restart all comparisons that a node leads are due.
 
 from __future__ import annotations
 
@@ -22,7 +22,11 @@ AGAIN_S = 10.0
 
 
 class ComparisonTask(NamedTuple):
-    """A partition to compare with `node`. `demanded` is true if an operator requested it."""
+    """A scheduled anti-entropy comparison of `partition` with `node`.
+
+    `leads` is true if this node is the one of the two that starts their periodic comparisons.
+    `demanded` is true if an operator requested the comparison.
+    """
 
     partition: int
     node: bytes
@@ -31,7 +35,7 @@ class ComparisonTask(NamedTuple):
 
 
 class _Peer:
-    """The queues of comparisons with one peer, each ordered with the most overdue first."""
+    """The anti-entropy comparisons that are scheduled with one other node."""
 
     __slots__ = ("again", "away_ms", "demanded", "follows", "leads", "reachable")
 

@@ -1,22 +1,16 @@
 """Anti-entropy: two owners compare their copies of a partition and exchange what differs.
 
-The initiating node compares Merkle roots (`Compare`), then the buckets of the branches that differ
-(`Descend`), then the key digests in the buckets that differ (`Enumerate`), page by page. For each
-page it fetches the peer's differing states and sends its own. Both sides merge, so it does not
-matter which copy is newer (rule one-merge). This is the only way to repair a copy that missed a
-write, got no hint and is never read.
+The initiating node compares Merkle roots, then the buckets of the branches that differ, then the
+keys in the buckets that differ. It fetches the peer's states of the differing keys and sends its
+own. Both sides merge, so it does not matter which copy is newer.
 
-An old state that arrives after the key's tombstone was removed would resurrect the key. To prevent
-that, states are read only at the moment they are sent, and repair/reap.py waits for messages in
-flight to expire before it removes a tombstone.
-
-A node runs one comparison at a time, with one request in flight and within a budget of bytes and
-time (rule background-budget). repair/rounds.py schedules comparisons and retries those that fail or
-that find the peer's partition doubted (rules level-triggered and proven-copies).
-
-Slot moves (repair/handover.py) use the same protocol, but the giver only sends states. It blocks
-writes to the partition during the final comparison, so it could not merge fetched keys.
+A node runs one comparison at a time, rate-limited and in the order that repair/rounds.py chooses. A
+slot move uses the same protocol to copy its data, except that the giver only sends states.
 """
+
+# An old state that arrives after the key's tombstone was removed would resurrect the key. To
+# prevent that, states are read only at the moment they are sent, and repair/reap.py waits for
+# messages in flight to expire before it removes a tombstone.
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Types for the results that the fast path in C (native/node.c) returns for a batch of requests.
 
-The fast path handles mints, merges and fetches of states with one writer and one version. Its
-replies and side effects are identical to those of the state machine, which handles all the rest.
+The fast path handles mints, merges and fetches of states with one writer and one version. It gives
+the same results as the Python code in replica/replica.py, which handles all other requests.
 """
 
 from __future__ import annotations

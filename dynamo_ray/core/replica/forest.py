@@ -1,15 +1,14 @@
 """The Merkle trees of one node, one per partition, which are updated lazily.
 
-A write does no hashing, and only records which keys it changed. The recorded keys are processed a
-few thousand at a time, to flag their buckets as stale. Stale buckets are rehashed only when a
+A write does no hashing, and only flags its key's bucket as stale. Stale buckets are rehashed when a
 comparison needs the tree, so a bucket that is written a hundred times between two comparisons is
-hashed once.
-
-There is no index from buckets to keys. To find the keys of stale buckets, rehashing scans the whole
-partition, which costs less than a thirtieth of hashing all its keys. Rehashing runs in short slices
-within a budget per tick (rule background-budget), and a key that changes meanwhile makes its bucket
-stale again. A partition that is empty or was never compared has no tree.
+hashed once. Rehashing runs in short steps, so that it does not delay requests.
 """
+
+# There is no index from buckets to keys. To find the keys of stale buckets, rehashing scans the
+# whole partition, which costs less than a thirtieth of hashing all its keys. A key that changes
+# meanwhile makes its bucket stale again. A partition that is empty or was never compared has no
+# tree.
 
 from __future__ import annotations
 
@@ -52,10 +51,10 @@ class Hashing:
     def find_stale(
         self, keys: Sequence[bytes], at: int, taken: bytearray
     ) -> tuple[Sequence[tuple[int, bytes]], int]:
-        """Find the keys whose Merkle buckets need rehashing, among `look_at` keys from index `at`.
+        """Scan a batch of `keys`, starting at index `at`, for keys in stale Merkle buckets.
 
-        `taken` has a non-zero byte for each such bucket. Return the (bucket, key) pairs found, and
-        the cost of the scan, which counts against the hashing budget of the tick.
+        `taken[bucket]` is non-zero if that bucket is stale. Return the (bucket, key) pairs found,
+        and an estimate of the CPU cost of the scan.
         """
         buckets = [(bucket_of(key), key) for key in keys[at : at + self.look_at]]
         return [one for one in buckets if taken[one[0]]], EFFORT_A_SLICE
@@ -64,7 +63,7 @@ class Hashing:
         """Return the bytes that the key `keys[at]` contributes to its Merkle bucket's digest.
 
         `of` maps keys to states. The result is (those bytes, the index of the next key to process,
-        the cost that counts against the hashing budget of the tick).
+        an estimate of the CPU cost).
         """
         key, state = keys[at], of.get(keys[at])
         if state is None:
@@ -86,7 +85,10 @@ class Forest:
         self._ticks = 0
 
     def mark(self, partitions: Sequence[int], keys: Sequence[bytes]) -> None:
-        """Record that `keys` have changed. The caller must not modify the sequences later."""
+        """Record that `keys` have changed, so that their Merkle buckets are rehashed later.
+
+        `partitions` has each key's partition. The caller must not modify either sequence later.
+        """
         if self._trees:
             self._marks.append((partitions, keys))
             self._marked += len(keys)

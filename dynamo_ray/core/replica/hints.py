@@ -1,10 +1,9 @@
 """The hints of a stand-in, and their delivery to the owners (Dynamo §4.6, hinted handoff).
 
-A hint records that this node keeps its copy of a key for an owner. The copy and its hints are
-written in one log record (rule copy-with-hint). On every tick, each reachable owner is sent the
-oldest copies that are kept for it (rule level-triggered). A hint is deleted only after the owner
-has fsynced the copy (rule durable-release). If the key changed during the delivery, the hint stays
-and the next tick sends the key again.
+A hint records that this node keeps its copy of a key for an owner. On every tick, the node sends
+each reachable owner the oldest copies that it keeps for that owner. It deletes a hint only after
+the owner has fsynced the copy. If the key changed during the delivery, the hint stays and the key
+is sent again. See the rule copy-with-hint in docs/architecture.md.
 """
 
 from __future__ import annotations
@@ -66,7 +65,10 @@ class Hints:
                     self.add(owner, key, partition, len(of[key]))
 
     def on_ring(self, ring: Ring, me: bytes, maps: list[dict[bytes, bytes]]) -> None:
-        """Update the hints for a new ring: redirect hints for former owners to the current ones."""
+        """Redirect each hint whose target no longer owns the key to the key's owners in `ring`.
+
+        `me` is this node's id, and `maps` has its data, as one dict per partition.
+        """
         for owner in self.owners():
             for key, partition in list(self._for_owner[owner].items()):
                 owners = ring.owners(partition)
@@ -104,8 +106,8 @@ class Hints:
     ) -> Merge | None:
         """Return a Merge message that delivers to `owner` the oldest copies that are kept for it.
 
-        The copies total at most `bytes_most` bytes, unless the first alone is larger. Return None
-        if there are no copies for `owner`, or if a delivery to it is already in progress.
+        The copies are read from `maps`, and total at most `bytes_most` bytes unless the first alone
+        is larger. Return None if there are none, or if a delivery to `owner` is in progress.
         """
         keys: list[bytes] = []
         partitions: list[int] = []

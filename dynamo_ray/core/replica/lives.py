@@ -1,11 +1,12 @@
-"""Allocation of the next dot that a node mints for a key (rules fresh-ids and new-lives).
+"""Allocation of the dot for each version that a node mints, so that no dot is used twice.
 
-A writer id is `node#incarnation.life`. A life is a period in which the node holds the key without
-interruption, and within a life the dot counters are consecutive. A new life starts if the node does
-not hold the key, or if it deleted the key and later got it back from another node. Life numbers are
-never reused. Otherwise the node could mint the same dot twice, and any clock that covers the first
-would make the second version disappear (compare Riak's bug kv#679).
+A dot is a writer id, `node#incarnation.life`, plus a counter. A node that deletes its copy of a key
+also forgets the key's counter. So its next mint for that key takes a new life number, which makes a
+new writer id, and counts from 1. See the rule new-lives in docs/architecture.md.
 """
+
+# If a dot were minted twice, any clock that covers the first version would make the second one
+# disappear (compare Riak's bug kv#679).
 
 from __future__ import annotations
 
@@ -28,13 +29,13 @@ class Lives:
         """The keys for which the next mint must start a new life, although they are held."""
 
     def begin(self, incarnation: bytes) -> None:
-        """Start minting under `incarnation`, which must be new and fsynced (rule fresh-ids)."""
+        """Start minting under `incarnation`, an id that must be new and already fsynced."""
         self.prefix, self.begun = self._node + incarnation, True
         self.last[0] = 0
         self.ended.clear()
 
     def end(self) -> None:
-        """Stop minting after a failed append, until a new incarnation begins."""
+        """Stop minting after a failed log append, until a new incarnation begins."""
         self.prefix, self.begun = b"", False
 
     def next_dot(self, key: bytes, held: bytes | None) -> Dot:
@@ -48,11 +49,12 @@ class Lives:
         return self.last[0].to_bytes(LIFE_BYTES, "big")
 
     def watch(self, key: bytes, before: bytes | None, after: bytes) -> None:
-        """Make the next mint for `key` use a fresh writer id, if a change restored an earlier one.
+        """Make the next mint for `key` use a new writer id, if a change brought back an old one.
 
-        `before` and `after` are the key's states around the change. A merge can bring back a writer
-        id that this node used before it deleted the key, and reusing that id could repeat a dot.
+        `before` and `after` are the key's states before and after the change.
         """
+        # A merge can bring back a writer id that this node used before it deleted its copy of the
+        # key. The counter may be outdated, so minting with that id could repeat a dot.
         if not self.prefix or self.prefix not in clock_of(after):
             return
         mine = own_dot(before, self.prefix)

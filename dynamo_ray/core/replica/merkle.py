@@ -38,7 +38,10 @@ class Tree:
         return taken
 
     def on_hashed(self, taken: bytearray, digests: Mapping[int, bytes]) -> None:
-        """Store the new `digests` of rehashed buckets, and update the digests of their branches."""
+        """Store the new `digests` of rehashed buckets, and update the digests of their branches.
+
+        `taken[bucket]` is non-zero if that bucket was rehashed. Empty buckets are not in `digests`.
+        """
         changed: Collection[int] = digests
         if 0 in taken:
             changed = _marked(taken)

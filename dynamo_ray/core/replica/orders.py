@@ -1,17 +1,13 @@
 """A sorted index of a node's keys, for range requests and partition scans.
 
-Each partition has its own sorted list, and a range is merged from all of them. Nothing is sorted
-before the first range request, which most nodes never get. Sorting is done a few partitions at a
-time, so that it does not block the event loop.
-
-Keys that are written later are inserted into the lists, even while a query is being paged.
-Otherwise the query could miss a key that a stand-in hands to its owner between two pages.
-
-With the C extension, each partition's table keeps its own index (native/order.h). It inserts new
-keys only at the next range request, so that puts stay fast. In both implementations, the cost of a
-request depends on the number of changes since the last request and on the size of the result, not
-on the number of keys.
+Each partition has its own sorted list of keys, and a range request merges all the lists. They are
+built at the first such request, a few partitions at a time so that the event loop is not blocked.
+Later writes keep them up to date.
 """
+
+# Keys are inserted even while a query is being paged. Otherwise the query could miss a key that a
+# stand-in hands to its owner between two pages. With the C extension, each partition's table keeps
+# its own index (native/order.h), and inserts new keys only at the next range request.
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
 """Paginated reads of a whole partition, in key order.
 
-A reader starts after b"" and continues after the last key of each page, until it gets a page that
-is not full. Each page reflects the keys and states at the time of its request. Like every reply, it
-is sent only when those states are in the log (rule persist-first).
+A reader first requests the keys after b"", and then the keys after the last key of each page, until
+it gets a page that is not full. Each page reflects the data at the time of its request.
 """
 
 from __future__ import annotations
@@ -20,7 +19,10 @@ SCAN_KEYS = 2000
 
 
 def page_of(replica: Replica, to: Any, message: Copy | Scan, most_bytes: int) -> Reply:
-    """Return the reply to a request for one page of a partition's keys."""
+    """Return the reply, addressed to `to`, to a request for one page of a partition.
+
+    A `Scan` gets only keys. A `Copy` also gets their states, up to about `most_bytes` bytes.
+    """
     partition, after = message.partition, message.after
     is_complete = partition not in replica.in_doubt
     if isinstance(message, Scan):

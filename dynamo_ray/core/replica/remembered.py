@@ -1,9 +1,8 @@
-"""Put ids of removed versions, kept for a while to recognise retries (rule known-outcomes).
+"""The put ids of recently removed versions, kept so that a node can recognise retried puts.
 
-A version carries its own put id. When the version is replaced or its key is deleted, the id moves
-here. Ids are kept in two sets, a young and an old one. When the young set is full or `keep_ms` has
-passed, the old set is dropped and the young one takes its place. So an id is remembered for at
-least `keep_ms`, unless the size limit is reached first.
+A node normally recognises a retry by the put id in the version that the first attempt created. When
+that version is replaced or deleted, its put id is kept here for at least `keep_ms`, unless the size
+limit is reached first. See the rule known-outcomes in docs/architecture.md.
 """
 
 from __future__ import annotations
@@ -42,7 +41,7 @@ class RememberedPuts:
 
     @property
     def generations(self) -> tuple[dict[bytes, bytes], dict[bytes, bytes]]:
-        """The two maps from put id to dot, the newer one first. The older one is dropped next.
+        """The two maps that hold the remembered put ids and their dots, as (newer, older).
 
         A caller that adds to the newer map must then call `settle`, which enforces the size limit.
         """
@@ -65,7 +64,10 @@ class RememberedPuts:
         self.settle()
 
     def on_replayed(self, before: bytes, after: bytes | None) -> None:
-        """During recovery, remember the put ids of the versions that a log record removes."""
+        """During log replay, remember the put ids of the versions that one log record removed.
+
+        `before` and `after` are the key's states before and after the record. None means deleted.
+        """
         gone = replaced(before, after)
         # If `before` comes from a snapshot that is newer than the record, nothing was replaced.
         if gone and (after is None or not _has_seen(before, after)):

@@ -1,9 +1,8 @@
 """The state machine that holds a storage node's keys and handles mints, merges and fetches.
 
-A write changes the in-memory map at once and is then queued for the log. Any reply or copy that
-contains the change waits until the change is persisted (rule persist-first). If an append fails,
-its changes and all later ones are rolled back, and the node requests a new incarnation. A refused
-request changes nothing.
+A write changes the data in memory at once and is then queued for the log. Any message that contains
+the change waits until the change is logged. If an append fails, its changes and all later ones are
+rolled back. See the rule persist-first in docs/architecture.md.
 """
 
 from __future__ import annotations
@@ -100,7 +99,7 @@ class Replica:
 
     @property
     def in_doubt(self) -> frozenset[int]:
-        """The partitions that this node owns and that are doubted (rule proven-copies)."""
+        """The doubted partitions among those that this node owns."""
         return self.doubted & self.owned
 
     def load_hints(self, hints: dict[bytes, bytes]) -> None:
@@ -110,7 +109,10 @@ class Replica:
         self.lives.begin(incarnation)
 
     def on_mint(self, to: Any, message: Mint, now_ms: int) -> list[Effect]:
-        """Mint a version for each key at wall time `now_ms`. Keys can fail individually."""
+        """Mint a version for each key in `message` at wall time `now_ms`, and reply to `to`.
+
+        Some keys may fail while the others succeed.
+        """
         if not self.lives.begun:
             return [Reply(to, NOT_READY)]
         if message.hint_for and not self.hints.has_room(_size(message.values)):
@@ -123,7 +125,8 @@ class Replica:
         return self._persist(to, minted, changes, message.keys)
 
     def on_merge(self, to: Any, message: Merge) -> list[Effect]:
-        """Merge states sent by other nodes. The size and sibling limits of puts do not apply."""
+        """Merge the states in `message` into this node's data, and reply to `to`."""
+        # The limits on the size and the siblings of a put do not apply to merges.
         if message.hint_for and not self.hints.has_room(_size(message.states)):
             return [Reply(to, HINTS_FULL)]
         changes = Changes()
@@ -134,7 +137,7 @@ class Replica:
         return self._persist(to, Merged(), changes, message.keys, message.durable)
 
     def on_fetch(self, to: Any, message: Fetch) -> list[Effect]:
-        """Reply with the requested states once they are persisted (rule persist-first)."""
+        """Reply to `to` with the states of the requested keys, once those states are in the log."""
         maps = self.maps
         states = [
             maps[partition].get(key)
@@ -179,7 +182,7 @@ class Replica:
         return [Renew()]
 
     def on_tick(self, now_ms: int, unreachable: frozenset[bytes]) -> list[Effect]:
-        """Send hinted copies to every owner that is reachable (rule level-triggered)."""
+        """Send the copies that this node keeps as a stand-in to those owners that are reachable."""
         self.puts.on_tick(now_ms)
         self.orders.on_tick(now_ms)
         effects: list[Effect] = []
@@ -206,8 +209,7 @@ class Replica:
     def delete(self, partition: int, key: bytes, owners: bytes, changes: Changes) -> None:
         """Delete this node's copy of a key, and add the deletion to `changes` for the log.
 
-        `owners` has the node ids of the key's hints, which are restored if the deletion is rolled
-        back.
+        `owners` has the ids of the nodes for which the key had hints, in case of a rollback.
         """
         state = self.maps[partition][key]
         changes.add(partition, key, state, None, owners)
@@ -311,13 +313,12 @@ class Replica:
         return bool(self._corrected)
 
     def corrections(self, ring: Ring, unreachable: frozenset[bytes]) -> list[Effect]:
-        """Send the other owners the keys in which this node has hidden an outdated duplicate.
+        """Send the other owners each state in which this node has found an outdated duplicate.
 
-        A retried put can be minted at two nodes. If one of its versions was overwritten here and
-        the other arrives later, this node hides the late version from readers, and the other owners
-        must do so too. Failed sends are not retried, because anti-entropy repairs these keys as
-        well.
+        A retried put can be minted at two nodes, which gives it two versions. If one was already
+        overwritten when the other arrives, the late one is outdated, and no owner may return it.
         """
+        # Failed sends are not retried, because anti-entropy repairs these keys as well.
         effects: list[Effect] = []
         for key, partition in list(self._corrected.items()):
             if self.queue.shown_at((key,)):

@@ -1,7 +1,8 @@
-"""The queue of changes that are applied in memory but not yet in the log (rule persist-first).
+"""The queue of changes that are applied in memory but not yet written to the log.
 
-Each entry has a log position. A reply that contains a key waits until the position of the key's
-latest change is persisted. A failed append rolls back all unlogged changes, newest first.
+Each entry has a log position. A reply that contains a key waits until the log has reached the key's
+latest change. A failed append rolls back all unlogged changes, newest first. See the rule
+persist-first in docs/architecture.md.
 """
 
 from __future__ import annotations
@@ -21,9 +22,9 @@ class Changes:
 
         before  the key's old state, or None if the key was absent
         after   the key's new state, or None if the key was deleted
-        owners  the node ids of the key's hints before the change
+        owners  the ids of the nodes for which the key had hints before the change
 
-    For some changes only deltas are logged, not the whole new state. `deltas` has them by index.
+    If a change is logged as deltas instead of the whole new state, `deltas` maps its index to them.
     """
 
     __slots__ = ("_last_row", "after", "before", "deltas", "keys", "owners", "partitions")
@@ -71,9 +72,9 @@ class Changes:
     ) -> None:
         """Record that `key` changed from the state `before` to the state `after`.
 
-        If `delta` is given, it is logged instead of the whole new state. `keeps_all` is true if the
-        change removed no version, in which case it may share a log record with the key's previous
-        change. `owners` has the node ids of the key's hints.
+        `owners` has the ids of the nodes for which the key has hints. If `delta` is given, it is
+        logged instead of `after`. `keeps_all` says that the change removed no version, which allows
+        it to be combined with the key's previous change.
         """
         row = self._last_row.get(key, -1)
         if row >= 0 and keeps_all and self.after[row] == before:
@@ -134,7 +135,10 @@ class Unpersisted:
         return self._assigned + 1
 
     def on_logged_ahead(self, position: int, growth: int) -> None:
-        """Account for changes that bypassed the queue and are already logged at `position`."""
+        """Record that the fast path's changes were logged at `position` without being queued here.
+
+        `growth` is the number of bytes that they added to the node's data.
+        """
         self._assigned = self.last = position
         self.held += growth
 
@@ -161,7 +165,10 @@ class Unpersisted:
     def undo(
         self, maps: list[dict[bytes, bytes]], puts: RememberedPuts, hints: Hints, appended: int
     ) -> list[Changes]:
-        """Roll back all queued changes after log position `appended`, and return them."""
+        """Roll back all queued changes after log position `appended`, and return them.
+
+        This restores the node's data (`maps`), its remembered put ids (`puts`) and its `hints`.
+        """
         # Appended changes stay even if they are not fsynced yet, because recovery will read them.
         # Put ids are removed so that a retry of a rolled-back put is not reported as applied. Hints
         # are restored so that restored copies are still delivered (rule copy-with-hint).

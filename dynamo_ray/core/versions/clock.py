@@ -2,9 +2,8 @@
 
 A *dot* names one write event. It consists of a writer id and that writer's counter. A clock is a
 version vector plus a set of extra dots, and it *covers* every dot that is in either. Extra dots
-express gaps: a client may have seen a writer's events 1 and 2, and then written event 5 without
-seeing 3 and 4 (rule minimal-contexts). Clocks are kept compact: an extra dot that leaves no gap is
-moved into the vector.
+express gaps: a client may have seen a writer's events 1, 2 and 5, but not 3 and 4. Clocks are kept
+compact: an extra dot that leaves no gap is moved into the vector.
 
 Source: Dynamo §4.4 (version vectors); the dots are from Preguiça et al., "Dotted Version Vectors"
 (2010).

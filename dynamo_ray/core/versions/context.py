@@ -24,7 +24,10 @@ LENGTH = struct.Struct(">I")
 
 
 class ContextKeys:
-    """Signs context tokens with the first secret, and accepts tokens signed with any secret."""
+    """Signs and verifies context tokens, the form in which clients get the clock of a read.
+
+    The first of the `secrets` is used for signing. A token signed with any of them is accepted.
+    """
 
     def __init__(self, cluster_id: bytes, secrets: Sequence[bytes]) -> None:
         self._keys = [
@@ -44,7 +47,10 @@ class ContextKeys:
         return self.tokens((key,), (clock,))[0]
 
     def seals(self, keys: Iterable[bytes], clocks: Iterable[bytes]) -> list[bytes]:
-        """Sign each pair of key and clock, and return the context tokens without their clocks."""
+        """Return the signature (header and MAC) of each pair of key and encoded clock.
+
+        A signature followed by its clock is a complete context token.
+        """
         copy, head, pack = self._sealing.copy, self._head, LENGTH.pack
         seals: list[bytes] = []
         for key, clock in zip(keys, clocks, strict=True):

@@ -30,7 +30,10 @@ def taken(held: bytes | None, record: bytes) -> bytes:
 
 
 def taken_into(held: bytes | None, record: bytes) -> tuple[bytes, bool]:
-    """Apply a log record to `held`. Return (new state, whether versions may have been removed)."""
+    """Apply a log record to a key's state `held`, which is None if the key is absent.
+
+    Return (the new state, whether the record may have removed versions).
+    """
     if held is None:
         return state_in(record), False
     if not is_delta(record):

@@ -5,8 +5,8 @@
     above TTL_MAX_MS    TTL_MAX_MS plus an absolute expiry time
     KEPT_MS             (exact keys only) keep the remaining lifetime of the replaced value
 
-A client never computes an expiry time itself, because its system clock may differ from the nodes'.
-It sends an absolute time only to keep the expiry of a value that it has read.
+A client normally sends a duration, because its system clock may differ from the nodes'. It sends an
+absolute time only to rewrite a value without changing its expiry.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ LONGEST_MS = TTL_MAX_MS + (1 << 48)
 
 
 def keeping(expiry_ms: int) -> int:
-    """Encode the absolute expiry time `expiry_ms` (Unix time in ms) as a TTL."""
+    """Encode an absolute expiry time (Unix ms) for a put's TTL field, in place of a duration."""
     return TTL_MAX_MS + expiry_ms
 
 

@@ -1,17 +1,16 @@
 """The merge of two copies of a key (Dynamo §4.4, syntactic reconciliation).
 
-A version survives if both copies hold it, or if one holds it and the other's clock does not cover
-it. If only one copy has replaced a version's expired value by its hash, the result has the hash
-(rule dated-versions). The result never depends on wall times (rule one-merge).
+A version survives if both copies hold it, or if one holds it and the other's clock has not seen it.
+The merged clock covers both clocks. Wall times play no part. See the rule one-merge in
+docs/architecture.md.
 
-A retried put may be minted at two nodes, which gives it two versions (versions/repeats.py). If one
-of them was replaced, the merge records that with a mark in the clock, and the other is hidden from
-readers. The hidden version stays in the state until a write that has seen it replaces it.
-
-Invariants: merge is commutative and idempotent, and associative except for marks. The merged clock
-is the join of both clocks, except that marks may be added or dropped. The shortcuts for common
-cases give the same result as the general merge.
+A retried put may be minted at two nodes, which gives it two versions. If one of them has been
+overwritten, the merge marks the put in the clock, so that reads do not return the other one either
+(versions/repeats.py).
 """
+
+# Invariants: merge is commutative and idempotent, and associative except for marks. The shortcuts
+# for common cases give the same result as the general merge.
 
 from __future__ import annotations
 
@@ -57,10 +56,10 @@ def merge(a: bytes, b: bytes) -> bytes:
 def merge_into(
     held: bytes, other: bytes, replaced_here: Collection[bytes] = ()
 ) -> tuple[bytes, list[RemovedVersion]]:
-    """Merge `other` into `held`. Return the merged state and the versions removed from `held`.
+    """Merge the states `held` and `other`. Return (merged state, versions removed from `held`).
 
-    `replaced_here` lists the ids of puts that were already overwritten in `held`. If `other` has a
-    duplicate version of such a put, the merge marks the put as replaced.
+    `replaced_here` has the ids of puts that were already overwritten in `held`. If such a put was
+    minted twice and `other` has its second version, the result marks the put as overwritten.
     """
     if held == other:
         return held, []
@@ -81,7 +80,8 @@ def merge_into(
 
 
 def merge_all(states: Sequence[bytes]) -> bytes:
-    """Merge one or more states. They are merged pairwise, which keeps most merges small."""
+    """Return the merge of one or more states of the same key."""
+    # Merging in pairs keeps most merges small.
     while len(states) > 1:
         pairs = [merge(*pair) for pair in zip(states[::2], states[1::2], strict=False)]
         states = [*pairs, states[-1]] if len(states) % 2 else pairs
@@ -125,7 +125,7 @@ class Side(NamedTuple):
 def _replaced_puts(
     one: Side, other: Side, kept: Mapping[bytes, bytes], replaced_here: Collection[bytes]
 ) -> set[bytes]:
-    """Return the ids of puts that were minted twice, with one version overwritten and one left."""
+    # Find the puts that were minted twice, and have one version overwritten and one in `kept`.
     replaced = one.replaced(kept) | other.replaced(kept) | set(replaced_here)
     return replaced and replaced & {version[PUT_ID] for version in kept.values()}
 

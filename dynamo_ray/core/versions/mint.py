@@ -2,17 +2,13 @@
 
 A put with a context replaces exactly the versions that the client read. A put without a context
 replaces whatever the minting node holds. A put with the empty context (`CONCURRENT`) replaces
-nothing and adds a sibling (rule put-modes).
+nothing and adds a sibling.
 
 Each put produces a delta: a small state with the new version and a clock that consists of the put's
 context plus the new dot. Every owner merges the delta into the key's state. The client gets the
-delta's clock as its next context. That clock covers only versions that the client has read, written
-or replaced, so the next put cannot delete an unseen version (rule minimal-contexts).
+delta's clock as its next context, so its next put cannot replace a sibling that it has not seen.
 
 Source: Almeida, Shoker, Baquero, "Delta state replicated data types" (2018).
-
-Invariants: the new clock covers the old clock, the context and the new dot. No version that the
-put's context covers survives the put.
 """
 
 from __future__ import annotations
@@ -71,7 +67,7 @@ def operation_id(
     """Return the put id to store in a version: a hash of the client's put id and the operation.
 
     Nodes recognise a retry by this id. The hash includes the kind, value, context and TTL, so a
-    different operation with the same `put_id` is not mistaken for a retry (rule known-outcomes).
+    different operation with the same `put_id` is not mistaken for a retry.
     """
     header = b"%b%d.%d.%d." % (put_id, kind, ttl_ms, -1 if context is None else len(context))
     return blake2b(header + (context or b"") + payload, digest_size=PUT_ID_BYTES).digest()
@@ -122,8 +118,8 @@ def _merged(state: bytes | None, dot: Dot, context: bytes | None, body: Body) ->
 def context_again(state: bytes | None, dot: Dot, context: bytes | None) -> bytes:
     """Return the context to send to the client for a retried put that was already minted as `dot`.
 
-    This is the put's own `context` plus `dot`. As an exception, a put without a context gets the
-    whole clock of the key's `state`, if its version is the only one there.
+    The result is the put's own `context` plus `dot`. If the put had no context and its version is
+    the only one in the key's `state`, the result is the clock of that state.
     """
     # If the put had no context, the versions that it replaced may no longer be known. Returning
     # only the dot is safe then, because a smaller context can only make the next put replace fewer

@@ -1,12 +1,8 @@
 """Editing of an encoded state without decoding its versions, for keys with many siblings.
 
 A merge or mint usually changes only one or two siblings. So the state is split into its clock and
-one byte string (a *piece*) per version, and the pieces are compared and joined as bytes. A piece
-starts with its dot, encoded as an index into the state's table of writers plus a counter. Sorting
-the pieces therefore puts them in canonical order.
-
-Invariants: splitting a state and reassembling it gives the same bytes. `with_sibling`, the shortcut
-for adding a single sibling, gives the same result as a merge.
+one byte string (a *piece*) per version, and the pieces are compared and joined as bytes. Each piece
+starts with its dot, so sorting the pieces gives the order in which a state stores its versions.
 """
 
 from __future__ import annotations
@@ -47,7 +43,7 @@ class Pieces(NamedTuple):
 
 
 def table_of(clock: Clock) -> list[bytes]:
-    """Return the sorted writer ids of a clock. Encoded versions refer to writers by index."""
+    """Return the sorted writer ids of `clock`. An encoded dot names its writer by an index here."""
     return sorted({*clock.vector, *(dot.writer for dot in clock.beyond)})
 
 
@@ -70,7 +66,10 @@ def by_dot(pieces: Pieces, table: list[bytes]) -> dict[bytes, bytes]:
 
 
 def not_covered(dots: Iterable[bytes], table: list[bytes], seen: Clock) -> list[bytes]:
-    """Return those of the encoded `dots` that the clock `seen` does not cover."""
+    """Return those of the encoded `dots` that the clock `seen` does not cover.
+
+    An encoded dot names its writer by an index into `table`, a list of writer ids.
+    """
     last = [seen.vector.get(writer, 0).to_bytes(8, "big") for writer in table]
     numbers = _numbers(table) if seen.beyond else {}
     beyond = {

@@ -1,10 +1,8 @@
-"""Functions that find garbage in a key's state: dead keys and unused clock entries.
+"""Functions that find garbage in a key's state: tombstones, expired values, unused clock entries.
 
-Deletes and expired values leave a version behind, and every node incarnation that writes a key
-leaves an entry in its clock. Both must be kept as long as an older copy of the key could reappear
-(rules joint-removal and bounded-clocks). repair/reap.py decides when they can be removed.
-
-Invariant: removing writers from a clock affects neither the versions nor the other writers.
+A clock entry is unused if none of its writer's versions is left. All this garbage must be kept as
+long as an older copy of the key could reappear, because it shows that the copy is outdated.
+repair/reap.py decides when it can be removed.
 """
 
 from __future__ import annotations
@@ -31,9 +29,9 @@ _KIND, _EXPIRY = slice(KIND_AT, WALL_AT), slice(EXPIRY_AT, EXPIRY_AT + len(NEVER
 
 
 def is_alive(state: bytes) -> bool:
-    """Check quickly whether `state` is a single value from a single writer, with no expiry.
+    """Return True if `state` is a single value without an expiry, and has only one writer.
 
-    Such a state has nothing to garbage-collect. A result of False does not mean the key is dead.
+    Garbage collection uses this quick check to skip such states without decoding them.
     """
     return state[_KIND] == _VALUE and state[_EXPIRY] == NEVER and state.startswith(SIMPLE_HEAD)
 
@@ -43,7 +41,7 @@ def last_change_ms(state: State) -> int:
 
 
 def dead_since_ms(state: State) -> int:
-    """Return the wall time from which the key has no live value, through deletion or expiry.
+    """Return the wall time by which all of the key's values are deleted or expired.
 
     The time may be in the future. Return 0 if the key has a value that never expires.
     """
@@ -53,7 +51,11 @@ def dead_since_ms(state: State) -> int:
 
 
 def may_leave(state: State, limit_ms: int) -> bool:
-    """Return whether `state` has garbage that dates from the wall time `limit_ms` or earlier."""
+    """Return whether `state` has garbage to collect that is no newer than the time `limit_ms`.
+
+    Either the whole key was deleted or had expired by then, or it has not changed since then and
+    its clock lists writers that have no version left.
+    """
     if since_ms := dead_since_ms(state):
         return since_ms <= limit_ms
     return bool(idle_writers(state)) and last_change_ms(state) <= limit_ms

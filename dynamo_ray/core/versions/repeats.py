@@ -1,19 +1,20 @@
 """Handling of a put that was minted at more than one node, so that it still acts as one write.
 
 If an owner does not answer a put, the coordinator sends the put to another owner, and both may mint
-it. The put then has two versions with the same put id (rule known-outcomes). A client may read and
-overwrite only one of them, and the other must not then reappear as a sibling. Marks in the key's
-clock record what happened to such a put:
+it. The put then has two versions with the same put id. If a client overwrites one of them, reads
+must not return the other as a sibling. Marks in the key's clock record what happened to such a put:
 
-    seen        A node minted the put and knew that it may have been minted before. The mark
-                remains even when no version of the put is left.
-    replaced    One version of the put was replaced, so its other versions are hidden from readers.
-    shown       The put was replaced but stays visible, because all other puts were replaced too.
+    seen        The put may have been minted more than once.
+    replaced    One of its versions was overwritten, so reads leave out its other versions.
+    shown       Reads return the put although it is marked as replaced, because all the key's
+                versions were marked so, and leaving them all out would lose the key's value.
 
-Hidden versions stay in the state until a write that has seen them replaces them. They cannot simply
-be dropped: two concurrent puts may each replace one version of the other, and both values would be
-lost. The "shown" mark keeps both visible in that case.
+See the rule one-event in docs/architecture.md.
 """
+
+# Versions that reads leave out are called hidden. They stay in the state until a write that has
+# seen them replaces them. They cannot simply be dropped: two concurrent puts may each replace one
+# version of the other, and both values would be lost.
 
 from __future__ import annotations
 
@@ -52,7 +53,10 @@ _TIMES = range(1_600_000_000_000, 4_000_000_000_000)
 
 
 def mark_of(put_id: bytes, stored_id: bytes) -> Dot:
-    """Return the mark which records in a key's clock that a possibly duplicated put was seen."""
+    """Return the mark that records in a key's clock that a put may have been minted twice.
+
+    `put_id` is the id that the client sent, and `stored_id` is the hashed id in the put's versions.
+    """
     time_ms = int.from_bytes(put_id[:TIME_BYTES], "big")
     return Dot(MARK + stored_id + _SEEN, time_ms if time_ms in _TIMES else 1)
 
@@ -87,7 +91,12 @@ def replaced_puts(clock: Clock) -> set[bytes]:
 
 
 def kept_in_sight(clock: Clock) -> set[bytes]:
-    """Return the ids of duplicated puts that were overwritten, but must stay visible to readers."""
+    """Return the ids of the puts that reads must return although `clock` marks them as replaced.
+
+    When one version of a twice-minted put is overwritten, the put is marked as replaced, and reads
+    normally skip its other version. These puts are exempt, because skipping them would have left
+    the key without any version.
+    """
     return _puts_with(_SHOWN, clock)
 
 
@@ -106,7 +115,11 @@ def with_replaced(state: bytes, puts: Collection[bytes]) -> bytes:
 
 
 def hidden_puts(state: State) -> set[bytes]:
-    """Return the ids of the puts whose versions in `state` are hidden from readers."""
+    """Return the ids of the puts whose versions in `state` are outdated duplicates.
+
+    A retried put can be minted twice, which gives it two versions. Once a later write has replaced
+    one of them, the other is outdated too, and reads must not return it.
+    """
     replaced = replaced_puts(state.clock)
     if not replaced:
         return replaced
@@ -115,7 +128,11 @@ def hidden_puts(state: State) -> set[bytes]:
 
 
 def shown(state: bytes, now_ms: int) -> bytes:
-    """Return `state` as a reader should see it at the wall time `now_ms`."""
+    """Return `state` for a read, with the values that a client must not see replaced by hashes.
+
+    Those are values that have expired by the wall time `now_ms`, and duplicates of a retried put
+    that has since been overwritten.
+    """
     if has_marks(state) and (hidden := hidden_puts(decode(state))):
         state = hide_puts(state, hidden)
     return hide_expired(state, now_ms)
@@ -128,7 +145,11 @@ def with_mark(state: bytes, mark: Dot) -> bytes:
 
 
 def settled(state: bytes) -> bytes:
-    """Return `state` with the marks in its clock brought up to date after a merge."""
+    """Return a freshly merged `state` with the marks in its clock cleaned up.
+
+    If all its versions are marked as replaced, they are marked as readable again, so that the key
+    keeps a value. Of the marks whose put has no version left, only the newest `MOST` are kept.
+    """
     before = decode(state)
     held = {version.put_id for version in before.versions}
     vector = dict(before.clock.vector)

@@ -1,7 +1,7 @@
 """The canonical byte encoding of a key's state, which consists of its clock and its siblings.
 
 States stay encoded in memory, in the log and on the wire. Two states are equal if and only if their
-bytes are equal (rule one-merge). The layout is as follows, with big-endian integers:
+bytes are equal. The layout is as follows, with big-endian integers:
 
     head      u8 format = 1 · three u32 counts: writers, extra dots, versions
     writers   writer id (30 bytes) · u64 counter in the version vector, or 0           sorted
@@ -11,7 +11,7 @@ bytes are equal (rule one-merge). The layout is as follows, with big-endian inte
 
 A context is encoded as a state without versions. Nearly every state is *simple*: it has one writer
 and one version, and that version is the writer's latest event. Merge and mint read simple states at
-fixed offsets instead of decoding them. See Dynamo §4.4.
+fixed offsets instead of decoding them.
 """
 
 from __future__ import annotations
@@ -70,9 +70,8 @@ PAYLOADS: dict[int, int | None] = {Kind.VALUE: None, Kind.TOMBSTONE: 0, Kind.PUR
 class Version(NamedTuple):
     """One version of a key: a value, a tombstone, or the hash that remains of an expired value.
 
-    `wall_ms` is the wall time at the minting node and is used only by resolvers and for display.
-    `expiry_ms` is the absolute expiry time, or 0 for never. `put_id` identifies the put, so that
-    retries can be recognised (rule known-outcomes).
+    `wall_ms` is the wall time at the minting node, which merges ignore. `expiry_ms` is the absolute
+    expiry time, or 0 for never. `put_id` identifies the put, so that retries can be recognised.
     """
 
     dot: Dot
@@ -121,7 +120,7 @@ def encode_clock(clock: Clock) -> bytes:
 
 
 def decode(data: bytes) -> State:
-    """Decode a state without checking that it is canonical. Raises MalformedStateError."""
+    """Decode a key's state from bytes. Raises MalformedStateError if they cannot be parsed."""
     try:
         return _decode(data)
     except (struct.error, IndexError) as error:
@@ -240,7 +239,7 @@ def versions_of(state: bytes) -> list[bytes]:
 
 
 def purged(version: Version) -> Version:
-    """Return `version` with its value, if any, replaced by a hash (rule dated-versions)."""
+    """Return `version` with its value, if any, replaced by a hash, as is done after it expires."""
     if version.kind != Kind.VALUE:
         return version
     hashed = blake2b(version.payload, digest_size=HASH_BYTES).digest()
@@ -270,7 +269,10 @@ def hide_puts(state: bytes, puts: Collection[bytes]) -> bytes:
 
 
 def digest(state: bytes) -> bytes:
-    """Return a 16-byte hash of `state`. Purging an expired value does not change the hash."""
+    """Return a 16-byte hash of `state`, for comparing copies of a key.
+
+    The hash stays the same when a node frees an expired value and keeps only that value's hash.
+    """
     if is_simple(state):
         return blake2b(_purged_simple(state), digest_size=HASH_BYTES).digest()
     shown = _with_versions(state, map(_purged, versions_of(state)))
