@@ -41,7 +41,9 @@ def test_a_directory_belongs_to_one_node_of_one_cluster(tmp_path: Path) -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
             client = await cluster.connect()
             await client.put("key", b"x", w=3)
-            await refused(cluster, "n1", DirectoryInUseError, f"in use by another node .pid {os.getpid()}")
+            await refused(
+                cluster, "n1", DirectoryInUseError, f"in use by another node .pid {os.getpid()}"
+            )
             await cluster.kill_node("n1")
             await cluster.kill_node("n2")
 
@@ -75,7 +77,7 @@ def test_directory_with_invalid_identity_file_is_refused(tmp_path: Path) -> None
             disk = RealDisk(tmp_path / "n1")
             write_sealed(disk, "IDENTITY", {**read_sealed(disk, "IDENTITY"), "format": 99})
             disk.close()
-            await refused(cluster, "n1", NewerFormatError, "newer version")
+            await refused(cluster, "n1", NewerFormatError, "newer release")
             path.write_bytes(good[:-2])
             await refused(cluster, "n1", DamagedIdentityError, "damaged")
             path.unlink()

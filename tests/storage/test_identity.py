@@ -154,7 +154,7 @@ def test_directory_in_newer_format_is_refused() -> None:
     content.pop("checksum", None)
     newer = disk.killed()
     write_sealed(newer, "IDENTITY", {**content, "format": identities.FORMAT + 1, "more": []})
-    with pytest.raises(NewerFormatError, match="newer version"):
+    with pytest.raises(NewerFormatError, match="newer release"):
         Store.open(newer, opening())
     newer = disk.killed()
     header = bytearray(newer.read(segment_path(1))[:SEGMENT_BYTES])

@@ -223,7 +223,7 @@ def test_identity_with_a_newer_feature_level_is_refused(tmp_path: Path) -> None:
     identity = identities.load(disk)
     assert identity is not None and identity.level == 0
     identities.save(disk, replace(identity, level=9))
-    with pytest.raises(NewerFormatError, match=r"level 9.* with a newer version"):
+    with pytest.raises(NewerFormatError, match=r"level 9.* with a newer release"):
         identities.load(disk)
 
 
