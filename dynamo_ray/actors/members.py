@@ -76,6 +76,12 @@ def _watch_machines(cluster: str, coordinator: str) -> None:
     keep_looking(cluster, coordinator)
 
 
+def _rejoin(cluster: str) -> None:
+    from dynamo_ray.actors.rejoining import introduce_members  # avoids an import cycle
+
+    introduce_members(cluster)
+
+
 def old_port(view: View, coordinator: str, host: str) -> int:
     """Return the port that a coordinator used before restarting, or 0 if unknown or now taken."""
     port = next((record.port for record in view.coordinators() if record.name == coordinator), 0)
@@ -261,6 +267,8 @@ class NodeActor(MemberActor):
             self._is_first_start(),
             self.recovering,
         )
+        if not server.knew_peers and _actor_id() and _was_restarted():
+            threading.Thread(target=_rejoin, args=[self.charter.name], daemon=True).start()
         durability = Durability[self.charter.settings.durability]
         if durability.survives_process and not durability.survives_power:
             earlier = server.storage.earlier_incarnation.hex()

@@ -104,6 +104,8 @@ class NodeServer(Member):
         super().__init__(charter, secrets, me, view)
         self._incoming = IncomingConnections(me, self.peers)
         self.storage = storage
+        self.knew_peers = storage.knew_view and any(node != me for node in view.nodes())
+        """Whether the data directory had the address of another node when the server started."""
         replica = Replica(me, charter.settings, storage.maps, self.placement.owned(me))
         storage.hand_over(replica)
         self._exact_keys = ExactKeyDriver(self, registers)

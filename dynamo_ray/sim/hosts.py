@@ -201,10 +201,17 @@ class NodeHost(Host):
         self.start()
 
     def on_start(self) -> None:
-        """Send the cluster's view to all members if this node restarted without knowing peers."""
-        server = self.server
-        if self.runs > 1 and server is not None and not (server.peers and server.storage.knew_view):
+        if self.runs > 1 and self.server is not None and not self.server.knew_peers:
+            self._rejoin(self.server)
+
+    def _rejoin(self, server: NodeServer) -> None:
+        """Exchange the members' views until all of them take part, as actors/rejoining.py does."""
+        if self.server is not server:
+            return
+        if self.serves:
             self.cluster.teach()
+        if not all(host.serves or host.ended for host in self.cluster.members.values()):
+            self.world.after(RESTART_S, None, self._rejoin, server)
 
     def on_failed_start(self, error: Exception) -> None:
         has_bad_disk = self.is_damaged or self.has_bad_sync

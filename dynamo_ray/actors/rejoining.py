@@ -1,0 +1,34 @@
+"""Reconnects a restarted node that has lost the addresses of the other members.
+
+A node reads these addresses, and its own port, from its data directory. With an empty disk it knows
+no other member and listens at a port that none of them knows, so gossip cannot begin. Ray can still
+reach every member by name, so the node uses Ray to exchange their views.
+"""
+
+from __future__ import annotations
+
+import logging
+from time import sleep
+
+from dynamo_ray.actors import fleet
+from dynamo_ray.core.membership.membership import View
+
+FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.2, 30.0
+_log = logging.getLogger("dynamo_ray.pool")
+
+
+def introduce_members(cluster: str) -> None:
+    """Send every member the merged views of all members, and repeat until all of them reply."""
+    pause_s = FIRST_PAUSE_S
+    while True:
+        sleep(pause_s)
+        try:
+            actors = fleet.members(cluster)
+            statuses = fleet.describe(actors, fleet.ASK_AGAIN_S)
+            running = [actors[name] for name, status in statuses.items() if "view" in status]
+            fleet.send_view(running, fleet.merged(View(), statuses.values()))
+            if len(running) == len(actors):
+                return
+        except Exception as error:  # Ray's head node may be down
+            _log.warning("could not reach the other members through Ray, will retry: %s", error)
+        pause_s = min(LONGEST_PAUSE_S, 2 * pause_s)
