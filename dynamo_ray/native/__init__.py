@@ -70,14 +70,15 @@ packed: Callable[[Sequence[Any]], bytes | None] = getattr(module(), "pack", lamb
 
 
 def new_map() -> dict[bytes, bytes]:
-    """Return an empty map for a partition's data: a compact C table if available, else a dict."""
+    """Return an empty key-to-state map for a partition: a compact C table, or else a dict."""
     compiled = module()
     table: dict[bytes, bytes] = {} if compiled is None else compiled.Table()
     return table
 
 
 def keys_of(of: dict[bytes, bytes]) -> Sequence[bytes]:
-    """Return a snapshot of a map's keys. For a C table, the key objects are created lazily."""
+    """Return the keys that the map `of` holds now, unaffected by later changes to the map."""
+    # A C table creates the key objects lazily.
     listed: Callable[[], Sequence[bytes]] | None = getattr(of, "listed", None)
     return list(of) if listed is None else listed()
 
@@ -111,7 +112,7 @@ class CompiledNode:
         """Start a batch of fast-path requests, which the caller must finish by calling `end`.
 
         Returns False, and starts no batch, if the node currently needs the slow path for all
-        requests.
+        requests. `now_ms` is the monotonic time, and `wall_ms` the Unix time.
         """
         if not self._node.allows_fast_path:
             return False
@@ -135,8 +136,8 @@ class CompiledNode:
         return True
 
     def _epochs(self, ring: Ring) -> tuple[bytes | None, ...]:
-        """Return the epoch of each partition, with None for those that the fast path must skip."""
-        # A partition that is closed for a move needs the slow path.
+        """Return each partition's epoch, or None for a partition that is closed for a move."""
+        # The C code leaves requests for a partition without an epoch to the slow path.
         closed = self._node.handover.closed
         if self._known != (ring.epochs, closed):
             epochs = [None if p in closed else one for p, one in enumerate(ring.epochs)]
@@ -163,9 +164,9 @@ class CompiledHashing(Hashing):
     def find_stale(
         self, keys: Sequence[bytes], at: int, taken: bytearray
     ) -> tuple[Sequence[tuple[int, bytes]], int]:
-        """Find the keys whose Merkle buckets need rehashing, in a slice starting at `keys[at]`.
+        """Scan a batch of `keys`, from index `at`, for keys whose Merkle bucket is out of date.
 
-        `taken[bucket]` is nonzero if that bucket needs rehashing. Returns a list of (bucket, key)
+        `taken[bucket]` is nonzero if that bucket is out of date. Returns a list of (bucket, key)
         pairs, and an estimate of the CPU cost of this call.
         """
         found = self._compiled.find_stale(keys, at, at + self.look_at, taken)
@@ -184,7 +185,7 @@ class CompiledHashing(Hashing):
 
 
 def compiled_coordinator(routing: RoutingContext) -> Any:
-    """Return a coordinator's fast path (front.c), or None without the compiled module."""
+    """Create a coordinator's fast path (front.c), or return None without the C extension."""
     compiled = module()
     if compiled is None:
         return None

@@ -29,7 +29,7 @@ class CompiledModule(BuildHookInterface):  # type: ignore[misc]
     """A build hook that compiles the C extension and adds it to the wheel."""
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
-        """Compile the C extension into the wheel, or into the source tree if editable."""
+        """Compile the C extension, and add it to the wheel or to an editable install's sources."""
         is_editable, wanted = version == "editable", os.environ.get(ENVIRONMENT, "")
         for old in (FILE, NOTE) if is_editable else ():
             Path(self.root, old).unlink(missing_ok=True)  # it may be older than the sources
@@ -37,7 +37,8 @@ class CompiledModule(BuildHookInterface):  # type: ignore[misc]
         try:
             if wanted == "0":
                 raise RuntimeError(
-                    f"compiling is disabled by the environment variable {ENVIRONMENT}=0"
+                    f"compiling the C extension is disabled by {ENVIRONMENT}=0; to build it, unset"
+                    " that environment variable and reinstall"
                 )
             sources = Path(self.root, "dynamo_ray", "native")
             name, output = FILE, compiled(sources, self._folder.name)

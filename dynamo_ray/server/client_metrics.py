@@ -49,7 +49,10 @@ class ClientMetrics:
     def awaiting(
         self, message: Any, began: float, answer: Callable[[Any], Any]
     ) -> Callable[[Any], None]:
-        """Wrap the reply callback `answer` so that it also records the request's metrics."""
+        """Wrap the reply callback `answer` so that it also records the request's metrics.
+
+        `message` is the request, and `began` is the monotonic time at which it arrived.
+        """
         if not isinstance(message, ClientPut | ClientGet | ClientExact | ClientRange):
             return answer
         return partial(self._on_reply, message, began, answer)
@@ -71,7 +74,10 @@ class ClientMetrics:
                 ends[end] += 1
 
     def on_too_long(self, op: str, keys: int) -> None:
-        """Correct the outcome counts for a successful request whose reply was too long to send."""
+        """Recount a request's `keys` keys as failed, because its reply was too long to send.
+
+        They had already been counted as successful in the metrics of the operation `op`.
+        """
         self._outcomes[op, OK] -= keys
         self._outcomes[op, _outcome(op, Code.TOO_LONG)] += keys
 
@@ -88,7 +94,7 @@ class ClientMetrics:
 
 
 def request_of(message: Any) -> str:
-    """Return the `op` label for a request's latency. A request that writes or deletes is a put."""
+    """Return the `op` label, such as "get" or "put", for this request in the latency metrics."""
     if isinstance(message, ClientExact):
         return _EXACT[Kind.PUT if any(message.kinds) else Kind.GET]
     if isinstance(message, ClientRange):

@@ -79,7 +79,10 @@ class CoordinatorServer(Member):
         self._fast_path = fast_path_for(self)
 
     def on_message(self, connection: Any, call: int, kind: int, fields: list[Any]) -> None:
-        """Handle a client's request. `fields[0]` is its deadline in local monotonic ms."""
+        """Handle a client's request, and send the reply on `connection`.
+
+        `fields` holds the request's deadline, in this process's monotonic ms, and then its body.
+        """
         # A request that arrives through a Ray call has no real Connection.
         client = connection if isinstance(connection, Connection) else None
         self.submit(kind, fields, self.to(connection, call), client)
@@ -121,7 +124,10 @@ class CoordinatorServer(Member):
         answer: Callable[[Any], None],
         client: Hashable = None,
     ) -> None:
-        """Start a client's request; `answer` gets the reply by the monotonic time `expires`."""
+        """Start a client's request, and call `answer` with the reply by the deadline `expires`.
+
+        `expires` is a monotonic time. `client` identifies the sender, for fairness among clients.
+        """
         self.requests += 1
         now, fast_path = runtime.monotonic(), self._fast_path
         if self.leaving:
@@ -167,10 +173,9 @@ class CoordinatorServer(Member):
         self.exact.on_suspicion(new)
 
     def on_view(self, is_other_ring: bool) -> None:
-        """Handle a changed view: adopt its ring, and check for this coordinator's shutdown notice.
+        """Handle a changed view. `is_other_ring` is True if the ring changed too.
 
-        A shutdown notice is a membership record which says that a coordinator has shut down. If the
-        view has one for this process, the coordinator stops accepting requests.
+        If the view says that this coordinator has shut down, it stops accepting requests.
         """
         if is_other_ring:
             self._forget_fast_path()
@@ -189,9 +194,9 @@ class CoordinatorServer(Member):
             self.placement = self.placement.learn(View().with_records([self.record]))
 
     def on_told(self, node: bytes, view: View | None) -> None:
-        """Retry the requests that `node` refused because its epoch differed from this member's.
+        """Retry the requests that `node` had refused because its epoch differed from ours.
 
-        Called after the two members have exchanged views, which should make their epochs equal.
+        Called after this coordinator has exchanged views with `node`, so the epochs should match.
         """
         self.ordinary.on_exchanged(node)
         self.exact.on_exchanged(node)

@@ -77,10 +77,9 @@ class CoordinatorFastPath:
         client: Hashable,
         now: float,
     ) -> bool:
-        """Try to start a request from a client in this process on the fast path.
+        """Try to start a client's request on the fast path, and return whether it was started.
 
-        Returns False if the request needs the slow path. Otherwise `answer` is called with the
-        reply.
+        If so, `answer` is called with the reply. Otherwise the caller must use the slow path.
         """
         compiled, machine, wall = self._compiled, self._server.coordinator, wall_ms()
         if not message.options.is_basic or not machine.allows_fast_path(client, now):
@@ -116,7 +115,10 @@ class CoordinatorFastPath:
         return True
 
     def end(self) -> None:
-        """Close the batch: send messages and replies, and pass unusual cases to the slow path."""
+        """Finish a batch of fast-path requests: send the messages and replies that it produced.
+
+        Requests that the C code could not complete are passed to the slow path.
+        """
         results = self._compiled.end()
         if results is not None:
             self._finish(results)
@@ -233,7 +235,10 @@ class CoordinatorFastPath:
         self._compiled.connect(line, self._connections[line], *patience_s)
 
     def _encoded(self, route: Route, epoch: bytes) -> tuple[bytes, tuple[int, ...], int]:
-        """Encode a route for the C code as (epoch, indexes of the healthy owners, mode)."""
+        """Encode a route for the C code as (epoch, indexes of the healthy owners, mode).
+
+        The mode tells the C code which kinds of requests it may serve on this route.
+        """
         owners = tuple(self._lines[one] for one in route.healthy_owners if one in self._lines)
         if len(owners) == len(route.owners):
             return epoch, owners, ALL

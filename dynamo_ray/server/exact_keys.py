@@ -1,12 +1,12 @@
 """Connects a node's state machine for exact keys to the network and the register store.
 
-A node must never vote as if it were new after it has lost earlier votes. So a vote is sent only
-after it has been fsynced. And before its very first vote, the node creates the marker file VOTED.
+Paxos is safe only if a node remembers its votes, or knows that it has lost them. So a vote is sent
+only after it has been fsynced. Before its first vote, the node also creates the marker file VOTED.
 If that file exists at startup but the registers do not, the node knows that it lost votes.
-
-Votes also count as lost if the file with the node's saved view is missing. Without that file, the
-node could vote for a slot that it has already given to another node (rule one-vote-history).
 """
+
+# Votes also count as lost if the file with the node's saved view is missing. Without that file, the
+# node could vote for a slot that it has already given to another node (rule one-vote-history).
 
 from __future__ import annotations
 
@@ -71,7 +71,10 @@ class ExactKeyDriver:
             self._begin_note()
 
     def page(self, to: Any, request: Copy) -> list[Reply]:
-        """Return the reply to a request to copy this node's exact keys: one page of registers."""
+        """Answer a request to copy a partition's exact keys with one page of registers.
+
+        The reply is returned as an effect, and is addressed to `to`.
+        """
         if self.owner is None:  # the empty page is complete only if the node has never voted
             return [Reply(to, Copied([], [], PAGE_KEYS, self._registers.is_new))]
         return page(self.owner, to, request)

@@ -61,10 +61,11 @@ class FeatureNegotiation:
 class NodeFeatureNegotiation(FeatureNegotiation):
     """Keeps new features off on a storage node while an upgrade can still be rolled back.
 
-    During that time the node writes only formats that the old release can read. It also does not
-    vote on exact keys, because the old release does not know of votes and would lose them when it
-    moves a slot.
+    During that time the node writes only formats that the old release can read, and does not vote
+    on exact keys.
     """
+
+    # The old release does not know of votes, and would lose them when it moves a slot.
 
     def __init__(self, server: NodeServer) -> None:
         super().__init__(server)

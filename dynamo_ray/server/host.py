@@ -34,7 +34,10 @@ class Budget:
         text = given or os.environ.get(ENVIRONMENT, "") or SHARE
         found = GIVEN.fullmatch(text)
         if found is None or not float(found[1]) or (found[2] == "%" and float(found[1]) > 100):
-            raise ValueError(f"a node's memory limit must be a value like 2GB or 50%, not {text!r}")
+            raise ValueError(
+                f"the memory limit {text!r} is not valid for a node; use a positive size or a"
+                " percentage up to 100, like 2GB or 50%"
+            )
         number, unit = float(found[1]), found[2].lower()
         self._bytes = 0 if unit == "%" else int(number * UNITS[unit])
         self._share = int(memory() * number / 100) if unit == "%" else 0

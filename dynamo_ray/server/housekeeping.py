@@ -135,7 +135,10 @@ class Housekeeping:
         return f"the node refuses new data because its disk is full; {advice}"
 
     async def _take(self, taken: asyncio.Future[dict[str, Any]]) -> None:
-        written = {"problem": "the snapshot was cancelled because the node is closing"}
+        written = {
+            "problem": "the snapshot was cancelled because the node is stopping; take another"
+            " snapshot after the node has restarted"
+        }
         try:
             written = await Snapshotting(self._server).take()
             if "problem" not in written:

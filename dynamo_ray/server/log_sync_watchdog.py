@@ -36,10 +36,11 @@ APART = 'exec 3<&0; "$@" <&3 3<&- & echo $!'
 class LogSyncWatchdog:
     """Starts and stops the watchdog process, which fsyncs a node's log if the node is killed.
 
-    `lock` is the name of the lock file in `data_dir`. `earlier` is the incarnation id of the node's
-    previous run, in hex. That run may have left a torn log, so the watchdog never records its log
-    as complete.
+    `lock` is the name of the lock file in `data_dir`. `earlier` is the node's previous incarnation
+    id, in hex. The watchdog never declares the log of that incarnation complete.
     """
+
+    # The previous incarnation may have left a torn log, which a later fsync cannot repair.
 
     def __init__(self, data_dir: str, lock: str, earlier: str = "") -> None:
         # With -S, the watchdog skips site-packages, so that it is small and starts fast.
@@ -71,7 +72,7 @@ class LogSyncWatchdog:
 def close_for(data_dir: str, lock: str, earlier: str = "") -> bool:
     """Fsync the log of a node that has exited, and record on disk that the log is complete.
 
-    Returns False if another process holds the directory's lock, as after a restart of the node.
+    Returns False if another process, such as the restarted node, holds the lock file `lock`.
     """
     disk = RealDisk(data_dir, create=False)
     try:

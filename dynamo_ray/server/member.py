@@ -105,7 +105,7 @@ class Member:
 
     @property
     def fact(self) -> MemberRecord | None:
-        """An alias of `record`, this member's membership record, as named up to release 0.5."""
+        """This member's membership record. An alias of `record`, kept for compatibility."""
         return self.record
 
     @property
@@ -201,7 +201,7 @@ class Member:
             await asyncio.sleep(REACH_POLL_S)
 
     def start_without_door(self) -> None:
-        """Start a coordinator that is embedded in a client, and connect it to the storage nodes."""
+        """Start this member without a listening port, as a coordinator inside a client does."""
         self._follow_view()
         self.spawn(self._ticking())
 

@@ -26,8 +26,8 @@ def ask(
 ) -> None:
     """Send a request to `peer`, and call `on_end` once with the reply or a Failure.
 
-    The receiver drops the request after `timeout_s`. The sender waits `straggler_s` longer, in case
-    a reply is still in transit.
+    The request expires after `timeout_s`, and the peer then ignores it. This member waits another
+    `straggler_s` seconds before it reports a Failure, in case a reply is still in transit.
     """
     if peer is None or peer.connection is None:
         if peer is not None:

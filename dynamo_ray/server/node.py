@@ -552,9 +552,10 @@ async def open_node(
     first_start: bool = True,
     recovering: RecoveryProgress | None = None,
 ) -> NodeServer:
-    """Recover a storage node from `data_dir` and start its server, on its old port if possible.
+    """Recover a storage node from `data_dir`, and start and return its server.
 
-    `recovering` receives progress updates. DYNAMO_RAY_NODE_MEMORY sets the memory limit.
+    The server listens on `host`, on the node's previous port if that is free. `recovering` receives
+    progress updates.
     """
     budget = Budget()
     recovering = recovering or RecoveryProgress(member.name)
@@ -574,7 +575,10 @@ async def open_node(
         # The disk is full. Serve the existing data, but do not mint until an incarnation is saved.
         incarnation = await asyncio.to_thread(storage.passing_incarnation, wall_ms())
         if not incarnation:
-            raise OSError(f"cannot write to {data_dir}; free disk space and restart the node")
+            raise OSError(
+                f"node {member.name} cannot start, because it cannot write to {data_dir}; free disk"
+                " space and restart the node"
+            )
     identity = Identity(charter.cluster_id, member.node, incarnation)
     try:
         host, port = await server.open(host, before.port if before else 0, identity)

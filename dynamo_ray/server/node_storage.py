@@ -54,8 +54,8 @@ _log = logging.getLogger("dynamo_ray.server")
 class SnapshotSchedule:
     """Decides when a node's next snapshot is due.
 
-    `snapshot_s` is the regular interval between snapshots. `found` is the result of the recovery at
-    startup. If the recovery found damage, the first snapshot is due at once.
+    Snapshots are normally `snapshot_s` seconds apart. If the recovery at startup (`found`) detected
+    damaged files, the first one is due at once.
     """
 
     def __init__(self, snapshot_s: float, found: Recovery) -> None:
@@ -67,7 +67,10 @@ class SnapshotSchedule:
         self._taken_at = runtime.monotonic()
 
     def is_due(self, space: Space | None, log_bytes: int, has_more: bool) -> bool:
-        """Return whether to take a snapshot now. `has_more` is True if the log has new records."""
+        """Return whether to take a snapshot now, given the disk space and the size of the log.
+
+        `has_more` is True if records were logged since the last snapshot.
+        """
         held = space.held if space is not None else 0
         if space is not None and space.free <= held:
             return False
@@ -174,9 +177,9 @@ class NodeStorage:
     def passing_incarnation(self, now_ms: int) -> bytes:
         """Return a temporary incarnation id for a node whose disk is too full to save a new one.
 
-        With this id the node can serve reads, but it must not mint. Returns b"" if the data that
-        was recovered at startup could not be made durable. The node must then not serve at all.
+        With this id the node can serve reads, but it must not mint. Returns b"" on a disk error.
         """
+        # Recovered data that cannot be made durable must not be served at all.
         try:
             return self._store.passing_incarnation(now_ms, runtime.random_bytes(8))
         except SyncFailedError as error:
@@ -238,10 +241,10 @@ class NodeStorage:
         return self._store.has_covered
 
     def release_log(self, puts: Mapping[bytes, bytes]) -> int:
-        """Free disk space by deleting all log segments whose data is in the last snapshot.
+        """Delete all log segments whose data is in the last snapshot, and return their number.
 
-        A restarted node normally reads recent put ids from the log, to recognise retried puts. So
-        those ids (`puts`) are saved to a separate file. Returns the number of deleted segments.
+        Those segments also hold recent put ids, which a restarted node needs to recognise retried
+        puts. So this method saves the ids (`puts`) to a separate file.
         """
         self._puts_from = runtime.monotonic()
         try:

@@ -40,11 +40,11 @@ class RebuildDriver:
         self._machine.on_ring(ring)
 
     def reply(self, call: int, kind: int, fields: Sequence[Any]) -> None:
-        """Handle this node's reply to the merge of a page that was fetched for a rebuild.
+        """Handle the local node's reply after it was asked to merge a page of fetched states.
 
-        The driver submits each page to the local node as if the driver were a connection, and uses
-        the partition number as the call number `call`.
+        `call` is the number of the partition that is being rebuilt.
         """
+        # The driver submits each page to the local node as if the driver were a connection.
         self._perform(self._machine.on_merged(call, kind == Merged.KIND))
 
     def _perform(self, out: list[Out]) -> None:

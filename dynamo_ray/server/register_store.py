@@ -104,13 +104,15 @@ class RegisterStore:
         self._renew()
 
     def begin(self) -> None:
-        """Create the file VOTED, which lets a restarted node detect that it has lost its votes.
+        """Create the marker file VOTED, which records that this node has begun to vote.
 
-        Call this before the node's first vote, once all records queued so far are fsynced. Raises
-        WriteFailedError if the disk is full, in which case the node must not vote.
+        Call this before the first vote, once all queued records are fsynced. Raises
+        WriteFailedError if the disk is full.
         """
+        # A restarted node that finds the marker but no registers knows that it has lost votes.
         if self._folder is None and not self._reopen():
-            raise WriteFailedError(FOLDER, 0, "No space left on device")
+            path = f"{self._home.name}/{FOLDER}"
+            raise WriteFailedError(path, 0, "the disk was too full to open the store of exact keys")
         try:
             note_voted(self._disk)
             note_voted(self._home)
@@ -118,7 +120,7 @@ class RegisterStore:
             end_process(error)
 
     async def begin_in_turn(self) -> bool:
-        """Create the file VOTED, which records that this node votes, after all queued writes.
+        """Wait for all queued writes, and then record on disk that this node has begun to vote.
 
         Returns False if the store is closed. Raises WriteFailedError if the disk is full.
         """
@@ -128,14 +130,12 @@ class RegisterStore:
         return True
 
     def persist(self, records: Sequence[Record]) -> None:
-        """Queue these records to be appended to the log and fsynced, in order and in one batch.
-
-        If a record holds a partition's metadata, that partition stops being doubted.
-        """
+        """Queue these records to be appended to the log and fsynced, in order and in one batch."""
+        # Once a record with a partition's metadata is written, that partition is no longer doubted.
         if any(is_delta(state) for record in records for state in record.states):
             raise ValueError(
-                "cannot log an exact key's register: its encoding starts with the bytes that"
-                " identify a delta record, so recovery would misread it"
+                "internal error: an exact key's register cannot be logged, because its first bytes"
+                " would make recovery misread it as a delta; please report this as a bug"
             )
         if self._is_closed or not records:
             return
@@ -200,7 +200,10 @@ class RegisterStore:
 
     def _append(self, batch: list[Record]) -> AppendFailedError | None:
         if self._folder is None and not self._reopen():
-            return AppendFailedError(True, "the disk is full; writes resume once space is freed")
+            path = f"{self._home.name}/{FOLDER}"
+            return AppendFailedError(
+                True, f"the disk is too full to store exact keys in {path}; free some disk space"
+            )
         try:
             self._renew()
             self._store.append_columns(batch[0] if len(batch) == 1 else together(batch))
@@ -310,7 +313,7 @@ class _Snapshot(Taking):
 def open_registers(data_dir: str, charter: Charter, member: Member) -> RegisterStore:
     """Open and recover a node's store of exact-key registers. Raises StorageError on failure.
 
-    Open the node's main storage first: it locks the directory and detects a lost disk.
+    Call `open_storage` first, because that locks the data directory and detects a lost disk.
     """
     home = disks.disk_at(Path(data_dir))
 

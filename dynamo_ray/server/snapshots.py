@@ -1,15 +1,15 @@
 """Takes a snapshot while the node keeps serving requests.
 
 The event loop copies small slices of the data between requests. A thread encodes and writes the
-slices, and pauses after each one (core/repair/pace.py).
-
-Keys may change while the snapshot is taken. That is safe, because recovery replays all changes that
-were logged after the snapshot began. Unchanged keys must not be missed, so the keys of each
-partition are listed up front, instead of iterating over a changing dict.
-
-A slice may include changes that are not logged yet. So the snapshot is committed only once those
-changes are in the log, and is discarded if an append fails meanwhile.
+slices, and pauses after each one (core/repair/pace.py). Keys may change meanwhile. That is safe,
+because recovery replays all changes that were logged after the snapshot began.
 """
+
+# Unchanged keys must not be missed, so the keys of each partition are listed up front, instead of
+# iterating over a changing dict.
+#
+# A slice may include changes that are not logged yet. So the snapshot is committed only once those
+# changes are in the log, and is discarded if an append fails meanwhile.
 
 from __future__ import annotations
 
@@ -168,7 +168,10 @@ class Taking(ABC):
     def _look(self, look: Callable[[], T], seen: Future[T]) -> None:
         if self._stopped.is_set():
             seen.set_exception(
-                SnapshotFailedError("the snapshot was cancelled because the node is closing")
+                SnapshotFailedError(
+                    "the snapshot was cancelled because the node is stopping; take another"
+                    " snapshot after the node has restarted"
+                )
             )
             return
         began = runtime.monotonic()
@@ -204,9 +207,9 @@ class Snapshotting(Taking):
 
 
 def slice_of(source: Held, partition: int, keys: list[bytes]) -> tuple[Columns, int]:
-    """Copy the states and hints of as many of `keys` as fit into SLICE_BYTES.
+    """Copy the states and hints of `keys` from `source`, stopping at SLICE_BYTES of data.
 
-    Returns (the copied data, the number of keys consumed from the start of `keys`).
+    Returns (the copied data, the number of keys that were processed).
     """
     of, consumed = source.maps[partition], len(keys)
     states = list(map(of.get, keys))

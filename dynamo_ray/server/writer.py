@@ -103,7 +103,10 @@ class Writer(Generic[Record]):
         result of `decide` as its argument.
         """
         if self._is_over:
-            raise asyncio.CancelledError("cannot queue the operation, because the log is closed")
+            raise asyncio.CancelledError(
+                "a log operation was cancelled, because the node is stopping and has closed its"
+                " log; no action is needed"
+            )
         done = asyncio.get_running_loop().create_future()
         self._turns.append(_Turn(self._taken + len(self.waiting), decide, act, done))
         self.go_on()

@@ -58,11 +58,11 @@ class KeyTruth:
     """Ids of the puts that have a mark in some clock. Clocks are allowed to drop old marks."""
 
     def let_go(self, until: int) -> set[Dot]:
-        """Return the dots that reads may miss because the key was garbage-collected by `until`.
+        """Return the dots that reads may miss because a node garbage-collected this key.
 
-        This counts only removals of a key that had been deleted or expired for the whole grace
-        period.
+        Only garbage collections up to the time `until` count.
         """
+        # A removal counts only if the key had been deleted or expired for the whole grace period.
         found: set[Dot] = set()
         for one in self.reaped:
             gone = decode(one.before)
@@ -81,7 +81,7 @@ class KeyTruth:
         """Return `dots` plus the dots of all versions that they replace, directly or indirectly.
 
         A retried put can be minted more than once, and then has several dots. If `whole` is True,
-        reaching one of those dots counts as reaching all of them.
+        the result includes either all dots of such a put or none.
         """
         found: set[Dot] = set()
         todo = list(dots)
@@ -137,10 +137,8 @@ class Truth:
 
 
 def nothing_lost(truth: Truth) -> Iterable[str]:
-    """Check that each acknowledged write is in the merged final copies, unless it was replaced.
-
-    A write is exempt if power losses or disk faults destroyed all of its copies.
-    """
+    """Check that each acknowledged write is still stored at the end of the run, or was replaced."""
+    # A write is exempt if power losses or disk faults destroyed all of its copies.
     kept: dict[bytes, set[Dot]] = {}
     for write in truth.history.writes:
         if write.outcome != OK or write.number in truth.history.lost:
@@ -200,11 +198,11 @@ def siblings_sound(truth: Truth) -> Iterable[str]:
 
 
 def contexts_sound(truth: Truth) -> Iterable[str]:
-    """Check that each context returned to a client covers only versions that it may overwrite.
+    """Check that a context returned to a client covers no version that the client has not seen.
 
-    Those are the versions that the client read or wrote, and the ones that they replaced. A put
-    with a wider context would discard versions that the client never saw (rule minimal-contexts).
+    A put with such a context would discard that version unread (rule minimal-contexts).
     """
+    # A client has seen the versions that it read or wrote, and the ones that they replaced.
     for read in truth.history.reads:
         if read.outcome == OK and read.state is not None:
             of = truth.of(read.key)
@@ -242,11 +240,9 @@ def unique_dots(truth: Truth) -> Iterable[str]:
 
 
 def copies_equal(truth: Truth) -> Iterable[str]:
-    """Check that, once the faults are over, each key is held only by its owners, in equal states.
-
-    The final reads of a run trigger read repair. If the run uses anti-entropy, the states must be
-    equal even before those reads.
-    """
+    """Check that, at the end of the run, only owners hold each key, and their states are equal."""
+    # The final reads of a run trigger read repair. If the run uses anti-entropy, the states must be
+    # equal even before those reads.
     history = truth.history
     if not history.calm:
         yield "the cluster did not recover in time: work was still pending, or a final read failed"
@@ -270,12 +266,9 @@ def are_equal(copies: Mapping[str, bytes], owners: Iterable[str]) -> bool:
 
 
 def reads_see_writes(truth: Truth) -> Iterable[str]:
-    """Check that, if R + W > N, a read sees every strict write acknowledged before the read began.
-
-    A read is exempt if its result was flagged as degraded, or if its only reply may have come from
-    a replaced node. It may also miss a write whose copies were lost, under the conditions that
-    `is_out_of_sight` lists.
-    """
+    """Check that, if R + W > N, a read sees every strict write acknowledged before it began."""
+    # A read is exempt if stand-ins made up its quorum (`degraded`), if its only reply may have come
+    # from a replaced node, or if copies of the write were lost (`is_out_of_sight`).
     # The check holds even after power losses and disk damage, because R counts neither empty
     # replies from stand-ins nor replies from owners that may have lost writes (rule proven-copies).
     terms = truth.history.terms
@@ -298,9 +291,9 @@ def reads_see_writes(truth: Truth) -> Iterable[str]:
 
 
 def expired_hidden(truth: Truth) -> Iterable[str]:
-    """Check that reads hide exactly the expired values. Runs with clock skew are skipped."""
+    """Check that reads never return an expired value, and never hide a value before its expiry."""
     if truth.history.terms.skew_ms:
-        return
+        return  # with clock skew, the nodes disagree on when a value expires
     for read in truth.history.reads:
         whole = decode(read.state) if read.state is not None else State()
         hidden = hidden_puts(whole)
@@ -328,7 +321,7 @@ def nothing_revived(truth: Truth) -> Iterable[str]:
 
 
 def nothing_reappears(truth: Truth) -> Iterable[str]:
-    """Check that a replaced value does not reappear because its put was minted twice."""
+    """Check that an overwritten value does not reappear when a retry mints its put again."""
     # Two cases are exempt: reads within TOLD_US of the last mint, while the owners still exchange
     # states, and reads so late that the nodes have discarded the put's id.
     keep_us = truth.history.terms.keep_us
@@ -418,14 +411,10 @@ def elements(value: bytes | None, mark: bytes = b"") -> set[bytes]:
 
 
 def is_out_of_sight(history: History, write: Write, read: Read) -> bool:
-    """Return whether `read` is allowed to miss `write`, because a node lost its copy of the write.
-
-    The loss must have happened before the read ended, and one of these conditions must hold:
-
-    - No owner holds the write any more.
-    - The copy was lost before the write was acknowledged, but still counted towards W.
-    - The write used a lower W than the cluster's, so a recovering node may fail to find it.
-    """
+    """Return whether `read` may miss `write`, because a node lost its copy of the write."""
+    # The loss must precede the end of the read, and one of these conditions must hold: no owner
+    # holds the write any more; the copy was lost before the acknowledgement, but counted towards W;
+    # or the write used a lower W than the cluster's, so a recovering node may fail to find it.
     forgot = [at for at in history.forgot(write) if at <= read.ended]
     if not forgot:
         return False
@@ -434,7 +423,7 @@ def is_out_of_sight(history: History, write: Write, read: Read) -> bool:
 
 
 def is_of_ousted(history: History, read: Read) -> bool:
-    """Return whether `read` had R = 1 and may have been answered by a node already replaced."""
+    """Return whether `read` had R = 1 and may have been served by a node that had been replaced."""
     # With R > 1 another owner must reply too, and owners that know of the replacement refuse
     # requests that are based on the old ring.
     answers = history.read_at_ousted.get(read.key, ())
@@ -466,7 +455,7 @@ def _shown(history: History) -> Iterable[tuple[str, bytes, bytes]]:
 
 
 def _shown_at(history: History) -> Iterable[tuple[str, bytes, bytes, int]]:
-    """Yield the states returned by reads with R + W > N, and then the nodes' final states."""
+    """Yield (description, key, state, time) for each read with R + W > N, and each final state."""
     for read in history.reads:
         if read.state is not None and read.r + history.terms.w > history.terms.n:
             yield _reader(read), read.key, read.state, read.invoked

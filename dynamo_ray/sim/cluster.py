@@ -120,7 +120,10 @@ class Cluster:
 
     def _wait_for(self, is_done: Callable[[], bool]) -> None:
         if not self.run(START_S, is_done):
-            raise TimeoutError(f"the cluster did not start within {START_S:g} virtual seconds")
+            raise TimeoutError(
+                f"the simulated cluster did not start within {START_S:g} virtual seconds; rerun"
+                f" seed {self.world.seed} to reproduce the failure"
+            )
 
     def run(self, for_s: float, is_done: Callable[[], bool]) -> bool:
         """Run the simulation until `is_done()` is True. Return False if `for_s` passes first."""
@@ -216,11 +219,9 @@ class Cluster:
         return {partition for partition, n in self._heirs().items() if n > self.plan.n // 2}
 
     def has_votes(self) -> bool:
-        """Return whether every owner has the voting history that it needs to serve exact keys.
-
-        Partitions in which a majority of the owners lost their votes are ignored, because they
-        cannot recover without an operator.
-        """
+        """Return whether every owner has the voting history that it needs to serve exact keys."""
+        # Partitions in which a majority of the owners lost their votes are ignored, because they
+        # cannot recover without an operator.
         return self._heirs().keys() == self.lost_votes()
 
     def accept_losses(self) -> None:
@@ -275,7 +276,7 @@ class Cluster:
         self.happened(stream.host, NAMES.get(frame.kind, ""))
 
     def crowd(self, host: NodeHost, housekeeping: Housekeeping) -> None:
-        """Feed the node fake measurements of low memory or disk space while such a fault lasts."""
+        """Make the node measure low memory or disk space, if a shortage was injected at `host`."""
         if host.shortage:
             used, space = CROWDED[host.shortage]
             room = housekeeping._server.node.room

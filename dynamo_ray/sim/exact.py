@@ -111,7 +111,7 @@ class ExactHistory:
 
     @property
     def counts(self) -> Counts:
-        """Statistics of the run's exact keys. They are complete only after `verdicts` has run."""
+        """Statistics of the operations on exact keys, complete only after the final check."""
         ends = [one.end for requests in self.of.values() for one in requests]
         done = sum(isinstance(end, End) for end in ends)
         return Counts(len(ends), done, self.undecided, len(self.lost))

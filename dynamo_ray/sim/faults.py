@@ -1,4 +1,4 @@
-"""Fault types and random fault schedules ("tapes"). sim/storm.py injects the faults.
+"""Defines the kinds of faults, and generates random fault schedules for sim/storm.py to inject.
 
 A fault starts either at a fixed time or at a *crash point*, which is the n-th event of some kind at
 a host, such as the second Mint at n1. Crash points find bugs much faster than random times do. Each

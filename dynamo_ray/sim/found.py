@@ -76,7 +76,10 @@ class Ordinary:
                     yield f"lists {key!r}, which had no value"
 
     def _required_writes(self, page: Page, key: bytes) -> list[int]:
-        """Return the ids of the writes that oblige a prefix query to list `key`."""
+        """Return the ids of the writes that prove that `key` had a value throughout this query.
+
+        If there is such a write, the result `page` of the prefix query must list the key.
+        """
         of, below = self._truth.of(key), self._replaced(key)
         minted_dots = [dot for dot, minted in of.mints.items() if minted.at <= page.ended]
         dead = [dot for dot in minted_dots if not self._is_live(of, dot, page, surely=True)]
@@ -99,7 +102,7 @@ class Ordinary:
         )
 
     def _visible_writes(self, page: Page, key: bytes) -> Iterator[Write]:
-        """Yield the writes of `key` that the prefix query of `page` was guaranteed to see."""
+        """Yield the acknowledged writes of `key` that the query for `page` must have seen."""
         history = self._truth.history
         assert page.done is not None
         read = Read(page.client, key, page.done.needed, True, page.sent_at, page.ended)
@@ -112,10 +115,9 @@ class Ordinary:
                     yield write
 
     def _is_live(self, of: KeyTruth, dot: Dot, page: Page, surely: bool) -> bool:
-        """Return whether the version `dot` is a value that had not expired during a prefix query.
+        """Return whether the version `dot` was an unexpired value while `page` was being fetched.
 
-        If `surely` is True, the value must have been unexpired for the whole query. Otherwise one
-        moment during the query is enough. A tombstone always gives False.
+        If `surely` is True, that must hold for the whole request, and otherwise for any one moment.
         """
         minted = of.mints[dot]
         if self._truth.writes[minted.write].value is None:

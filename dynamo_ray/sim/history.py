@@ -84,8 +84,8 @@ class Minted(NamedTuple):
 class Reaped(NamedTuple):
     """The record of one garbage collection, in which a node removed a key or pruned its clock.
 
-    `before` and `after` are the key's states, and `after` is None if the key was removed. The node
-    was allowed to collect only data older than `limit_ms`, its wall time minus the grace period.
+    `before` and `after` are the key's states; `after` is None if the key was removed. `limit_ms` is
+    the node's wall time minus the grace period: only older data may be collected.
     """
 
     at: int
@@ -160,7 +160,10 @@ class History:
         before: bytes | None,
         after: bytes | None,
     ) -> Minted | None:
-        """Record that `node` minted a version of `key`, and return the record."""
+        """Record that `node` minted a version of `key`. Return the record, or None if it did not.
+
+        `before` and `after` are the node's states of the key before and after the put.
+        """
         if after is None or after == before:
             return None
         seen = decode(before) if before is not None else State()
@@ -184,9 +187,7 @@ class History:
     def on_logged(self, node: str, at: int, key: bytes, state: bytes, finds: bool = True) -> None:
         """Record that `node` logged a state, and check that no dot names two different versions.
 
-        A write that was recorded as lost counts as found again if this state includes it. Pass
-        `finds=False` to prevent that if the node has been replaced, since its data no longer
-        counts.
+        If `finds` is True, writes that `state` contains are removed from the set of lost writes.
         """
         if self.lost and finds:
             # A write that counted as lost may still have been in flight to this node.
@@ -207,10 +208,10 @@ class History:
     def on_reaped(self, key: bytes, reaped: Reaped, others: Mapping[str, bytes]) -> None:
         """Record that a node garbage-collected data of `key`, and check that this was safe.
 
-        `others` maps the other nodes to their states of the key. None of them may still hold a
-        version that the collected data had replaced, because that version could then reappear (rule
-        joint-removal).
+        `others` maps each of the other nodes to its state of the key.
         """
+        # No other node may still hold a version that the collected data had replaced, because that
+        # version could then reappear (rule joint-removal).
         self.reaped.setdefault(key, []).append(reaped)
         gone = decode(reaped.before)
         dead = {version.dot for version in gone.versions}
@@ -288,16 +289,14 @@ class History:
         return found
 
     def forget_what(self, node: str) -> None:
-        """Clear the record of the writes that `node` has logged, after the node lost data.
-
-        Minting a logged write again is normally a violation. A node that lost data cannot recognise
-        the retry of such a write, so it is allowed to mint it again.
-        """
+        """Clear the record of which writes `node` has logged, because the node has lost data."""
+        # Minting a logged write again is normally a violation. A node that lost data cannot
+        # recognise the retry of such a write, so it is allowed to mint it again.
         for where in [where for where in self.known_at if where[0] == node]:
             del self.known_at[where]
 
     def on_acknowledged(self, write: Write, at: int, states: Iterable[bytes | None]) -> None:
-        """Check that at least W nodes have logged a write that was just acknowledged."""
+        """Check that an acknowledged write is in at least W of the nodes' logged `states`."""
         # A delete is exempt if its tombstone was removed before a late acknowledgement arrived,
         # because removal requires that all owners held the tombstone (rule joint-removal).
         clocks = [decode(state).clock for state in states if state is not None]
@@ -310,7 +309,10 @@ class History:
             self.breach("quorum", at, text)
 
     def _check_replaced(self, minted: Minted, seen: State) -> None:
-        """Check that a mint replaced the right versions of the state `seen` (rule put-modes)."""
+        """Check that a mint replaced exactly the versions that its put was meant to replace.
+
+        `seen` is the key's state before the mint (rule put-modes).
+        """
         known: set[Dot] = set()
         if minted.context is None:
             due = {version.dot for version in seen.versions}

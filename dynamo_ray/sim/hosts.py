@@ -205,7 +205,8 @@ class NodeHost(Host):
             self._rejoin(self.server)
 
     def _rejoin(self, server: NodeServer) -> None:
-        """Exchange the members' views until all of them take part, as actors/rejoining.py does."""
+        """Give the merged view to all running members, and repeat that until every member is up."""
+        # This imitates actors/rejoining.py.
         if self.server is not server:
             return
         if self.serves:
@@ -259,7 +260,7 @@ class NodeHost(Host):
             self.within(self.server.housekeeping.look, self.within(runtime.monotonic))
 
     def damage(self, kind: str, where: str) -> None:
-        """Inject a disk fault of this kind. `where` is the path prefix of the files to damage."""
+        """Inject a disk fault, such as a bit flip, into files whose paths start with `where`."""
         disk, chance = self.computer.disk, self.world.stream(f"damage {self.name}")
         self.was_damaged = True
         # At durability `synced`, a failed fsync cannot lose acknowledged writes.

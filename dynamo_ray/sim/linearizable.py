@@ -5,17 +5,16 @@ outcome is unknown, it takes effect at most once, at any time after its call. A 
 vanish once the TTL has passed since the call. The key's version number rises with every change,
 including deletes, but not always by one.
 
-The search is Wing and Gong's algorithm with Lowe's cache of visited states. It is pruned as
-follows:
-
-- A search state omits the prefix of operations that are all linearized already.
-- A read that matches the current content is linearized at once, because it changes nothing.
-- No write may raise the version number above one that a remaining reply reports.
-- Identical operations with unknown outcomes are linearized in the order of their calls, and only
-  if no unconditional write would overwrite them before a read.
-
-A search that reaches its step limit reports "undecided", never "linearizable".
+The search is Wing and Gong's algorithm with Lowe's cache of visited states. A search that reaches
+its step limit reports "undecided", never "linearizable".
 """
+
+# The search is pruned as follows:
+# - A search state omits the prefix of operations that are all linearized already.
+# - A read that matches the current content is linearized at once, because it changes nothing.
+# - No write may raise the version number above one that a remaining reply reports.
+# - Identical operations with unknown outcomes are linearized in the order of their calls, and only
+#   if no unconditional write would overwrite them before a read.
 
 from __future__ import annotations
 
@@ -260,19 +259,13 @@ def _latest(operation: Operation) -> float:
 
 
 class _Place(NamedTuple):
-    """A state of the search: the operations that are linearized so far, and the key's content.
+    """A state of the search: the operations that are linearized so far, and the key's content."""
 
-    - `first` is the index of the first operation that is not linearized yet.
-    - `ahead` is a bit mask of the operations from that index on that are linearized already.
-    - `used` is a bit mask of the writes with unknown outcomes that are assumed to have happened.
-    - `is_unseen` is True if no read has followed the last such write, or the value's expiry.
-    """
-
-    first: int
-    ahead: int
-    used: int
+    first: int  # the index of the first operation that is not linearized yet
+    ahead: int  # a bit mask of the operations from `first` on that are linearized already
+    used: int  # a bit mask of the writes with unknown outcomes that are assumed to have happened
     state: _State
-    is_unseen: bool
+    is_unseen: bool  # True if no read has followed the last such write, or the value's expiry
 
 
 class _Search:
@@ -338,7 +331,11 @@ class _Search:
         yield from self._spontaneous(place, until)
 
     def _candidates(self, place: _Place) -> tuple[list[int], float, int]:
-        """Find the operations that may be linearized next, given the search state `place`."""
+        """Find the operations that may be linearized next, given the search state `place`.
+
+        Returns (their indexes, the time by which one of them must take effect, the index of the
+        first operation that is called after that time).
+        """
         candidates, until = [], inf
         index, ahead = place.first, place.ahead
         while index < len(self.definite) and self.definite[index].called <= until:
@@ -390,7 +387,7 @@ def _is_definite(operation: Operation) -> bool:
 
 
 def _alike(operations: Sequence[Operation]) -> list[tuple[int, list[int]]]:
-    """Group interchangeable operations. Return (bit mask, list) of indexes for each group."""
+    """Group identical operations. Return each group's indexes, both as a bit mask and as a list."""
     # A TTL counts from the call, so operations with a TTL match only if their call times are equal.
     groups: dict[tuple[object, ...], list[int]] = {}
     for index, one in enumerate(operations):
@@ -400,10 +397,8 @@ def _alike(operations: Sequence[Operation]) -> list[tuple[int, list[int]]]:
 
 
 def _useful(operations: Sequence[Operation]) -> list[Operation]:
-    """Return the writes with unknown outcomes that the linearizability search must consider.
-
-    A put is left out if no operation can have seen its value, since it then explains no reply.
-    """
+    """Return the writes with unknown outcomes that may have affected another operation's reply."""
+    # A put is left out if no operation can have seen its value.
     answered = [one for one in operations if _is_definite(one)]
     unknown = [one for one in operations if isinstance(one.end, NoEnd) and _is_write(one)]
     shown = {one.shown for one in answered} - {None}
@@ -495,7 +490,10 @@ class _Explanation:
             back *= 2
 
     def _begin_at(self, start: int) -> bool:
-        """Replace the operations before `start` by one write, if the violation remains."""
+        """Try to shorten the counterexample by dropping the answered operations before `start`.
+
+        Returns False, and changes nothing, if the shorter history no longer shows a violation.
+        """
         before = self.operations, self.originals, self.kept
         first = _equivalent_write(self.operations[start], any(one.ttl for one in self.operations))
         over = {index for index in self.kept if index < start}
@@ -546,8 +544,8 @@ class _Explanation:
 def _equivalent_write(operation: Operation, may_vanish: bool) -> Operation | None:
     """Return an unconditional put or delete that leaves the key as it was after `operation`.
 
-    Returns None if the operation's reply does not reveal the key's content. `may_vanish` says that
-    a value which the operation read may have had a TTL.
+    Returns None if the operation's reply does not reveal the key's content. If `may_vanish` is
+    True, a value that the operation merely read is assumed to have a TTL.
     """
     is_put = operation.kind is Kind.PUT and operation.end is End.DONE
     is_deletion = operation.kind is Kind.DELETE and operation.end is End.DONE
@@ -563,10 +561,10 @@ def _equivalent_write(operation: Operation, may_vanish: bool) -> Operation | Non
 
 
 def _with_optional_writes(answers: Sequence[Operation]) -> list[Operation]:
-    """Return the operations `answers` plus made-up writes that may take effect at any time.
+    """Return the operations `answers`, plus hypothetical writes of any value that they need.
 
-    The made-up writes cover every value that could explain a reply. If the result is still not
-    linearizable, the replies contradict each other whatever other clients wrote.
+    The added writes may take effect at any time or never. So if the result is not linearizable, the
+    replies in `answers` contradict each other, whatever other clients wrote.
     """
     values = {one.shown for one in answers} | {b"0", b"no number"}
     values |= {

@@ -39,7 +39,10 @@ class TooEarlyError(Exception):
 
 
 def refusal(level: int, kind: int, fields: Sequence[Any]) -> Refused | None:
-    """Return the refusal that a member at `level` sends for this message, or None if it accepts."""
+    """Return the refusal with which a member of feature level `level` answers this message.
+
+    Returns None if such a member supports the message.
+    """
     if level < SINCE.get(kind, Level.FIRST):
         return Refused(Code.BAD_REQUEST, unknown(kind))
     if level < Level.ENDS and kind in (Mint.KIND, ClientPut.KIND):
@@ -52,7 +55,7 @@ def refusal(level: int, kind: int, fields: Sequence[Any]) -> Refused | None:
 
 
 def is_legible(rows: Sequence[Sequence[Sequence[Any]]]) -> bool:
-    """Return whether old releases can decode this encoded view, judging by its rows' lengths."""
+    """Return whether each row of this encoded view has as many fields as old releases expect."""
     return all(len(row) == count for count, some in zip(ROWS, rows, strict=True) for row in some)
 
 
@@ -94,8 +97,8 @@ def restrictions(level_here: Callable[[], int]) -> Replaced:
         level, known = level_here(), identities.load(disk)
         if known is not None and known.level > level:
             raise TooEarlyError(
-                f"the data directory needs feature level {known.level}, but this node's release"
-                f" supports only level {level}"
+                f"the data directory {disk.name} needs feature level {known.level}, but this node's"
+                f" release supports only level {level}; start the node with a newer release"
             )
         if level >= Level.EXACT:
             # The first release with exact keys ignored the other nodes' releases when it joined.

@@ -246,7 +246,12 @@ def run_seed(
     ladder: bool = True,
     **changes: Any,
 ) -> Result:
-    """Run the simulation for one seed, and return the result."""
+    """Run the simulation for one seed, and return the result.
+
+    `plan` (the run's parameters) and `tape` (its fault schedule) are derived from the seed unless
+    given. `changes` overrides fields of the plan. If `ladder` is True, a failed run is repeated to
+    draw a sequence diagram of its messages.
+    """
     if "faults" in changes:
         changes["faults"] = frozenset(changes["faults"])
     if changes:

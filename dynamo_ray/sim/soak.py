@@ -81,7 +81,11 @@ def soak(
     twice_every: int = TWICE_EVERY,
     clock: Callable[[], float] = lambda: 0.0,
 ) -> Soak:
-    """Run the seeds in `jobs` processes, calling `on_progress` after each seed. Return totals."""
+    """Simulate the seeds in `jobs` processes, and return the totals.
+
+    `on_progress` is called after each seed. Seeds that are multiples of `twice_every` run twice, to
+    check determinism. `clock` returns the time in seconds, to measure the duration.
+    """
     began, found = clock(), Soak()
     shares = [share for share in (seeds[i::jobs] for i in range(jobs)) if len(share)]
     digests: dict[int, str] = {}

@@ -106,10 +106,10 @@ class Witness:
     def _record_forgotten(
         self, before: dict[bytes, bytes], may_forget: bool, disk_lost: bool
     ) -> None:
-        """Record the acknowledged writes that the node lost in a restart, and check each loss.
+        """Record the writes that the node lost in a restart, and report any unexcused loss.
 
-        A loss is a violation unless the node doubts the key's partition and `may_forget` is True.
-        `may_forget` means that a fault explains the loss, such as disk damage or a power loss.
+        `before` maps keys to their states before the restart. A loss is excused only if an injected
+        fault explains it (`may_forget`) and the node doubts the key's partition.
         """
         host = self._host
         q, ring, doubted = host.settings.partitions, host.placement.ring, host.replica.doubted
@@ -132,7 +132,7 @@ class Witness:
                 host.breach("recovery", f"{host.name} lost writes of {key!r} {why}")
 
     def record_lost(self, before: dict[bytes, bytes]) -> None:
-        """Record that this node is permanently gone, and that its data is lost."""
+        """Record that this node is gone for good, along with its {key: state} map `before`."""
         host = self._host
         host.history.forget_what(host.name)
         for key, state in before.items():
@@ -213,7 +213,7 @@ class Witness:
             host.breach("hints", text)
 
     def _check_handed_over(self, row: Row, held: bytes | None) -> None:
-        """Check that an owner had fsynced the key before this node deleted its own copy."""
+        """Check that an owner had fsynced the state `held` before this node deleted its copy."""
         host = self._host
         nodes, ids = host.cluster.directory.values(), host.placement.ring.owners(row.partition)
         # The owner may have been replaced between its answer and this log record.
@@ -228,12 +228,9 @@ class Witness:
         host.breach("let go", text)
 
     def owed(self, key: bytes) -> bytes | None:
-        """Return the key's logged state if this node owns the key and also has a hint for it.
-
-        Otherwise return None. A node has both if it stored the key as a stand-in and then received
-        a slot of the key's partition. The simulator counts its copy twice until the hint is
-        delivered.
-        """
+        """Return the key's logged state if this node is both owner and stand-in for it, or None."""
+        # That happens if a stand-in receives a slot of the key's partition before it delivers its
+        # hint. The check that a write has W copies then counts this node once in each role.
         host = self._host
         is_hinted = key in self._hinted
         is_both = is_hinted and partition_of(key, host.settings.partitions) in host.replica.owned
@@ -281,11 +278,9 @@ class Witness:
                 host.breach("persist", text)
 
     def check_request(self, sender: str, kind: int, fields: Sequence[Any]) -> None:
-        """Record a violation if this node's release is too old to understand a received message.
-
-        Prefix queries, operations on exact keys and retried mints are exempt, because coordinators
-        expect that an old node may refuse them.
-        """
+        """Record a violation if this node's release is too old to understand a received message."""
+        # Prefix queries, operations on exact keys and retried mints are exempt, because
+        # coordinators expect that an old node may refuse them.
         host = self._host
         to = f"{host.name} (level {host.level})"
         if kind in (NEWS, KNOWN):
@@ -336,10 +331,10 @@ def has_seen(state: bytes, other: bytes) -> bool:
 
 
 def left_of(synced: bytes, logged: bytes | None) -> bytes | None:
-    """Return what remains of a key's fsynced state after the node's later garbage collection.
+    """Return a key's fsynced state, without the parts that the node has garbage-collected since.
 
-    `synced` is the last fsynced state, and `logged` is the latest state in the log. The result is
-    `synced` without the writer ids that `logged` no longer has, or None if nothing remains.
+    `synced` is the last fsynced state, and `logged` is the latest state in the log. Returns None if
+    nothing remains.
     """
     # A node deletes either a whole key or some writer ids from its clock. Writer ids are never
     # reused, so a writer id that is missing from `logged` must have been deleted.

@@ -22,9 +22,9 @@ Address = tuple[str, int]
 class Weather:
     """The latency and reliability of all simulated network links.
 
-    `loss` is the probability that data is delayed by a retransmission. `kept_by_cut` is the
-    probability that a connection survives if a network partition has blocked its data.
-    `split_share` is the probability that a write arrives in two chunks.
+    - `loss` is the probability that data is delayed by a retransmission.
+    - `kept_by_cut` is the probability that a connection survives a network partition.
+    - `split_share` is the probability that a write arrives in two chunks.
     """
 
     delay_us: int = 500
@@ -97,13 +97,13 @@ class Network:
         """
         for stream in [one for one in self._streams if one.process is process]:
             if self.chance.random() < 0.5:
-                stream.other.lose(ConnectionResetError("connection reset by peer"), self.delay_s())
+                stream.other.lose(_reset_by(process), self.delay_s())
 
     def listen(self, process: Process, factory: Any, host: str, port: int) -> Listener:
         if not port:
             port = self._ports[host] = self._ports.get(host, 7000) + 1
         if (host, port) in self._listeners:
-            raise OSError(98, "Address already in use")
+            raise OSError(98, f"the simulated address {host}:{port} is in use; choose another port")
         listener = self._listeners[host, port] = Listener(self, process, factory, (host, port))
         return listener
 
@@ -172,7 +172,7 @@ class Network:
             del self._listeners[address]
         for stream in [one for one in self._streams if one.process is process]:
             self.forget(stream)
-            stream.send_end(ConnectionResetError("connection reset by peer"))
+            stream.send_end(_reset_by(process))
 
     def stop_listening(self, at: Address) -> None:
         self._listeners.pop(at, None)
@@ -327,3 +327,10 @@ class Stream(asyncio.Transport):
             self._network.forget(self)
             if self._protocol is not None:
                 self._protocol.connection_lost(error)
+
+
+def _reset_by(process: Process) -> ConnectionResetError:
+    return ConnectionResetError(
+        f"the connection was reset because the simulated process {process.name} exited; reconnect"
+        " after it has restarted"
+    )

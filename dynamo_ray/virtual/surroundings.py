@@ -24,7 +24,10 @@ MEMORY_BYTES = 4 << 30
 
 @contextmanager
 def simulated(world: World, computers: dict[str, Computer] | None) -> Iterator[None]:
-    """Patch dynamo_ray to run in the simulated `world` for the duration of a `with` block."""
+    """Patch dynamo_ray to run in the simulated `world` for the duration of a `with` block.
+
+    Files are stored on the simulated disks of `computers`, or on the real disk if that is None.
+    """
     replaced: dict[Any, dict[str, Any]] = {runtime: _runtime(world)}
     replaced[host] = {"memory": lambda: MEMORY_BYTES, "resident": _resident}
     replaced[housekeeping] = {"resident": _resident}

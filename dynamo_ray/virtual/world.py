@@ -174,7 +174,7 @@ class World:
         if not is_in_time and timeout_s is None:
             raise TimeoutError(
                 "possible deadlock in the simulation: a blocking call without a timeout was still"
-                f" waiting after {LONGEST_BLOCK_S:g} virtual seconds"
+                f" waiting after {LONGEST_BLOCK_S:g} virtual seconds; the traceback shows the call"
             )
         return is_in_time
 
@@ -201,7 +201,10 @@ class World:
         """Run a coroutine in `process` and return its result. Raise TimeoutError after `for_s`."""
         task = self.start(process, work)
         if not self.run(for_s, task.done):
-            raise TimeoutError(f"{work} did not finish within {for_s:g} virtual seconds")
+            raise TimeoutError(
+                f"{work} did not finish within {for_s:g} virtual seconds in process {process.name};"
+                " check what it is waiting for, or pass a larger `for_s`"
+            )
         return task.result()
 
     def keep_tasks(self, process: Process) -> None:

@@ -19,7 +19,7 @@ _INTEGER_TYPES = {"B": 1 << 8, "H": 1 << 16, "I": 1 << 32}  # unsigned array typ
 
 
 class Part:
-    """A block of consecutive samples of all metrics, stored as one array per time series column."""
+    """A block of the metrics history: the values of all metrics from several consecutive polls."""
 
     __slots__ = ("_columns", "_known", "before", "times")
 

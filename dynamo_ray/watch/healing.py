@@ -69,7 +69,10 @@ def compared(history: History) -> str:
 
 
 def pace_of(times: Sequence[float], numbers: Numbers) -> Pace:
-    """Estimate a repair's progress from `numbers`, the amount of work left at each of `times`."""
+    """Return the fraction of a repair that is done, and an estimate of the seconds that remain.
+
+    `numbers[i]` is the amount of work that was left at `times[i]`.
+    """
     known = [(at, left) for at, left in zip(times, numbers, strict=True) if left is not None]
     for place in range(len(known) - 1, -1, -1):
         if not known[place][1]:  # an earlier repair ended here

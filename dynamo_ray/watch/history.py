@@ -1,11 +1,11 @@
-"""Keeps the last hour of a cluster's metrics in little memory, with one reading per second.
+"""Keeps the last hour of a cluster's metrics in little memory, with one poll per second.
 
-Gauges are stored as they are, counters as increments, and member states only when they change. A
-counter resets when its member restarts, so an increment is known only if the same process answered
-two consecutive polls. Unknown values are None, not 0, and are left out of sums.
-
-A query returns a list with one value per reading, starting at the Unix time `since`.
+Gauges are stored as they are, counters as the increase since the previous poll, and member states
+only when they change. A query returns one value per poll, with None where the value is unknown.
 """
+
+# A counter resets when its member restarts, so its increase is known only if the same process
+# answered two consecutive polls. Unknown values are left out of sums.
 
 from __future__ import annotations
 
@@ -97,13 +97,16 @@ class History:
     def gauge(
         self, family: str, since: float = 0.0, member: str = CLUSTER, **labels: str
     ) -> list[float | None]:
-        """Return a gauge's value at each reading, for `member` or summed over all members."""
+        """Return the values of the gauge `family`, one per poll since the Unix time `since`.
+
+        The values are those of `member`, by default summed over all members. `labels` filters them.
+        """
         return list(self._numbers(family, since, member, labels))
 
     def rate(
         self, family: str, since: float = 0.0, member: str = CLUSTER, **labels: str
     ) -> list[float | None]:
-        """Return the per-second rate of a counter, or of a histogram's count, at each reading."""
+        """Return the per-second rate of the counter `family` at each poll from time `since`."""
         numbers = self._numbers(family, since, member, labels)
         found: list[float | None] = []
         for part, first in self._from(since):
@@ -135,7 +138,10 @@ class History:
     def quantiles(
         self, family: str, share: float, since: float = 0.0, member: str = CLUSTER, **labels: str
     ) -> list[float | None]:
-        """Return a histogram's quantile (`share` from 0 to 1) at each reading; None if empty."""
+        """Return a quantile of the histogram `family` at each poll since the Unix time `since`.
+
+        `share` selects the quantile, such as 0.99. A poll without observations gives None.
+        """
         found: list[float | None] = []
         fits = _positions(family, labels)
         for part, first in self._from(since):

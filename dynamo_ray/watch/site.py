@@ -135,8 +135,8 @@ class Service:
 async def serving(opens: Opens, host: str, port: int, token: str = "") -> AsyncIterator[Service]:
     """Poll a cluster and serve its monitoring pages over HTTP while the context is open.
 
-    If `token` is empty, the access token is derived from the cluster's token. Raises
-    BadRequestError if the address cannot be bound.
+    `opens` connects to the cluster. Viewers authenticate with `token`, which by default is derived
+    from the cluster's client token. Raises BadRequestError if the address cannot be bound.
     """
     access = Access(is_loopback(host), token)
 

@@ -71,7 +71,7 @@ class Row:
 
 
 class Now(NamedTuple):
-    """Cluster-wide rates and latencies of the last 10 s, and outcomes of the last minute."""
+    """The cluster's recent traffic: rates and latencies over 10 s, and failures over a minute."""
 
     reads: float | None
     writes: float | None
@@ -124,8 +124,8 @@ def story_json(
 ) -> dict[str, Any]:
     """Return the data for the live monitoring page as a JSON-ready dict.
 
-    To keep updates small, only samples after the time `since` are included. The partitions' owners
-    are omitted if they are unchanged, which is detected by `ring`, their hash in the last response.
+    Only samples after the time `since` are included. `ring` is the hash of the ring that the page
+    already has; the partitions' owners are included only if the current ring differs.
     """
     story, reading = story_of(history, notes), history.latest
     if story is None or reading is None:
@@ -285,7 +285,10 @@ def _rounded(numbers: Sequence[float | None]) -> list[float | None]:
 
 
 def outliers(numbers: Mapping[str, float], least: float) -> dict[str, float]:
-    """Return {member: value / median} for each member whose value is far above the median."""
+    """Return {member: value / median} for each member whose value is an outlier among `numbers`.
+
+    An outlier is more than three times the median, and exceeds it by more than `least`.
+    """
     if len(numbers) < FEWEST:
         return {}
     typical = median(numbers.values())
