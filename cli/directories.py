@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from dataclasses import asdict
 from datetime import UTC, datetime
 from pathlib import Path
@@ -183,6 +184,9 @@ def verify(folder: Annotated[Directory, EMPTY], as_json: bool = JSON) -> None:
     else:
         for verdict in verdicts:
             _show_verdict(verdict)
+    if not all(verdict.is_clean for verdict in verdicts):
+        command = f"dynamo-ray data repair {shlex.quote(str(folder))}"
+        render.say(f"found damage; `{command}` repairs it, or explains why it cannot", "yellow")
     _exit_if_damaged(verdicts)
 
 
