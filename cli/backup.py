@@ -129,8 +129,8 @@ async def restore(
     Newer values in the cluster are kept, and deleted keys stay deleted. The whole backup is
     verified before anything is written. Requires access to the Ray cluster.
 
-    Exits with code 9 if some nodes did not store their restored copies. To repair the missing
-    copies, read the keys or run the restore again.
+    Exits with code 9 if some nodes did not store their restored copies. In that case, run the
+    restore again, or wait for automatic repair.
     """
     from dynamo_ray.admin.backup import opened
     from dynamo_ray.admin.restore import restore as merge_in
@@ -177,8 +177,9 @@ def _report(name: str, backup: Backup, done: Restored, as_json: bool) -> None:
     if done.behind:
         raise CommandError(
             Exit.DEGRADED,
-            f"{', '.join(done.behind)} did not accept all restored copies; wait for automatic "
-            "repair, or run the restore again",
+            f"{', '.join(done.behind)} did not accept all restored copies from backup "
+            f"{backup.name}, so some keys have too few replicas; wait for automatic repair, or "
+            "run the restore again",
         )
 
 

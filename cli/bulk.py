@@ -337,7 +337,7 @@ async def dump(
     if path is not None and path.exists() and not overwrite:
         raise CommandError(Exit.REFUSED, f"{path} already exists; use --overwrite to replace it")
     if path is not None and path.suffix not in (".parquet", ".ndjson", ".jsonl"):
-        raise UsageError("FILE must end in .parquet or .ndjson, or be - for standard output")
+        raise UsageError(f"cannot dump to {file}; use a .parquet or .ndjson file, or - for stdout")
     counts = {"keys": 0, "values": 0, "bytes": 0}
     try:
         async with connected(target, members_only=True) as connection:

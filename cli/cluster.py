@@ -448,7 +448,8 @@ def check_identity(
         raise CommandError(
             Exit.REFUSED,
             f"the cluster {name!r} on Ray at {ray_address} is not the one that you started under "
-            "that name (their ids differ); check RAY_ADDRESS (nothing was changed)",
+            "that name (their ids differ), so nothing was changed; check that RAY_ADDRESS points "
+            "to the right Ray cluster",
         )
 
 

@@ -15,9 +15,10 @@ STANDARD_INPUT = "-"
 
 
 async def read_value(typed: str | None, file: Path | None, client: AsyncClient) -> bytes:
-    """Return the value that `put` should write: the argument `typed`, or a file's contents.
+    """Return the value that `put` should write.
 
-    Reads stdin if `typed` is "-". Raises CommandError if the value exceeds the size limit.
+    The value is `typed`, the command-line argument. If that is "-", the value is read from stdin,
+    and if it is None, from `file`. Raises CommandError if the value exceeds the cluster's limit.
     """
     from dynamo_ray.client.bulk_write import in_daemon_thread
 
@@ -47,4 +48,7 @@ def _first_bytes(path: Path | None, count: int) -> bytes:
             return file.read(count)
     except OSError as error:
         name = path or "the standard input"
-        raise UsageError(f"{name} cannot be read: {error.strerror or error}") from error
+        raise UsageError(
+            f"{name} cannot be read: {error.strerror or error}; pass the value as an argument, or "
+            "in a readable file with -f"
+        ) from error

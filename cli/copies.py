@@ -29,7 +29,10 @@ PARTITION = option(
 async def repair_run(
     target: Target, partition: int | None = PARTITION, as_json: bool = JSON
 ) -> None:
-    """Compare and repair all replicas now, and wait. Exits with code 9 if any comparison fails."""
+    """Run anti-entropy repair on all replicas now, and wait until it has finished.
+
+    Exits with code 9 if some replicas could not be compared.
+    """
     from dynamo_ray.admin.repair import repair
 
     def moved(left: int, total: int, keys: int) -> None:

@@ -206,7 +206,7 @@ class CsvSource(TextSource):
         found = columns.among(heads)
         if reader.fault and columns.value is None:  # the column names may be split wrongly
             fault = NOT_DOUBLED if reader.fault == NEVER_CLOSED else reader.fault
-            raise UsageError(f"the CSV header cannot be read: {fault}")
+            raise UsageError(f"the CSV header cannot be read: {fault}; correct the header row")
         is_spaced = len(heads) > 1 and all(head[:1] == " " for head in heads[1:])
         others = {found.key, found.value} - {columns.key, columns.value}
         is_padded = any(name != name.strip() for name in others if name)
@@ -233,7 +233,7 @@ class CsvSource(TextSource):
         def tried(dialect: Dialect) -> RowReader:
             reader = RowReader(lines(), self._text, dialect)
             if reader.fault and not reader.header:
-                raise UsageError(f"the CSV header cannot be read: {reader.fault}")
+                raise UsageError(f"the CSV header cannot be read: {reader.fault}; correct that row")
             return reader
 
         usual = tried(self._dialect or Dialect(self._default_delimiter))
@@ -257,10 +257,7 @@ class CsvSource(TextSource):
         return True
 
     def _search(self, lines: Callable[[int], Iterator[str]], at: int, skipped: int) -> None:
-        """Check whether the header comes later in the file, after the first `at` lines.
-
-        If it does, raises a UsageError that tells the user how to skip the lines above it.
-        """
+        # If the header is further down in the file, tell the user how to skip the lines above it.
         for _ in range(ROWS_SEARCHED):
             reader = self._reader(partial(lines, at))
             if self._has_columns(reader):
@@ -272,8 +269,8 @@ class CsvSource(TextSource):
                 number = skipped + at + 1
                 command = self.again(f"tail -n +{number}", options)
                 raise UsageError(
-                    f"the header is on line {number}, not on the first line; skip the lines "
-                    f"above it with: {command}"
+                    f"the header is on line {number} of {self._text.opened.name}, not on the "
+                    f"first line; skip the lines above it with: {command}"
                 )
             at += reader.last
 

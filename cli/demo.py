@@ -47,7 +47,7 @@ def demo(
     """
     folder = tree or Path(sysconfig.get_path("stdlib"))
     if not folder.is_dir():
-        raise UsageError(f"{folder} is not a folder")
+        raise UsageError(f"{folder} is not a folder; set --tree to a folder of files to load")
     # Scripts get no live page.
     measures = _play(folder, seed, keep, offers=sys.stderr.isatty() and not as_json)
     if as_json:
@@ -55,7 +55,11 @@ def demo(
     else:
         _show(measures)
     if not measures.ok:
-        raise CommandError(Exit.FAILED, "the demo failed one of its checks; see the results above")
+        raise CommandError(
+            Exit.FAILED,
+            "the demo failed one of its checks (no failed requests, no lost writes, the killed "
+            "node recovers, siblings merge); the results above show which",
+        )
 
 
 def _play(folder: Path, seed: int, keep: bool, *, offers: bool) -> Measures:

@@ -12,7 +12,7 @@ HASH_BYTES = 8
 
 
 class Distinct:
-    """Counts duplicate keys by their 8-byte hashes, which spill to temporary files if numerous."""
+    """Counts duplicates in a stream of keys, keeping 8-byte hashes in memory or temporary files."""
 
     def __init__(self) -> None:
         self._parts = [SpooledTemporaryFile(PART_BYTES) for _ in range(PARTS)]  # noqa: SIM115
@@ -29,9 +29,9 @@ class Distinct:
             self._is_full = True
 
     def repeated(self) -> int | None:
-        """Return how many added keys repeated an earlier key, or None if a temporary file failed.
+        """Return the number of duplicates among the keys added so far. Call this only once.
 
-        Call this only once, because it closes the temporary files.
+        Returns None if the temporary files that hold the keys' hashes could not be written or read.
         """
         different = 0
         try:

@@ -25,17 +25,17 @@ LOOK_S = 1.0
 
 
 def check_kind(exact: bool, only_exact: Mapping[str, Any], others: Mapping[str, Any]) -> bool:
-    """Check that the command-line options suit the kind of key (exact or ordinary).
+    """Raise UsageError if an option does not suit the kind of key; otherwise return `exact`.
 
-    `only_exact` holds the options that require --exact, and `others` those that conflict with it.
-    Both map option names to values, with None or False for an option that was not given. Raises
-    UsageError for an unsuitable option, and otherwise returns `exact`.
+    - `exact`: whether --exact was given.
+    - `only_exact`: the values of the options that require --exact, by option name.
+    - `others`: the values of the options that cannot be used with --exact, by option name.
     """
     options = (others if exact else only_exact).items()
-    # Compare by identity, because 0 is a valid value of --if-version.
+    # An absent option is None or False. Compare by identity, because --if-version may be 0.
     wrong = [name for name, value in options if value is not None and value is not False]
     if wrong and exact:
-        raise UsageError(f"{wrong[0]} cannot be combined with --exact")
+        raise UsageError(f"{wrong[0]} cannot be combined with --exact; omit one of them")
     if wrong:
         raise UsageError(f"{wrong[0]} applies only to exact keys; add --exact")
     return exact
@@ -52,7 +52,10 @@ async def holds(client: AsyncClient, key: str, exact: bool, timeout_s: float) ->
 
 
 async def other(client: AsyncClient, key: str, exact: bool, timeout_s: float) -> str:
-    """Return advice to append to a "key not found" message, or "" if there is none."""
+    """Return advice for a "key not found" error if the user may have meant the other kind of key.
+
+    The result is "" unless a key of the other kind (exact or ordinary) has the same name.
+    """
     if not await holds(client, key, not exact, timeout_s):
         return ""
     if exact:
@@ -108,11 +111,8 @@ class ExactWriter:
         expiries_ms: Mapping[bytes, int] | None = None,
         **_: Any,
     ) -> None:
-        """Write the items as exact keys. Raises BatchError if some of them fail.
-
-        The keys in `contexts` always fail: they are meant as siblings, which exact keys cannot
-        have.
-        """
+        """Write the items as exact keys. Raises BatchError if some of them fail."""
+        # `load` passes a context only to add a sibling, and exact keys cannot have siblings.
         from dynamo_ray.errors import BadRequestError, BatchError, DynamoError
 
         failures: dict[Any, Any] = {
@@ -149,7 +149,11 @@ class ExactWriter:
 
 @contextmanager
 def refusal_as_json(key: str, as_json: bool) -> Iterator[None]:
-    """Report a ConditionFailedError from the block as JSON, if `as_json` is true, and re-raise."""
+    """Print a failed write condition as JSON on stdout, if `as_json` is true.
+
+    This context manager catches ConditionFailedError, prints the key's current version and value,
+    and re-raises the error.
+    """
     from dynamo_ray.errors import ConditionFailedError
 
     try:

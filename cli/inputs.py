@@ -68,7 +68,11 @@ class TextSource(Source):
         return self._text.opened.done
 
     def again(self, command: str, options: dict[str, str]) -> str:
-        """Return a shell pipeline that filters this file through `command` and then loads it."""
+        """Return a shell command line to suggest to the user for loading this file another way.
+
+        It pipes the file through the filter `command` (such as `tail -n +3`) into `load`, which
+        gets the extra command-line `options`.
+        """
         text, columns = self._text, self._columns
         steps = ["gzip -dc"] * text.opened.is_gzip
         if not text.encoding.startswith("utf-8"):
@@ -92,7 +96,7 @@ def open_source(path: Path, form: Form | None, columns: Columns, bounds: Bounds)
         check_encoding(form.encoding)
     if path != STANDARD_INPUT:
         if not path.exists():
-            raise UsageError(f"{path} does not exist")
+            raise UsageError(f"{path} does not exist; check the path of the file or folder to load")
         if path.is_dir():
             if columns != Columns() or form != Form():
                 raise UsageError(

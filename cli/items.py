@@ -1,8 +1,7 @@
 """Converts rows of an input file to the key-value items that `load` writes.
 
 Text and numbers are stored as written in the file. Typed values, such as Parquet dates, are stored
-in their standard text form. If a row cannot be stored unchanged, it is either rejected or stored
-with a warning to the user.
+in their standard text form.
 """
 
 from __future__ import annotations
@@ -78,27 +77,30 @@ class Columns:
     exact: bool = field(default=False, compare=False)  # whether the rows become exact keys
 
     def of_dump(self, is_exact: bool) -> Columns:
-        """Return the columns to read if the input was written by `dump`.
+        """Return the key and value columns to use for a file that `dump` wrote.
 
-        They are `key` and `value`, unless the user chose others. Raises UsageError if the dump
-        contains exact keys (`is_exact`) but --exact was not given.
+        These are the columns named "key" and "value", unless the user chose others. `is_exact` says
+        whether the file holds exact keys; if so, UsageError is raised unless --exact was given.
         """
         if is_exact and not self.exact:
-            raise UsageError("this is a dump of exact keys; add --exact to load it")
+            raise UsageError("this is a dump of exact keys; add --exact to the `load` command")
         is_usual = self.key in (None, "key") and self.value in (None, "value")
         return replace(self, key="key", value="value", is_dump=True) if is_usual else self
 
     def among(self, names: Sequence[str]) -> Columns:
-        """Find the key and value columns in the header `names`; return a copy with that spelling.
+        """Return a copy whose key and value column names are spelled as in the header `names`.
 
-        Matching ignores case and surrounding spaces. Raises UsageError if a column is missing or
-        matches several names.
+        Names are matched ignoring case and surrounding spaces. Raises UsageError if the header has
+        no match for a column, or several.
         """
         key = _match_column(self.key or "key", names)
         return replace(self, key=key, value=self.value and _match_column(self.value, names))
 
     def check_unique(self, names: Sequence[str]) -> None:
-        """Raise UsageError if `names` has duplicate columns and whole rows are stored as JSON."""
+        """Raise UsageError if the header `names` contains the same column name twice.
+
+        Duplicates are allowed with --value, because rows are then not stored as JSON objects.
+        """
         name, times = Counter(filter(None, names)).most_common(1)[0] if any(names) else ("", 1)
         if times > 1 and self.value is None:
             raise UsageError(
@@ -118,7 +120,7 @@ def _match_column(wanted: str, names: Sequence[str]) -> str:
     if found:
         raise UsageError(
             f"several columns match {wanted!r}: {', '.join(map(repr, found))}; "
-            "rename them in the file so that only one matches"
+            "rename them in the input file so that only one matches"
         )
     known = ", ".join(name for name in names if name.strip())
     why = f"there is no column {wanted!r}; the columns are {printable(known)}"
@@ -176,10 +178,10 @@ class Converter:
         self._row_notes: set[str] = set()
 
     def item(self, where: str, row: dict[str, Any], text: bytes | None = None) -> Given:
-        """Convert a row to a key-value Item, or return a Refusal that says why it is invalid.
+        """Convert an input row to the key-value Item that `load` should write.
 
-        Returns Omitted for an expired row of a dump. `where` is the row's location, for messages.
-        `text` is the row's original JSON, if any.
+        Returns a Refusal if the row is invalid, or Omitted if its value has already expired.
+        `where` locates the row in error messages. `text` is the row's original JSON, if any.
         """
         columns = self.columns
         self._row_notes.clear()
@@ -233,7 +235,9 @@ class Converter:
             try:
                 return base64.b64decode(coded, validate=True)
             except (ValueError, TypeError):
-                raise ValueError(f"the field {column}_base64 is not valid base64") from None
+                raise ValueError(
+                    f"the field {column}_base64 is not valid base64; correct it"
+                ) from None
         if found is None or (is_key and found != found):  # pandas writes NaN for a missing value
             raise ValueError(f"the row has no value in the column {column!r}")
         if isinstance(found, bytes):
@@ -279,10 +283,7 @@ def is_decomposed(text: str) -> bool:
 
 
 def _is_whole_column(found: Any) -> bool:
-    """Return whether a value looks like a whole column that pandas' `to_json` has exported.
-
-    Such a column is a dict keyed by row number: `{"0": …, "1": …}`.
-    """
+    """Return whether `found` looks like a whole column from pandas' `to_json`: `{"0": …, …}`."""
     return isinstance(found, dict) and list(found) == [str(i) for i in range(len(found))] != []
 
 
@@ -291,8 +292,8 @@ def _to_text(value: Any) -> str:
         raise ValueError(str(value))
     if isinstance(value, Number):
         raise TypeError(
-            "a number read from JSON input must keep its original digits, which json.dumps cannot "
-            "do; serialise the value with _verbatim_json"
+            "internal error: json.dumps cannot keep the original digits of the number "
+            f"{value.text}; use _verbatim_json instead"
         )
     if isinstance(value, bytes):
         return base64.b64encode(value).decode()

@@ -98,7 +98,7 @@ async def get(
     if reading.prefix:
         if key is not None or output.trace:
             wrong = "--trace" if key is None else "a KEY"
-            raise UsageError(f"--prefix cannot be combined with {wrong}")
+            raise UsageError(f"--prefix cannot be combined with {wrong}; omit one of them")
         await scans.get(reading, quorum, target, is_exact, output.as_json)
         return
     if key is None:
@@ -172,9 +172,9 @@ async def put(
     others |= {"--write": writing.w, "--strict": quorum.strict}
     is_exact = exactly.check_kind(writing.exact, conditions, others)
     if writing.if_absent and writing.if_version is not None:
-        raise UsageError("--if-absent and --if-version are mutually exclusive")
+        raise UsageError("--if-absent and --if-version are mutually exclusive; pass only one")
     if writing.concurrent and writing.context is not None:
-        raise UsageError("--concurrent and --context are mutually exclusive")
+        raise UsageError("--concurrent and --context are mutually exclusive; pass only one")
     if is_exact:
         options = {"if_absent": writing.if_absent, **_condition(writing.if_version)}
     else:
@@ -216,7 +216,9 @@ async def delete(
         single_key = {"a KEY": key, "--context": context, "--if-version": if_version}
         wrong = [name for name, value in single_key.items() if value is not None]
         if wrong or output.trace:
-            raise UsageError(f"--prefix cannot be combined with {(*wrong, '--trace')[0]}")
+            raise UsageError(
+                f"--prefix cannot be combined with {(*wrong, '--trace')[0]}; omit one of them"
+            )
         options = {"timeout_s": quorum.timeout}
         options |= {} if is_exact else {"w": w, "strict": quorum.strict}
         await prefixes.delete(deleting.prefix, target, change, options, is_exact, output.as_json)
@@ -224,7 +226,7 @@ async def delete(
     if key is None:
         raise UsageError(NO_KEY)
     if change.yes or change.dry_run:
-        raise UsageError("--yes and --dry-run can only be used with --prefix")
+        raise UsageError("--yes and --dry-run need --prefix; omit them to delete a single key")
     if is_exact:
         options = _condition(if_version)
     else:

@@ -2,10 +2,6 @@
 
 The lock is an exact key with a TTL. If its renewal fails, the command is terminated before the lock
 can expire and pass to another process.
-
-This process never overestimates the time left: it starts counting the TTL before it sends a
-request, whereas the key's owners start when they receive it. Its timer also keeps running while the
-machine is suspended.
 """
 
 from __future__ import annotations
@@ -66,7 +62,7 @@ async def lock(
     code is 10. If the lock is lost, COMMAND is terminated and the exit code is 9.
     """
     if shutil.which(words[0]) is None:
-        raise UsageError(f"command not found: {render.quoted(words[0])}")
+        raise UsageError(f"command not found: {render.quoted(words[0])}; check its name and PATH")
     async with connected(target) as (client, _):
         lease = Lease(client, key, ttl, timeout)
         try:
@@ -99,6 +95,8 @@ class Lease:
     @property
     def left_s(self) -> float:
         """The number of seconds for which the lock is still guaranteed to be ours."""
+        # This never overestimates: we count the TTL from before the request was sent, the owners
+        # from when they received it. Our timer also keeps running while the machine is suspended.
         return self._until - _now()
 
     async def take(self, wait_s: float) -> None:
@@ -112,7 +110,11 @@ class Lease:
                 await self._hold(0, self._timeout_s)
                 return
             except ConditionFailedError as error:
-                problem = CommandError(Exit.NOT_MET, f"the lock {self.name} {_held_by(error)}")
+                problem = CommandError(
+                    Exit.NOT_MET,
+                    f"the lock {self.name} {_held_by(error)}; try again later, or use --wait "
+                    "SECONDS to wait longer for it",
+                )
             except DynamoError as error:
                 if not error.retryable:
                     raise
@@ -235,7 +237,11 @@ async def _run(argv: Sequence[str], lease: Lease) -> int:
         await asyncio.wait({exited}, timeout=grace_s)
         send(signal.SIGKILL)
         await exited
-    raise CommandError(Exit.DEGRADED, f"the command was terminated because {message}")
+    raise CommandError(
+        Exit.DEGRADED,
+        f"the command was terminated because {message}; check what {render.quoted(argv[0])} left "
+        "unfinished before you run it again",
+    )
 
 
 async def _spawn(argv: Sequence[str], has_group: bool) -> asyncio.subprocess.Process:

@@ -37,7 +37,7 @@ async def metrics(
 ) -> None:
     """Print the cluster's metrics for Prometheus once, or serve them with --listen."""
     if sum((listen is not None, show_token, dashboard, alerts)) > 1:
-        raise UsageError("--listen, --show-token, --dashboard and --alerts are mutually exclusive")
+        raise UsageError("pass only one of --listen, --show-token, --dashboard and --alerts")
     if dashboard:
         from dynamo_ray.watch.dashboard import dashboard as build_dashboard
 

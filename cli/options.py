@@ -149,11 +149,10 @@ def key_bytes(key: str) -> bytes:
 class _StrictArguments:
     """A command mixin that rejects empty strings as arguments and option values.
 
-    This guards against unset shell variables: `stop "$NAME"` must not act like a plain `stop`. A
-    parameter is exempt if it is annotated with EMPTY or its default is "".
+    This guards against unset shell variables: `stop "$NAME"` must not act like a plain `stop`.
     """
 
-    may_be_empty: frozenset[str] = frozenset()
+    may_be_empty: frozenset[str] = frozenset()  # the parameters that are annotated with EMPTY
 
     def parse_args(self: Any, ctx: Any, args: list[str]) -> list[str]:
         parser = self.make_parser(ctx)
@@ -168,7 +167,7 @@ class _StrictArguments:
             value = typed.get(one.name)
             is_empty = "" in value if isinstance(value, (list, tuple)) else value == ""
             if is_empty and one.default != "" and one.name not in self.may_be_empty:
-                raise typer.BadParameter("must not be empty", ctx=ctx, param=one)
+                raise typer.BadParameter("must not be empty; is a shell variable unset?", ctx, one)
         return super().parse_args(ctx, args)  # type: ignore[misc, no-any-return]
 
 

@@ -70,5 +70,7 @@ def _token_for(target: Target, addresses: list[str]) -> str:
             return profile.token
     raise CommandError(
         Exit.CANNOT_CONNECT,
-        f"connecting to {target.address} needs the cluster's token: set {TOKEN_VARIABLE}",
+        f"connecting to {target.address} needs the cluster's token: set {TOKEN_VARIABLE} to the "
+        "client token, which is in ~/.dynamo_ray/clusters/NAME.json on the machine that started "
+        "the cluster",
     )

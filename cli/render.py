@@ -79,8 +79,8 @@ def table(
 ) -> list[str]:
     """Format a table as aligned lines of text, header first.
 
-    `right` holds the indexes of right-aligned columns. `spare` lists the columns to drop, in order,
-    until the table fits the terminal.
+    `right` holds the indexes of right-aligned columns. `spare` holds the indexes of optional
+    columns, which are dropped one by one while the table is too wide for the terminal.
     """
     shown = list(range(len(heads)))
     lines = _aligned(heads, rows, right, shown)

@@ -158,7 +158,7 @@ def _parse_new_member(text: str, placed: Ring) -> Member:
     try:
         return Member(_placeholder_id(name), check_name(name), zone_among(placed, zone), share)
     except ValueError as error:
-        raise UsageError(f"--add {text} does not describe a valid node: {error}") from error
+        raise UsageError(f"invalid --add {text}: {error}; expected NAME[:ZONE[:WEIGHT]]") from error
 
 
 def _replacement(text: str, placed: Ring) -> tuple[str, Member]:

@@ -43,8 +43,8 @@ Part = tuple[str, str]
 class Cell(NamedTuple):
     """A column of the member table in `dynamo-ray top`.
 
-    `tell` formats a member's value for the column. `what` names the column's metric; a cell is
-    highlighted if its member is an outlier in that metric.
+    - `tell`: a function that returns the text to show for a member.
+    - `what`: the name of the metric shown, used to highlight members with outlying values.
     """
 
     head: str
@@ -106,7 +106,10 @@ class Axis(NamedTuple):
     def spread(
         self, columns: Columns, name: str, join: Callable[[list[float]], float]
     ) -> list[float | None]:
-        """Resample the time series `name` to one value per character, aggregating with `join`."""
+        """Resample the time series `columns[name]` to one value per character of the axis.
+
+        `join` combines the samples that fall on one character. None stands for a gap in the data.
+        """
         found: list[list[float]] = [[] for _ in range(self.width)]
         for at, number in zip(columns["at"], columns[name], strict=True):
             if at is not None and number is not None and (place := self.place(at)) >= 0:

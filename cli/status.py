@@ -35,7 +35,10 @@ async def status(
     ),
     as_json: bool = JSON,
 ) -> None:
-    """Show the cluster's health, with one line per node. Exits with code 9 if it is degraded."""
+    """Show the cluster's health, with one line per node.
+
+    Exits with code 9 if any node is not up, or still holds hints (writes kept for another node).
+    """
     import asyncio
 
     while True:
@@ -298,8 +301,8 @@ def _availability(up: int, r: int, w: int) -> str:
 async def where(key: Key, target: Target, exact: bool = EXACT, as_json: bool = JSON) -> None:
     """Show where KEY is stored: its partition, its owners and their stand-ins.
 
-    With --exact, shows the version that each owner has accepted, and exits with code 9 if any owner
-    is not voting.
+    With --exact, shows the version that each owner has accepted. Exits with code 9 if any owner
+    cannot vote on the exact key, because it is unreachable or is still recovering its data.
     """
     from dynamo_ray.errors import KeyTooLargeError
 

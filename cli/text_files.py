@@ -110,7 +110,11 @@ class Opened:
                 self.file = _buffered(gzip.GzipFile(fileobj=self._packed))
             self.head = self.file.peek(ENOUGH)
         except DAMAGED as error:
-            raise CommandError(Exit.FAILED, f"{self.name} cannot be read: {error}") from error
+            raise CommandError(
+                Exit.FAILED,
+                f"{self.name} cannot be read: {error}; check that it is readable and, if gzipped, "
+                "not corrupt or truncated",
+            ) from error
 
     @property
     def done(self) -> int:
@@ -137,13 +141,7 @@ def _buffered(file: Any) -> io.BufferedReader:
 
 
 class Text:
-    """Reads decoded text from an input file, with a limit on the length of lines.
-
-    - `most`: the maximum line length in characters, derived from the cluster's size limits.
-    - `keeps_bytes`: whether bytes that cannot be decoded are stored unchanged. This is the case for
-      UTF-8 input if the user did not specify an encoding.
-    - `undecodable`: the phrase that describes such bytes in error messages.
-    """
+    """Reads decoded text from an input file, with a limit on the length of lines."""
 
     def __init__(self, opened: Opened, encoding: str | None, bounds: Bounds) -> None:
         check_text(opened)
@@ -159,13 +157,14 @@ class Text:
                 f"{opened.name} has no byte-order mark, so its byte order is unknown; "
                 f"use --encoding {encoding}-le or {encoding}-be"
             )
+        # Whether undecodable bytes are stored unchanged, and how error messages describe them.
         self.keeps_bytes = not encoding and self.encoding.startswith("utf-8")
         self.undecodable = f"bytes that are not valid {self.encoding}"
         if self.keeps_bytes:
             self.undecodable = f"bytes that are not valid UTF-8; {SET_ENCODING}"
         self.opened = opened
         self.line_end = _line_end(opened.head, self.encoding)
-        # JSON needs at most six characters to escape a byte.
+        # The maximum line length in characters. JSON needs at most six characters to escape a byte.
         self.most = 6 * (bounds.key_bytes + bounds.value_bytes) + 64 * 1024
         self.too_long = f"values are limited to {bounds.value_bytes:,} bytes"
         self._row_chars = 0
@@ -181,11 +180,12 @@ class Text:
         return self._checked(self._file.readline(self.most), self.most)
 
     def rest_of(self, line: str) -> str:
-        """Read and return the rest of a `line` that was truncated, or "" if it was complete.
+        """Consume the rest of an overlong line, of which `line` is the part already read.
 
-        To save memory, each word in the result is replaced by "x". Quotes are kept, so that the
-        caller can still find the end of a CSV row.
+        Returns that rest in shortened form, or "" if `line` was already complete.
         """
+        # Replace each word by "x" to save memory. Quotes are kept, so that the caller can still
+        # find the end of a CSV row.
         rest = [line]
         while len(line) >= self.most and rest[-1] and not rest[-1].endswith(self.line_end):
             part = self._checked(self._file.readline(BUFFER_BYTES), BUFFER_BYTES)
@@ -196,10 +196,6 @@ class Text:
         return self._checked(self._file.read(count), count)
 
     def _checked(self, text: str, requested: int) -> str:
-        """Count `text` towards the current row's length, and strip a trailing DOS EOF marker (^Z).
-
-        Raises EndlessRowError if the row has become too long.
-        """
         self._row_chars += max(len(text), 64)  # also limit the number of short lines
         if self._row_chars > 16 * self.most:
             raise EndlessRowError(
@@ -213,7 +209,7 @@ class Text:
 
 
 def nothing_in(name: str) -> CommandError:
-    return UsageError(f"{name} is empty: there is nothing to load")
+    return UsageError(f"{name} is empty: there is nothing to load; check the step that produced it")
 
 
 def check_text(opened: Opened) -> None:

@@ -41,7 +41,11 @@ class Traces:
         return {"traces": traces}
 
     def report(self, sentence: str, key: str, fields: dict[str, Any], as_json: bool) -> None:
-        """Print the result of a write: `fields` and the traces as JSON, or else `sentence`."""
+        """Print the result of a write to `key`.
+
+        With `as_json`, prints a JSON object with the key, `fields` and the collected traces.
+        Otherwise prints the message `sentence` on stderr.
+        """
         if as_json:
             render.show_json({**render.named("key", key_bytes(key)), **fields, **self.as_json()})
         else:

@@ -63,7 +63,11 @@ def _open_in_browser(link: str) -> bool:
 async def served(
     stack: AsyncExitStack, opens: Opens, place: tuple[str, int] | None = None, token: str = ""
 ) -> Service:
-    """Start the web server of the monitoring page, which runs until `stack` is closed."""
+    """Start the web server of the monitoring page. The server runs until `stack` is closed.
+
+    `opens` connects to the cluster. `place` is the (host, port) to listen on, by default a free
+    port on localhost.
+    """
     from dynamo_ray.errors import BadRequestError
     from dynamo_ray.watch.site import serving
 

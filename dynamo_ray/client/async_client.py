@@ -78,7 +78,7 @@ class AsyncClient:
         self._get_options = self._put_options = BatchOptions(self._shared.traffic.usual_s)
 
     def share(self) -> AsyncClient:
-        """Share connections with this event loop's other clients of the cluster. Return self."""
+        """Reuse the connections of this event loop's other clients of the cluster. Return self."""
         self._shared = joined(self._shared)
         return self
 
@@ -198,9 +198,10 @@ class AsyncClient:
     async def begin_update(
         self, key: Key, change: Any, ttl_s: float | None, budget: TimeBudget
     ) -> tuple[UpdateTurn, Found]:
-        """Start an `update`: lock the key against other local updates, then read it.
+        """Do the first half of an `update`: lock the key within this process, and read it.
 
-        Returns (lock, result of the read). The caller must release the lock.
+        Returns (lock, result of the read). The caller must release the lock. `change` and `ttl_s`
+        are only validated here.
         """
         check_change(change, "found.context")
         ttl_ms_of(ttl_s)
@@ -223,7 +224,7 @@ class AsyncClient:
         budget: TimeBudget,
         ttl_s: float | None = None,
     ) -> Written:
-        """Do the write of an `update`: store `changed` with the context of the read `found`.
+        """Do the second half of an `update`: replace the values read (`found`) with `changed`.
 
         If `changed` is None, the key is deleted. A write that times out is retried with the same
         put id.

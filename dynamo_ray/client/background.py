@@ -204,10 +204,9 @@ def enter(user: User) -> Background:
 
 
 def is_over() -> bool:
-    """Return whether the program is exiting, so that the background loop is no longer usable.
-
-    Always False in a daemon thread, whose calls must block instead of running in a temporary loop.
-    """
+    """Return whether the program is exiting, so that a call must run in a temporary event loop."""
+    # The background loop is unusable during exit. Daemon threads get False, because their calls
+    # must block instead.
     return _here.is_ending and not threading.current_thread().daemon
 
 
@@ -221,10 +220,8 @@ def run_alone(work: Coroutine[Any, Any, Any]) -> Any:
 
 
 def closed(text: str) -> ClosedError:
-    """Return a ClosedError with the message `text`.
-
-    If the program is exiting and the caller is a daemon thread, this blocks forever instead.
-    """
+    """Return a ClosedError with the message `text`."""
+    # While the program exits, a daemon thread blocks forever here instead.
     if _here.is_ending and threading.current_thread().daemon:
         _block_forever()
     return ClosedError(text)

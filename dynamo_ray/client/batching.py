@@ -40,10 +40,10 @@ class BatchSender(Protocol):
         """True while the fast path (single_requests.py) has an operation in flight."""
 
     def room_for(self, columns: Columns, on_room: Callable[[], None]) -> tuple[int, int]:
-        """Return how many of the queued operations in `columns` can be sent now, and their size.
+        """Return (count, estimated bytes) of the queued operations that can be sent now.
 
-        The size is an estimate in bytes, for the congestion window. If none can be sent, `on_room`
-        is called later, when the window has capacity.
+        `columns` holds the queued operations. If flow control allows none to be sent, the count is
+        0, and `on_room` is called later, when there is capacity.
         """
 
     def send(
@@ -55,7 +55,11 @@ class BatchSender(Protocol):
         awaits: Awaits,
         weight: int,
     ) -> None:
-        """Send the operations in `columns` as one request, and pass the reply to `on_answer`."""
+        """Send a batch of operations (`columns`) as one request; pass the reply to `on_answer`.
+
+        `since` is when they were submitted, and `weight` is their estimated size in bytes.
+        `awaits(i)` returns whether the caller of operation i is still waiting.
+        """
 
     def hold(self, rows: Rows) -> None: ...
 
@@ -65,7 +69,7 @@ class BatchSender(Protocol):
         """Return the error reply for operations that timed out in the queue, without being sent."""
 
     def left_s(self, since: float, timeout_s: float) -> float:
-        """Return the seconds that an operation submitted at `since` has left if it is sent now."""
+        """Return the remaining time-out, in seconds, of an operation submitted at time `since`."""
 
     def ends_at(self, since: float, timeout_s: float) -> float:
         """Return the time at which an operation submitted at `since` times out in the queue."""

@@ -60,8 +60,13 @@ class _InnerClient:
             async with asyncio.timeout(limit_s):
                 client = await runtime.shielded(self._opening)
         except TimeoutError:
+            after = "" if limit_s is None else f" after {limit_s:g} s"
             raise OperationTimeoutError(
-                0, 0, False, "timed out connecting to the cluster"
+                0,
+                0,
+                False,
+                f"the client timed out connecting to its cluster{after} (check with `dynamo-ray "
+                "status` that the cluster is running, or pass a longer timeout_s)",
             ) from None
         return await operation(client)
 

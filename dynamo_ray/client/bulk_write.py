@@ -31,7 +31,7 @@ REFUSALS_KEPT = 1000
 
 
 class Item(NamedTuple):
-    """A key and value to write. If `beside` is True, the value is added as a sibling."""
+    """A key and value for a bulk write. With `beside`, the value is added as a sibling."""
 
     key: bytes
     value: bytes
@@ -109,7 +109,7 @@ async def write_all(
     manner: WriteOptions,
     on_progress: Callable[[Tally], None],
 ) -> Tally:
-    """Write all items and return the totals. Failed items are recorded there, not raised."""
+    """Write all items, and return a Tally. Failed items are counted in it, and do not raise."""
     return await _BulkWrite(client, manner, on_progress).run(items)
 
 
@@ -221,7 +221,8 @@ class _BulkWrite:
         self._in_flight[request] = self._before_batch
 
     async def _settle(self, most: int) -> None:
-        """Wait until at most `most` requests are in flight. If `most` is 0, also await retries."""
+        """Wait until at most `most` write requests are in flight."""
+        # With `most` == 0, also wait for the retries that run in separate tasks.
         while len(self._in_flight) > most or (most == 0 and self._retries):
             every = {*self._in_flight, *self._retries}
             done, _ = await asyncio.wait(every, return_when=asyncio.FIRST_COMPLETED)
@@ -290,7 +291,7 @@ class _BulkWrite:
         return not is_load and len(self._retries) < RETRIES_AT_ONCE
 
     def _fail(self, key: bytes, error: DynamoError, before: int) -> None:
-        """Record that the write of `key` failed. `before` input items precede the key's batch."""
+        # `before` is the number of input items that precede the key's batch.
         self._tally.fail(key, error)
         if _is_temporary(error):
             self._tally.left += 1
@@ -299,10 +300,7 @@ class _BulkWrite:
     def _on_nothing_written(
         self, failures: dict[bytes, DynamoError], before: int, since: float
     ) -> None:
-        """Report to the progress callback that all writes are failing, and with which error.
-
-        Raises _StuckError if they have been failing for more than RETRY_FOR_S seconds.
-        """
+        """Report that all writes are failing. Raise _StuckError if that has lasted RETRY_FOR_S."""
         key, error = max(
             failures.items(), key=lambda one: (_is_full(one[1]), _is_temporary(one[1]))
         )

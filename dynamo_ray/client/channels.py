@@ -120,7 +120,7 @@ class Channels:
         return channel in self._unhealthy
 
     def ask_last(self, channel: Channel, until: IsAlive) -> None:
-        """Mark a coordinator as unhealthy, so that it is tried last, until `until()` is True."""
+        """Make requests try this coordinator last, until the callback `until` returns True."""
         self._unhealthy[channel] = until
 
     def close(self) -> None:

@@ -177,9 +177,10 @@ class AsyncExactKeys:
     async def begin_update(
         self, key: Key, change: Any, ttl_s: float | None, budget: TimeBudget
     ) -> tuple[UpdateTurn, ExactFound]:
-        """Start an `update`: lock the key against other local updates, then read it.
+        """Do the first half of an `update`: lock the key within this process, and read it.
 
-        Returns (lock, result of the read). The caller must release the lock.
+        Returns (lock, result of the read). The caller must release the lock. `change` and `ttl_s`
+        are only validated here.
         """
         check_change(change, "found.version")
         ttl_ms_of(ttl_s)
@@ -201,11 +202,11 @@ class AsyncExactKeys:
         ttl_s: float | None,
         budget: TimeBudget,
     ) -> ExactWritten | ExactFound:
-        """Attempt the write of an `update`: store `changed` if the key still has `found.version`.
+        """Do the second half of an `update`: store `changed` if the key is still as in `found`.
 
-        Returns an ExactWritten on success. On a conflict, pauses, reads the key again and returns
-        the ExactFound for the next attempt. Raises ConditionFailedError if the attempts or the time
-        are used up.
+        Returns an ExactWritten on success. If another write came first, returns a fresh read of the
+        key, so that the caller can try again. Raises ConditionFailedError instead if `tries`, the
+        number of attempts so far, has reached the limit, or if `budget` has no time left.
         """
         value = None if changed is None else value_bytes(changed)
         kind = Kind.DELETE if value is None else Kind.PUT
@@ -449,7 +450,10 @@ class AsyncExactKeys:
 
 
 def condition_of(if_absent: Any, if_version: Any) -> int | None:
-    """Return the version that a write requires: 0 for an absent key, None for any version."""
+    """Convert `if_absent` and `if_version` to the version that the key must have for a write.
+
+    Returns 0 if the key must not exist, and None if the write is unconditional.
+    """
     is_absent = bool_of("if_absent", if_absent)
     if if_version is ANY:
         return 0 if is_absent else None

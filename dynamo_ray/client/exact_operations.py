@@ -73,7 +73,7 @@ class ExactWrites(OperationKind):
 
     @contextmanager
     def ids(self, count: int) -> Iterator[list[bytes]]:
-        """Yield `count` new operation ids. Their operations count as in flight within the block."""
+        """Yield a list of `count` new operation ids, tracked as in flight until the block exits."""
         ids = self._clock.begin(_wall_ms(), count)
         try:
             yield ids

@@ -1,8 +1,7 @@
 """Build requests for client operations, and convert the replies into results.
 
-The result of a put is its new context. The result of a get is a tuple: the key's encoded state, the
-first bytes of its context, and whether the read was degraded (answered partly by stand-ins). The
-result of a failed operation is a DynamoError.
+The result of a put is its new context, and that of a failed operation is a DynamoError. The result
+of a get is a tuple from which the client builds a `Found`.
 """
 
 from __future__ import annotations
@@ -87,7 +86,7 @@ class OperationKind(ABC):
 
     @abstractmethod
     def weight(self, columns: Columns) -> int:
-        """Estimate the bytes that the cluster must transfer for these rows, for flow control."""
+        """Estimate the network bytes of the batch of operations `columns`, for flow control."""
 
     # ---- single-key operations
 
@@ -270,7 +269,11 @@ class OperationKind(ABC):
             refused = (
                 reply
                 if isinstance(reply, Refused)
-                else Refused(Code.UNKNOWN, "the coordinator sent a reply of an unexpected type")
+                else Refused(
+                    Code.UNKNOWN,
+                    "internal error: the coordinator sent a reply of an unexpected type, "
+                    f"{type(reply).__name__} instead of {self.answer.__name__}",
+                )
             )
             return [self.error_of_request(refused) for _ in range(count)]
         results = self.results(reply)
@@ -475,7 +478,7 @@ class GetOperations(OperationKind):
 
 
 def _spread(reply: Any, places: Sequence[int]) -> Any:
-    """Expand the reply to a read whose duplicate keys were removed before it was sent."""
+    # Duplicate keys were sent only once. Row i of the original read gets result `places[i]`.
     if isinstance(reply, Refused):
         return reply
     failed = {failure.index: failure for failure in reply.failures}

@@ -80,13 +80,13 @@ class Request:
         first: Any = None,
         sent_to: Channel | None = None,
     ) -> None:
-        """Send the request, or take over one that has already been sent.
+        """Send `message` to a coordinator, or take over a request that was already sent once.
 
         To take over a request, pass one of these:
 
         - `first`: the reply to the first attempt, if that has already arrived.
         - `sent_to`: the channel on which the first attempt is still pending. The caller must then
-          forward its outcome to `on_reply` or `on_failure`.
+          forward that attempt's outcome to `on_reply` or `on_failure`.
         """
         self._pool = pool
         self._on_answer = on_answer
@@ -167,7 +167,11 @@ class Request:
         try:
             message = from_fields(kind, fields)
         except BadMessageError as error:
-            message = Refused(Code.UNKNOWN, f"cannot decode the coordinator's reply: {error}")
+            message = Refused(
+                Code.UNKNOWN,
+                f"cannot decode the coordinator's reply: {error} (check that the client and the "
+                "cluster run compatible releases)",
+            )
         self._perform(self._on_message(channel, message, request))
 
     def _on_message(
@@ -186,8 +190,8 @@ class Request:
         if failure is Failure.OVERLOADED:
             refused = Refused(
                 Code.OVERLOADED,
-                "the client's send buffer is full, because it is sending requests faster than the"
-                " coordinator reads them",
+                "the client's send buffer is full, because it is sending requests faster than "
+                "the coordinator reads them; keep fewer requests in flight",
             )
             self._perform(self._attempts.on_reply(refused))
         elif failure is Failure.TOO_LONG:

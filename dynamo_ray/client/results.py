@@ -186,11 +186,9 @@ def value_to_update(found: Found, resolver: Resolver | None) -> bytes | None:
 
 
 def left_ms(found: Found, now_ms: int) -> int:
-    """Return how many ms the value in `found` has left until it expires, at wall time `now_ms`.
-
-    If `now_ms` is before the value was written or after its expiry, this machine's clock must
-    differ from the nodes'. The value's full lifetime is then returned.
-    """
+    """Return how many ms the value in `found` has left until it expires, at wall time `now_ms`."""
+    # If `now_ms` is before the write or after the expiry, this machine's system clock must differ
+    # from the nodes'. Return the value's full lifetime then.
     versions = decode(found._state or EMPTY_CLOCK).versions
     lifetime_ms = max(v.expiry_ms - v.wall_ms for v in versions if v.expiry_ms == found.expiry_ms)
     left = found.expiry_ms - now_ms

@@ -265,7 +265,10 @@ def ttl_ms_of(ttl_s: float | None) -> int:
 
 
 def int_of(what: str, given: Any) -> int:
-    """Convert the argument `given` to an int, or raise WrongTypeError."""
+    """Convert the argument `given` to an int, or raise WrongTypeError.
+
+    `what` begins the error message, for example "limit must be an integer".
+    """
     if not isinstance(given, bool) and hasattr(given, "__index__"):
         try:
             return index(given)
@@ -306,5 +309,8 @@ def by_known_key(name: str, given: Mapping[Key, T] | None, keys: Iterable[Key]) 
 
 def _checked_context(context: bytes | None) -> bytes | None:
     if context is not None and not isinstance(context, bytes):
-        raise WrongTypeError(f"a context must be bytes, not {type(context).__name__}")
+        raise WrongTypeError(
+            f"a context must be bytes, not {type(context).__name__}; pass the `context` attribute "
+            "of an earlier read or write"
+        )
     return context

@@ -57,7 +57,8 @@ class Session:
         """
         self.view = View()
         self._charter: Charter | ValueError = CharterError(
-            "the client has not yet received the cluster's charter (its id and settings)"
+            "the client has not yet received the cluster's charter (its id and settings); try "
+            "again once the client is connected"
         )
         self.settings = UNKNOWN  # replaced by the cluster's settings once the charter is known
         self._charter_json = ""  # as it was received
@@ -93,7 +94,10 @@ class Session:
 
     @property
     def cluster_key(self) -> Hashable:
-        """A hashable value that is equal for two sessions if one can replace the other."""
+        """An identifier of this session's cluster, credentials and kind of transport.
+
+        Clients whose sessions have equal identifiers can share one session.
+        """
         transports = frozenset(type(channel) for channel in self._channels.values())
         return self._cluster_id, self._credentials, transports
 
@@ -122,9 +126,8 @@ class Session:
             if is_late:
                 problems = "; ".join(str(p.problem) for p in self._seed_peers if p.problem)
                 self.close()
-                where = ", ".join(f"{host}:{port}" for host, port in self._seeds)
                 raise ClusterNotFoundError(
-                    f"no cluster answers at {where} ({problems or 'no answer'}); "
+                    f"no cluster answers at {self._seed_addresses()} ({problems or 'no answer'}); "
                     "check the address, and that the cluster is running"
                 )
             await asyncio.sleep(0.02)
@@ -132,16 +135,17 @@ class Session:
             await self._first_coordinator(deadline)
         self._start_refreshing()
 
+    def _seed_addresses(self) -> str:
+        return ", ".join(f"{host}:{port}" for host, port in self._seeds)
+
     def _start_refreshing(self) -> None:
         if self._follows:
             self._refreshing = asyncio.get_running_loop().create_task(self._refresh_often())
 
     def _raise_if_refused(self) -> None:
-        """Raise AuthenticationError if any seed address rejected this client's credentials.
-
-        Call this only after all seeds have failed. One rejection alone proves nothing, because an
-        outdated seed address may now belong to another cluster.
-        """
+        """Raise AuthenticationError if any seed address rejected this client's credentials."""
+        # Call this only after all seeds have failed. One rejection alone proves nothing, because an
+        # outdated seed address may now belong to another cluster.
         for peer in self._seed_peers:
             problem = peer.problem
             if isinstance(problem, RefusedError) and problem.code is not RefusalCode.BUSY:
@@ -192,8 +196,8 @@ class Session:
             if loop.time() > deadline:
                 self.close()
                 raise ClusterNotFoundError(
-                    "the cluster answers, but no coordinator can be reached; check with"
-                    " `dynamo-ray status` that the coordinators are up"
+                    f"the cluster at {self._seed_addresses()} answers, but no coordinator can be "
+                    "reached; check with `dynamo-ray status` that the coordinators are up"
                 )
             await asyncio.sleep(0.005)
             if not len(self._channels):
@@ -256,8 +260,8 @@ class Session:
         """The cluster's charter, as received from a member.
 
         Raises CharterError if it has not been received, or if this release cannot read its format.
-        Reads and writes do not need the charter, and work in both cases.
         """
+        # Reads and writes do not need the charter, so they work even if this raises.
         if isinstance(self._charter, ValueError):
             raise self._charter
         return self._charter

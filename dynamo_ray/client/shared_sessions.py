@@ -37,7 +37,10 @@ class SharedSession:
     async def turn(
         self, turns: UpdateQueue, key: bytes, timeout_s: float, budget: TimeBudget
     ) -> UpdateTurn:
-        """Acquire the lock that serializes the `update` calls of `key` in this process."""
+        """Acquire and return the lock that serializes this process's `update` calls of `key`.
+
+        `turns` holds the per-key locks. The wait counts against `budget`, the update's time limit.
+        """
         budget.begin(self.traffic.whole_s(timeout_s))
         with budget.step(self.traffic.patience_s(timeout_s)) as left_s:
             return await turns.take(key, left_s)
@@ -60,10 +63,12 @@ _sessions: WeakValueDictionary[Hashable, SharedSession] = WeakValueDictionary()
 
 
 def joined(shared: SharedSession) -> SharedSession:
-    """Return this event loop's existing session with the same cluster, or else register `shared`.
+    """Return the session that a newly connected client should use.
 
-    If OpenTelemetry is configured, the returned session records operations as spans.
+    This is the event loop's existing session with the same cluster, if there is one. Otherwise it
+    is the client's own session `shared`, which later clients will then reuse.
     """
+    # If OpenTelemetry is configured, `spanned` makes the session record operations as spans.
     from dynamo_ray.client.spans import spanned  # avoids a circular import
 
     return spanned(_joined(shared))

@@ -64,7 +64,7 @@ class Staleness:
     - `n`, `r`, `w`: the cluster's configured N, R and W.
     - `probes`: how many probes (a test write followed by a read) the result is based on.
     - `left_out`: how many more probes were discarded because an owner did not answer in time.
-    - `reads`: how many reads the coordinators have served in total, or None if they do not count.
+    - `reads`: how many reads the coordinators have served in total, or None if that is unknown.
     - `missed`: how many of those reads missed an earlier write, as a histogram by the age of that
       write. Each dict key is the upper limit of an age bucket, in ms.
     """
@@ -207,7 +207,7 @@ class _Probes:
         self._take({trace.operation: trace for trace in traces})
 
     def _delay_ms(self, turn: int) -> float:
-        """Return the delay between a test put and its get, so that the get overlaps replication."""
+        # Time the test get so that it overlaps the replication of the preceding put.
         if len(self._timings) < AT_ONCE:
             return 0.0
         first_ms, spread_ms, way_ms = (float(median(ms)) for ms in zip(*self._timings, strict=True))
@@ -227,7 +227,6 @@ class _Probes:
 
 
 def _calls_of(trace: Trace | None, ends: Mapping[str, str], first: Trace | None) -> list[ProbeCall]:
-    """Return the timing of each call that the coordinator made to an owner in `trace`."""
     if trace is None or first is None or len(trace.attempts) != 1:
         return []
     steps = [step for step in trace.attempts[0].steps if step.asks in ends]

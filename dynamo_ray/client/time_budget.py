@@ -13,10 +13,11 @@ LEAST_S = 0.4  # minimum time-out of a step, so that it has a chance to succeed
 class TimeBudget:
     """The remaining time of a multi-step call, such as `update`.
 
-    Only the time inside `with budget.step()` blocks is counted. The user's callback runs outside
-    them, so it does not use up the budget. A call without an explicit time-out has no overall
-    limit, and each of its steps gets the default time-out.
+    Only the time inside `with budget.step()` blocks is counted, so the user's callback, which runs
+    between the steps, does not use up the budget.
     """
+
+    # A call without an explicit time-out has no overall limit. Each step gets the default time-out.
 
     def __init__(self, timeout_s: float | None) -> None:
         self.timeout_s = timeout_s
@@ -31,7 +32,10 @@ class TimeBudget:
 
     @contextmanager
     def step(self, usual_s: float | None = None) -> Iterator[float | None]:
-        """Yield the time-out for one step, and deduct the duration of the block from the budget."""
+        """Yield the time-out for one step of the call, and deduct the step's duration afterwards.
+
+        The time-out is the time left in the budget, or `usual_s` if the call has no overall limit.
+        """
         began = runtime.monotonic()
         try:
             yield usual_s if self._left_s is None else max(LEAST_S, self._left_s)

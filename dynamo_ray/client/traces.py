@@ -26,9 +26,9 @@ class Step:
     """One message that a coordinator sent to a storage node in a traced request, and its outcome.
 
     - `asks`: the message type: "mint", "merge", "fetch", "repair", or "operate" for exact keys.
-    - `said`: the outcome. On success, it is "minted", "merged", "fetched", "exactdone", or "sent"
-      for a repair, which gets no reply. On failure, it is "refused", "lost" (the connection broke),
-      "unreached" or "silent" (no reply before the trace ended).
+    - `said`: the outcome. Success is "minted", "merged", "fetched", "exactdone" (exact keys) or
+      "sent" (repairs get no reply). Failure is "refused", "lost" (the connection broke),
+      "unreached" (the message was not delivered) or "silent" (no reply before the trace ended).
     - `hint_for`: if the node stored a write as a stand-in, the owner for which it keeps the copy.
     - `stands_in`: True if the node answered a read as a stand-in.
     - `found`: how many of the requested keys the node has.

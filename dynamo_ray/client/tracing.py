@@ -275,7 +275,7 @@ class _TracedChannel:
         attempts[at] = replace(attempts[at], until_ms=until_ms, said=said, **more)
 
     def _record_steps(self, at: int, said: str, report: dict[str, Any]) -> None:
-        """Record a coordinator's steps, assuming equal network delay in both directions."""
+        # Convert the coordinator's times to the client's, assuming equal delay in both directions.
         one, now_ms = self._record.attempts[at], self._record.now_ms()
         network_ms = max(0.0, now_ms - one.from_ms - report["ended_ms"])
         begun_ms = one.from_ms + network_ms / 2

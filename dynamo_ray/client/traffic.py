@@ -1,9 +1,7 @@
 """Client-side flow control: limit the requests in flight to a cluster, and queue the rest.
 
-An explicit `timeout_s` is a hard deadline that includes the time spent in the queue. The default
-time-out is more lenient: it starts when the operation is sent, and is extended if recent replies
-were slow. With it, an operation can first wait in the queue for up to MOST_WAIT_S seconds, provided
-that the cluster keeps answering other requests.
+If the user passes `timeout_s`, it includes the time spent in the queue. The default time-out starts
+only when the operation is sent.
 """
 
 from __future__ import annotations
@@ -39,10 +37,16 @@ LEAST_RETRY_S = 0.1
 MOST_HELD = 2_000_000_000  # bytes; a million small operations, with their tasks
 NOT_SENT = "not sent: earlier requests from this client are still unanswered"
 
-GONE = Refused(Code.OVERLOADED, "the operation was not retried, because its caller stopped waiting")
+GONE = Refused(
+    Code.OVERLOADED,
+    "the operation was rejected because of overload, and was not retried because its caller had "
+    "stopped waiting",
+)
 
 
 class Traffic:
+    # The default time-out is extended if recent replies were slow. With it, an operation can first
+    # wait in the queue for up to MOST_WAIT_S, as long as the cluster answers other requests.
     def __init__(self, session: Session, loop: asyncio.AbstractEventLoop | None = None) -> None:
         self.session = session
         self.loop = loop or asyncio.get_running_loop()
@@ -75,7 +79,7 @@ class Traffic:
 
     @property
     def retry_after_s(self) -> float:
-        """The suggested pause before a retry: about as long as the last request was queued."""
+        """The retry delay to suggest after overload, based on the last request's queueing time."""
         return max(LEAST_RETRY_S, round(self._waited_s, 1))
 
     def hold(self, size: int) -> None:
@@ -111,7 +115,12 @@ class Traffic:
         on_answer: OnAnswer,
         awaits: Awaits = lambda row: True,
     ) -> None:
-        """Send a request. If some keys are rejected for overload, retry them until the time-out."""
+        """Send the request `message` to a coordinator, and pass the reply to `on_answer`.
+
+        Keys that are rejected because of overload are retried until the time-out. `weight` is the
+        request's estimated size in bytes, and `since` is when it was submitted. `awaits(i)` returns
+        whether the caller is still waiting for key i.
+        """
         _TrackedRequest(self, message, weight, timeout_s, since, on_answer, awaits).send()
 
     def resume(
@@ -128,7 +137,7 @@ class Traffic:
         return request.resume(channel, sent_at)
 
     def on_paces(self, quickest_s: float, slowest_s: float) -> None:
-        """Update the latency estimate with the fastest and slowest recent fast-path replies."""
+        """Update the latency estimate from the shortest and longest recent fast-path latency."""
         self._answered_at = now = self.loop.time()
         for took_s in (quickest_s, slowest_s):
             self._window.on_answer(0, now - took_s, now)
@@ -145,7 +154,11 @@ class Traffic:
         return min(max(since, self._answered_at) + patience_s, since + max(patience_s, MOST_WAIT_S))
 
     def since(self, begun: float, timeout_s: float) -> float:
-        """Return the time from which the time-out of a multi-key call's next request counts."""
+        """Return when the time-out starts for the next request of a multi-key call.
+
+        An explicit time-out starts at `begun`, the start of the call. The default time-out restarts
+        with every reply from the cluster.
+        """
         return max(begun, self._answered_at) if self._is_default(timeout_s) else begun
 
     def patience_s(self, timeout_s: float) -> float:
@@ -153,10 +166,10 @@ class Traffic:
         return max(timeout_s, MOST_WAIT_S) if self._is_default(timeout_s) else timeout_s
 
     def whole_s(self, timeout_s: float) -> float | None:
-        """Return the time limit for all steps of a call such as `update` together.
+        """Return the overall time limit of a multi-step call such as `update`, or None.
 
-        This is `timeout_s` if the user set it. The default time-out applies to each step
-        separately, so the result is then None.
+        If the user set `timeout_s`, that is the limit. If `timeout_s` is the default, there is no
+        overall limit, because the default applies to each step separately.
         """
         return None if self._is_default(timeout_s) else timeout_s
 
@@ -192,7 +205,8 @@ class Traffic:
                 self.on_busy(False)
 
     def _on_busy(self, now: float) -> None:
-        """Handle an overload rejection like a reply, so that queued operations do not time out."""
+        # An overload rejection shows that the cluster is alive. Count it as a reply for up to
+        # LOAD_S, so that queued operations do not time out.
         if self._busy_since is None:
             self._busy_since = now
         if now < self._busy_since + LOAD_S:
@@ -302,7 +316,7 @@ class _TrackedRequest:
         self.send()
 
     def _schedule_retry(self) -> bool:
-        """Schedule a retry if its reply is expected before the deadline. Return True if so."""
+        """Schedule a retry and return True, or return False if it could not finish in time."""
         # A retry that times out would turn a definite rejection into an unknown outcome. Assume
         # that its reply takes as long as the previous one.
         traffic = self._traffic

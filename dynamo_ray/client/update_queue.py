@@ -1,8 +1,7 @@
 """Per-key locks that serialize `update` calls within a process.
 
-Without the locks, concurrent updates of a key would create siblings, which make later updates more
-expensive. No write would be lost, however, so the locks are only an optimization. A lock is
-therefore released after HOLD_S seconds even if the user's callback is still running.
+The locks are only an optimization: without them, concurrent updates of a key would create siblings,
+but no write would be lost. So a lock may safely expire, and does so after HOLD_S seconds.
 """
 
 from __future__ import annotations
@@ -49,18 +48,19 @@ class UpdateTurn:
 
 
 class ThreadTurn:
-    """A context manager that holds the per-key lock of an `update` for a synchronous caller.
+    """A context manager that holds the per-key lock of an `update` for a synchronous caller."""
 
-    The lock is released on exit, even if an exception such as KeyboardInterrupt leaves the block
-    while the lock is still being acquired.
-    """
+    # The lock is released even if KeyboardInterrupt leaves the block while it is being acquired.
 
     def __init__(self) -> None:
         self._turn: UpdateTurn | None = None
         self._is_over = False
 
     async def begin(self, begin: Callable[..., Awaitable[tuple[UpdateTurn, T]]], *args: Any) -> T:
-        """Await `begin(*args)`, which locks and reads a key, and return the result of the read."""
+        """Lock and read a key by awaiting `begin(*args)`, and return the result of the read.
+
+        This object keeps the lock until its `with` block exits.
+        """
         self._turn, found = await begin(*args)
         if self._is_over:
             self._turn.end()
