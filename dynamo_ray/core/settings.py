@@ -144,23 +144,21 @@ class Settings:
 
     def _check_pairs(self) -> None:
         limits, times = self.limits, self.times
-        for low, high, rule in (
-            (times.timeout_s, times.timeout_max_s, "timeout_s must not exceed timeout_max_s"),
-            (2 * times.heartbeat_s, times.suspect_s, "suspect_s must be at least 2 * heartbeat_s"),
-            (limits.key_bytes, 65_535, "key_bytes must not exceed 65535"),
-            (
-                2 * limits.sibling_bytes,
-                limits.frame_bytes,
-                "frame_bytes must be at least 2 * sibling_bytes",
-            ),
-            (
-                2 * limits.value_bytes,
-                limits.frame_bytes,
-                "frame_bytes must be at least 2 * value_bytes",
-            ),
+        if limits.key_bytes > 65_535:
+            raise SettingsError(
+                f"the setting key_bytes is {limits.key_bytes}; it must not exceed 65535"
+            )
+        for name, number, least_name, least in (
+            ("timeout_max_s", times.timeout_max_s, "timeout_s", times.timeout_s),
+            ("suspect_s", times.suspect_s, "2 * heartbeat_s", 2 * times.heartbeat_s),
+            ("frame_bytes", limits.frame_bytes, "2 * sibling_bytes", 2 * limits.sibling_bytes),
+            ("frame_bytes", limits.frame_bytes, "2 * value_bytes", 2 * limits.value_bytes),
         ):
-            if low > high:
-                raise SettingsError(f"invalid cluster settings: {rule}")
+            if number < least:
+                raise SettingsError(
+                    f"the setting {name} is {number}, but must be at least {least_name} = {least};"
+                    " change one of the two settings"
+                )
 
     def to_dict(self) -> dict[str, Any]:
         """Return the settings as a dict of plain values, for JSON and the wire.
@@ -175,7 +173,10 @@ class Settings:
 
 
 def check_names(kind: type[Settings | Limits | Times], what: str, given: Any) -> None:
-    """Raise SettingsError if the mapping `given` has a key that is not a field of `kind`."""
+    """Raise SettingsError if the mapping `given` has a key that is not a field of `kind`.
+
+    `what` names the group of settings in the error message, for example "limits".
+    """
     known = [one.name for one in fields(kind)]
     for name in given if isinstance(given, Mapping) else ():
         if name not in known:
@@ -192,4 +193,7 @@ def settings_from(given: dict[str, Any]) -> Settings:
         limits, times = Limits(**given.pop("limits", {})), Times(**given.pop("times", {}))
         return Settings(**given, limits=limits, times=times)
     except TypeError as error:
-        raise SettingsError(f"a cluster setting has the wrong type: {error}") from error
+        raise SettingsError(
+            f"a cluster setting has the wrong type ({error}); use a string for durability, dicts"
+            " for limits and times, and numbers for all other settings"
+        ) from error

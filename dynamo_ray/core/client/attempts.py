@@ -118,7 +118,7 @@ class Attempts:
         return self._try_next()
 
     def on_silence(self, silent: Any, reachable: Sequence[Any] = ()) -> list[Attempt | Answered]:
-        """Handle a coordinator (`silent`) that has not replied, by trying another one in parallel.
+        """Try another coordinator in parallel, because the coordinator `silent` has not replied.
 
         `reachable` lists the coordinators that the client can reach now, which may include new
         ones.
@@ -137,7 +137,10 @@ class Attempts:
         return self._try_next()
 
     def on_deadline(self) -> list[Attempt | Answered]:
-        """Finish the request because it has timed out. A write may still be applied later."""
+        """Answer a timed-out request with the results received so far, or with a time-out error.
+
+        A write that has no result may still be applied later.
+        """
         if self.answered:
             return []
         if self._retried_rows is not None:
@@ -328,7 +331,7 @@ def narrowed(message: Any, rows: Sequence[int]) -> Any:
 def filled(reply: Any, rows: Sequence[int], part: Any, strict: bool) -> Any:
     """Return `reply` with the results at the indexes `rows` replaced by those of a retry.
 
-    `part` is the reply to that retry. `strict` is True if the request used a strict quorum.
+    `part` is the reply to that retry. `strict` is True if the request did not count stand-ins.
     """
     affected = set(rows)
     failures = [failure for failure in reply.failures if failure.index not in affected]

@@ -45,10 +45,10 @@ class IdClock:
         return min(self._open, default=self._latest_ms)
 
     def learn(self, met_ms: int, wall_ms: int, is_refused: bool = False) -> None:
-        """Adjust the timestamps of future operation ids to `met_ms`, a timestamp from a reply.
+        """Correct the timestamps of future operation ids, using the cluster's timestamp `met_ms`.
 
-        They normally only move forward. They may move back if the cluster refused an id because of
-        its timestamp (`is_refused`). `wall_ms` is the client's current wall time.
+        `wall_ms` is the client's own wall time. The timestamps are set back only if the cluster has
+        refused an id because of its timestamp (`is_refused`).
         """
         if met_ms > self._latest_ms:
             self._ahead_ms = max(self._ahead_ms, met_ms + 1 - wall_ms)

@@ -17,8 +17,8 @@ def refusal(
     """Return the reason to refuse a client's request, or None if the request is accepted.
 
     `is_late` is True if the request has already timed out. `waiting` is the number of unanswered
-    requests at the coordinator. `has_share` is True if the client has less than its fair share of
-    them, which exempts it from the limit on their number.
+    requests at the coordinator. If that has reached `limits.in_flight`, the request is refused,
+    unless its client is using less than its fair share of that limit (`has_share`).
     """
     if is_late:
         return EXPIRED

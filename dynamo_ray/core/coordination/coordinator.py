@@ -85,11 +85,11 @@ class Coordinator(OwnerCalls[Operation]):
     ) -> tuple[list[Out], list[tuple[ToNode, SentCall]]]:
         """Continue a request on the slow path after the fast path has started it.
 
-        `sent` holds the calls to nodes that the fast path has made, which are not sent again.
-        `is_answered` is True if the client already has its answer. Returns the effects to perform
-        and the calls that still await a reply, each as (slow-path call, matching fast-path call).
+        `sent` holds the calls to nodes that the fast path has made. `is_answered` is True if the
+        client already has its answer. Returns (effects to perform, calls that still await a reply).
         """
-        # The state machines replay the request from the start.
+        # The state machines replay the request from the start. A call in `sent` is not sent again,
+        # but is paired with the slow-path call that matches it.
         if not is_answered:
             self._count_answered(request.client, request.weight, not request.is_put, 0.0)
         effects = deque(self._begin_again(request, sent))

@@ -251,9 +251,9 @@ class ExactRequests(OwnerCalls[RowGroup]):
 
 
 def _failure_of_all(message: Any, count: int) -> list[Failure]:
-    """Return a failure for each of `count` operations if the reply is a refusal or malformed.
+    """If an owner's reply is a refusal or malformed, return one failure per operation sent.
 
-    Returns an empty list if `message`, the owner's reply, contains per-operation results.
+    `count` is the number of those operations. Returns [] if `message` is a normal reply.
     """
     if isinstance(message, ExactDone) and len(message.ends) == count:
         return []

@@ -73,7 +73,7 @@ class Fairness:
     def has_share(self, client: Hashable, most: int) -> bool:
         """True if `client` may start another request without exceeding its fair share.
 
-        The share is the coordinator's limit of `most` requests, divided by the active clients.
+        The share is the coordinator's limit of `most` requests, split evenly among active clients.
         """
         clients = len(self._in_progress.keys() | self._queues.keys() | {client})
         queue = self._queues.get(client)

@@ -37,11 +37,13 @@ class MintedKeys:
         self.live: Sequence[int] = range(len(mint.keys))
 
     def on_minted(self, minted: Minted, w: int, doubtful: bool) -> bool:
-        """Record the first reply to a mint. Return True if the minting node needs updated states.
+        """Store the per-key results of `minted`, the first reply to a mint request.
 
-        `w` is the write quorum. `doubtful` is True if a second node may mint the same puts. Each
-        state then gets a mark in its clock for the put, which the minting node's copy may lack.
+        Returns True if the minting node must be sent updated states. `w` is the write quorum, for
+        error reports. `doubtful` is True if a second node may mint the same puts.
         """
+        # A put that may be minted twice gets a mark in its state's clock, which the minting node's
+        # copy may lack.
         states, self._contexts = minted.states, minted.clocks
         if doubtful or self._mint.again:
             dots = _marks(self._mint)

@@ -212,15 +212,18 @@ class OwnerCalls(ABC, Generic[G]):
 
     @abstractmethod
     def _resume(self, group: G, sent: Any) -> None:
-        """Retry the call `sent`, which a node refused for its epoch, after exchanging views."""
+        """Resend a call that a node refused for its epoch, now that views have been exchanged."""
 
     @abstractmethod
     def _on_silent(self, group: G, calls: Sequence[Any]) -> None:
-        """Continue without the replies to these calls, because their nodes are suspected."""
+        """Try other nodes instead of waiting for `calls`, whose nodes are suspected to be down."""
 
     @abstractmethod
     def _on_deadline(self, group: G) -> None:
-        """Finish a group of keys whose deadline has passed."""
+        """Stop waiting for a group of keys that has timed out, and record each key's outcome.
+
+        A key that has no result by then is reported to the client with an error.
+        """
 
     def _effects(self) -> list[Out]:
         """Start queued requests while the nodes have capacity, and return all pending effects."""

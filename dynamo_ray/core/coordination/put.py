@@ -123,9 +123,9 @@ class Put:
         return self._mint_at_next() if is_due else []
 
     def on_split(self, node: bytes) -> bool:
-        """Cancel the unsent mint request for `node`, so that this batch of puts can be split.
+        """Cancel the mint request for `node`, so that the puts can be regrouped by new owners.
 
-        Returns True if the split may go ahead, which requires that no other node is minting.
+        Returns False if they must not be regrouped, because another node is still minting them.
         """
         self._minting.take_back(node)
         return not self._minting.in_progress

@@ -99,9 +99,8 @@ class PutRequest(RowResults):
     ) -> list[Group]:
         """Retry the puts of `group` that the minting node refused, preferably at another node.
 
-        Returns new groups for those puts, and records the results of the others from `outcome`.
-        Returns [] and does nothing if the node refused all puts or none. `slow` nodes are tried
-        last.
+        `outcome` has that node's result for each put, and `slow` holds nodes to try last. Returns
+        new groups for the retried puts, or [] if the node refused all puts or none.
         """
         refused = {f.index for f in outcome.failures if f.code in RETRIED_ELSEWHERE}
         if not 0 < len(refused) < len(group.rows):

@@ -127,9 +127,10 @@ class Acceptor:
         return memory
 
     def take_over(self, partition: int, memory: Memory) -> None:
-        """Refuse ballots below the highest one that an earlier run or owner may have promised.
+        """Treat the ballot `memory.reserved` as promised for every exact key of the partition.
 
-        That ballot is `memory.reserved`, and it applies to all exact keys of the partition.
+        That ballot is an upper limit for the promises that this node made before a restart, or that
+        the slot's previous owner made.
         """
         self._promised[partition] = max(memory.reserved, self._promised.get(partition, NO_BALLOT))
 

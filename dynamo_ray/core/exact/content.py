@@ -172,10 +172,8 @@ def _may_be_forgotten(content: Content, id_: bytes) -> bool:
 
 
 def _settled_ms(done: bytes, id_: bytes) -> int:
-    """Return a timestamp such that a client has finished all operations that it began earlier.
-
-    The client is the one that issued `id_`. `done` holds the key's encoded recent writes.
-    """
+    # The client that issued `id_` has finished all operations that it began before the returned
+    # timestamp. `done` holds the key's encoded recent writes.
     client = id_[CLIENT]
     at = done.rfind(client)
     while at >= 0 and at % ENTRY.size != CLIENT.start:

@@ -75,13 +75,13 @@ class Heirs:
 
     @property
     def needed(self) -> int:
-        """The number of owners that an heir must copy from to include one from every majority."""
+        """How many other owners an heir must copy from, so that they overlap every majority."""
         return self._ring.copies - (self._ring.copies // 2 + 1) + 1
 
     def on_incarnation(self, incarnation: bytes) -> None:
-        """Use the node's incarnation as the unique id of any line (vote history) that it begins.
+        """Enable the recovery of lost votes, now that the node has an incarnation id.
 
-        The recovery of lost votes needs a new line, so it starts only after this call.
+        Each recovery begins a new line (vote history), whose id is taken from `incarnation`.
         """
         self._id = incarnation[-8:]
 
@@ -203,7 +203,7 @@ class Heirs:
         return [Send(node, request)]
 
     def _recover_with_loss(self, partition: int, heir: Heir) -> Record:
-        """Finish an heir's recovery from the surviving registers, although writes may be lost."""
+        """Rebuild lost votes from the registers that survive, accepting that writes may be lost."""
         # Version numbers are raised by LEAP, so that those of lost writes are not reused.
         own = self._acceptor.registers.maps[partition]
         keys = [key for key in own if key != KEY]

@@ -73,10 +73,10 @@ class Memory(NamedTuple):
         return self.held == held_of(slot, generation, line_of(self.lines, copy))
 
     def kept(self, slot: int, generation: int, copy: int) -> Memory:
-        """Return this metadata, updated so that the node may vote in `generation` of its `slot`.
+        """Return a copy of this metadata that lets the node vote in `generation` of its `slot`.
 
-        It is returned unchanged unless the node has all of the slot's earlier votes. `copy` is the
-        slot's index within the partition.
+        If the node lacks any of the slot's earlier votes, the metadata is returned unchanged.
+        `copy` is the slot's index within the partition.
         """
         # The node has them if it had them in the previous generation, or received them in a move.
         line = line_of(self.lines, copy)
@@ -86,7 +86,7 @@ class Memory(NamedTuple):
         return self
 
     def given(self, me: bytes, slots: Mapping[int, Slot]) -> Memory:
-        """Return this metadata, with the votes invalidated if their slot has moved to another node.
+        """Return this metadata, without the right to vote if the node has given its slot away.
 
         `me` is this node's id, and `slots` holds each slot's current owner and generation.
         """

@@ -117,7 +117,7 @@ class Proposer:
 
     @property
     def in_flight(self) -> int:
-        """The number of Paxos rounds in progress. A round that is waiting to retry counts twice."""
+        # A Paxos round that is waiting to retry is in both collections, and so counts twice.
         return len(self._rounds) + len(self._pauses)
 
     def on_operate(
@@ -448,7 +448,7 @@ class Proposer:
 
 
 def _latest(votes: list[KeyVote]) -> tuple[Content, int]:
-    """Return the content with the greatest accepted ballot, and its elapsed lifetime in ms."""
+    """Return the newest content in `votes`, and how many ms of its lifetime (TTL) have passed."""
     latest = max([vote.accepted for vote in votes])
     shown = [vote for vote in votes if vote.accepted == latest]
     # The greatest age is safe, because the value was written before any owner saw it.

@@ -38,7 +38,7 @@ class Request:
         self._left -= 1
 
     def take_reply(self) -> ExactDone | None:
-        """Return the reply if all operations have finished and it was not yet taken, else None."""
+        """Return the reply for the coordinator, or None if it is incomplete or already taken."""
         if self._left or self._is_answered:
             return None
         self._is_answered = True
@@ -84,10 +84,10 @@ class PendingOperation:
         self.request.on_failure(self.row, (code, required, received, text), clock)
 
     def end(self, answer: Result, left_ms: int, forgotten: bytes) -> None:
-        """Finish the operation with the result `answer`.
+        """Record `answer` as the operation's result, for the reply to the client.
 
         `left_ms` is the value's remaining lifetime. `forgotten` is the newest operation id that the
-        key no longer checks for duplicates, which the client's next ids must exceed.
+        key has discarded. The reply tells the client to use later ids than that.
         """
         if self.is_over:
             return

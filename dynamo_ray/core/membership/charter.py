@@ -40,7 +40,11 @@ class Charter:
         for member in self.members:
             if member.name == name:
                 return member
-        raise CharterError(f"the charter of cluster {self.name!r} lists no node named {name!r}")
+        known = ", ".join(member.name for member in self.members)
+        raise CharterError(
+            f"the charter of cluster {self.name!r} lists no node named {name!r}; choose from"
+            f" {known}"
+        )
 
     def to_dict(self) -> dict[str, Any]:
         each = {"nodes_per_machine": self.nodes_per_machine} if self.nodes_per_machine else {}
@@ -68,11 +72,12 @@ def charter_from(given: dict[str, Any]) -> Charter:
 
     Raises CharterError if a field is missing or invalid, or if the format is from a newer release.
     """
+    name = given.get("name", "?") if isinstance(given, dict) else "?"
     try:
         if given["format"] > FORMAT:
             raise CharterError(
-                f"the cluster's charter has format {given['format']}, but this release reads only"
-                f" formats up to {FORMAT}; upgrade dynamo-ray"
+                f"the charter of cluster {name!r} has format {given['format']}, but this release"
+                f" reads only formats up to {FORMAT}; upgrade dynamo-ray"
             )
         members = tuple(
             Member(
@@ -85,5 +90,6 @@ def charter_from(given: dict[str, Any]) -> Charter:
         return Charter(bytes.fromhex(given["cluster_id"]), given["name"], settings, members, each)
     except (KeyError, TypeError, AttributeError) as error:
         raise CharterError(
-            f"the cluster's charter is corrupt: a field is missing or invalid ({error})"
+            f"the charter of cluster {name!r} is corrupt: a field is missing or invalid ({error});"
+            " if the file CLUSTER.json was edited, undo the edit"
         ) from error

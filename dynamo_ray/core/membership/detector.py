@@ -76,7 +76,7 @@ class Detector:
         self._last_tick: float | None = None
 
     def watch(self, nodes: Iterable[bytes], now: float) -> None:
-        """Set the nodes to watch. The timeout of a newly watched node starts at `now`."""
+        """Set the nodes to watch. A newly watched node counts as last heard from at `now`."""
         wanted = set(nodes)
         self.beat_s = beat_s(self._times, len(wanted))
         for node in wanted - self._histories.keys():
@@ -181,7 +181,7 @@ class Detector:
 
 
 def _phi(deviations: float) -> float:
-    """Return −log10 of the normal distribution's upper tail, by a logistic approximation."""
+    # Phi is −log10 of the normal distribution's upper tail, here by a logistic approximation.
     slope = deviations * (1.5976 + 0.070566 * deviations * deviations)
     # log(1 + e^slope), without overflow; the tail is 1 / (1 + e^slope).
     softplus = max(slope, 0.0) + log1p(exp(-abs(slope)))

@@ -106,7 +106,10 @@ def nodes_here(cores: int, copies: int, each: int | str) -> int:
 
 
 def partitions_for(nodes: int, least: int) -> int:
-    """Return the number of partitions for a new cluster of `nodes` nodes, at least `least`."""
+    """Return the number of partitions for a new cluster of `nodes` nodes.
+
+    That is the smallest power of two that gives 8 partitions per node, or `least` if that is more.
+    """
     return max(least, 1 << (nodes * PARTITIONS_A_NODE - 1).bit_length())
 
 

@@ -176,12 +176,13 @@ def _record(row: Iterable[Any]) -> MemberRecord:
     incarnation, revision, member, role, name, host, port, zone, weight, machine = row
     if role not in (NODE_ROLE, COORDINATOR_ROLE) or not 0 < port < 65_536:
         raise ValueError(
-            f"invalid view: member {name!r} has role {role!r} and port {port!r}; expected the role"
-            " 'node' or 'coordinator' and a port from 1 to 65535"
+            f"internal error: a membership view gives member {name!r} the role {role!r} and port"
+            f" {port!r}; expected the role 'node' or 'coordinator' and a port from 1 to 65535"
         )
     if not isinstance(weight, float | int) or not (isfinite(weight) and weight >= 0):
         raise ValueError(
-            f"invalid view: member {name!r} has weight {weight!r}; expected a finite number >= 0"
+            f"internal error: a membership view gives member {name!r} the weight {weight!r};"
+            " expected a finite number >= 0"
         )
     return MemberRecord(
         _bytes(incarnation),
@@ -200,19 +201,24 @@ def _record(row: Iterable[Any]) -> MemberRecord:
 def _number(raw: Any) -> int:
     if type(raw) is not int or raw < 0:
         raise ValueError(
-            "invalid view: a slot number, generation or revision must be a non-negative integer,"
-            f" got {raw!r}"
+            f"internal error: a membership view has {raw!r} as a slot number, generation or"
+            " revision; expected an integer >= 0"
         )
     return raw
 
 
 def _bytes(raw: Any) -> bytes:
     if not isinstance(raw, bytes):
-        raise ValueError(f"invalid view: an id or timestamp must be of type bytes, got {raw!r}")
+        raise ValueError(
+            f"internal error: a membership view has {raw!r} as an id or timestamp; expected bytes"
+        )
     return raw
 
 
 def _id(raw: Any) -> bytes:
     if len(_bytes(raw)) != ID_BYTES:
-        raise ValueError(f"invalid view: a node id must be {ID_BYTES} bytes long, got {len(raw)}")
+        raise ValueError(
+            f"internal error: a membership view has a node id of {len(raw)} bytes; expected"
+            f" {ID_BYTES}"
+        )
     return bytes(raw)

@@ -35,10 +35,11 @@ class Scaling:
 
 def pool_of(count: int) -> tuple[str, ...]:
     """Return the coordinator names c1 to c<count>. Raises PoolError unless `count` is 1 to 64."""
+    # The command line and clients outside Ray always need at least one coordinator.
     if type(count) is not int or not 1 <= count <= MOST:
         raise PoolError(
-            f"a cluster must have 1 to {MOST} coordinators, not {count} (the command line and"
-            " clients outside Ray always need at least one)"
+            f"a cluster must have 1 to {MOST} coordinators, not {count!r}; choose an integer in"
+            " that range"
         )
     return tuple(f"c{i + 1}" for i in range(count))
 
@@ -82,10 +83,10 @@ def last_word_on(name: str, view: View) -> MemberRecord | None:
 def contradiction(
     record: MemberRecord, word: MemberRecord, wall_ms: int, chance: bytes
 ) -> MemberRecord:
-    """Return a copy of a coordinator's `record` that is newer than the record `word`.
+    """Return a newer copy of `record`, with which a coordinator announces that it is running.
 
-    `word` announces that an earlier coordinator of the same name has left. The copy gets a new
-    incarnation id, made from the time `wall_ms` and the random bytes `chance`.
+    The copy overrides `word`, a record which says that a coordinator of this name has left. Its new
+    incarnation id is made from the time `wall_ms` and the random bytes `chance`.
     """
     return replace(record, incarnation=_later(word.incarnation, wall_ms, chance))
 

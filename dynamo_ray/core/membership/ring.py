@@ -74,10 +74,14 @@ class Member:
 
     def __post_init__(self) -> None:
         if len(self.node) != NODE_ID_BYTES:
-            raise ValueError(f"a node id must be {NODE_ID_BYTES} bytes long, got {len(self.node)}")
+            raise ValueError(
+                f"the id of node {self.name} must be {NODE_ID_BYTES} bytes long, got"
+                f" {len(self.node)}; if the file CLUSTER.json was edited, undo the edit"
+            )
         if not (isfinite(self.weight) and self.weight >= 0):
             raise ValueError(
-                f"a weight must be finite and not negative, got {self.weight} for node {self.name}"
+                f"a weight must be finite and not negative, but node {self.name} has {self.weight};"
+                " use a number such as 1, the default"
             )
 
     @property
@@ -107,24 +111,33 @@ class Ring:
     def __post_init__(self) -> None:
         if self.partitions < 1 or self.copies < 1:
             raise ValueError(
-                f"a ring needs at least 1 partition and 1 copy, got {self.partitions} partitions"
-                f" and {self.copies} copies"
+                "internal error: a ring needs at least 1 partition and 1 copy, got"
+                f" {self.partitions} partitions and {self.copies} copies"
             )
         in_order = tuple(sorted(self.members, key=lambda member: member.node))
         object.__setattr__(self, "members", in_order)
         if len({member.node for member in in_order}) != len(in_order):
-            raise ValueError("invalid ring: two members have the same node id")
+            names = ", ".join(member.name for member in in_order)
+            raise ValueError(
+                f"internal error: two of the ring's nodes ({names}) have the same node id"
+            )
         if len(self.slots) != self.partitions * self.copies:
             due = self.partitions * self.copies
             raise ValueError(
-                f"invalid ring: expected {due} slot owners, got {len(self.slots)} (the ring has"
-                f" {self.partitions} partitions with {self.copies} copies each)"
+                f"internal error: a ring of {self.partitions} partitions with {self.copies} copies"
+                f" each has the wrong size: expected {due} slot owners, got {len(self.slots)}"
             )
         if strangers := set(self.slots).difference(member.node for member in in_order):
-            raise ValueError(f"invalid ring: {len(strangers)} slot owners are not ring members")
+            ids = ", ".join(sorted(node.hex() for node in strangers))
+            raise ValueError(
+                f"internal error: the ring assigns slots to nodes that it does not contain: {ids}"
+            )
         for partition, owners in enumerate(self._owners):
             if len(set(owners)) != self.copies:
-                raise ValueError(f"invalid ring: partition {partition} has the same owner twice")
+                raise ValueError(
+                    f"internal error: in the ring, partition {partition} has the same owner twice;"
+                    f" its {self.copies} owners must be different nodes"
+                )
 
     def __hash__(self) -> int:
         return hash(self.epoch)
@@ -159,7 +172,7 @@ class Ring:
 
     @cached_property
     def preferences(self) -> tuple[tuple[NodeId, ...], ...]:
-        """The distinct preference lists. A partition's list is at index `route_key(partition)`."""
+        """The ring's preference lists, without duplicates, indexed by `route_key(partition)`."""
         # The other nodes follow clockwise by id from the first owner, interleaved by zone and
         # machine. This order depends only on the owners and the members, so moves in other
         # partitions do not change it, and the partitions of a failed node get different stand-ins.

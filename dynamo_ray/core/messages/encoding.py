@@ -235,7 +235,8 @@ def _with_failures(message: Any) -> Any:
         return replace(message, failures=tuple(failures))
     except TypeError as error:
         raise BadMessageError(
-            "malformed reply from a member: its list of failed keys cannot be decoded"
+            f"internal error: the list of failed keys in a member's {type(message).__name__} reply"
+            " cannot be decoded"
         ) from error
 
 
@@ -247,105 +248,127 @@ def _check_client(message: ClientPut | ClientGet | ClientExact | ClientRange) ->
         _check_exact(message)
         return
     if isinstance(message, ClientGet):
-        columns: tuple[tuple[Any, Any], ...] = ((message.keys, _BYTES),)
+        columns: tuple[tuple[str, Any], ...] = (("keys", _BYTES),)
     else:
         columns = (
-            (message.keys, _BYTES),
-            (message.values, _BYTES_OR_NONE),
-            (message.contexts, _BYTES_OR_NONE),
-            (message.put_ids, _BYTES),
-            (message.ttls_ms, _INTS),
+            ("keys", _BYTES),
+            ("values", _BYTES_OR_NONE),
+            ("contexts", _BYTES_OR_NONE),
+            ("put_ids", _BYTES),
+            ("ttls_ms", _INTS),
         )
-    _check_columns(columns)
+    _check_columns(message, columns)
     if not are_valid(message.options):
         raise BadMessageError(
-            "invalid request options: the quorum (r or w) must be an integer from 0 to 2^31 - 1,"
-            " and `strict` and `again` must be booleans"
+            "the request has invalid options; pass an integer from 0 to 2^31 - 1 as the quorum"
+            " (r or w), and booleans as `strict` and `again`"
         )
     if isinstance(message, ClientPut):
         _check_put(message)
 
 
-def _check_columns(columns: tuple[tuple[Any, Any], ...]) -> None:
-    first = columns[0][0]
-    count = len(first) if isinstance(first, list | tuple) else -1
-    for column, types in columns:
+def _check_columns(message: Any, columns: tuple[tuple[str, Any], ...]) -> None:
+    count = len(message.keys) if isinstance(message.keys, list | tuple) else -1
+    for name, types in columns:
+        column = getattr(message, name)
         if not isinstance(column, list | tuple) or len(column) != count:
             raise BadMessageError(
-                "malformed request: the keys and their arguments must be lists of equal length"
+                f"the request's field `{name}` is not a list with one entry per key; fix the client"
+                " that sent it"
             )
         if not types.issuperset(map(type, column)):
             names = " or ".join(sorted(one.__name__ for one in types))
             raise BadMessageError(
-                f"malformed request: a key or one of its arguments is not of type {names}"
+                f"the request's list `{name}` has an entry that is not of type {names}; fix the"
+                " client that sent it"
             )
 
 
 def _check_exact(message: ClientExact) -> None:
     _check_columns(
+        message,
         (
-            (message.keys, _BYTES),
-            (message.kinds, _INTS),
-            (message.values, _BYTES_OR_NONE),
-            (message.conditions, _INTS_OR_NONE),
-            (message.ttls_ms, _INTS),
-            (message.ids, _BYTES),
-        )
+            ("keys", _BYTES),
+            ("kinds", _INTS),
+            ("values", _BYTES_OR_NONE),
+            ("conditions", _INTS_OR_NONE),
+            ("ttls_ms", _INTS),
+            ("ids", _BYTES),
+        ),
     )
     if type(message.settled_ms) is not int or not 0 <= message.settled_ms < 2**63:
         raise BadMessageError(
-            "malformed request: the field `settled_ms` must be an integer from 0 to 2^63 - 1"
+            "the field `settled_ms` of a request for exact keys is not an integer from 0 to"
+            " 2^63 - 1; fix the client that sent it"
         )
     if type(message.again) is not bool:
-        raise BadMessageError("malformed request: the field `again` must be a boolean")
+        raise BadMessageError(
+            "the field `again` of a request for exact keys is not a boolean; fix the client that"
+            " sent it"
+        )
     if not message.keys:
         return
     if not _EXACT_KINDS.issuperset(message.kinds):
         raise BadMessageError(
-            "an operation on an exact key must be a get, put, delete, add or restore"
+            "a request for exact keys has the unknown operation code"
+            f" {min(set(message.kinds) - _EXACT_KINDS)}; use 0 (get), 1 (put), 2 (delete), 3 (add)"
+            " or 4 (restore)"
         )
     ttls_ms = set(message.ttls_ms) - {KEPT_MS}
     if ttls_ms and (min(ttls_ms) < 0 or max(ttls_ms) > TTL_MAX_MS):
-        raise BadMessageError("a value's lifetime (TTL) must be from 0 to 100 years")
+        raise BadMessageError(
+            "the lifetime (TTL) of an exact key is out of range; pass one of up to 100 years, or 0"
+            " for no expiry"
+        )
     if any(version is not None and not 0 <= version < 2**63 for version in message.conditions):
         raise BadMessageError(
-            "the expected version of an exact key must be an integer from 0 to 2^63 - 1"
+            "the expected version of an exact key is out of range; pass a version number from 0 to"
+            " 2^63 - 1, where 0 means that the key must be absent"
         )
     conditions = zip(message.kinds, message.conditions, strict=True)
     if any(kind == Kind.RESTORE and not version for kind, version in conditions):
         raise BadMessageError(
-            "a request to restore an exact key must include the key's backed-up version"
+            "a request to restore an exact key lacks the version number that the key has in the"
+            " backup; fix the client that sent it"
         )
     for kind, value, id_ in zip(message.kinds, message.values, message.ids, strict=True):
         if len(id_) != (0 if kind == Kind.GET else PUT_ID_BYTES):
             raise BadMessageError(
-                f"malformed request for an exact key: the operation id must be {PUT_ID_BYTES} bytes"
-                " long for a write, and empty for a get"
+                f"a request for an exact key has an operation id of {len(id_)} bytes; send"
+                f" {PUT_ID_BYTES} bytes with a write, and an empty id with a get"
             )
         if (value is None) != (kind in (Kind.GET, Kind.DELETE)):
+            problem = "lacks a value" if value is None else "has a value"
             raise BadMessageError(
-                "malformed request for an exact key: a put, add or restore must have a value,"
-                " and a get or delete must not"
+                f"a request to {Kind(kind).name.lower()} an exact key {problem}; send a value with"
+                " a put, add or restore, and none with a get or delete"
             )
         if kind == Kind.ADD and not is_number(value or b""):
             raise BadMessageError(
-                f"the amount to add to an exact key must be an integer of up to {DIGITS} digits"
+                "the amount to add to an exact key is invalid; pass a decimal integer of up to"
+                f" {DIGITS} digits"
             )
 
 
 def _check_range(message: ClientRange) -> None:
     if type(message.prefix) is not bytes or type(message.after) is not bytes:
-        raise BadMessageError("`prefix` and `after` of a request to list keys must be bytes")
+        raise BadMessageError(
+            "cannot list keys: the request's field `prefix` or `after` has the wrong type; pass"
+            " both as bytes"
+        )
     for name, number, least in (
         ("the page size", message.most, 1),
         ("the read quorum r", message.r, 0),
     ):
         if type(number) is not int or not least <= number < 2**31:
             raise BadMessageError(
-                f"cannot list keys: {name} must be an integer from {least} to 2^31 - 1"
+                f"cannot list keys: {name} is invalid; pass an integer from {least} to 2^31 - 1"
             )
     if type(message.exact) is not bool:
-        raise BadMessageError("malformed request to list keys: `exact` must be a boolean")
+        raise BadMessageError(
+            "the field `exact` of a request to list keys is not a boolean; fix the client that"
+            " sent it"
+        )
 
 
 def is_number(text: bytes) -> bool:
@@ -357,6 +380,12 @@ def _check_put(message: ClientPut) -> None:
     if not message.keys:
         return
     if min(message.ttls_ms) < 0 or max(message.ttls_ms) > LONGEST_MS:
-        raise BadMessageError("a value's lifetime (TTL) must be from 0 to 100 years")
+        raise BadMessageError(
+            "the lifetime (TTL) of a put is out of range; pass one of up to 100 years, or 0 for no"
+            " expiry"
+        )
     if {PUT_ID_BYTES} != set(map(len, message.put_ids)):
-        raise BadMessageError(f"a put id must be {PUT_ID_BYTES} bytes long")
+        raise BadMessageError(
+            f"the request has a put id that is not {PUT_ID_BYTES} bytes long; fix the client that"
+            " sent it"
+        )

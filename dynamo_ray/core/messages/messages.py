@@ -141,7 +141,7 @@ class Fetched:
 class Frames:
     """Replies that the fast path has already encoded for the wire.
 
-    `calls` holds the numbers of their requests, so that these can be refused if logging fails.
+    `calls` holds the call numbers of the requests, which are refused instead if logging fails.
     """
 
     frames: bytes
@@ -190,7 +190,7 @@ class ClientGet:
 
 
 def is_too_new(code: int, request: Any) -> bool:
-    """True if the error `code` may mean that a member's release lacks an option of `request`."""
+    """True if a member may have refused `request` with `code` because its release is too old."""
     if code != Code.BAD_REQUEST:
         return False
     if isinstance(request, ClientPut | ClientGet):

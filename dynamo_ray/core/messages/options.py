@@ -13,7 +13,7 @@ class RequestOptions(NamedTuple):
     """The options of a client's read or write.
 
     `quorum` is the number of nodes that must reply, or 0 for the cluster's default. If `strict` is
-    set, stand-ins do not count. `again` flags puts that may already have been applied (since 0.6).
+    set, stand-ins do not count. `again` is set when retrying puts that may have been applied.
     """
 
     quorum: int
@@ -33,7 +33,7 @@ class RequestOptions(NamedTuple):
         return self[:count]
 
     def first(self, count: int) -> RequestOptions:
-        """Return these options with all but the first `count` reset, to suit an earlier release."""
+        """Return a copy with only the first `count` options set, for a member of an old release."""
         known: tuple[Any, ...] = self[:count]
         return RequestOptions(*known)
 

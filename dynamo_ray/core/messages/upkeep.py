@@ -26,8 +26,8 @@ class Confirm:
 class Reap:
     """A request to garbage-collect keys, if their states still have the given digests.
 
-    An entry of `writers` is None to remove the whole key. Otherwise only the key's clock is pruned,
-    and the entry holds the concatenated writer ids to remove from it.
+    If a key's entry in `writers` is None, the whole key is removed. Otherwise the entry holds
+    concatenated writer ids, and only those writers are removed from the key's clock.
     """
 
     KIND: ClassVar[int] = 14
@@ -135,9 +135,10 @@ class Confirmed:
 
 @value
 class Copied:
-    """A page of a partition's sorted keys and states. It is the last if it has under `size` keys.
+    """A page of a partition's sorted keys and their states.
 
-    `complete` is False if the node may lack writes that it acknowledged.
+    A page with fewer than `size` keys is the last. `complete` is False if the node may lack writes
+    that it acknowledged.
     """
 
     KIND: ClassVar[int] = 39

@@ -274,9 +274,9 @@ class Node:
         return Persist(queue.next, changes.partitions, changes.keys, changes.after, ())
 
     def on_logged(self, done: FastResults, record: Persist) -> bytes:
-        """Finish the fast-path batch `done`, whose writes have just been logged as `record`.
+        """Record that the writes of the fast-path batch `done` were appended to the log.
 
-        Return the batch's encoded replies, which may now be sent.
+        `record` is what was appended. Return the batch's encoded replies, which may now be sent.
         """
         self._is_quiet = False
         assert done.changes is not None

@@ -47,7 +47,7 @@ class Space:
 
     @property
     def is_tight(self) -> bool:
-        """Whether the free space per node is at most the size of this node's log plus its data."""
+        """Whether the disk is filling up: less is free per node than this node's log plus data."""
         return self.nodes * (self.log + self.held) >= self.free
 
     @property

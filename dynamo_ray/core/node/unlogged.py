@@ -37,7 +37,10 @@ class Unlogged:
 
     @property
     def due(self) -> int:
-        """The log position that must be fsynced before any write is confirmed as durable."""
+        """The log position of the append that retries the writes of a failed append.
+
+        The node confirms no write as durable until the log is fsynced up to this position.
+        """
         return NEVER if self._missed else self._retry_position
 
     def on_persist(self, record: Persist) -> None:

@@ -101,7 +101,7 @@ class Rebuild:
     ) -> list[Out]:
         """Advance the rebuild of the partitions that are both `doubted` and `owned` by this node.
 
-        If `is_quiet`, the node has had no recent client traffic, and rebuilds several at a time.
+        Several are rebuilt at once only if the node has had no recent client traffic (`is_quiet`).
         """
         self._now, self._unreachable = now, unreachable
         self._at_once = AT_ONCE if is_quiet else BESIDE_CLIENTS

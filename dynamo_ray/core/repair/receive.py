@@ -107,7 +107,7 @@ class Receiver:
     def offered(self, partition: int, token: bytes) -> tuple[int, int] | None:
         """Return the (slot, generation) of the move that is bringing `partition` to this node.
 
-        `token` is the id that this node gave the move when it began. Return None if no move has it.
+        Return None unless that move has the id `token`, which this node chose when the move began.
         """
         session = self._sessions.get(partition)
         if session is None or session.token != token or partition in self._replica.owned:

@@ -65,7 +65,7 @@ class Hints:
                     self.add(owner, key, partition, len(of[key]))
 
     def on_ring(self, ring: Ring, me: bytes, maps: list[dict[bytes, bytes]]) -> None:
-        """Redirect each hint whose target no longer owns the key to the key's owners in `ring`.
+        """Update the hints after a ring change, so that they name the keys' new owners.
 
         `me` is this node's id, and `maps` has its data, as one dict per partition.
         """

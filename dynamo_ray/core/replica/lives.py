@@ -49,12 +49,13 @@ class Lives:
         return self.last[0].to_bytes(LIFE_BYTES, "big")
 
     def watch(self, key: bytes, before: bytes | None, after: bytes) -> None:
-        """Make the next mint for `key` use a new writer id, if a change brought back an old one.
+        """Check a change to `key`, and give the key's next mint a new writer id if necessary.
 
-        `before` and `after` are the key's states before and after the change.
+        That is necessary if the change from the state `before` to `after` brought back a writer id
+        that this node used earlier, because minting with it could repeat a dot.
         """
-        # A merge can bring back a writer id that this node used before it deleted its copy of the
-        # key. The counter may be outdated, so minting with that id could repeat a dot.
+        # The node forgot that writer's counter when it deleted its copy of the key, and the merged
+        # counter may be outdated.
         if not self.prefix or self.prefix not in clock_of(after):
             return
         mine = own_dot(before, self.prefix)

@@ -66,7 +66,7 @@ class RememberedPuts:
     def on_replayed(self, before: bytes, after: bytes | None) -> None:
         """During log replay, remember the put ids of the versions that one log record removed.
 
-        `before` and `after` are the key's states before and after the record. None means deleted.
+        `before` and `after` are the key's old and new state. `after` is None for a deletion.
         """
         gone = replaced(before, after)
         # If `before` comes from a snapshot that is newer than the record, nothing was replaced.

@@ -209,7 +209,7 @@ class Replica:
     def delete(self, partition: int, key: bytes, owners: bytes, changes: Changes) -> None:
         """Delete this node's copy of a key, and add the deletion to `changes` for the log.
 
-        `owners` has the ids of the nodes for which the key had hints, in case of a rollback.
+        `owners` has the node ids in the key's hints, so that a rollback can restore the hints.
         """
         state = self.maps[partition][key]
         changes.add(partition, key, state, None, owners)
@@ -313,10 +313,10 @@ class Replica:
         return bool(self._corrected)
 
     def corrections(self, ring: Ring, unreachable: frozenset[bytes]) -> list[Effect]:
-        """Send the other owners each state in which this node has found an outdated duplicate.
+        """Tell the other owners about outdated duplicate versions that this node has detected.
 
-        A retried put can be minted at two nodes, which gives it two versions. If one was already
-        overwritten when the other arrives, the late one is outdated, and no owner may return it.
+        A retried put can be minted at two nodes, which gives it two versions. Once one of them is
+        overwritten, the other is outdated too. The effects send the affected keys' states.
         """
         # Failed sends are not retried, because anti-entropy repairs these keys as well.
         effects: list[Effect] = []

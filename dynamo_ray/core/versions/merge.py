@@ -58,8 +58,8 @@ def merge_into(
 ) -> tuple[bytes, list[RemovedVersion]]:
     """Merge the states `held` and `other`. Return (merged state, versions removed from `held`).
 
-    `replaced_here` has the ids of puts that were already overwritten in `held`. If such a put was
-    minted twice and `other` has its second version, the result marks the put as overwritten.
+    `replaced_here` has the ids of puts that were already overwritten in `held`. The merged state
+    marks those puts as overwritten, so that reads skip any duplicates of them from `other`.
     """
     if held == other:
         return held, []

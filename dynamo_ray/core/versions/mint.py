@@ -118,8 +118,7 @@ def _merged(state: bytes | None, dot: Dot, context: bytes | None, body: Body) ->
 def context_again(state: bytes | None, dot: Dot, context: bytes | None) -> bytes:
     """Return the context to send to the client for a retried put that was already minted as `dot`.
 
-    The result is the put's own `context` plus `dot`. If the put had no context and its version is
-    the only one in the key's `state`, the result is the clock of that state.
+    `context` is the put's own context, if it had one, and `state` is the key's current state.
     """
     # If the put had no context, the versions that it replaced may no longer be known. Returning
     # only the dot is safe then, because a smaller context can only make the next put replace fewer

@@ -43,7 +43,7 @@ class Pieces(NamedTuple):
 
 
 def table_of(clock: Clock) -> list[bytes]:
-    """Return the sorted writer ids of `clock`. An encoded dot names its writer by an index here."""
+    """Return the sorted writer ids of `clock`. Encoded dots store an index into this list."""
     return sorted({*clock.vector, *(dot.writer for dot in clock.beyond)})
 
 
@@ -52,10 +52,11 @@ def cut(state: bytes) -> Pieces:
 
 
 def by_dot(pieces: Pieces, table: list[bytes]) -> dict[bytes, bytes]:
-    """Return the encoded versions of a state, keyed by their encoded dots.
+    """Return a dict from encoded dot to encoded version, for all versions of one state.
 
-    An encoded version names its writer by an index. In the result, the indexes refer to the list of
-    writer ids `table`, so that the versions of two states can be compared.
+    `pieces` holds that state's clock and encoded versions. Each version stores its writer as an
+    index into a list of writer ids. The result is renumbered to use the list `table`, so that two
+    states can be compared byte by byte if both are given the same `table`.
     """
     own, versions = table_of(pieces.clock), pieces.versions
     if own != table:
@@ -88,11 +89,11 @@ def assemble(clock: Clock, versions: dict[bytes, bytes]) -> bytes:
 
 
 def with_sibling(state: bytes, event: bytes) -> bytes | None:
-    """Insert the only version of the delta `event` into `state`, as a shortcut for a merge.
+    """Return `state` with the version from the delta `event` added as a new sibling.
 
-    Return None if a full merge is needed. The shortcut applies only if the version is new, replaces
-    nothing, and comes from a writer that is already in the state's clock.
+    This is a shortcut for the most common merge. Return None if a full merge is needed.
     """
+    # The version must be new, replace nothing, and come from a writer in the state's clock.
     if not event.startswith(ALONE):
         return None
     if has_marks(state):  # a mark may refer to this put, and only a full merge handles that

@@ -1,7 +1,7 @@
 """Functions that find garbage in a key's state: tombstones, expired values, unused clock entries.
 
 A clock entry is unused if none of its writer's versions is left. All this garbage must be kept as
-long as an older copy of the key could reappear, because it shows that the copy is outdated.
+long as an older copy of the key could reappear, or a merge would bring that copy's values back.
 repair/reap.py decides when it can be removed.
 """
 
@@ -51,10 +51,10 @@ def dead_since_ms(state: State) -> int:
 
 
 def may_leave(state: State, limit_ms: int) -> bool:
-    """Return whether `state` has garbage to collect that is no newer than the time `limit_ms`.
+    """Return whether `state` has garbage that is old enough to collect.
 
-    Either the whole key was deleted or had expired by then, or it has not changed since then and
-    its clock lists writers that have no version left.
+    Garbage is a deleted or expired key, or a clock entry of a writer that has no version left. It
+    is old enough if the key was deleted, expired or last changed by the wall time `limit_ms`.
     """
     if since_ms := dead_since_ms(state):
         return since_ms <= limit_ms

@@ -93,9 +93,8 @@ def replaced_puts(clock: Clock) -> set[bytes]:
 def kept_in_sight(clock: Clock) -> set[bytes]:
     """Return the ids of the puts that reads must return although `clock` marks them as replaced.
 
-    When one version of a twice-minted put is overwritten, the put is marked as replaced, and reads
-    normally skip its other version. These puts are exempt, because skipping them would have left
-    the key without any version.
+    If a put was minted twice and one of its versions was replaced, reads normally hide the other.
+    These puts are exempt, because the key would otherwise have no version left.
     """
     return _puts_with(_SHOWN, clock)
 
@@ -147,8 +146,8 @@ def with_mark(state: bytes, mark: Dot) -> bytes:
 def settled(state: bytes) -> bytes:
     """Return a freshly merged `state` with the marks in its clock cleaned up.
 
-    If all its versions are marked as replaced, they are marked as readable again, so that the key
-    keeps a value. Of the marks whose put has no version left, only the newest `MOST` are kept.
+    Marks record puts that may have been minted twice. The cleanup limits their number, and ensures
+    that they do not hide all of the key's versions from reads.
     """
     before = decode(state)
     held = {version.put_id for version in before.versions}

@@ -125,8 +125,8 @@ def decode(data: bytes) -> State:
         return _decode(data)
     except (struct.error, IndexError) as error:
         raise MalformedStateError(
-            f"a key's encoded state is corrupt: its {len(data)} bytes are truncated or refer to an"
-            " unknown writer"
+            f"a key's state is corrupt: its {len(data)} bytes are truncated or refer to an unknown"
+            " writer; if it came from a node, check the node's files with `dynamo-ray data verify`"
         ) from error
 
 
@@ -136,7 +136,8 @@ def decode_strict(data: bytes) -> State:
     is_compact = compact(state.clock.vector, state.clock.beyond) == state.clock
     if not is_compact or not all(map(_fits, state.versions)) or encode(state) != data:
         raise MalformedStateError(
-            f"a key's encoded state is corrupt: its {len(data)} bytes are not in canonical form"
+            f"a key's state is corrupt: its {len(data)} bytes are not in canonical form; if it came"
+            " from a node, check the node's files with `dynamo-ray data verify`"
         )
     return state
 
@@ -158,7 +159,10 @@ def decode_clock(data: bytes) -> Clock:
     """Decode a clock. Raises MalformedStateError if `data` is invalid or contains versions."""
     state = decode_strict(data)
     if state.versions:
-        raise MalformedStateError("invalid context: expected only a clock, but it has versions too")
+        raise MalformedStateError(
+            "the put's context is invalid: it contains versions, but must contain only a clock;"
+            " read the key again to get a valid context"
+        )
     return state.clock
 
 
@@ -171,13 +175,14 @@ def _decode(data: bytes) -> State:
     form, n_writers, n_beyond, n_versions = HEAD.unpack_from(data)
     if form != FORM:
         raise MalformedStateError(
-            f"a key's encoded state is corrupt: its format byte is {form}, expected {FORM}"
+            f"a key's state is corrupt: its format byte is {form} instead of {FORM}; if it came"
+            " from a node, check the node's files with `dynamo-ray data verify`"
         )
     end_of_clock = HEAD.size + n_writers * WRITER.size + n_beyond * BEYOND.size
     if end_of_clock + n_versions * VERSION.size > len(data):
         raise MalformedStateError(
-            f"a key's encoded state is corrupt: it has {len(data)} bytes, fewer than its header"
-            " requires"
+            f"a key's state is corrupt: it has {len(data)} bytes, fewer than its header requires;"
+            " if it came from a node, check the node's files with `dynamo-ray data verify`"
         )
     at = HEAD.size + n_writers * WRITER.size
     table = list(WRITER.iter_unpack(data[HEAD.size : at]))
@@ -198,8 +203,8 @@ def _versions(
         in_order = not versions or versions[-1].dot < dot
         if len(payload) != length or kind > Kind.PURGED or not clock.covers(dot) or not in_order:
             raise MalformedStateError(
-                f"a key's encoded state is corrupt: version {dot} is truncated, out of order, of"
-                " an unknown kind or not covered by the state's clock"
+                f"a key's state is corrupt: its version {dot} is truncated or invalid; if it came"
+                " from a node, check the node's files with `dynamo-ray data verify`"
             )
         versions.append(Version(dot, kind, wall_ms, expiry_ms, put_id, payload))
     return versions
@@ -227,8 +232,8 @@ def places_of(state: bytes) -> list[int]:
         at = -1
     if at != len(state):
         raise MalformedStateError(
-            "a key's encoded state is corrupt: its length fields do not add up to its size of"
-            f" {len(state)} bytes"
+            f"a key's state is corrupt: its length fields do not add up to its size of {len(state)}"
+            " bytes; if it came from a node, check the node's files with `dynamo-ray data verify`"
         )
     return places
 
