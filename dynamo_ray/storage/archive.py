@@ -181,9 +181,9 @@ def read_backup(folder: Folder, name: str) -> Backup:
 
     Raises StorageError if the manifest is missing or corrupt, or has a newer format.
     """
-    where = f"{folder.name}/{name}"
+    where, path = f"{folder.name}/{name}", f"{name}/{MANIFEST}"
     with _advising_another_backup(where):
-        content = read_sealed(folder, f"{name}/{MANIFEST}")
+        content = read_sealed(folder, path)
     if content.get("kind") != KIND:
         raise ForeignDirectoryError(
             f"{where} is not a dynamo_ray backup: the field 'kind' in its {MANIFEST} is not"
@@ -203,8 +203,8 @@ def read_backup(folder: Folder, name: str) -> Backup:
                 " invalid; use another backup"
             )
         with _advising_another_backup(where):
-            files = seals_in(content["files"], origin.partitions)
-            exact_files = seals_in(content.get("exact_files", {}), origin.partitions)
+            files = seals_in(content["files"], origin.partitions, path)
+            exact_files = seals_in(content.get("exact_files", {}), origin.partitions, path)
         lost = [int(partition) for partition in content.get("exact_lost", [])]
         return Backup(name, origin, counts, files, exact_files, lost)
     except (KeyError, TypeError, ValueError, AttributeError) as error:
@@ -234,7 +234,7 @@ def read_file(folder: Folder, backup: Backup, partition: int) -> Columns:
         except MalformedStateError as error:
             raise DamagedFileError(
                 f"the backup file {path} is damaged: the data stored for key {key!r} cannot be"
-                f" decoded ({error})"
+                f" decoded ({error}); take a new backup if you can"
             ) from error
     return columns
 
@@ -248,7 +248,8 @@ def read_exact_file(folder: Folder, backup: Backup, partition: int) -> list[Exac
         version, left_ms = EXACT_HEAD.unpack(head) if len(head) == EXACT_HEAD.size else (0, 0)
         if not version:
             raise DamagedFileError(
-                f"the backup file {path} is damaged: the exact key {key!r} has no version number"
+                f"the backup file {path} is damaged: the exact key {key!r} has no version number;"
+                " take a new backup if you can"
             )
         rows.append(ExactRow(key, value, version, left_ms))
     return rows
@@ -258,24 +259,28 @@ def _read(folder: Folder, path: str, backup: Backup, partition: int, seal: FileS
     columns = read_sealed_arrow(folder, path, partition, seal)
     if any(columns.hints) or None in columns.states:
         raise DamagedFileError(
-            f"the backup file {path} is damaged: a record in it either lacks its key's state or"
-            " carries a hint, and neither occurs in a valid backup"
+            f"the backup file {path} is damaged: it has a record without data or with a hint,"
+            " which valid backups never contain; take a new backup if you can"
         )
     if not all(a < b for a, b in pairwise(columns.keys)):
         raise DamagedFileError(
-            f"the backup file {path} is damaged: its keys are out of order or repeated"
+            f"the backup file {path} is damaged: its keys are out of order or repeated; take a new"
+            " backup if you can"
         )
     for key in columns.keys:
         if partition_of(key, backup.origin.partitions) != partition:
             raise DamagedFileError(
                 f"the backup file {path} is damaged: it is for partition {partition}, but contains"
-                f" the key {key!r} of another partition"
+                f" the key {key!r} of another partition; take a new backup if you can"
             )
     return columns
 
 
 def verify(folder: Folder, backup: Backup) -> Iterator[tuple[str, FileSeal, str]]:
-    """Check each file of a backup, and yield (path, manifest entry, error message or "")."""
+    """Check each file of a backup, and yield (path, manifest entry, error message) for each.
+
+    The error message is empty if the file is intact.
+    """
     for partition in sorted(backup.files):
         problem = _problem(read_file, folder, backup, partition)
         yield backup.path(partition), backup.files[partition], problem

@@ -144,8 +144,8 @@ def decode_columns(message: bytes) -> Columns:
     size, rows, state_nulls, hint_nulls = fields[1], fields[3], fields[33], fields[35]
     if len(message) != HEAD.size + size:
         raise MalformedBatchError(
-            f"corrupt Arrow record batch: it is {len(message)} bytes long, but its header"
-            f" specifies {HEAD.size + size} bytes"
+            f"a batch of log records is corrupt: it has {len(message)} bytes, but its header"
+            f" specifies {HEAD.size + size}; run `dynamo-ray data verify` to find the damaged file"
         )
     partitions = struct.unpack_from(f"<{rows}I", message, HEAD.size)
     keys = _values(rows, 0, message, fields[9:15])
@@ -161,17 +161,17 @@ def warm_up() -> None:
     pa.array([b""], BINARY)
 
 
-def node_lists(hints: Sequence[bytes | None]) -> list[bytes]:
-    """Return a column of hints with each None replaced by b"".
+def node_lists(hints: Sequence[bytes | None], name: str = "a batch of log records") -> list[bytes]:
+    """Validate a column of hints, and return it with each None replaced by b"".
 
-    Each entry is a concatenation of 8-byte node ids. Raises MalformedBatchError if the length of an
-    entry is not a multiple of 8.
+    Each entry must consist of whole 8-byte node ids. Otherwise, this raises MalformedBatchError, in
+    which `name` says where the column came from.
     """
     lists = [ids or b"" for ids in hints]
     if any(len(ids) % NODE_ID_BYTES for ids in lists):
         raise MalformedBatchError(
-            "corrupt Arrow record batch: the length of a record's hints field is not a multiple of"
-            f" {NODE_ID_BYTES} bytes, the size of one node id"
+            f"{name} is corrupt: a record's hints field does not consist of whole"
+            f" {NODE_ID_BYTES}-byte node ids; check whether another program wrote the file"
         )
     return lists
 
@@ -181,14 +181,15 @@ def _fields(head: bytes) -> tuple[Any, ...]:
     """Validate and unpack a record batch header. Raises MalformedBatchError if it is invalid."""
     if len(head) < HEAD.size:
         raise MalformedBatchError(
-            f"corrupt Arrow record batch: it is only {len(head)} bytes long, but its header alone"
-            f" needs {HEAD.size} bytes"
+            f"a batch of log records is corrupt: it has only {len(head)} bytes, but its header"
+            f" needs {HEAD.size}; run `dynamo-ray data verify` to find the damaged file"
         )
     fields = HEAD.unpack(head)
     counts = [fields[at] for at in (3, 14, 20, 26, 33, 35)]
     if counts[0] < 1 or min(counts) < 0 or max(counts) > COLUMN_BYTES_MAX or head != _head(*counts):
         raise MalformedBatchError(
-            "corrupt Arrow record batch: its header does not match the schema of log records"
+            "a batch of log records is corrupt: its Arrow header does not match the log's schema;"
+            " run `dynamo-ray data verify` to find the damaged file"
         )
     return fields
 
@@ -264,14 +265,16 @@ def _values(rows: int, nulls: int, message: bytes, places: Sequence[int]) -> lis
     reach = END.unpack_from(message, ends_at) + END.unpack_from(message, ends_at + 4 * rows)
     if reach != (0, content):
         raise MalformedBatchError(
-            f"corrupt Arrow record batch: a column's offsets run from {reach[0]} to {reach[1]},"
-            f" but must run from 0 to {content}, the length of the column's data in bytes"
+            f"a batch of log records is corrupt: an Arrow column has {content} bytes of data, but"
+            f" its offsets run from {reach[0]} to {reach[1]}; run `dynamo-ray data verify` to find"
+            " the damaged file"
         )
     if rows < MANY_TO_READ and not bits:
         ends = struct.unpack_from(f"<{rows + 1}i", message, ends_at)
         if list(ends) != sorted(ends):
             raise MalformedBatchError(
-                "corrupt Arrow record batch: the offsets of a column are not in ascending order"
+                "a batch of log records is corrupt: the offsets of an Arrow column are not in"
+                " ascending order; run `dynamo-ray data verify` to find the damaged file"
             )
         at = HEAD.size + places[4]
         return [message[at + start : at + end] for start, end in pairwise(ends)]
@@ -291,12 +294,13 @@ def _values_by_arrow(rows: int, nulls: int, message: bytes, places: Sequence[int
         array.validate(full=True)
     except (pa.ArrowException, ValueError) as error:
         raise MalformedBatchError(
-            f"corrupt Arrow record batch: a column is invalid ({error})"
+            f"a batch of log records is corrupt: an Arrow column is invalid ({error});"
+            " run `dynamo-ray data verify` to find the damaged file"
         ) from error
     if array.null_count != nulls:
         raise MalformedBatchError(
-            f"corrupt Arrow record batch: a column has {array.null_count} nulls, but the header"
-            f" specifies {nulls}"
+            f"a batch of log records is corrupt: an Arrow column has {array.null_count} nulls, but"
+            f" the header says {nulls}; run `dynamo-ray data verify` to find the damaged file"
         )
     values: list[bytes | None] = array.to_pylist()
     return values

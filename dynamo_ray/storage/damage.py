@@ -15,11 +15,11 @@ NOTHING, PARTITIONS, NODE = "nothing", "partitions", "node"
 
 
 class Damage(NamedTuple):
-    """A corrupt or missing byte range of a file. `end` is 0 if the whole file is affected."""
+    """A corrupt or missing part of a file in a data directory, and the data that may be lost."""
 
     path: str
     start: int
-    end: int
+    end: int  # 0 if the whole file is affected
     what: str
     cost: str
     partitions: tuple[int, ...] = ()

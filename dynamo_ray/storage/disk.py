@@ -24,11 +24,11 @@ from typing import Protocol
 
 from dynamo_ray.storage.errors import (
     DirectoryInUseError,
-    MissingFileError,
     ReadFailedError,
     SyncFailedError,
     UnsafePathError,
     WriteFailedError,
+    missing_file,
 )
 
 SAFE_PART = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,127}\Z")
@@ -149,7 +149,7 @@ class RealDisk:
                 _refuse_sparse(end - start, found)
                 return _read_all(fd, start, end)
         except FileNotFoundError as error:
-            raise MissingFileError(f"{self._where(path)} does not exist") from error
+            raise missing_file(self._where(path)) from error
         except OSError as error:
             raise ReadFailedError(self._where(path), _reason(error)) from error
 
@@ -158,7 +158,7 @@ class RealDisk:
             with self._opened(path, os.O_RDONLY) as fd:
                 return os.fstat(fd).st_size
         except FileNotFoundError as error:
-            raise MissingFileError(f"{self._where(path)} does not exist") from error
+            raise missing_file(self._where(path)) from error
         except OSError as error:
             raise ReadFailedError(self._where(path), _reason(error)) from error
 
@@ -273,7 +273,7 @@ class RealDisk:
             with self._opened(path, os.O_RDONLY) as fd:
                 return os.fstat(fd).st_mtime_ns // 1_000_000
         except FileNotFoundError as error:
-            raise MissingFileError(f"{self._where(path)} does not exist") from error
+            raise missing_file(self._where(path)) from error
         except OSError as error:
             raise ReadFailedError(self._where(path), _reason(error)) from error
 
@@ -364,11 +364,11 @@ class RealDisk:
 
 
 def check_path(path: str) -> None:
-    """Raise UnsafePathError if a path could lead out of the directory."""
+    """Raise UnsafePathError unless `path` is relative and has only safe names (no "..")."""
     if not all(map(SAFE_PART.match, path.split("/"))):
         raise UnsafePathError(
-            f"unsafe path {path!r}: it must be relative, and each name in it must consist of 1 to"
-            " 128 ASCII letters, digits, '_', '.' or '-' and must not start with '.' or '-'"
+            f"unsafe path {path!r}; use a relative path whose names consist of 1 to 128 ASCII"
+            " letters, digits, '_', '.' or '-', and do not start with '.' or '-'"
         )
 
 

@@ -20,12 +20,12 @@ JOINED = b"The other nodes may run a release before 0.3; until all are known to 
 
 
 def note_earlier(disk: Disk, is_founder: bool = True) -> None:
-    """Mark the data directory as compatible with releases before 0.3, if that may be needed.
+    """Create the marker file EARLIER if the node may have to work with releases before 0.3.
 
-    It may be needed if such a release last used the directory, or if the directory is empty and the
-    node is not one of the cluster's first nodes (`is_founder` is False). The marker is a file named
-    EARLIER. Call this before opening the store.
+    While the marker exists, the node writes only data that those releases can read. `is_founder`
+    says whether the node is one of the cluster's first nodes. Call this before opening the store.
     """
+    # Either an old release used the directory last, or a new node joins nodes that may run one.
     is_used = disk.exists(identities.PATH)
     if not disk.exists(FOLDER) and (is_used or not is_founder):
         with suppress(WriteFailedError):  # harmless: a full disk accepts no exact keys either
@@ -37,9 +37,9 @@ def is_earlier(disk: Disk) -> bool:
 
 
 def has_joined(disk: Disk) -> bool:
-    """Return whether the node is in compatibility mode because it started with an empty disk.
+    """Return whether the node is new and still assumes that others may run a release before 0.3.
 
-    In that mode, a node writes only data that releases before 0.3 can read.
+    "New" means that the node joined an existing cluster with an empty disk.
     """
     with suppress(StorageError):
         return disk.read(EARLIER) == JOINED

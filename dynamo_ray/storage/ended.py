@@ -43,11 +43,11 @@ def sync_log(disk: Disk) -> dict[str, Any]:
 def note_end(disk: Disk, synced: dict[str, Any], earlier: str = "") -> None:
     """Record on disk that the log of an exited node is fully synced, for its next startup to see.
 
-    `synced` is the end of the log, as returned by `sync_log`. Nothing is recorded if the log or the
-    node's incarnation has changed since then, or if the exited process never replaced its
-    predecessor's incarnation, `earlier` (in hex). The caller must hold the directory's lock.
+    `synced` is the result of `sync_log`. `earlier` is the incarnation id (in hex) of the run before
+    the one that exited. The caller must hold the directory's lock.
     """
-    # A log that still belongs to the earlier incarnation may have been torn before this run.
+    # Record nothing if the log or the incarnation has changed since the sync. Nor if the log still
+    # belongs to the earlier incarnation, because it may have been torn before this run.
     if synced and synced == _end_of(disk) and synced["incarnation"] != earlier:
         write_sealed(disk, ENDED, synced)
 

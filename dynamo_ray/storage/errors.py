@@ -15,6 +15,10 @@ class MissingFileError(StorageError):
     """The requested file does not exist."""
 
 
+def missing_file(path: str) -> MissingFileError:
+    return MissingFileError(f"{path} does not exist; check whether the file was moved or deleted")
+
+
 class ReadFailedError(StorageError):
     def __init__(self, path: str, reason: str, advice: str = "check the disk") -> None:
         super().__init__(f"cannot read {path} ({reason}); {advice}")
@@ -76,7 +80,7 @@ class DirectoryRefusedError(StorageError):
 
 
 class ForeignDirectoryError(DirectoryRefusedError):
-    """The directory belongs to another cluster or to another node."""
+    """A data directory belongs to another cluster or node, or a folder is not a valid backup."""
 
 
 class NewerFormatError(DirectoryRefusedError):

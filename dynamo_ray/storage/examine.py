@@ -115,7 +115,8 @@ def opening_of(identity: Identity, boot_id: str, now_ms: int) -> Opening:
 def examine(disk: Disk, opening: Opening, judge: Judge | None = None) -> Examination:
     """Check every record in a node's data directory without changing it, and return the findings.
 
-    Raises DirectoryRefusedError if a node could not start with this directory.
+    `judge` replaces the default validator of records. Raises DirectoryRefusedError if a node could
+    not start with this directory.
     """
     rehearsal = Rehearsal(disk)
     store = Store.open(rehearsal, opening)

@@ -74,7 +74,11 @@ class Filling:
             self._on_replaced(key, before, after)
 
     def replay(self, replay: Callable[..., Replayed], *where: bytes | int | None) -> Replayed:
-        """Apply consecutive log frames to the in-memory states, using the C function `replay`."""
+        """Apply consecutive log frames to the in-memory states, using the C function `replay`.
+
+        `where` is passed on to that function, and selects the frames. Returns how many frames and
+        records were replayed, and where the replay stopped.
+        """
         changes: list[tuple[bytes, bytes, bytes]] | None = None if self._on_replaced is None else []
         replayed = replay(*where, self.maps, self.hints, self._older, changes)
         if self._on_replaced is not None:
@@ -83,7 +87,10 @@ class Filling:
         return replayed
 
     def take_whole(self, partition: int, columns: Columns) -> bool:
-        """Try to bulk-load an empty partition from snapshot records. Return whether that worked."""
+        """Load a partition's snapshot records in one step, which is faster than `apply`.
+
+        Returns False without loading anything if the records have to be applied one by one.
+        """
         if None in columns.states or any(columns.hints):
             return False
         states = new_map()
@@ -96,7 +103,11 @@ class Filling:
         return not self.hints
 
     def look_at(self, columns: Columns) -> None:
-        """Scan log records that the snapshot already includes, to find overwritten states."""
+        """Report overwritten states from old log records, without changing the in-memory data.
+
+        The snapshot already includes these records. They are read only so that the node can collect
+        the put ids of overwritten versions, and recognise retries of those puts.
+        """
         if self._on_replaced is None:
             return
         for partition, key, record, _ in zip(*columns, strict=True):
@@ -109,7 +120,10 @@ class Filling:
                 self._on_replaced(key, before[1], state)
 
     def leave_covered(self) -> None:
-        """Finish the log replay by reporting the remaining overwritten states."""
+        """Pass each logged state that the snapshot has overwritten to the `on_replaced` callback.
+
+        Call this once, after the whole log has been replayed.
+        """
         for key, (partition, state) in self._older.items():
             current = self.maps[partition].get(key)
             if current != state and self._on_replaced is not None:

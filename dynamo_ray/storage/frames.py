@@ -71,7 +71,10 @@ def segment_header(owner: Owner, number: int, first: int) -> bytes:
 
 
 def first_position(header: bytes, owner: Owner, number: int) -> int | None:
-    """Return the sequence number of a log segment's first frame, read from the segment's header."""
+    """Return the sequence number of a log segment's first frame, read from the segment's header.
+
+    Returns None if the header is corrupt, or is not that of segment `number` of the node `owner`.
+    """
     fields = _parse_header(header)
     if fields is None:
         return None

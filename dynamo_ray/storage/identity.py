@@ -58,7 +58,10 @@ class Identity:
 
 
 def next_incarnation(last: bytes, now_ms: int, random8: bytes) -> bytes:
-    """Return an incarnation id greater than `last`: a 48-bit time in ms, then 8 random bytes."""
+    """Return a new incarnation id that sorts after the previous one, `last`.
+
+    The id is a 48-bit time in ms, followed by the 8 random bytes `random8`.
+    """
     assert len(random8) == RANDOM_BYTES
     last_ms = int.from_bytes(last[:6], "big") if last else -1
     return min(max(last_ms + 1, now_ms), LAST_MS).to_bytes(6, "big") + random8
@@ -79,7 +82,7 @@ def load(disk: Disk) -> Identity | None:
                 f"{disk.name} was written in format {stored}, but this release reads only up to"
                 f" format {FORMAT}; start the node with a newer release of dynamo_ray"
             )
-        identity = _from_json(content)
+        identity = _from_json(content, f"{disk.name}/{PATH}")
         if identity.level > LATEST:
             raise NewerFormatError(
                 f"{disk.name} needs feature level {identity.level}, but this release supports only"
@@ -114,7 +117,7 @@ def _to_json(identity: Identity) -> dict[str, Any]:
     }
 
 
-def _from_json(content: dict[str, Any]) -> Identity:
+def _from_json(content: dict[str, Any], where: str) -> Identity:
     identity = Identity(
         cluster_id=bytes.fromhex(content["cluster_id"]),
         node_id=bytes.fromhex(content["node_id"]),
@@ -130,11 +133,16 @@ def _from_json(content: dict[str, Any]) -> Identity:
     )
     if (expected := _to_json(identity)) != content:
         wrong = [name for name in content if (name, content[name]) not in expected.items()]
-        raise ValueError(f"the {PATH} file has unknown or invalid fields: {wrong}")
+        raise DamagedIdentityError(
+            f"{where} is damaged: it has the unknown or invalid fields {wrong}; move the data"
+            " directory aside and replace the node with `dynamo-ray node replace`"
+        )
     for name, is_valid, allowed in _range_checks(identity):
         if not is_valid:
-            raise ValueError(
-                f"the field {name} in {PATH} is {content[name]!r:.80}, but must be {allowed}"
+            raise DamagedIdentityError(
+                f"{where} is damaged: its field {name!r} is {content[name]!r:.80}, but must be"
+                f" {allowed}; move the data directory aside and replace the node with"
+                " `dynamo-ray node replace`"
             )
     return identity
 

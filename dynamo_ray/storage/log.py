@@ -121,7 +121,7 @@ class Log:
 
     @property
     def written(self) -> int:
-        """The number of log bytes replayed at startup plus the number appended since."""
+        """The log's size at startup plus all bytes appended since. Deletions do not reduce it."""
         return self._written_before + self._size
 
     @property
@@ -184,7 +184,7 @@ class Log:
         return self.position
 
     def has_until(self, through: int) -> bool:
-        """Return whether all frames of the oldest segment have sequence numbers up to `through`."""
+        """Return whether the oldest log segment ends at or before sequence number `through`."""
         last = self.segments[1][1] - 1 if len(self.segments) > 1 else self.position
         return last <= through and self.held > SEGMENT_BYTES
 

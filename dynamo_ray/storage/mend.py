@@ -39,9 +39,8 @@ from dynamo_ray.storage.views import PATH as VIEW
 def mend(disk: Disk, opening: Opening, random8: bytes, judge: Judge | None = None) -> Recovery:
     """Repair a data directory, and return the recovered data and the damage that was found.
 
-    The repair starts a new incarnation, and `random8` is the 8 random bytes for its id. An
-    interrupted repair is safe to run again. Raises DirectoryRefusedError if a node could not start
-    with this directory, and another StorageError if a disk operation fails.
+    `random8` is 8 random bytes for the node's next incarnation id, and `judge` replaces the default
+    validator of records. An interrupted repair is safe to run again. Raises StorageError.
     """
     judge = judge or judge_of(opening.partitions)
     store = Store.open(disk, opening)

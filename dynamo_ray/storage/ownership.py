@@ -37,21 +37,18 @@ LOCK = "LOCK"
 
 @dataclass(frozen=True, slots=True)
 class Opening:
-    """The arguments for opening a node's data directory.
-
-    If `node_id` is None, the id stored in the directory is used, or `fresh_id` if the directory is
-    empty. `first_start` is True if the node has never run. If a node that has run before finds its
-    directory empty, it assumes that its disk was lost, and doubts all partitions.
-    """
+    """The arguments for opening a node's data directory."""
 
     cluster_id: bytes
-    node_id: bytes | None
-    fresh_id: bytes
+    node_id: bytes | None  # None accepts the id that is stored in the directory
+    fresh_id: bytes  # the id to use if `node_id` is None and the directory is empty
     name: str
     partitions: int
     durability: str
     boot_id: str
     now_ms: int
+    # True if the node has never run. A node that has run before and finds its directory empty
+    # assumes that its disk was lost, and doubts all partitions.
     first_start: bool
 
 
@@ -100,8 +97,8 @@ def created(disk: Disk, opening: Opening) -> Identity:
     """
     if segments_on(disk) or generations_on(disk):
         raise DamagedIdentityError(
-            f"{disk.name} holds a log or snapshots but no {identities.PATH};"
-            " move the directory aside and replace the node"
+            f"the data directory {disk.name} holds a log or snapshots but no {identities.PATH}"
+            " file; move the directory aside and replace the node with `dynamo-ray node replace`"
         )
     identity = Identity(
         cluster_id=opening.cluster_id,

@@ -18,6 +18,7 @@ from dynamo_ray.storage.errors import (
     StorageError,
     UnsafePathError,
     WriteFailedError,
+    missing_file,
 )
 
 PROBLEMS = (pa.ArrowException, OSError)
@@ -35,8 +36,7 @@ class RefusedWriteError(WriteFailedError):
 
 
 class NoPlaceError(StorageError):
-    def __init__(self, where: str, reason: str) -> None:
-        super().__init__(f"{where} cannot hold backups: {reason}")
+    """A path or URI cannot be used as a backup location."""
 
 
 def open_place(where: str, *, new: bool = False) -> Folder:
@@ -44,22 +44,26 @@ def open_place(where: str, *, new: bool = False) -> Folder:
     local = where
     if typo := ONE_SLASH.match(where):
         raise NoPlaceError(
-            where, f"a slash is missing after '{typo[1]}:/'; such a URI begins with {typo[1]}://"
+            f"{where} cannot hold backups: it has only one slash after '{typo[1]}:'; add the second"
+            f" slash, because such a URI begins with {typo[1]}://"
         )
     if "://" in where:
         try:
             system, path = fs.FileSystem.from_uri(where)
         except (*PROBLEMS, ValueError) as error:
-            raise NoPlaceError(where, str(error)) from error
+            raise NoPlaceError(f"{where} cannot hold backups: {error}; check the URI") from error
         if not isinstance(system, fs.LocalFileSystem):
             return RemoteFolder(system, path, where)
         local = path
     local = os.path.abspath(os.path.expanduser(local))
     if not os.path.isdir(local):
         if not new:
-            raise MissingFileError(f"{local} does not exist or is not a folder")
+            raise MissingFileError(
+                f"the backup location {local} does not exist or is not a folder; if it is on"
+                " another volume, mount that volume"
+            )
         if os.path.lexists(local):
-            raise NoPlaceError(local, "the path exists but is not a folder; choose another path")
+            raise NoPlaceError(f"{local} cannot hold backups: it is not a folder; choose a folder")
     return RealDisk(local)
 
 
@@ -82,7 +86,7 @@ class RemoteFolder:
         with self._reading(path):
             found = self._system.get_file_info(self._where(path))
         if found.type == fs.FileType.NotFound:
-            raise MissingFileError(f"{self.name}/{path} does not exist")
+            raise missing_file(f"{self.name}/{path}")
         if found.type != fs.FileType.File:
             raise UnsafePathError(f"{self.name}/{path} is not a regular file; remove it")
         return int(found.size)
@@ -141,7 +145,7 @@ class RemoteFolder:
         try:
             yield
         except FileNotFoundError as error:
-            raise MissingFileError(f"{self.name}/{path} does not exist") from error
+            raise missing_file(f"{self.name}/{path}") from error
         except PROBLEMS as error:
             raise ReadFailedError(f"{self.name}/{path}", str(error), ADVICE) from error
 

@@ -140,7 +140,7 @@ class Replay:
         path, seal = file_path(generation.number, partition), generation.files[partition]
         try:
             content = read_sealed_file(self._disk, path, seal)
-            whole = map_in(content, partition, seal.records) if self._judge is None else None
+            whole = map_in(content, partition, seal.records, path) if self._judge is None else None
             if whole is not None and self._filling.take_map(partition, whole):
                 self.found.records += len(whole)
                 return
@@ -322,7 +322,8 @@ class Replay:
     def _replay_fast(
         self, content: bytes, at: int, number: int, stop: int | None
     ) -> tuple[int, int, int]:
-        """Replay log frames in C, from offset `at` up to the first one that needs Python."""
+        # Replays in C up to the first frame that needs Python. The result is (next offset, frames
+        # read, last position read).
         if self._judge is not None or self._native is None:
             return at, 0, 0
         found = self.found

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from dynamo_ray.storage.disk import Disk
-from dynamo_ray.storage.errors import MissingFileError, ReadFailedError, WriteFailedError
+from dynamo_ray.storage.errors import ReadFailedError, WriteFailedError, missing_file
 
 # Only the length of a larger file is kept, because a whole snapshot may not fit in memory.
 KEPT_BYTES = 16 << 20
@@ -22,19 +22,12 @@ class Act(NamedTuple):
 
 
 class Shown(NamedTuple):
-    """The content that a file would have if the changes of a dry run had been made.
+    """The content that a file would have if the changes of a dry run had been made."""
 
-    The content has three consecutive parts:
-
-    1. The first `kept` bytes of the real file `base`, or the whole file if `kept` is None.
-    2. The bytes `more`, which the dry run wrote.
-    3. A further `unkept` written bytes, which were only counted, to save memory.
-    """
-
-    base: str
-    kept: int | None
-    more: bytes
-    unkept: int = 0
+    base: str  # the real file with which the content starts
+    kept: int | None  # how many bytes of `base` remain, or None for all
+    more: bytes  # the bytes that the dry run wrote after those
+    unkept: int = 0  # the number of further written bytes, which are only counted to save memory
 
 
 class Rehearsal:
@@ -132,7 +125,7 @@ class Rehearsal:
             return Shown(path, None, b"")
         file = self._files[path]
         if file is None:
-            raise MissingFileError(f"{self.name}/{path} does not exist")
+            raise missing_file(f"{self.name}/{path}")
         return file
 
     def _changing(self, path: str) -> Shown:

@@ -26,18 +26,20 @@ def seal(content: dict[str, Any]) -> bytes:
 
 
 def unseal(sealed: bytes, name: str = "the file") -> dict[str, Any]:
-    """Decode checksummed JSON. Raises DamagedFileError, which mentions `name`, if it is invalid."""
+    """Verify and decode the checksummed JSON of the file `name`. Raises DamagedFileError."""
     try:
         content = json.loads(sealed)
         content.pop("checksum")
         is_intact = seal(content) == sealed
     except (ValueError, TypeError, AttributeError, KeyError, RecursionError) as error:
         raise DamagedFileError(
-            f"{name} is corrupt: it is not a JSON object with a checksum field ({error})"
+            f"{name} is corrupt: it is not a JSON object with a checksum field ({error}); check the"
+            " disk or object store that holds it"
         ) from error
     if not is_intact:
         raise DamagedFileError(
-            f"{name} is corrupt: its 'checksum' field does not match the rest of the file"
+            f"{name} is corrupt: its 'checksum' field does not match the rest of the file; check"
+            " the disk or object store that holds it"
         )
     return dict(content)
 
@@ -55,7 +57,7 @@ def unseal_bytes(sealed: bytes, name: str = "the file") -> bytes:
     if seal_bytes(content) != sealed:
         raise DamagedFileError(
             f"{name} is corrupt: the checksum in its first {DIGEST_BYTES} bytes does not match the"
-            " rest of the file"
+            " rest of the file; check the disk for faults"
         )
     return content
 
@@ -85,8 +87,8 @@ def read_sealed(disk: Folder, path: str) -> dict[str, Any]:
     """Read a checksummed JSON file. Raises DamagedFileError, MissingFileError, ReadFailedError."""
     if (size := disk.size(path)) > BYTES_MAX:
         raise DamagedFileError(
-            f"{path} is corrupt: it is too long for a metadata file ({size:,} bytes; the limit is"
-            f" {BYTES_MAX:,})"
+            f"{disk.name}/{path} is corrupt: it is too long for a metadata file ({size:,} bytes,"
+            f" but the limit is {BYTES_MAX:,}); check whether another program overwrote it"
         )
     return unseal(disk.read(path), path)
 

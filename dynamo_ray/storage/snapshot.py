@@ -178,18 +178,21 @@ def read_manifest(disk: Disk, owner: Owner, partitions: int, number: int) -> Gen
         if stored != (ours := (FORMAT, owner.cluster_id.hex(), owner.node_id.hex(), partitions)):
             raise DamagedFileError(
                 f"the snapshot manifest {path} does not belong to this node: its format, cluster"
-                f" id, node id and partition count are {stored}, but this node's are {ours}"
+                f" id, node id and partition count are {stored}, but this node's are {ours};"
+                " check whether it was copied from another node"
             )
-        files = seals_in(content["files"], partitions)
+        files = seals_in(content["files"], partitions, path)
         if (named := content["generation"]) != number:
             raise DamagedFileError(
                 f"the manifest {path} is misplaced or corrupt: it describes snapshot {named!r},"
-                f" but is in the folder of snapshot {number}"
+                f" but is in the folder of snapshot {number}; check whether the folder was renamed"
             )
-        return Generation(number, _count(content["position"]), _count(content["segment"]), files)
+        position, segment = _count(content["position"], path), _count(content["segment"], path)
+        return Generation(number, position, segment, files)
     except (KeyError, TypeError, ValueError, AttributeError) as error:
         raise DamagedFileError(
-            f"{path} is corrupt: a field is missing or invalid ({error})"
+            f"the snapshot manifest {path} is corrupt: a field is missing or invalid ({error});"
+            " check whether another program changed it"
         ) from error
 
 
@@ -201,16 +204,16 @@ def listed(files: dict[int, FileSeal]) -> dict[str, list[Any]]:
     return {file_name(partition): list(seal) for partition, seal in sorted(files.items())}
 
 
-def seals_in(listing: dict[str, Any], partitions: int) -> dict[int, FileSeal]:
+def seals_in(listing: dict[str, Any], partitions: int, path: str) -> dict[int, FileSeal]:
     """Parse a manifest's list of files into {partition: (size, checksum, record count)}.
 
-    Raises DamagedFileError if the list is invalid.
+    Raises DamagedFileError if the list is invalid. `path` names the manifest in that error.
     """
-    files = {_partition(name): _seal(*seal) for name, seal in listing.items()}
+    files = {_partition(name, path): _seal(path, *seal) for name, seal in listing.items()}
     if wrong := [partition for partition in files if partition >= partitions]:
         raise DamagedFileError(
-            f"corrupt manifest: it lists a file for partition {wrong[0]}, but the partitions are"
-            f" numbered 0 to {partitions - 1}"
+            f"the manifest {path} is corrupt: it lists a file for partition {wrong[0]}, but the"
+            f" last partition is {partitions - 1}; check whether another program changed it"
         )
     return files
 
@@ -220,7 +223,10 @@ def write_arrow(disk: Folder, path: str, records: Iterable[Record]) -> FileSeal 
 
 
 def write_slices(disk: Folder, path: str, slices: Iterable[Columns]) -> FileSeal | None:
-    """Write batches of records to an Arrow file, and sync it. No batch may be empty."""
+    """Write non-empty batches of records to an Arrow file, and sync it.
+
+    Returns the file's size, checksum and record count, or None if there were no batches.
+    """
     source = iter(slices)
     first = next(source, None)
     if first is None:
@@ -241,39 +247,46 @@ def read_sealed_file(disk: Folder, path: str, seal: FileSeal) -> bytes:
     if (found := disk.size(path)) != size:
         raise DamagedFileError(
             f"the length of {path} is {found} bytes, but its manifest says {size} bytes,"
-            " so the file is corrupt"
+            " so the file is corrupt; check the disk or object store that holds it"
         )
     content = disk.read(path)
     if _checksum(content).hexdigest() != checksum:
         raise DamagedFileError(
-            f"the checksum of {path} does not match the one in its manifest, so the file is corrupt"
+            f"the checksum of {path} does not match the one in its manifest, so the file is"
+            " corrupt; check the disk or object store that holds it"
         )
     return content
 
 
 def columns_in(content: bytes, path: str, partition: int, seal: FileSeal) -> Columns:
-    """Parse a partition's Arrow file. Raises StorageError if it does not match its manifest."""
-    columns = read_arrow(content)
+    """Decode the records in the content of a partition's Arrow file.
+
+    Raises StorageError if the content is invalid, or does not match the manifest entry `seal`.
+    """
+    columns = read_arrow(content, path)
     if not 0 < seal.records == len(columns.keys) == columns.partitions.count(partition):
         raise DamagedFileError(
             f"the records in {path} are corrupt: the manifest lists {seal.records} records, all of"
             f" partition {partition}, but the file holds {len(columns.keys)}, of which"
-            f" {columns.partitions.count(partition)} belong to that partition"
+            f" {columns.partitions.count(partition)} belong to that partition; check whether"
+            " another program wrote the file"
         )
     return columns
 
 
-def map_in(content: bytes, partition: int, records: int) -> dict[bytes, bytes] | None:
+def map_in(
+    content: bytes, partition: int, records: int, path: str = "the file"
+) -> dict[bytes, bytes] | None:
     """Decode a partition's Arrow file into a {key: state} dict, using the C extension for speed.
 
-    Returns None if the caller must use the Python decoder instead. Raises MalformedBatchError if
-    the file is corrupt.
+    `records` is the expected number of records. Returns None if the C extension cannot handle the
+    file; use `columns_in` then. Raises MalformedBatchError if the file is corrupt.
     """
     native = module()
     if native is None:
         return None
     found = new_map()
-    for batch in _batches(content):
+    for batch in _batches(content, path):
         partitions, keys, states, hints = batch.columns
         is_simple = hints.null_count == batch.num_rows and not states.null_count
         if not is_simple or partitions.null_count or keys.null_count:
@@ -285,55 +298,58 @@ def map_in(content: bytes, partition: int, records: int) -> dict[bytes, bytes] |
     return found if 0 < len(found) == records else None
 
 
-def read_arrow(content: bytes) -> Columns:
+def read_arrow(content: bytes, path: str = "the file") -> Columns:
     """Parse the records in an uncompressed Arrow file. Raises MalformedBatchError if invalid."""
     columns: tuple[list[Any], ...] = [], [], [], []
-    for batch in _batches(content):
-        for column, values in zip(columns, _lists(batch), strict=True):
+    for batch in _batches(content, path):
+        for column, values in zip(columns, _lists(batch, path), strict=True):
             column += values
     return Columns(*columns)
 
 
-def _batches(content: bytes) -> Iterator[pa.RecordBatch]:
+def _batches(content: bytes, path: str) -> Iterator[pa.RecordBatch]:
     try:
         if not content.startswith(ARROW_MAGIC):
             raise MalformedBatchError(
-                "corrupt snapshot or backup file: it does not start with the magic bytes 'ARROW1'"
+                f"{path} is not an Arrow file: it does not start with the magic bytes 'ARROW1';"
+                " check whether another program wrote it"
             )
         # After its magic bytes, an Arrow file can be read as a stream, without its footer.
         messages = pa.ipc.MessageReader.open_stream(pa.py_buffer(content).slice(len(ARROW_MAGIC)))
         schema = pa.ipc.read_schema(messages.read_next_message())
         if not schema.equals(SCHEMA, check_metadata=True):
             raise MalformedBatchError(
-                "invalid snapshot or backup file: its Arrow schema is not the one that"
-                " dynamo_ray writes"
+                f"{path} does not have the Arrow schema of dynamo_ray's snapshots and backups;"
+                " check whether another program wrote it"
             )
         for message in messages:
             if message.type != "record batch" or _is_compressed(message.metadata):
                 raise MalformedBatchError(
-                    "invalid snapshot or backup file: it contains something other than"
-                    " uncompressed Arrow record batches, which are all that dynamo_ray writes"
+                    f"{path} is invalid: snapshot and backup files may contain only uncompressed"
+                    " Arrow record batches; check whether another program wrote it"
                 )
             batch = pa.ipc.read_record_batch(message, SCHEMA)
             batch.validate(full=True)
             yield batch
     except (pa.ArrowException, OSError, StopIteration, struct.error) as error:
         raise MalformedBatchError(
-            f"corrupt snapshot or backup file: it cannot be parsed as Arrow IPC ({error})"
+            f"{path} is corrupt: it cannot be parsed as an Arrow IPC file ({error}); check whether"
+            " another program wrote it"
         ) from error
 
 
-def _lists(batch: pa.RecordBatch) -> Iterator[list[Any]]:
+def _lists(batch: pa.RecordBatch, path: str) -> Iterator[list[Any]]:
     partitions, keys, states, hints = batch.columns
     if partitions.null_count or keys.null_count:
         raise MalformedBatchError(
-            "corrupt snapshot or backup file: it has a record whose partition or key is null"
+            f"{path} is corrupt: it has a record whose partition or key is null; check whether"
+            " another program wrote the file"
         )
     yield from (partitions.to_pylist(), keys.to_pylist(), states.to_pylist())
     if hints.null_count == batch.num_rows:  # the usual case; this shortcut is ten times as fast
         yield [b""] * batch.num_rows
     else:
-        yield node_lists(hints.to_pylist())
+        yield node_lists(hints.to_pylist(), path)
 
 
 class _ArrowFile:
@@ -434,29 +450,30 @@ def _field(table: memoryview, at: int, number: int) -> int:
     return int(struct.unpack_from("<H", table, fields + place)[0]) if place < size else 0
 
 
-def _partition(name: str) -> int:
+def _partition(name: str, path: str) -> int:
     match = FILE.fullmatch(name)
     if match is None:
         raise DamagedFileError(
-            f"corrupt manifest: it lists the file {name!r}, but file names must look like"
-            " 'p00012.arrow'"
+            f"the manifest {path} is corrupt: it lists the file {name!r}, but file names must look"
+            " like 'p00012.arrow'; check whether another program changed the manifest"
         )
     return int(match[1])
 
 
-def _seal(size: Any, checksum: Any, records: Any) -> FileSeal:
+def _seal(path: str, size: Any, checksum: Any, records: Any) -> FileSeal:
     if type(checksum) is not str:
         raise DamagedFileError(
-            f"corrupt manifest: a file's checksum must be a string, but is {checksum!r}"
+            f"the manifest {path} is corrupt: a file's checksum must be a string, but is"
+            f" {checksum!r}; check whether another program changed the manifest"
         )
-    return FileSeal(_count(size), checksum, _count(records))
+    return FileSeal(_count(size, path), checksum, _count(records, path))
 
 
-def _count(stored: Any) -> int:
+def _count(stored: Any, path: str) -> int:
     if type(stored) is not int or not 0 <= stored < 1 << 63:
         raise DamagedFileError(
-            "corrupt manifest: a size or count must be a non-negative 64-bit integer, but is"
-            f" {stored!r}"
+            f"the manifest {path} is corrupt: a size or count must be a non-negative 64-bit"
+            f" integer, but is {stored!r}; check whether another program changed the manifest"
         )
     return stored
 

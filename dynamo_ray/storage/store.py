@@ -119,7 +119,8 @@ class Store:
     ) -> Recovery:
         """Load the snapshot, replay the log, and return the recovered data and any damage found.
 
-        Call this once, right after `open`.
+        Call this once, right after `open`. The optional callbacks receive each overwritten state
+        (`on_replaced`), receive progress reports (`on_progress`), and validate records (`judge`).
         """
         assert self._log is None
         identity, boot_id = self.identity, self._opening.boot_id
@@ -201,11 +202,10 @@ class Store:
         self._closed_at = -1
 
     def passing_incarnation(self, now_ms: int, random8: bytes) -> bytes:
-        """Return a new incarnation id without saving it, for a node whose disk is full.
+        """Return a temporary incarnation id, which is not saved, for a node whose disk is full.
 
-        The node may use this id to serve reads, but not to mint. Also syncs the recovered log.
-        Raises SyncFailedError if that fails, or WriteFailedError if an fsync failed in an earlier
-        run.
+        The node may use this id to serve reads, but not to mint. Also syncs the log. Raises
+        SyncFailedError, WriteFailedError.
         """
         if self._disk.exists(UNSYNCED):
             reason = "an earlier fsync failed, so the log must be rewritten first"
@@ -217,7 +217,7 @@ class Store:
 
     @property
     def earlier_incarnation(self) -> bytes:
-        """The incarnation id found on disk at startup, or b"" once a new one has been saved."""
+        """The incarnation id of the node's previous run, or b"" once this run has saved its own."""
         return b"" if self._is_renewed else self.identity.incarnation
 
     def append(self, records: Sequence[Record]) -> int:
@@ -236,8 +236,8 @@ class Store:
             if not self._is_renewed:
                 raise AppendFailedError(
                     True,
-                    "the node cannot write yet, because no incarnation id (the id of its current"
-                    " run) has been saved to disk",
+                    "the node cannot write yet, because no incarnation id for its current run has"
+                    f" been saved in {self._disk.name}; if that disk is full, free some space",
                 )
             return self._ready.append(columns)
         except AppendFailedError:
@@ -283,10 +283,11 @@ class Store:
     def cut_log(self, through: int | None = None) -> int:
         """Delete the log segments whose records are all in the last snapshot. Return their count.
 
-        If `through` is given, segments with a frame numbered higher than that are kept. This lets
-        the caller keep recent put ids, which a restarted node reads from the log to recognise
-        retried puts (rule known-outcomes). Raises WriteFailedError.
+        If `through` is given, segments that hold a frame with a higher sequence number are kept.
+        Raises WriteFailedError.
         """
+        # `through` lets the caller keep recent put ids, which a restarted node reads from the log
+        # to recognise retried puts (rule known-outcomes).
         self._update_covered()
         limit = self._covered if through is None else min(through, self._covered)
         return self._ready.cut(limit)
@@ -294,9 +295,9 @@ class Store:
     def release_log(self) -> int:
         """Free disk space by deleting every log segment whose records are in the last snapshot.
 
-        Returns the number deleted. A restarted node reads put ids from the log to recognise retried
-        puts, so the caller should save those ids elsewhere (puts.py). Must not run during an
-        append. Raises AppendFailedError, SyncFailedError, WriteFailedError.
+        Returns the number deleted. The put ids in those segments are lost unless the caller saves
+        them with `save_puts`. Must not run during an append. Raises AppendFailedError,
+        SyncFailedError, WriteFailedError.
         """
         self._update_covered()
         with self._sync_guard():
@@ -319,7 +320,10 @@ class Store:
         return not self.identity.level and is_earlier(self._disk)
 
     def begin_level(self, level: int) -> None:
-        """End the data directory's compatibility with releases before 0.3."""
+        """Stop keeping the data directory readable by releases before 0.3.
+
+        `level` is the feature level that a release will need in order to open the directory.
+        """
         # No old release has used the directory of a node that joined. It gets no level, because
         # release 0.3 could not read one.
         if not has_joined(self._disk):
@@ -332,7 +336,7 @@ class Store:
         return self.identity.granted
 
     def grant(self, promises: Mapping[int, tuple[int, int]]) -> None:
-        """Durably record the node's promise to keep the data of slots that it receives in moves.
+        """Durably record that this node has received slots in moves, and will keep their data.
 
         `promises` is {partition: (slot, generation)}. The givers have sent all their data for these
         partitions, so the partitions also stop being doubted (rule sealed-handover).

@@ -62,7 +62,7 @@ class Arrival:
         return self._socket
 
     def refuse(self, code: RefusalCode, sentence: str) -> None:
-        """Refuse the client and close its socket."""
+        """Send the client a refusal with this code and error message, and close its socket."""
         if not self._is_taken:
             hang_up(self.take(), b"" if self._is_over else pack(refusal(code, sentence)))
 

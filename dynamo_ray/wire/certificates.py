@@ -190,7 +190,10 @@ def authority_in(path: str) -> bytes:
 
 
 def trusting(authority: bytes, where: str = TOLD) -> ssl.SSLContext:
-    """Return a client TLS context that trusts the CA `authority`. Raises CertificateError."""
+    """Return a client TLS context that trusts the CA certificate `authority`, given as PEM.
+
+    Raises CertificateError if it is invalid. `where` names the certificate's source in that error.
+    """
     return _context(ssl.PROTOCOL_TLS_CLIENT, authority, where)
 
 

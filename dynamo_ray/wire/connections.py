@@ -48,18 +48,11 @@ class FrameInterceptor(Protocol):
         """Handle one encoded message and return True, or return False to decline it."""
 
     def end(self, connection: Connection) -> None:
-        """Finish one socket read, and send the replies to the messages that were handled."""
+        """Send the replies to the messages that this hook handled in the current socket read."""
 
 
 class Connection(asyncio.Protocol):
-    """An authenticated connection, created by connect() or serve() and bound to one event loop.
-
-    welcome     what the server sent about itself in the handshake, or None if this is the server
-    knows_rows  whether the other side accepts get replies that say, for each key separately,
-                whether fewer than R owners answered
-    reading_ms  the last time that the other side reported from its monotonic clock
-    heard_at    the local monotonic time at which that report arrived
-    """
+    """An authenticated connection, created by connect() or serve() and bound to one event loop."""
 
     def __init__(
         self,
@@ -73,11 +66,13 @@ class Connection(asyncio.Protocol):
     ) -> None:
         self._clock = clock = clock or runtime.monotonic
         self.role = role
-        self.welcome = met if isinstance(met, Welcome) else None
+        self.welcome = met if isinstance(met, Welcome) else None  # None on the server's side
         self.knows_tls = isinstance(met, Welcome) or met.knows_tls
+        # Whether the other side accepts get replies that say, for each key separately, whether
+        # fewer than R owners answered.
         self.knows_rows = isinstance(met, Welcome) or met.knows_rows
-        self.reading_ms = met.reading_ms
-        self.heard_at = clock()
+        self.reading_ms = met.reading_ms  # the other side's last reported monotonic time
+        self.heard_at = clock()  # the local monotonic time at which that report arrived
         self.round_trip_s: float | None = None
         self.closed_by: str | None = None  # why it was closed; None while it is open
         self.fault: FrameError | None = None  # set if it was closed because of invalid input
@@ -247,7 +242,10 @@ class Connection(asyncio.Protocol):
         self.reading_ms, self.heard_at = other.reading_ms, other.heard_at
 
     def ping(self, on_pong: Callable[[float], None] = ignore) -> bool:
-        """Send a ping, and call `on_pong` with the local monotonic time when the reply arrives."""
+        """Send a ping, and call `on_pong` with the local monotonic time when the reply arrives.
+
+        Returns False without sending if the connection is closed or a ping is still unanswered.
+        """
         if self.closed_by is not None or self._pings:
             return False
         calls = self._calls

@@ -65,7 +65,10 @@ def remember(credentials: Credentials, encryption: EncryptionInfo | None) -> Non
 
 
 def check_way(how: str, host: str = "") -> None:
-    """Raise CertificateError unless a member at `host` can use the encryption method `how`."""
+    """Raise CertificateError unless a member at `host` can use the encryption method `how`.
+
+    `how` is "" (no TLS), "secret", "ray", or the path of a folder of certificates.
+    """
     if how == SECRET and not HAS_SECRET_WAY:
         raise CertificateError(f"encrypt='secret' {NEEDS}; upgrade Python or use certificates")
     if how and how != SECRET:

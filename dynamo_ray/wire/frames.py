@@ -78,9 +78,9 @@ class FrameReader:
     ) -> list[Message]:
         """Consume a chunk of bytes, and return up to `most` complete messages. Raises FrameError.
 
-        `take` is an optional hook that sees each message before it is decoded. If the hook returns
-        True, it has handled the message, which is left out of the result. If `in_order` is true and
-        the hook declines a message other than a ping, the rest of the chunk bypasses the hook.
+        `take` is an optional hook that is offered each message before decoding. If it returns True,
+        it has handled the message, which is then not returned. With `in_order`, the hook is offered
+        no more of this chunk once it has declined a message.
         """
         if self._fault:
             raise self._fault
@@ -106,10 +106,12 @@ class FrameReader:
             if crc32(payload) != checksum:
                 self._refuse(
                     FrameFault.BAD_CHECKSUM,
-                    f"received a corrupt frame: its {length}-byte payload failed the CRC check",
+                    f"received a corrupt frame: its {length}-byte payload failed the CRC check;"
+                    " if this repeats, check the network between the two machines",
                 )
             if take is None or has_declined or not take(payload):
                 messages.append(message := self._decode(payload))
+                # A declined ping does not count, because its order does not matter.
                 has_declined = has_declined or (in_order and message[1] != PING)
             start = end
         if start < size:
@@ -149,7 +151,8 @@ class FrameReader:
         self._refuse(
             FrameFault.NOT_A_MESSAGE,
             "received a malformed frame: its payload must be a list that starts with two"
-            " non-negative integers (the call id and the message kind)",
+            " non-negative integers (the call id and the message kind); check that the sender is"
+            " a dynamo_ray member or client",
         )
 
     def _refuse_header(self, prefix: int, length: int) -> NoReturn:
@@ -158,7 +161,7 @@ class FrameReader:
             self._refuse(
                 FrameFault.BAD_MAGIC,
                 f"received data that starts with {magic:#06x} instead of the magic bytes 'DR';"
-                " the sender is probably not using the dynamo_ray protocol",
+                " check that the other side is a dynamo_ray member or client",
             )
         if version != VERSION:
             self._refuse(
@@ -169,12 +172,13 @@ class FrameReader:
         if flags:
             self._refuse(
                 FrameFault.BAD_FLAGS,
-                f"received a frame with the unsupported header flags {flags:#04x}; expected 0",
+                f"received a frame with the header flags {flags:#04x}, but this release supports no"
+                " flags; run the same release of dynamo_ray on both sides",
             )
         self._refuse(
             FrameFault.TOO_LONG,
             f"received a frame of {length} bytes, which exceeds this connection's limit of"
-            f" {self._max_bytes} bytes",
+            f" {self._max_bytes} bytes; check that the sender is a dynamo_ray member or client",
         )
 
     def _refuse(self, fault: FrameFault, detail: str) -> NoReturn:
@@ -184,4 +188,7 @@ class FrameReader:
 
 
 def _refuse(*_: object) -> NoReturn:
-    raise ValueError("the frame contains a msgpack map or extension type, which is not allowed")
+    raise ValueError(
+        "received a frame with a msgpack map or extension type, which dynamo_ray never sends;"
+        " check that the sender is a dynamo_ray member or client"
+    )

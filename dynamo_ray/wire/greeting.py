@@ -131,10 +131,12 @@ class Greeting(asyncio.Protocol):
             connection.data_received(rest)
 
     def _on_timeout(self) -> None:
+        address = self.address
+        where = f"{address[0]}:{address[1]}" if isinstance(address, tuple) else "the other side"
         self.drop(
             UnreachableError(
-                f"the authentication handshake took longer than {self._limit_s:g} s;"
-                " the other side may be overloaded or unreachable"
+                f"the authentication handshake with {where} took longer than {self._limit_s:g} s;"
+                " check whether that process is overloaded or cut off from the network"
             )
         )
 
@@ -156,11 +158,11 @@ async def connect(
 ) -> Connection:
     """Connect to a member, authenticate, and return the Connection.
 
-    Raises UnreachableError if that fails or takes longer than `options.connect_s`, RefusedError if
-    either side rejects the other, and FrameError if the server sends invalid data.
+    `handler` receives the member's requests. If `patience_s` is not 0, the handshake gets a
+    separate timeout of that many seconds, after which BusyError is raised.
 
-    A non-zero `patience_s` gives the handshake its own timeout, which starts once TCP is connected.
-    Exceeding that timeout raises BusyError.
+    Raises UnreachableError if the member cannot be reached within `options.connect_s`, RefusedError
+    if either side rejects the other, and FrameError if the member sends invalid data.
     """
     attempt = _Attempt(host, port, credentials, handler, options, patience_s)
     return await attempt.connection()

@@ -84,16 +84,12 @@ class EncryptionInfo:
 
 @dataclass(frozen=True)
 class Secured:
-    """The TLS properties of an incoming connection, which the server needs to authenticate it.
+    """The TLS properties of an incoming connection, which the server needs to authenticate it."""
 
-    channel  the TLS channel binding, which the handshake's MACs cover; empty in plaintext
-    admits   the roles ("peer", "client") that may authenticate on this connection
-    wants    None, unless the connection is in plaintext although TLS is required. It then holds
-             the encryption methods that peers and clients, in that order, must reconnect with
-    """
-
-    channel: bytes = b""
-    admits: tuple[str, ...] = (PEER, CLIENT)
+    channel: bytes = b""  # the TLS channel binding, which the MACs cover; empty in plaintext
+    admits: tuple[str, ...] = (PEER, CLIENT)  # the roles that may authenticate
+    # Set only if the connection is in plaintext although TLS is required: the encryption methods
+    # that peers and clients, in that order, must reconnect with.
     wants: tuple[EncryptionInfo, EncryptionInfo] | None = None
 
 
@@ -185,7 +181,10 @@ class ConnectingHandshake:
 
 
 class AcceptingHandshake:
-    """The server side of the handshake. `honoured` maps each accepted key id to (role, key)."""
+    """The server side of the authentication handshake.
+
+    `honoured` holds the keys that clients and members may log in with, as {key id: (role, key)}.
+    """
 
     def __init__(
         self,
@@ -237,7 +236,10 @@ class AcceptingHandshake:
             raise _other_cluster()
         self._role, self._key = self._honoured.get(identifier, ("", b""))
         if not self._key:
-            reason = "the token or secret belongs to another cluster or is no longer valid"
+            reason = (
+                "the token or secret belongs to another cluster or is no longer valid; use this"
+                " cluster's current one"
+            )
             raise RefusedError(RefusalCode.WRONG_TOKEN, reason)
         if role != self._role:
             reason = f"the token or secret is not valid for the requested role {role[:16]!r}"
@@ -315,7 +317,7 @@ def _fields(message: Message, *types: type | tuple[type, ...]) -> Message:
 
 
 def _check_flat(message: Message) -> None:
-    """Reject a message that contains a list, which could be too deep to re-encode for the MAC."""
+    # A list could be nested too deeply to be re-encoded for the MAC.
     if any(isinstance(field, list) for field in message):
         raise _malformed("a handshake message contains a list, but only scalar fields are allowed")
 

@@ -98,5 +98,8 @@ def _check(key: bytes) -> bytes:
 
 def _checked(secret: bytes) -> bytes:
     if len(secret) != SECRET_BYTES:
-        raise ValueError(f"the cluster's secret must be {SECRET_BYTES} bytes, not {len(secret)}")
+        raise ValueError(
+            f"the cluster's secret must be {SECRET_BYTES} bytes, not {len(secret)}; pass the whole"
+            " secret as raw bytes"
+        )
     return secret

@@ -151,7 +151,10 @@ class Listener:
             if is_tls:
                 await turn_of(asyncio.get_running_loop()).accepting.turn()
                 if arrival.has_hung_up:
-                    raise ConnectionResetError("the client disconnected before the TLS handshake")
+                    raise ConnectionResetError(
+                        f"the client at {arrival.address} disconnected while it was waiting for its"
+                        " TLS handshake; if this repeats, check whether this server is overloaded"
+                    )
             await self._start_handshake(arrival, is_tls)
         except OSError as error:
             self._count(RefusedError(RefusalCode.ENCRYPTED, str(error)), arrival.address)
@@ -242,7 +245,11 @@ class _Stranger(Greeting):
 async def serve(
     host: str, port: int, handler: Handler, *, door: Door, options: Options = DEFAULTS
 ) -> Listener:
-    """Start a listener (on a free port if `port` is 0). Raises PortInUseError, CertificateError."""
+    """Listen for connections, and pass the requests of authenticated clients to `handler`.
+
+    `door` holds the server's identity and the secrets that it accepts. Port 0 picks a free port.
+    Raises PortInUseError, CertificateError.
+    """
     listener = Listener(handler, door, options)
     await listener.open(host, port)
     return listener

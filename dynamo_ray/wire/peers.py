@@ -116,7 +116,7 @@ class Peer(Channel):
         self._most_missed = max(most, min(LEAST_MISSED, options.missed_pings))
 
     def leave_pinging(self, incoming: Connection) -> None:
-        """Skip most of our pings for as long as the other member pings us instead."""
+        """Send fewer pings to a member for as long as it pings us on its connection `incoming`."""
         incoming.on_pinged = self._on_pinged
 
     def start(self) -> None:
@@ -156,11 +156,8 @@ class Peer(Channel):
             self.start()
 
     def listen(self) -> Callable[[], bool]:
-        """Send a ping, and return a function that reports whether any data has arrived since.
-
-        That function also returns True if the connection is down. Pending calls then fail by
-        themselves, so the caller need not detect the silence.
-        """
+        """Send a ping, and return a function that reports whether any data has arrived since."""
+        # A lost connection counts as an answer, because its pending calls fail by themselves.
         connection = self.connection
         if connection is None:
             return lambda: True
@@ -223,7 +220,8 @@ class Peer(Channel):
             host, port = self.address
             raise UnreachableError(
                 f"cannot reach the expected member at {host}:{port}, because another member now"
-                " listens at that address"
+                " listens at that address; wait until the expected member has restarted and"
+                " announced its new address"
             )
 
     def _warn_of(self, error: WireError) -> None:
