@@ -1,12 +1,10 @@
 """Codecs, which convert objects to bytes and back. The store itself holds only bytes.
 
-A codec can decode everything that it encodes. Encoding an unsupported value raises WrongTypeError
-or BadRequestError. Decoding raises WrongTypeError if the input is not bytes, and ValueError if the
-bytes are invalid.
+Encoding an unsupported value raises WrongTypeError or BadRequestError. Decoding raises
+WrongTypeError if the input is not bytes, and ValueError if the bytes are invalid.
 
-The `cloudpickle` codec is an exception: decoding executes code, which can raise any error. So that
-stored bytes cannot trigger this, the codec is never inferred from them; a program selects it by
-name.
+Decoding with `cloudpickle` executes code from the value, and can raise any error. For safety, a
+codec is therefore never guessed from stored bytes; a program always selects it by name.
 """
 
 from __future__ import annotations
@@ -33,7 +31,9 @@ class Codec(NamedTuple):
 
 def _bytes_encode(value: Any) -> bytes:
     if not _is_bytes(value):
-        raise WrongTypeError(f"the value must be bytes, not {type(value).__name__}")
+        raise WrongTypeError(
+            f"the value must be bytes, not {type(value).__name__}; convert it, or use another codec"
+        )
     return bytes(value)
 
 
@@ -52,7 +52,9 @@ def _has_buffer(value: Any) -> bool:
 
 def _utf8_encode(value: str) -> bytes:
     if not isinstance(value, str):
-        raise WrongTypeError(f"the value must be a str, not {type(value).__name__}")
+        raise WrongTypeError(
+            f"the value must be a str, not {type(value).__name__}; convert it, or use another codec"
+        )
     return value.encode()
 
 
@@ -164,7 +166,8 @@ class _Decoder:
             )
         if not _is_bytes(data):
             raise WrongTypeError(
-                f'codec("{self.name}"): the input must be bytes, not {type(data).__name__}'
+                f'codec("{self.name}"): the input must be bytes, not {type(data).__name__};'
+                " pass the stored value to decode"
             )
         return self._decode(bytes(data))
 

@@ -1,9 +1,9 @@
 """The exceptions that dynamo_ray raises.
 
 All derive from DynamoError, and most also from the matching built-in exception, such as
-TimeoutError, ConnectionError, ValueError or TypeError. `retryable` is True if the same call may
-succeed later. If `maybe_applied` is True, the failed write may have taken effect. Calling `put` or
-`delete` again is then a second, independent write.
+TimeoutError, ConnectionError, ValueError or TypeError. An error's `retryable` is True if the same
+call may succeed later. A timeout's `maybe_applied` is True if the write may have taken effect;
+repeating the `put` or `delete` then makes a second, independent write.
 """
 
 from __future__ import annotations
@@ -151,7 +151,7 @@ class ConditionFailedError(DynamoError):
 
 
 class NotANumberError(DynamoError, ValueError):
-    """`add` failed because the exact key holds no decimal number or the sum exceeds 64 bits.
+    """`exact.add` failed: the key's value is not a decimal number, or the sum exceeds 64 bits.
 
     The key is unchanged. `version` and `value` are its current version number and value.
     """
@@ -241,7 +241,7 @@ class WrongTypeError(BadRequestError, TypeError):
 
 
 class AnswerTooLongError(BadRequestError):
-    """A reply exceeds the maximum frame size. The client then retries with fewer keys."""
+    """The reply to a multi-key request is too large to send. The client retries with fewer keys."""
 
     def __init__(self) -> None:
         super().__init__("the reply exceeds the maximum frame size; request fewer keys at a time")
@@ -290,7 +290,6 @@ class BatchError(DynamoError):
     """A multi-key call failed for some of its keys.
 
     `failures` maps each failed key to its error, and `results` maps each other key to its result.
-    The constructor's `text`, if given, replaces "N of M keys failed" in the message.
     """
 
     def __init__(

@@ -9,7 +9,10 @@ from typing import Any
 
 
 def names_from(package: str, homes: Mapping[str, Iterable[str]]) -> Callable[[str], Any]:
-    """Return a module-level `__getattr__` for `package` that imports names on first access."""
+    """Return a module-level `__getattr__` for `package` that imports names on first access.
+
+    `homes` maps each submodule to the names that it provides.
+    """
     home_of = {name: home for home, names in homes.items() for name in names}
 
     def get(name: str) -> Any:

@@ -68,7 +68,10 @@ def check_name(name: str) -> str:
 
 
 def load_profile(name: str) -> Profile | None:
-    """Return a running cluster's profile, or None. Raises BadRequestError if it is unreadable."""
+    """Return the saved details of a running cluster, or None if this machine has none.
+
+    Raises BadRequestError if their file is unreadable.
+    """
     return _load(RUNNING, name)
 
 
@@ -83,10 +86,10 @@ def save_addresses(name: str, cluster_id: bytes, addresses: list[str]) -> None:
 
 
 def remove_profile(name: str, ray_goes_on: bool = False) -> None:
-    """Mark a cluster as stopped: delete its profile, but remember where its data directory is.
+    """Record that a cluster has stopped: forget its addresses and token, but not its directory.
 
-    If `ray_goes_on` is True, also remember its Ray cluster, which is still running, so that Ray can
-    be stopped later. Does nothing for an unknown cluster.
+    Set `ray_goes_on` if its Ray cluster is still running. The details of that Ray cluster are then
+    kept, so that it can be shut down later.
     """
     with suppress(BadRequestError, OSError):
         profile = load_profile(name) or load_stopped(name)
@@ -125,8 +128,8 @@ def forget(name: str) -> None:
 def access_to(ray_address: str, name: str) -> dict[str, Any]:
     """Return the saved connection details of the Ray cluster at `ray_address`, or {} if unknown.
 
-    If Ray was launched for the cluster `name`, the result includes the key `started_here`, which
-    tells `stop` to shut Ray down too.
+    The result has the key `started_here` only if that Ray cluster was launched for the cluster
+    `name`, and so should be shut down with it.
     """
     for profile in sorted(_readable(), key=lambda profile: profile.name != name):
         ray = dict(profile.ray)
@@ -183,7 +186,7 @@ def data_dir_to_start(name: str) -> Path:
 
 
 def check_mounted(name: str, folder: str | os.PathLike[str]) -> None:
-    """Raise DataDirectoryError if `folder` is on the cluster's data disk and that is unmounted."""
+    """Raise DataDirectoryError if `folder` is on an unmounted disk that held the cluster's data."""
     place = Path(os.path.realpath(folder))
     if cluster_in(place) is not None:
         return
@@ -237,7 +240,10 @@ def is_held(folder: str | os.PathLike[str]) -> bool:
 
 
 def missing(name: str, otherwise: str = "") -> str:
-    """Return an error message that explains why no running cluster called `name` was found."""
+    """Return an error message that explains why no running cluster called `name` was found.
+
+    `otherwise` is the message to use if this machine has no record of the cluster.
+    """
     holder = _holder(_lock_path(name), name)
     if holder is not None and not (holder.is_stop and holder.process == str(os.getpid())):
         return f"{holder}; wait for it to finish"
@@ -284,11 +290,11 @@ class UnderWay(NamedTuple):
 
 @contextmanager
 def starting(what: str, name: str, wait: bool = False) -> Iterator[None]:
-    """Hold the lock that prevents concurrent startups of a cluster.
+    """Hold the lock that prevents concurrent startups of the cluster `name`.
 
-    `what` is the cluster name or directory to lock. If another process holds the lock, block if
-    `wait` is True, else raise ClusterExistsError. Raises DataDirectoryError if the lock file cannot
-    be created.
+    `what` identifies the lock: it is the cluster's name or its data directory. If another process
+    holds the lock, block if `wait` is True, or else raise ClusterExistsError. Raises
+    DataDirectoryError if the lock file cannot be created.
     """
     path = _lock_path(what)
     try:
@@ -305,7 +311,8 @@ def starting(what: str, name: str, wait: bool = False) -> Iterator[None]:
                 _lock(file, wait)
             except BlockingIOError as error:
                 raise ClusterExistsError(
-                    f"cannot start the cluster: {_read_holder(file, name)}; try again later"
+                    f"cannot start or delete cluster {name!r} now, because"
+                    f" {_read_holder(file, name)}; try again later"
                 ) from error
             except OSError:  # the file system does not support locks; continue without one
                 pass
@@ -425,8 +432,8 @@ def _load(kind: str, name: str) -> Profile | None:
         return None
     except (OSError, ValueError, TypeError, AttributeError) as error:
         raise BadRequestError(
-            f"the profile {path}, which records where a cluster is, cannot be read ({error});"
-            " remove it"
+            f"the profile {path}, which records where cluster {name!r} is, cannot be read"
+            f" ({error}); remove the file"
         ) from error
     if kind != RUNNING or profile.mount:
         return profile
@@ -459,7 +466,10 @@ def _delete(*kinds: str, name: str) -> None:
 
 
 def write_private(path: Path, text: str, overwrite: bool = True) -> bool:
-    """Atomically write a file that only its owner can read, creating its directory if needed."""
+    """Atomically write a file that only its owner can read, creating its directory if needed.
+
+    Returns False, and writes nothing, if the file exists and `overwrite` is false.
+    """
     path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
     descriptor, temporary = mkstemp(prefix=f".{path.name}.", dir=path.parent)  # with mode 0600
     try:

@@ -63,7 +63,8 @@ def union_of_sets(siblings: Sequence[Sibling]) -> bytes:
             found = None
         if not isinstance(found, list):
             raise BadRequestError(
-                f"union_of_sets needs values that are JSON lists, not {sibling.value[:100]!r}"
+                f"union_of_sets needs values that are JSON lists, not {sibling.value[:100]!r}; use"
+                " another resolver for this key"
             )
         items.update({json.dumps(item, sort_keys=True): item for item in found})
     return json.dumps([items[text] for text in sorted(items)]).encode()

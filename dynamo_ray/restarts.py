@@ -28,7 +28,7 @@ NO_MEMORY = "the machine ran out of memory, and the system killed processes"
 
 
 class Run:
-    """The crash record of a member's current process, from which its startup delay is computed."""
+    """A member's record of recent crashes, which determines how long its next start is delayed."""
 
     def __init__(self, cluster: str, member: str, life: str) -> None:
         self._path = _path(cluster, member)

@@ -47,7 +47,7 @@ def call_in_loop(work: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop) 
 async def shielded(work: asyncio.Future[T]) -> T:
     """Await the task `work` and return its result. If the caller is cancelled, the task continues.
 
-    Unlike `asyncio.shield`, this does not log an exception that the task raises afterwards.
+    Unlike `asyncio.shield`, this logs nothing if the task fails after the caller was cancelled.
     """
     if not work.done():
         work.add_done_callback(lambda _: work.cancelled() or work.exception())
@@ -71,7 +71,7 @@ async def _addresses(host: str, port: int) -> list[Any]:
 
 async def connect(host: str, port: int) -> socket.socket:
     loop = asyncio.get_running_loop()
-    problem = OSError("the host name did not resolve to any IP address")
+    problem = OSError(f"the host name {host!r} resolves to no IP address; check its spelling")
     for *kind, _, address in await _addresses(host, port):
         try:
             one = socket.socket(*kind)

@@ -54,9 +54,10 @@ def detach_ray() -> None:
 
 
 def attach_ray(address: str | None = None) -> bool:
-    """Connect to Ray at `address` or RAY_ADDRESS. Return True, or False if already connected.
+    """Connect this process to the Ray cluster at `address`, by default the one at RAY_ADDRESS.
 
-    Raises AuthenticationError, ClusterNotFoundError or its subclass RayMismatchError.
+    Returns True if it connected, and False if it was connected already. Raises AuthenticationError,
+    ClusterNotFoundError or its subclass RayMismatchError.
     """
     check_fork()
     if ray.is_initialized():
@@ -177,7 +178,9 @@ def _explained(error: Exception, address: str) -> Exception:
             " .rayignore"
         )
     reason = (str(causes[-1]).strip().splitlines() or [type(error).__name__])[-1]
-    return ClusterNotFoundError(f"the Ray cluster at {address} cannot be joined: {reason}")
+    return ClusterNotFoundError(
+        f"cannot connect to the Ray cluster at {address}: {reason}; check it with `ray status`"
+    )
 
 
 def _token_advice(messages: str, address: str) -> str:

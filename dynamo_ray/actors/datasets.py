@@ -16,7 +16,7 @@ try:
     from ray.data.block import BlockAccessor, BlockMetadata
 except ImportError as error:  # pandas and numpy are installed only with the extra
     raise ImportError(
-        f"Ray Data cannot be used here ({error}); pip install 'dynamo-ray[data]'"
+        f"Ray Data cannot be imported ({error}); run `pip install 'dynamo-ray[data]'`"
     ) from error
 
 Read = Callable[[Sequence[int]], Iterator[pa.Table]]
@@ -71,7 +71,11 @@ class ClusterSink(ray_data.Datasink[Any]):
 def dataset_of(
     read: Read, partitions: int, schema: pa.Schema | None, tasks: int | None, is_small: bool
 ) -> Any:
-    """Return a Ray Dataset whose read tasks each call `read` on a share of the partitions."""
+    """Return a Ray Dataset whose read tasks each call `read` on a share of the partitions.
+
+    `tasks` is the number of tasks. By default Ray Data chooses it. If little data is expected
+    (`is_small`), the default is one task per CPU.
+    """
     attach_ray()
     if tasks is None and is_small:
         resources: dict[str, float] = ray.cluster_resources()

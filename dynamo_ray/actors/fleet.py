@@ -90,8 +90,8 @@ def create_node(
 ) -> Any:
     """Create the Ray actor of a storage node, and return its handle.
 
-    Set `is_new` for the nodes of a new cluster, so that they do not take their empty data
-    directories for data loss. Raises ClusterExistsError if the actor already exists.
+    Set `is_new` if the whole cluster is new, so that the node does not mistake its empty data
+    directory for data loss. Raises ClusterExistsError if the actor already exists.
     """
     where, founding = placement.pinned(member.machine), {**place.founding(), "first_start": is_new}
     return create(
@@ -100,10 +100,10 @@ def create_node(
 
 
 def create_coordinator(place: Place, name: str, machines: Sequence[Machine], host: str = "") -> Any:
-    """Create the Ray actor of a coordinator, and return its handle.
+    """Create the Ray actor of a coordinator on one of `machines`, and return its handle.
 
-    If `host` is empty, it listens at its machine's address. Raises ClusterExistsError if the actor
-    already exists.
+    The coordinator listens at `host`, by default its machine's address. Raises ClusterExistsError
+    if the actor already exists.
     """
     where = placement.preferred(int(name[1:]) - 1, machines)
     return create(place.charter.name, COORDINATOR, name, where, place.founding(), name, host)
@@ -259,8 +259,8 @@ def set_weight(cluster: str, node: str, weight: float) -> None:
         raise UnavailableError(
             1,
             0,
-            f"cannot set the weight of node {node!r}, because it does not answer (see `dynamo-ray"
-            " status`)",
+            f"cannot set the weight of node {node!r} in cluster {cluster!r}, because the node does"
+            " not answer; check its state with `dynamo-ray status`",
         ) from error
 
 

@@ -32,8 +32,8 @@ _CHILD = (
 def ask(cluster: str, ray_address: str) -> dict[str, Any]:
     """Look up a cluster in the Ray cluster at `ray_address`, using a subprocess with a timeout.
 
-    Returns a dict with `charter`, `secrets`, `view`, `addresses` and `token`. Raises
-    ClusterNotFoundError or AuthenticationError.
+    Returns a dict with the cluster's `charter`, `secrets`, `view`, member `addresses` and client
+    `token`. Raises ClusterNotFoundError or AuthenticationError.
     """
     paths = json.dumps(list(map(str, sys.path)))
     output, problem = b"", f"it did not answer within {ANSWER_S:g} s"

@@ -29,7 +29,10 @@ _TRIED = " from dynamo_ray.actors.tls_preflight import answer; answer()"
 
 
 def running(actor: Any, label: str) -> dict[str, Any]:
-    """Describe the process of the member in which this function runs."""
+    """Return the release, machine name and encryption mode of the member that runs this function.
+
+    `label` is the Ray label that holds the machine's name.
+    """
     machine = ray.get_runtime_context().get_node_labels().get(label) or socket.gethostname()
     class_names = {each.__name__ for each in type(actor).__mro__}  # see lasting.py for `Lasting`
     version = str(getattr(sys.modules.get("dynamo_ray"), "__version__", ""))
@@ -50,7 +53,11 @@ def installed(actor: Any) -> dict[str, str]:
 
 
 def tried(actor: Any, encrypt: str, host: str, others: dict[str, str]) -> dict[str, str]:
-    """Test in a new process whether this member's machine can use the encryption mode `encrypt`."""
+    """Test in a new process whether this member's machine can use the encryption mode `encrypt`.
+
+    `host` is the member's address, and `others` maps the other machines to their CA certificates.
+    Returns `problem` (an error message or "") and `authority` (this machine's CA certificate).
+    """
     arguments = {"encrypt": encrypt, "host": host, "others": others}
     output, problem = _in_a_new_process(_TRIED, json.dumps(arguments))
     return {"problem": problem, "authority": ""} if problem else dict(json.loads(output))

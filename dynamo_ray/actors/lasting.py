@@ -2,10 +2,7 @@
 
 Ray never restarts an actor whose class fails to load or whose constructor raises. Both can happen
 if a member restarts while `pip install` is replacing the package. So the wrappers are pickled by
-value, and their constructor never raises.
-
-Ray keeps the pickled wrappers even across upgrades. They rely only on `dynamo_ray.actors.members`
-having classes with unchanged names and constructor arguments.
+value, which lets them load without the package, and their constructor never raises.
 """
 
 from __future__ import annotations
@@ -22,6 +19,8 @@ from typing import Any
 from ray import cloudpickle
 
 PAUSE_S = 10.0
+# Ray keeps the pickled wrappers across upgrades, so the classes in the module below must keep
+# their names and constructor arguments.
 MEMBERS = "dynamo_ray.actors.members"
 
 
@@ -54,7 +53,8 @@ def _forwarder(name: str) -> Callable[..., Any]:
             return True
         if name not in known:
             raise RuntimeError(
-                f"this member cannot handle {name}() because it did not start: {self.problem}"
+                f"this {type(self).__name__} cannot handle {name}() because it failed to start"
+                f" ({self.problem}); Ray restarts it within {PAUSE_S:g} s, so try again later"
             )
         return known[name]
 
@@ -63,7 +63,7 @@ def _forwarder(name: str) -> Callable[..., Any]:
 
 
 def lasting(member: type) -> type:
-    """Return a wrapper for the actor class `member` whose constructor never raises."""
+    """Wrap the actor class `member` so that its constructor never raises; return the wrapper."""
     methods = {n: _forwarder(n) for n in dir(member) if not n.startswith("_")}
     return type(member.__name__, (Lasting,), {**methods, "__module__": __name__})
 

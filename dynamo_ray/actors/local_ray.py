@@ -119,17 +119,21 @@ def _loopback_only() -> Iterator[None]:
 
 
 def reachable(address: str) -> str:
-    """Rewrite a loopback Ray address as `[::ffff:127.0.0.1]:PORT`; return other addresses as is.
+    """Return a Ray address in a form that also works if Ray listens only on loopback.
 
-    Ray silently replaces a plain `127.0.0.1` with the machine's external address, which would miss
-    a Ray cluster that listens only on loopback. Ray does not replace the IPv6 notation.
+    On Linux, `127.0.0.1:PORT` and `localhost:PORT` become `[::ffff:127.0.0.1]:PORT`. Other
+    addresses are unchanged.
     """
+    # Ray replaces a plain 127.0.0.1 with the machine's external address, but not the IPv6 form.
     host, _, port = address.rpartition(":")
     return f"[::ffff:127.0.0.1]:{port}" if host in LOCAL and sys.platform == "linux" else address
 
 
 def keep_token_private(make: bool = False) -> None:
-    """Make ~/.ray/auth_token readable only by its owner; Ray creates it world-readable."""
+    """Make Ray's token file ~/.ray/auth_token readable only by its owner.
+
+    With `make`, a missing file is created, because Ray would create it world-readable.
+    """
     if os.environ.get("RAY_AUTH_TOKEN_PATH") or os.environ.get(TOKEN):
         return
     path = Path.home() / ".ray" / "auth_token"
@@ -223,16 +227,21 @@ def _run(command: list[str], instance: dict[str, Any]) -> None:
         raise UnavailableError(
             1,
             0,
-            f"the local Ray cluster did not start within {START_S:g} s (is the machine"
-            " overloaded?)",
+            f"the local Ray cluster did not start within {START_S:g} s; check whether this machine"
+            " is overloaded",
         ) from error
     if done.returncode:
         lines = (done.stderr or done.stdout).strip().splitlines() or ["no reason"]
-        raise UnavailableError(1, 0, f"Ray did not start: {lines[-1]}")
+        raise UnavailableError(
+            1, 0, f"`ray start` could not start a local Ray cluster ({lines[-1]}); fix that cause"
+        )
 
 
 def use(instance: dict[str, Any]) -> None:
-    """Set the environment variables for connecting to a local Ray cluster, before `import ray`."""
+    """Set the environment variables that connect this process to the local Ray cluster `instance`.
+
+    Call this before `import ray`, because Ray reads the variables on import.
+    """
     os.environ.pop(TOKEN, None)
     os.environ.update(_settings_of(instance))
     os.environ.setdefault("RAY_ENABLE_UV_RUN_RUNTIME_ENV", "0")

@@ -2,7 +2,7 @@
 
 Requests reach them over TCP, or as Ray calls to `handle`. When Ray restarts an actor, it runs the
 constructor with the original arguments. A restarted node reads its identity from its data directory
-and begins a new incarnation, so it never reuses a dot (rule fresh-ids).
+and begins a new incarnation. Every dot names its incarnation, so no dot is reused (rule fresh-ids).
 """
 
 from __future__ import annotations
@@ -99,7 +99,7 @@ class _NoPandas:
     def find_spec(self, name: str, *_: Any) -> None:
         if name == "pandas":
             raise ModuleNotFoundError(
-                "importing pandas is blocked on purpose while a storage node initialises Arrow",
+                "internal error: pandas cannot be imported while a storage node initialises Arrow",
                 name=name,
             )
 
@@ -130,11 +130,10 @@ class GoingInCirclesError(Exception):
 
 
 class MemberActor:
-    """The base class of the node and coordinator actors, each of which hosts one server.
+    """The base class of the node and coordinator actors, each of which hosts one server."""
 
-    Do not rename or remove its methods. In a cluster started by release 0.1, Ray holds pickled
-    references to them, so an upgrade would fail (tests/actors/test_lasting.py).
-    """
+    # Do not rename or remove methods. In a cluster started by release 0.1, Ray holds pickled
+    # references to them, so an upgrade would fail (tests/actors/test_lasting.py).
 
     _role = CLIENT
 
@@ -193,14 +192,14 @@ class MemberActor:
         return self.hosted.handle(request, self._role)
 
     def reading(self) -> int:
-        """Return this process's monotonic time in ms. Clients express request deadlines in it."""
+        """Return this process's monotonic time in ms, which clients use to compute deadlines."""
         return monotonic_ms()
 
     def pid(self) -> int:
         return os.getpid()
 
     def stop(self, timeout_s: float = DOOR_S) -> bool:
-        """Stop the server gracefully, which for a node includes an fsync. Raises TimeoutError."""
+        """Stop the server gracefully; a node also fsyncs its log. Raises TimeoutError."""
         self._run.forget()
         self.hosted.close(timeout_s)
         return True

@@ -92,7 +92,7 @@ _logged: set[str] = set()  # the unresponsive Ray nodes that have been logged
 
 
 def _responsive(nodes: Sequence[dict[str, Any]]) -> dict[str, int]:
-    """Probe these Ray nodes (with caching), and return {id: cores} for those that answer."""
+    """Return {Ray node id: number of cores} for those of `nodes` that answered a recent probe."""
     since = time.monotonic() - PROBE_AGAIN_S
     due = [one for one in nodes if _probes.get(one["NodeID"], (-inf, 0))[0] < since]
     if due:
@@ -169,14 +169,17 @@ def own_address() -> str:
 
 
 def do_on(machine: str, act: Callable[..., Any], *args: Any) -> Any:
-    """Run `act(*args)` on `machine`, or locally if that is empty. Raises UnavailableError."""
+    """Return `act(*args)`, run in a Ray task on `machine`, or in this process if `machine` is "".
+
+    Raises UnavailableError if the Ray task fails or times out.
+    """
     if not machine:
         return act(*args)
     try:
         return ray.get(_task(pinned(machine), act).remote(*args), timeout=TASK_S)
     except (ray.exceptions.RayError, TimeoutError) as error:
         raise UnavailableError(
-            1, 0, f"machine {machine!r} does not answer; check that Ray is running on it ({error})"
+            1, 0, f"machine {machine!r} does not answer ({error}); check that Ray is running on it"
         ) from error
 
 

@@ -33,7 +33,7 @@ class RayChannel(Channel):
 
     @property
     def connected(self) -> bool:
-        """Whether the coordinator's actor has been found. It may have died since."""
+        """Whether this channel has a handle to the coordinator's actor, dead or alive."""
         return self._handle is not None
 
     def call(
@@ -117,7 +117,8 @@ def ray_channels(name: str) -> dict[str, Any]:
     names = member_names(name, COORDINATOR)
     if not names:
         raise ClusterNotFoundError(
-            f"no cluster {name!r} runs in the connected Ray cluster; start it first"
+            f"cluster {name!r} is not running in the Ray cluster that this process is connected"
+            " to; check the name, or start the cluster"
         )
     lookups = {one: partial(find, name, COORDINATOR, one) for one in names}
     handles = [lookup() for lookup in lookups.values()]

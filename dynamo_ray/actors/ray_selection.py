@@ -65,7 +65,10 @@ def is_chosen(ray_address: str | None) -> bool:
 
 
 def ensure(ray_address: str | None) -> bool:
-    """Connect to Ray, starting a local Ray cluster if none is specified. Return True if started."""
+    """Connect to the Ray cluster at `ray_address` or RAY_ADDRESS, or else start a local one.
+
+    An existing connection is kept. Returns True if a local Ray cluster was started.
+    """
     check_fork()
     if not is_chosen(ray_address):
         from dynamo_ray.actors.local_ray import start_here

@@ -1,8 +1,8 @@
 """Reconnects a restarted node that has lost the addresses of the other members.
 
-A node reads these addresses, and its own port, from its data directory. With an empty disk it knows
-no other member and listens at a port that none of them knows, so gossip cannot begin. Ray can still
-reach every member by name, so the node uses Ray to exchange their views.
+A node keeps these addresses, and its own port, in its data directory. If it restarts with an empty
+disk, it cannot find the other members, and they do not know its new port, so gossip cannot begin.
+Ray can still reach every member by name, so the node exchanges views with them through Ray.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ _log = logging.getLogger("dynamo_ray.pool")
 
 
 def introduce_members(cluster: str) -> None:
-    """Send every member the merged views of all members, and repeat until all of them reply."""
+    """Send every member the merged view of all members, through Ray. Retry until all answer."""
     pause_s = FIRST_PAUSE_S
     while True:
         sleep(pause_s)

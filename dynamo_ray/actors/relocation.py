@@ -1,8 +1,8 @@
-"""Moves members to a replacement machine while Ray still lists them on the machine that died.
+"""Restarts the members of a dead machine on its replacement, without waiting for Ray.
 
-dynamo_ray configures Ray to wait 15 minutes before it declares a machine dead, so that members
-survive a network partition. If a dead machine's disk is attached to a new machine, that wait is
-needless. The new machine joins Ray under the old one's name, which shows that the old one is gone.
+Ray is configured to wait 15 minutes before it declares a machine dead, so that members survive a
+network partition. But if a new machine joins Ray under the name of an unresponsive one, the old
+machine must have been replaced, so its members can move without that wait.
 """
 
 from __future__ import annotations
@@ -24,7 +24,10 @@ _log = logging.getLogger("dynamo_ray.pool")
 
 
 def keep_looking(cluster: str, me: str) -> None:
-    """Poll forever for machines that were replaced, and restart their members on the new ones."""
+    """Poll forever for machines that were replaced, and restart their members on the new ones.
+
+    Each coordinator runs this loop, and passes its own name as `me`.
+    """
     since: dict[str, float] = {}
     while True:
         time.sleep(LOOK_S)

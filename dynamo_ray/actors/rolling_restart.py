@@ -4,7 +4,7 @@ Usually a member is stopped and Ray restarts its actor. A new actor is created i
 
 - the old actor no longer exists,
 - the encryption mode changes, because Ray would restart the actor with its old arguments, or
-- an early release created the actor without the restart protection of lasting.py.
+- the actor comes from an early release, and would stay dead if its restart failed (lasting.py).
 """
 
 from __future__ import annotations
@@ -84,7 +84,7 @@ def observe(cluster: str) -> Observed:
 
 
 def with_installed(observed: Observed) -> tuple[Found, ...]:
-    """Find out which release is installed on each member's machine."""
+    """Return the members, each annotated with the release that is installed on its machine."""
     places = {one.name: (one.machine, "") for one in observed.members}
     results = _run_at_each(observed, places, lambda _: (installed.installed,))
     silent = {"installed": "", "problem": SILENT}
@@ -130,7 +130,7 @@ def _run_at_each(
     places: Mapping[str, tuple[str, str]],
     what: Callable[[str], tuple[Any, ...]],
 ) -> dict[tuple[str, str], dict[str, str]]:
-    """Run a function once per (machine, host) pair, inside any member there that answers."""
+    # Calls one member per (machine, host) pair. `what(host)` gives the function and its arguments.
     results: dict[tuple[str, str], dict[str, str]] = {}
     waiting = [one for one in observed.members if places[one.name][0]]
     while first := {places[one.name]: one for one in reversed(waiting)}:
@@ -179,7 +179,7 @@ def upgrade_lock(cluster: str) -> Iterator[None]:
 
 
 def start_substitute(observed: Observed, encrypt: str) -> None:
-    """Start a temporary coordinator that serves while the only regular one restarts."""
+    """Start a temporary coordinator to serve clients while the only regular one restarts."""
     place = replace(observed.place, encrypt=encrypt)
     ends = (SUBSTITUTE,) if observed.substitute else ()
     pool.scale(place, Scaling((*_pool(observed), SUBSTITUTE), (SUBSTITUTE,), ends), place.host)
@@ -212,14 +212,15 @@ def restart(observed: Observed, member: Found, encrypt: str) -> None:
 
 
 def folder_of(observed: Observed) -> Path:
-    """Return the parent of the nodes' data directories. Raises UnavailableError if none answers."""
+    """Return the cluster's data directory. Raises UnavailableError if no node has reported it."""
     known = observed.described.values()
     folders = {Path(one["data_dir"]).parent for one in known if "data_dir" in one}
     if not folders:
         raise UnavailableError(
             1,
             0,
-            "the upgrade cannot find the cluster's data directory, because no storage node"
-            " answers (see `dynamo-ray status`)",
+            "the upgrade cannot find the data directory of cluster"
+            f" {observed.place.charter.name!r}, because no storage node answers; check the nodes"
+            " with `dynamo-ray status`",
         )
     return min(folders)

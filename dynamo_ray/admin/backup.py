@@ -1,7 +1,7 @@
 """Creating, listing and verifying backups of a running cluster (format: storage/archive.py).
 
-A backup contains every write that W nodes acknowledged before it began, or else it fails. Each
-exact key is saved as it was at some moment during the backup. See admin/restore.py for restoring.
+A finished backup contains every write that W nodes acknowledged before the backup began. Each exact
+key is saved as it was at some moment during the backup. See admin/restore.py for restoring.
 """
 
 from __future__ import annotations
@@ -56,8 +56,8 @@ async def create(
 ) -> Backup:
     """Back up the cluster to the path or URI `where`, including exact keys if `exact` is set.
 
-    Raises UnavailableError if too few nodes answer, and BackupError if writing fails. In both cases
-    an unfinished backup stays behind, which cannot be restored.
+    `version` is the release number to record in the backup. Raises UnavailableError if too few
+    nodes answer, and BackupError if writing fails. Both leave an unfinished backup behind.
     """
     with _converting_errors():
         folder = await asyncio.to_thread(open_place, where, new=True)
@@ -88,7 +88,7 @@ def opened(where: str) -> tuple[Folder, Backup]:
         if not folder.exists(name):
             raise BackupNotFoundError(
                 f"there is no backup {name!r} in {folder.name}; `dynamo-ray backup list` shows the"
-                " names"
+                " backups there"
             )
         if not archive.is_finished(folder, name):
             raise BackupRefusedError(
@@ -223,7 +223,8 @@ def _parted(where: str) -> tuple[str, str]:
     place, slash, name = path.rstrip("/").rpartition("/")
     if not archive.NAME.fullmatch(name):
         raise BackupNotFoundError(
-            f"{where} does not name a backup; `dynamo-ray backup list` shows the names"
+            f"the path {where} does not end in a backup's name; `dynamo-ray backup list` shows the"
+            " names"
         )
     return (place or slash or ".") + options, name
 
@@ -239,7 +240,7 @@ def _converting_errors() -> Iterator[None]:
         yield
     except MissingFileError as error:
         raise BackupNotFoundError(
-            f"there is no backup at this location ({error}); check the path"
+            f"there is no backup to read, because {error}; check the backup's path or URI"
         ) from error
     except StorageError as error:
         raise BackupError(str(error)) from error

@@ -86,9 +86,9 @@ class Values:
 
 
 def _must_repeat(result: Ended | DynamoError, deadline: float) -> bool:
-    """Return True if `result` is a transient error that should be retried, False on success.
+    """Return True if `result` is a transient error to retry, and False if it is a success.
 
-    If the error is permanent or `deadline` has passed, raise it.
+    Raises `result` if it is a permanent error, or a transient one after `deadline`.
     """
     if not isinstance(result, DynamoError):
         return False
@@ -115,11 +115,11 @@ async def keys_of(
 ) -> AsyncGenerator[list[bytes], None]:
     """Yield a partition's exact keys, in batches small enough to read in one request.
 
-    Every key whose write was acknowledged before the call is included. Some may have been deleted
-    or have expired since. Raises UnavailableError if no majority of the owners can list the keys.
-    If the cause is that they have lost their votes, and the set `lost` is given, the partition is
-    added to that set and no error is raised.
+    Raises UnavailableError unless a majority of the owners can list the keys. If the caller passes
+    a set as `lost`, a partition whose votes are lost is added to that set instead of raising.
     """
+    # Every key whose write was acknowledged before the call is included. Some may have been deleted
+    # or have expired since.
     # Wait for owners that are still recovering their votes, unless a partition is already lost.
     async for page in reader.exact(partition, is_patient=not lost):
         if isinstance(page, TooFewOwners) and page.is_lost and lost is not None:

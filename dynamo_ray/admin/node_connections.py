@@ -75,7 +75,7 @@ class Nodes:
     async def ask(
         self, node: bytes, kind: int, fields: Sequence[Any], timeout_s: float = ANSWER_S
     ) -> tuple[int, list[Any]] | None:
-        """Send a request to a node. Return the reply's (kind, fields), or None if there is none."""
+        """Send a request to a node. Return its reply as (kind, fields), or None on failure."""
         connection = self._connections.get(node)
         if connection is None:
             return None
@@ -99,7 +99,10 @@ class Nodes:
     async def ask_owner(
         self, node: bytes, epoch: bytes, message: Any, timeout_s: float = ANSWER_S
     ) -> Any:
-        """Send a message with `epoch` to an owner. Return the decoded reply, or None on failure."""
+        """Send `message` to an owner, and return the decoded reply, or None on failure.
+
+        The owner refuses the message if its own epoch differs from `epoch`.
+        """
         connection = self._connections.get(node)
         expires_ms = connection.remote_expiry(int(timeout_s * 1000)) if connection else 0
         fields = (expires_ms, epoch, *to_fields(message))

@@ -50,7 +50,10 @@ async def repair(
     partition: int | None = None,
     moved: Moved = lambda left, total, keys: None,
 ) -> Repaired:
-    """Run anti-entropy now on all partitions, or only on `partition`, and wait until it is done."""
+    """Run anti-entropy now on all partitions, or only on `partition`, and wait until it is done.
+
+    `moved` is a progress callback: it gets the comparisons left, their total, and the keys copied.
+    """
     with closing(Nodes(session.placement(), credentials, lambda: session.view)) as nodes:
         work = _Comparisons(nodes, moved)
         await nodes.meet()

@@ -1,10 +1,8 @@
 """Restores a backup into a running cluster by merging it with the data that is already there.
 
 Each key goes to its current owners, so the cluster may differ from the original in size or number
-of partitions. The owners merge the key's state as they would one from another replica. As a result,
-newer data stays, a deleted key stays deleted while its tombstone exists, and restoring twice
-changes nothing. Nodes never mint under a writer id from a backup, so new dots cannot collide with
-restored ones (core/replica/lives.py).
+of partitions. The owners merge the key's state like a copy from another replica. So newer data
+stays, a deleted key stays deleted while its tombstone exists, and a second restore changes nothing.
 """
 
 from __future__ import annotations
@@ -54,7 +52,7 @@ class Inside(NamedTuple):
 
 
 def peer_connections(cluster: Inside) -> Nodes:
-    """Return a pool of connections to the nodes that authenticates as a member, not as a client."""
+    """Return a pool of connections to the cluster's nodes, using member credentials."""
     credentials = peer_credentials(cluster.secrets[0], cluster.charter.cluster_id)
     return Nodes(placed(cluster.charter, cluster.view), credentials, again_s=0)
 
@@ -106,10 +104,10 @@ async def restore(
     on_progress: OnProgress,
     dry_run: bool = False,
 ) -> Restored:
-    """Merge a backup into a cluster. With `dry_run`, only compare the two.
+    """Merge a backup into a cluster. With `dry_run`, compare their keys but write nothing.
 
-    Raises BackupRefusedError, before writing anything, if a file is damaged. Raises
-    RestoreStoppedError if fewer than W owners accept a key; it is safe to restore again.
+    Raises BackupRefusedError, before writing anything, if a backup file is damaged. Raises
+    RestoreStoppedError if fewer than W owners accept a key; it is then safe to restore again.
     """
     damaged = await asyncio.to_thread(verify, folder, backup, lambda *_: None)
     if damaged:
@@ -149,13 +147,17 @@ async def _restore_exact(
                 done.keys, size = done.keys + len(part), size + sum(len(row.value) for row in part)
                 on_progress(count, len(backup.exact_files), done.keys, size)
     except StorageError as error:  # the file was damaged after it was verified
-        raise BackupRefusedError(
-            f"the restore stopped partway because a backup file cannot be read ({error}); restore"
-            " again from an intact copy"
-        ) from error
+        raise _unreadable(folder, backup, error) from error
     finally:
         session.close()
     return done
+
+
+def _unreadable(folder: Folder, backup: Backup, error: StorageError) -> BackupRefusedError:
+    return BackupRefusedError(
+        f"the restore stopped partway because a file of the backup {folder.name}/{backup.name}"
+        f" cannot be read ({error}); restore again from an intact copy"
+    )
 
 
 class _RingChangedError(Exception):
@@ -210,10 +212,7 @@ class _Restoring:
         try:
             columns = archive.read_file(self._folder, self._backup, partition)
         except StorageError as error:  # the file was damaged after it was verified
-            raise BackupRefusedError(
-                f"the restore stopped partway because a backup file cannot be read ({error});"
-                " restore again from an intact copy"
-            ) from error
+            raise _unreadable(self._folder, self._backup, error) from error
         return list(self._batches(columns.keys, columns.states))
 
     def _batches(self, keys: Sequence[bytes], states: Sequence[bytes | None]) -> Iterator[_Batch]:
@@ -267,6 +266,8 @@ class _Restoring:
 
     async def _merge(self, batch: _Batch) -> None:
         """Send a batch to its owners. Raises RestoreStoppedError unless W of them fsync it."""
+        # New dots cannot collide with restored ones, because nodes never mint under a writer id
+        # from a backup (core/replica/lives.py).
         message = Merge(batch.keys, batch.partitions, batch.states, b"", True)
         answers = await self._ask_all(batch.owners, OWNERS, message)
         accepted = sum(isinstance(answer, Merged) for answer in answers)
@@ -324,7 +325,7 @@ def _is_too_long(answer: Any) -> bool:
 
 
 async def _at_most(most: int, tasks: set[asyncio.Task[None]]) -> set[asyncio.Task[None]]:
-    """Wait until at most `most` tasks remain, and return them. Re-raises a task's error."""
+    """Wait until at most `most` tasks are unfinished, and return those. Raises if a task fails."""
     while len(tasks) > most:
         done, tasks = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         for task in done:

@@ -34,11 +34,12 @@ UNVERSED = (Code.FORBIDDEN, Code.BAD_REQUEST)
 class Reader:
     """Reads partitions directly from all reachable storage nodes, and merges their copies.
 
-    The result includes every write that W nodes acknowledged before the reader was opened, even if
-    slots move meanwhile. If W or more nodes fail to answer, such a write could be missing, so
-    UnavailableError is raised. (An owner and its stand-in count as one node.) Later writes may or
-    may not be included; there is no snapshot across keys.
+    The result includes every write that W nodes acknowledged before the reader was opened. If W or
+    more nodes fail to answer, such a write could be missing, so UnavailableError is raised.
     """
+
+    # The guarantee holds even if slots move meanwhile. An owner and its stand-in count as one node.
+    # Later writes may or may not be included; there is no snapshot across keys.
 
     def __init__(self, session: Session, credentials: Credentials) -> None:
         self.charter = session.charter
@@ -70,7 +71,11 @@ class Reader:
     async def exact(
         self, partition: int, is_patient: bool = True
     ) -> AsyncGenerator[Listed | TooFewOwners, None]:
-        """Yield pages of a partition's exact keys, as listed by a majority of its owners."""
+        """Yield pages of a partition's exact keys, as listed by a majority of its owners.
+
+        Yields TooFewOwners if no majority can list them. With `is_patient`, it first waits for
+        owners that are still recovering their votes.
+        """
         _, owners, epoch = await self._owners_of(partition)
         machine = Listing(owners, epoch, is_patient)
         async for effect in self._run(machine, LIST, partition):

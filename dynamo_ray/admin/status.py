@@ -109,7 +109,7 @@ def members_in(view: View) -> list[MemberRecord]:
 def status_from(
     placement: Placement, known: Mapping[str, dict[str, Any] | None]
 ) -> tuple[Status, Metrics]:
-    """Combine the members' status replies, and return (cluster status, metrics by member name)."""
+    """Build (cluster status, metrics by member name) from `known`, each member's status reply."""
     charter, settings = placement.charter, placement.charter.settings
     metrics = {name: answer.get("metrics", {}) for name, answer in known.items() if answer}
     answers = [answer for answer in known.values() if answer]

@@ -1,8 +1,9 @@
 """Inspection of the owners' votes on exact keys, and recovery after votes were lost.
 
 If a majority of a partition's owners have lost their votes, acknowledged writes may be gone. The
-owners then wait until an operator accepts the loss, and continue with the latest content that any
-of them has. All nodes must be up for this, because a node that is down may hold later content.
+owners then stop voting until an operator accepts the loss. After that, they continue with the
+latest content that any of them has. Accepting a loss needs all nodes up, because a node that is
+down may hold later content.
 """
 
 from __future__ import annotations
@@ -134,10 +135,10 @@ async def losses(cluster: Inside) -> Losses:
 
 
 async def accept_losses(cluster: Inside, wait_s: float = WAIT_S) -> Losses:
-    """Accept that votes on exact keys are lost, so that the affected owners resume voting.
+    """Tell the nodes to give up on lost votes for exact keys, and to resume voting without them.
 
-    Waits up to `wait_s` for them to resume, and returns the losses that remain. Changes nothing if
-    any node is down. Raises BadRequestError if a node's release does not support this.
+    Waits up to `wait_s`, and returns which nodes still lack votes or are down. Changes nothing if
+    any node is down. Raises BadRequestError if a node's release is too old for this request.
     """
     with closing(peer_connections(cluster)) as nodes:
         await nodes.meet()

@@ -18,7 +18,10 @@ MOST = 2**64
 
 
 def whole_number(name: str, given: Any, what: str = "a whole number") -> int:
-    """Convert an argument to int, accepting whole floats such as 2e6. Raises WrongTypeError."""
+    """Convert the argument `given` to int, accepting whole floats such as 2e6.
+
+    If that fails, raises WrongTypeError, which says that the argument `name` must be `what`.
+    """
     number = plain_number(name, given, what)
     if isinstance(number, int) or number.is_integer():
         return int(number)
@@ -26,7 +29,10 @@ def whole_number(name: str, given: Any, what: str = "a whole number") -> int:
 
 
 def plain_number(name: str, given: Any, what: str = "a number") -> int | float:
-    """Convert the argument `given` to int or float. Raises WrongTypeError."""
+    """Convert the argument `given`, such as a numpy number, to a Python int or float.
+
+    If that fails, raises WrongTypeError, which says that the argument `name` must be `what`.
+    """
     for kind in (int_of, seconds_of):
         try:
             number = kind(name, given)

@@ -115,7 +115,10 @@ async def connect_async(
 
 
 def client_of(way: Way, lazily: bool = False) -> Client:
-    """Create a blocking client. With `lazily`, it does not connect until its first request."""
+    """Create a blocking client from `way`, the saved arguments of `connect`.
+
+    With `lazily`, the client does not connect until its first request.
+    """
     known: Location | None = None  # lets a forked process reconnect without a lookup
 
     async def connected() -> AsyncClient:
@@ -131,7 +134,10 @@ def client_of(way: Way, lazily: bool = False) -> Client:
 
 
 async def open_async(way: Way, members_only: bool = False) -> AsyncClient:
-    """Connect to the cluster. With `members_only`, succeed even if no coordinator answers."""
+    """Create and connect an AsyncClient from `way`, the saved arguments of `connect`.
+
+    With `members_only`, an answer from any member is enough, even if all coordinators are down.
+    """
     return (await open_with_token(way, members_only))[0]
 
 
@@ -152,7 +158,9 @@ def credentials_of(token: str) -> Credentials:
     try:
         return client_credentials(token.strip())  # a token read from a file ends in a newline
     except TokenError as error:
-        raise AuthenticationError(f"{error}; the correct token is in Cluster.token") from error
+        raise AuthenticationError(
+            f"cannot authenticate: {error}; the correct token is in `Cluster.token`"
+        ) from error
 
 
 def parse_address(text: str) -> tuple[str, int]:
@@ -170,7 +178,7 @@ def parse_addresses(given: str | Sequence[str]) -> list[str]:
         raise WrongTypeError(f"{given!r} is not an address; write it as 'host:port'")
     addresses = [one.strip() for one in ",".join(several).split(",") if one.strip()]
     if not addresses:
-        raise BadRequestError("the address is empty; write it as host:port")
+        raise BadRequestError(f"the cluster address {given!r} is empty; write it as host:port")
     for one in addresses:
         parse_address(one)
     return addresses
@@ -186,7 +194,9 @@ def way_to(
     defaults: dict[str, Any],
 ) -> Way:
     if name is not None and address is not None:
-        raise BadRequestError("connect takes a cluster's name or address=..., not both")
+        raise BadRequestError(
+            "connect takes a cluster's name or address=..., not both; omit one of them"
+        )
     if address is None:
         name = only_cluster() if name is None else name
         check_name(name)
@@ -206,7 +216,10 @@ def way_to(
         )
     unknown = defaults.keys() - {"r", "w", "strict", "timeout_s"}
     if unknown:
-        raise WrongTypeError(f"connect() got an unexpected keyword argument {min(unknown)!r}")
+        raise WrongTypeError(
+            f"connect() got an unexpected keyword argument {min(unknown)!r}; the request options"
+            " that it accepts are r, w, strict and timeout_s"
+        )
     for option, value in defaults.items():
         if value is None:
             continue
@@ -261,7 +274,9 @@ async def _reach(
 async def _session(way: Way, location: Location, members_only: bool) -> Session:
     seeds = [parse_address(one) for one in location.addresses]
     if not seeds:
-        raise ClusterNotFoundError(f"found no address for cluster {way.name!r}; is it running?")
+        raise ClusterNotFoundError(
+            f"found no address for cluster {way.name!r}; check that it is running"
+        )
     name = way.name or ""
     finder = _Finder(way, location.token) if name else None
     channels: dict[str, Channel] | None = None  # None means TCP
@@ -301,8 +316,8 @@ class Location:
 def locations_of(way: Way, remembered: bool = True, by_ray: bool = True) -> Iterator[Location]:
     """Yield the locations (addresses and token) at which a named cluster may be, likeliest first.
 
-    If `by_ray` is true, Ray may be queried, which can take seconds. Raises ClusterNotFoundError or
-    AuthenticationError if no location is found.
+    `remembered` allows trying cached locations first. `by_ray` allows querying Ray, which can take
+    seconds. Raises ClusterNotFoundError or AuthenticationError if no location is found.
     """
     name = check_name(way.name or "")
     needs_ray = way.coordination == "client" or way.transport == "ray"

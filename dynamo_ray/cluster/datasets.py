@@ -174,12 +174,12 @@ def counted(parts: Iterable[Tally]) -> Tally:
 
 
 def tables(read: Reading, partitions: Sequence[int]) -> Iterator[pa.Table]:
-    """Read partitions into Arrow tables of limited size. Raises ConflictError, UnavailableError."""
+    """Read these partitions of a cluster, and yield their keys and values as Arrow tables."""
     return iterate(_tables(read, partitions))
 
 
 def write_tables(writing: Writing, given: Iterable[pa.Table]) -> Tally:
-    """Write the rows of Arrow tables to the cluster. Raises BatchError if writing stalls."""
+    """Write the rows of Arrow tables to the cluster, and count the written and failed rows."""
 
     async def write() -> Tally:
         client = await open_async(writing.way)
@@ -219,7 +219,10 @@ def _options(given: dict[str, Any]) -> WriteOptions:
 
 
 def check_dataset(dataset: Any, columns: tuple[str, str], is_coded: bool) -> None:
-    """Raise an error if `dataset` is not a Ray Dataset, or has missing or mistyped columns."""
+    """Raise BadRequestError unless `dataset` is a Ray Dataset with usable key and value `columns`.
+
+    Keys must be text or bytes. Values must be bytes, unless a codec will encode them (`is_coded`).
+    """
     if not hasattr(dataset, "write_datasink"):
         raise WrongTypeError(
             f"write_dataset takes a Ray Dataset, not {type(dataset).__name__};"
@@ -345,9 +348,14 @@ def _item(key: Any, value: Any, encode: Callable[[Any], bytes], problem: str) ->
         if problem:
             raise BadRequestError(problem)
         if coded is None:
-            raise WrongTypeError("the key of a row is null; keys must be text or bytes")
+            raise WrongTypeError(
+                "a row of the dataset has a null key; drop the row, or set its key"
+            )
         if value is None and encode is value_bytes:
-            raise WrongTypeError("the value of a row is null; values must be bytes")
+            raise WrongTypeError(
+                f"the dataset's row with key {coded[:100]!r} has a null value; drop the row, or"
+                " set its value to bytes"
+            )
         return Item(coded, encode(value))
     except DynamoError as error:
         return Failure(coded, error)

@@ -109,7 +109,7 @@ def _on_machines(stopped: StoppedCluster, ray_address: str | None) -> Callable[.
         raise BadRequestError(
             f"the data of cluster {stopped.charter.name!r} is on the machines"
             f" {', '.join(stopped.machines)} and can be deleted only through Ray; give the address"
-            " of the Ray cluster that has these machines"
+            " of the Ray cluster that has these machines, for example in RAY_ADDRESS"
         )
     from dynamo_ray.actors import fleet, placement
 
@@ -138,8 +138,8 @@ def delete_nodes(folder: Path, cluster_id: bytes) -> None:
                 shutil.rmtree(node)
             except OSError as error:
                 raise DataDirectoryError(
-                    f"{error.filename} cannot be deleted ({error.strerror}); fix that, then delete"
-                    " the cluster again"
+                    f"{error.filename} cannot be deleted ({error.strerror}); check its permissions"
+                    " and the disk, then delete the cluster again"
                 ) from error
     with suppress(OSError):  # CLUSTER.json is still there on the machine that started it
         folder.rmdir()
@@ -156,8 +156,8 @@ def _locked(nodes: Sequence[Path]) -> Iterator[None]:
                 disk.lock(LOCK)
             except DirectoryInUseError as error:
                 raise ClusterExistsError(
-                    "cannot delete the cluster while one of its nodes is running; stop the"
-                    f" cluster first ({error})"
+                    f"cannot delete the node directory {node}, because its node is still running"
+                    f" ({error}); stop the cluster first"
                 ) from error
             except StorageError as error:
                 raise DataDirectoryError(str(error)) from error

@@ -78,7 +78,7 @@ class StartArguments:
     encrypt: str = ""
 
     def plain(self) -> StartArguments:
-        """Return a validated copy with plain values. Raises WrongTypeError or SettingsError."""
+        """Validate these arguments of `start`, and return a copy that uses only built-in types."""
         check_memory(self.node_memory)
         check_encrypt(self.encrypt)
         nodes = None if self.nodes is None else whole_number("nodes", self.nodes)
@@ -113,9 +113,9 @@ class StartArguments:
         for what, given in (("nodes", self.nodes), ("nodes_per_machine", self.nodes_per_machine)):
             if isinstance(given, int) and given > most:
                 raise SettingsError(
-                    f"{what} is {given:,}, but there are only {most} partition copies (partitions"
-                    " times n), so some nodes would hold no data; use fewer nodes or more"
-                    " partitions"
+                    f"{what} is {given:,}, but there are only {most} partition copies to"
+                    f" distribute ({settings.partitions} partitions times n={settings.n}), so some"
+                    " nodes would hold no data; use fewer nodes or more partitions"
                 )
         places = self._places(settings.n)
         count = len(places)
@@ -187,7 +187,10 @@ class StartArguments:
         return way_of(self.encrypt) if self.encrypt else before
 
     def check_running(self, name: str, node_memory: str, encrypt: str = "") -> None:
-        """Raise SettingsError if the running cluster has a different memory limit or encryption."""
+        """Raise SettingsError if these arguments of `start` conflict with the running cluster.
+
+        `node_memory` and `encrypt` are the settings with which the cluster `name` is running.
+        """
         if self.encrypted(encrypt) != encrypt:
             raise SettingsError(
                 f"cluster {name!r} runs with encrypt={encrypt or OFF}, not {self.encrypt}; stop it"
@@ -227,7 +230,9 @@ def check_encrypt(given: str) -> None:
     if not isinstance(given, str):
         raise WrongTypeError(wants("encrypt", given, ENCRYPTIONS))
     if given not in ("", OFF, SECRET, RAY) and os.sep not in given:
-        raise SettingsError(f"encrypt is {given!r}; give {ENCRYPTIONS}")
+        raise SettingsError(
+            f"encrypt is {given!r}, which is not an encryption mode; give {ENCRYPTIONS}"
+        )
 
 
 def way_of(given: str) -> str:
@@ -249,7 +254,7 @@ def check_memory(given: str) -> None:
     if 0 < bound < LEAST_MEMORY:
         raise SettingsError(
             f"a node's memory must be at least {LEAST_MEMORY >> 20} MiB, because an empty node"
-            f" already uses about 100 MB; {given!r} is too little"
+            f" already uses about 100 MB; raise node_memory, which is {given!r}"
         )
 
 
@@ -298,13 +303,9 @@ def check_start(folder: Path, name: str, arguments: StartArguments) -> Charter |
 
 
 def check_writable(folder: Path) -> None:
-    """Raise DataDirectoryError unless `folder` and the node directories in it are writable.
-
-    If `folder` does not exist yet, its nearest existing parent is tested. For an existing cluster,
-    a full disk is not an error, because its nodes can still serve reads.
-    """
+    """Raise DataDirectoryError unless `folder` and the node directories in it are writable."""
     place = folder.absolute()
-    while not place.exists() and place != place.parent:
+    while not place.exists() and place != place.parent:  # test the nearest existing parent
         place = place.parent
     nodes = node_folders(folder)
     for one in (place, *nodes):
@@ -313,7 +314,7 @@ def check_writable(folder: Path) -> None:
                 file.write(b"x")
         except OSError as error:
             if nodes and error.errno in (errno.ENOSPC, errno.EDQUOT):
-                continue
+                continue  # existing nodes can still serve reads on a full disk
             raise DataDirectoryError(
                 f"nothing can be written in {one} ({error.strerror}); choose another data"
                 " directory, or get write permission"
@@ -366,7 +367,7 @@ def encryption_in(folder: Path) -> str:
 
 
 def check_encryption(folder: Path, arguments: StartArguments, host: str) -> None:
-    """Raise SettingsError if the encryption mode that this start would use cannot work here.
+    """Raise SettingsError if this machine cannot use the encryption mode of a starting cluster.
 
     Certificates are checked only if `host`, the address at which members will listen, is given.
     """
@@ -384,18 +385,18 @@ def check_encryption(folder: Path, arguments: StartArguments, host: str) -> None
 
 
 def nodes_away(placement: Placement, machines: Sequence[Machine], ray: str) -> list[str]:
-    """Return the names of the nodes whose machines are missing from `machines`.
+    """Return the names of the storage nodes whose machines are not among `machines`.
 
-    Raises SettingsError if that applies to all nodes.
+    Raises SettingsError if no node's machine is there. `ray` is the Ray address for that message.
     """
     present = {machine.name for machine in machines}
     homes = {m.name: m.machine for m in placement.ring.members if m.machine}
     name = placement.charter.name
     if not homes and len(machines) > 1:
         raise SettingsError(
-            f"cluster {name!r} was created on one machine, which had no Ray label {MACHINE}, so it"
-            f" is unknown which machine of the Ray cluster at {ray} has its data; use a Ray"
-            " cluster that consists only of the original machine"
+            f"cluster {name!r} was created on one machine without the Ray label {MACHINE}, so its"
+            f" data cannot be located among the {len(machines)} machines of the Ray cluster at"
+            f" {ray}; use a Ray cluster that consists only of the original machine"
         )
     away = [node for node, machine in homes.items() if machine not in present]
     if away and len(away) == len(homes):
@@ -415,8 +416,8 @@ def do_here(machine: str, function: Callable[..., Any], *args: Any) -> Any:
 def undo(created: StoredCluster, do_on: Callable[..., Any] = do_here) -> None:
     """Remove the files of a new cluster that failed to start, so that it can be created again.
 
-    Nothing is removed if a node is running or has accepted a write, or if a machine does not
-    answer.
+    Nothing is removed if a node is running or has accepted a write. `do_on` runs a function on a
+    node's machine.
     """
     if not created.is_new:
         return

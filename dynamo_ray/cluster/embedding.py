@@ -1,9 +1,8 @@
-"""An in-process coordinator that is replaced when its cluster moves to new addresses.
+"""Runs a coordinator in the client's process, and recreates it if no storage node is reachable.
 
-While at least one storage node is reachable, the coordinator learns the other nodes' addresses from
-it. But a restart of the cluster can change all addresses at once. So when no node is reachable, the
-cluster is looked up again by name and a new coordinator is started. The old one gets time to finish
-its requests.
+A restart of the cluster can change all nodes' addresses at once, so no node is left to report the
+new ones. Therefore, when no node is reachable, the cluster is looked up again by name and a new
+coordinator is started. The old coordinator gets time to finish its requests.
 """
 
 from __future__ import annotations

@@ -175,9 +175,8 @@ class Cluster(NodeChanges):
     def stop(self) -> None:
         """Stop all members, keeping their data. Calling it again does nothing.
 
-        If `start` launched a local Ray cluster, that is shut down too, unless other clusters use
-        it. If the command `dynamo-ray start` launched it, its shutdown is deferred until this
-        process exits, because this process may still have Ray tasks running there.
+        If a local Ray cluster was launched for this cluster and no other cluster uses it, Ray is
+        shut down too, at the latest when this process exits.
         """
         from dynamo_ray.actors import fleet
 
@@ -190,7 +189,7 @@ class Cluster(NodeChanges):
             return
         if self._owns_ray:
             fleet.detach_ray()
-        else:
+        else:  # this process may still have tasks in a Ray cluster that the command line launched
             atexit.register(end_left, self.name)
 
     def __enter__(self) -> Cluster:
@@ -232,6 +231,9 @@ def start(
     Reads wait for `r` replies and writes for `w` (default 2 each). With fewer nodes, these defaults
     shrink to fit. Node i has the zone `zones[i % len(zones)]` and the weight `weights[i]`. All of
     these are fixed at creation, so on a restart omit them or pass the original values.
+
+    `data_dir` is the data directory (default ~/.dynamo_ray/data/NAME). The settings `durability`,
+    `partitions`, `limits` and `times` are described in docs/settings.md.
 
     Members listen at `host` (default 127.0.0.1). They run in the Ray cluster that this process is
     connected to, or the one at `ray_address` or RAY_ADDRESS, or else in a new local one.

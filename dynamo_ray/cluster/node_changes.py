@@ -2,8 +2,7 @@
 
 A command only writes transfer requests into the view and polls for progress. The owners move their
 slots themselves (core/repair/handover.py), so an interrupted command is harmless and can be rerun.
-Whenever no slot is moving, a command recomputes its plan from the current ring. So the ring ends up
-balanced even if several commands run at once.
+Several commands may run at once, because each keeps replanning until the ring is balanced.
 """
 
 from __future__ import annotations
@@ -53,7 +52,7 @@ def nobody(transfers: Transfers) -> None:
 
 
 def observe(name: str) -> tuple[Placement, Transfers, dict[str, dict[str, Any]]]:
-    """Query a cluster and return (slot owners, transfer progress, node statuses by name)."""
+    """Query the cluster `name`; return (slot owners, progress of moves, node statuses by name)."""
     from dynamo_ray.actors import fleet
 
     place, described = fleet.survey(name)
@@ -86,8 +85,9 @@ def commit(name: str, forced: bool = False) -> int:
 def settle(name: str, timeout_s: float, moved: Moved = nobody, forced: bool = False) -> None:
     """Request slot moves and wait until the ring is balanced, calling `moved` with the progress.
 
-    Raises UnsafeChangeError if a partition has too few live copies to move safely, and TimeoutError
-    after `timeout_s`. Moves that have begun continue in both cases.
+    Unless `forced` is set, raises UnsafeChangeError if a partition to be moved has fewer than W
+    live copies. Raises TimeoutError after `timeout_s`. Moves that have begun continue in both
+    cases.
     """
 
     def remaining() -> str:
@@ -100,14 +100,14 @@ def settle(name: str, timeout_s: float, moved: Moved = nobody, forced: bool = Fa
 
 
 def _wait_while(remaining: Callable[[], str], timeout_s: float, spent_s: float = 0.0) -> None:
-    """Poll `remaining` until it returns "". Raises TimeoutError with its last message."""
+    # `remaining` describes the work that is left, or returns "" when there is none.
     began = time.monotonic()
     while copies := remaining():
         passed_s = time.monotonic() - began
         if spent_s + passed_s > timeout_s:
             raise TimeoutError(
                 f"the node change did not finish within {timeout_s:g} s ({copies}); copying"
-                " continues in the background"
+                " continues in the background, but if it stalls, check whether a node is down"
             )
         time.sleep(min(POLL_S_MAX, max(POLL_S, passed_s / 20)))
 
@@ -123,8 +123,8 @@ def site_for(
 ) -> Site:
     """Choose the name, machine, zone and directory of a new node in the cluster `name`.
 
-    `node` is the new node's name, by default the next free one. Raises BadRequestError if the name
-    is invalid or its directory already exists.
+    `node` is the new node's name, by default the next free one. `old` names the node that it
+    replaces, if any. Raises BadRequestError if the new name is invalid or its directory exists.
     """
     from dynamo_ray.actors.placement import do_on
 
@@ -134,15 +134,15 @@ def site_for(
         raise UnavailableError(
             1,
             0,
-            "cannot choose a directory for the new node, because no storage node answers (see"
-            " `dynamo-ray status`)",
+            "cannot choose a directory for the new node, because no storage node of cluster"
+            f" {name!r} answers; check the nodes with `dynamo-ray status`",
         )
     replaced = None if old is None else member_of(placement.ring, old)
     home = _home(placement, replaced)
     if home and zone:
         raise BadRequestError(
-            "a zone cannot be given, because this cluster takes zones from the Ray node label"
-            f" {ZONE}; omit zone"
+            f"zone {zone!r} cannot be given, because cluster {name!r} takes each node's zone from"
+            f" the Ray label {ZONE} of its machine; omit the zone"
         )
     if home:
         zone = home.zone
@@ -168,8 +168,9 @@ def _home(placement: Placement, replaced: Member | None) -> Machine | None:
     present = machines()
     if not present:
         raise BadRequestError(
-            f"cannot place the new node, because no machine with the label {MACHINE} answers;"
-            " check that Ray is running on the machines (docs/machines.md)"
+            f"cannot add a node to cluster {placement.charter.name!r}, because no machine with the"
+            f" Ray label {MACHINE} answers; check that Ray is running on the machines"
+            " (docs/machines.md)"
         )
     for machine in present:
         if replaced is not None and machine.name == replaced.machine:
@@ -215,7 +216,7 @@ def replace(
 
 
 def doubted(name: str, node: str) -> int:
-    """Return how many partitions of `node` are doubted (rule proven-copies)."""
+    """Return the number of doubted partitions on `node` in the cluster `name`."""
     placement, _, described = observe(name)
     status = described.get(node, {"state": "down"})
     owned = len(placement.owned(member_of(placement.ring, node).node))
@@ -305,8 +306,9 @@ class NodeChanges:
     ) -> None:
         """Move a node's data to other nodes, then remove it from the cluster. Its files are kept.
 
-        Raises the same errors as `drain_node`. It also times out if the node still holds hints for
-        owners that are down.
+        Raises TimeoutError if the node still holds data after `timeout_s`, such as copies for an
+        owner that is down. Raises UnsafeChangeError if a partition has fewer than W live copies and
+        `force` is false. `moved` is a callback that receives the progress.
         """
         began = time.monotonic()
         self.drain_node(name, force=force, timeout_s=timeout_s, moved=moved)

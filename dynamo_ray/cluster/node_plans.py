@@ -35,9 +35,9 @@ def new_member(name: str, zone: str = "", weight: float = 1.0, machine: str = ""
 
 
 def zone_among(ring: Ring, given: str) -> str:
-    """Validate the zone name `given`, and return it without surrounding whitespace.
+    """Validate a new node's zone name, and return it as the ring's existing nodes spell it.
 
-    If an existing node's zone differs from it only in such whitespace, return that zone instead.
+    Spellings may differ only in surrounding whitespace. A new zone is returned stripped.
     """
     if not isinstance(given, str):
         raise WrongTypeError(f"zone must be a string, not {shown(given)}")
@@ -104,7 +104,10 @@ def replacing(old: str, new: Member, forced: bool = False) -> Planner:
 
 
 def check_safety(change: Plan, states: States, least: int, forced: bool) -> None:
-    """Raise UnsafeChangeError if a partition to be moved has fewer than `least` live copies."""
+    """Raise UnsafeChangeError if `change` moves a partition with fewer than `least` live copies.
+
+    `forced` turns the check off.
+    """
     weak = change.weak(living(change.before, states), least)
     if weak and not forced:
         raise UnsafeChangeError(weak, least)

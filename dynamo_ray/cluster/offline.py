@@ -117,7 +117,9 @@ def places(folder: Path) -> list[Place]:
     Raises BadRequestError if there are none, DataDirectoryError for an unreadable CLUSTER.json.
     """
     if not folder.is_dir():
-        raise BadRequestError(f"{folder} is not a directory; give a node or cluster directory")
+        raise BadRequestError(
+            f"{folder} is not a directory; give the data directory of a node or a cluster"
+        )
     if _holds_node(folder):
         charter = _charter_in(folder.absolute().parent)
         return [_place(folder, charter)]
@@ -126,7 +128,7 @@ def places(folder: Path) -> list[Place]:
     names |= {one.name for one in folder.iterdir() if one.is_dir() and _holds_node(one)}
     if not names:
         raise BadRequestError(
-            f"{folder} holds no storage node's data; give a node or cluster directory"
+            f"{folder} holds no storage node's data; give the data directory of a node or a cluster"
         )
     return [_place(folder / name, charter) for name in sorted(names)]
 
@@ -287,7 +289,7 @@ def _opening(disk: RealDisk, place: Place) -> Opening:
     if identity is None:
         raise DirectoryRefusedError(
             f"the node directory {disk.name} has no identity file ({identities.PATH}); move the"
-            " directory aside and replace the node"
+            " directory aside, and replace the node with `dynamo-ray node replace`"
         )
     opening = opening_of(identity, boot_id(), time.time_ns() // 1_000_000)
     charter, member = place.charter, place.member

@@ -90,7 +90,10 @@ def beside(name: str, instance: dict[str, Any]) -> list[Profile]:
 
 
 def hand_on(name: str, instance: dict[str, Any]) -> bool:
-    """Pass the duty to shut down the Ray cluster `instance` from the cluster `name` to another."""
+    """Make another cluster responsible for shutting down the shared Ray cluster `instance`.
+
+    Call this when the cluster `name` stops. Returns False if no other cluster runs in `instance`.
+    """
     others = beside(name, instance)
     if others:
         save_profile(replace(others[0], ray={**instance, "started_here": True}))
@@ -98,7 +101,7 @@ def hand_on(name: str, instance: dict[str, Any]) -> bool:
 
 
 def end_left(name: str) -> None:
-    """Shut down the Ray cluster launched for a stopped cluster, unless other clusters use it."""
+    """Shut down the Ray cluster launched for the stopped cluster `name`, unless others use it."""
     with suppress(BadRequestError):
         left = load_stopped(name)
         if left is None or load_profile(name) is not None or not left.ray.get("started_here"):
@@ -130,7 +133,7 @@ def _in_this_ray() -> list[str]:
 
 
 def is_anybody_at(addresses: Iterable[str]) -> bool:
-    """Return True unless all addresses refuse a connection."""
+    """Return False if every address refuses a TCP connection, True if any accepts or times out."""
     several = list(addresses)
     with ThreadPoolExecutor(max(1, len(several))) as threads:
         return any(threads.map(_accepts, several))
@@ -200,10 +203,9 @@ def is_other_version(error: Exception) -> bool:
 
 
 def why_not_killable(node: NodeStatus) -> str:
-    """Return "" if the node's process runs on this machine, or else an error message.
+    """Return an error message if the node does not run on this machine, and "" if it does.
 
-    Check this before killing by pid: the pid of a remote node may belong to an unrelated process
-    here.
+    Check this before killing by pid: a remote node's pid may belong to an unrelated local process.
     """
     host = node.address.rpartition(":")[0]
     if is_local(host) and command_of(node.pid).startswith(b"ray::NodeActor"):

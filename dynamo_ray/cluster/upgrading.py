@@ -66,10 +66,11 @@ class Upgrade:
 
 
 def plan(cluster: str, everybody: bool = False, encrypt: str | None = None) -> Upgrade:
-    """Plan an upgrade to this program's release. With `everybody`, include up-to-date members.
+    """Check that a cluster can be upgraded to this program's release, and return the plan.
 
-    `encrypt` is the new encryption mode; None or "" means no change. Raises BadRequestError if the
-    release is missing on a machine, and SettingsError if members could not use the encryption.
+    With `everybody`, the plan also restarts members that are up to date. `encrypt` is the new
+    encryption mode; None or "" means no change. Raises BadRequestError if the release is missing on
+    a machine, and SettingsError if a machine cannot use the encryption mode.
     """
     from dynamo_ray.actors import rolling_restart
 
@@ -136,7 +137,7 @@ def _check_encrypted(observed: Observed, encrypt: str) -> None:
         raise SettingsError(*problems.values())
     if problems:
         raise SettingsError(
-            f"not every machine can use the requested encryption mode ({_by_machine(problems)});"
+            f"not every machine can use the encryption mode {encrypt!r} ({_by_machine(problems)});"
             " fix those machines, and run the upgrade again"
         )
 
@@ -206,11 +207,7 @@ class _Rollout:
         save_addresses(charter.name, charter.cluster_id, observed.place.addresses)
 
     def _next(self) -> tuple[Observed, tuple[str, ...]]:
-        """Wait until a member can safely stop; return (cluster state, names still to restart).
-
-        On a timeout, raises UnavailableError if no member has been restarted yet, else
-        TimeoutError.
-        """
+        """Wait until it is safe to stop a member; return (cluster status, members to restart)."""
         from dynamo_ray.actors import rolling_restart
 
         limit_s = self._timeout_s if self._done else SETTLING_S
@@ -231,8 +228,9 @@ class _Rollout:
                     why = f"no member may be stopped now: {why}"
                     raise UnavailableError(len(observed.members), 0, why)
                 raise TimeoutError(
-                    f"the upgrade stopped because the cluster is still unhealthy after {limit_s:g}"
-                    f" s: {why}"
+                    f"the upgrade stopped because cluster {self._cluster!r} is still unhealthy"
+                    f" after {limit_s:g} s ({why}); fix that, then run the same upgrade again to"
+                    " continue"
                 )
             if reasons[0] != last_reason:
                 last_reason = reasons[0]
@@ -278,7 +276,8 @@ class _Rollout:
                 why = status.get("problem") or f"it is {status['state']}"
                 raise TimeoutError(
                     f"the upgrade stopped because {member.name} did not come back with release"
-                    f" {self._target} after its restart ({why})"
+                    f" {self._target} after its restart ({why}); fix that, then run the same"
+                    " upgrade again to continue"
                 )
             time.sleep(POLL_S)
 
