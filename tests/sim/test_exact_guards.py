@@ -84,7 +84,7 @@ def operation_ids_forgotten(patch: Patch) -> None:
     patch.setattr(content, "_remembering", lambda changed, *operation: changed)
 
 
-def one_is_behind_and_another_loses_its_disk(roles: Roles) -> list[Fault]:
+def one_owner_misses_writes_and_another_loses_its_disk(roles: Roles) -> list[Fault]:
     """Wipe one owner while the up-to-date owner is cut off and the third one is behind."""
     first, second, third = roles[:3]
     return [
@@ -94,11 +94,11 @@ def one_is_behind_and_another_loses_its_disk(roles: Roles) -> list[Fault]:
     ]
 
 
-def the_first_owner_hangs(roles: Roles) -> list[Fault]:
+def first_owner_is_paused_three_times(roles: Roles) -> list[Fault]:
     return [Fault("pause", roles[0], at_us=at * MS, for_us=350 * MS) for at in (30, 450, 900)]
 
 
-def the_two_that_voted_lose_power(roles: Roles) -> list[Fault]:
+def both_owners_that_voted_lose_power(roles: Roles) -> list[Fault]:
     """Cut the power of two owners just as one gets the other's vote, while the third is cut off."""
     first, second, third = roles[:3]
     return [Fault("split", third, at_us=10 * MS, for_us=800 * MS)] + [
@@ -108,7 +108,7 @@ def the_two_that_voted_lose_power(roles: Roles) -> list[Fault]:
     ]
 
 
-def coordinators_die(roles: Roles) -> list[Fault]:
+def coordinators_crash(roles: Roles) -> list[Fault]:
     return [
         Fault("coordinator", name, for_us=100 * MS, after=(name, "ExactDone", count))
         for name in ("c1", "c2")
@@ -119,32 +119,32 @@ def coordinators_die(roles: Roles) -> list[Fault]:
 GUARDS = (
     Guard(
         "one-vote-history",
-        "an heir copies whoever may know more",
+        "an heir copies votes from enough owners to overlap with every majority",
         one_is_enough,
         replace(HOT, real_storage=True),
-        one_is_behind_and_another_loses_its_disk,
+        one_owner_misses_writes_and_another_loses_its_disk,
         seed=2,
     ),
     Guard(
         "one-promise",
-        "nothing is accepted below a promise",
+        "an owner accepts no ballot lower than the one that it promised",
         promises_are_not_kept,
         SLOW,
-        the_first_owner_hangs,
+        first_owner_is_paused_three_times,
     ),
     Guard(
         "fsynced-votes",
-        "a vote waits for its fsync",
+        "an owner fsyncs a vote before sending it",
         votes_do_not_wait,
         replace(HOT, sync_us=20 * MS, operations=30),
-        the_two_that_voted_lose_power,
+        both_owners_that_voted_lose_power,
     ),
     Guard(
         "known-outcomes",
-        "an operation is known by its id",
+        "a retried operation is recognised by its id",
         operation_ids_forgotten,
         HOT,
-        coordinators_die,
+        coordinators_crash,
         seed=1,
     ),
 )

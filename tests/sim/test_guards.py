@@ -1,9 +1,9 @@
 """Tests that removing the safeguard of any rule makes a scripted simulation fail.
 
-Each test removes a guard by patching a function, so the production code needs no switches. A tape
-is a short list of faults around one hot key in a small cluster. It names nodes by role, such as the
-key's first owner. Without the guard, one of a few seeds must fail in an expected checker. With the
-guard, the same seed must pass.
+Each test removes a guard by patching a function, so the production code needs no switches. It then
+runs a fault schedule (`tape`): a few faults around one hot key in a small cluster. Without the
+guard, an expected checker must report a violation for one of a few seeds. With the guard, the same
+seed must pass. The names of guards and fault schedules also appear in a table in docs/faults.md.
 """
 
 from __future__ import annotations
@@ -184,11 +184,11 @@ def two_owners_crash_repeatedly(roles: Roles) -> list[Fault]:
     ]
 
 
-def third_owner_is_down_at_the_end(roles: Roles) -> list[Fault]:
+def owner_misses_writes_while_down(roles: Roles) -> list[Fault]:
     return [down(roles[2], 100, 60_000)]
 
 
-def third_owner_hangs_at_the_end(roles: Roles) -> list[Fault]:
+def owner_misses_writes_while_paused(roles: Roles) -> list[Fault]:
     """Pause the third owner for the rest of the run, after it has taken part in a comparison."""
     return [down(roles[2], 2600, 60_000, "pause")]
 
@@ -197,7 +197,7 @@ def third_owner_crashes_three_times(roles: Roles) -> list[Fault]:
     return [down(roles[2], at, 500) for at in (400, 1500, 2600)]
 
 
-def first_owner_crashes_after_mints(roles: Roles) -> list[Fault]:
+def first_owner_crashes_after_minting(roles: Roles) -> list[Fault]:
     return [point("crash", roles[0], roles[0], "Mint", count) for count in (2, 4, 6)]
 
 
@@ -210,7 +210,7 @@ def first_owner_is_short_of_memory(roles: Roles) -> list[Fault]:
     return [replace(down(roles[0], at, 280, "crowded"), other="memory") for at in (20, 320, 620)]
 
 
-def disk_is_full_between_append_and_fsync(roles: Roles) -> list[Fault]:
+def disk_fills_up_between_append_and_fsync(roles: Roles) -> list[Fault]:
     return [point("full", roles[0], roles[0], "appended", count, 30) for count in (1, 3, 5, 7)]
 
 
@@ -222,12 +222,12 @@ def coordinators_crash(roles: Roles) -> list[Fault]:
     ]
 
 
-def first_owner_is_paused_at_mints(roles: Roles) -> list[Fault]:
+def first_owner_is_paused_during_puts(roles: Roles) -> list[Fault]:
     """Pause the first owner at a mint, so that the next owner mints the same put as well."""
     return [point("pause", roles[0], roles[0], "Mint", n, 450) for n in (1, 3, 5)]
 
 
-def first_owner_is_cut_off_after_a_mint(roles: Roles) -> list[Fault]:
+def first_owner_is_cut_off_after_minting(roles: Roles) -> list[Fault]:
     """Cut off the first owner right after a mint, until all nodes have forgotten the put id."""
     return [point("split", roles[0], roles[0], "Mint", 1, 4500)]
 
@@ -237,7 +237,7 @@ def first_owner_is_paused_three_times(roles: Roles) -> list[Fault]:
     return [down(roles[0], at, 400, "pause") for at in (250, 900, 1500)]
 
 
-def answers_to_one_coordinator_are_held_back(roles: Roles) -> list[Fault]:
+def replies_to_one_coordinator_are_delayed(roles: Roles) -> list[Fault]:
     """Hold back the first owner's replies to one coordinator, which then asks another to mint."""
     return [Fault("cut", roles[0], at_us=20 * MS, for_us=1200 * MS, other="c1")]
 
@@ -247,7 +247,7 @@ def disk_is_full_after_a_restart(roles: Roles) -> list[Fault]:
     return [down(roles[0], 10, 300), point("full", roles[0], roles[0], "incarnation", 1, 600)]
 
 
-def disk_is_full_again_and_again(roles: Roles) -> list[Fault]:
+def disk_fills_up_repeatedly(roles: Roles) -> list[Fault]:
     """Restart the first owner, then fill its disk many times for 45 ms each."""
     moments = [down(roles[0], at, 45, "full") for at in range(600, 2000, 97)]
     return [down(roles[0], 10, 500), *moments]
@@ -257,19 +257,19 @@ def power_loss_after_hint_delivery(roles: Roles) -> list[Fault]:
     return [down(roles[0], 10, 300), point("power", roles[0], roles[0], "appended", 1, 100)]
 
 
-def power_loss_at_one_of_two_owners_with_a_write(roles: Roles) -> list[Fault]:
+def power_loss_erases_a_write_at_one_owner(roles: Roles) -> list[Fault]:
     """Make one of two owners that acknowledged a write lose it, then cut off the other."""
     third, other = down(roles[2], 0, 230, "split"), down(roles[1], 235, 2000, "split")
     return [third, down(roles[0], 225, 20, "power"), other]
 
 
-def power_loss_at_two_of_three_owners(roles: Roles) -> list[Fault]:
+def power_loss_erases_a_write_at_two_owners(roles: Roles) -> list[Fault]:
     """Make two owners lose a write that all three acknowledged, while the third is cut off."""
     away = down(roles[2], 240, 4000, "split")
     return [away, *(down(role, 250, 20, "power") for role in roles[:2])]
 
 
-def failed_fsync_then_power_loss(roles: Roles) -> list[Fault]:
+def power_loss_after_a_failed_fsync(roles: Roles) -> list[Fault]:
     """Fail the minting node's fsync, and cut its power when another owner receives the write."""
     minter, other = roles[:2]
     return [
@@ -279,7 +279,7 @@ def failed_fsync_then_power_loss(roles: Roles) -> list[Fault]:
     ]
 
 
-def failed_fsync_then_power_loss_at_the_next_start(roles: Roles) -> list[Fault]:
+def fsync_fails_and_power_is_lost_during_the_restart(roles: Roles) -> list[Fault]:
     fails = point("fsync", roles[0], roles[0], "Mint", 2, 50)
     return [fails, point("power", roles[0], roles[0], "incarnation", 1, 50)]
 
@@ -302,11 +302,11 @@ def power_loss_and_a_damaged_log(roles: Roles) -> list[Fault]:
     return [point("power", roles[0], roles[0], "synced", 1, 100), *[bit] * 3]
 
 
-def files_are_unreadable_at_a_start(roles: Roles) -> list[Fault]:
+def files_are_unreadable_at_startup(roles: Roles) -> list[Fault]:
     return [down(roles[0], at, 60, "unreadable") for at in (150, 350, 550)]
 
 
-def both_owners_with_a_write_crash(roles: Roles) -> list[Fault]:
+def both_owners_that_acknowledged_a_write_crash(roles: Roles) -> list[Fault]:
     """Cut off one owner during some writes, then crash the two that acknowledged them."""
     away = down(roles[2], 0, 200, "split")
     return [away, down(roles[0], 210, 500), down(roles[1], 210, 500)]
@@ -356,7 +356,7 @@ def owner_and_stand_in_crash(roles: Roles) -> list[Fault]:
     return [*link, down(owner, 100, 2000), down(stand_in, 2200, 9000)]
 
 
-def removal_messages_are_late(roles: Roles) -> list[Fault]:
+def messages_for_tombstone_removal_are_delayed(roles: Roles) -> list[Fault]:
     """Delay messages from the first owner to the second after each `Confirm`."""
     return [
         Fault("cut", roles[0], for_us=110 * MS, other=roles[1], after=(roles[1], "Confirm", count))
@@ -364,7 +364,7 @@ def removal_messages_are_late(roles: Roles) -> list[Fault]:
     ]
 
 
-def copies_are_late(roles: Roles) -> list[Fault]:
+def writes_to_one_owner_are_delayed(roles: Roles) -> list[Fault]:
     """Delay messages from one coordinator to the second owner."""
     return [
         Fault("cut", "c2", for_us=300 * MS, other=roles[1], after=("c2", "ClientPut", count))
@@ -372,25 +372,25 @@ def copies_are_late(roles: Roles) -> list[Fault]:
     ]
 
 
-def coordinator_is_paused_for_long(roles: Roles) -> list[Fault]:
+def coordinator_is_paused_until_a_tombstone_is_removed(roles: Roles) -> list[Fault]:
     """Pause a coordinator after it sends a mint, until the nodes have removed the tombstone."""
     return [point("pause", "c1", "c1", "ClientPut", count, 2600) for count in (1, 3, 5, 7)]
 
 
-def power_loss_during_a_removal(roles: Roles) -> list[Fault]:
+def power_loss_during_tombstone_removal(roles: Roles) -> list[Fault]:
     """Cut the power of one owner when another one receives `Reap`."""
     return [point("power", roles[1], roles[2], "Reap", count, 100) for count in range(1, 7)]
 
 
-def only_owner_gives_its_slot_and_leaves(roles: Roles) -> list[Fault]:
+def sole_owner_moves_its_slot_and_leaves(roles: Roles) -> list[Fault]:
     """Add a node and remove the only owner, which must hand over all its data."""
     return [Fault("join", "n1", at_us=20 * MS), Fault("leave", "n1", at_us=120 * MS)]
 
 
-def receiver_loses_power(roles: Roles) -> list[Fault]:
+def receiver_loses_power_after_a_move(roles: Roles) -> list[Fault]:
     """Move the only slot, and cut the receiver's power right after it becomes the owner."""
     lost = point("power", "n2", "n1", "published", 1, 100)
-    return [*only_owner_gives_its_slot_and_leaves(roles), lost]
+    return [*sole_owner_moves_its_slot_and_leaves(roles), lost]
 
 
 def receiver_loses_power_and_is_cut_off(roles: Roles) -> list[Fault]:
@@ -399,17 +399,17 @@ def receiver_loses_power_and_is_cut_off(roles: Roles) -> list[Fault]:
     links = [(a, b) for one in ("n1", "c1", "c2") for a, b in ((one, "n2"), ("n2", one))]
     cuts = [Fault("cut", a, for_us=3000 * MS, other=b, after=at) for a, b in links]
     return [
-        *only_owner_gives_its_slot_and_leaves(roles),
+        *sole_owner_moves_its_slot_and_leaves(roles),
         Fault("power", "n2", for_us=1 * MS, after=at),
         *cuts,
     ]
 
 
-def giver_loses_power(roles: Roles) -> list[Fault]:
+def giver_loses_power_after_a_move(roles: Roles) -> list[Fault]:
     """Cut the giver's power after a move, and let only a coordinator with the old view reach it."""
     sealed, published = ("n1", "Sealed", 1), ("n1", "published", 1)
     return [
-        *only_owner_gives_its_slot_and_leaves(roles),
+        *sole_owner_moves_its_slot_and_leaves(roles),
         *cuts_of(both("n1", "c1"), sealed, 200),
         *cuts_of([*both("c1", "n2"), *both("c1", "c2")], sealed, 1700),
         *(
@@ -420,11 +420,11 @@ def giver_loses_power(roles: Roles) -> list[Fault]:
     ]
 
 
-def owner_is_replaced_while_a_hint_waits(roles: Roles) -> list[Fault]:
+def owner_is_replaced_before_hint_delivery(roles: Roles) -> list[Fault]:
     return [down(roles[0], 100, 60_000), Fault("replace", roles[0], at_us=400 * MS)]
 
 
-def one_owner_lacks_writes_and_another_is_replaced(roles: Roles) -> list[Fault]:
+def one_owner_misses_writes_and_another_is_replaced(roles: Roles) -> list[Fault]:
     """Let one owner miss writes, then replace a second owner and cut off the remaining one."""
     behind = down(roles[2], 0, 300, "split")
     return [behind, Fault("replace", roles[0], at_us=290 * MS), down(roles[1], 292, 500, "split")]
@@ -438,7 +438,7 @@ def running_owner_is_replaced_while_cut_off(roles: Roles) -> list[Fault]:
     return [Fault("oust", roles[0], at_us=150 * MS), *cuts]
 
 
-def owner_is_replaced_by_two_commands(roles: Roles) -> list[Fault]:
+def two_commands_replace_the_same_owner(roles: Roles) -> list[Fault]:
     """Replace the first owner twice, the second time using a view from before the first."""
     return [Fault("oust", roles[0], at_us=at * MS) for at in (300, 340)]
 
@@ -461,12 +461,12 @@ def replaced_owner_is_reached_by_one_coordinator(
     return [Fault("oust", old, at_us=300 * MS), *cuts]
 
 
-def owner_is_replaced_while_a_copy_is_late(roles: Roles) -> list[Fault]:
+def owner_is_replaced_while_a_write_is_delayed(roles: Roles) -> list[Fault]:
     """Replace an owner, and delay a write to another until the heir has copied that one's data."""
     return replaced_owner_is_reached_by_one_coordinator(roles, 1300, 4000)
 
 
-def owner_is_replaced_while_a_read_is_late(roles: Roles) -> list[Fault]:
+def owner_is_replaced_while_a_read_is_delayed(roles: Roles) -> list[Fault]:
     """Replace an owner, and delay a read while newer writes reach only the heir and third owner."""
     links = [pair for other in ("n4", roles[2]) for pair in both(other, roles[1])]
     cuts = [Fault("cut", a, 1000 * MS, 6000 * MS, b) for a, b in links]
@@ -495,12 +495,12 @@ def slot_is_moved_and_its_giver_replaced(roles: Roles, parted: tuple[str, str, i
     ]
 
 
-def split_before_a_replacement_is_published(roles: Roles) -> list[Fault]:
+def network_splits_before_a_replacement_is_announced(roles: Roles) -> list[Fault]:
     """Split the network after all owners confirm a replacement but before it is published."""
     return slot_is_moved_and_its_giver_replaced(roles, ("n5", "Heard", 2))
 
 
-def split_after_a_replacement_is_published(roles: Roles) -> list[Fault]:
+def network_splits_after_a_replacement_is_announced(roles: Roles) -> list[Fault]:
     return slot_is_moved_and_its_giver_replaced(roles, ("n5", "published", 1))
 
 
@@ -514,7 +514,7 @@ def cuts_of(
     return [Fault("cut", a, for_us=for_ms * MS, other=b, after=after) for a, b in pairs]
 
 
-def stand_in_was_just_removed(roles: Roles) -> list[Fault]:
+def owner_crashes_after_its_stand_in_is_removed(roles: Roles) -> list[Fault]:
     """Remove the stand-in, then crash the owner while some members still have the old view."""
     return [Fault("leave", roles[1], at_us=20 * MS), down(roles[0], 352, 4000)]
 
@@ -1150,7 +1150,7 @@ LEAVING = replace(
 GUARDS = (
     Guard(
         "persist-first",
-        "a change whose append failed is undone",
+        "a node rolls back a change that it failed to log",
         no_undo,
         ONE_COPY,
         disks_are_full,
@@ -1158,10 +1158,10 @@ GUARDS = (
     ),
     Guard(
         "persist-first",
-        "a change that is in the log is not undone",
+        "a node never rolls back a change that it has logged",
         undo_all,
         SYNCED,
-        disk_is_full_between_append_and_fsync,
+        disk_fills_up_between_append_and_fsync,
         ("no_breach", "nothing_lost"),
     ),
     Guard(
@@ -1174,7 +1174,7 @@ GUARDS = (
     ),
     Guard(
         "fresh-ids",
-        "each start begins a new incarnation",
+        "a restarted node mints with a new writer id",
         same_incarnation,
         LONGER,
         two_owners_crash_repeatedly,
@@ -1182,7 +1182,7 @@ GUARDS = (
     ),
     Guard(
         "new-lives",
-        "a mint for a key that the node does not hold begins a new life",
+        "a node that does not hold a key mints for it with a new writer id",
         same_life,
         LONGER,
         first_owner_crashes_three_times,
@@ -1190,7 +1190,7 @@ GUARDS = (
     ),
     Guard(
         "put-modes",
-        "a put without a context replaces the versions that the node holds",
+        "a put without a context replaces the minting node's versions",
         blind_replaces_nothing,
         THREE,
         no_fault,
@@ -1198,7 +1198,7 @@ GUARDS = (
     ),
     Guard(
         "minimal-contexts",
-        "a context covers only versions that were read or replaced",
+        "the context that a put returns covers no unseen siblings",
         context_of_the_state,
         MIXED,
         no_fault,
@@ -1209,12 +1209,12 @@ GUARDS = (
         "a merge keeps concurrent versions",
         last_write_wins,
         MIXED,
-        first_owner_is_paused_at_mints,
+        first_owner_is_paused_during_puts,
         ("siblings_sound",),
     ),
     Guard(
         "known-outcomes",
-        "a retry is recognised by its put id",
+        "a node recognises a retried put by its id",
         put_ids_forgotten,
         replace(MIXED, w=3),
         coordinators_crash,
@@ -1222,15 +1222,15 @@ GUARDS = (
     ),
     Guard(
         "known-outcomes",
-        "a put that may have been applied ends as unknown",
+        "a put that may have been applied is reported as unknown, not failed",
         unknown_is_failed,
         LONE,
-        first_owner_crashes_after_mints,
+        first_owner_crashes_after_minting,
         ("nothing_invented",),
     ),
     Guard(
         "known-outcomes",
-        "a refused retry ends as unknown if an earlier attempt may have been applied",
+        "a refused retry is reported as unknown if an earlier attempt may have been applied",
         later_refusal_believed,
         LONE,
         coordinators_and_the_only_node_crash,
@@ -1238,7 +1238,7 @@ GUARDS = (
     ),
     Guard(
         "known-outcomes",
-        "a request to a coordinator that does not answer may have been applied",
+        "a client assumes that an unanswered put may have been applied",
         unanswered_attempt_ignored,
         LONE,
         coordinator_is_paused_and_the_only_node_crashes,
@@ -1247,15 +1247,15 @@ GUARDS = (
     ),
     Guard(
         "one-event",
-        "a put that may be minted twice leaves a mark in the clock",
+        "a key's clock records each put that may have been minted twice",
         no_marks,
         FORGETFUL,
-        first_owner_is_cut_off_after_a_mint,
+        first_owner_is_cut_off_after_minting,
         ("nothing_reappears",),
     ),
     Guard(
         "one-event",
-        "all versions of a replaced put are hidden",
+        "if a put was minted twice, overwriting one version hides both",
         parts_of_a_put_are_shown,
         replace(REPEATED, operations=30),
         first_owner_is_paused_three_times,
@@ -1263,10 +1263,10 @@ GUARDS = (
     ),
     Guard(
         "one-event",
-        "a node recognises a replaced put under another dot",
+        "a node hides a late duplicate of a put that was already overwritten",
         replaced_puts_forgotten,
         ONCE_EACH,
-        answers_to_one_coordinator_are_held_back,
+        replies_to_one_coordinator_are_delayed,
         ("nothing_reappears",),
     ),
     Guard(
@@ -1274,7 +1274,7 @@ GUARDS = (
         "a change is logged before it is acknowledged",
         answer_at_once,
         ONE_COPY,
-        first_owner_crashes_after_mints,
+        first_owner_crashes_after_minting,
         ("no_breach", "nothing_lost"),
     ),
     Guard(
@@ -1287,26 +1287,26 @@ GUARDS = (
     ),
     Guard(
         "durable-release",
-        "at durability `memory`, changes whose append failed are logged later",
+        "at durability `memory`, a node retries failed log appends",
         missed_records_forgotten,
         replace(MANY_KEYS, durability="memory", operations=12, think_us=150 * MS),
-        disk_is_full_again_and_again,
+        disk_fills_up_repeatedly,
         ("no_breach",),
     ),
     Guard(
         "proven-copies",
-        "a missing key at a stand-in does not count towards R",
+        "a stand-in that lacks the key does not count towards R",
         stand_in_without_key_counts,
         replace(STRICT, nodes=6, strict_share=0.5, weather=LOSSY),
-        both_owners_with_a_write_crash,
+        both_owners_that_acknowledged_a_write_crash,
         ("reads_see_writes",),
     ),
     Guard(
         "proven-copies",
-        "a partition is doubted if the end of the log may be lost",
+        "a node doubts its partitions if its last log records may be lost",
         nothing_doubted,
         NO_STAND_IN,
-        power_loss_at_one_of_two_owners_with_a_write,
+        power_loss_erases_a_write_at_one_owner,
         ("reads_see_writes", "no_breach"),
     ),
     Guard(
@@ -1314,44 +1314,44 @@ GUARDS = (
         "an owner that doubts a partition does not count towards R",
         doubting_owner_counts,
         NO_STAND_IN,
-        power_loss_at_one_of_two_owners_with_a_write,
+        power_loss_erases_a_write_at_one_owner,
         ("reads_see_writes",),
     ),
     Guard(
         "proven-copies",
-        "an owner that doubts a partition does not end another owner's doubt",
+        "a partition stays doubted if it was copied from an owner that also doubts it",
         doubting_owner_ends_doubt,
         replace(STRICT, nodes=3, r=1, w=3, operations=40, sync_s=5.0),
-        power_loss_at_two_of_three_owners,
+        power_loss_erases_a_write_at_two_owners,
         ("reads_see_writes",),
     ),
     Guard(
         "proven-copies",
-        "a failed fsync is not repeated, but stops the node",
+        "a node exits after a failed fsync instead of retrying it",
         fsync_is_tried_again,
         REAL_SYNCED,
-        failed_fsync_then_power_loss,
+        power_loss_after_a_failed_fsync,
         ("no_breach",),
     ),
     Guard(
         "proven-copies",
-        "after a failed fsync the next start writes the end of the log again",
+        "after a failed fsync, the restarted node rewrites the tail of its log",
         tail_is_believed,
         REAL_SYNCED,
-        failed_fsync_then_power_loss_at_the_next_start,
+        fsync_fails_and_power_is_lost_during_the_restart,
         ("no_breach",),
     ),
     Guard(
         "proven-copies",
-        "a new owner does not count towards R until its copies are complete",
+        "a new owner counts towards R only once it has copied the partition",
         newcomers_count,
         REPLACING,
-        one_owner_lacks_writes_and_another_is_replaced,
+        one_owner_misses_writes_and_another_is_replaced,
         ("reads_see_writes",),
     ),
     Guard(
         "copy-with-hint",
-        "a copy and its hint are one log record",
+        "a stand-in logs a copy and its hint in one record",
         hint_beside_the_copy,
         ONE_COPY,
         first_owner_crashes_three_times,
@@ -1359,15 +1359,15 @@ GUARDS = (
     ),
     Guard(
         "copy-with-hint",
-        "a hint is delivered to the present owner",
+        "a stand-in delivers its copy to the key's current owner",
         hints_not_redirected,
         replace(THREE, newcomers=1, operations=25),
-        owner_is_replaced_while_a_hint_waits,
+        owner_is_replaced_before_hint_delivery,
         ("copies_equal",),
     ),
     Guard(
         "level-triggered",
-        "hints are checked at each tick",
+        "hinted handoff is retried periodically, not only when an owner returns",
         edge_triggered,
         ONE_COPY,
         disk_is_full_after_a_restart,
@@ -1375,39 +1375,39 @@ GUARDS = (
     ),
     Guard(
         "level-triggered",
-        "copies become equal without reads",
+        "anti-entropy repairs copies that no client reads",
         differences_ignored,
         COMPARING,
-        third_owner_is_down_at_the_end,
+        owner_misses_writes_while_down,
         ("copies_equal",),
     ),
     Guard(
         "level-triggered",
-        "digests cover states, not only keys",
+        "Merkle trees hash each key's state, not only the key",
         only_keys_are_hashed,
         COMPARING,
-        third_owner_is_down_at_the_end,
+        owner_misses_writes_while_down,
         ("copies_equal",),
     ),
     Guard(
         "level-triggered",
-        "a change marks its bucket of the Merkle tree as stale",
+        "a write invalidates the cached digest of its Merkle tree bucket",
         nothing_is_marked,
         replace(COMPARING, think_us=400 * MS),
-        third_owner_hangs_at_the_end,
+        owner_misses_writes_while_paused,
         ("copies_equal",),
     ),
     Guard(
         "level-triggered",
-        "a node that was away is compared soon after its return",
+        "anti-entropy runs soon after an unreachable owner returns",
         downtime_ignored,
         replace(COMPARING, think_us=400 * MS, repair_s=50.0),
-        third_owner_hangs_at_the_end,
+        owner_misses_writes_while_paused,
         ("copies_equal",),
     ),
     Guard(
         "joint-removal",
-        "all owners hold exactly the same state",
+        "a tombstone is removed only if all owners hold the same state",
         owners_not_asked,
         replace(REAPING, nodes=3, strict_share=1.0, operations=20),
         one_owner_crashes_and_another_is_cut_off,
@@ -1415,7 +1415,7 @@ GUARDS = (
     ),
     Guard(
         "joint-removal",
-        "no other node holds the key",
+        "a tombstone is not removed while a non-owner holds the key",
         others_not_asked,
         replace(REAPING, operations=20),
         hint_cannot_be_delivered,
@@ -1423,7 +1423,7 @@ GUARDS = (
     ),
     Guard(
         "joint-removal",
-        "no tombstone is removed while a node is away",
+        "no tombstone is removed while any node is unreachable",
         unreachable_nodes_not_asked,
         replace(REAPING, operations=12, think_us=1000 * MS),
         owner_and_stand_in_crash,
@@ -1431,23 +1431,23 @@ GUARDS = (
     ),
     Guard(
         "joint-removal",
-        "a node removes a tombstone only if it still has the confirmed state",
+        "an owner ignores a request to remove a tombstone if the key has since changed",
         changed_state_reaped,
         replace(BUSY, partitions=1, weather=Weather(kept_by_cut=1.0)),
-        removal_messages_are_late,
+        messages_for_tombstone_removal_are_delayed,
         ("no_breach", "nothing_lost"),
     ),
     Guard(
         "joint-removal",
-        "owners confirm twice, so that no older message is in flight",
+        "a tombstone's removal is confirmed again after delayed writes have expired",
         asked_once,
         replace(REAPING, operations=60, think_us=100 * MS, weather=Weather(kept_by_cut=1.0)),
-        copies_are_late,
+        writes_to_one_owner_are_delayed,
         ("no_breach", "nothing_revived", "copies_equal"),
     ),
     Guard(
         "joint-removal",
-        "the tombstone is older than `times.grace_s`",
+        "a tombstone is kept for at least `times.grace_s`",
         grace_period_ignored,
         replace(REAPING, grace_s=30.0, ttl_share=0.5),
         no_fault,
@@ -1455,7 +1455,7 @@ GUARDS = (
     ),
     Guard(
         "joint-removal",
-        "the coordinating owner removes only the state that was confirmed",
+        "the owner that leads a tombstone's removal cancels it if the key changes",
         unconfirmed_state_reaped,
         BUSY,
         no_fault,
@@ -1463,23 +1463,23 @@ GUARDS = (
     ),
     Guard(
         "joint-removal",
-        "a coordinator sends nothing for a request after its end",
+        "a coordinator sends no messages for a request after its final deadline",
         operations_never_end,
         replace(REAPING, operations=20, think_us=700 * MS, weather=Weather(kept_by_cut=1.0)),
-        coordinator_is_paused_for_long,
+        coordinator_is_paused_until_a_tombstone_is_removed,
         ("nothing_revived", "no_breach"),
     ),
     Guard(
         "joint-removal",
-        "a state is fsynced before it is confirmed",
+        "an owner fsyncs a tombstone before it agrees to its removal",
         confirmed_before_the_fsync,
         replace(REAPING, sync_s=9.0, think_us=1200 * MS, operations=14),
-        power_loss_during_a_removal,
+        power_loss_during_tombstone_removal,
         ("no_breach", "nothing_revived"),
     ),
     Guard(
         "joint-removal",
-        "states from a comparison are merged at once or dropped",
+        "states fetched by anti-entropy are merged at once or dropped",
         fetched_states_merged_late,
         replace(REAPING, nodes=3, partitions=1, repair_s=0.2),
         third_owner_crashes_three_times,
@@ -1487,7 +1487,7 @@ GUARDS = (
     ),
     Guard(
         "dated-versions",
-        "an expired value is hidden",
+        "reads hide expired values",
         expired_shown,
         replace(THREE, ttl_share=0.9),
         no_fault,
@@ -1495,7 +1495,7 @@ GUARDS = (
     ),
     Guard(
         "dated-versions",
-        "an expired version stays in the state",
+        "an expired version stays in the key's state",
         expired_dropped,
         replace(THREE, ttl_share=0.9),
         no_fault,
@@ -1503,7 +1503,7 @@ GUARDS = (
     ),
     Guard(
         "dated-versions",
-        "an expired value is deleted only after `times.purge_s`",
+        "an expired value's bytes are kept for `times.purge_s`",
         purged_too_soon,
         replace(THREE, ttl_share=0.9, purge_s=0.05),
         no_fault,
@@ -1511,7 +1511,7 @@ GUARDS = (
     ),
     Guard(
         "bounded-clocks",
-        "a writer leaves a clock only if all owners hold the same state",
+        "a writer id is pruned from a key's clock only if all owners hold the same state",
         owners_not_asked,
         replace(PRUNING, strict_share=1.0),
         one_owner_crashes_and_another_is_cut_off,
@@ -1519,10 +1519,10 @@ GUARDS = (
     ),
     Guard(
         "single-writer",
-        "the giver stores the new owner before it publishes it",
+        "a giver records a slot's new owner on disk before announcing it",
         new_owner_not_stored,
         replace(MOVING, operations=100, weather=Weather(kept_by_cut=1.0)),
-        giver_loses_power,
+        giver_loses_power_after_a_move,
         (
             "reads_see_writes",
             "nothing_lost",
@@ -1531,10 +1531,10 @@ GUARDS = (
     ),
     Guard(
         "single-writer",
-        "a removed node is no stand-in",
+        "a removed node refuses to act as a stand-in",
         removed_nodes_serve,
         LEAVING,
-        stand_in_was_just_removed,
+        owner_crashes_after_its_stand_in_is_removed,
         ("nothing_lost",),
     ),
     Guard(
@@ -1547,10 +1547,10 @@ GUARDS = (
     ),
     Guard(
         "same-ring",
-        "a node refuses requests for a slot that it gave away",
+        "a node refuses requests for a slot that it no longer owns",
         epoch_not_checked,
         MOVING,
-        only_owner_gives_its_slot_and_leaves,
+        sole_owner_moves_its_slot_and_leaves,
         (
             "reads_see_writes",
             "nothing_lost",
@@ -1558,10 +1558,10 @@ GUARDS = (
     ),
     Guard(
         "sealed-handover",
-        "a new owner is published only after `Sealed`",
+        "a giver announces the new owner only after the receiver has all the data",
         published_at_once,
         MOVING,
-        only_owner_gives_its_slot_and_leaves,
+        sole_owner_moves_its_slot_and_leaves,
         (
             "reads_see_writes",
             "nothing_lost",
@@ -1569,10 +1569,10 @@ GUARDS = (
     ),
     Guard(
         "sealed-handover",
-        "the giver takes no writes in the last steps",
+        "a giver blocks writes during the last steps of a move",
         never_closed,
         MOVING,
-        only_owner_gives_its_slot_and_leaves,
+        sole_owner_moves_its_slot_and_leaves,
         (
             "reads_see_writes",
             "nothing_lost",
@@ -1580,10 +1580,10 @@ GUARDS = (
     ),
     Guard(
         "sealed-handover",
-        "the giver compares again after its last write",
+        "after blocking writes, a giver sends the remaining differences",
         never_compared_again,
         BUSILY,
-        only_owner_gives_its_slot_and_leaves,
+        sole_owner_moves_its_slot_and_leaves,
         (
             "reads_see_writes",
             "nothing_lost",
@@ -1591,10 +1591,10 @@ GUARDS = (
     ),
     Guard(
         "sealed-handover",
-        "the receiver fsyncs its copies before `Sealed`",
+        "a receiver fsyncs its copies before it confirms the move",
         sealed_before_the_fsync,
         replace(MOVING, sync_s=9.0),
-        receiver_loses_power,
+        receiver_loses_power_after_a_move,
         (
             "nothing_lost",
             "no_breach",
@@ -1602,10 +1602,10 @@ GUARDS = (
     ),
     Guard(
         "sealed-handover",
-        "the receiver keeps copies of slots that it does not own yet",
+        "a receiver keeps the data of a slot that it does not own yet",
         unowned_partitions_deleted,
         BUSILY,
-        only_owner_gives_its_slot_and_leaves,
+        sole_owner_moves_its_slot_and_leaves,
         (
             "reads_see_writes",
             "nothing_lost",
@@ -1613,7 +1613,7 @@ GUARDS = (
     ),
     Guard(
         "sealed-handover",
-        "the receiver's promise survives a restart",
+        "a restarted receiver remembers that it must keep the moved data",
         promises_forgotten,
         replace(MOVING, operations=100, sync_us=20 * MS),
         receiver_loses_power_and_is_cut_off,
@@ -1624,7 +1624,7 @@ GUARDS = (
     ),
     Guard(
         "sealed-handover",
-        "a replacement takes no writes until all other owners have its entry",
+        "a replacement node refuses writes until the other owners know that it owns the slot",
         heirs_are_open,
         OUSTING,
         running_owner_is_replaced_while_cut_off,
@@ -1632,19 +1632,19 @@ GUARDS = (
     ),
     Guard(
         "sealed-handover",
-        "a replacement's generation is above all earlier ones",
+        "a replacement node gives its slot a generation above all earlier ones",
         heirs_follow_the_line_before,
         GIVEN_TWICE,
-        split_after_a_replacement_is_published,
+        network_splits_after_a_replacement_is_announced,
         ("reads_see_writes",),
         seed=8,
     ),
     Guard(
         "sealed-handover",
-        "a replacement does not count towards R until all other owners have its entry",
+        "a replacement node counts towards R only once the other owners know it owns the slot",
         heirs_open_once_published,
         GIVEN_TWICE,
-        split_before_a_replacement_is_published,
+        network_splits_before_a_replacement_is_announced,
         ("reads_see_writes",),
     ),
     Guard(
@@ -1652,29 +1652,29 @@ GUARDS = (
         "a copy at a replaced node does not count towards W",
         copies_of_removed_nodes_count,
         replace(OUSTING_LATE, operations=40, think_us=60 * MS, suspect_s=3.0),
-        owner_is_replaced_while_a_copy_is_late,
+        owner_is_replaced_while_a_write_is_delayed,
         ("reads_see_writes",),
         seed=5,
     ),
     Guard(
         "sealed-handover",
-        "an answer of a replaced node does not count towards R",
+        "a reply from a replaced node does not count towards R",
         answers_of_removed_nodes_count,
         ASKING_LATE,
-        owner_is_replaced_while_a_read_is_late,
+        owner_is_replaced_while_a_read_is_delayed,
         ("reads_see_writes",),
     ),
     Guard(
         "sealed-handover",
-        "a node that never became the owner delivers its copies to the owners",
+        "a replacement node that never became an owner delivers its copies to the owners",
         unowned_copies_dropped,
         OUSTED_TWICE,
-        owner_is_replaced_by_two_commands,
+        two_commands_replace_the_same_owner,
         ("no_breach", "nothing_lost"),
     ),
     Guard(
         "bounded-resources",
-        "a refused put is not applied",
+        "a put that is refused for lack of memory is not applied",
         refused_and_applied,
         LONE,
         first_owner_is_short_of_memory,
@@ -1682,7 +1682,7 @@ GUARDS = (
     ),
     Guard(
         "bounded-resources",
-        "each key of a request gets its own result",
+        "each key of a partly refused batch gets its own result",
         answers_of_other_keys,
         SEVERAL,
         first_owner_is_short_of_memory,
@@ -1698,7 +1698,7 @@ GUARDS = (
     ),
     Guard(
         "checked-bytes",
-        "the checksum of a snapshot is checked",
+        "a node verifies its snapshot's checksums",
         any_checksum_fits,
         SIBLINGS,
         snapshot_is_damaged,
@@ -1707,7 +1707,7 @@ GUARDS = (
     ),
     Guard(
         "checked-bytes",
-        "a damaged end of the log is not treated as a torn one",
+        "corruption at the log's tail is not mistaken for a torn write",
         any_end_is_torn,
         REAL_SYNCED,
         power_loss_and_a_damaged_log,
@@ -1715,10 +1715,10 @@ GUARDS = (
     ),
     Guard(
         "checked-bytes",
-        "a log segment that cannot be read is not treated as missing",
+        "an unreadable log segment is not treated as missing",
         unreadable_segment_skipped,
         REAL,
-        files_are_unreadable_at_a_start,
+        files_are_unreadable_at_startup,
         ("no_breach",),
     ),
 )

@@ -52,12 +52,12 @@ MIXED = Plan(
     release=Level.FIRST,
 )
 # Upgrade n1, roll it back, and upgrade it again.
-BACK_AND_FORTH = (
+UPGRADE_WITH_ROLLBACK = (
     Fault("upgrade", "n1", at_us=50 * MS),
     Fault("take back", "n1", at_us=1500 * MS),
     Fault("upgrade", "n1", at_us=3500 * MS),
 )
-UNHEARD = (
+UPGRADE_WITH_CRASHES = (
     Fault("crash", "n3", at_us=10 * MS, for_us=4000 * MS),
     Fault("upgrade", "n1", at_us=100 * MS),
     Fault("crash", "n1", at_us=150 * MS, for_us=100 * MS),
@@ -95,10 +95,31 @@ def longer_rows(patch: Patch) -> None:
 
 
 GUARDS = (
-    Guard("no deltas while one may be taken back", deltas_at_once, "deltas", BACK_AND_FORTH, 9),
-    Guard("a level begins when all know it", every_level_supported, "begins with", BACK_AND_FORTH),
-    Guard("nobody votes before that", votes_at_once, "votes on exact keys with", UNHEARD),
-    Guard("views stay legible", longer_rows, "a view that it cannot read", BACK_AND_FORTH),
+    Guard(
+        "no deltas are logged while a node may be rolled back to release 0.1",
+        deltas_at_once,
+        "deltas",
+        UPGRADE_WITH_ROLLBACK,
+        9,
+    ),
+    Guard(
+        "a feature is enabled only when all nodes support it",
+        every_level_supported,
+        "begins with",
+        UPGRADE_WITH_ROLLBACK,
+    ),
+    Guard(
+        "no node votes on exact keys until all nodes support them",
+        votes_at_once,
+        "votes on exact keys with",
+        UPGRADE_WITH_CRASHES,
+    ),
+    Guard(
+        "earlier releases can still decode views",
+        longer_rows,
+        "a view that it cannot read",
+        UPGRADE_WITH_ROLLBACK,
+    ),
 )
 
 

@@ -79,7 +79,7 @@ def no_fault(roles: Roles) -> list[Fault]:
     return []
 
 
-def owners_miss_some(roles: Roles) -> list[Fault]:
+def owners_miss_writes_in_turn(roles: Roles) -> list[Fault]:
     """Cut off each owner in turn for 150 ms, so that it misses writes."""
     return [
         Fault("split", role, at_us=at * MS, for_us=150 * MS)
@@ -93,13 +93,13 @@ def two_owners_crash(roles: Roles) -> list[Fault]:
     return [away, *(Fault("crash", role, at_us=210 * MS, for_us=600 * MS) for role in roles[:2])]
 
 
-def two_lose_power(roles: Roles) -> list[Fault]:
+def two_owners_lose_power(roles: Roles) -> list[Fault]:
     away = Fault("split", roles[2], at_us=100 * MS, for_us=900 * MS)
     lost = [Fault("power", role, at_us=250 * MS, for_us=20 * MS) for role in roles[:2]]
     return [away, *lost]
 
 
-def wiped_and_behind(roles: Roles) -> list[Fault]:
+def one_owner_misses_writes_and_another_loses_its_disk(roles: Roles) -> list[Fault]:
     """Wipe one owner while the up-to-date owner is cut off and the third one is behind."""
     first, second, third = roles[:3]
     return [
@@ -109,7 +109,7 @@ def wiped_and_behind(roles: Roles) -> list[Fault]:
     ]
 
 
-def only_owner_leaves(roles: Roles) -> list[Fault]:
+def sole_owner_leaves(roles: Roles) -> list[Fault]:
     return [Fault("join", "n1", at_us=20 * MS), Fault("leave", "n1", at_us=120 * MS)]
 
 
@@ -182,22 +182,59 @@ def the_earlier_vote(patch: Patch) -> None:
 
 
 GUARDS = (
-    Guard("R owners of each partition must tell", one_is_enough, HOT, two_owners_crash),
-    Guard("who may lack something does not count", nothing_doubted, HOT, two_lose_power, seed=32),
-    Guard("all tell under one ring", epoch_not_checked, MOVING, only_owner_leaves, seed=2),
-    Guard("what owners hold is merged", any_value_counts, HOT, owners_miss_some),
-    Guard("a page ends where the shortest does", up_to_the_longest_page, SPREAD, no_fault, seed=4),
-    Guard("the next page goes on where one ends", ends_with_the_limit, SPREAD, no_fault),
-    Guard("and not with the same key", from_the_key_itself, HOT, no_fault),
+    Guard("R owners of each partition must reply", one_is_enough, HOT, two_owners_crash),
     Guard(
-        "a page waits for the log",
+        "an owner that doubts a partition does not count towards R",
+        nothing_doubted,
+        HOT,
+        two_owners_lose_power,
+        seed=32,
+    ),
+    Guard(
+        "a node refuses a query that assumes a different ring",
+        epoch_not_checked,
+        MOVING,
+        sole_owner_leaves,
+        seed=2,
+    ),
+    Guard(
+        "the owners' states of a key are merged", any_value_counts, HOT, owners_miss_writes_in_turn
+    ),
+    Guard(
+        "the merged page ends where the first of the nodes' pages ends",
+        up_to_the_longest_page,
+        SPREAD,
+        no_fault,
+        seed=4,
+    ),
+    Guard("no key is skipped between two pages", ends_with_the_limit, SPREAD, no_fault),
+    Guard(
+        "a page does not repeat the last key of the previous page",
+        from_the_key_itself,
+        HOT,
+        no_fault,
+    ),
+    Guard(
+        "a node sends a page only after the data in it is logged",
         pages_do_not_wait,
         replace(HOT, append_us=20 * MS),
         no_fault,
         "no_breach",
     ),
-    Guard("of exact keys who has all votes counts", all_have_votes, REAL, wiped_and_behind, seed=5),
-    Guard("of two owners the later vote counts", the_earlier_vote, EXACT, owners_miss_some, seed=6),
+    Guard(
+        "an owner that lacks votes does not count in a query for exact keys",
+        all_have_votes,
+        REAL,
+        one_owner_misses_writes_and_another_loses_its_disk,
+        seed=5,
+    ),
+    Guard(
+        "if two owners disagree on an exact key, the later vote wins",
+        the_earlier_vote,
+        EXACT,
+        owners_miss_writes_in_turn,
+        seed=6,
+    ),
 )
 
 
