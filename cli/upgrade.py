@@ -77,7 +77,7 @@ def _run_upgrade(name: str, wait: float, everybody: bool, encrypt: str | None) -
         message = f"interrupted; the cluster keeps serving with a mix of {both}; {again}"
         raise CommandError(Exit.INTERRUPTED, message) from error
     except TimeoutError as error:
-        message = f"{error}; the other members keep serving; {again}; {BACK}"
+        message = f"{error}; the other members keep serving; {BACK}"
         raise CommandError(Exit.DEGRADED, message) from error
 
 

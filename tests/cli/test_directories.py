@@ -145,6 +145,7 @@ def test_verify_exits_0_for_intact_and_9_for_damaged_directory(dr: Command, clus
     assert damage["cost"] == "partitions" and "is quarantined" in damage["at_a_start"]
     text = dr("data", "verify", str(cluster / "n2"))
     assert text.code == 9 and damage["path"] in text.out.decode()
+    assert "`dynamo-ray data repair " in text.err
 
 
 def test_torn_log_tail_is_reported_but_not_as_damage(dr: Command, cluster: Path) -> None:

@@ -109,7 +109,12 @@ def test_closed_output_pipe_causes_no_traceback(carts: Threaded) -> None:
     "line, code, said",
     [
         ("get nothing >&- 2>&-", 3, ""),
-        ("put k - <&-", 2, "error: the standard input cannot be read: Bad file descriptor\n"),
+        (
+            "put k - <&-",
+            2,
+            "error: the standard input cannot be read: Bad file descriptor; pass the value as an "
+            "argument, or in a readable file with -f\n",
+        ),
         ("ring --json >/dev/full", 1, "error: No space left on device\n"),
     ],
 )

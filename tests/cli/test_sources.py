@@ -316,7 +316,8 @@ def test_base64_fields_are_decoded(tmp_path: Path) -> None:
     file = ndjson(tmp_path, json.dumps({"key_base64": coded, "value_base64": coded}))
     assert read(file, "key", "value")[0] == {b"\xff": b"\xff"}
     file = ndjson(tmp_path, '{"key": "a", "value_base64": "???"}')
-    assert read(file, "key", "value")[1] == {"line 1": "the field value_base64 is not valid base64"}
+    why = "the field value_base64 is not valid base64; correct it"
+    assert read(file, "key", "value")[1] == {"line 1": why}
 
 
 # ---- CSV

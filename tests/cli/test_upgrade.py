@@ -107,7 +107,7 @@ def test_upgrade_ends_leftover_substitute_coordinator(dr: Command, fake: FakeClu
 @pytest.mark.parametrize(
     ("failure", "code", "words"),
     [
-        (TimeoutError("n1 did not come back"), 9, "again to continue"),
+        (TimeoutError("n1 did not come back"), 9, "keep serving"),
         (KeyboardInterrupt(), 130, "again to continue"),
         (UnavailableError(2, 1, "n2 is down"), 4, "n2 is down"),
         (BadRequestError("0.9 is not installed on east"), 2, "not installed on east"),

@@ -148,7 +148,7 @@ def test_ring_does_not_depend_on_the_order_of_members() -> None:
     "change, message",
     [
         ({"slots": SMALL.slots[:-1]}, "expected 6 slot owners, got 5"),
-        ({"slots": (*SMALL.slots[:-1], D.node)}, "1 slot owners are not ring members"),
+        ({"slots": (*SMALL.slots[:-1], D.node)}, "assigns slots to nodes that it does not contain"),
         ({"slots": (A.node,) * 6}, "partition 0 has the same owner twice"),
         ({"members": (A, B, C, replace(A, name="again"))}, "same node id"),
         ({"partitions": 0}, "0 partitions"),
