@@ -24,9 +24,9 @@ pytestmark = [pytest.mark.ray, pytest.mark.chaos, pytest.mark.slow, pytest.mark.
 Keep = Callable[[Drilled], Drilled]
 END = """
 import sys
-from dynamo_ray.actors import attaching, relocation
+from dynamo_ray.actors import attaching, fleet
 attaching.attach_ray()
-relocation.end(*sys.argv[1:])
+fleet.end(*sys.argv[1:])
 """
 
 
@@ -101,10 +101,10 @@ def test_node_is_removed_while_receiving_node_is_killed(
     assert_nothing_failed(keep(changed(whole, home, fault, "node", "remove", "n7", beside=beside)))
 
 
-def test_running_node_is_replaced_by_force(whole: Hurt, home: Path, keep: Keep) -> None:
+def test_node_that_is_gone_for_good_is_replaced(whole: Hurt, home: Path, keep: Keep) -> None:
     """A node whose actor was killed permanently is replaced without failed puts."""
     fault = "a node is replaced"
-    _ran([sys.executable, "-c", END, whole.name, "node", "n4"], whole.ray, home)
+    _ran([sys.executable, "-c", END, whole.name, "n4"], whole.ray, home)
     drilled = keep(changed(whole, home, fault, "node", "replace", "n4", "--by", "n8"))
     assert_sound(drilled)
     assert drilled.puts_failed == 0
