@@ -76,10 +76,10 @@ def _watch_machines(cluster: str, coordinator: str) -> None:
     keep_looking(cluster, coordinator)
 
 
-def _rejoin(cluster: str) -> None:
+def _rejoin(cluster: str, node: str) -> None:
     from dynamo_ray.actors.rejoining import introduce_members  # avoids an import cycle
 
-    introduce_members(cluster)
+    introduce_members(cluster, node)
 
 
 def old_port(view: View, coordinator: str, host: str) -> int:
@@ -267,7 +267,9 @@ class NodeActor(MemberActor):
             self.recovering,
         )
         if not server.knew_peers and _actor_id() and _was_restarted():
-            threading.Thread(target=_rejoin, args=[self.charter.name], daemon=True).start()
+            threading.Thread(
+                target=_rejoin, args=(self.charter.name, self.name), daemon=True
+            ).start()
         durability = Durability[self.charter.settings.durability]
         if durability.survives_process and not durability.survives_power:
             earlier = server.storage.earlier_incarnation.hex()

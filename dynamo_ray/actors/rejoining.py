@@ -17,18 +17,25 @@ FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.2, 30.0
 _log = logging.getLogger("dynamo_ray.pool")
 
 
-def introduce_members(cluster: str) -> None:
-    """Send every member the merged view of all members, through Ray. Retry until all answer."""
+def introduce_members(cluster: str, me: str) -> None:
+    """Send all members their merged views, and repeat until the node `me` can rely on gossip."""
     pause_s = FIRST_PAUSE_S
     while True:
         sleep(pause_s)
         try:
-            actors = fleet.members(cluster)
-            statuses = fleet.describe(actors, fleet.ASK_AGAIN_S)
-            running = [actors[name] for name, status in statuses.items() if "view" in status]
-            fleet.send_view(running, fleet.merged(View(), statuses.values()))
-            if len(running) == len(actors):
+            if _exchange_views(cluster, me):
                 return
         except Exception as error:  # Ray's head node may be down
             _log.warning("could not reach the other members through Ray, will retry: %s", error)
         pause_s = min(LONGEST_PAUSE_S, 2 * pause_s)
+
+
+def _exchange_views(cluster: str, me: str) -> bool:
+    actors, nodes = fleet.members(cluster), set(fleet.member_names(cluster, fleet.NODE))
+    statuses = fleet.describe(actors, fleet.ASK_AGAIN_S)
+    running = [name for name, status in statuses.items() if "view" in status]
+    view = fleet.merged(View(), statuses.values())
+    fleet.send_view([actors[name] for name in running], view)
+    # Gossip passes through other nodes, so a single node must reach each coordinator itself.
+    can_gossip = len(nodes) > 1 and nodes <= {record.name for record in view.nodes().values()}
+    return me in running and (can_gossip or len(running) == len(actors))

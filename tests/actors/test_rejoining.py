@@ -7,6 +7,7 @@ import shutil
 import signal
 import time
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -41,30 +42,41 @@ def test_node_with_a_lost_disk_rejoins_without_a_command(
             time.sleep(0.2)
 
 
-def test_views_are_exchanged_until_every_member_has_replied(monkeypatch) -> None:
-    def status(name):
-        record = MemberRecord(bytes(14), 0, name.encode() * 4, NODE_ROLE, name, "host", 7000)
-        return {"view": View().with_records([record]).to_rows()}
+def knowing(*nodes):
+    """Return the status of a member whose view has these nodes."""
+    records = [MemberRecord(bytes(14), 0, n.encode() * 4, NODE_ROLE, n, "host", 7) for n in nodes]
+    return {"view": View().with_records(records).to_rows()}
 
-    rounds = iter(
-        [
-            ConnectionError("the head node is down"),
-            {"n1": status("n1"), "n2": {"state": "down"}},
-            {"n1": status("n1"), "n2": status("n2")},
-        ]
-    )
 
-    def describe(actors, timeout_s):
-        result = next(rounds)
-        if isinstance(result, Exception):
-            raise result
-        return result
+DOWN = {"state": "down"}
+# The members' replies in each round. Only the last round may end the exchange.
+ROUNDS = {
+    "the other node is paused at first": [
+        {"n1": knowing("n1"), "n2": DOWN},
+        {"n1": knowing("n1"), "n2": knowing("n2")},
+    ],
+    "one node stays down, but its address is known": [
+        {"n1": DOWN, "n2": knowing("n1", "n2", "n3"), "n3": DOWN},
+        {"n1": knowing("n1"), "n2": knowing("n1", "n2", "n3"), "n3": DOWN},
+    ],
+    "a single node waits for its coordinator": [
+        {"n1": knowing("n1"), "c1": DOWN},
+        {"n1": knowing("n1"), "c1": knowing("n1")},
+    ],
+}
 
-    sent, pauses = [], []
-    monkeypatch.setattr(rejoining.fleet, "members", lambda cluster: {"n1": "n1", "n2": "n2"})
+
+@pytest.mark.parametrize("rounds", ROUNDS.values(), ids=ROUNDS)
+def test_views_are_exchanged_until_gossip_can_take_over(monkeypatch, rounds) -> None:
+    names, sent = list(rounds[0]), []
+    describe = Mock(side_effect=[ConnectionError("the head node is down"), *rounds])
+    sleep = Mock(side_effect=[None] * (len(rounds) + 1))  # raises if there is one more round
+    nodes = [name for name in names if name.startswith("n")]
+    monkeypatch.setattr(rejoining.fleet, "members", lambda cluster: {one: one for one in names})
+    monkeypatch.setattr(rejoining.fleet, "member_names", lambda cluster, role: nodes)
     monkeypatch.setattr(rejoining.fleet, "describe", describe)
     monkeypatch.setattr(rejoining.fleet, "send_view", lambda to, view: sent.append((to, view)))
-    monkeypatch.setattr(rejoining, "sleep", pauses.append)
-    rejoining.introduce_members("carts")
-    assert [(to, len(view.nodes())) for to, view in sent] == [(["n1"], 1), (["n1", "n2"], 2)]
-    assert pauses == sorted(pauses)
+    monkeypatch.setattr(rejoining, "sleep", sleep)
+    rejoining.introduce_members("carts", "n1")
+    assert [to for to, _ in sent] == [[n for n in one if one[n] != DOWN] for one in rounds]
+    assert len(sent[-1][1].nodes()) == len(nodes)
