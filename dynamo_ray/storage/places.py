@@ -36,22 +36,20 @@ class RefusedWriteError(WriteFailedError):
 
 
 class NoPlaceError(StorageError):
-    """A path or URI cannot be used as a backup location."""
+    def __init__(self, where: str, reason: str) -> None:
+        super().__init__(f"{where} cannot hold backups: {reason}")
 
 
 def open_place(where: str, *, new: bool = False) -> Folder:
     """Open a backup location, creating it if `new`. Raises MissingFileError, NoPlaceError."""
     local = where
     if typo := ONE_SLASH.match(where):
-        raise NoPlaceError(
-            f"{where} cannot hold backups: it has only one slash after '{typo[1]}:'; add the second"
-            f" slash, because such a URI begins with {typo[1]}://"
-        )
+        raise NoPlaceError(where, f"a slash is missing; such a URI begins with {typo[1]}://")
     if "://" in where:
         try:
             system, path = fs.FileSystem.from_uri(where)
         except (*PROBLEMS, ValueError) as error:
-            raise NoPlaceError(f"{where} cannot hold backups: {error}; check the URI") from error
+            raise NoPlaceError(where, str(error)) from error
         if not isinstance(system, fs.LocalFileSystem):
             return RemoteFolder(system, path, where)
         local = path
@@ -63,7 +61,7 @@ def open_place(where: str, *, new: bool = False) -> Folder:
                 " another volume, mount that volume"
             )
         if os.path.lexists(local):
-            raise NoPlaceError(f"{local} cannot hold backups: it is not a folder; choose a folder")
+            raise NoPlaceError(local, "it is not a folder; choose a folder")
     return RealDisk(local)
 
 

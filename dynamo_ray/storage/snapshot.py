@@ -204,7 +204,9 @@ def listed(files: dict[int, FileSeal]) -> dict[str, list[Any]]:
     return {file_name(partition): list(seal) for partition, seal in sorted(files.items())}
 
 
-def seals_in(listing: dict[str, Any], partitions: int, path: str) -> dict[int, FileSeal]:
+def seals_in(
+    listing: dict[str, Any], partitions: int, path: str = "the manifest"
+) -> dict[int, FileSeal]:
     """Parse a manifest's list of files into {partition: (size, checksum, record count)}.
 
     Raises DamagedFileError if the list is invalid. `path` names the manifest in that error.
