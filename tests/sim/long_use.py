@@ -71,12 +71,15 @@ class Day:
 
 
 def live_through(routine: Routine, seed: int = 1) -> list[Day]:
+    """Return the measurements right after the start, followed by those of each day."""
     world = World(seed)
     computers = {name: Computer(world, name) for name in NODES}
     with simulated(world, computers):
         try:
             cluster = Deployment(world, computers, routine)
-            days = [cluster.live(number) for number in range(routine.days)]
+            days = [Day()]
+            cluster.measure(days[0])
+            days += [cluster.live(number) for number in range(routine.days)]
         finally:
             world.close()
     assert not world.problems, world.problems

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from itertools import pairwise
+from math import inf, nan
 from statistics import median
 
 import pytest
@@ -22,12 +23,11 @@ LIMITS = {
     "Trend._seen": 3 * (trend.DAY_S / trend.EVERY_S + 1),
     "Proposer._kept": 5 * proposer.KEPT,
 }
-DRIFT = 1000
 
 
 def problems_of(days: list[Day]) -> list[str]:
     """Compare the days after the first, in which caches fill."""
-    days = days[1:]
+    start, days = days[0], days[2:]
     problems = [
         f"{day.copies} copies of {LIVE_KEYS} live keys are left after the night"
         for day in days
@@ -42,7 +42,8 @@ def problems_of(days: list[Day]) -> list[str]:
                 sizes[f"{name} in {process}"] = [census.sizes[name] for census in censuses]
         for name in last.floats:
             values = [max(map(abs, census.floats.get(name, [0]))) for census in censuses]
-            if _drifts(values):
+            initial = max(map(abs, start.censuses[process].floats.get(name, [0])))
+            if _drifts(initial, values):
                 problems.append(f"{name} in {process} drifts: {values}")
     problems += [f"{name} grows: {series}" for name, series in sizes.items() if _grows(series)]
     latencies_s = [median(day.latencies_s) for day in days]
@@ -52,13 +53,31 @@ def problems_of(days: list[Day]) -> list[str]:
 
 
 def _grows(series: list[int]) -> bool:
-    is_steady = len(series) > 4 and all(before < after for before, after in pairwise(series))
+    steps = [after - before for before, after in pairwise(series)]
+    is_steady = min(steps) >= 0 and sum(step > 0 for step in steps) >= 3
     return is_steady or series[-1] > 1.5 * series[0] + 40
 
 
-def _drifts(values: list[float]) -> bool:
+def _drifts(initial: float, values: list[float]) -> bool:
+    """Return whether a float keeps changing its magnitude, or has reached zero or infinity."""
     first, last = values[0], values[-1]
-    return first != last and bool(first and last) and not 1 / DRIFT < last / first < DRIFT
+    if initial == last:
+        return False
+    is_extreme = last and not 1e-12 < last < 1e15
+    has_vanished = initial and not any(values)
+    return bool(is_extreme or has_vanished or (first and last and not 1e-3 < last / first < 1e3))
+
+
+@pytest.mark.parametrize(
+    "values", [[1e-3, 1e-7], [2.5e-323, 2.5e-323], [0.0, 0.0], [inf, inf], [nan, nan]]
+)
+def test_estimate_that_drifts_or_saturates_is_detected(values):
+    assert _drifts(1.0, values)
+
+
+def test_slow_leak_with_a_flat_day_is_detected():
+    assert _grows([1000, 1100, 1100, 1200, 1300])
+    assert not _grows([1000, 1100, 1000, 1100, 1100])
 
 
 @pytest.mark.slow
