@@ -322,8 +322,9 @@ def nothing_revived(truth: Truth) -> Iterable[str]:
 
 def nothing_reappears(truth: Truth) -> Iterable[str]:
     """Check that an overwritten value does not reappear when a retry mints its put again."""
-    # Two cases are exempt: reads within TOLD_US of the last mint, while the owners still exchange
-    # states, and reads so late that the nodes have discarded the put's id.
+    # A duplicate can only be hidden once one node has seen all mints of the put and the overwrite.
+    # Reads before that, or within TOLD_US after it, are exempt. So are reads so late that the nodes
+    # have discarded the put's id.
     keep_us = truth.history.terms.keep_us
     over = max((read.ended for read in truth.history.reads), default=0)
     for where, key, state, at in _shown_at(truth.history):
@@ -343,10 +344,15 @@ def nothing_reappears(truth: Truth) -> Iterable[str]:
                 continue  # known limit: a stand-in replaced an unread version (docs/decisions.md)
             by = [minted for minted in by if min(at, over) <= minted.at + keep_us]
             if at < FOR_EVER:
-                is_known = max(of.mints[one].at for one in own) + TOLD_US <= at
-                is_over = write.outcome == OK and is_known
-                invoked = [truth.writes[minted.write].invoked for minted in by]
-                by = by if is_over and any(write.ended <= one for one in invoked) else []
+                logged = [clock for t, clock in truth.history.clocks[key] if t + TOLD_US <= at]
+                informed = [clock for clock in logged if all(map(clock.covers, own))]
+                by = [
+                    minted
+                    for minted in by
+                    if write.outcome == OK
+                    and write.ended <= truth.writes[minted.write].invoked
+                    and any(clock.covers(minted.dot) for clock in informed)
+                ]
             if by:
                 text = f"together with write {by[0].write}, which replaced it"
                 yield f"{where} shows write {write.number} of {key!r} {text}"

@@ -13,6 +13,7 @@ from dynamo_ray.core.membership.levels import LATEST
 from dynamo_ray.core.membership.membership import View, merge_views
 from dynamo_ray.core.membership.ring import Member, partition_of
 from dynamo_ray.core.membership.slots import placed
+from dynamo_ray.core.messages.messages import Merge, Merged
 from dynamo_ray.core.messages.ranges import ClientRange
 from dynamo_ray.core.node.space import Space
 from dynamo_ray.core.settings import Durability
@@ -243,7 +244,7 @@ class Cluster:
         # Skip writes that a node lost after it replied, but before the client got its reply.
         if self.durability.survives_process and not self.history.forgot(write):
             states = [node.witness.logged.get(write.key) for node in self.nodes]
-            states += [node.witness.owed(write.key) for node in self.nodes]
+            states += [node.witness.hinted_copy(write.key) for node in self.nodes]
             self.history.on_acknowledged(write, now_us, states)
 
     def happened(self, host: str, event: str) -> None:
@@ -260,6 +261,9 @@ class Cluster:
         request = stream.requests.pop(frame.call, None)
         if request is not None:
             self.node(stream.host).witness.check_answer(request, frame.message)
+            if isinstance(request, Merge) and request.durable and frame.kind == Merged.KIND:
+                if isinstance(sender := self.members.get(stream.other.host), NodeHost):
+                    sender.witness.delivered_to |= dict.fromkeys(request.keys, stream.host)
         if frame.kind == ClientRange.KIND:
             self.requested_at[stream.host] = self.now_us
         if self.trace is not None and (message := frame.message) is not None:

@@ -133,6 +133,7 @@ class History:
     calm: bool = True
     by_put_id: dict[tuple[bytes, bytes], Write] = field(default_factory=dict)
     of_dot: dict[tuple[bytes, Dot], int] = field(default_factory=dict)
+    clocks: dict[bytes, list[tuple[int, Clock]]] = field(default_factory=dict)  # as logged
     known_at: dict[tuple[str, bytes], set[int]] = field(default_factory=dict)
     forgotten: dict[int, list[int]] = field(default_factory=dict)
     unowned: dict[int, int] = field(default_factory=dict)
@@ -195,6 +196,7 @@ class History:
             self.lost -= {
                 number for number in self.lost if _covers_any(clocks, dots.get(number, []))
             }
+        self.clocks.setdefault(key, []).append((at, decode(state).clock))
         for version in decode(state).versions:
             known = self.logged.setdefault((key, version.dot), version)
             write = self.of_dot.get((key, version.dot))

@@ -44,6 +44,9 @@ class Witness:
         self.synced: dict[bytes, bytes] = {}
         """The logged state of each key that the last completed fsync made durable."""
         self.ever_owned: frozenset[int] = frozenset()
+        self.delivered_to: dict[bytes, str] = {}
+        """For each key, the node that last acknowledged the delivery of this node's hinted copy."""
+        self._as_stand_in: dict[bytes, bytes] = {}  # the last state logged for another owner
         self._hinted: dict[bytes, bytes] = {}
         """For each key with a hint, the owners that the key's latest log record names."""
         self._stopped_at = 0
@@ -206,6 +209,8 @@ class Witness:
         self.logged[row.key] = row.state
         if row.hints:
             self._hinted[row.key] = row.hints
+            if row.partition not in host.replica.owned:
+                self._as_stand_in[row.key] = row.state
         history.on_logged(host.name, host.now_us, row.key, row.state, not host.ousted)
         is_ours = row.partition in host.replica.owned or row.partition in self.ever_owned
         if not is_ours and not row.hints and not host.node.receiver.expects(row.partition):
@@ -216,8 +221,10 @@ class Witness:
         """Check that an owner had fsynced the state `held` before this node deleted its copy."""
         host = self._host
         nodes, ids = host.cluster.directory.values(), host.placement.ring.owners(row.partition)
-        # The owner may have been replaced between its answer and this log record.
-        owners = [one for one in nodes if one is not host and (one.id in ids or one.ousted)]
+        owners = [one for one in nodes if one is not host and one.id in ids]
+        # The owner may have been replaced between its acknowledgement and this log record.
+        receiver = self.delivered_to.pop(row.key, "")
+        owners += [one for one in nodes if one.name == receiver and one.ousted]
         for owner in owners:
             kept = owner.witness.synced.get(row.key)
             if held is None or kept == held:
@@ -227,14 +234,16 @@ class Witness:
         text = f"{host.name} deleted its copy of {row.key!r} before an owner fsynced it"
         host.breach("let go", text)
 
-    def owed(self, key: bytes) -> bytes | None:
-        """Return the key's logged state if this node is both owner and stand-in for it, or None."""
-        # That happens if a stand-in receives a slot of the key's partition before it delivers its
-        # hint. The check that a write has W copies then counts this node once in each role.
+    def hinted_copy(self, key: bytes) -> bytes | None:
+        """Return the copy that this node kept as a stand-in, if it became an owner before delivery.
+
+        The node then holds two of a write's W copies in one, until the hint is delivered.
+        """
         host = self._host
-        is_hinted = key in self._hinted
-        is_both = is_hinted and partition_of(key, host.settings.partitions) in host.replica.owned
-        return self.logged.get(key) if is_both else None
+        partition = partition_of(key, host.settings.partitions)
+        if key in self._hinted and partition in host.replica.owned:
+            return self._as_stand_in.get(key)
+        return None
 
     def on_sync(self) -> dict[bytes, bytes]:
         """Return the {key: state} map that an fsync would make durable if it started now."""
