@@ -63,11 +63,10 @@ class Part:
         return bytes(known) + bytes(len(self.times) - len(known))
 
     def columns(self, series: Series, fits: Mapping[int, str]) -> Iterator[tuple[int, array[Any]]]:
-        """Yield the stored columns of one metric of one member (`series`), filtered by labels.
+        """Yield (histogram bucket, values over time) for one metric of one member (`series`).
 
-        `fits` maps the index of a label to the value that the label must have. Each item is a pair
-        of a histogram bucket's index and the column's values. The index is SUM for a histogram's
-        sum, and for a counter or gauge.
+        The bucket is SUM for a histogram's sum, and for a counter or gauge. `fits` filters by
+        label: {0: "get"} selects the values whose first label is "get".
         """
         for (labels, place), column in self._columns.get(series, {}).items():
             if all(labels[at] == value for at, value in fits.items()):

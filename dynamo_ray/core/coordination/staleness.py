@@ -55,10 +55,11 @@ class Lag:
 
 
 def lags(reads: Iterable[tuple[float, bool]]) -> list[float]:
-    """Return quantiles of the time from sending a write to a node until reads there see it.
+    """Estimate the distribution of a node's lag: the ms until reads see a write sent to the node.
 
-    Each item of `reads` is one measurement: the time from sending a write to sending a read, and
-    whether the read missed the write. If no read missed a write, all quantiles are -inf.
+    Each item of `reads` is (ms from sending a write to sending a read, whether the read missed the
+    write). Returns 200 evenly spaced quantiles of the lag, from 0.25 % to 99.75 %. A lag that is
+    too short for any read to miss the write is reported as -inf.
     """
     # Fit the miss rate as a non-increasing function of the delay (pool adjacent violators).
     in_order = sorted(reads)

@@ -23,10 +23,11 @@ Move = tuple[list[int], int, int]  # row, copy, taker
 
 
 def settle(rows: Sequence[Row], paths: Sequence[Path], weights: Sequence[Fraction]) -> list[Row]:
-    """Return a rebalanced copy of `rows`, which lists the owners of each partition.
+    """Reassign few slots so that each node owns a share in proportion to its weight.
 
-    Each owner is an index into `paths`, which has the (zone, machine, node) of each node, and into
-    `weights`, which has the nodes' relative capacities.
+    Each partition's copies are also spread over zones and machines. `rows` lists each partition's
+    owners as node numbers, and the result has the same form. `paths[n]` is the (zone, machine,
+    node) of node n, and `weights[n]` is its weight.
     """
     layout = _Layout(rows, paths, weights)
     for copy in range(len(rows[0])):

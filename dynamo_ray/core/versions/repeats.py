@@ -1,20 +1,20 @@
-"""Handling of a put that was minted at more than one node, so that it still acts as one write.
+"""Makes a put that was minted at two nodes act as one write.
 
-If an owner does not answer a put, the coordinator sends the put to another owner, and both may mint
-it. The put then has two versions with the same put id. If a client overwrites one of them, reads
-must not return the other as a sibling. Marks in the key's clock record what happened to such a put:
-
-    seen        The put may have been minted more than once.
-    replaced    One of its versions was overwritten, so reads leave out its other versions.
-    shown       Reads return the put although it is marked as replaced, because all the key's
-                versions were marked so, and leaving them all out would lose the key's value.
-
-See the rule one-event in docs/architecture.md.
+If an owner does not answer, the coordinator retries the put at another owner, and both may mint it.
+The put then has two versions with the same put id. When a client overwrites one of them, a mark in
+the key's clock records this, and reads hide the other. See the rule one-event in
+docs/architecture.md.
 """
 
-# Versions that reads leave out are called hidden. They stay in the state until a write that has
-# seen them replaces them. They cannot simply be dropped: two concurrent puts may each replace one
-# version of the other, and both values would be lost.
+# There are three kinds of mark:
+#
+#     seen        The put may have been minted more than once.
+#     replaced    One of the put's versions was overwritten, so reads hide the others.
+#     shown       Cancels "replaced". It is added if reads would otherwise hide all of the key's
+#                 versions, which happens if two puts each overwrite one version of the other.
+#
+# Hidden versions may thus be needed again, so they stay in the state until a write that has seen
+# them overwrites them.
 
 from __future__ import annotations
 
