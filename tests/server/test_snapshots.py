@@ -331,7 +331,7 @@ def test_closing_node_discards_snapshot_and_waits_for_its_thread(
             began = runtime.monotonic()
             await node.close()
             assert runtime.monotonic() - began < 4
-            assert taking.done() and "closing" in taking.result()["problem"]
+            assert taking.done() and "stopping" in taking.result()["problem"]
             assert not list((tmp_path / "n1").glob("snap-*")), "partial snapshot remains"
 
     run(story())
