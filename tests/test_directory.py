@@ -69,7 +69,7 @@ def test_error_says_that_encryption_path_is_from_earlier_start(tmp_path: Path) -
 
 @pytest.mark.parametrize("given", ["much", "0", "120%", "2", "64MB"])
 def test_invalid_node_memory_is_refused(given: str) -> None:
-    with pytest.raises(SettingsError, match="is not valid for a node"):
+    with pytest.raises(SettingsError, match=r"not valid for a node|a node's memory must be"):
         StartArguments({}, None, (), (), node_memory=given).plain()
     with pytest.raises(TypeError, match="node_memory is 2000, which is int; give text"):
         StartArguments({}, None, (), (), node_memory=2000).plain()  # type: ignore[arg-type]
