@@ -212,7 +212,7 @@ class CsvSource(TextSource):
         is_padded = any(name != name.strip() for name in others if name)
         if is_padded and is_spaced:
             dialect = dialect._replace(is_spaced=True)
-            self.notes["the space behind each separator is no part of a cell"] = 0
+            self.notes["the space behind each separator is not part of a cell"] = 0
         elif is_spaced and dialect.delimiter in DELIMITERS:
             how = f"--delimiter '{dialect.delimiter} ' leaves it out"
             self.notes[f"the space behind each separator is stored, too; {how}"] = 0

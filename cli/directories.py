@@ -132,7 +132,7 @@ def _state(picture: Picture) -> str:
     if picture.used_by:
         return "IN USE: the numbers may change"
     damages = len(picture.damages)
-    return f"{damages} damages: `data verify` names them" if damages else "not in use"
+    return f"damaged in {damages} place(s); see `data verify`" if damages else "not in use"
 
 
 def _describe_snapshot(picture: Picture) -> str:
@@ -210,7 +210,7 @@ def _verdict_as_json(verdict: DirectoryCheck) -> dict[str, Any]:
 
 
 def _show_verdict(verdict: DirectoryCheck) -> None:
-    state = "clean" if verdict.is_clean else f"{len(verdict.damages)} damages"
+    state = "clean" if verdict.is_clean else f"damaged in {len(verdict.damages)} place(s)"
     style = "green" if verdict.is_clean else "red"
     render.show(f"{verdict.place.folder}: {state}, {verdict.records:,} records read", style)
     for one in verdict.damages:

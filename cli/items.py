@@ -30,7 +30,7 @@ SET_ENCODING = "specify --encoding (cp1252 for most Windows and Excel files)"
 HALF_CHARACTER = "half a character (an unpaired surrogate), probably from truncated text"
 PANDAS = "in pandas, export one row per line with to_json(orient='records', lines=True)"
 
-KEPT_BYTES = f"kept as they are: bytes that are no UTF-8; if they are text, {WHICH_ENCODING}"
+KEPT_BYTES = f"kept as they are: bytes that are not UTF-8; if they are text, {WHICH_ENCODING}"
 NAMELESS = "cells in columns without a name are left out"
 DECOMPOSED = "keys with accents spelled as on macOS (NFD); `get` needs this spelling, too"
 NESTED = "keys that are objects or lists, as JSON"

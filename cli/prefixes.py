@@ -84,7 +84,7 @@ def printable(key: bytes) -> str:
 
 
 def none_of(prefix: str, exact: bool) -> str:
-    why = f"; a prefix is no pattern: leave out the {PATTERN}" if PATTERN in prefix else ""
+    why = f"; a prefix is not a pattern: leave out the {PATTERN}" if PATTERN in prefix else ""
     return f"there are no {_named(prefix, exact)}{why}"
 
 

@@ -57,9 +57,9 @@ class ThreadTurn:
         self._is_over = False
 
     async def begin(self, begin: Callable[..., Awaitable[tuple[UpdateTurn, T]]], *args: Any) -> T:
-        """Lock and read a key by awaiting `begin(*args)`, and return the result of the read.
+        """Run the coroutine function `begin`, which locks and reads a key; return what it read.
 
-        This object keeps the lock until its `with` block exits.
+        The key stays locked against other updates until this object's `with` block exits.
         """
         self._turn, found = await begin(*args)
         if self._is_over:

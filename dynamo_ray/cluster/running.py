@@ -90,9 +90,9 @@ def beside(name: str, instance: dict[str, Any]) -> list[Profile]:
 
 
 def hand_on(name: str, instance: dict[str, Any]) -> bool:
-    """Make another cluster responsible for shutting down the shared Ray cluster `instance`.
+    """Pass the duty to shut down the Ray `instance` from the store `name` to another store in it.
 
-    Call this when the cluster `name` stops. Returns False if no other cluster runs in `instance`.
+    Call this when `name` stops. Returns False if no other store uses that Ray instance.
     """
     others = beside(name, instance)
     if others:

@@ -268,10 +268,8 @@ def columns_in(content: bytes, path: str, partition: int, seal: FileSeal) -> Col
     columns = read_arrow(content, path)
     if not 0 < seal.records == len(columns.keys) == columns.partitions.count(partition):
         raise DamagedFileError(
-            f"the records in {path} are corrupt: the manifest lists {seal.records} records, all of"
-            f" partition {partition}, but the file holds {len(columns.keys)}, of which"
-            f" {columns.partitions.count(partition)} belong to that partition; check whether"
-            " another program wrote the file"
+            f"{path} is corrupt: it should hold exactly {seal.records} records of partition"
+            f" {partition} and no others; check whether another program wrote the file"
         )
     return columns
 

@@ -90,7 +90,7 @@ def test_get_prefix_in_terminal_prints_one_line_per_value(
 def test_prefix_with_wildcard_is_explained_as_literal(
     dr: Command, arguments: tuple[str, ...]
 ) -> None:
-    assert "begin with 'pat*'; a prefix is no pattern: leave out the *" in dr(*arguments).err
+    assert "begin with 'pat*'; a prefix is not a pattern: leave out the *" in dr(*arguments).err
 
 
 def test_delete_prefix_deletes_only_matching_keys(dr: Command) -> None:

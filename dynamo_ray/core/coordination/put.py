@@ -123,9 +123,10 @@ class Put:
         return self._mint_at_next() if is_due else []
 
     def on_split(self, node: bytes) -> bool:
-        """Cancel the mint request for `node`, so that the puts can be regrouped by new owners.
+        """Cancel the mint request for `node` after a ring change gave the keys different owners.
 
-        Returns False if they must not be regrouped, because another node is still minting them.
+        Returns True if the coordinator may now start one new batch per set of owners, and False if
+        another node is still minting this batch.
         """
         self._minting.take_back(node)
         return not self._minting.in_progress

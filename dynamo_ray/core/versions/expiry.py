@@ -32,5 +32,6 @@ def expiry_of(ttl_ms: int, now_ms: int) -> int:
 
 
 def is_keeping(ttls_ms: Sequence[int]) -> bool:
-    """Return whether any of the TTLs encodes an absolute expiry time instead of a duration."""
+    """Return whether any of these puts keeps the expiry time of the value that it overwrites."""
+    # Such a put sends that time in its TTL field, as a number above every valid lifetime.
     return max(ttls_ms, default=0) > TTL_MAX_MS
