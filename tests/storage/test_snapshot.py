@@ -435,7 +435,7 @@ def test_snapshot_file_must_match_the_sizes_in_the_manifest() -> None:
         read_sealed_arrow(disk, file_path(1, 3), 3, generation.files[3])
     content["files"]["p00004.arrow"][2] += 1
     disk.write(path, [seal(content)])
-    with pytest.raises(DamagedFileError, match="the records in"):
+    with pytest.raises(DamagedFileError, match="should hold exactly"):
         files = read_manifest(disk, OWNER, PARTITIONS, 1).files
         read_sealed_arrow(disk, file_path(1, 4), 4, files[4])
 
