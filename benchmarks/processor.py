@@ -41,7 +41,7 @@ Arms = dict[str, dict[str, str]]
 
 @dataclass(frozen=True)
 class Case:
-    """One row of the results: `calls` calls of the operation `verb`, `in_flight` at a time."""
+    """A row of the results: `calls` calls of the operation `verb`, `in_flight` at a time."""
 
     name: str
     verb: str

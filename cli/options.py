@@ -216,7 +216,7 @@ def group(app: typer.Typer, function: Callable[..., Any]) -> None:
 
 
 def remember_target(app: typer.Typer, version: Callable[[], None]) -> None:
-    """Let `app` accept --cluster, --address, --token and --version before the subcommand."""
+    """Add --cluster, --address, --token and --version to `app` as global options."""
 
     def show_version(requested: bool) -> None:
         if requested:

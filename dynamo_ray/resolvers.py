@@ -14,7 +14,7 @@ from dynamo_ray.errors import BadRequestError, ConflictError, WrongTypeError
 
 
 class Sibling(NamedTuple):
-    """One of a key's concurrent values, with the time it was written (ms since 1970)."""
+    """A concurrent value of a key, with the time it was written (ms since 1970)."""
 
     value: bytes
     wall_ms: int

@@ -1,4 +1,4 @@
-"""Let all clients of the same cluster in one event loop share a single session.
+"""Shares one session among all clients of the same cluster in an event loop.
 
 A new client first opens its own session, so that it fails immediately if the cluster is unreachable
 or the token is wrong. If the loop already has a session with that cluster, the client then switches

@@ -23,7 +23,7 @@ SAID = {
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """One message that a coordinator sent to a storage node in a traced request, and its outcome.
+    """A message that a coordinator sent to a storage node in a traced request, and its outcome.
 
     - `asks`: the message type: "mint", "merge", "fetch", "repair", or "operate" for exact keys.
     - `said`: the outcome. Success is "minted", "merged", "fetched", "exactdone" (exact keys) or
@@ -70,7 +70,7 @@ class Step:
 
 @dataclass(frozen=True, slots=True)
 class Attempt:
-    """One attempt to send a traced request to a coordinator, with its outcome and steps.
+    """An attempt to send a traced request to a coordinator, with its outcome and steps.
 
     - `decided_ms`: when the coordinator had enough replies to answer.
     - `answered_ms`: when the answer would have reached the client without tracing. (A traced answer

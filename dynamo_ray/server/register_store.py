@@ -76,7 +76,7 @@ class RegisterStore:
             found, has_begun = Recovery([new_map() for _ in every]), has_voted(home)
             found.doubted = frozenset(every)
         self.maps = found.maps
-        """One {key: register} map per partition. The key `MEMORY` holds partition metadata."""
+        """The {key: register} map of each partition. The key `MEMORY` holds its metadata."""
         self.hints = Hints(0)
         self.is_new = not has_begun
         self.doubted = frozenset() if self.is_new else found.doubted

@@ -49,7 +49,7 @@ MOST_EXACT_POINTS = 4
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """One fault to inject: its kind, the affected host, its start time and its duration.
+    """A fault to inject: its kind, the affected host, its start time and its duration.
 
     If `after` is set to (host, event, n), `at_us` counts from the n-th such event at that host. The
     meaning of `other` depends on the kind of fault:

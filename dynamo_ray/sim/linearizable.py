@@ -57,7 +57,7 @@ CHANGING = (End.DONE, NoEnd.UNKNOWN, NoEnd.IN_TIME)
 
 @value
 class Operation:
-    """One operation on an exact key, with its reply. All times must come from the same time source.
+    """An operation on an exact key, with its reply. All times must come from the same time source.
 
     - `value` is the value to put, or the number to add.
     - `condition` is the version number that the key must have, or 0 if the key must be absent.

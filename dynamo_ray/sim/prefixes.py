@@ -19,7 +19,7 @@ CALM_S = 10.0
 
 @dataclass(slots=True)
 class Page:
-    """One page request of a prefix query, and its reply. An `r` of 0 means the default quorum."""
+    """A page request of a prefix query, and its reply. An `r` of 0 means the default quorum."""
 
     client: str
     prefix: bytes

@@ -38,7 +38,7 @@ class Computer:
 
 
 class OpenFolder:
-    """One process's handle to a folder on a simulated disk. Implements `storage.disk.Disk`."""
+    """A process's handle to a folder on a simulated disk. Implements `storage.disk.Disk`."""
 
     writes_whole = False
 

@@ -22,7 +22,7 @@ Numbers = Sequence[float | None]
 
 
 class Heal(NamedTuple):
-    """One outage or repair in progress, as a row of texts for display."""
+    """An outage or repair in progress, as a row of texts for display."""
 
     what: str
     much: str  # its extent, such as "12 partitions left"

@@ -46,7 +46,7 @@ FEWEST, TIMES, SPREADS = 3, 3.0, 5.0
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One row of the members table, measured over the last ten seconds. None means unknown.
+    """A row of the members table, measured over the last ten seconds. None means unknown.
 
     rate      keys per second at a coordinator, or requests per second at a node
     busy      the fraction of the time in which the event loop was working

@@ -42,7 +42,7 @@ class QueuedRequest:
 
 
 class ClientQueue:
-    """One client's waiting requests, and its remaining credit in the deficit round robin."""
+    """A client's waiting requests, and its remaining credit in the deficit round robin."""
 
     __slots__ = ("client", "credit", "waiting")
 

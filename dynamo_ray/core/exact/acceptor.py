@@ -102,7 +102,7 @@ class Acceptor:
                 yield slot // self._copies, (slot, published.generation)
 
     def record_founding(self, partitions: Iterable[int]) -> list[Record]:
-        """Let a new node vote in `partitions`, where it has no earlier votes to recover.
+        """Start voting in `partitions` as a new node, which has no earlier votes to recover.
 
         Returns the log records that store this fact.
         """

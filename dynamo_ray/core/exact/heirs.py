@@ -92,7 +92,7 @@ class Heirs:
                 del self._heirs[partition]
 
     def accept_loss(self, partitions: Iterable[int]) -> set[int]:
-        """Let this node rebuild its lost votes in `partitions`, even if some writes stay lost.
+        """Permit a rebuild of this node's lost votes in `partitions`, even if it loses writes.
 
         Returns the subset of `partitions` in which the node has lost votes.
         """

@@ -21,7 +21,7 @@ from dynamo_ray.core.versions.merge import merge
 
 @value
 class Page:
-    """One page of a node's sorted keys of a partition, with their states.
+    """A page of a node's sorted keys of a partition, with their states.
 
     `last` is True if the node has no further keys. `complete` is False if the node may lack writes
     that it acknowledged.

@@ -63,7 +63,7 @@ class _Peer:
 
 
 class Rounds:
-    """One node's schedule of anti-entropy comparisons. Times are monotonic milliseconds."""
+    """A node's schedule of anti-entropy comparisons. Times are monotonic milliseconds."""
 
     def __init__(self, me: bytes, ring: Ring, repair_s: float) -> None:
         self._repair_ms = int(repair_s * 1000)

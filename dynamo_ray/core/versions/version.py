@@ -68,7 +68,7 @@ PAYLOADS: dict[int, int | None] = {Kind.VALUE: None, Kind.TOMBSTONE: 0, Kind.PUR
 
 
 class Version(NamedTuple):
-    """One version of a key: a value, a tombstone, or the hash that remains of an expired value.
+    """A version of a key: a value, a tombstone, or the hash that remains of an expired value.
 
     `wall_ms` is the wall time at the minting node, which merges ignore. `expiry_ms` is the absolute
     expiry time, or 0 for never. `put_id` identifies the put, so that retries can be recognised.
