@@ -453,6 +453,27 @@ def test_stand_in_of_a_failed_owner_counts_towards_w() -> None:
     assert put.on_merged(D) == [OK]
 
 
+def test_owner_and_its_stand_in_count_as_one_copy() -> None:
+    """After hinted handoff, only the owner would be left of the two."""
+    put = new_put(w=3)
+    put.start()
+    put.on_minted(A, MINTED)
+    assert put.on_suspected(B) == [Send(D, hinted(MERGE, B))]
+    assert put.on_merged(D) == put.on_merged(B) == []
+    assert put.on_merged(C) == [OK]
+
+
+def test_stand_in_for_the_minter_is_not_a_second_copy() -> None:
+    """The minter must be sent the mark of its retried put, but is unreachable by then."""
+    put = new_put(spares=(D,))
+    put.start()
+    put.on_late(A)
+    assert Send(A, MARKED_MERGE) in put.on_minted(A, MINTED)
+    assert put.on_failure(A, True, MARKED_MERGE) == [Send(D, hinted(MARKED_MERGE, A))]
+    assert put.on_merged(D) == put.on_failure(B, True, MARKED_MERGE) == []
+    assert put.on_failure(C, True, MARKED_MERGE) == [ended(Code.UNKNOWN, 1)]
+
+
 def test_stand_in_that_refuses_is_followed_by_the_next_stand_in() -> None:
     put = new_put(w=3)
     put.start()
@@ -530,7 +551,9 @@ class Driver:
 
     def judge(self, outcome: PutOutcome) -> None:
         assert len(self.done) == 1
-        counted = self.acked & {A, B, C} if self.strict else self.acked
+        counted = self.acked & {A, B, C}
+        if not self.strict:  # add the owners to which stand-ins will deliver their copies
+            counted = counted.union(*(self.spares[node] for node in self.acked & {D, E}))
         codes = {failure.code for failure in outcome.failures}
         if not codes:
             assert len(counted) >= self.w, "acknowledged without W copies"

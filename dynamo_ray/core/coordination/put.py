@@ -320,7 +320,7 @@ class Put:
         if not self.answered:
             received = self._counted(self._acks)
             outstanding = self._pending | self._silent | self._deferred
-            possible = received + self._counted(outstanding - self._acks)
+            possible = self._counted(outstanding | self._acks)
             now = verdict(self._w, received, possible)
             if now is QuorumState.MET:
                 effects = self._end(Code.OK, received)
@@ -331,7 +331,11 @@ class Put:
         return effects
 
     def _counted(self, nodes: set[bytes]) -> int:
-        return len(nodes.intersection(self._route.owners)) if self._strict else len(nodes)
+        if self._strict:
+            return len(nodes.intersection(self._route.owners))
+        # An owner and its stand-in count as one copy, because the stand-in deletes its own copy
+        # after delivering it to the owner.
+        return len({self._represented.get(node, node) for node in nodes})
 
     def _end(self, code: Code, received: int, close: bool = False) -> list[OperationEffect]:
         if close or code in NOT_BEGUN:
