@@ -110,10 +110,18 @@ class Session:
 
         Raises ClusterNotFoundError if no member answers, or AuthenticationError for a wrong token.
         """
-        if not self._is_remote:
-            await self._ask_charter(timeout_s)
-            self._start_refreshing()
-            return
+        try:
+            if self._is_remote:
+                await self._connect(timeout_s, members_only)
+            else:
+                await self._ask_charter(timeout_s)
+        except BaseException:  # also a cancellation, or the peers would reconnect forever
+            self.close()
+            raise
+        if self._follows:
+            self._refreshing = asyncio.get_running_loop().create_task(self._refresh_often())
+
+    async def _connect(self, timeout_s: float, members_only: bool) -> None:
         assert self._credentials is not None
         self._seed_peers = [self._peer(address) for address in self._seeds]
         for peer in self._seed_peers:
@@ -125,7 +133,6 @@ class Session:
                 self._raise_if_refused()
             if is_late:
                 problems = "; ".join(str(p.problem) for p in self._seed_peers if p.problem)
-                self.close()
                 raise ClusterNotFoundError(
                     f"no cluster answers at {self._seed_addresses()} ({problems or 'no answer'}); "
                     "check the address, and that the cluster is running"
@@ -133,14 +140,9 @@ class Session:
             await asyncio.sleep(0.02)
         if not members_only:
             await self._first_coordinator(deadline)
-        self._start_refreshing()
 
     def _seed_addresses(self) -> str:
         return ", ".join(f"{host}:{port}" for host, port in self._seeds)
-
-    def _start_refreshing(self) -> None:
-        if self._follows:
-            self._refreshing = asyncio.get_running_loop().create_task(self._refresh_often())
 
     def _raise_if_refused(self) -> None:
         """Raise AuthenticationError if any seed address rejected this client's credentials."""
@@ -149,7 +151,6 @@ class Session:
         for peer in self._seed_peers:
             problem = peer.problem
             if isinstance(problem, RefusedError) and problem.code is not RefusalCode.BUSY:
-                self.close()
                 raise AuthenticationError(_refusal(problem, peer.address)) from problem
 
     def close(self) -> None:
@@ -194,7 +195,6 @@ class Session:
         loop = asyncio.get_running_loop()
         while not self.is_connected:
             if loop.time() > deadline:
-                self.close()
                 raise ClusterNotFoundError(
                     f"the cluster at {self._seed_addresses()} answers, but no coordinator can be "
                     "reached; check with `dynamo-ray status` that the coordinators are up"

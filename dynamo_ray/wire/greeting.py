@@ -218,7 +218,7 @@ class _Attempt:
     async def _connect(self, encryption: EncryptionInfo | None = None) -> Connection:
         loop = asyncio.get_running_loop()
         future: asyncio.Future[Connection] = loop.create_future()
-        connection = None
+        connection = transport = None
         try:
             tls: dict[str, Any] = {}
             if encryption is not None:
@@ -226,7 +226,7 @@ class _Attempt:
                 tls = {"ssl": context, "server_hostname": self._address[0]}
             tcp_socket = await runtime.connect(*self._address)
             self._on_reached()
-            await loop.create_connection(
+            transport, _ = await loop.create_connection(
                 self._protocol_factory(future, encryption), sock=tcp_socket, **tls
             )
             connection = await future
@@ -241,7 +241,7 @@ class _Attempt:
             raise UnreachableError(f"cannot connect to {self._where}: {error}") from error
         finally:
             if connection is None:
-                _cancel_attempt(future)
+                _cancel_attempt(future, transport)
 
     def _on_reached(self) -> None:
         if self._patience_s:
@@ -277,9 +277,15 @@ class _Attempt:
         return lambda: greeting
 
 
-def _cancel_attempt(future: asyncio.Future[Connection]) -> None:
+def _cancel_attempt(
+    future: asyncio.Future[Connection], transport: asyncio.Transport | None
+) -> None:
     future.cancel()
-    if not future.cancelled() and future.exception() is None:
+    if future.cancelled():
+        # Do not wait for the handshake to end, because the event loop may be about to stop.
+        if transport is not None:
+            transport.abort()
+    elif future.exception() is None:
         future.result().abort()
 
 

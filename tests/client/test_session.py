@@ -1,9 +1,10 @@
-"""Tests that a session keeps working when its cluster is upgraded or restarts on new ports."""
+"""Tests of a session whose cluster is upgraded, restarts on new ports, or does not answer."""
 
 from __future__ import annotations
 
 import asyncio
 import json
+from contextlib import closing
 from itertools import pairwise
 from pathlib import Path
 
@@ -13,6 +14,8 @@ from dynamo_ray.client import session as sessions
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.session import Address, Session
 from dynamo_ray.errors import DynamoError
+from dynamo_ray.wire.keys import peer_credentials
+from dynamo_ray.wire.options import Options
 from tests.server.loopback import Loopback
 from tests.server.loopback import run_for_real as run
 
@@ -71,5 +74,24 @@ def test_session_looks_up_cluster_restarted_on_new_ports(
             assert len(lookups) >= 2
             assert min(b - a for a, b in pairwise(lookups)) >= 0.2
             await client.close()
+
+    run(story())
+
+
+def test_cancelled_open_closes_a_connection_that_is_in_its_handshake() -> None:
+    async def story() -> None:
+        accepted: asyncio.Queue[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = asyncio.Queue()
+        silent = await asyncio.start_server(lambda *pair: accepted.put_nowait(pair), "127.0.0.1")
+        async with silent, asyncio.timeout(10):
+            seeds, patient = [silent.sockets[0].getsockname()], Options(connect_s=60)
+            session = Session(seeds, peer_credentials(bytes(32)), options=patient)
+            opening = asyncio.create_task(session.open(60))
+            reader, writer = await accepted.get()
+            with closing(writer):
+                await reader.readexactly(1)
+                await asyncio.sleep(0.05)  # let the client start to wait for an answer
+                opening.cancel()
+                await reader.read()
+                assert reader.at_eof()
 
     run(story())
