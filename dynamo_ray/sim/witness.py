@@ -52,6 +52,7 @@ class Witness:
         self._stopped_at = 0
         self._is_whole = True
         """True if the next startup must recover exactly the states that were logged."""
+        self._append_failed = False  # since the last startup
         self._has_deltas = False
         self._notes: list[str] = []  # the last recovery's warnings about the log
         self._submitted: set[tuple[bytes, bytes | None]] = set()
@@ -71,7 +72,7 @@ class Witness:
         found = {key: state for of in replica.maps for key, state in of.items()}
         hints = {key: hint for key in found if (hint := bytes(replica.hints.of(key)))}
         if self._is_whole and not host.was_damaged:
-            self._compare(found, hints)
+            self._compare(found, hints, self._unlogged_keys(before))
             # On a full disk, even a graceful shutdown may fail to log some records.
             if host.was_closed and not host.was_full:
                 self._check_complete(server.storage.recovery, bool(doubted))
@@ -91,7 +92,7 @@ class Witness:
         host.has_bad_sync = host.computer.disk.failing
         host.is_damaged = host.has_bad_sync and not durability.survives_power
         host.was_full = host.computer.disk.room is not None
-        self._is_whole = True
+        self._is_whole, self._append_failed = True, False
 
     def _check_complete(self, recovery: dict[str, Any], was_in_doubt: bool) -> None:
         notes = [note for note in recovery["notes"] if note not in self._notes]
@@ -99,10 +100,19 @@ class Witness:
             text = f"{self._host.name} found log problems after a graceful shutdown: {notes}"
             self._host.breach("storage", text)
 
-    def _compare(self, found: dict[bytes, bytes], hints: dict[bytes, bytes]) -> None:
+    def _unlogged_keys(self, in_memory: dict[bytes, bytes]) -> set[bytes]:
+        """Return the keys whose changes may be in a snapshot although they are not in the log."""
+        # Only durability `memory` keeps a change whose append failed.
+        if not self._append_failed or self._host.cluster.durability.survives_process:
+            return set()
+        return {key for key, _ in in_memory.items() ^ self.logged.items()}
+
+    def _compare(
+        self, found: dict[bytes, bytes], hints: dict[bytes, bytes], excused: set[bytes]
+    ) -> None:
+        changed = {key for key, _ in found.items() ^ self.logged.items()}
         # Compare only which keys have hints, because membership changes may alter their owners.
-        if found != self.logged or hints.keys() != self._hinted.keys():
-            differ = sorted(k for k, _ in found.items() ^ self.logged.items())
+        if differ := sorted((changed | (hints.keys() ^ self._hinted.keys())) - excused):
             text = f"{self._host.name} recovered states or hints that differ from its log: {differ}"
             self._host.breach("storage", text)
 
@@ -183,7 +193,7 @@ class Witness:
 
     def on_refused(self, cut_back: bool) -> None:
         """Record a failed log append. `cut_back` is True if it left no partial data in the log."""
-        self._is_whole = self._is_whole and cut_back
+        self._is_whole, self._append_failed = self._is_whole and cut_back, True
 
     def on_logged(self, rows: Iterable[Row]) -> None:
         for row in rows:

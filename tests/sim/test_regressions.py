@@ -955,3 +955,12 @@ def test_graceful_stop_on_a_full_disk_may_leave_records_unlogged() -> None:
         tape = Fault("full", "n1", 200 * MS, 1500 * MS), Fault("stop", "n1", 400 * MS, 400 * MS)
         result = run_seed(seed, plan, tape, ladder=False)
         assert result.ok, result.report()
+
+
+def test_snapshot_may_hold_an_unlogged_write_at_durability_memory() -> None:
+    """The append fails on a full disk, a snapshot is taken, and the node crashes before a retry."""
+    plan = replace(DISKS, durability="memory", operations=20, keys=8)
+    for seed in (1, 4):
+        tape = Fault("full", "n1", 200 * MS, 450 * MS), Fault("crash", "n1", 1050 * MS, 200 * MS)
+        result = run_seed(seed, plan, tape, ladder=False)
+        assert result.ok, result.report()
