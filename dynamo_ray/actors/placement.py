@@ -22,7 +22,7 @@ import ray
 from dynamo_ray.actors.replies import replies
 from dynamo_ray.core.membership.machines import ADDRESS, MACHINE, Machine, machines_from
 from dynamo_ray.core.settings import SettingsError
-from dynamo_ray.errors import UnavailableError
+from dynamo_ray.errors import DynamoError, UnavailableError
 from dynamo_ray.server.host import cores
 
 LOOPBACK = "127.0.0.1"
@@ -171,12 +171,18 @@ def own_address() -> str:
 def do_on(machine: str, act: Callable[..., Any], *args: Any) -> Any:
     """Return `act(*args)`, run in a Ray task on `machine`, or in this process if `machine` is "".
 
-    Raises UnavailableError if the Ray task fails or times out.
+    A DynamoError of `act` is raised as it is. Any other failure raises UnavailableError.
     """
     if not machine:
         return act(*args)
     try:
         return ray.get(_task(pinned(machine), act).remote(*args), timeout=TASK_S)
+    except ray.exceptions.RayTaskError as error:
+        if isinstance(error.cause, DynamoError):
+            raise error.cause from None
+        raise UnavailableError(
+            1, 0, f"a Ray task on machine {machine!r} failed with {error.cause!r}"
+        ) from error
     except (ray.exceptions.RayError, TimeoutError) as error:
         raise UnavailableError(
             1, 0, f"machine {machine!r} does not answer ({error}); check that Ray is running on it"

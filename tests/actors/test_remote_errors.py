@@ -1,0 +1,22 @@
+"""Tests that an error of a function that runs on another machine reaches the caller."""
+
+from __future__ import annotations
+
+import pytest
+
+from dynamo_ray.actors import placement
+from dynamo_ray.errors import ClusterExistsError, UnavailableError
+
+
+@pytest.mark.ray
+def test_error_on_a_machine_is_not_reported_as_a_silent_machine(
+    ray_here: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(error: Exception) -> None:
+        raise error
+
+    monkeypatch.setattr(placement, "pinned", lambda machine: {})
+    with pytest.raises(ClusterExistsError, match=r"^a node is still running$"):
+        placement.do_on("m1", fail, ClusterExistsError("a node is still running"))
+    with pytest.raises(UnavailableError, match="machine 'm1' failed with PermissionError"):
+        placement.do_on("m1", fail, PermissionError("denied"))
