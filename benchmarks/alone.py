@@ -181,7 +181,7 @@ async def _opened(config: dict[str, Any]) -> list[NodeServer]:
     for node in nodes:
         for other in nodes:
             node.learn(other.view)
-        await node.reach_nodes(REACH_S)
+        await node.wait_for_nodes(REACH_S)
     return nodes
 
 
@@ -189,7 +189,7 @@ async def _answer(nodes: list[NodeServer], line: str) -> Any:
     (node,) = nodes
     if line == "snapshot":
         return await node.snapshot()
-    node.longest_hold_s, status = 0.0, node.status()
+    node.longest_stall_s, status = 0.0, node.status()
     return {**status, "resident": resident_bytes(), "blocks": block_bytes()}
 
 

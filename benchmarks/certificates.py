@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from benchmarks.workloads import Missing
-from dynamo_ray.wire.encryption import HAS_SECRET_WAY, SECRET
+from dynamo_ray.wire.encryption import HAS_TLS_PSK, SECRET
 
 HOST = "127.0.0.1"
 
@@ -20,7 +20,7 @@ def encryption() -> Iterator[str]:
     This selects TLS with the cluster's secret if this Python supports it. Otherwise it is a
     directory of temporary certificates, and Missing is raised if `trustme` is not installed.
     """
-    if HAS_SECRET_WAY:
+    if HAS_TLS_PSK:
         yield SECRET
         return
     try:

@@ -28,7 +28,7 @@ from dynamo_ray.core.membership.ring import Member, partitions_of
 from dynamo_ray.core.membership.slots import placed
 from dynamo_ray.core.messages.messages import Merge, Mint, Persist
 from dynamo_ray.core.node.node import Node
-from dynamo_ray.core.replica.forest import Forest
+from dynamo_ray.core.replica.forest import MerkleForest
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Limits, Settings, Times
 from dynamo_ray.native import new_map
@@ -80,10 +80,10 @@ class Puts:
 
 
 def _nothing(*_: Any) -> None:
-    """Do nothing. Patched over `Forest.mark` to disable the marking of stale buckets."""
+    """Do nothing. Patched over `MerkleForest.mark` to disable the marking of stale buckets."""
 
 
-def hash_all(forest: Forest, partition: int) -> None:
+def hash_all(forest: MerkleForest, partition: int) -> None:
     while not forest.is_ready(partition):
         forest.on_tick()
 
@@ -96,7 +96,7 @@ def upkeep(rounds: int) -> None:
         bare: list[float] = []
         for _ in range(rounds):
             marked.append(puts.took_us(count, batch))
-            with mock.patch.object(Forest, "mark", _nothing):
+            with mock.patch.object(MerkleForest, "mark", _nothing):
                 bare.append(puts.took_us(count, batch))
             again.append(puts.took_us(count, batch))
         ratio = median(a / b for a, b in zip(marked, bare, strict=True))
@@ -105,7 +105,7 @@ def upkeep(rounds: int) -> None:
             f"{batch:>5} keys a message: {median(marked):.2f} us a key in the node's machine, "
             f"{median(bare):.2f} without marking (x {ratio:.3f}; the same twice: x {noise:.3f})"
         )
-    forest = Forest(puts.node.replica.maps)
+    forest = MerkleForest(puts.node.replica.maps)
     began = time.process_time()
     for partition in range(Q):
         hash_all(forest, partition)
@@ -129,7 +129,7 @@ async def compare(count: int, different: int) -> None:
         for server in servers:
             for other in servers:
                 server.learn(other.view)
-            await server.reach_nodes(5.0)
+            await server.wait_for_nodes(5.0)
         await fill(servers, count)
         sent = count_messages(servers)
         await told(servers, "equal, and every tree is hashed from nothing", sent)
@@ -154,7 +154,7 @@ async def fill(servers: list[NodeServer], count: int) -> None:
         held = source.node.replica.maps
         states = [held[p][key] for p, key in zip(rows, some, strict=True)]
         for server in servers:
-            server.take_in((Ignored(), 1), Merge(some, rows, states))
+            server.submit_local((Ignored(), 1), Merge(some, rows, states))
         await asyncio.sleep(0)
     await asyncio.sleep(1.0)
 
@@ -187,13 +187,13 @@ async def told(servers: list[NodeServer], what: str, sent: list[int]) -> None:
     messages = sent[0]
     cpu, began = time.process_time(), time.perf_counter()
     for server in servers:
-        server.longest_hold_s = 0.0
+        server.longest_stall_s = 0.0
         server.node.rounds.on_demand(range(Q), frozenset())
     while any(server.node.repair_status()["demanded"] for server in servers):
         await asyncio.sleep(0.01)
     took, cpu = time.perf_counter() - began, time.process_time() - cpu
     moved = sum(server.node.sync.status()["bytes"] for server in servers) - moved
-    hold = max(server.longest_hold_s for server in servers) * 1000
+    hold = max(server.longest_stall_s for server in servers) * 1000
     equal = servers[0].node.replica.maps == servers[1].node.replica.maps
     print(
         f"{what}: {took:.1f} s, {cpu:.1f} s of the processor for both nodes, "

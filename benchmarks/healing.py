@@ -22,16 +22,16 @@ from dataclasses import dataclass
 import dynamo_ray
 from benchmarks.five import five_nodes, load, own_ray, until_compared
 from benchmarks.report import spread
-from dynamo_ray.admin.node_connections import Nodes
+from dynamo_ray.admin.node_connections import NodeConnections
 from dynamo_ray.admin.status import Status
-from dynamo_ray.admin.verify import Verified, verify
+from dynamo_ray.admin.verify import VerifyResult, verify
 from dynamo_ray.client.session import Session
 from dynamo_ray.cluster.connecting import credentials_of
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.messages.upkeep import Enumerate, Enumerated
 from dynamo_ray.core.replica.merkle import bucket_of
 from dynamo_ray.wire.errors import WireError
-from dynamo_ray.wire.greeting import connect
+from dynamo_ray.wire.handshake_protocol import connect
 from dynamo_ray.wire.keys import Credentials
 
 NO_HINTS = {"hint_bytes": 1}
@@ -85,7 +85,7 @@ class Copies:
 
     def __init__(self, session: Session, credentials: Credentials, keys: list[bytes]) -> None:
         self.ring = session.placement().ring
-        self._nodes = Nodes(session.placement(), credentials, lambda: session.view)
+        self._nodes = NodeConnections(session.placement(), credentials, lambda: session.view)
         self._keys: dict[int, set[bytes]] = {}
         for key in keys:
             partition = partition_of(key, self.ring.partitions)
@@ -152,7 +152,7 @@ async def listens(session: Session, node: bytes, credentials: Credentials) -> No
         return
 
 
-async def equal(client: dynamo_ray.AsyncClient, cluster: dynamo_ray.Cluster) -> Verified:
+async def equal(client: dynamo_ray.AsyncClient, cluster: dynamo_ray.Cluster) -> VerifyResult:
     return await verify(client.session, credentials_of(cluster.token))
 
 

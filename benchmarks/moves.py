@@ -33,7 +33,7 @@ from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.session import Session
 from dynamo_ray.core.membership.charter import Charter
 from dynamo_ray.core.membership.membership import View
-from dynamo_ray.core.membership.plan import moves_due
+from dynamo_ray.core.membership.plan import rebalance_moves
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.server.coordinator import CoordinatorServer, open_coordinator
@@ -117,7 +117,7 @@ class Served:
 
     def due(self) -> dict[int, bytes]:
         """Return the moves that would balance the cluster, as {slot: receiving node}."""
-        return dict(moves_due(self.nodes[1].placement))  # n2 sees its own new weight first
+        return dict(rebalance_moves(self.nodes[1].placement))  # n2 sees its own new weight first
 
     async def balance(self, moves: dict[int, bytes]) -> Took:
         """Request the moves, wait until all members see them completed, and return the cost."""

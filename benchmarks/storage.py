@@ -46,10 +46,10 @@ from dynamo_ray.core.replica.replica import Replica  # noqa: E402
 from dynamo_ray.core.settings import Settings  # noqa: E402
 from dynamo_ray.core.versions.version import LENGTH_AT, PAYLOAD_AT, PUT_ID_AT  # noqa: E402
 from dynamo_ray.native import ENVIRONMENT, keys_of, module, new_map  # noqa: E402
-from dynamo_ray.server.snapshots import SLICE_KEYS, slice_of  # noqa: E402
+from dynamo_ray.server.snapshots import SLICE_KEYS, copy_slice  # noqa: E402
 from dynamo_ray.storage.codec import Columns  # noqa: E402
 from dynamo_ray.storage.disk import RealDisk  # noqa: E402
-from dynamo_ray.storage.ownership import Opening  # noqa: E402
+from dynamo_ray.storage.ownership import OpenOptions  # noqa: E402
 from dynamo_ray.storage.store import Store  # noqa: E402
 
 PARTITIONS, VALUE_BYTES, KEY_BYTES = 256, 100, 16
@@ -83,7 +83,7 @@ def a_folder() -> Iterator[Path]:
 def opened(folder: Path) -> Store:
     """Open a node's store in `folder`, without running recovery."""
     me = b"N" * 8
-    opening = Opening(b"C" * 16, me, me, "n1", PARTITIONS, "written", "boot", 1_000, True)
+    opening = OpenOptions(b"C" * 16, me, me, "n1", PARTITIONS, "written", "boot", 1_000, True)
     return Store.open(RealDisk(folder), opening)
 
 
@@ -136,7 +136,7 @@ def _snapshot(store: Store, replica: Replica) -> None:
     for partition, of in enumerate(replica.maps):
         keys = list(of)
         parts = (keys[at : at + SLICE_KEYS] for at in range(0, len(keys), SLICE_KEYS))
-        taking.write_columns(partition, (slice_of(replica, partition, part)[0] for part in parts))
+        taking.write_columns(partition, (copy_slice(replica, partition, part)[0] for part in parts))
     taking.finish()
     store.cut_log()
 
@@ -430,7 +430,7 @@ def _holds(rounds: int) -> Rows:
             listing.append(perf_counter() - began)
             for at in range(0, min(count, 200 * SLICE_KEYS), SLICE_KEYS):
                 began = perf_counter()
-                slice_of(replica, 0, list(keys[at : at + SLICE_KEYS]))
+                copy_slice(replica, 0, list(keys[at : at + SLICE_KEYS]))
                 slices.append(perf_counter() - began)
         rows.append(
             {

@@ -29,7 +29,7 @@ import uvloop
 from benchmarks import workloads
 from benchmarks.alone import SERVE, Apart, load, serve
 from benchmarks.report import Round, figure_of, spread
-from dynamo_ray.core.replica.forest import Forest
+from dynamo_ray.core.replica.forest import MerkleForest
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Settings, Times
 from dynamo_ray.server.node import NodeServer
@@ -138,10 +138,10 @@ def told(rounds: Sequence[Mapping[str, Window]]) -> list[str]:
 
 
 def _nothing(*_: Any) -> None:
-    """Do nothing. Patched over `Forest.mark`, because a Mock would be too slow."""
+    """Do nothing. Patched over `MerkleForest.mark`, because a Mock would be too slow."""
 
 
-_unmarked = mock.patch.object(Forest, "mark", _nothing)
+_unmarked = mock.patch.object(MerkleForest, "mark", _nothing)
 
 
 async def _answer(nodes: list[NodeServer], line: str) -> Any:
@@ -167,7 +167,7 @@ def _hash(replicas: Sequence[Replica]) -> dict[str, float]:
     began = process_time()
     for replica in replicas:
         for partition in range(len(replica.maps)):
-            while not replica.forest.is_exact(partition):
+            while not replica.forest.is_up_to_date(partition):
                 replica.forest.on_tick()
     return {"stale": stale, "seconds": process_time() - began}
 

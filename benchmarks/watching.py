@@ -24,7 +24,7 @@ from benchmarks.scaling import CALM, IDLE_S, Cluster, Taken, during
 from dynamo_ray.admin.status import status
 from dynamo_ray.core.metrics.families import FAMILIES, HISTOGRAM
 from dynamo_ray.watch.collecting import Collector
-from dynamo_ray.watch.exposition import exposed
+from dynamo_ray.watch.exposition import render_metrics
 from dynamo_ray.watch.history import HOUR_S, History
 from dynamo_ray.watch.reading import Reading
 from dynamo_ray.wire.keys import client_credentials, client_token
@@ -44,16 +44,16 @@ class Watched(Cluster):
         collector = Collector(session, credentials)
 
         async def remembered() -> None:
-            history.add(await collector.look(5.0))
+            history.add(await collector.poll(5.0))
 
         async def scraped() -> None:
-            history.add(await collector.look(5.0))
+            history.add(await collector.poll(5.0))
             assert history.latest is not None
-            exposed(history.latest)
+            render_metrics(history.latest)
 
         return collector, {
             "new connections, as in `status`": lambda: status(session, credentials),
-            "open connections": lambda: collector.look(5.0),
+            "open connections": lambda: collector.poll(5.0),
             "the same, and stored": remembered,
             "the same, and scraped": scraped,
         }

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from . import render
-from .cluster import NAME, check_identity, reach_ray
+from .cluster import NAME, check_identity, connect_ray
 from .confirm import confirmed
 from .exits import CommandError, Exit
 from .options import EMPTY, JSON, Change, Target, flag
@@ -18,13 +18,13 @@ from .reach import connected, name_of
 
 if TYPE_CHECKING:
     from dynamo_ray.admin.backup import Backup, Listed
-    from dynamo_ray.admin.restore import ExactRestored, Inside, Restored
+    from dynamo_ray.admin.restore import ClusterInternals, ExactRestoreResult, RestoreResult
 
-Place = Annotated[
+FolderUri = Annotated[
     str,
     typer.Argument(metavar="URI", help="The backup folder: a path, or an s3:// or gs:// URI."),
 ]
-One = Annotated[
+BackupUri = Annotated[
     str,
     typer.Argument(
         metavar="URI/NAME",
@@ -34,7 +34,7 @@ One = Annotated[
 
 
 async def create(
-    uri: Place,
+    uri: FolderUri,
     target: Target,
     no_exact: bool = flag("Skip exact keys, for example because some are unavailable."),
     as_json: bool = JSON,
@@ -64,15 +64,15 @@ async def create(
     else:
         render.show(backup_in(uri, result.name))
     missing = result.origin.missing
-    render.say(f"backed up {_sizes(result)} in {bar.seconds:.1f} s")
+    render.log(f"backed up {_sizes(result)} in {bar.seconds:.1f} s")
     if missing:
-        render.say(f"not all data of {', '.join(missing)} was read; other nodes have copies of it")
+        render.log(f"not all data of {', '.join(missing)} was read; other nodes have copies of it")
     if result.exact_lost:
         lost = f"{len(result.exact_lost):,} partitions"
-        render.say(f"without the exact keys of {lost}: most of their owners lost them", "yellow")
+        render.log(f"without the exact keys of {lost}: most of their owners lost them", "yellow")
 
 
-def show_list(uri: Annotated[Place, EMPTY], as_json: bool = JSON) -> None:
+def show_list(uri: Annotated[FolderUri, EMPTY], as_json: bool = JSON) -> None:
     """List the backups under URI. Only their manifests are read."""
     from dynamo_ray.admin.backup import listing
 
@@ -94,7 +94,7 @@ def show_list(uri: Annotated[Place, EMPTY], as_json: bool = JSON) -> None:
         render.show(line)
 
 
-def verify(backup: One, as_json: bool = JSON) -> None:
+def verify(backup: BackupUri, as_json: bool = JSON) -> None:
     """Check a backup for damage, without restoring it.
 
     Verifies the checksums, and that each key is well-formed and stored under the right partition.
@@ -114,15 +114,15 @@ def verify(backup: One, as_json: bool = JSON) -> None:
         }
         render.show_json(fields)
     for path, problem in damaged.items():
-        render.say(f"{path}: {problem}", "red")
+        render.log(f"{path}: {problem}", "red")
     if damaged:
         text = f"{len(damaged)} of {len(found.files)} files are damaged; use another backup"
         raise CommandError(Exit.DEGRADED, text)
-    render.say(f"{found.name} is sound: {_sizes(found)}")
+    render.log(f"{found.name} is sound: {_sizes(found)}")
 
 
 async def restore(
-    backup: One, target: Target, change: Change, name: str | None = NAME, as_json: bool = JSON
+    backup: BackupUri, target: Target, change: Change, name: str | None = NAME, as_json: bool = JSON
 ) -> None:
     """Merge a backup into a running cluster, which may have a different number of nodes.
 
@@ -139,39 +139,39 @@ async def restore(
     name = name or name_of(target)
     plan = f"restore {found.name} ({_sizes(found)}) into cluster {name}, by merging"
     if change.dry_run:
-        render.say(f"{plan}; comparing")
+        render.log(f"{plan}; comparing")
     elif not confirmed(change, plan):
         return
-    inside = await asyncio.to_thread(inside_of, name)
+    internals = await asyncio.to_thread(internals_of, name)
     with _Bar("comparing" if change.dry_run else "restoring", 1) as bar:
-        done = await merge_in(inside, folder, found, bar.draw, change.dry_run)
+        done = await merge_in(internals, folder, found, bar.draw, change.dry_run)
     _report(name, found, done, as_json)
 
 
-def inside_of(name: str) -> Inside:
-    from dynamo_ray.cluster.lifecycle import inside
+def internals_of(name: str) -> ClusterInternals:
+    from dynamo_ray.cluster.lifecycle import internals
     from dynamo_ray.profiles import load_profile
 
     profile = load_profile(name)
-    address = reach_ray(profile)
-    found = inside(name, address)
+    address = connect_ray(profile)
+    found = internals(name, address)
     check_identity(found.charter, name, profile, address)
     return found
 
 
-def _report(name: str, backup: Backup, done: Restored, as_json: bool) -> None:
+def _report(name: str, backup: Backup, done: RestoreResult, as_json: bool) -> None:
     if as_json:
         fields = {"schema": "dynamo_ray.backup.restore/1", "backup": backup.name, "cluster": name}
         render.show_json({**fields, "dry_run": done.comparison is not None, **asdict(done)})
     if done.comparison is not None:
         counts = done.comparison
-        render.say(
+        render.log(
             f"of {done.keys:,} keys {counts.new:,} are new to {name}, {counts.newer_in_backup:,} "
             f"are newer in the backup, {counts.concurrent:,} are concurrent, {counts.covered:,} "
             "are there already; nothing was changed"
         )
     else:
-        render.say(f"restored {done.keys:,} keys into {name}", "green")
+        render.log(f"restored {done.keys:,} keys into {name}", "green")
     if done.exact is not None:
         _report_exact(name, done.exact)
     if done.behind:
@@ -183,16 +183,16 @@ def _report(name: str, backup: Backup, done: Restored, as_json: bool) -> None:
         )
 
 
-def _report_exact(name: str, done: ExactRestored) -> None:
+def _report_exact(name: str, done: ExactRestoreResult) -> None:
     if done.comparison is not None:
         counts = done.comparison
-        render.say(
+        render.log(
             f"of {done.keys:,} exact keys {name} has {counts.covered:,} in the same or a newer "
             f"version, and {counts.newer_in_backup:,} in an older one; {counts.new:,} are not "
             "there, and are restored unless they were deleted recently"
         )
     else:
-        render.say(
+        render.log(
             f"restored {done.written:,} of {done.keys:,} exact keys"
             + "; the cluster has the others in the same or a newer version"
             * (done.written < done.keys)

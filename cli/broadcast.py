@@ -8,7 +8,7 @@ import time
 from contextlib import AsyncExitStack, contextmanager
 from typing import TYPE_CHECKING
 
-from .ui import served
+from .ui import start_server
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -16,10 +16,10 @@ if TYPE_CHECKING:
     from dynamo_ray.client.session import Session
     from dynamo_ray.watch.site import Service
 
-READY_S, FOUND_EVERY_S = 5.0, 0.1
+READY_S, POLL_S = 5.0, 0.1
 
 
-class Broadcast:
+class DemoPage:
     """The demo's monitoring web page. `link` is its URL, or empty if it is not being served."""
 
     def __init__(self, name: str) -> None:
@@ -47,7 +47,7 @@ class Broadcast:
         self._loop = asyncio.get_running_loop()
         try:
             async with AsyncExitStack() as stack:
-                self._service = await served(stack, self._open)
+                self._service = await start_server(stack, self._open)
                 self.link = self._service.link
                 self.is_ready.set()
                 await self._stopped.wait()
@@ -61,15 +61,15 @@ class Broadcast:
         while (profile := load_profile(self._name)) is None:
             if self._service is not None:
                 self._service.watch.problem = "its nodes are being started"
-            await asyncio.sleep(FOUND_EVERY_S)
+            await asyncio.sleep(POLL_S)
         way = Way(self._name, ",".join(profile.addresses), profile.token)
         client, token = await open_with_token(way, members_only=True)
         return client.session, token
 
 
 @contextmanager
-def broadcast(name: str, *, wanted: bool) -> Iterator[Broadcast]:
-    page = Broadcast(name)
+def demo_page(name: str, *, wanted: bool) -> Iterator[DemoPage]:
+    page = DemoPage(name)
     if not wanted:
         yield page
         return

@@ -18,21 +18,21 @@ import typer
 
 from . import exact as exactly
 from . import prefixes, render
-from .distinct import Distinct
-from .exits import CommandError, Exit, UsageError, ending_of
+from .distinct import DuplicateCounter
+from .exits import CommandError, Exit, UsageError, exit_status_of
 from .options import EXACT, IF_ABSENT, JSON, TTL, Quorum, Target, W, flag, key_bytes, option
 from .reach import Connection, connected
 
 if TYPE_CHECKING:
     from dynamo_ray.admin.exact import ExactRow
     from dynamo_ray.admin.scan import Reader
-    from dynamo_ray.client.bulk_write import Given, Tally
+    from dynamo_ray.client.bulk_write import BulkInput, Tally
     from dynamo_ray.core.reading import sweep
 
     from .inputs import Source
 
-LISTED = 20
-KEYS_A_PART = 100
+MAX_LISTED = 20
+BATCH_KEYS = 100
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +72,7 @@ class Rows:
 
 
 @dataclass(frozen=True, slots=True)
-class Writing:
+class LoadOptions:
     ttl: float | None = TTL
     w: int | None = W
     exact: bool = EXACT
@@ -91,7 +91,7 @@ async def load(
     target: Target,
     quorum: Quorum,
     rows: Rows,
-    writing: Writing,
+    writing: LoadOptions,
     dry_run: bool = flag("Read and check the input, but write nothing."),
     as_json: bool = JSON,
 ) -> None:
@@ -107,12 +107,12 @@ async def load(
         Tally,
         WriteOptions,
         in_daemon_thread,
-        read_aside,
+        read_in_thread,
         write_all,
     )
 
     options = WriteOptions(writing.ttl, writing.w, quorum.strict, quorum.timeout)
-    tally, written, is_interrupted = Tally(), Distinct(), False
+    tally, written, is_interrupted = Tally(), DuplicateCounter(), False
     try:
         async with connected(target) as connection:
             name = "" if target.address else connection.client.session.charter.name
@@ -126,7 +126,7 @@ async def load(
                 waits = f"waiting: {now.waits_for}; " if now.waits_for else ""
                 progress.at(source.done, waits + _rate(now, progress.seconds))
 
-            items = read_aside(islice(source, rows.skip, None))
+            items = read_in_thread(islice(source, rows.skip, None))
             try:
                 with progress:
                     if dry_run:
@@ -148,18 +148,18 @@ async def load(
         _raise_incomplete(tally, rows.skip, dry_run, name)
     if tally.left:
         advice = _resume_advice(tally, rows.skip)
-        render.say(f"{tally.left:,} of these rows may succeed if retried; {advice}")
+        render.log(f"{tally.left:,} of these rows may succeed if retried; {advice}")
     if tally.refused:
         raise SystemExit(Exit.FAILED)
 
 
 def _source(path: Path, rows: Rows, exact: bool, connection: Connection) -> Source:
-    from .inputs import Form, open_source
-    from .items import Bounds, Columns
+    from .inputs import InputFormat, open_source
+    from .items import Columns, SizeLimits
 
     limits = connection.client.session.settings.limits
-    bounds = Bounds(limits.key_bytes, limits.value_bytes, key_bytes(rows.prefix or ""))
-    form = Form(rows.form or None, rows.encoding or None, rows.delimiter or None)
+    bounds = SizeLimits(limits.key_bytes, limits.value_bytes, key_bytes(rows.prefix or ""))
+    form = InputFormat(rows.form or None, rows.encoding or None, rows.delimiter or None)
     columns = Columns(_column_name(rows.key), _column_name(rows.value), exact=exact)
     return open_source(path, form, columns, bounds)
 
@@ -172,7 +172,7 @@ def _column_name(name: str | None) -> str | None:
 class KeyRecorder:
     """A client wrapper that records the keys written, so that `load` can count duplicates."""
 
-    def __init__(self, client: Any, written: Distinct) -> None:
+    def __init__(self, client: Any, written: DuplicateCounter) -> None:
         self._client, self._written = client, written
 
     async def put_many(
@@ -191,7 +191,7 @@ class KeyRecorder:
 
 
 async def _count(
-    items: AsyncIterator[list[Given]], written: Distinct, draw: Callable[[Tally], None]
+    items: AsyncIterator[list[BulkInput]], written: DuplicateCounter, draw: Callable[[Tally], None]
 ) -> None:
     from dynamo_ray.client.bulk_write import Item, Refusal, Tally
 
@@ -237,28 +237,28 @@ def _report(
                 "notes": notes,
             }
         )
-    render.say(f"{'would load' if dry_run else 'loaded'} {_rate(tally, seconds)}")
+    render.log(f"{'would load' if dry_run else 'loaded'} {_rate(tally, seconds)}")
     if replaced:
         replace = "would replace" if dry_run else "replaced"
         message = f"{replaced:,} of them {replace} an earlier one with the same key"
-        render.say(f"{message}, so {tally.objects - replaced:,} are left", "yellow")
+        render.log(f"{message}, so {tally.objects - replaced:,} are left", "yellow")
     for note in notes:
-        render.say(f"note: {note}", "yellow")
+        render.log(f"note: {note}", "yellow")
     if not tally.refused:
         return
-    render.say(f"not loaded: {tally.refused:,}", "yellow")
-    for refusal in tally.refusals[:LISTED]:
-        render.say(
-            f"  {render.glimpse(refusal.where.encode(errors='surrogateescape'))}: {refusal.why}"
+    render.log(f"not loaded: {tally.refused:,}", "yellow")
+    for refusal in tally.refusals[:MAX_LISTED]:
+        render.log(
+            f"  {render.preview(refusal.where.encode(errors='surrogateescape'))}: {refusal.why}"
         )
-    if tally.refused > LISTED:
-        render.say(f"  … and {tally.refused - LISTED:,} more (--json lists up to 1,000)")
+    if tally.refused > MAX_LISTED:
+        render.log(f"  … and {tally.refused - MAX_LISTED:,} more (--json lists up to 1,000)")
 
 
 def _raise_incomplete(tally: Tally, skipped: int, dry_run: bool, name: str = "") -> NoReturn:
     from dynamo_ray.client.bulk_write import RETRY_FOR_S
 
-    ending = ending_of(tally.stopped) if tally.stopped else None
+    ending = exit_status_of(tally.stopped) if tally.stopped else None
     code = ending.code if ending else Exit.INTERRUPTED
     why = "interrupted"
     if tally.stopped:
@@ -341,7 +341,7 @@ async def dump(
     counts = {"keys": 0, "values": 0, "bytes": 0}
     try:
         async with connected(target, members_only=True) as connection:
-            selection = Within(key_bytes(prefix or ""), exact)
+            selection = Selection(key_bytes(prefix or ""), exact)
             omitted = await _dump_to(path, connection, counts, selection)
     except asyncio.CancelledError:
         outcome = f"{file} is unchanged" if path else "the output is incomplete"
@@ -352,32 +352,32 @@ async def dump(
         ) from None
     if as_json and path is not None:
         render.show_json({"schema": "dynamo_ray.dump/1", "file": file, **counts})
-    render.say(
+    render.log(
         f"dumped {counts['keys']:,} keys, {counts['values']:,} values, "
         f"{render.size(counts['bytes'])}"
     )
     if prefix and not counts["keys"]:
-        render.say(prefixes.none_of(prefix, exact), "yellow")
+        render.log(prefixes.no_keys_text(prefix, exact), "yellow")
     if omitted:
-        render.say(
+        render.log(
             f"note: about {omitted:,} exact keys are not included; --exact dumps them", "yellow"
         )
 
 
-class Within(NamedTuple):
+class Selection(NamedTuple):
     prefix: bytes
     exact: bool
 
 
 async def _dump_to(
-    path: Path | None, connection: Connection, counts: dict[str, int], selection: Within
+    path: Path | None, connection: Connection, counts: dict[str, int], selection: Selection
 ) -> int:
     """Write a dump to `path`, or to stdout if `path` is None.
 
     Returns the approximate number of exact keys that were left out of a dump of ordinary keys.
     """
     if path is None:
-        return await _fill(
+        return await _write_dump(
             NdJsonSink(sys.stdout.buffer, selection.exact), connection, counts, selection
         )
     # Write to a temporary file first, so that a partial dump is never mistaken for a complete one.
@@ -386,12 +386,12 @@ async def _dump_to(
         if path.suffix == ".parquet":
             from .parquet_rows import ParquetSink
 
-            omitted = await _fill(
+            omitted = await _write_dump(
                 ParquetSink(temporary, selection.exact), connection, counts, selection
             )
         else:
             with temporary.open("wb") as file:
-                omitted = await _fill(
+                omitted = await _write_dump(
                     NdJsonSink(file, selection.exact), connection, counts, selection
                 )
         temporary.replace(path)
@@ -400,10 +400,10 @@ async def _dump_to(
         temporary.unlink(missing_ok=True)
 
 
-async def _fill(
-    sink: Sink, connection: Connection, counts: dict[str, int], selection: Within
+async def _write_dump(
+    sink: Sink, connection: Connection, counts: dict[str, int], selection: Selection
 ) -> int:
-    from dynamo_ray.admin.scan import reading
+    from dynamo_ray.admin.scan import open_reader
 
     is_prefix_scan = selection.exact and bool(
         selection.prefix
@@ -417,7 +417,7 @@ async def _fill(
                 sink.write(to_rows(batch, counts))
                 progress.at(0, f"{counts['keys']:,} keys, {render.size(counts['bytes'])}")
             return 0
-        async with reading(connection.client.session, connection.credentials) as reader:
+        async with open_reader(connection.client.session, connection.credentials) as reader:
             partitions = reader.charter.settings.partitions
             pages = _pages(reader, connection, selection)
             for partition in range(partitions):
@@ -429,7 +429,7 @@ async def _fill(
 
 
 def _pages(
-    reader: Reader, connection: Connection, selection: Within
+    reader: Reader, connection: Connection, selection: Selection
 ) -> Callable[[int], AsyncIterator[Any]]:
     if not selection.exact:
         return lambda partition: reader.states(partition, selection.prefix)
@@ -446,7 +446,7 @@ async def _scan_exact(connection: Connection, prefix: bytes) -> AsyncIterator[li
     async for key, found in connection.client.exact.scan(prefix):
         left_ms = round((found.left_s or 0) * 1000)
         rows.append(ExactRow(key, found.value or b"", found.version, left_ms))
-        if len(rows) == KEYS_A_PART:
+        if len(rows) == BATCH_KEYS:
             yield rows
             rows = []
     if rows:

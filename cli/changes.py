@@ -15,16 +15,16 @@ from .confirm import confirmed
 from .exits import CommandError, Exit
 from .options import JSON, Change, Target, argument, flag, option
 from .reach import connected
-from .rings import shown_plan
+from .rings import preview_plan
 
 if TYPE_CHECKING:
     from dynamo_ray.cluster.lifecycle import Cluster
     from dynamo_ray.cluster.node_changes import Transfers
 
-LOOK_S = 1.0  # polling more often would take time from client requests on every member
+POLL_S = 1.0  # polling more often would take time from client requests on every member
 WAIT_S = 3600.0
 STATUS = "`doubted` in `dynamo-ray status --json`"
-AGAIN = "watch them with `dynamo-ray ring transfers`, or wait with `dynamo-ray ring commit`"
+WAIT_ADVICE = "watch them with `dynamo-ray ring transfers`, or wait with `dynamo-ray ring commit`"
 
 WAIT = option(
     "Maximum time to wait. The transfers continue in the background afterwards.",
@@ -51,18 +51,18 @@ def add(
 ) -> None:
     """Add a storage node and move its share of the data to it, while the cluster keeps serving."""
     from dynamo_ray.cluster import node_changes
-    from dynamo_ray.cluster.node_plans import adding
+    from dynamo_ray.cluster.node_plans import add_planner
 
     cluster = attached(target)
     site = node_changes.site_for(cluster.name, node, zone, weight)
     name = site.member.name
-    plan = asyncio.run(shown_plan(target, adding(site.member), force))
+    plan = asyncio.run(preview_plan(target, add_planner(site.member), force))
     warning = "; each key stays on one node only, and this cannot change" * (
         cluster.charter.settings.n == 1
     )
     if not confirmed(change, f"add node {name} to cluster {cluster.name}{warning}"):
         return
-    with _progress_shown(AGAIN) as moved:
+    with _progress_bar(WAIT_ADVICE) as moved:
         node_changes.join(cluster.name, site, force, wait, moved)
     _report(as_json, "node_add", cluster, name, plan, f"{name} has joined {cluster.name}")
 
@@ -79,13 +79,13 @@ def drain(
     as_json: bool = JSON,
 ) -> None:
     """Move all data off a node, for example before maintenance. Undo with --weight 1."""
-    from dynamo_ray.cluster.node_plans import weighing
+    from dynamo_ray.cluster.node_plans import weight_planner
 
     cluster = attached(target)
-    plan = asyncio.run(shown_plan(target, weighing(node, weight), force))
+    plan = asyncio.run(preview_plan(target, weight_planner(node, weight), force))
     if not confirmed(change, f"give node {node} of cluster {cluster.name} the weight {weight:g}"):
         return
-    with _progress_shown(AGAIN) as moved:
+    with _progress_bar(WAIT_ADVICE) as moved:
         cluster.drain_node(node, weight=weight, force=force, timeout_s=wait, moved=moved)
     message = f"{node} has the share that its weight, {weight:g}, gives it"
     _report(as_json, "node_drain", cluster, node, plan, message)
@@ -100,14 +100,14 @@ def remove(
     as_json: bool = JSON,
 ) -> None:
     """Move a storage node's data to other nodes, then remove it. Its directory is not deleted."""
-    from dynamo_ray.cluster.node_plans import weighing
+    from dynamo_ray.cluster.node_plans import weight_planner
 
     cluster = attached(target)
-    plan = asyncio.run(shown_plan(target, weighing(node, 0), force))
+    plan = asyncio.run(preview_plan(target, weight_planner(node, 0), force))
     if not confirmed(change, f"remove node {node} from cluster {cluster.name}"):
         return
     again = f"run `dynamo-ray node remove {node}` again to finish the removal"
-    with _progress_shown(again) as moved:
+    with _progress_bar(again) as moved:
         cluster.remove_node(node, force=force, timeout_s=wait, moved=moved)
     message = f"{node} has left {cluster.name}; its directory is kept"
     _report(as_json, "node_remove", cluster, node, plan, message)
@@ -124,15 +124,15 @@ def replace(
 ) -> None:
     """Replace a permanently lost node with a new one. This cannot be undone."""
     from dynamo_ray.cluster import node_changes
-    from dynamo_ray.cluster.node_plans import replacing
+    from dynamo_ray.cluster.node_plans import replace_planner
 
     cluster = attached(target)
     site = node_changes.site_for(cluster.name, by, old=old)
     name = site.member.name
-    plan = asyncio.run(shown_plan(target, replacing(old, site.member, force), force))
+    plan = asyncio.run(preview_plan(target, replace_planner(old, site.member, force), force))
     if not confirmed(change, f"replace node {old} of cluster {cluster.name} by {name}, for good"):
         return
-    with _progress_shown(f"{STATUS} shows how much {name} still has to copy") as moved:
+    with _progress_bar(f"{STATUS} shows how much {name} still has to copy") as moved:
         node_changes.replace(cluster.name, old, site, force, wait, moved)
     _report(as_json, "node_replace", cluster, name, plan, f"{name} has all that {old} owned")
 
@@ -144,13 +144,13 @@ def commit(
 
     Use this to finish a membership change that was interrupted.
     """
-    from dynamo_ray.cluster.node_plans import balancing
+    from dynamo_ray.cluster.node_plans import balance_planner
 
     cluster = attached(target)
-    plan = asyncio.run(shown_plan(target, balancing(), force))
+    plan = asyncio.run(preview_plan(target, balance_planner(), force))
     if not confirmed(change, f"give every node of cluster {cluster.name} its share"):
         return
-    with _progress_shown(AGAIN) as moved:
+    with _progress_bar(WAIT_ADVICE) as moved:
         cluster.rebalance(force=force, timeout_s=wait, moved=moved)
     _report(as_json, "ring_commit", cluster, None, plan, f"the ring of {cluster.name} is balanced")
 
@@ -171,7 +171,7 @@ async def transfers(
         if not watch or not left:
             break
         bar.moved(left, sum(node.handover.get("bytes", 0) for node in status.nodes))
-        await asyncio.sleep(LOOK_S)
+        await asyncio.sleep(POLL_S)
     bar.clear()
     giving = [
         {"name": node.name, **node.handover}
@@ -181,12 +181,12 @@ async def transfers(
     if as_json:
         render.show_json({"schema": "dynamo_ray.transfers/1", "left": left, "giving": giving})
     else:
-        _show_giving(left, giving)
+        _show_givers(left, giving)
     if left:
         raise SystemExit(Exit.DEGRADED)
 
 
-def _show_giving(left: int, giving: list[dict[str, Any]]) -> None:
+def _show_givers(left: int, giving: list[dict[str, Any]]) -> None:
     if not left:
         render.show("no copy of a partition is moving")
         return
@@ -219,7 +219,7 @@ class _Bar(render.Progress):
 
 
 @contextmanager
-def _progress_shown(advice: str) -> Iterator[Callable[[Transfers], None]]:
+def _progress_bar(advice: str) -> Iterator[Callable[[Transfers], None]]:
     """Yield a callback that draws the progress of slot moves.
 
     If the block is interrupted or times out, raises a CommandError that ends with `advice`.
@@ -243,7 +243,7 @@ def _report(
     message: str,
 ) -> None:
     if not as_json:
-        render.say(message)
+        render.log(message)
         return
     fields: dict[str, Any] = {"schema": f"dynamo_ray.{schema}/1", "name": cluster.name}
     if node is not None:

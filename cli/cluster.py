@@ -20,7 +20,7 @@ from .exits import CommandError, Exit, UsageError
 from .interrupts import signals_ignored, signals_interrupt
 from .options import JSON, Change, Target, argument, flag, known_clusters, running_clusters
 from .reach import connected, name_of
-from .shape import Shape, Site
+from .shape import Shape, SiteOptions
 
 if TYPE_CHECKING:
     from dynamo_ray.cluster.directory import StartArguments
@@ -36,7 +36,7 @@ NAME = argument("The cluster's name.", metavar="NAME", autocompletion=running_cl
 
 def start(
     shape: Shape,
-    site: Site,
+    site: SiteOptions,
     change: Change,
     name: str | None = argument(
         "The cluster's name.", metavar="NAME", autocompletion=known_clusters, empty=True
@@ -71,7 +71,7 @@ def _name_to_start(folder: Path | None) -> str:
     stopped = [name for name in known if profile_of_running(name) is None]
     if len(stopped) == 1:
         return stopped[0]
-    render.say(
+    render.log(
         f"no cluster was named, and you have {', '.join(known)}; starting a new one, "
         f"{DEFAULT_NAME!r}"
     )
@@ -79,14 +79,14 @@ def _name_to_start(folder: Path | None) -> str:
 
 
 def _start(
-    name: str, shape: Shape, site: Site, exist_ok: bool, as_json: bool, dry_run: bool
+    name: str, shape: Shape, site: SiteOptions, exist_ok: bool, as_json: bool, dry_run: bool
 ) -> None:
     from dynamo_ray.cluster.directory import (
         check_encryption,
         check_host,
+        check_not_running,
         check_writable,
-        refuse_running,
-        stored_in,
+        read_stored,
     )
     from dynamo_ray.profiles import check_mounted, data_dir_to_start, load_profile, load_stopped
 
@@ -102,7 +102,7 @@ def _start(
         if old.data_dir:
             # Called only to reject options that conflict with the cluster's settings.
             _plan(name, shape.arguments(), Path(old.data_dir))
-            there = stored_in(Path(old.data_dir))
+            there = read_stored(Path(old.data_dir))
             kept = (there.node_memory, there.encrypt) if there is not None else ("", "")
             shape.arguments().check_running(name, *kept)
         return _report_started(name, as_json)
@@ -112,14 +112,14 @@ def _start(
     if ray_address:
         from dynamo_ray.cluster import lifecycle
 
-        render.say(_plan(name, shape.arguments(lifecycle.machines(ray_address)), folder))
+        render.log(_plan(name, shape.arguments(lifecycle.machines(ray_address)), folder))
     else:
-        render.say(_plan(name, shape.arguments(), folder))
-        refuse_running(folder, name)
+        render.log(_plan(name, shape.arguments(), folder))
+        check_not_running(folder, name)
         check_writable(folder)
         check_host(site.host or "127.0.0.1")
         check_encryption(folder, shape.arguments(), site.host or "127.0.0.1")
-    render.say(f"Ray: {f'the one at {ray_address}' if ray_address else 'a new one, here'}")
+    render.log(f"Ray: {f'the one at {ray_address}' if ray_address else 'a new one, here'}")
     if dry_run:
         return None
     begin = partial(_start_members, name, shape, site, folder, exist_ok)
@@ -132,12 +132,12 @@ def _start(
 
 
 def _is_up(profile: Profile) -> bool:
-    from dynamo_ray.cluster.running import has_ray, is_over
+    from dynamo_ray.cluster.running import has_exited, has_ray
 
-    return has_ray(profile) if profile.ray.get("started_here") else not is_over(profile)
+    return has_ray(profile) if profile.ray.get("started_here") else not has_exited(profile)
 
 
-def _check_same_place(old: Profile, site: Site) -> None:
+def _check_same_place(old: Profile, site: SiteOptions) -> None:
     """Raise CommandError if --data-dir or --ray-address does not match the running cluster."""
     for option, wanted, actual in (
         ("--data-dir", site.data_dir and str(site.data_dir.absolute()), old.data_dir),
@@ -182,12 +182,12 @@ def _plan(name: str, arguments: StartArguments, folder: Path) -> str:
 
 
 def _start_members(
-    name: str, shape: Shape, site: Site, folder: Path, exist_ok: bool, ray_address: str
+    name: str, shape: Shape, site: SiteOptions, folder: Path, exist_ok: bool, ray_address: str
 ) -> None:
     import dynamo_ray
 
     arguments = shape.arguments()
-    with render.log_printed("dynamo_ray.start"):  # show the progress of the nodes' recovery
+    with render.print_logs("dynamo_ray.start"):  # show the progress of the nodes' recovery
         dynamo_ray.start(
             name,
             nodes=arguments.nodes,
@@ -212,14 +212,14 @@ def _start_with_ray(
 
     if old and old.ray.get("started_here"):
         _release_ray(name, old.ray)
-    with _working("starting Ray"):
+    with _spinner("starting Ray"):
         instance = running.launch()
     ray = {**instance, "started_here": True}
     try:
         # Record the Ray instance first, so that `stop` can find it if this command is killed.
         note_start(Profile(name, "", [], "", str(folder.absolute()), instance["address"], ray))
         running.use(instance)
-        with _working("starting the cluster"):
+        with _spinner("starting the cluster"):
             begin(instance["address"])
         profile = load_profile(name)
         if profile is None:
@@ -234,9 +234,9 @@ def _start_with_ray(
 
 
 @contextmanager
-def _working(what: str) -> Iterator[None]:
-    render.say(f"{what} …", "dim")
-    with render.ticking(what):
+def _spinner(what: str) -> Iterator[None]:
+    render.log(f"{what} …", "dim")
+    with render.elapsed_timer(what):
         yield
 
 
@@ -262,19 +262,19 @@ def _report_started(name: str, as_json: bool) -> None:
         render.show_json({"schema": "dynamo_ray.start/1", **shown, "profile": str(path)})
         return
     render.show(f"{name} is up at {', '.join(profile.addresses[:2])}")
-    render.say(f'from Python:     dynamo_ray.connect("{name}")')
-    render.say(f'in a Ray task:   the same; to start tasks: dynamo_ray.attach("{name}")')
+    render.log(f'from Python:     dynamo_ray.connect("{name}")')
+    render.log(f'in a Ray task:   the same; to start tasks: dynamo_ray.attach("{name}")')
     outside = f'dynamo_ray.connect(address="{profile.addresses[0]}", token="…")'
-    render.say(f"by address:      {outside}")
-    render.say(f"its token is in {path}, which only you can read")
-    render.say(f"next:  dynamo-ray status -c {name}")
-    render.say(f"       dynamo-ray put -c {name} hello world")
-    render.say(f"       dynamo-ray stop {name}")
+    render.log(f"by address:      {outside}")
+    render.log(f"its token is in {path}, which only you can read")
+    render.log(f"next:  dynamo-ray status -c {name}")
+    render.log(f"       dynamo-ray put -c {name} hello world")
+    render.log(f"       dynamo-ray stop {name}")
 
 
 def stop(target: Target, change: Change, name: str | None = NAME, as_json: bool = JSON) -> None:
     """Stop a cluster, and its Ray instance if `start` launched one. The data is kept."""
-    from dynamo_ray.cluster.running import beside, clear_abandoned, profile_of_running
+    from dynamo_ray.cluster.running import clear_abandoned, clusters_sharing, profile_of_running
     from dynamo_ray.profiles import nothing_runs, stopping
 
     name = name or _name_to_stop(target)
@@ -286,7 +286,7 @@ def stop(target: Target, change: Change, name: str | None = NAME, as_json: bool 
             _remove_leftovers(name)
         return _report_stopped(name, f"{name} is stopped already{_data_location(name)}", as_json)
     instance = profile.ray if profile and profile.ray.get("started_here") else {}
-    others = [one.name for one in beside(name, instance)] if instance else []
+    others = [one.name for one in clusters_sharing(name, instance)] if instance else []
     _check_known(name, profile)  # before the user is asked
     plan = f"stop cluster {name}"
     if others:
@@ -336,7 +336,7 @@ def _remove_leftovers(name: str) -> None:
 
 
 def _stop(name: str, profile: Profile | None, instance: dict[str, Any], others: list[str]) -> None:
-    from dynamo_ray.cluster.running import is_alive, is_other_version, neighbours
+    from dynamo_ray.cluster.running import is_alive, is_ray_mismatch, neighbours
     from dynamo_ray.errors import DynamoError
     from dynamo_ray.profiles import remove_profile
 
@@ -352,34 +352,34 @@ def _stop(name: str, profile: Profile | None, instance: dict[str, Any], others: 
                 )
             cluster.stop()
         except DynamoError as error:
-            if others or is_other_version(error):  # Ray is shared, or has another version
+            if others or is_ray_mismatch(error):  # Ray is shared, or has another version
                 raise
             if not instance:
                 _check_gone(profile, error)
             else:
-                render.say(f"the cluster does not respond ({error}); stopping Ray", "dim")
+                render.log(f"the cluster does not respond ({error}); stopping Ray", "dim")
     if instance:
         _release_ray(name, instance)
     remove_profile(name)
 
 
 def _check_gone(profile: Profile | None, error: DynamoError) -> None:
-    from dynamo_ray.cluster.running import is_anybody_at
+    from dynamo_ray.cluster.running import any_listening
     from dynamo_ray.errors import ClusterNotFoundError
 
     if not isinstance(error, ClusterNotFoundError) or profile is None:
         raise error
-    if is_anybody_at(profile.addresses):
+    if any_listening(profile.addresses):
         raise error
-    render.say(f"the cluster does not run any more ({error})", "dim")
+    render.log(f"the cluster does not run any more ({error})", "dim")
 
 
 def _release_ray(name: str, instance: dict[str, Any]) -> None:
     """Stop the Ray instance launched for cluster `name`, unless another cluster still uses it."""
     from dynamo_ray.cluster import running
-    from dynamo_ray.cluster.running import hand_on
+    from dynamo_ray.cluster.running import transfer_ray
 
-    if hand_on(name, instance):
+    if transfer_ray(name, instance):
         running.leave(instance)
     else:
         running.end(instance)
@@ -395,9 +395,9 @@ def _report_stopped(name: str, message: str, as_json: bool, ray_ended: object = 
     if as_json:
         fields = {"schema": "dynamo_ray.stop/1", "name": name, "ray_ended": bool(ray_ended)}
         return render.show_json(fields)
-    render.say(message)
+    render.log(message)
     if name:
-        render.say(f"`dynamo-ray start {name}` serves it again")
+        render.log(f"`dynamo-ray start {name}` serves it again")
     return None
 
 
@@ -412,7 +412,7 @@ def _attached(name: str, profile: Profile | None) -> Cluster:
     import dynamo_ray
 
     _check_known(name, profile)
-    address = reach_ray(profile)
+    address = connect_ray(profile)
     cluster = dynamo_ray.attach(name, ray_address=address)
     check_identity(cluster.charter, name, profile, address)
     return cluster
@@ -432,7 +432,7 @@ def _ray_address(profile: Profile | None) -> str | None:
     return instance.get("address") or os.environ.get("RAY_ADDRESS") or known
 
 
-def reach_ray(profile: Profile | None) -> str | None:
+def connect_ray(profile: Profile | None) -> str | None:
     from dynamo_ray.cluster import running
 
     if profile and "token_path" in profile.ray:
@@ -474,7 +474,7 @@ async def kill(
             f"cannot kill {node}, because its process id is unknown (the node is {found.state}); "
             "try again when `dynamo-ray status` shows that it is up",
         )
-    if problem := running.why_not_killable(found):
+    if problem := running.kill_error(found):
         raise CommandError(Exit.REFUSED, problem)
     if not confirmed(change, f"kill -9 {found.pid}: {node} of cluster {status.name}"):
         return
@@ -482,4 +482,4 @@ async def kill(
     if as_json:
         render.show_json({"schema": "dynamo_ray.kill/1", "node": node, "pid": found.pid})
     else:
-        render.say(f"{node} is killed; watch it come back: dynamo-ray status --watch 1")
+        render.log(f"{node} is killed; watch it come back: dynamo-ray status --watch 1")

@@ -26,7 +26,7 @@ async def clusters(as_json: bool = JSON) -> None:
     if as_json:
         return render.show_json({"schema": "dynamo_ray.clusters/1", "clusters": rows})
     if not rows:
-        return render.say("no cluster is known here; `dynamo-ray start` creates one")
+        return render.log("no cluster is known here; `dynamo-ray start` creates one")
     cells = [(one["name"], one["state"], _size(one["bytes"]), one["next"]) for one in rows]
     for line in render.table(("NAME", "STATE", "ON DISK", "NEXT"), cells, frozenset({2})):
         render.show(line)

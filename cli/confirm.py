@@ -17,7 +17,7 @@ def confirmed(change: Change, plan: str) -> bool:
 
     Does not ask with --yes. Raises CommandError if the user declines or stdin is not a terminal.
     """
-    render.say(plan)
+    render.log(plan)
     if change.dry_run or change.yes:
         return not change.dry_run
     if sys.stdin is None or not sys.stdin.isatty():
@@ -26,7 +26,7 @@ def confirmed(change: Change, plan: str) -> bool:
         with immediate_interrupt():
             is_agreed = _answer("Do it? [y/N]: ")
     except KeyboardInterrupt as error:
-        render.say()  # end the prompt's line
+        render.log()  # end the prompt's line
         raise CommandError(Exit.INTERRUPTED, f"interrupted; {UNCHANGED}") from error
     if not is_agreed:
         raise CommandError(Exit.FAILED, UNCHANGED)
@@ -38,10 +38,10 @@ def _answer(question: str) -> bool:
         print(question, end="", file=sys.stderr, flush=True)  # programs may be reading stdout
         line = sys.stdin.readline()
         if not line:  # Ctrl-D
-            render.say()
+            render.log()
         answer = line.strip().lower()
         if answer in ("", "n", "no"):
             return False
         if answer in ("y", "yes"):
             return True
-        render.say("please answer y or n")
+        render.log("please answer y or n")

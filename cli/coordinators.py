@@ -33,10 +33,10 @@ def scale(
             change, f"scale cluster {name} to {count} coordinators: {_describe(plan)}"
         ):
             return
-        with render.log_printed("dynamo_ray.pool"):
+        with render.print_logs("dynamo_ray.pool"):
             plan = cluster.scale_coordinators(count)
     else:
-        render.say(f"cluster {name} has {_named(plan.wanted)} already")
+        render.log(f"cluster {name} has {_named(plan.wanted)} already")
     if as_json:
         render.show_json(
             {

@@ -6,7 +6,7 @@ import asyncio
 from typing import TYPE_CHECKING, Any
 
 from . import render
-from .backup import inside_of
+from .backup import internals_of
 from .cluster import NAME
 from .confirm import confirmed
 from .exits import CommandError, Exit, UsageError
@@ -14,10 +14,10 @@ from .options import JSON, Change, Target, option
 from .reach import Connection, connected, name_of
 
 if TYPE_CHECKING:
-    from dynamo_ray.admin.repair import Repaired
+    from dynamo_ray.admin.repair import RepairResult
     from dynamo_ray.admin.status import NodeStatus
-    from dynamo_ray.admin.verify import Difference, Verified
-    from dynamo_ray.admin.votes import Compared
+    from dynamo_ray.admin.verify import Difference, VerifyResult
+    from dynamo_ray.admin.votes import VoteComparison
 
 EXAMPLES_SHOWN = 3
 
@@ -52,7 +52,7 @@ async def repair_run(
         raise SystemExit(Exit.DEGRADED)
 
 
-def _show_repaired(done: Repaired) -> None:
+def _show_repaired(done: RepairResult) -> None:
     heads = ("NODE", "COMPARISONS", "IN", "OUT", "BYTES")
     rows = [
         (
@@ -89,7 +89,7 @@ async def accept_loss(
     from dynamo_ray.admin.votes import accept_losses, losses
 
     name = name or name_of(target)
-    inside = await asyncio.to_thread(inside_of, name)
+    inside = await asyncio.to_thread(internals_of, name)
     found = await losses(inside)
     if found.away:
         nodes = " ".join(found.away)
@@ -178,14 +178,14 @@ async def verify(target: Target, partition: int | None = PARTITION, as_json: boo
         raise SystemExit(Exit.DEGRADED)
 
 
-def _verified_as_json(found: Verified) -> dict[str, Any]:
+def _verified_as_json(found: VerifyResult) -> dict[str, Any]:
     shown = found.to_dict()
     for difference in shown["differences"]:
         difference["examples"] = [render.named("key", key) for key in difference["examples"]]
     return {"schema": "dynamo_ray.verify/1", **shown}
 
 
-def _show_verified(found: Verified) -> None:
+def _show_verified(found: VerifyResult) -> None:
     if found.differences:
         heads = ("PARTITION", "KEYS DIFFER", "LACKING", "FOR EXAMPLE", *[""] * (EXAMPLES_SHOWN - 1))
         rows = [_difference_row(one) for one in found.differences]
@@ -203,15 +203,15 @@ def _show_verified(found: Verified) -> None:
             "compared"
         )
     if found.differences:
-        render.say("`dynamo-ray repair run` compares and repairs them now", "dim")
+        render.log("`dynamo-ray repair run` compares and repairs them now", "dim")
 
 
-def _show_votes(votes: Compared) -> None:
+def _show_votes(votes: VoteComparison) -> None:
     if votes.keys:
         same = votes.keys - votes.split
         render.show(f"{same:,} of {votes.keys:,} exact keys are the same at a majority of owners")
     if votes.split:
-        examples = ", ".join(render.glimpse(key, 20) for key in votes.examples[:EXAMPLES_SHOWN])
+        examples = ", ".join(render.preview(key, 20) for key in votes.examples[:EXAMPLES_SHOWN])
         render.warn(f"the others, for example {examples}, become the same at their next read")
     for names, partitions in _by_owners(votes.lacking).items():
         render.warn(f"{names} did not vote on exact keys of {partitions:,} partitions")
@@ -224,7 +224,7 @@ def _show_votes(votes: Compared) -> None:
 
 def _difference_row(one: Difference) -> tuple[str, ...]:
     lacking = " ".join(f"{name}:{count:,}" for name, count in one.lacking.items() if count)
-    examples = [render.glimpse(key, 20) for key in one.examples[:EXAMPLES_SHOWN]]
+    examples = [render.preview(key, 20) for key in one.examples[:EXAMPLES_SHOWN]]
     examples += [""] * (EXAMPLES_SHOWN - len(examples))
     return str(one.partition), f"{one.keys:,}", lacking or "-", *examples
 

@@ -13,12 +13,12 @@ from functools import partial
 from itertools import chain
 from typing import NamedTuple
 
-from dynamo_ray.client.bulk_write import Given, Item, Refusal
+from dynamo_ray.client.bulk_write import BulkInput, Item, Refusal
 
 from .exits import CommandError, UsageError
 from .inputs import TextSource
-from .items import NAMELESS, Bounds, Columns, Converter
-from .text_files import BYTE_ORDER_MARK, DAMAGED, EndlessRowError, Text, nothing_in
+from .items import NAMELESS, Columns, Converter, SizeLimits
+from .text_files import BYTE_ORDER_MARK, READ_ERRORS, RowTooLongError, TextReader, empty_input_error
 
 DELIMITERS = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "vertical bars"}
 NAMED_DELIMITERS = {"tab": "\t", "\\t": "\t"}
@@ -28,9 +28,9 @@ ROWS_SEARCHED = 20  # how far to search for a header that follows a title
 SECOND_HEADER = (
     "rows equal to the header, perhaps because files were concatenated; they are stored, too"
 )
-DOUBLED = 'write each quote within a cell twice, as in "5"" pipe"'
-ESCAPED = f"a quote is escaped by a backslash; {DOUBLED} (in Spark: option('escape', '\"'))"
-NOT_DOUBLED = f"unexpected text after a cell's closing quote; {DOUBLED}"
+QUOTE_ADVICE = 'write each quote within a cell twice, as in "5"" pipe"'
+ESCAPED = f"a quote is escaped by a backslash; {QUOTE_ADVICE} (in Spark: option('escape', '\"'))"
+NOT_DOUBLED = f"unexpected text after a cell's closing quote; {QUOTE_ADVICE}"
 NEVER_CLOSED = "a quote opens in this row that is never closed"
 LONE_RETURN = (
     "the row contains a stray carriage return; if the file uses these as line endings, convert "
@@ -53,7 +53,7 @@ class RowReader:
     """
 
     def __init__(
-        self, lines: Iterator[str], text: Text, dialect: Dialect, skipped: int = 0
+        self, lines: Iterator[str], text: TextReader, dialect: Dialect, skipped: int = 0
     ) -> None:
         self.first = self.last = skipped
         self.fault = ""
@@ -84,7 +84,7 @@ class RowReader:
         self._text.begin_row()
         self._row.clear()
         self.first, self.fault = self.last + 1, ""
-        limit = self._text.most
+        limit = self._text.max_line
         try:
             cells = next(self._csv)
             row = "".join(self._row)
@@ -102,7 +102,7 @@ class RowReader:
             while not (self._closed.fullmatch(line) or self._at_eof):
                 del self._row[1:]
                 line = f'"{next(self._lines, "")}'  # this line continues a quoted cell
-        except EndlessRowError:
+        except RowTooLongError:
             self.has_end = False
         if self.last > self.first and self.header:
             self.fault += f", or {self._never_closed()}"
@@ -130,20 +130,25 @@ class RowReader:
 
 class CsvSource(TextSource):
     def __init__(
-        self, text: Text, columns: Columns, bounds: Bounds, delimiter: str | None, usual: str
+        self,
+        text: TextReader,
+        columns: Columns,
+        bounds: SizeLimits,
+        delimiter: str | None,
+        usual: str,
     ) -> None:
         super().__init__(text, columns, bounds)
         self._default_delimiter = usual
         self._dialect = _parse_delimiter(delimiter) if delimiter is not None else None
         self._converter = Converter(columns, bounds, self.notes, text.undecodable, text.keeps_bytes)
 
-    def __iter__(self) -> Iterator[Given]:
+    def __iter__(self) -> Iterator[BulkInput]:
         csv.field_size_limit(self._bounds.value_bytes)
         reader = None
         try:
             try:
                 reader, heads = self._open()
-            except EndlessRowError as error:
+            except RowTooLongError as error:
                 why = f"the CSV header cannot be read: {error}"
                 raise UsageError(why) from error
             for cells in reader:
@@ -158,13 +163,13 @@ class CsvSource(TextSource):
                     if cells == reader.header and len(cells) > 1:
                         self.notes[SECOND_HEADER] += 1
                     yield self._item(f"line {reader.last}", heads, cells)
-        except DAMAGED as error:
+        except READ_ERRORS as error:
             line = reader.last + 1 if reader else 1
             yield Refusal(f"lines from {line} on", f"cannot be read: {error}")
         finally:
             self._text.close()
 
-    def _item(self, where: str, heads: list[str], cells: list[str]) -> Given:
+    def _item(self, where: str, heads: list[str], cells: list[str]) -> BulkInput:
         if len(cells) != len(heads):
             # Ignore extra empty cells, and missing cells of unnamed columns, at the end of a line.
             if any(cells[len(heads) :]) or any(heads[len(cells) :]):
@@ -190,7 +195,7 @@ class CsvSource(TextSource):
             self._text.begin_row()
             first, skipped = next(lines, ""), skipped + 1
         if not first:
-            raise nothing_in(self._text.opened.name)
+            raise empty_input_error(self._text.opened.name)
         buffered = [first]  # buffered, to be parsed again with each candidate dialect
 
         def again(at: int = 0) -> Iterator[str]:
@@ -203,7 +208,7 @@ class CsvSource(TextSource):
         if not self._has_columns(reader):
             self._search(again, reader.last, skipped)
         columns, heads, dialect = self._columns, reader.header, reader.dialect
-        found = columns.among(heads)
+        found = columns.resolve(heads)
         if reader.fault and columns.value is None:  # the column names may be split wrongly
             fault = NOT_DOUBLED if reader.fault == NEVER_CLOSED else reader.fault
             raise UsageError(f"the CSV header cannot be read: {fault}; correct the header row")
@@ -222,12 +227,12 @@ class CsvSource(TextSource):
             heads = [head.strip() for head in heads]
         heads = [head if head.strip() else "" for head in heads]
         columns.check_unique(heads)
-        self._converter.columns = columns.among(heads)
+        self._converter.columns = columns.resolve(heads)
         return reader, heads
 
     def _lines(self) -> Iterator[str]:
         while line := self._text.line():
-            yield line if len(line) < self._text.most else line + self._text.rest_of(line)
+            yield line if len(line) < self._text.max_line else line + self._text.rest_of(line)
 
     def _reader(self, lines: Callable[[], Iterator[str]]) -> RowReader:
         def tried(dialect: Dialect) -> RowReader:
@@ -251,7 +256,7 @@ class CsvSource(TextSource):
 
     def _has_columns(self, reader: RowReader) -> bool:
         try:
-            self._columns.among(reader.header)
+            self._columns.resolve(reader.header)
         except CommandError:
             return False
         return True

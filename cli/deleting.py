@@ -42,4 +42,4 @@ def delete_cluster(
         render.show_json({**fields, "data_dir": str(stopped.folder)})
     else:
         left = "; other files in its folder stay" if stopped.folder.exists() else ""
-        render.say(f"{name} is deleted{left}")
+        render.log(f"{name} is deleted{left}")

@@ -23,14 +23,14 @@ from .options import JSON, flag, option
 if TYPE_CHECKING:
     from dynamo_ray.profiles import Profile
 
-    from .story import Measures, Narrator
+    from .story import Measurements, Narrator
 
 NAME = "demo"
 NODES, N, R, W = 5, 3, 2, 2
 SHAPE = (f"--nodes={NODES}", f"--n={N}", f"--r={R}", f"--w={W}")
 START_S = 150.0
 HOME_VARIABLE = "DYNAMO_RAY_HOME"
-FOREIGN = ("RAY_ADDRESS", "RAY_AUTH_MODE", "RAY_AUTH_TOKEN", "RAY_AUTH_TOKEN_PATH")
+RAY_VARIABLES = ("RAY_ADDRESS", "RAY_AUTH_MODE", "RAY_AUTH_TOKEN", "RAY_AUTH_TOKEN_PATH")
 
 
 def demo(
@@ -49,7 +49,7 @@ def demo(
     if not folder.is_dir():
         raise UsageError(f"{folder} is not a folder; set --tree to a folder of files to load")
     # Scripts get no live page.
-    measures = _play(folder, seed, keep, offers=sys.stderr.isatty() and not as_json)
+    measures = _run_demo(folder, seed, keep, offers=sys.stderr.isatty() and not as_json)
     if as_json:
         render.show_json({"schema": "dynamo_ray.demo/1", "ok": measures.ok, **asdict(measures)})
     else:
@@ -62,39 +62,39 @@ def demo(
         )
 
 
-def _play(folder: Path, seed: int, keep: bool, *, offers: bool) -> Measures:
+def _run_demo(folder: Path, seed: int, keep: bool, *, offers: bool) -> Measurements:
     import asyncio
 
     from . import story
-    from .broadcast import broadcast
+    from .broadcast import demo_page
 
     started = time.monotonic()
     narrator = story.Narrator(started)
     with (
         signals_interrupt(),
         _environment(keep, narrator) as place,
-        broadcast(NAME, wanted=offers) as page,
+        demo_page(NAME, wanted=offers) as page,
     ):
         narrator.note = page.note
         if page.link:
-            narrator.tell(f"you can also watch it in a browser: {page.link}")
-        narrator.tell(f"starting {NODES} storage nodes and a Ray of their own, data in {place}")
+            narrator.log(f"you can also watch it in a browser: {page.link}")
+        narrator.log(f"starting {NODES} storage nodes and a Ray of their own, data in {place}")
         with _cluster_in(place) as profile:
             took_s = time.monotonic() - started
-            narrator.tell(f"up: every key on {N} nodes, reads take {R} answers, writes {W}", took_s)
-            script = story.Story(profile.addresses, profile.token, folder, seed, narrator)
+            narrator.log(f"up: every key on {N} nodes, reads take {R} answers, writes {W}", took_s)
+            script = story.DemoScript(profile.addresses, profile.token, folder, seed, narrator)
             try:
                 measures = asyncio.run(script.play())
                 page.end(_summary(measures))
             finally:
                 page.end("The demo was ended early. This page shows the data up to then.")
             measures.start_s = round(took_s, 3)
-            narrator.tell("the end; stopping everything")
+            narrator.log("the end; stopping everything")
     measures.total_s = round(time.monotonic() - started, 3)
     return measures
 
 
-def _summary(measures: Measures) -> str:
+def _summary(measures: Measurements) -> str:
     found = f"{measures.failed_requests:,} of {measures.requests:,} requests failed"
     lost = f"{measures.lost:,} writes were lost"
     if measures.ok:
@@ -107,7 +107,7 @@ def _summary(measures: Measures) -> str:
 def _environment(keep: bool, narrator: Narrator) -> Iterator[Path]:
     folder = Path(tempfile.mkdtemp(prefix="dynamo-ray-demo-"))
     before = dict(os.environ)
-    for name in FOREIGN:
+    for name in RAY_VARIABLES:
         os.environ.pop(name, None)
     os.environ[HOME_VARIABLE] = str(folder / "home")
     try:
@@ -116,7 +116,7 @@ def _environment(keep: bool, narrator: Narrator) -> Iterator[Path]:
         os.environ.clear()
         os.environ.update(before)
         if keep:
-            narrator.tell(f"the data is kept in {folder}")
+            narrator.log(f"the data is kept in {folder}")
         else:
             shutil.rmtree(folder, ignore_errors=True)
 
@@ -139,7 +139,7 @@ def _cluster_in(folder: Path) -> Iterator[Profile]:
     )
     try:
         try:
-            with render.ticking("starting"):
+            with render.elapsed_timer("starting"):
                 _, stderr = starting.communicate(timeout=START_S)
         except subprocess.TimeoutExpired:
             text = f"the demo cluster did not start within {START_S:g} s; retry on an idle machine"
@@ -175,7 +175,7 @@ def _end(starting: subprocess.Popen[bytes]) -> None:
         running.end(profile.ray)
 
 
-def _show(measures: Measures) -> None:
+def _show(measures: Measurements) -> None:
     found = measures
     rows = [
         ("objects", f"{found.objects:,}"),

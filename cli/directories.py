@@ -16,7 +16,7 @@ from .exits import Exit
 from .options import EMPTY, JSON, Change
 
 if TYPE_CHECKING:
-    from dynamo_ray.cluster.offline import Act, DirectoryCheck, Picture, Place
+    from dynamo_ray.cluster.offline import DirectoryCheck, DirectorySummary, FileChange, NodeDir
 
 PARTITIONS_SHOWN = 12
 NAMES_SHOWN = 4
@@ -30,42 +30,42 @@ def inspect(folder: Annotated[Directory, EMPTY], as_json: bool = JSON) -> None:
     """Summarise the data directory DIR: node identity, log, snapshot and amount of data."""
     from dynamo_ray.cluster import offline
 
-    pictures = [offline.inspect(place) for place in offline.places(folder) if place.is_there]
+    summaries = [offline.inspect(place) for place in offline.node_dirs(folder) if place.is_there]
     if as_json:
-        nodes = [_picture_as_json(picture) for picture in pictures]
+        nodes = [_summary_as_json(summary) for summary in summaries]
         render.show_json({"schema": "dynamo_ray.data_inspect/1", "nodes": nodes})
         return
-    for picture in pictures:
-        _show_picture(picture)
+    for summary in summaries:
+        _show_summary(summary)
 
 
-def _picture_as_json(picture: Picture) -> dict[str, Any]:
-    identity, found = picture.examined.identity, picture.examined.found
+def _summary_as_json(summary: DirectorySummary) -> dict[str, Any]:
+    identity, found = summary.examined.identity, summary.examined.found
     return {
-        "directory": str(picture.place.folder),
-        "used_by": picture.used_by or None,
+        "directory": str(summary.place.folder),
+        "used_by": summary.used_by or None,
         "cluster_id": identity.cluster_id.hex(),
         "node_id": identity.node_id.hex(),
         "name": identity.name,
-        "format": picture.format,
+        "format": summary.format,
         "partitions": identity.partitions,
         "durability": identity.durability,
         "created_ms": identity.created_ms,
         "incarnation": identity.incarnation.hex(),
         "incarnation_ms": _incarnation_ms(identity.incarnation),
         "doubted": sorted(found.doubted),
-        "log": [asdict(one) for one in picture.segments],
-        "snapshot": _snapshot_as_json(picture),
-        "counts": {**_counts(picture), "hints": _hints(picture)},
-        "exact": {"keys": picture.exact_keys, "doubted": sorted(picture.exact.doubted)},
-        "quarantine": [{"name": name, "bytes": size} for name, size in picture.quarantined],
-        "damages": len(picture.damages),
+        "log": [asdict(one) for one in summary.segments],
+        "snapshot": _snapshot_as_json(summary),
+        "counts": {**_counts(summary), "hints": _hints(summary)},
+        "exact": {"keys": summary.exact_keys, "doubted": sorted(summary.exact.doubted)},
+        "quarantine": [{"name": name, "bytes": size} for name, size in summary.quarantined],
+        "damages": len(summary.damages),
         "notes": found.notes,
     }
 
 
-def _counts(picture: Picture) -> dict[str, int]:
-    counts = picture.counts
+def _counts(summary: DirectorySummary) -> dict[str, int]:
+    counts = summary.counts
     return {
         "keys": counts.keys,
         "values": counts.values,
@@ -76,13 +76,13 @@ def _counts(picture: Picture) -> dict[str, int]:
     }
 
 
-def _hints(picture: Picture) -> dict[str, int]:
-    names = picture.place.names()
-    return {names.get(owner, owner.hex()): n for owner, n in sorted(picture.counts.hints.items())}
+def _hints(summary: DirectorySummary) -> dict[str, int]:
+    names = summary.place.names()
+    return {names.get(owner, owner.hex()): n for owner, n in sorted(summary.counts.hints.items())}
 
 
-def _snapshot_as_json(picture: Picture) -> dict[str, Any] | None:
-    generation = picture.examined.found.generation
+def _snapshot_as_json(summary: DirectorySummary) -> dict[str, Any] | None:
+    generation = summary.examined.found.generation
     if generation is None:
         return None
     return {
@@ -90,32 +90,32 @@ def _snapshot_as_json(picture: Picture) -> dict[str, Any] | None:
         "position": generation.position,
         "files": len(generation.files),
         "records": sum(seal.records for seal in generation.files.values()),
-        "bytes": picture.snapshot_bytes,
-        "age_ms": picture.snapshot_age_ms,
+        "bytes": summary.snapshot_bytes,
+        "age_ms": summary.snapshot_age_ms,
     }
 
 
-def _show_picture(picture: Picture) -> None:
-    identity, found = picture.examined.identity, picture.examined.found
-    render.show(f"{picture.place.folder}   node {identity.name}   {_state(picture)}", "bold")
+def _show_summary(summary: DirectorySummary) -> None:
+    identity, found = summary.examined.identity, summary.examined.found
+    render.show(f"{summary.place.folder}   node {identity.name}   {_state(summary)}", "bold")
     ids = f"{identity.node_id.hex()} of cluster {identity.cluster_id.hex()}"
     since = _time(_incarnation_ms(identity.incarnation))
-    exact_doubted = _listed(picture.exact.doubted, identity.partitions)
+    exact_doubted = _listed(summary.exact.doubted, identity.partitions)
     rows = [
-        ("node", f"{ids}, format {picture.format}, {identity.partitions} partitions"),
+        ("node", f"{ids}, format {summary.format}, {identity.partitions} partitions"),
         ("last start", f"{since}, {identity.durability or '-'}"),
         ("doubted", _listed(found.doubted, identity.partitions)),
-        ("holds", ", ".join(f"{n:,} {what}" for what, n in _counts(picture).items())),
-        ("hints", ", ".join(f"{n:,} for {who}" for who, n in _hints(picture).items()) or "none"),
-        ("exact keys", f"{picture.exact_keys:,} keys, doubted: {exact_doubted}"),
-        ("snapshot", _describe_snapshot(picture)),
+        ("holds", ", ".join(f"{n:,} {what}" for what, n in _counts(summary).items())),
+        ("hints", ", ".join(f"{n:,} for {who}" for who, n in _hints(summary).items()) or "none"),
+        ("exact keys", f"{summary.exact_keys:,} keys, doubted: {exact_doubted}"),
+        ("snapshot", _describe_snapshot(summary)),
     ]
-    for one in picture.segments:
+    for one in summary.segments:
         span = f"positions {one.first:,} to {one.last:,}" if one.frames else "empty"
         rows.append(
             ("log", f"{one.number:>6}  {render.size(one.size):>8}  {one.frames:,} frames, {span}")
         )
-    rows.append(("quarantine", _describe_quarantine(picture.quarantined)))
+    rows.append(("quarantine", _describe_quarantine(summary.quarantined)))
     for what, text in rows:
         render.show(f"  {what:<10} {text}")
 
@@ -128,15 +128,15 @@ def _describe_quarantine(files: list[tuple[str, int]]) -> str:
     return f"{names}{more}; {render.size(sum(size for _, size in files))}"
 
 
-def _state(picture: Picture) -> str:
-    if picture.used_by:
+def _state(summary: DirectorySummary) -> str:
+    if summary.used_by:
         return "IN USE: the numbers may change"
-    damages = len(picture.damages)
+    damages = len(summary.damages)
     return f"damaged in {damages} place(s); see `data verify`" if damages else "not in use"
 
 
-def _describe_snapshot(picture: Picture) -> str:
-    snapshot = _snapshot_as_json(picture)
+def _describe_snapshot(summary: DirectorySummary) -> str:
+    snapshot = _snapshot_as_json(summary)
     if snapshot is None:
         return "none"
     age = (snapshot["age_ms"] or 0) / 1000
@@ -175,8 +175,8 @@ def verify(folder: Annotated[Directory, EMPTY], as_json: bool = JSON) -> None:
     from dynamo_ray.cluster import offline
 
     verdicts = []
-    for place in offline.places(folder):
-        render.say(f"reading {place.folder} …", "dim")
+    for place in offline.node_dirs(folder):
+        render.log(f"reading {place.folder} …", "dim")
         verdicts.append(offline.verify(place))
     if as_json:
         nodes = [_verdict_as_json(verdict) for verdict in verdicts]
@@ -186,7 +186,7 @@ def verify(folder: Annotated[Directory, EMPTY], as_json: bool = JSON) -> None:
             _show_verdict(verdict)
     if not all(verdict.is_clean for verdict in verdicts):
         command = f"dynamo-ray data repair {shlex.quote(str(folder))}"
-        render.say(f"found damage; `{command}` repairs it, or explains why it cannot", "yellow")
+        render.log(f"found damage; `{command}` repairs it, or explains why it cannot", "yellow")
     _exit_if_damaged(verdicts)
 
 
@@ -234,9 +234,9 @@ def repair(folder: Directory, change: Change, as_json: bool = JSON) -> None:
     """
     from dynamo_ray.cluster import offline
 
-    damaged = [v.place for v in map(offline.verify, offline.places(folder)) if v.wants_repair]
+    damaged = [v.place for v in map(offline.verify, offline.node_dirs(folder)) if v.wants_repair]
     if not damaged:
-        render.say("nothing to repair")
+        render.log("nothing to repair")
         return _show_repaired([], {}, as_json)
     plans = {place: offline.plan(place) for place in damaged}
     lines = [line for place, acts in plans.items() for line in _lines(place, acts)]
@@ -246,8 +246,8 @@ def repair(folder: Directory, change: Change, as_json: bool = JSON) -> None:
     _exit_if_damaged(verdicts)
 
 
-def _lines(place: Place, acts: list[Act]) -> list[str]:
-    groups: dict[str, list[Act]] = {}
+def _lines(place: NodeDir, acts: list[FileChange]) -> list[str]:
+    groups: dict[str, list[FileChange]] = {}
     for act in acts:
         folder = act.path.rpartition("/")[0]
         is_snapshot = "snap-" in folder
@@ -264,7 +264,7 @@ def _lines(place: Place, acts: list[Act]) -> list[str]:
 
 
 def _show_repaired(
-    verdicts: list[DirectoryCheck], plans: dict[Place, list[Act]], as_json: bool
+    verdicts: list[DirectoryCheck], plans: dict[NodeDir, list[FileChange]], as_json: bool
 ) -> None:
     if as_json:
         nodes = [

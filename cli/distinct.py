@@ -11,7 +11,7 @@ PART_BYTES = 64 * 1024  # in-memory size of each bucket; a million keys fit with
 HASH_BYTES = 8
 
 
-class Distinct:
+class DuplicateCounter:
     """Counts duplicates in a stream of keys, keeping 8-byte hashes in memory or temporary files."""
 
     def __init__(self) -> None:

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 # Timeout for existence checks whose only purpose is a more helpful message.
-LOOK_S = 1.0
+PROBE_S = 1.0
 
 
 def check_kind(exact: bool, only_exact: Mapping[str, Any], others: Mapping[str, Any]) -> bool:
@@ -41,32 +41,32 @@ def check_kind(exact: bool, only_exact: Mapping[str, Any], others: Mapping[str, 
     return exact
 
 
-async def holds(client: AsyncClient, key: str, exact: bool, timeout_s: float) -> bool | None:
+async def has_value(client: AsyncClient, key: str, exact: bool, timeout_s: float) -> bool | None:
     """Return whether the exact or ordinary key has a value, or None if the read fails."""
     from dynamo_ray.errors import DynamoError
 
     get: Any = client.exact.get if exact else client.get
     with suppress(DynamoError):
-        return bool((await get(key_bytes(key), timeout_s=min(timeout_s, LOOK_S))).found)
+        return bool((await get(key_bytes(key), timeout_s=min(timeout_s, PROBE_S))).found)
     return None
 
 
-async def other(client: AsyncClient, key: str, exact: bool, timeout_s: float) -> str:
+async def other_kind_advice(client: AsyncClient, key: str, exact: bool, timeout_s: float) -> str:
     """Return advice for a "key not found" error if the user may have meant the other kind of key.
 
     The result is "" unless a key of the other kind (exact or ordinary) has the same name.
     """
-    if not await holds(client, key, not exact, timeout_s):
+    if not await has_value(client, key, not exact, timeout_s):
         return ""
     if exact:
         return "; there is an ordinary key of that name: leave out --exact for it"
     return "; there is an exact key of that name: add --exact for it"
 
 
-async def deleted(
+async def deleted_text(
     client: AsyncClient, key: str, exact: bool, timeout_s: float, was_there: bool | None
 ) -> str:
-    name, elsewhere = render.quoted(key), await other(client, key, exact, timeout_s)
+    name, elsewhere = render.quoted(key), await other_kind_advice(client, key, exact, timeout_s)
     return (f"{name} held nothing" if was_there is False else f"deleted {name}") + elsewhere
 
 
@@ -86,9 +86,9 @@ async def add(
     async with connected(target) as (client, _):
         total = await client.exact.add(key_bytes(key), amount, ttl_s=ttl, timeout_s=timeout)
         may_be_new = total == amount and not exact
-        if may_be_new and await other(client, key, True, timeout):
+        if may_be_new and await other_kind_advice(client, key, True, timeout):
             name = render.quoted(key)
-            render.say(f"note: added to the exact key {name}; the ordinary key is unchanged")
+            render.log(f"note: added to the exact key {name}; the ordinary key is unchanged")
     if as_json:
         render.show_json({**render.named("key", key_bytes(key)), "sum": total})
     else:
@@ -160,15 +160,17 @@ def refusal_as_json(key: str, as_json: bool) -> Iterator[None]:
         yield
     except ConditionFailedError as error:
         if as_json:
-            render.show_json({**_seen(key_bytes(key), error.version, error.value), "done": False})
+            render.show_json(
+                {**_value_fields(key_bytes(key), error.version, error.value), "done": False}
+            )
         raise
 
 
 def found_as_json(key: bytes, found: ExactFound) -> dict[str, Any]:
-    seen = _seen(key, found.version, found.value)
+    seen = _value_fields(key, found.version, found.value)
     return {**seen, "left_s": found.left_s, "found": found.found}
 
 
-def _seen(key: bytes, version: int, value: bytes | None) -> dict[str, Any]:
+def _value_fields(key: bytes, version: int, value: bytes | None) -> dict[str, Any]:
     fields = {"value": None} if value is None else render.named("value", value)
     return {**render.named("key", key), **fields, "version": version}

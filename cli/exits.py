@@ -25,7 +25,7 @@ class Exit(IntEnum):
     INTERRUPTED = 130
 
 
-class Ending(NamedTuple):
+class ExitStatus(NamedTuple):
     code: Exit
     sentence: str = ""
 
@@ -33,7 +33,7 @@ class Ending(NamedTuple):
 class CommandError(Exception):
     def __init__(self, code: Exit, sentence: str) -> None:
         super().__init__(sentence)
-        self.ending = Ending(code, sentence)
+        self.ending = ExitStatus(code, sentence)
 
 
 class UsageError(CommandError):
@@ -43,20 +43,20 @@ class UsageError(CommandError):
         super().__init__(Exit.USAGE, sentence)
 
 
-def ending_of(error: BaseException) -> Ending | None:
+def exit_status_of(error: BaseException) -> ExitStatus | None:
     """Return the exit code and message for an error, or None if it is unexpected (a bug)."""
     if isinstance(error, CommandError):
         return error.ending
     # Ctrl-C during class creation (in an import, say) arrives wrapped in a RuntimeError.
     if isinstance(error, KeyboardInterrupt) or isinstance(error.__cause__, KeyboardInterrupt):
-        return Ending(Exit.INTERRUPTED, "interrupted")
+        return ExitStatus(Exit.INTERRUPTED, "interrupted")
     if type(error).__module__.partition(".")[0] == "ray":
         first_line = (str(error).strip().splitlines() or [type(error).__name__])[0]
-        return Ending(Exit.CANNOT_CONNECT, f"Ray: {first_line}")
+        return ExitStatus(Exit.CANNOT_CONNECT, f"Ray: {first_line}")
     code = _code_of(error)
     if code is not None and type(error).__module__ == "builtins" and isinstance(error, OSError):
-        return Ending(code, _format_os_error(error))
-    return None if code is None else Ending(code, str(error))
+        return ExitStatus(code, _format_os_error(error))
+    return None if code is None else ExitStatus(code, str(error))
 
 
 def _code_of(error: BaseException) -> Exit | None:

@@ -14,29 +14,29 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from dynamo_ray.client.bulk_write import Given, Item, Refusal
+from dynamo_ray.client.bulk_write import BulkInput, Item, Refusal
 
 from .exits import UsageError
-from .items import DECOMPOSED, Bounds, Columns, is_decomposed
+from .items import DECOMPOSED, Columns, SizeLimits, is_decomposed
 from .text_files import (
     PARQUET,
     STANDARD_INPUT,
-    Opened,
-    Text,
+    InputFile,
+    TextReader,
     check_encoding,
     check_text,
-    nothing_in,
+    empty_input_error,
 )
 
-FORMS = {"ndjson": "json", "jsonl": "json", "json": "json", "csv": "csv", "tsv": "tsv"}
-FORMS |= {"parquet": "parquet"}
+FORMATS = {"ndjson": "json", "jsonl": "json", "json": "json", "csv": "csv", "tsv": "tsv"}
+FORMATS |= {"parquet": "parquet"}
 # A folder of such files is probably a Spark table, and the user wants its rows, not whole files.
 TABLES = (".parquet", ".csv", ".tsv", ".ndjson", ".jsonl")
-WHOLE = "files with rows, stored whole; `load` takes the rows of one file at a time"
+STORED_WHOLE = "files with rows, stored whole; `load` takes the rows of one file at a time"
 
 
 @dataclass(frozen=True, slots=True)
-class Form:
+class InputFormat:
     name: str | None = None
     encoding: str | None = None
     delimiter: str | None = None
@@ -54,12 +54,12 @@ class Source:
     def done(self) -> float:
         return self._done
 
-    def __iter__(self) -> Iterator[Given]:
+    def __iter__(self) -> Iterator[BulkInput]:
         raise NotImplementedError
 
 
 class TextSource(Source):
-    def __init__(self, text: Text, columns: Columns, bounds: Bounds) -> None:
+    def __init__(self, text: TextReader, columns: Columns, bounds: SizeLimits) -> None:
         super().__init__(text.opened.total)
         self._text, self._columns, self._bounds = text, columns, bounds
 
@@ -90,26 +90,28 @@ class TextSource(Source):
         return " | ".join([f"{first} FILE", *more, load])
 
 
-def open_source(path: Path, form: Form | None, columns: Columns, bounds: Bounds) -> Source:
-    form = form or Form()
+def open_source(
+    path: Path, form: InputFormat | None, columns: Columns, bounds: SizeLimits
+) -> Source:
+    form = form or InputFormat()
     if form.encoding is not None:
         check_encoding(form.encoding)
     if path != STANDARD_INPUT:
         if not path.exists():
             raise UsageError(f"{path} does not exist; check the path of the file or folder to load")
         if path.is_dir():
-            if columns != Columns() or form != Form():
+            if columns != Columns() or form != InputFormat():
                 raise UsageError(
                     f"{path} is a folder, but --key, --value, --format, --encoding and --delimiter "
                     "apply only to a single file; omit them, or load its files one by one"
                 )
-            return Folder(path, bounds)
-    if form.name is not None and form.name.lower() not in FORMS:
+            return FolderSource(path, bounds)
+    if form.name is not None and form.name.lower() not in FORMATS:
         raise UsageError(f"--format must be ndjson, json, csv, tsv or parquet, not {form.name}")
-    kind = FORMS.get((form.name or _extension(path)).lower())
-    opened = Opened(path)
+    kind = FORMATS.get((form.name or _extension(path)).lower())
+    opened = InputFile(path)
     if not opened.head:
-        raise nothing_in(opened.name)
+        raise empty_input_error(opened.name)
     kind = kind or _detect_format(opened.head)
     if not kind:
         check_text(opened)
@@ -121,7 +123,7 @@ def open_source(path: Path, form: Form | None, columns: Columns, bounds: Bounds)
         from .parquet_rows import ParquetSource
 
         return ParquetSource(opened, columns, bounds)
-    text = Text(opened, form.encoding, bounds)
+    text = TextReader(opened, form.encoding, bounds)
     if kind == "json":
         from .json_rows import JsonSource
 
@@ -141,11 +143,13 @@ def _detect_format(head: bytes) -> str | None:
     return "json" if head.lstrip(b"\xef\xbb\xbf\xff\xfe\0 \t\r\n")[:1] in (b"{", b"[") else None
 
 
-class Folder(Source):
-    def __init__(self, folder: Path, bounds: Bounds, skip: frozenset[str] = frozenset()) -> None:
+class FolderSource(Source):
+    def __init__(
+        self, folder: Path, bounds: SizeLimits, skip: frozenset[str] = frozenset()
+    ) -> None:
         lengths = [length for _, _, length, _ in _walk(folder, skip)]
         if not lengths:
-            raise nothing_in(str(folder))
+            raise empty_input_error(str(folder))
         super().__init__(sum(lengths))
         self._folder, self._bounds, self._skip = folder, bounds, skip
 
@@ -168,7 +172,7 @@ class Folder(Source):
         if why := self._bounds.problem(key, len(value)):
             return Refusal(where, why)
         if path.endswith(TABLES):
-            self.notes[WHOLE] += 1
+            self.notes[STORED_WHOLE] += 1
         if is_decomposed(where):
             self.notes[DECOMPOSED] += 1
         return Item(self._bounds.prefix + key, value)

@@ -20,14 +20,14 @@ from decimal import Decimal, InvalidOperation
 from typing import Any
 from unicodedata import is_normalized, normalize
 
-from dynamo_ray.client.bulk_write import Given, Item, Omitted, Refusal
+from dynamo_ray.client.bulk_write import BulkInput, Item, Omitted, Refusal
 
 from .exits import UsageError
 
 DUMP_SCHEMA = "dynamo_ray.dump/1"
 WHICH_ENCODING = "--encoding says what they are (cp1252 for most files of Windows and Excel)"
 SET_ENCODING = "specify --encoding (cp1252 for most Windows and Excel files)"
-HALF_CHARACTER = "half a character (an unpaired surrogate), probably from truncated text"
+LONE_SURROGATE = "half a character (an unpaired surrogate), probably from truncated text"
 PANDAS = "in pandas, export one row per line with to_json(orient='records', lines=True)"
 
 KEPT_BYTES = f"kept as they are: bytes that are not UTF-8; if they are text, {WHICH_ENCODING}"
@@ -35,7 +35,7 @@ NAMELESS = "cells in columns without a name are left out"
 DECOMPOSED = "keys with accents spelled as on macOS (NFD); `get` needs this spelling, too"
 NESTED = "keys that are objects or lists, as JSON"
 EXPIRED = "left out because they have expired"
-NO_NUMBERS = "null in the JSON: numbers that are NaN or infinite"
+NON_FINITE_NOTE = "null in the JSON: numbers that are NaN or infinite"
 PADDED = "keys that begin or end with a space or the like; `get` needs it, too"
 BLANK = "[ \t\r\n\v\f\0\xa0\u2007\u202f\u3000\u200b\u2060\ufeff]"  # also zero-width
 # Keys that are stored unchanged but reported in a note, because they may not be what was meant.
@@ -49,7 +49,7 @@ UNUSUAL_KEY = re.compile("|".join(f"({pattern})" for pattern in UNUSUAL_KEYS.val
 
 
 @dataclass(frozen=True, slots=True)
-class Bounds:
+class SizeLimits:
     """The cluster's size limits for keys and values, and the `prefix` to prepend to each key."""
 
     key_bytes: int = 1024
@@ -87,7 +87,7 @@ class Columns:
         is_usual = self.key in (None, "key") and self.value in (None, "value")
         return replace(self, key="key", value="value", is_dump=True) if is_usual else self
 
-    def among(self, names: Sequence[str]) -> Columns:
+    def resolve(self, names: Sequence[str]) -> Columns:
         """Return a copy whose key and value column names are spelled as in the header `names`.
 
         Names are matched ignoring case and surrounding spaces. Raises UsageError if the header has
@@ -153,7 +153,7 @@ class Number:
 
 
 @dataclass(frozen=True, slots=True)
-class Repeated:
+class DuplicateField:
     """A placeholder for the value of a field that occurs more than once in a JSON object."""
 
     name: str
@@ -168,16 +168,16 @@ class Converter:
     def __init__(
         self,
         columns: Columns,
-        bounds: Bounds,
+        bounds: SizeLimits,
         notes: Counter[str],
-        undecodable: str = HALF_CHARACTER,
+        undecodable: str = LONE_SURROGATE,
         keeps_bytes: bool = False,
     ) -> None:
         self.columns, self._bounds, self._notes = columns, bounds, notes
         self._undecodable, self._keeps_bytes = undecodable, keeps_bytes
         self._row_notes: set[str] = set()
 
-    def item(self, where: str, row: dict[str, Any], text: bytes | None = None) -> Given:
+    def item(self, where: str, row: dict[str, Any], text: bytes | None = None) -> BulkInput:
         """Convert an input row to the key-value Item that `load` should write.
 
         Returns a Refusal if the row is invalid, or Omitted if its value has already expired.
@@ -230,7 +230,7 @@ class Converter:
     def _non_text_cell(self, row: dict[str, Any], column: str, is_key: bool) -> str | bytes:
         found = row.get(column)
         if found is None and (coded := row.get(f"{column}_base64")) is not None:
-            if isinstance(coded, Repeated):
+            if isinstance(coded, DuplicateField):
                 raise ValueError(str(coded))
             try:
                 return base64.b64decode(coded, validate=True)
@@ -264,7 +264,7 @@ class Converter:
         if isinstance(value, Number):
             return value.text
         if isinstance(value, float) and not math.isfinite(value):
-            self._row_notes.add(NO_NUMBERS)
+            self._row_notes.add(NON_FINITE_NOTE)
             return "null"
         if isinstance(value, dict):
             fields = (
@@ -288,7 +288,7 @@ def _is_whole_column(found: Any) -> bool:
 
 
 def _to_text(value: Any) -> str:
-    if isinstance(value, Repeated):
+    if isinstance(value, DuplicateField):
         raise ValueError(str(value))
     if isinstance(value, Number):
         raise TypeError(

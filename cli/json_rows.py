@@ -14,32 +14,32 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
 
-from dynamo_ray.client.bulk_write import Given, Item, Refusal
+from dynamo_ray.client.bulk_write import BulkInput, Item, Refusal
 
 from .exits import CommandError
 from .inputs import TextSource
 from .items import (
     DUMP_SCHEMA,
-    NO_NUMBERS,
+    NON_FINITE_NOTE,
     PANDAS,
-    Bounds,
     Columns,
     Converter,
+    DuplicateField,
     Number,
-    Repeated,
+    SizeLimits,
     printable,
 )
-from .text_files import BYTE_ORDER_MARK, DAMAGED, Text, nothing_in
+from .text_files import BYTE_ORDER_MARK, READ_ERRORS, TextReader, empty_input_error
 
 TOO_DEEP = "the JSON is nested more deeply than the parser supports"
-PIECE_CHARS = 64 * 1024
-BETWEEN = re.compile(rf"[\s,\[\]{BYTE_ORDER_MARK}]*")
+CHUNK_CHARS = 64 * 1024
+SEPARATORS = re.compile(rf"[\s,\[\]{BYTE_ORDER_MARK}]*")
 # Matches the text after an object if more objects follow: a comma or an opening brace.
-MORE = re.compile(r"\s*(?:,\s*$|,?\s*\{)")
+MORE_OBJECTS = re.compile(r"\s*(?:,\s*$|,?\s*\{)")
 # Matches a string (to be kept as is), or white space and separators (to be normalised).
-LAID_OUT = re.compile(r'("(?:[^"\\]|\\.)*")|\s*([,:])\s*|\s+')
+WHITESPACE = re.compile(r'("(?:[^"\\]|\\.)*")|\s*([,:])\s*|\s+')
 # Matches a string (to be kept as is), or NaN or Infinity, which JSON does not allow.
-NO_NUMBER = re.compile(r'("(?:[^"\\]|\\.)*")|-?(?:NaN|Infinity)')
+NON_FINITE = re.compile(r'("(?:[^"\\]|\\.)*")|-?(?:NaN|Infinity)')
 
 
 class Decoder(json.JSONDecoder):
@@ -51,7 +51,7 @@ class Decoder(json.JSONDecoder):
             parse_float=self._number,
             parse_constant=self._constant,
         )
-        self.repeated: Repeated | None = None
+        self.repeated: DuplicateField | None = None
         self.has_no_number = False
 
     def raw_decode(self, s: str, idx: int = 0) -> tuple[Any, int]:
@@ -63,7 +63,7 @@ class Decoder(json.JSONDecoder):
         if len(found) < len(pairs):
             for name, times in Counter(name for name, _ in pairs).items():
                 if times > 1:
-                    self.repeated = found[name] = Repeated(name)
+                    self.repeated = found[name] = DuplicateField(name)
         return found
 
     def _number(self, text: str) -> float | Number:
@@ -78,13 +78,13 @@ class Decoder(json.JSONDecoder):
 class JsonSource(TextSource):
     """A JSON input of `load`, which yields one item per JSON object."""
 
-    def __init__(self, text: Text, columns: Columns, bounds: Bounds) -> None:
+    def __init__(self, text: TextReader, columns: Columns, bounds: SizeLimits) -> None:
         super().__init__(text, columns, bounds)
         self._converter = Converter(columns, bounds, self.notes)
         self._decoder = Decoder()
         self._has_rows = False
 
-    def __iter__(self) -> Iterator[Given]:
+    def __iter__(self) -> Iterator[BulkInput]:
         number, is_empty = 0, True
         try:
             while line := self._text.line():
@@ -98,8 +98,8 @@ class JsonSource(TextSource):
                 number += 1
                 self._text.begin_row()
             if is_empty:
-                raise nothing_in(self._text.opened.name)
-        except DAMAGED as error:
+                raise empty_input_error(self._text.opened.name)
+        except READ_ERRORS as error:
             yield Refusal(f"lines from {number + 1} on", f"cannot be read: {error}")
         finally:
             self._text.close()
@@ -109,10 +109,10 @@ class JsonSource(TextSource):
             return True
         with suppress(ValueError, RecursionError):
             _, end = self._decoder.raw_decode(line, _skip_separators(line, 0))
-            return bool(MORE.match(line, end))
+            return bool(MORE_OBJECTS.match(line, end))
         return False
 
-    def _line(self, where: str, line: str) -> Iterator[Given]:
+    def _line(self, where: str, line: str) -> Iterator[BulkInput]:
         if self._text.rest_of(line):
             yield Refusal(where, f"the line is too long; {self._text.too_long}")
             return
@@ -123,8 +123,8 @@ class JsonSource(TextSource):
         except RecursionError:
             yield Refusal(where, TOO_DEEP)
 
-    def _document(self, number: int, text: str) -> Iterator[Given]:
-        limit, line_end = self._text.most, self._text.line_end
+    def _document(self, number: int, text: str) -> Iterator[BulkInput]:
+        limit, line_end = self._text.max_line, self._text.line_end
         at, depth, at_eof = 0, 0, False
         while True:
             between = text[at : (start := _skip_separators(text, at))]
@@ -140,7 +140,7 @@ class JsonSource(TextSource):
                 failure = error
             if end == len(text) and end - at < limit and not at_eof:
                 # The value reaches the end of the buffer, so it may be incomplete.
-                more = self._text.read(max(PIECE_CHARS, end - at))
+                more = self._text.read(max(CHUNK_CHARS, end - at))
                 text, at, at_eof = text[at:] + more, 0, not more
                 continue
             if at == len(text):
@@ -160,7 +160,7 @@ class JsonSource(TextSource):
         if depth > 0:
             yield Refusal(f"line {number}", "the array is not closed; the file may be truncated")
 
-    def _row(self, where: str, row: Any, text: str) -> Iterator[Given]:
+    def _row(self, where: str, row: Any, text: str) -> Iterator[BulkInput]:
         if not isinstance(row, dict):
             yield Refusal(where, "the row is not a JSON object")
             return
@@ -175,7 +175,7 @@ class JsonSource(TextSource):
             yield Refusal(where, str(self._decoder.repeated))
             return
         if is_whole and has_no_number:
-            text = NO_NUMBER.sub(lambda part: part[1] or "null", text)
+            text = NON_FINITE.sub(lambda part: part[1] or "null", text)
         try:
             coded = text.encode()
         except UnicodeEncodeError:
@@ -186,14 +186,14 @@ class JsonSource(TextSource):
             return
         item = self._converter.item(where, row, coded)
         if is_whole and has_no_number and isinstance(item, Item):
-            self.notes[NO_NUMBERS] += 1
+            self.notes[NON_FINITE_NOTE] += 1
         yield item
 
     def _columns_of(self, row: dict[str, Any]) -> Columns:
         columns = self._columns
         if (columns.key or "key") not in row or (columns.value and columns.value not in row):
             with suppress(CommandError):
-                return columns.among(list(row))
+                return columns.resolve(list(row))
         return columns
 
     def _advice(self, row: dict[str, Any], name: str) -> str:
@@ -220,9 +220,9 @@ def _has(row: Any, name: str) -> bool:
 
 
 def _skip_separators(text: str, at: int) -> int:
-    found = BETWEEN.match(text, at)
+    found = SEPARATORS.match(text, at)
     return found.end() if found else at
 
 
 def _on_one_line(text: str) -> str:
-    return LAID_OUT.sub(lambda part: part[1] or (f"{part[2]} " if part[2] else ""), text)
+    return WHITESPACE.sub(lambda part: part[1] or (f"{part[2]} " if part[2] else ""), text)

@@ -44,7 +44,7 @@ CONTEXT = option(
 
 
 @dataclass(frozen=True, slots=True)
-class Reading:
+class GetOptions:
     prefix: str | None = option(
         "Print all keys that begin with TEXT, with their values.", metavar="TEXT", empty=True
     )
@@ -60,7 +60,7 @@ class Reading:
 
 
 @dataclass(frozen=True, slots=True)
-class Writing:
+class PutOptions:
     context: str | None = CONTEXT
     concurrent: bool = flag("Add the value as a sibling instead of replacing existing values.")
     ttl: float | None = TTL
@@ -71,7 +71,7 @@ class Writing:
 
 
 @dataclass(frozen=True, slots=True)
-class Deleting:
+class DeleteOptions:
     prefix: str | None = option(
         "Delete all keys that begin with TEXT, after showing how many there are.", metavar="TEXT"
     )
@@ -84,7 +84,7 @@ async def get(
     target: Target,
     quorum: Quorum,
     output: Output,
-    reading: Reading,
+    reading: GetOptions,
     key: str | None = ONE_KEY,
     exact: bool = EXACT,
 ) -> None:
@@ -105,16 +105,16 @@ async def get(
         raise UsageError(NO_KEY)
     with tracing(output.trace) as traces:
         async with connected(target) as (client, _):
-            space: Any = client.with_options(trace=traces.tell)
+            space: Any = client.with_options(trace=traces.callback)
             options = {"r": reading.r, "strict": quorum.strict}
             if is_exact:
                 space, options = space.exact, {}
             found = await space.get(key_bytes(key), timeout_s=quorum.timeout, **options)
             elsewhere = ""
             if not found.found:
-                elsewhere = await exactly.other(client, key, is_exact, quorum.timeout)
+                elsewhere = await exactly.other_kind_advice(client, key, is_exact, quorum.timeout)
         if not is_exact and found.degraded:
-            render.say(f"degraded: {DEGRADED}", "yellow")
+            render.log(f"degraded: {DEGRADED}", "yellow")
         if output.as_json:
             shown = exactly.found_as_json if is_exact else found_as_json
             render.show_json(shown(key_bytes(key), found) | traces.as_json())
@@ -132,7 +132,7 @@ async def get(
 
 def _list_values(key: str, values: Sequence[bytes]) -> NoReturn:
     for position, value in enumerate(values):
-        render.say(f"  {position}  {render.size(len(value)):>9}  {render.glimpse(value)}")
+        render.log(f"  {position}  {render.size(len(value)):>9}  {render.preview(value)}")
     raise CommandError(
         Exit.CONFLICT,
         f"{render.quoted(key)} has {len(values)} concurrent values; print them with --all, or "
@@ -152,7 +152,7 @@ async def put(
     key: Key,
     target: Target,
     quorum: Quorum,
-    writing: Writing,
+    writing: PutOptions,
     output: Output,
     value: str | None = argument(
         "The value, as text. Use - to read it from stdin.", metavar="VALUE|-", empty=True
@@ -184,7 +184,7 @@ async def put(
     with tracing(output.trace) as traces:
         async with connected(target) as (client, _):
             data = await read_value(value, file, client)
-            space: Any = client.with_options(trace=traces.tell)
+            space: Any = client.with_options(trace=traces.callback)
             with exactly.refusal_as_json(key, output.as_json):
                 written = await (space.exact if is_exact else space).put(
                     key_bytes(key), data, **options
@@ -199,7 +199,7 @@ async def delete(
     quorum: Quorum,
     output: Output,
     change: Change,
-    deleting: Deleting,
+    deleting: DeleteOptions,
     key: str | None = ONE_KEY,
     exact: bool = EXACT,
 ) -> None:
@@ -234,14 +234,16 @@ async def delete(
     with tracing(output.trace) as traces:
         async with connected(target) as (client, _):
             is_shown, message = not output.as_json, ""
-            was_there = is_shown and await exactly.holds(client, key, is_exact, quorum.timeout)
-            space: Any = client.with_options(trace=traces.tell)
+            was_there = is_shown and await exactly.has_value(client, key, is_exact, quorum.timeout)
+            space: Any = client.with_options(trace=traces.callback)
             with exactly.refusal_as_json(key, output.as_json):
                 written = await (space.exact if is_exact else space).delete(
                     key_bytes(key), timeout_s=quorum.timeout, **options
                 )
             if is_shown:
-                message = await exactly.deleted(client, key, is_exact, quorum.timeout, was_there)
+                message = await exactly.deleted_text(
+                    client, key, is_exact, quorum.timeout, was_there
+                )
         traces.report(message, key, _written_as_json(written, is_exact), output.as_json)
 
 

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from dynamo_ray.errors import ConditionFailedError
 
 TRIES = 3
-AGAIN_S = 0.5
+RETRY_S = 0.5
 # Maximum time between SIGTERM and SIGKILL. It is also capped at a sixth of the lock's TTL.
 GRACE_S = 5.0
 FORWARDED = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
@@ -66,10 +66,10 @@ async def lock(
     async with connected(target) as (client, _):
         lease = Lease(client, key, ttl, timeout)
         try:
-            await lease.take(wait)
+            await lease.acquire(wait)
             code = await _run(words, lease)
         finally:
-            is_kept = await lease.free()
+            is_kept = await lease.release()
     if not is_kept:
         raise CommandError(
             Exit.DEGRADED,
@@ -99,7 +99,7 @@ class Lease:
         # from when they received it. Our timer also keeps running while the machine is suspended.
         return self._until - _now()
 
-    async def take(self, wait_s: float) -> None:
+    async def acquire(self, wait_s: float) -> None:
         """Acquire the lock, retrying for `wait_s` seconds. On failure, raise the last error."""
         from dynamo_ray.errors import ConditionFailedError, DynamoError, OperationTimeoutError
 
@@ -123,9 +123,9 @@ class Lease:
             is_unknown = isinstance(problem, OperationTimeoutError) and unknown < TRIES
             if _now() >= deadline and not is_unknown:
                 raise problem
-            await asyncio.sleep(AGAIN_S)
+            await asyncio.sleep(RETRY_S)
 
-    async def keep(self) -> str:
+    async def keep_alive(self) -> str:
         """Keep renewing the lock. Return an error message once it is lost or about to expire."""
         from dynamo_ray.errors import ConditionFailedError, DynamoError
 
@@ -145,7 +145,7 @@ class Lease:
             else:
                 return why
 
-    async def free(self) -> bool:
+    async def release(self) -> bool:
         """Release the lock. Return False if it had already been lost or was never acquired."""
         from dynamo_ray.errors import ConditionFailedError, DynamoError
 
@@ -166,7 +166,7 @@ class Lease:
                     self._version = found.version
             except DynamoError as error:
                 problem = error
-        render.say(
+        render.log(
             f"cannot release the lock {self.name} ({problem}); it expires in {self._ttl_s:g} s"
         )
         return True
@@ -223,7 +223,7 @@ async def _run(argv: Sequence[str], lease: Lease) -> int:
             send(signum)
         exited, renewing = (
             asyncio.create_task(children[0].wait()),
-            asyncio.create_task(lease.keep()),
+            asyncio.create_task(lease.keep_alive()),
         )
         await asyncio.wait({exited, renewing}, return_when=asyncio.FIRST_COMPLETED)
         if exited.done():
@@ -231,7 +231,7 @@ async def _run(argv: Sequence[str], lease: Lease) -> int:
             code = exited.result()
             return 128 - code if code < 0 else code  # as a shell reports a signal
         message = f"the lock {lease.name} is lost: {renewing.exception() or renewing.result()}"
-        render.say(f"{message}; terminating the command", "red")
+        render.log(f"{message}; terminating the command", "red")
         send(signal.SIGTERM)
         grace_s = min(lease.grace_s, max(lease.left_s, lease.grace_s / 3))
         await asyncio.wait({exited}, timeout=grace_s)
@@ -273,7 +273,7 @@ def _signals_forwarded(send: Callable[[int], None], has_group: bool) -> Iterator
 def _held_by(error: ConditionFailedError) -> str:
     if not error.version:
         return "has expired, or was released by another process"
-    return f"is held by {render.glimpse(error.value) if error.value else 'another process'}"
+    return f"is held by {render.preview(error.value) if error.value else 'another process'}"
 
 
 def _now() -> float:

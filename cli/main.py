@@ -40,23 +40,23 @@ with silent_interrupt():
         ui,
         upgrade,
     )
-    from .exits import Exit, ending_of
+    from .exits import Exit, exit_status_of
     from .options import command, group, remember_target
-    from .render import say, show
+    from .render import log, show
 
 TRACEBACK_VARIABLE = "DYNAMO_RAY_TRACEBACK"
 CLUSTERS, KEYS, TRY_IT = "Clusters", "Keys", "Try it"  # section titles in --help
 
 
 # Maps command names from other tools to their equivalents here, for "Did you mean" hints.
-CALLED_HERE = {"set": "put", "list": "keys", "ls": "keys", "scan": "keys", "incr": "add"}
-CALLED_HERE |= dict.fromkeys(("del", "rm", "remove", "unset"), "delete")
-CALLED_HERE |= {"import": "load", "export": "dump", "create": "start", "init": "start"}
+SYNONYMS = {"set": "put", "list": "keys", "ls": "keys", "scan": "keys", "incr": "add"}
+SYNONYMS |= dict.fromkeys(("del", "rm", "remove", "unset"), "delete")
+SYNONYMS |= {"import": "load", "export": "dump", "create": "start", "init": "start"}
 
 
-class _Suggesting:
+class _SuggestingGroup:
     def resolve_command(self: Any, ctx: Any, args: list[str]) -> Any:
-        if here := CALLED_HERE.get(args[0]):
+        if here := SYNONYMS.get(args[0]):
             ctx.fail(f"No such command {args[0]!r}. Did you mean {here!r}?")
         return super().resolve_command(ctx, args)  # type: ignore[misc]
 
@@ -73,7 +73,7 @@ def _application() -> typer.Typer:
     )
     remember_target(application, _show_version)
     if front := application.registered_callback:
-        front.cls = type("Commands", (_Suggesting, front.cls or TyperGroup), {})
+        front.cls = type("Commands", (_SuggestingGroup, front.cls or TyperGroup), {})
     _add_commands(application)
     return application
 
@@ -152,7 +152,7 @@ def run(arguments: Sequence[str] | None = None) -> NoReturn:
         _application()(args, prog_name="dynamo-ray")
     except SystemExit as stop:
         if stop.code == Exit.INTERRUPTED:  # Typer exits silently on Ctrl-C
-            say("interrupted")
+            log("interrupted")
         _exit(stop.code)
     except BaseException as error:
         _exit(_report_error(error))
@@ -178,19 +178,19 @@ def _prepare_streams() -> None:
 
 
 def _report_error(error: BaseException) -> int:
-    ending = ending_of(error)
+    ending = exit_status_of(error)
     if os.environ.get(TRACEBACK_VARIABLE):
         import traceback
 
         traceback.print_exception(error)
     if ending is None:
-        say(
+        log(
             f"error: {type(error).__name__}: {error} (a bug in dynamo-ray; "
             f"{TRACEBACK_VARIABLE}=1 shows the traceback)"
         )
         return Exit.FAILED
     if ending.sentence:
-        say(f"error: {ending.sentence}" if ending.code != Exit.INTERRUPTED else ending.sentence)
+        log(f"error: {ending.sentence}" if ending.code != Exit.INTERRUPTED else ending.sentence)
     return ending.code
 
 
@@ -200,7 +200,7 @@ def _exit(code: Any) -> NoReturn:
     except BrokenPipeError:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
     except OSError as error:
-        say(f"error: cannot write to the standard output: {error.strerror or error}")
+        log(f"error: cannot write to the standard output: {error.strerror or error}")
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         code = code or Exit.FAILED
     raise SystemExit(int(code or 0))

@@ -12,16 +12,16 @@ from typing import TYPE_CHECKING
 from . import render
 from .exits import UsageError
 from .options import Target, flag, option
-from .reach import connected, way_to
+from .reach import connect_args, connected
 
 if TYPE_CHECKING:
-    from dynamo_ray.watch.polling import Opens
+    from dynamo_ray.watch.polling import Connector
 
 # Prometheus reserves ports 9100 to 9999 for other exporters, and Ray uses 10001 to 19999.
 PORT = 20006
 TOKEN_VARIABLE = "DYNAMO_RAY_WATCH_TOKEN"
-SAY_EVERY_S = 1.0
-PATIENCE_S = 2.5  # how long a one-time print waits for unresponsive members
+LOG_INTERVAL_S = 1.0
+TIMEOUT_S = 2.5  # how long a one-time print waits for unresponsive members
 
 
 async def metrics(
@@ -47,12 +47,12 @@ async def metrics(
     elif show_token:
         print(await watch_token(target))
     elif listen is not None:
-        await _serve(target, *listening_at(listen))
+        await _serve(target, *parse_listen(listen))
     else:
         await _print(target)
 
 
-def listening_at(given: str) -> tuple[str, int]:
+def parse_listen(given: str) -> tuple[str, int]:
     host, _, port = given.strip().rpartition(":")
     if not (port.isascii() and port.isdigit() and int(port) < 65_536) or any(
         map(str.isspace, host)
@@ -61,19 +61,19 @@ def listening_at(given: str) -> tuple[str, int]:
     return host.strip("[]") or "127.0.0.1", int(port)
 
 
-def opener(target: Target) -> Opens:
+def opener(target: Target) -> Connector:
     """Return an async function that looks up the cluster's current address and connects to it."""
     from dynamo_ray.client.session import Session
     from dynamo_ray.cluster.connecting import open_with_token
 
     async def opens() -> tuple[Session, str]:
-        client, token = await open_with_token(way_to(target), members_only=True)
+        client, token = await open_with_token(connect_args(target), members_only=True)
         return client.session, token
 
     return opens
 
 
-def own_token() -> str:
+def token_from_env() -> str:
     token = os.environ.get(TOKEN_VARIABLE, "").strip()
     if token and not re.fullmatch(r"[A-Za-z0-9._~-]{16,}", token):
         raise UsageError(
@@ -85,12 +85,12 @@ def own_token() -> str:
 
 async def _print(target: Target) -> None:
     from dynamo_ray.watch.collecting import Collector
-    from dynamo_ray.watch.exposition import exposed
+    from dynamo_ray.watch.exposition import render_metrics
 
     async with connected(target, members_only=True) as connection:
         collector = Collector(connection.client.session, connection.credentials)
         try:
-            print(exposed(await collector.look(PATIENCE_S)), end="")
+            print(render_metrics(await collector.poll(TIMEOUT_S)), end="")
         finally:
             collector.close()
 
@@ -99,7 +99,7 @@ async def watch_token(target: Target) -> str:
     from dynamo_ray.cluster.connecting import open_with_token
     from dynamo_ray.watch.access import token_for
 
-    configured, way = own_token(), way_to(target)
+    configured, way = token_from_env(), connect_args(target)
     if configured or way.token:
         return configured or token_for(way.token or "")
     client, token = await open_with_token(way, members_only=True)
@@ -111,22 +111,22 @@ async def _serve(target: Target, host: str, port: int) -> None:
     import asyncio
 
     from dynamo_ray.errors import ClusterNotFoundError
-    from dynamo_ray.watch.site import serving
+    from dynamo_ray.watch.site import serve_site
 
     with suppress(ClusterNotFoundError):
-        way_to(target)
+        connect_args(target)
     stopped = asyncio.Event()
     for signum in (signal.SIGINT, signal.SIGTERM):
         asyncio.get_running_loop().add_signal_handler(signum, stopped.set)
-    async with serving(opener(target), host, port, own_token()) as service:
-        render.say(f"serving {service.address}metrics")
+    async with serve_site(opener(target), host, port, token_from_env()) as service:
+        render.log(f"serving {service.address}metrics")
         if not service.access.is_open:
-            render.say("clients need the token that `dynamo-ray metrics --show-token` prints")
+            render.log("clients need the token that `dynamo-ray metrics --show-token` prints")
         last_message = ""
         while not stopped.is_set():
             with suppress(TimeoutError):
-                async with asyncio.timeout(SAY_EVERY_S):
+                async with asyncio.timeout(LOG_INTERVAL_S):
                     await stopped.wait()
-            if service.watch.in_words != last_message:
-                last_message = service.watch.in_words
-                render.say(last_message)
+            if service.watch.status_text != last_message:
+                last_message = service.watch.status_text
+                render.log(last_message)

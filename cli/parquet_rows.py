@@ -12,17 +12,17 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
-from dynamo_ray.client.bulk_write import Given, Refusal
+from dynamo_ray.client.bulk_write import BulkInput, Refusal
 
 from .exits import CommandError, Exit
 from .inputs import Source
-from .items import DUMP_SCHEMA, NAMELESS, Bounds, Columns, Converter
-from .text_files import DAMAGED, Opened
+from .items import DUMP_SCHEMA, NAMELESS, Columns, Converter, SizeLimits
+from .text_files import READ_ERRORS, InputFile
 
 PARQUET_ROWS = 256
 MAGIC = b"PAR1"
 ZONES = re.compile(r"tz=([^\]]+)")
-FORM_KEY, EXACT_KEY = b"dynamo_ray", b"dynamo_ray.exact"
+FORMAT_KEY, EXACT_KEY = b"dynamo_ray", b"dynamo_ray.exact"
 SCHEMA = pa.schema(
     [
         pa.field("key", pa.binary(), nullable=False),
@@ -31,7 +31,7 @@ SCHEMA = pa.schema(
         pa.field("siblings", pa.int32(), nullable=False),
         pa.field("wall_ms", pa.int64(), nullable=False),
     ],
-    metadata={FORM_KEY: DUMP_SCHEMA.encode()},
+    metadata={FORMAT_KEY: DUMP_SCHEMA.encode()},
 )
 EXACT_SCHEMA = pa.schema(
     [
@@ -44,7 +44,7 @@ EXACT_SCHEMA = pa.schema(
 
 
 class ParquetSource(Source):
-    def __init__(self, opened: Opened, columns: Columns, bounds: Bounds) -> None:
+    def __init__(self, opened: InputFile, columns: Columns, bounds: SizeLimits) -> None:
         if not opened.head.startswith(MAGIC):  # check before copying a pipe to a temporary file
             raise CommandError(
                 Exit.FAILED,
@@ -52,7 +52,7 @@ class ParquetSource(Source):
             )
         try:
             self._file = pq.ParquetFile(opened.seekable(), page_checksum_verification=True)
-        except (pa.ArrowException, *DAMAGED) as error:
+        except (pa.ArrowException, *READ_ERRORS) as error:
             raise CommandError(
                 Exit.FAILED,
                 f"{opened.name} cannot be read: {error}; if the file is corrupt or incomplete, "
@@ -60,19 +60,19 @@ class ParquetSource(Source):
             ) from error
         super().__init__(self._file.metadata.num_rows)
         metadata = self._file.schema_arrow.metadata or {}
-        is_dump = metadata.get(FORM_KEY) == DUMP_SCHEMA.encode()
+        is_dump = metadata.get(FORMAT_KEY) == DUMP_SCHEMA.encode()
         names = self._file.schema_arrow.names
         columns.check_unique(names)
         if is_dump:
             columns = columns.of_dump(EXACT_KEY in metadata)
-        self._columns = columns.among(names)
+        self._columns = columns.resolve(names)
         self._converter = Converter(self._columns, bounds, self.notes)
         if self._columns.value is None and len(self._wanted()) < len(names):
             self.notes[NAMELESS] = 0
         for name in self._wanted():
             _check_zones(name, self._file.schema_arrow.field(name).type)
 
-    def __iter__(self) -> Iterator[Given]:
+    def __iter__(self) -> Iterator[BulkInput]:
         try:
             for batch in self._file.iter_batches(PARQUET_ROWS, columns=self._wanted()):
                 for row in _rows(batch):

@@ -17,7 +17,7 @@ from .reach import Connection, connected
 if TYPE_CHECKING:
     from dynamo_ray.errors import DynamoError
 
-KEYS_A_DELETE = 1000
+BATCH_KEYS = 1000
 SHOWN = 2
 PATTERN = "*"  # the wildcard of other stores, as in `keys 'cart:*'`
 
@@ -58,7 +58,7 @@ async def keys(
                 else:
                     _show(key)
     if is_empty and (sys.stderr.isatty() or PATTERN in prefix):
-        render.say(none_of(prefix, exact))
+        render.log(no_keys_text(prefix, exact))
     if found.degraded:
         raise CommandError(
             Exit.DEGRADED,
@@ -83,7 +83,7 @@ def printable(key: bytes) -> str:
     return "".join(c if c.isprintable() else ascii(c)[1:-1] for c in text)
 
 
-def none_of(prefix: str, exact: bool) -> str:
+def no_keys_text(prefix: str, exact: bool) -> str:
     why = f"; a prefix is not a pattern: leave out the {PATTERN}" if PATTERN in prefix else ""
     return f"there are no {_named(prefix, exact)}{why}"
 
@@ -113,7 +113,7 @@ async def delete(
         render.show_json({"schema": "dynamo_ray.delete/1", **fields, "failed": len(failures)})
     else:
         done = f"deleted {_named(prefix, exact, deleted)}"
-        render.say(done if found else none_of(prefix, exact))
+        render.log(done if found else no_keys_text(prefix, exact))
     if failures:
         key, error = next(iter(failures.items()))
         named = render.quoted(key.decode(errors="surrogateescape"))
@@ -129,7 +129,7 @@ async def _collect(listing: Any) -> list[bytes]:
     with render.Progress("looking", 0) as progress:
         async for key in listing:
             found.append(key)
-            if len(found) % KEYS_A_DELETE == 0:
+            if len(found) % BATCH_KEYS == 0:
                 progress.at(0, f"{len(found):,} keys")
     return found
 
@@ -144,7 +144,7 @@ def _named(prefix: str, exact: bool, count: int | None = None) -> str:
 
 def _sample(found: Sequence[bytes]) -> str:
     ends = [*found[:SHOWN], *found[SHOWN:][-1:]]
-    some = [render.glimpse(key, 20) for key in ends]
+    some = [render.preview(key, 20) for key in ends]
     return ", ".join(some) if len(found) <= SHOWN + 1 else f"{', '.join(some[:-1])}, … {some[-1]}"
 
 
@@ -155,9 +155,9 @@ async def _delete(
 
     failures: dict[bytes, DynamoError] = {}
     with render.Progress("deleting", len(found)) as progress:
-        for at in range(0, len(found), KEYS_A_DELETE):
+        for at in range(0, len(found), BATCH_KEYS):
             try:
-                await space.delete_many(found[at : at + KEYS_A_DELETE], **options)
+                await space.delete_many(found[at : at + BATCH_KEYS], **options)
             except BatchError as error:
                 failures |= error.failures
             except asyncio.CancelledError:

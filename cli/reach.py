@@ -28,7 +28,7 @@ class Connection(NamedTuple):
         return await status(self.client.session, self.credentials)
 
 
-def way_to(target: Target) -> Way:
+def connect_args(target: Target) -> Way:
     from dynamo_ray.cluster.connecting import Way, parse_addresses
     from dynamo_ray.profiles import load_profile
 
@@ -54,7 +54,7 @@ async def connected(target: Target, members_only: bool = False) -> AsyncIterator
     """Yield a connection to the target cluster, and close it on exit."""
     from dynamo_ray.cluster.connecting import credentials_of, open_with_token
 
-    client, token = await open_with_token(way_to(target), members_only)
+    client, token = await open_with_token(connect_args(target), members_only)
     try:
         yield Connection(client, credentials_of(token))
     finally:

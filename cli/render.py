@@ -21,33 +21,33 @@ BAR_EVERY_S = 0.1
 LINE_EVERY_S = 5.0
 TICK_S = 0.5
 WINDOW_S = 30.0  # ignore older samples, which may reflect cold caches or a node that was down
-SURE_AFTER_S = 2.0  # shorter tasks finish before the user could read an estimate
-BAR_CELLS, FEWEST_CELLS = 30, 10
+MIN_ELAPSED_S = 2.0  # shorter tasks finish before the user could read an estimate
+BAR_CELLS, MIN_CELLS = 30, 10
 
 
-def coloured(stream: TextIO) -> bool:
+def uses_colour(stream: TextIO) -> bool:
     if os.environ.get("NO_COLOR") or os.environ.get("TERM") == "dumb":
         return False
     return bool(os.environ.get("FORCE_COLOR")) or stream.isatty()
 
 
 def styled(text: str, style: str, stream: TextIO | None = None) -> str:
-    return f"\x1b[{STYLES[style]}m{text}\x1b[0m" if coloured(stream or sys.stdout) else text
+    return f"\x1b[{STYLES[style]}m{text}\x1b[0m" if uses_colour(stream or sys.stdout) else text
 
 
-def say(text: str = "", style: str = "") -> None:
+def log(text: str = "", style: str = "") -> None:
     Progress.clear()
     shown = text.encode(errors="backslashreplace").decode()  # a file's name may not be valid text
     print(styled(shown, style, sys.stderr) if style else shown, file=sys.stderr, flush=True)
 
 
 @contextmanager
-def log_printed(log: str) -> Iterator[None]:
+def print_logs(logger_name: str) -> Iterator[None]:
     class Printer(logging.Handler):
         def emit(self, record: logging.LogRecord) -> None:
-            say(record.getMessage(), "dim")
+            log(record.getMessage(), "dim")
 
-    logger, handler = logging.getLogger(log), Printer()
+    logger, handler = logging.getLogger(logger_name), Printer()
     before = logger.level, logger.propagate
     logger.addHandler(handler)
     logger.setLevel(logging.INFO)
@@ -154,7 +154,7 @@ def quoted(key: str) -> str:
     return repr(key)
 
 
-def glimpse(value: bytes, width: int = 60) -> str:
+def preview(value: bytes, width: int = 60) -> str:
     text = value[: width * 4].decode(errors="backslashreplace")
     line = "".join(c if c.isprintable() else " " for c in text)
     return line if len(line) <= width and len(value) <= width * 4 else line[: width - 1] + "…"
@@ -173,7 +173,7 @@ def seconds_left(
     while len(seen) > 2 and seen[1][0] <= now_s - WINDOW_S:
         seen.popleft()
     passed_s, moved = now_s - seen[0][0], done - seen[0][1]
-    if passed_s < SURE_AFTER_S or moved <= 0:
+    if passed_s < MIN_ELAPSED_S or moved <= 0:
         return None
     return max(0.0, total - done) * passed_s / moved
 
@@ -205,7 +205,7 @@ class Progress:
         if self._is_tty:
             self._draw(share, text)
         else:
-            say(f"{self._label}: {'' if share is None else f'{share:4.0%} '}{text}")
+            log(f"{self._label}: {'' if share is None else f'{share:4.0%} '}{text}")
 
     def _draw(self, share: float | None, text: str) -> None:
         width = shutil.get_terminal_size().columns - 1 - len(self._label) - 1
@@ -213,7 +213,7 @@ class Progress:
         if share is not None:
             text = f" {share:4.0%} {text}"
             # The bar only shrinks: a bar that changes its length with each digit is hard to read.
-            self._cells = max(FEWEST_CELLS, min(self._cells, width - len(text)))
+            self._cells = max(MIN_CELLS, min(self._cells, width - len(text)))
             filled = round(share * self._cells)
             line += styled("━" * filled, "green", sys.stderr) + "─" * (self._cells - filled)
             width -= self._cells
@@ -240,7 +240,7 @@ class Progress:
 
 
 @contextmanager
-def ticking(what: str) -> Iterator[None]:
+def elapsed_timer(what: str) -> Iterator[None]:
     """Show the elapsed time on stderr while the block runs, labelled with `what`."""
     is_done = threading.Event()
 

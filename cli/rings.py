@@ -100,14 +100,14 @@ async def plan(
         else:
             show_plan(shown, render.show)
 
-    await shown_plan(target, _planner_of(add or (), remove or (), replace or ()), show=show)
+    await preview_plan(target, _planner_of(add or (), remove or (), replace or ()), show=show)
 
 
-async def shown_plan(
+async def preview_plan(
     target: Target,
     planner: Planner,
     forced: bool = False,
-    show: Callable[[dict[str, Any]], None] = lambda shown: show_plan(shown, render.say),
+    show: Callable[[dict[str, Any]], None] = lambda shown: show_plan(shown, render.log),
 ) -> dict[str, Any]:
     """Compute a membership change with `planner`, print the plan, and return it as a dict.
 
@@ -119,7 +119,7 @@ async def shown_plan(
         current = connection.client.session.placement().ring
         status = await connection.status()
     planned = planner(current, _states(status))
-    shown = _described(planned, status)
+    shown = _plan_as_json(planned, status)
     show(shown)
     check_safety(planned, _states(status), status.w, forced)
     return shown
@@ -144,7 +144,7 @@ def _planner_of(add: Sequence[str], remove: Sequence[str], replace: Sequence[str
 
 
 def _parse_new_member(text: str, placed: Ring) -> Member:
-    from dynamo_ray.cluster.node_plans import zone_among
+    from dynamo_ray.cluster.node_plans import check_zone
     from dynamo_ray.core.membership.ring import Member
     from dynamo_ray.profiles import check_name
 
@@ -156,7 +156,7 @@ def _parse_new_member(text: str, placed: Ring) -> Member:
         message = f"--add {text}: the weight {weight!r} is not a number"
         raise UsageError(message) from error
     try:
-        return Member(_placeholder_id(name), check_name(name), zone_among(placed, zone), share)
+        return Member(_placeholder_id(name), check_name(name), check_zone(placed, zone), share)
     except ValueError as error:
         raise UsageError(f"invalid --add {text}: {error}; expected NAME[:ZONE[:WEIGHT]]") from error
 
@@ -180,12 +180,12 @@ def _placeholder_id(name: str) -> bytes:
     return blake2b(name.encode(), digest_size=8).digest()
 
 
-def _described(planned: Plan, status: Status) -> dict[str, Any]:
-    from dynamo_ray.cluster.node_plans import living
+def _plan_as_json(planned: Plan, status: Status) -> dict[str, Any]:
+    from dynamo_ray.cluster.node_plans import live_nodes
     from dynamo_ray.core.membership.ring import by_name
 
     members = {m.node: m for placed in (planned.before, planned.after) for m in placed.members}
-    up = living(planned.before, _states(status))
+    up = live_nodes(planned.before, _states(status))
     gives, gets = (
         Counter(getattr(m, role) for m in planned.moves) for role in ("giver", "receiver")
     )
@@ -212,7 +212,7 @@ def _described(planned: Plan, status: Status) -> dict[str, Any]:
         "bytes": round(len(planned.moves) * copy_bytes),
         "nodes": nodes,
         "w": status.w,
-        "unsafe_partitions": list(planned.weak(up, status.w)),
+        "unsafe_partitions": list(planned.under_replicated(up, status.w)),
     }
 
 

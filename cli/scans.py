@@ -18,13 +18,15 @@ from .reach import connected
 if TYPE_CHECKING:
     from dynamo_ray.client.results import Found
 
-    from .keys import Reading
+    from .keys import GetOptions
 
-LEAST_CELLS = 20
+MIN_CELLS = 20
 DEGRADED = "fewer owners than R answered; this is what they and stand-ins hold"
 
 
-async def get(reading: Reading, quorum: Quorum, target: Target, exact: bool, as_json: bool) -> None:
+async def get(
+    reading: GetOptions, quorum: Quorum, target: Target, exact: bool, as_json: bool
+) -> None:
     prefix, every = reading.prefix or "", reading.every
     options = {} if exact else {"r": reading.r}
     is_empty, is_degraded, ambiguous = True, False, 0
@@ -47,26 +49,26 @@ async def get(reading: Reading, quorum: Quorum, target: Target, exact: bool, as_
                 elif len(values) == 1 or every:
                     ambiguous += _show(key, values)
     if is_degraded:
-        render.say(f"degraded: of some keys {DEGRADED}", "yellow")
+        render.log(f"degraded: of some keys {DEGRADED}", "yellow")
     if ambiguous:
         message = f"note: values with several lines, or keys with a tab ({ambiguous:,})"
-        render.say(f"{message}; --json keeps them apart", "yellow")
+        render.log(f"{message}; --json keeps them apart", "yellow")
     if is_empty:
-        raise CommandError(Exit.NOT_FOUND, prefixes.none_of(prefix, exact))
+        raise CommandError(Exit.NOT_FOUND, prefixes.no_keys_text(prefix, exact))
     if conflicts:
         raise CommandError(
             Exit.CONFLICT,
             f"{len(conflicts):,} key(s) have several concurrent values, for example "
-            f"{render.glimpse(conflicts[0])!r}; use --all to print them",
+            f"{render.preview(conflicts[0])!r}; use --all to print them",
         )
 
 
 def _show(key: bytes, values: Sequence[bytes]) -> int:
     if sys.stdout.isatty():
         name = prefixes.printable(key)
-        width = max(LEAST_CELLS, shutil.get_terminal_size().columns - len(name) - 2)
+        width = max(MIN_CELLS, shutil.get_terminal_size().columns - len(name) - 2)
         for value in values:
-            render.show(f"{name}  {render.glimpse(value, width)}")
+            render.show(f"{name}  {render.preview(value, width)}")
         return 0
     for value in values:
         sys.stdout.buffer.write(b"%b\t%b\n" % (key, value))

@@ -13,16 +13,16 @@ if TYPE_CHECKING:
     from rich.text import Text
 
     from dynamo_ray.watch.history import Run
-    from dynamo_ray.watch.story import Row, Story
+    from dynamo_ray.watch.story import MemberRow, Story
 
-SHOWN_S, SHORTEST_S, LATE_S = 120.0, 30.0, 2.0
+SHOWN_S, MIN_SHOWN_S, LATE_S = 120.0, 30.0, 2.0
 BLOCKS = "▁▂▃▄▅▆▇█"
 SIGNS = {"good": ("●", "green"), "heals": ("◆", "cyan"), "warn": ("▲", "yellow")}
 TROUBLE = ("✖", "red")
 UP, GONE = ("━", "dim"), (" ", "")
 TRACKS = {"up": UP, "left": GONE, "removed": GONE, "down": ("╳", "red"), "silent": ("╳", "red")}
 OTHER = ("╱", "yellow")
-WORDS = {"recovering": "reads back", "silent": "hangs", "read-only": "disk full"}
+STATE_LABELS = {"recovering": "reads back", "silent": "hangs", "read-only": "disk full"}
 LEVELS = {"bad": "red", "good": "green", "": ""}
 # Replacements for terminals that show only ASCII.
 ASCII = str.maketrans(
@@ -37,24 +37,24 @@ UNKNOWN = "–"
 
 Columns = Mapping[str, Sequence[float | None]]
 Runs = Mapping[str, Sequence["Run"]]
-Part = tuple[str, str]
+StyledText = tuple[str, str]
 
 
-class Cell(NamedTuple):
+class TableColumn(NamedTuple):
     """A column of the member table in `dynamo-ray top`.
 
-    - `tell`: a function that returns the text to show for a member.
+    - `render`: a function that returns the text to show for a member.
     - `what`: the name of the metric shown, used to highlight members with outlying values.
     """
 
     head: str
     width: int
-    tell: Callable[[Row], str]
+    render: Callable[[MemberRow], str]
     what: str = ""
 
 
-def _known(format_number: Callable[[float], str], name: str) -> Callable[[Row], str]:
-    def cell(row: Row) -> str:
+def _known(format_number: Callable[[float], str], name: str) -> Callable[[MemberRow], str]:
+    def cell(row: MemberRow) -> str:
         number = getattr(row, name)
         return UNKNOWN if number is None else format_number(number)
 
@@ -76,18 +76,18 @@ def _count(number: float) -> str:
     return f"{number:,.0f}"
 
 
-CELLS = (
-    Cell("REQ/S", 7, _known(_count, "rate")),
-    Cell("99 %", 7, _known(latency, "p99_s"), "p99_s"),
-    Cell("BUSY", 5, _known(_share, "busy"), "busy"),
-    Cell("KEYS", 10, _known(_count, "keys")),
-    Cell("MEMORY", 6, _known(_share, "memory")),
-    Cell("DATA", 8, _known(size, "bytes")),
-    Cell("KEPT", 7, _known(_count, "hints")),
-    Cell("FSYNC", 7, _known(latency, "fsync_s"), "fsync_s"),
-    Cell("DISK", 5, _known(_share, "disk")),
+TABLE_COLUMNS = (
+    TableColumn("REQ/S", 7, _known(_count, "rate")),
+    TableColumn("99 %", 7, _known(latency, "p99_s"), "p99_s"),
+    TableColumn("BUSY", 5, _known(_share, "busy"), "busy"),
+    TableColumn("KEYS", 10, _known(_count, "keys")),
+    TableColumn("MEMORY", 6, _known(_share, "memory")),
+    TableColumn("DATA", 8, _known(size, "bytes")),
+    TableColumn("KEPT", 7, _known(_count, "hints")),
+    TableColumn("FSYNC", 7, _known(latency, "fsync_s"), "fsync_s"),
+    TableColumn("DISK", 5, _known(_share, "disk")),
 )
-ALWAYS = 2
+MIN_COLUMNS = 2
 
 
 class Axis(NamedTuple):
@@ -125,7 +125,7 @@ class Axis(NamedTuple):
         return joined
 
 
-def picture(
+def render_screen(
     story: Story,
     columns: Columns,
     runs: Runs,
@@ -137,15 +137,17 @@ def picture(
 
     name_width = max(8, *(len(row.name) for row in story.members))
     cells, used = [], name_width + 2 + 10
-    for place, cell in enumerate(CELLS):
+    for place, cell in enumerate(TABLE_COLUMNS):
         fits = width - used - cell.width - 4 >= max(AXIS, width // 3)
-        if place < ALWAYS or (fits and any(cell.tell(row) != UNKNOWN for row in story.members)):
+        if place < MIN_COLUMNS or (
+            fits and any(cell.render(row) != UNKNOWN for row in story.members)
+        ):
             cells.append(cell)
             used += cell.width + 2
-    shown_s = min(SHOWN_S, max(SHORTEST_S, story.at - story.began_at))
+    shown_s = min(SHOWN_S, max(MIN_SHOWN_S, story.at - story.began_at))
     axis = Axis(story.at, max(8, min(int(SHOWN_S), width - used - 2)), shown_s)
     top = [*_head(story, width), [], *_graphs(story, columns, axis, used)]
-    heads: list[Part] = [("MEMBER".ljust(name_width + 2) + "STATE".ljust(10), "dim")]
+    heads: list[StyledText] = [("MEMBER".ljust(name_width + 2) + "STATE".ljust(10), "dim")]
     heads += [(f"  {cell.head:>{cell.width}}", "dim") for cell in cells]
     began = f"{duration(shown_s)} ago"
     heads.append((f"  {began}{'now':>{max(4, axis.width - len(began))}}", "dim"))
@@ -169,7 +171,7 @@ def picture(
     return shown
 
 
-def _head(story: Story, width: int) -> Iterator[list[Part]]:
+def _head(story: Story, width: int) -> Iterator[list[StyledText]]:
     from textwrap import wrap
 
     settings = story.settings
@@ -187,7 +189,7 @@ def _head(story: Story, width: int) -> Iterator[list[Part]]:
         yield [(f"  {line}", "")]
 
 
-def _graphs(story: Story, columns: Columns, axis: Axis, used: int) -> Iterator[list[Part]]:
+def _graphs(story: Story, columns: Columns, axis: Axis, used: int) -> Iterator[list[StyledText]]:
     reads, writes = (axis.spread(columns, name, _mean) for name in ("reads", "writes"))
     sums = [None if r is None else r + (w or 0) for r, w in zip(reads, writes, strict=True)]
     now = story.now
@@ -225,25 +227,27 @@ def _sparkline(numbers: Sequence[float | None], least: float | None = None) -> s
     )
 
 
-def _visible_members(members: Sequence[Row], height: float) -> list[Row]:
+def _visible_members(members: Sequence[MemberRow], height: float) -> list[MemberRow]:
     if len(members) <= height:
         return list(members)
     order = sorted(members, key=lambda row: (row.state == "up", not row.odd))
     return order[: int(height) - 1]
 
 
-def _member(row: Row, runs: Runs, axis: Axis, cells: Sequence[Cell], name_width: int) -> list[Part]:
+def _member(
+    row: MemberRow, runs: Runs, axis: Axis, cells: Sequence[TableColumn], name_width: int
+) -> list[StyledText]:
     state = row.state.partition(" ")[0]
     colour = {"━": "green"}.get(TRACKS.get(state, OTHER)[0], TRACKS.get(state, OTHER)[1])
-    line: list[Part] = [(row.name.ljust(name_width + 2), "bold")]
-    line.append((WORDS.get(state, state).ljust(10), colour))
+    line: list[StyledText] = [(row.name.ljust(name_width + 2), "bold")]
+    line.append((STATE_LABELS.get(state, state).ljust(10), colour))
     for cell in cells:
         style = "bold yellow" if cell.what in row.odd else ""
-        line.append((f"  {cell.tell(row):>{cell.width}}", style))
+        line.append((f"  {cell.render(row):>{cell.width}}", style))
     return [*line, ("  ", ""), *_track(runs.get(row.name, ()), axis)]
 
 
-def _track(runs: Sequence[Run], axis: Axis) -> list[Part]:
+def _track(runs: Sequence[Run], axis: Axis) -> list[StyledText]:
     """Draw a member's up/down history as a timeline. Even a brief outage gets a whole character."""
     states = [""] * axis.width
     for place, run in enumerate(runs):
@@ -254,12 +258,12 @@ def _track(runs: Sequence[Run], axis: Axis) -> list[Part]:
     return [GONE if not state else TRACKS.get(state, OTHER) for state in states]
 
 
-def _heals(story: Story) -> Iterator[list[Part]]:
+def _heals(story: Story) -> Iterator[list[StyledText]]:
     for heal in story.healing:
         yield [(f"{heal.what}: ", "bold"), (", ".join(filter(None, [heal.much, heal.takes])), "")]
 
 
-def _events(story: Story) -> Iterator[list[Part]]:
+def _events(story: Story) -> Iterator[list[StyledText]]:
     for event in reversed(story.events):
         clock = time.strftime("%H:%M:%S", time.localtime(event.at))
         yield [(f"{clock}  ", "dim"), (event.text, LEVELS[event.level])]

@@ -89,7 +89,7 @@ class Shape:
 
 
 @dataclass(frozen=True, slots=True)
-class Site:
+class SiteOptions:
     PANEL = "Ray"
 
     data_dir: Path | None = option(  # noqa: RUF009 (frozen)

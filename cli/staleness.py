@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from dynamo_ray.client.staleness import Chance, Staleness
 
 # The minimum number of probes for a reliable result.
-ENOUGH = 100
+MIN_SAMPLES = 100
 
 
 async def staleness(
@@ -36,14 +36,14 @@ async def staleness(
         render.show(line)
     render.show(found.sentence)
     render.show(_counted(found))
-    if found.probes < ENOUGH:
-        render.say(
+    if found.probes < MIN_SAMPLES:
+        render.log(
             "so few probes are not reliable; probe for longer, for example with `--for 60`",
             "yellow",
         )
     if found.left_out:
         message = f"{found.left_out} of {found.left_out + found.probes} probes met an owner"
-        render.say(f"{message} that did not answer in time, and are left out", "yellow")
+        render.log(f"{message} that did not answer in time, and are left out", "yellow")
 
 
 def _table(found: Staleness) -> list[str]:

@@ -49,8 +49,8 @@ async def status(
         if watch and sys.stdout.isatty() and not as_json:
             print(render.CLEAR_SCREEN, end="")
         if as_json:
-            trouble = {node.name: why for node in known.nodes if (why := _trouble(known, node))}
-            shown = {**known.to_dict(), "partitions_by_copies_up": copies, "trouble": trouble}
+            problem_of = {node.name: why for node in known.nodes if (why := _problem(known, node))}
+            shown = {**known.to_dict(), "partitions_by_copies_up": copies, "trouble": problem_of}
             shown["ray_head_lost"] = headless
             render.show_json(shown, pretty=watch is None)
         else:
@@ -117,7 +117,7 @@ def _show_status(known: Status, copies: dict[int, int]) -> None:
         render.show(line, "" if node.state == "up" else "yellow" if node.pid else "red")
     for one in known.coordinators:
         render.show(f"{one['name']}  {one['state']}  {one['address']}", "dim")
-    for remark in _remarks(known, copies):
+    for remark in _warnings(known, copies):
         render.warn(remark)
 
 
@@ -170,13 +170,13 @@ COLUMNS: dict[str, Callable[[NodeStatus], str]] = {
 NUMBERS = frozenset({"KEYS", "BYTES", "EXACT", "LOG", "HINTS", "HOLD", "PID"})
 
 
-def _remarks(known: Status, copies: dict[int, int]) -> list[str]:
-    from dynamo_ray.core.membership.rolling import SUBSTITUTE
+def _warnings(known: Status, copies: dict[int, int]) -> list[str]:
+    from dynamo_ray.core.membership.rolling import TEMP_COORDINATOR
 
     remarks = []
     for node in known.nodes:
         if node.state != "up":
-            why = _trouble(known, node)
+            why = _problem(known, node)
             remarks.append(f"{node.name} is {node.state}{why and f': {why}'}")
     for node in known.nodes:
         remarks += _resource_warnings(node)
@@ -206,9 +206,9 @@ def _remarks(known: Status, copies: dict[int, int]) -> list[str]:
     if slow := [name for name, lane in lanes if lane == "Python"]:
         who = "all members" if len(slow) == len(lanes) else ", ".join(slow)
         remarks.append(f"without the fast path, slower: {who} (`dynamo-ray version` says why)")
-    if any(one["name"] == SUBSTITUTE for one in known.coordinators):
+    if any(one["name"] == TEMP_COORDINATOR for one in known.coordinators):
         remarks.append(
-            f"{SUBSTITUTE} stands in for a coordinator; if no upgrade is under way, `dynamo-ray"
+            f"{TEMP_COORDINATOR} stands in for a coordinator; if no upgrade is running, `dynamo-ray"
             " upgrade` ends it"
         )
     return remarks + _versions(known) + _encryption(known)
@@ -257,12 +257,12 @@ def _names_by_encryption(known: Status) -> dict[bool, list[str]]:
     }
 
 
-def _trouble(known: Status, node: NodeStatus) -> str:
-    from dynamo_ray.restarts import trouble
+def _problem(known: Status, node: NodeStatus) -> str:
+    from dynamo_ray.restarts import problem_of
 
     if node.state != "down":
         return ""
-    return str(node.tls.get("problem", "")) or trouble(known.name, node.name)
+    return str(node.tls.get("problem", "")) or problem_of(known.name, node.name)
 
 
 def _describe_disk(disk: dict[str, Any]) -> str:
@@ -342,7 +342,7 @@ def _show_votes(key: str, partition: int, votes: list[Vote], as_json: bool) -> N
         message = f"{voting} of {len(votes)} owners vote, and {needed} are needed; {NO_MAJORITY}"
         raise CommandError(Exit.DEGRADED, message)
     if voting < len(votes):
-        render.say(f"{voting} of {len(votes)} owners vote, which is enough", "yellow")
+        render.log(f"{voting} of {len(votes)} owners vote, which is enough", "yellow")
         raise SystemExit(Exit.DEGRADED)
 
 
@@ -367,7 +367,7 @@ def version(as_json: bool = JSON) -> None:
     from importlib import metadata
 
     import dynamo_ray
-    from dynamo_ray.native import lack
+    from dynamo_ray.native import why_unused
 
     found = {"dynamo-ray": dynamo_ray.__version__}
     for name in ("ray", "pyarrow"):
@@ -376,7 +376,7 @@ def version(as_json: bool = JSON) -> None:
         except metadata.PackageNotFoundError:
             found[name] = "not installed"
     found["python"] = platform.python_version()
-    why = lack()
+    why = why_unused()
     found["lane"] = "Python" if why else "native"
     if as_json:
         render.show_json(found | ({"no_native_lane": why} if why else {}))

@@ -21,8 +21,8 @@ from typing import TYPE_CHECKING, Any
 from dynamo_ray.client.bulk_write import Refusal
 
 from . import render
-from .inputs import Folder
-from .items import Bounds
+from .inputs import FolderSource
+from .items import SizeLimits
 
 if TYPE_CHECKING:
     from dynamo_ray.admin.status import NodeStatus, Status
@@ -32,14 +32,14 @@ SKIPPED = frozenset({"site-packages", "dist-packages"})
 KILL_AT = 1 / 3
 BATCH_KEYS, BATCH_BYTES = 64, 512 * 1024
 READ_KEYS = 64
-LOOK_EVERY_S = 0.15
-RECOVERY_MOST_S = 60.0
+POLL_S = 0.15
+MAX_RECOVERY_S = 60.0
 TIMEOUT_S = 5.0
 CART = "cart:14075"
 
 
 @dataclass(slots=True)
-class Measures:
+class Measurements:
     objects: int = 0
     bytes: int = 0
     refused: int = 0
@@ -77,16 +77,16 @@ class Narrator:
         self._started = begun
         self.note: Callable[[str], None] = lambda sentence: None
 
-    def do(self, sentence: str) -> None:
-        self.tell(sentence)
+    def step(self, sentence: str) -> None:
+        self.log(sentence)
         self.note(sentence)
 
-    def tell(self, sentence: str, took_s: float | None = None) -> None:
+    def log(self, sentence: str, took_s: float | None = None) -> None:
         took = f"  ({took_s:.1f} s)" if took_s is not None else ""
-        render.say(f"[{time.monotonic() - self._started:5.1f} s] {sentence}{took}")
+        render.log(f"[{time.monotonic() - self._started:5.1f} s] {sentence}{took}")
 
 
-class Story:
+class DemoScript:
     def __init__(
         self, addresses: list[str], token: str, folder: Path, seed: int, narrator: Narrator
     ) -> None:
@@ -97,9 +97,9 @@ class Story:
         self._refused = ""
         self._killed_at = 0.0
         self._recovered = asyncio.Event()
-        self.measures = Measures()
+        self.measures = Measurements()
 
-    async def play(self) -> Measures:
+    async def play(self) -> Measurements:
         client = await self._connect()
         watcher: asyncio.Task[None] | None = None
         try:
@@ -114,8 +114,8 @@ class Story:
         return self.measures
 
     async def _load(self, client: AsyncClient) -> asyncio.Task[None]:
-        source = Folder(self._folder, Bounds(), SKIPPED)
-        self._narrator.do(f"loading {self._folder}, {render.size(source.total)}")
+        source = FolderSource(self._folder, SizeLimits(), SKIPPED)
+        self._narrator.step(f"loading {self._folder}, {render.size(source.total)}")
         progress = render.Progress("loading", source.total)
         watcher: asyncio.Task[None] | None = None
         started = time.monotonic()
@@ -128,17 +128,17 @@ class Story:
                 watcher = await self._kill_one()
         progress.clear()
         self.measures.load_s = round(time.monotonic() - started, 3)
-        self._narrator.tell(
+        self._narrator.log(
             f"loaded {self.measures.objects:,} objects, {render.size(self.measures.bytes)}; "
             f"{self.measures.refused} refused, {self.measures.failed_requests} requests failed",
             self.measures.load_s,
         )
         if self._refused:
             others = f" and {count - 1} more" if (count := self.measures.refused) > 1 else ""
-            self._narrator.tell(f"refused {self._refused}{others}: not read, or over the limits")
+            self._narrator.log(f"refused {self._refused}{others}: not read, or over the limits")
         return watcher or await self._kill_one()
 
-    def _batches(self, source: Folder) -> Iterator[dict[bytes, bytes]]:
+    def _batches(self, source: FolderSource) -> Iterator[dict[bytes, bytes]]:
         batch: dict[bytes, bytes] = {}
         for item in source:
             if isinstance(item, Refusal):
@@ -179,7 +179,7 @@ class Story:
         os.kill(victim.pid, signal.SIGKILL)
         self._killed_at = time.monotonic()
         self.measures.killed = victim.name
-        self._narrator.do(f"kill -9 {victim.pid}: {victim.name} is dead; the writer goes on")
+        self._narrator.step(f"kill -9 {victim.pid}: {victim.name} is dead; the writer goes on")
         return asyncio.create_task(self._watch(victim))
 
     async def _watch(self, victim: NodeStatus) -> None:
@@ -192,29 +192,29 @@ class Story:
             hints = sum(one.hints.get(victim.name, 0) for one in status.nodes)
             if measures.suspected_s < 0 and node.pid != victim.pid and node.state != "up":
                 measures.suspected_s = since
-                self._narrator.tell(f"{victim.name} is {node.state}: others stand in for it", since)
+                self._narrator.log(f"{victim.name} is {node.state}: others stand in for it", since)
             if hints and not measures.most_hints:
                 keepers = [one.name for one in status.nodes if victim.name in one.hints]
-                self._narrator.tell(
+                self._narrator.log(
                     f"hints for {victim.name} are kept by {', '.join(keepers)}", since
                 )
             measures.most_hints = max(measures.most_hints, hints)
             if node.state == "up" and node.pid != victim.pid:
                 self._record_recovery(node, hints, since)
-            await asyncio.sleep(LOOK_EVERY_S)
+            await asyncio.sleep(POLL_S)
 
     def _record_recovery(self, node: NodeStatus, hints: int, since: float) -> None:
         if self.measures.recovery_s < 0:
             self.measures.recovery_s = since
             self.measures.recovery = dict(node.recovery)
-            self._narrator.tell(
+            self._narrator.log(
                 f"{node.name} is back as process {node.pid}; it read "
                 f"{node.recovery.get('records', 0):,} records from its log",
                 since,
             )
         if not hints:
             most = self.measures.most_hints
-            self._narrator.tell(f"all hints are delivered (at most {most:,} were kept)", since)
+            self._narrator.log(f"all hints are delivered (at most {most:,} were kept)", since)
             self.measures.hints_home_s = since
             self._recovered.set()
 
@@ -232,18 +232,18 @@ class Story:
     async def _recover(self, watcher: asyncio.Task[None]) -> None:
         waiting = asyncio.create_task(self._recovered.wait())
         await asyncio.wait(
-            {waiting, watcher}, timeout=RECOVERY_MOST_S, return_when=asyncio.FIRST_COMPLETED
+            {waiting, watcher}, timeout=MAX_RECOVERY_S, return_when=asyncio.FIRST_COMPLETED
         )
         waiting.cancel()
         if self._recovered.is_set():
             return
         if watcher.done():
             watcher.result()
-        self._narrator.tell(f"{self.measures.killed} did not come back in {RECOVERY_MOST_S:.0f} s")
+        self._narrator.log(f"{self.measures.killed} did not come back in {MAX_RECOVERY_S:.0f} s")
 
     async def _compare(self, client: AsyncClient) -> None:
         keys = list(self._sums)
-        self._narrator.do(f"reading all {len(keys):,} objects back")
+        self._narrator.step(f"reading all {len(keys):,} objects back")
         progress = render.Progress("reading", len(keys))
         started = time.monotonic()
         for at in range(0, len(keys), READ_KEYS):
@@ -252,7 +252,7 @@ class Story:
         progress.clear()
         self.measures.compare_s = round(time.monotonic() - started, 3)
         same = len(keys) - self.measures.lost
-        self._narrator.tell(
+        self._narrator.log(
             f"{same:,} of {len(keys):,} have the same SHA-256", self.measures.compare_s
         )
 
@@ -286,11 +286,11 @@ class Story:
             await other.close(0)
         self.measures.siblings = len(found.values)
         both = " and ".join(value.decode() for value in found.values)
-        self._narrator.do(f"two writers changed one cart at once; both survive: {both}")
+        self._narrator.step(f"two writers changed one cart at once; both survive: {both}")
         await client.update(CART, lambda value: value, resolver=union_of_sets)
         merged = (await client.get(CART)).value or b"[]"
         self.measures.merged_items = len(json.loads(merged))
-        self._narrator.do(f"a resolver merged them: {merged.decode()}")
+        self._narrator.step(f"a resolver merged them: {merged.decode()}")
 
     async def _connect(self) -> AsyncClient:
         from dynamo_ray.cluster.connecting import connect_async

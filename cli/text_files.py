@@ -14,13 +14,13 @@ from pathlib import Path
 from typing import Any, BinaryIO, cast
 
 from .exits import CommandError, Exit, UsageError
-from .items import SET_ENCODING, Bounds
+from .items import SET_ENCODING, SizeLimits
 
 STANDARD_INPUT = Path("-")
-ENOUGH = 5  # bytes needed to detect the format; the first read of a pipe may return fewer
+PEEK_BYTES = 5  # bytes needed to detect the format; the first read of a pipe may return fewer
 BUFFER_BYTES = 64 * 1024
 GZIP = b"\x1f\x8b"
-MARKS = (
+BOMS = (
     (codecs.BOM_UTF8, "utf-8-sig"),
     (codecs.BOM_UTF32_LE, "utf-32"),  # check first, because the UTF-16 BOM is a prefix of this one
     (codecs.BOM_UTF32_BE, "utf-32"),
@@ -29,7 +29,7 @@ MARKS = (
 )
 PARQUET = b"PAR1\x15"  # the fifth byte rules out text that happens to begin with PAR1
 ARROW = "an Arrow file; save it as Parquet, for example with pyarrow.parquet.write_table"
-NO_TEXT = {
+BINARY_FORMATS = {
     PARQUET: "a Parquet file; use --format parquet",
     b"ARROW1\0\0": ARROW,
     b"\xff\xff\xff\xff": ARROW,
@@ -43,18 +43,18 @@ NO_TEXT = {
 QUOTED = re.compile(r'(?<![^,;|\t\r\n])"(?:[^"]|"")*"(?![^,;|\t\r\n])')
 WORD = re.compile(r"\w+")
 BYTE_ORDER_MARK = "\ufeff"
-DOS_END = "\x1a"  # the end-of-file character of DOS programs
+DOS_EOF = "\x1a"  # the end-of-file character of DOS programs
 
 
-class EndlessRowError(Exception):
+class RowTooLongError(Exception):
     """Raised when an input row is so long that the reader gives up looking for its end."""
 
 
 # Errors raised by reading an unreadable, corrupt or truncated file.
-DAMAGED = (OSError, EOFError, zlib.error, EndlessRowError)
+READ_ERRORS = (OSError, EOFError, zlib.error, RowTooLongError)
 
 
-def _marked(error: UnicodeError) -> tuple[str, int]:
+def _escape_invalid(error: UnicodeError) -> tuple[str, int]:
     """A codec error handler that decodes invalid bytes as lone surrogates instead of raising.
 
     Reading can then continue, and only the row that contains those bytes is rejected.
@@ -64,10 +64,10 @@ def _marked(error: UnicodeError) -> tuple[str, int]:
     return "".join(chr(0xDC00 + byte) for byte in error.object[error.start : error.end]), error.end
 
 
-codecs.register_error("dynamo_ray.marked", _marked)
+codecs.register_error("dynamo_ray.marked", _escape_invalid)
 
 
-class _Counted(io.RawIOBase):
+class _CountingReader(io.RawIOBase):
     """A stream wrapper that counts the bytes read.
 
     Its first read waits for enough bytes to detect the file format, even from a slow pipe.
@@ -84,7 +84,7 @@ class _Counted(io.RawIOBase):
         got = 0
         while more := self._file.readinto1(memoryview(buffer)[got:]):
             got += more
-            if self.count + got >= ENOUGH:
+            if self.count + got >= PEEK_BYTES:
                 break
         self.count += got
         return got
@@ -94,7 +94,7 @@ class _Counted(io.RawIOBase):
         self._file.close()
 
 
-class Opened:
+class InputFile:
     def __init__(self, path: Path) -> None:
         self._path = path
         self.name = "the standard input" if path == STANDARD_INPUT else str(path)
@@ -103,13 +103,13 @@ class Opened:
         try:
             self.total = 0 if path == STANDARD_INPUT else path.stat().st_size
             file = self._input.buffer if path == STANDARD_INPUT else path.open("rb")
-            self._counted = _Counted(file)
+            self._counted = _CountingReader(file)
             self.file = self._packed = _buffered(self._counted)
-            self.is_gzip = self._packed.peek(ENOUGH).startswith(GZIP)
+            self.is_gzip = self._packed.peek(PEEK_BYTES).startswith(GZIP)
             if self.is_gzip:
                 self.file = _buffered(gzip.GzipFile(fileobj=self._packed))
-            self.head = self.file.peek(ENOUGH)
-        except DAMAGED as error:
+            self.head = self.file.peek(PEEK_BYTES)
+        except READ_ERRORS as error:
             raise CommandError(
                 Exit.FAILED,
                 f"{self.name} cannot be read: {error}; check that it is readable and, if gzipped, "
@@ -140,10 +140,10 @@ def _buffered(file: Any) -> io.BufferedReader:
     return io.BufferedReader(file, BUFFER_BYTES)
 
 
-class Text:
+class TextReader:
     """Reads decoded text from an input file, with a limit on the length of lines."""
 
-    def __init__(self, opened: Opened, encoding: str | None, bounds: Bounds) -> None:
+    def __init__(self, opened: InputFile, encoding: str | None, bounds: SizeLimits) -> None:
         check_text(opened)
         found = _encoding_of(opened.head)
         if encoding and found and not _same_family(encoding, found):
@@ -165,7 +165,7 @@ class Text:
         self.opened = opened
         self.line_end = _line_end(opened.head, self.encoding)
         # The maximum line length in characters. JSON needs at most six characters to escape a byte.
-        self.most = 6 * (bounds.key_bytes + bounds.value_bytes) + 64 * 1024
+        self.max_line = 6 * (bounds.key_bytes + bounds.value_bytes) + 64 * 1024
         self.too_long = f"values are limited to {bounds.value_bytes:,} bytes"
         self._row_chars = 0
         errors = "surrogateescape" if self.keeps_bytes else "dynamo_ray.marked"
@@ -177,7 +177,7 @@ class Text:
 
     def line(self) -> str:
         """Return the next line with its line ending, truncated to the line limit; "" at EOF."""
-        return self._checked(self._file.readline(self.most), self.most)
+        return self._checked(self._file.readline(self.max_line), self.max_line)
 
     def rest_of(self, line: str) -> str:
         """Consume the rest of an overlong line, of which `line` is the part already read.
@@ -187,7 +187,7 @@ class Text:
         # Replace each word by "x" to save memory. Quotes are kept, so that the caller can still
         # find the end of a CSV row.
         rest = [line]
-        while len(line) >= self.most and rest[-1] and not rest[-1].endswith(self.line_end):
+        while len(line) >= self.max_line and rest[-1] and not rest[-1].endswith(self.line_end):
             part = self._checked(self._file.readline(BUFFER_BYTES), BUFFER_BYTES)
             rest.append(WORD.sub("x", part))
         return "".join(rest[1:])
@@ -197,24 +197,24 @@ class Text:
 
     def _checked(self, text: str, requested: int) -> str:
         self._row_chars += max(len(text), 64)  # also limit the number of short lines
-        if self._row_chars > 16 * self.most:
-            raise EndlessRowError(
+        if self._row_chars > 16 * self.max_line:
+            raise RowTooLongError(
                 f"a row is too long ({self.too_long}); check the file for an unclosed quote"
             )
-        return text.rstrip(DOS_END) if text.endswith(DOS_END) and len(text) < requested else text
+        return text.rstrip(DOS_EOF) if text.endswith(DOS_EOF) and len(text) < requested else text
 
     def close(self) -> None:
         self._file.close()
         self.opened.close()
 
 
-def nothing_in(name: str) -> CommandError:
+def empty_input_error(name: str) -> CommandError:
     return UsageError(f"{name} is empty: there is nothing to load; check the step that produced it")
 
 
-def check_text(opened: Opened) -> None:
+def check_text(opened: InputFile) -> None:
     """Raise UsageError if the file starts like a known binary format, such as Parquet or zip."""
-    for magic, what in NO_TEXT.items():
+    for magic, what in BINARY_FORMATS.items():
         if opened.head.startswith(magic):
             raise UsageError(f"{opened.name} is not a text file but {what}")
 
@@ -229,7 +229,7 @@ def check_encoding(name: str) -> None:
 
 
 def _encoding_of(head: bytes) -> str | None:
-    for mark, name in MARKS:
+    for mark, name in BOMS:
         if head.startswith(mark):
             return name
     zeros = "".join("0" if byte == 0 else "x" for byte in head[:4])

@@ -23,10 +23,10 @@ if TYPE_CHECKING:
     from dynamo_ray.watch.collecting import Collector
     from dynamo_ray.watch.history import History
 
-EVERY_S = 1.0
+INTERVAL_S = 1.0
 SIZE = ("COLUMNS", "LINES")
 # Computing a rate takes two samples.
-LOOKS = 2
+POLLS = 2
 PLAIN_WIDTH = 100
 
 
@@ -48,10 +48,10 @@ async def top(target: Target) -> None:
 
 
 async def _print_once(collector: Collector, history: History) -> None:
-    for sample in range(LOOKS):
-        await asyncio.sleep(EVERY_S if sample else 0)
-        history.add(await collector.look())
-    for text in _picture(history, PLAIN_WIDTH):
+    for sample in range(POLLS):
+        await asyncio.sleep(INTERVAL_S if sample else 0)
+        history.add(await collector.poll())
+    for text in _render(history, PLAIN_WIDTH):
         print(text.plain)
 
 
@@ -75,9 +75,9 @@ async def _poll(collector: Collector, history: History, draw: Callable[[], None]
     loop = asyncio.get_running_loop()
     while True:
         begun = loop.time()
-        history.add(await collector.look())
+        history.add(await collector.poll())
         draw()
-        await asyncio.sleep(max(0.0, begun + EVERY_S - loop.time()))
+        await asyncio.sleep(max(0.0, begun + INTERVAL_S - loop.time()))
 
 
 @contextmanager
@@ -90,14 +90,14 @@ def _full_screen(
     live, loop = Live(console=console, screen=True, auto_refresh=False), asyncio.get_running_loop()
 
     def draw() -> None:
-        lines = _picture(history, console.width, console.height, console.options.ascii_only)
+        lines = _render(history, console.width, console.height, console.options.ascii_only)
         live.update(Text("\n").join(lines or [Text("Asking the members …")]), refresh=True)
 
     def suspend() -> None:
         live.stop()
-        keyboard.give_back()
+        keyboard.restore()
         os.kill(os.getpid(), signal.SIGSTOP)
-        keyboard.take()
+        keyboard.capture()
         live.start()
         draw()
 
@@ -119,19 +119,19 @@ class _Keyboard:
         if sys.stdin.isatty():
             asyncio.get_running_loop().add_reader(sys.stdin.fileno(), self._read)
             self._before = termios.tcgetattr(sys.stdin.fileno())
-            self.take()
+            self.capture()
         return self
 
     def __exit__(self, *_: object) -> None:
         if self._before:
             asyncio.get_running_loop().remove_reader(sys.stdin.fileno())
-            self.give_back()
+            self.restore()
 
-    def take(self) -> None:
+    def capture(self) -> None:
         if self._before:
             tty.setcbreak(sys.stdin.fileno())
 
-    def give_back(self) -> None:
+    def restore(self) -> None:
         if self._before:
             termios.tcsetattr(sys.stdin.fileno(), termios.TCSADRAIN, self._before)
 
@@ -140,15 +140,15 @@ class _Keyboard:
             self._ended.set()
 
 
-def _picture(
+def _render(
     history: History, width: int, height: float = math.inf, ascii_only: bool = False
 ) -> list[Text]:
-    from dynamo_ray.watch.story import seconds, story_of
+    from dynamo_ray.watch.story import chart_series, story_of
 
-    from .screen import SHOWN_S, picture
+    from .screen import SHOWN_S, render_screen
 
     story = story_of(history)
     if story is None:
         return []
-    columns = seconds(history, story.at - SHOWN_S)
-    return picture(story, columns, history.runs, width, height, ascii_only)
+    columns = chart_series(history, story.at - SHOWN_S)
+    return render_screen(story, columns, history.runs, width, height, ascii_only)

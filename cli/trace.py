@@ -15,7 +15,7 @@ from .options import JSON, flag, key_bytes
 if TYPE_CHECKING:
     from dynamo_ray.client.traces import Trace
 
-WIDTH, WIDEST = 80, 120
+WIDTH, MAX_WIDTH = 80, 120
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,14 +27,14 @@ class Output:
 
 
 class Traces:
-    """Collects the request traces of a command. Pass `tell` as the client's `trace` callback."""
+    """Collects the request traces of a command. Pass `callback` as the client's `trace` option."""
 
     def __init__(self, is_wanted: bool) -> None:
         self._requests: list[Trace] = []
-        self.tell = self._requests.append if is_wanted else None
+        self.callback = self._requests.append if is_wanted else None
 
     def as_json(self) -> dict[str, Any]:
-        if self.tell is None:
+        if self.callback is None:
             return {}
         traces = [one.to_dict() for one in self._requests]
         self._requests.clear()
@@ -49,12 +49,12 @@ class Traces:
         if as_json:
             render.show_json({**render.named("key", key_bytes(key)), **fields, **self.as_json()})
         else:
-            render.say(sentence)
+            render.log(sentence)
 
     def draw(self) -> None:
         width = shutil.get_terminal_size().columns if sys.stderr.isatty() else WIDTH
         for one in self._requests:
-            render.say(f"\n{one.draw(min(max(width, WIDTH), WIDEST))}\n")
+            render.log(f"\n{one.draw(min(max(width, WIDTH), MAX_WIDTH))}\n")
 
 
 @contextmanager

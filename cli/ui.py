@@ -12,15 +12,15 @@ import typer
 
 from . import render
 from .metrics import PORT as METRICS_PORT
-from .metrics import listening_at, opener, watch_token
+from .metrics import opener, parse_listen, watch_token
 from .options import Target, flag, option
 from .reach import connected
 
 if TYPE_CHECKING:
-    from dynamo_ray.watch.polling import Opens
+    from dynamo_ray.watch.polling import Connector
     from dynamo_ray.watch.site import Service
 
-HERE = "127.0.0.1"
+LOOPBACK = "127.0.0.1"
 # Try a fixed range of ports first, so that a page's URL usually stays the same between runs.
 PORT, PORTS = METRICS_PORT + 1, 10
 
@@ -37,7 +37,7 @@ async def ui(
     """Serve a live, read-only monitoring page for the cluster, and print its URL."""
     import asyncio
 
-    place = listening_at(listen) if listen is not None else None
+    place = parse_listen(listen) if listen is not None else None
     token = await watch_token(target)  # the printed link contains it
     async with connected(target, members_only=True) as connection:
         name = connection.client.session.charter.name
@@ -45,11 +45,11 @@ async def ui(
     for number in (signal.SIGINT, signal.SIGTERM):
         asyncio.get_running_loop().add_signal_handler(number, ended.set)
     async with AsyncExitStack() as stack:
-        service = await served(stack, opener(target), place, token)
-        render.say(f"the page of {name}, until you press Ctrl-C:")
+        service = await start_server(stack, opener(target), place, token)
+        render.log(f"the page of {name}, until you press Ctrl-C:")
         print(service.link, flush=True)
         if opens and not _open_in_browser(service.link):
-            render.say("cannot open a browser here; open the URL above yourself")
+            render.log("cannot open a browser here; open the URL above yourself")
         await ended.wait()
 
 
@@ -60,8 +60,8 @@ def _open_in_browser(link: str) -> bool:
     return typer.launch(link) == 0
 
 
-async def served(
-    stack: AsyncExitStack, opens: Opens, place: tuple[str, int] | None = None, token: str = ""
+async def start_server(
+    stack: AsyncExitStack, opens: Connector, place: tuple[str, int] | None = None, token: str = ""
 ) -> Service:
     """Start the web server of the monitoring page. The server runs until `stack` is closed.
 
@@ -69,13 +69,13 @@ async def served(
     port on localhost.
     """
     from dynamo_ray.errors import BadRequestError
-    from dynamo_ray.watch.site import serving
+    from dynamo_ray.watch.site import serve_site
 
     if place is not None:
-        return await stack.enter_async_context(serving(opens, *place, token))
+        return await stack.enter_async_context(serve_site(opens, *place, token))
     for port in range(PORT, PORT + PORTS):
         try:
-            return await stack.enter_async_context(serving(opens, HERE, port, token))
+            return await stack.enter_async_context(serve_site(opens, LOOPBACK, port, token))
         except BadRequestError:  # the port is in use
             continue
-    return await stack.enter_async_context(serving(opens, HERE, 0, token))
+    return await stack.enter_async_context(serve_site(opens, LOOPBACK, 0, token))

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from dynamo_ray.cluster.upgrading import Upgrade
 
 WAIT_S = 600.0
-BACK = "to roll back, see docs/upgrading.md"
+ROLLBACK_ADVICE = "to roll back, see docs/upgrading.md"
 OFF = "off"
 
 
@@ -49,10 +49,10 @@ def upgrade(
     if not as_json:
         _show(plan)
     if not (plan.turns or plan.ends):
-        render.say(f"all members of {name} {as_wanted} already")
+        render.log(f"all members of {name} {as_wanted} already")
     elif confirmed(change, _describe(name, plan)):
         _run_upgrade(name, wait, everybody, plan.encrypt)
-        render.say(f"all members of {name} {as_wanted}")
+        render.log(f"all members of {name} {as_wanted}")
     if as_json:
         render.show_json({"schema": "dynamo_ray.upgrade/1", "name": name, **asdict(plan)})
 
@@ -70,14 +70,14 @@ def _run_upgrade(name: str, wait: float, everybody: bool, encrypt: str | None) -
 
     again = f"run `dynamo-ray upgrade{_option(encrypt)}` again to continue"
     try:
-        with render.log_printed("dynamo_ray.upgrade"):
-            upgrading.carry_out(name, wait, everybody, encrypt)
+        with render.print_logs("dynamo_ray.upgrade"):
+            upgrading.execute(name, wait, everybody, encrypt)
     except KeyboardInterrupt as error:
         both = "old and new releases" if encrypt is None else "TLS and non-TLS members"
         message = f"interrupted; the cluster keeps serving with a mix of {both}; {again}"
         raise CommandError(Exit.INTERRUPTED, message) from error
     except TimeoutError as error:
-        message = f"{error}; the other members keep serving; {BACK}"
+        message = f"{error}; the other members keep serving; {ROLLBACK_ADVICE}"
         raise CommandError(Exit.DEGRADED, message) from error
 
 
@@ -91,7 +91,7 @@ def _show(plan: Upgrade) -> None:
         heads.append("ENCRYPT")
         for row, one in zip(rows, plan.members, strict=True):
             row.append(one.encrypt or OFF)
-    render.show_table(heads, rows, show=render.say)
+    render.show_table(heads, rows, show=render.log)
 
 
 def _describe(name: str, plan: Upgrade) -> str:

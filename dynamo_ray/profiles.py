@@ -26,7 +26,7 @@ from dynamo_ray.errors import BadRequestError, ClusterExistsError, DataDirectory
 NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}")
 RUNNING, STOPPED, FOUND = "clusters", "stopped", "found"
 CHARTER_FILE = "CLUSTER.json"
-TRIES, TRY_AGAIN_S = 10, 0.01
+TRIES, RETRY_S = 10, 0.01
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,7 +131,7 @@ def access_to(ray_address: str, name: str) -> dict[str, Any]:
     The result has the key `started_here` only if that Ray cluster was launched for the cluster
     `name`, and so should be shut down with it.
     """
-    for profile in sorted(_readable(), key=lambda profile: profile.name != name):
+    for profile in sorted(_load_all(), key=lambda profile: profile.name != name):
         ray = dict(profile.ray)
         is_same = ray_address and ray.get("address") == ray_address
         if is_same and Path(ray.get("temp_dir", "")).exists():
@@ -142,10 +142,10 @@ def access_to(ray_address: str, name: str) -> dict[str, Any]:
 
 
 def started_rays() -> list[dict[str, Any]]:
-    return [profile.ray for profile in _readable() if profile.ray.get("temp_dir")]
+    return [profile.ray for profile in _load_all() if profile.ray.get("temp_dir")]
 
 
-def _readable(*names: str) -> Iterator[Profile]:
+def _load_all(*names: str) -> Iterator[Profile]:
     for kind in (RUNNING, STOPPED):
         for name in names or _names_in(kind):
             with suppress(BadRequestError):
@@ -171,7 +171,7 @@ def data_dir_of(name: str) -> Path:
     """Return the data directory that `start` uses for the cluster `name`."""
     default = home() / "data" / check_name(name)
     if cluster_in(default) is None:
-        for profile in _readable(name):
+        for profile in _load_all(name):
             if profile.data_dir and cluster_in(profile.data_dir) == name:
                 return Path(profile.data_dir)
     return default
@@ -200,7 +200,7 @@ def mount_missing(name: str) -> str:
 
 
 def _on_missing_disks(name: str) -> Iterator[Profile]:
-    return (one for one in _readable(name) if one.mount and not os.path.ismount(one.mount))
+    return (one for one in _load_all(name) if one.mount and not os.path.ismount(one.mount))
 
 
 def _not_mounted(profile: Profile) -> DataDirectoryError:
@@ -318,7 +318,7 @@ def starting(what: str, name: str, wait: bool = False) -> Iterator[None]:
                 pass
             # If the lock file was deleted while we waited, its lock protects nothing. In that case,
             # start over with a new file.
-            with _naming_holder(file, name) if _is_at(path, file) else starting(what, name, wait):
+            with _record_holder(file, name) if _is_at(path, file) else starting(what, name, wait):
                 yield
     finally:
         _remove_unlocked()
@@ -336,7 +336,7 @@ def stopping(name: str) -> Iterator[None]:
             path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
             file = stack.enter_context(path.open("a+"))
             _lock(file, wait=False)
-            stack.enter_context(_naming_holder(file, name, is_stop=True))
+            stack.enter_context(_record_holder(file, name, is_stop=True))
         yield
 
 
@@ -351,7 +351,7 @@ def under_way() -> dict[str, UnderWay]:
 
 
 @contextmanager
-def _naming_holder(file: TextIO, name: str, is_stop: bool = False) -> Iterator[None]:
+def _record_holder(file: TextIO, name: str, is_stop: bool = False) -> Iterator[None]:
     file.truncate(0)
     file.write(f"{os.getpid()} {name}{' stops' if is_stop else ''}")
     file.flush()
@@ -393,7 +393,7 @@ def _lock(file: TextIO, wait: bool) -> None:
         except BlockingIOError:
             if not tries_left:
                 raise
-            time.sleep(TRY_AGAIN_S)
+            time.sleep(RETRY_S)
 
 
 def _holder(path: Path, name: str = "?") -> UnderWay | None:

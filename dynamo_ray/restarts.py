@@ -21,13 +21,13 @@ from dynamo_ray.profiles import home
 # A process that has served for this long is considered to have started successfully.
 SETTLED_S = 10.0
 # This many early exits in a row cause no delay, as they may be deliberate kills (drills, cleanups).
-AT_ONCE = 2
-PAUSE_S, LONGEST_PAUSE_S = 5.0, 300.0
-COUNTERS = Path("/proc/vmstat")
+FREE_RESTARTS = 2
+PAUSE_S, MAX_PAUSE_S = 5.0, 300.0
+VMSTAT = Path("/proc/vmstat")
 NO_MEMORY = "the machine ran out of memory, and the system killed processes"
 
 
-class Run:
+class CrashHistory:
     """A member's record of recent crashes, which determines how long its next start is delayed."""
 
     def __init__(self, cluster: str, member: str, life: str) -> None:
@@ -35,21 +35,21 @@ class Run:
         before = _read(self._path)
         # `life` is the Ray actor id, which stays the same when Ray restarts the actor.
         is_restart = bool(life) and before.get("life") == life
-        self._killed = _oom_kill_count()
+        self._oom_kills = _oom_kill_count()
         ended = int(before.get("quick_ends", 0)) + bool(before.get("has_begun", True))
-        self.quick_ends = ended if is_restart else 0
+        self.early_exits = ended if is_restart else 0
         self.problem = str(before.get("problem", "")) if is_restart else ""
-        if is_restart and self._killed > before.get("killed", self._killed):
+        if is_restart and self._oom_kills > before.get("killed", self._oom_kills):
             self.problem = NO_MEMORY
-        self._life = life
+        self._actor_id = life
         # Being killed during the startup delay does not count as a crash.
         self._has_begun = not self.pause_s
         self._write()
 
     @property
     def pause_s(self) -> float:
-        times = min(self.quick_ends - AT_ONCE - 1, 32)  # 2**1024 would overflow a float
-        return min(LONGEST_PAUSE_S, PAUSE_S * 2**times) if times >= 0 else 0.0
+        times = min(self.early_exits - FREE_RESTARTS - 1, 32)  # 2**1024 would overflow a float
+        return min(MAX_PAUSE_S, PAUSE_S * 2**times) if times >= 0 else 0.0
 
     def begin(self) -> None:
         """Record that the startup delay is over, so that an exit from now on counts as a crash."""
@@ -57,10 +57,10 @@ class Run:
             self._has_begun = True
             self._write()
 
-    def in_words(self) -> str:
+    def describe(self) -> str:
         reason = self.problem or "it was killed or it crashed; see its log in Ray's directory"
         return (
-            f"the process exited {self.quick_ends} times in a row soon after its start ({reason});"
+            f"the process exited {self.early_exits} times in a row soon after its start ({reason});"
             f" the next start is delayed by {self.pause_s:.0f} s"
         )
 
@@ -74,9 +74,9 @@ class Run:
             self._path.unlink(missing_ok=True)
 
     def _write(self) -> None:
-        if not self._life:
+        if not self._actor_id:
             return
-        record = {"life": self._life, "quick_ends": self.quick_ends, "killed": self._killed}
+        record = {"life": self._actor_id, "quick_ends": self.early_exits, "killed": self._oom_kills}
         record |= {"has_begun": self._has_begun}
         temporary = self._path.with_suffix(f".{os.getpid()}")
         with suppress(OSError):  # without a writable home directory, there is no back-off
@@ -85,7 +85,7 @@ class Run:
             temporary.replace(self._path)
 
 
-def trouble(cluster: str, member: str) -> str:
+def problem_of(cluster: str, member: str) -> str:
     """Return the recorded startup problem of a member on this machine, or "" if there is none."""
     return str(_read(_path(cluster, member)).get("problem", ""))
 
@@ -104,7 +104,7 @@ def _read(path: Path) -> dict[str, Any]:
 
 def _oom_kill_count() -> int:
     with suppress(OSError, ValueError):
-        for line in COUNTERS.read_text().splitlines():
+        for line in VMSTAT.read_text().splitlines():
             if line.startswith("oom_kill "):
                 return int(line.split()[1])
     return 0

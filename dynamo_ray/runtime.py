@@ -35,7 +35,7 @@ def wall_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
-def chance() -> Random:
+def rng() -> Random:
     """Return the process-wide random number generator. It is not suitable for secrets."""
     return _random
 

@@ -98,7 +98,7 @@ IN_VIRTUAL_TIME = {"time", "random", "threading", "secrets", "uuid"}
 NOT_SIMULATED = {
     "dynamo_ray/server/log_sync_watchdog.py",  # runs as a separate process
     "dynamo_ray/server/process_metrics.py",  # measures the real process
-    "dynamo_ray/server/gossiping.py",  # imports Random only as a type
+    "dynamo_ray/server/gossip_driver.py",  # imports Random only as a type
     "dynamo_ray/wire/peers.py",  # imports Random only as a type
     "dynamo_ray/wire/certificates.py",  # formats dates
 }
@@ -448,7 +448,7 @@ BREAKS = [
 ]
 
 KEEPS = [
-    (layers, CORE, "from . import claim\nfrom dynamo_ray.core.membership.claim import lay_out"),
+    (layers, CORE, "from . import claim\nfrom dynamo_ray.core.membership.claim import Path"),
     (layers, "dynamo_ray/actors/node.py", "from dynamo_ray import server\nfrom .. import wire"),
     (layers, CLI, "import dynamo_ray\nfrom . import render\nfrom dynamo_ray.sim import run"),
     (layers, "tests/test_x.py", "from dynamo_ray.core import ring\nfrom cli import main"),

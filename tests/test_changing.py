@@ -9,10 +9,10 @@ import pytest
 
 from dynamo_ray.actors import fleet
 from dynamo_ray.cluster import node_changes as changing
-from dynamo_ray.cluster.node_changes import NodeChanges, Site, Transfers, commit
+from dynamo_ray.cluster.node_changes import NodeChanges, NodeSite, Transfers, commit
 from dynamo_ray.core.membership.charter import Charter
 from dynamo_ray.core.membership.membership import NODE_ROLE, MemberRecord, View
-from dynamo_ray.core.membership.plan import rebalanced
+from dynamo_ray.core.membership.plan import plan_rebalance
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.membership.slots import Placement, placed
 from dynamo_ray.core.settings import Settings
@@ -47,7 +47,7 @@ def test_ring_commit_creates_transfer_requests_for_balance(
     monkeypatch: pytest.MonkeyPatch, sent_views: list[Any]
 ) -> None:
     placement = unbalanced()
-    due = rebalanced(placement.ring)
+    due = plan_rebalance(placement.ring)
     assert due.moves
     mock_observation(monkeypatch, placement)
     assert commit("carts") == len(due.moves)
@@ -65,7 +65,7 @@ def test_node_replacement_publishes_view_to_members(
     """replace_node sends the new view to the members, so that an immediate status is current."""
     placement = unbalanced()
     mock_observation(monkeypatch, placement)
-    new = Site(Member(b"\x07" * 8, "n7"), "")
+    new = NodeSite(Member(b"\x07" * 8, "n7"), "")
     monkeypatch.setattr(changing, "site_for", lambda *given, **more: new)
     monkeypatch.setattr(fleet, "join", lambda *given: None)
     monkeypatch.setattr(fleet, "end", lambda *given: None)

@@ -16,6 +16,7 @@ import pytest
 from dynamo_ray.cluster import directory as founding
 from dynamo_ray.cluster.directory import (
     StartArguments,
+    absent_nodes,
     check_encryption,
     check_host,
     check_start,
@@ -24,9 +25,8 @@ from dynamo_ray.cluster.directory import (
     encryption_in,
     is_running,
     keep_encryption,
-    nodes_away,
-    remember_start,
-    stored_in,
+    read_stored,
+    save_defaults,
     undo,
 )
 from dynamo_ray.core.membership.charter import FORMAT, charter_from
@@ -40,7 +40,7 @@ from dynamo_ray.storage import identity as identities
 from dynamo_ray.storage.codec import Record
 from dynamo_ray.storage.disk import RealDisk
 from dynamo_ray.storage.identity import Identity
-from dynamo_ray.storage.ownership import Opening, holds_records
+from dynamo_ray.storage.ownership import OpenOptions, has_records
 from dynamo_ray.storage.store import Store
 
 
@@ -80,9 +80,9 @@ def test_node_memory_setting_persists_until_changed(tmp_path: Path) -> None:
         started = create_or_read(
             tmp_path, "x", StartArguments({}, None, (), (), node_memory=node_memory)
         )
-        remember_start(started)
+        save_defaults(started)
         assert create_or_read(tmp_path, "x", arguments()) == replace(started, is_new=False)
-        assert stored_in(tmp_path).node_memory == started.node_memory
+        assert read_stored(tmp_path).node_memory == started.node_memory
         return started.node_memory
 
     assert [start(), start("2GB"), start()] == ["", "2GB", "2GB"]
@@ -102,7 +102,7 @@ def test_node_memory_does_not_change_cluster_file_format(tmp_path: Path) -> None
 def test_encryption_setting_persists_until_changed(tmp_path: Path) -> None:
     def start(encrypt: str = "") -> str:
         started = create_or_read(tmp_path, "x", StartArguments({}, None, (), (), encrypt=encrypt))
-        remember_start(started)
+        save_defaults(started)
         assert encryption_in(tmp_path) == started.encrypt
         return started.encrypt
 
@@ -119,7 +119,10 @@ def test_encryption_changed_at_runtime_is_saved_for_same_cluster(tmp_path: Path)
     )
     cluster_id = cluster.charter.cluster_id
     assert keep_encryption(tmp_path / "x", cluster_id, "/tls")
-    assert (encryption_in(tmp_path / "x"), stored_in(tmp_path / "x").node_memory) == ("/tls", "2GB")
+    assert (encryption_in(tmp_path / "x"), read_stored(tmp_path / "x").node_memory) == (
+        "/tls",
+        "2GB",
+    )
     assert not keep_encryption(tmp_path / "x", bytes(16), ""), "the cluster id differs"
     assert not keep_encryption(tmp_path / "y", cluster_id, "")
     assert encryption_in(tmp_path / "x") == "/tls" and not (tmp_path / "y").exists()
@@ -339,20 +342,20 @@ def test_invalid_nodes_per_machine_is_refused(wrong: StartArguments, words: str)
 
 def test_start_tolerates_some_missing_machines_but_not_all() -> None:
     known = placed(on(THREE).charter("carts"), View())
-    assert nodes_away(known, THREE, "ray") == []
-    assert nodes_away(known, THREE[1:], "ray") == ["n1"]
+    assert absent_nodes(known, THREE, "ray") == []
+    assert absent_nodes(known, THREE[1:], "ray") == ["n1"]
     strangers = [Machine("q", "a", "192.0.2.9")]
     for there in ([], strangers):
         with pytest.raises(SettingsError, match=r"cluster 'carts' is on the machines x, y, z, but"):
-            nodes_away(known, there, "ray")
+            absent_nodes(known, there, "ray")
 
 
 def test_single_machine_cluster_is_refused_on_several_machines() -> None:
     """A cluster created on one machine cannot start on several, since its data could be on any."""
     known = placed(arguments().charter("carts"), View())
-    assert nodes_away(known, [], "ray") == nodes_away(known, THREE[:1], "ray") == []
+    assert absent_nodes(known, [], "ray") == absent_nodes(known, THREE[:1], "ray") == []
     with pytest.raises(SettingsError, match="was created on one machine"):
-        nodes_away(known, THREE, "ray")
+        absent_nodes(known, THREE, "ray")
 
 
 def test_failed_creation_is_undone_on_all_machines_or_none(tmp_path: Path) -> None:
@@ -473,7 +476,7 @@ def test_existing_or_running_cluster_is_not_undone(
 def test_cluster_with_stored_write_is_not_undone(tmp_path: Path) -> None:
     founded = create_or_read(tmp_path, "carts", arguments())
     member = founded.charter.member("n1")
-    opening = Opening(
+    opening = OpenOptions(
         founded.charter.cluster_id, member.node, b"", "n1", 256, "written", "boot", 1, True
     )
     for write in (False, True):
@@ -483,7 +486,7 @@ def test_cluster_with_stored_write_is_not_undone(tmp_path: Path) -> None:
         if write:
             store.append([Record(0, b"k", b"state", b"")])
         store.close()
-        assert holds_records(tmp_path / "n1") is write, "a log without writes counts as empty"
+        assert has_records(tmp_path / "n1") is write, "a log without writes counts as empty"
     undo(founded)
     assert (tmp_path / CHARTER_FILE).exists() and (tmp_path / "n1").is_dir()
 

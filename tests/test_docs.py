@@ -27,8 +27,8 @@ from dynamo_ray.core.messages.messages import Code
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.sim.checkers import CHECKERS
 from dynamo_ray.sim.exact import ExactHistory
-from dynamo_ray.sim.found import on_prefixes
 from dynamo_ray.sim.history import History
+from dynamo_ray.sim.prefix_checks import check_prefixes
 from tests.sim.test_guards import GUARDS
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -136,7 +136,7 @@ def as_words(name: str) -> str:
 def test_every_checker_of_the_simulator_is_explained() -> None:
     page = PAGES["docs/simulator.md"]
     written = re.findall(r"^\| `(\w+)` \|", page, re.MULTILINE)
-    verdicts = *ExactHistory().verdicts(), *on_prefixes(History(), ExactHistory(), (), (), 1)
+    verdicts = *ExactHistory().verdicts(), *check_prefixes(History(), ExactHistory(), (), (), 1)
     of_some = [verdict.checker for verdict in verdicts]
     assert [name for name in written if name not in of_some] == [c.__name__ for c in CHECKERS]
     assert set(of_some) <= set(written)

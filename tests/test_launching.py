@@ -10,7 +10,7 @@ import pytest
 
 from dynamo_ray.actors import log_filter
 from dynamo_ray.cluster import running
-from dynamo_ray.cluster.running import RAYLET, clear_abandoned, end_left
+from dynamo_ray.cluster.running import RAYLET, clear_abandoned, end_leftover_ray
 from dynamo_ray.profiles import (
     Profile,
     load_profile,
@@ -52,11 +52,11 @@ def test_leftover_ray_of_stopped_cluster_is_ended_once(
     monkeypatch.setattr(running, "end", ended.append)
     ray_info = {"temp_dir": "/tmp/dr-played", "started_here": True}
     save_profile(Profile("carts", "", ["127.0.0.1:1"], "drc1.x", str(tmp_path), ray=ray_info))
-    end_left("carts")
+    end_leftover_ray("carts")
     assert ended == [], "Ray must be kept while the cluster runs"
     remove_profile("carts", ray_goes_on=True)
     for _ in range(2):
-        end_left("carts")
+        end_leftover_ray("carts")
     assert ended == [ray_info]
     left = load_stopped("carts")
     assert left is not None and (left.ray, left.token) == ({}, "")
@@ -67,13 +67,13 @@ def test_leftover_ray_is_kept_for_other_running_cluster(
 ) -> None:
     ended: list[object] = []
     monkeypatch.setattr(running, "end", ended.append)
-    monkeypatch.setattr(running, "is_over", lambda profile: False)
+    monkeypatch.setattr(running, "has_exited", lambda profile: False)
     ray_info = {"temp_dir": "/tmp/dr-played", "address": "127.0.0.1:6399", "started_here": True}
     save_profile(Profile("carts", "", ["127.0.0.1:1"], "drc1.x", str(tmp_path), ray=ray_info))
     remove_profile("carts", ray_goes_on=True)
     shop = {"temp_dir": "/tmp/dr-played", "address": "127.0.0.1:6399"}
     save_profile(Profile("shop", "", ["127.0.0.1:2"], "drc1.y", str(tmp_path), ray=shop))
-    end_left("carts")
+    end_leftover_ray("carts")
     assert ended == []
     shop_now = load_profile("shop")
     assert shop_now is not None and shop_now.ray == ray_info, "shop must now be responsible for Ray"

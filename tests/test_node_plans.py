@@ -8,12 +8,12 @@ from decimal import Decimal
 import pytest
 
 from dynamo_ray.cluster.node_plans import (
+    check_zone,
     member_of,
     name_for,
     new_member,
-    replacing,
-    weighing,
-    zone_among,
+    replace_planner,
+    weight_planner,
 )
 from dynamo_ray.core.membership.charter import Charter
 from dynamo_ray.core.membership.membership import View
@@ -61,7 +61,7 @@ def test_invalid_weight_is_refused(weight: float) -> None:
     with pytest.raises(BadRequestError, match="a weight must be"):
         new_member("n6", weight=weight)
     with pytest.raises(BadRequestError, match="a weight must be"):
-        weighing("n1", weight)(RING, UP)
+        weight_planner("n1", weight)(RING, UP)
 
 
 def test_weight_or_zone_of_wrong_type_is_refused() -> None:
@@ -69,44 +69,44 @@ def test_weight_or_zone_of_wrong_type_is_refused() -> None:
         with pytest.raises(WrongTypeError, match=r"weight is .*; give a number"):
             new_member("n6", weight=wrong)
         with pytest.raises(WrongTypeError, match=r"weight is .*; give a number"):
-            weighing("n1", wrong)
+            weight_planner("n1", wrong)
     with pytest.raises(WrongTypeError, match="zone must be a string, not 5"):
-        zone_among(RING, 5)  # type: ignore[arg-type]
+        check_zone(RING, 5)  # type: ignore[arg-type]
     assert new_member("n6", weight=Decimal("0.5")).weight == 0.5
 
 
 def test_zone_matches_existing_zone_despite_spaces() -> None:
     """Stray spaces must not create a second zone, over which replicas would then be spread."""
-    assert {zone_among(RING, typed) for typed in ("z", "z\n", " z")} == {"z"}
-    assert (zone_among(RING, "eu west\r\n"), zone_among(RING, "")) == ("eu west", "")
+    assert {check_zone(RING, typed) for typed in ("z", "z\n", " z")} == {"z"}
+    assert (check_zone(RING, "eu west\r\n"), check_zone(RING, "")) == ("eu west", "")
     # A cluster created by an earlier release, which kept the space.
     old = replace(RING, members=tuple(replace(member, zone=" z") for member in RING.members))
-    assert {zone_among(old, typed) for typed in ("z", " z", "z\n")} == {" z"}
+    assert {check_zone(old, typed) for typed in ("z", " z", "z\n")} == {" z"}
     with pytest.raises(BadRequestError, match="cannot be a zone's name"):
-        zone_among(RING, "a\nb")
+        check_zone(RING, "a\nb")
 
 
 @pytest.mark.parametrize("state", ["down", "silent", "read-only", "recovering", "failed"])
 def test_drain_of_node_that_is_not_up_is_refused(state: str) -> None:
     with pytest.raises(UnavailableError, match=f"'n2' is {state}"):
-        weighing("n2", 0)(RING, {**UP, "n2": state})
+        weight_planner("n2", 0)(RING, {**UP, "n2": state})
 
 
 def test_drain_of_suspected_node_is_allowed() -> None:
-    assert weighing("n2", 0)(RING, {**UP, "n2": "suspected by 1"}).moves
+    assert weight_planner("n2", 0)(RING, {**UP, "n2": "suspected by 1"}).moves
 
 
 @pytest.mark.parametrize("state", ["up", "suspected by 2", "starting", "recovering"])
 def test_live_or_recovering_node_is_replaced_only_by_force(state: str) -> None:
     states = {**UP, "n2": state}
     with pytest.raises(BadRequestError, match=f"'n2' is {state}"):
-        replacing("n2", new_member("n6"))(RING, states)
-    assert replacing("n2", new_member("n6"), forced=True)(RING, states).moves
+        replace_planner("n2", new_member("n6"))(RING, states)
+    assert replace_planner("n2", new_member("n6"), forced=True)(RING, states).moves
 
 
 @pytest.mark.parametrize("state", ["down", "silent", "read-only", "failed"])
 def test_replacement_takes_weight_and_slots_of_old_node(state: str) -> None:
-    change = replacing("n2", new_member("n6", "y"))(RING, {**UP, "n2": state})
+    change = replace_planner("n2", new_member("n6", "y"))(RING, {**UP, "n2": state})
     new = member_of(change.after, "n6")
     assert (new.weight, new.zone) == (2.0, "y")
     old = member_of(RING, "n2").node

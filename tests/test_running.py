@@ -13,9 +13,9 @@ import pytest
 import dynamo_ray
 from dynamo_ray.admin.status import NodeStatus
 from dynamo_ray.cluster import running
-from dynamo_ray.cluster.connecting import way_to
+from dynamo_ray.cluster.connecting import connect_args
 from dynamo_ray.cluster.directory import StartArguments, create_or_read
-from dynamo_ray.cluster.running import is_over, only_cluster, running_clusters
+from dynamo_ray.cluster.running import has_exited, only_cluster, running_clusters
 from dynamo_ray.profiles import Profile, save_profile
 from dynamo_ray.storage.disk import RealDisk
 from tests.test_directory import identity_of
@@ -48,7 +48,7 @@ def test_only_running_cluster_is_default(open_address: str) -> None:
     save_profile(Profile("ended", "", [closed_address()], "drc1.x"))
     save_profile(Profile("carts", "", [closed_address(), open_address], "drc1.x"))
     assert running_clusters() == ["carts"] and only_cluster() == "carts"
-    assert way_to(None, None, None, None, "server", "wire", {}).name == "carts"
+    assert connect_args(None, None, None, None, "server", "wire", {}).name == "carts"
 
 
 def test_connect_without_name_lists_several_running_clusters(
@@ -74,19 +74,21 @@ def test_cluster_counts_as_running_while_node_locks_its_directory(tmp_path: Path
     """A cluster with no reachable member still counts as running while Ray restarts its members."""
     identity_of(tmp_path / "data", "n1")
     profile = Profile("carts", "", [closed_address()], "drc1.x", str(tmp_path / "data"))
-    assert is_over(profile)
+    assert has_exited(profile)
     disk = RealDisk(tmp_path / "data" / "n1")
     disk.lock("LOCK")
-    assert not is_over(profile)
+    assert not has_exited(profile)
     disk.close()
-    assert is_over(profile)
+    assert has_exited(profile)
 
 
 def test_remote_cluster_is_never_considered_ended() -> None:
     """An unreachable remote cluster may still run, because its members may have new ports."""
-    assert not is_over(Profile("far", "", ["192.0.2.1:7400"], "drc1.x"))
-    assert not is_over(Profile("far", "", [closed_address()], "drc1.x", "", "192.0.2.1:6379"))
-    assert is_over(Profile("near", "", [closed_address()], "drc1.x", "", "[::ffff:127.0.0.1]:6379"))
+    assert not has_exited(Profile("far", "", ["192.0.2.1:7400"], "drc1.x"))
+    assert not has_exited(Profile("far", "", [closed_address()], "drc1.x", "", "192.0.2.1:6379"))
+    assert has_exited(
+        Profile("near", "", [closed_address()], "drc1.x", "", "[::ffff:127.0.0.1]:6379")
+    )
 
 
 def test_cluster_of_connected_ray_is_default(

@@ -24,11 +24,11 @@ from ray._raylet import (  # type: ignore[attr-defined]
     get_authentication_mode,
 )
 
-from dynamo_ray.actors.local_ray import TOKEN, keep_token_private, own_handlers, reachable
+from dynamo_ray.actors.local_ray import TOKEN, keep_token_private, preserve_handlers, reachable
 from dynamo_ray.actors.members import NAMESPACE
 from dynamo_ray.actors.ray_selection import check_fork
 from dynamo_ray.errors import AuthenticationError, ClusterNotFoundError
-from dynamo_ray.server.ray_settings import A_DAY_S
+from dynamo_ray.server.ray_settings import DAY_S
 
 PROBE_S = 5.0
 # The HTTP/2 client preface and an empty SETTINGS frame. A gRPC server replies with SETTINGS.
@@ -74,16 +74,16 @@ def attach_ray(address: str | None = None) -> bool:
         raise ClusterNotFoundError(
             f"{wanted} is not a valid Ray address; use the form HOST:PORT, as `ray start` prints it"
         )
-    wanted = reachable(_latest_here() if wanted == "auto" else wanted)
+    wanted = reachable(_latest_local() if wanted == "auto" else wanted)
     keep_token_private()
     # By default Ray kills this process a minute after losing its head node, though the store works.
-    os.environ.setdefault("RAY_gcs_rpc_server_reconnect_timeout_s", str(A_DAY_S))
+    os.environ.setdefault("RAY_gcs_rpc_server_reconnect_timeout_s", str(DAY_S))
     host, _, port = wanted.rpartition(":")
     try:
         if host and "/" not in host and port.isdigit():
             _probe(host, port)
             _check_version(wanted)
-        with own_handlers():
+        with preserve_handlers():
             ray.init(
                 address=wanted,
                 namespace=NAMESPACE,
@@ -94,11 +94,11 @@ def attach_ray(address: str | None = None) -> bool:
         raise
     except Exception as error:
         ray.shutdown()  # clean up a partial connection
-        raise _explained(error, wanted) from error
+        raise _connect_error(error, wanted) from error
     return True
 
 
-def _latest_here() -> str:
+def _latest_local() -> str:
     try:
         found = canonicalize_bootstrap_address("auto")
     except ConnectionError:
@@ -165,7 +165,7 @@ def _check_version(address: str) -> None:
         ) from error
 
 
-def _explained(error: Exception, address: str) -> Exception:
+def _connect_error(error: Exception, address: str) -> Exception:
     causes = list(_causes(error))
     messages = "\n".join(map(str, causes))
     is_refused = any(isinstance(one, ray.exceptions.AuthenticationError) for one in causes)

@@ -24,7 +24,7 @@ from dynamo_ray.actors.attaching import attach_ray as attach_ray
 from dynamo_ray.actors.attaching import detach_ray as detach_ray
 from dynamo_ray.actors.attaching import is_attached as is_attached
 from dynamo_ray.actors.attaching import ray_address as ray_address
-from dynamo_ray.actors.lasting import lasting
+from dynamo_ray.actors.lasting import restartable
 from dynamo_ray.actors.members import NAMESPACE, CoordinatorActor, NodeActor
 from dynamo_ray.actors.replies import replies
 from dynamo_ray.core.membership.charter import Charter, charter_from
@@ -34,26 +34,26 @@ from dynamo_ray.core.membership.pool import serving
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.membership.slots import placed
 from dynamo_ray.errors import ClusterExistsError, ClusterNotFoundError, UnavailableError
-from dynamo_ray.server.recovery_progress import in_words
+from dynamo_ray.server.recovery_progress import describe_recovery
 from dynamo_ray.wire.keys import client_token
 
 NODE, COORDINATOR = "node", "coordinator"
-UNDER_WAY = ("starting", "recovering")
+STARTING_STATES = ("starting", "recovering")
 READ_ONLY = "read-only"  # a node on a full disk, which still serves its data
 SERVING = ("up", READ_ONLY)
-ASK_S = 15.0
-ASK_NEXT_S = 1.0
+CALL_S = 15.0
+HEDGE_S = 1.0
 # How long startup may go without progress. Reading data during recovery counts as progress.
 START_S = 60.0
-ASK_AGAIN_S = 2.0
+POLL_S = 2.0
 GONE_S, GONE_POLL_S = 30.0, 0.05
 _log = logging.getLogger("dynamo_ray.start")
 _advised: set[str] = set()
-_CLASSES = {NODE: lasting(NodeActor), COORDINATOR: lasting(CoordinatorActor)}
+_CLASSES = {NODE: restartable(NodeActor), COORDINATOR: restartable(CoordinatorActor)}
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class ClusterInfo:
     """A cluster's charter, view and secrets: all that is needed to reach it or to start members."""
 
     charter: Charter
@@ -86,7 +86,7 @@ class Place:
 
 
 def create_node(
-    place: Place, member: Member, data_dir: str, host: str = "", is_new: bool = False
+    place: ClusterInfo, member: Member, data_dir: str, host: str = "", is_new: bool = False
 ) -> Any:
     """Create the Ray actor of a storage node, and return its handle.
 
@@ -99,7 +99,9 @@ def create_node(
     )
 
 
-def create_coordinator(place: Place, name: str, machines: Sequence[Machine], host: str = "") -> Any:
+def create_coordinator(
+    place: ClusterInfo, name: str, machines: Sequence[Machine], host: str = ""
+) -> Any:
     """Create the Ray actor of a coordinator on one of `machines`, and return its handle.
 
     The coordinator listens at `host`, by default its machine's address. Raises ClusterExistsError
@@ -109,7 +111,7 @@ def create_coordinator(place: Place, name: str, machines: Sequence[Machine], hos
     return create(place.charter.name, COORDINATOR, name, where, place.founding(), name, host)
 
 
-def recreate(place: Place, role: str, name: str, folder: Path, host: str = "") -> None:
+def recreate(place: ClusterInfo, role: str, name: str, folder: Path, host: str = "") -> None:
     if role == COORDINATOR:
         create_coordinator(place, name, placement.machines(), host)
         return
@@ -185,32 +187,32 @@ def _members() -> list[list[str]]:
     return [parts for parts in split if len(parts) == 3]
 
 
-def locate(cluster: str) -> Place:
+def locate(cluster: str) -> ClusterInfo:
     """Fetch a cluster's charter, view and secrets from any member. Raises ClusterNotFoundError."""
     members = [(role, name) for role in (COORDINATOR, NODE) for name in member_names(cluster, role)]
     calls: list[Any] = []
-    deadline = time.monotonic() + ASK_S
+    deadline = time.monotonic() + CALL_S
     while (members or calls) and (left_s := deadline - time.monotonic()) > 0:
         if members:
             with contextlib.suppress(ClusterNotFoundError):  # the member has just left
                 calls.append(find(cluster, *members.pop(0)).introduce.remote())
-        wait_s = min(left_s, ASK_NEXT_S) if members else left_s
+        wait_s = min(left_s, HEDGE_S) if members else left_s
         done, calls = ray.wait(calls, timeout=wait_s) if calls else ([], [])
         for call in done:
             with contextlib.suppress(ray.exceptions.RayError):
                 data = ray.get(call)
                 charter, view = charter_from(data["charter"]), view_from(data["view"])
                 memory, encrypt = data.get("node_memory", ""), data.get("encrypt", "")
-                return Place(charter, view, data["secrets"], memory, encrypt)
+                return ClusterInfo(charter, view, data["secrets"], memory, encrypt)
     raise ClusterNotFoundError(
         f"no cluster {cluster!r} answers in the Ray cluster at "
         f"{ray_address()}; start it, or check RAY_ADDRESS"
     )
 
 
-def survey(cluster: str) -> tuple[Place, dict[str, dict[str, Any]]]:
+def survey(cluster: str) -> tuple[ClusterInfo, dict[str, dict[str, Any]]]:
     place = locate(cluster)
-    described = describe(members(cluster, NODE), ASK_AGAIN_S)
+    described = describe(members(cluster, NODE), POLL_S)
     return replace(place, view=merged(place.view, described.values())), described
 
 
@@ -254,7 +256,7 @@ def join(cluster: str, member: Member, data_dir: str, view: View) -> None:
 def set_weight(cluster: str, node: str, weight: float) -> None:
     """Set a node's weight in the ring. Raises UnavailableError if the node does not answer."""
     try:
-        ray.get(find(cluster, NODE, node).weigh.remote(weight), timeout=ASK_S)
+        ray.get(find(cluster, NODE, node).weigh.remote(weight), timeout=CALL_S)
     except (ray.exceptions.RayError, TimeoutError) as error:
         raise UnavailableError(
             1,
@@ -281,10 +283,10 @@ def wait_until_up(handles: dict[str, Any], timeout_s: float = START_S) -> dict[s
     """
     log_filter.expect_members()
     described: dict[str, dict[str, Any]] = {name: {"state": "no process yet"} for name in handles}
-    calls = {handle.describe.remote(ASK_AGAIN_S): name for name, handle in handles.items()}
-    deadline = time.monotonic() + timeout_s + ASK_S
+    calls = {handle.describe.remote(POLL_S): name for name, handle in handles.items()}
+    deadline = time.monotonic() + timeout_s + CALL_S
     while calls and time.monotonic() < deadline:
-        for call in ray.wait(list(calls), timeout=ASK_AGAIN_S)[0]:
+        for call in ray.wait(list(calls), timeout=POLL_S)[0]:
             name = calls.pop(call)
             before = described[name]
             try:
@@ -294,13 +296,13 @@ def wait_until_up(handles: dict[str, Any], timeout_s: float = START_S) -> dict[s
                 raise UnavailableError(len(handles), 0, why) from error
             if now["state"] != before["state"]:
                 deadline = max(deadline, time.monotonic() + timeout_s)
-            if now["state"] not in UNDER_WAY:
+            if now["state"] not in STARTING_STATES:
                 continue
-            calls[handles[name].describe.remote(ASK_AGAIN_S)] = name
+            calls[handles[name].describe.remote(POLL_S)] = name
             read = now.get("recovery", {}).get("bytes")
             if read and read != before.get("recovery", {}).get("bytes"):
                 deadline = time.monotonic() + timeout_s
-                _log.info("%s", in_words(name, now["recovery"]))
+                _log.info("%s", describe_recovery(name, now["recovery"]))
     failed = {
         name: one.get("problem", one["state"])
         for name, one in described.items()
@@ -324,7 +326,7 @@ def snapshot(cluster: str, names: Sequence[str], timeout_s: float) -> dict[str, 
     results = {name: {"problem": "it is not running"} for name in names if name not in handles}
     calls = {n: handles[n].snapshot.remote(timeout_s) for n in names if n in handles}
     if calls:
-        ray.wait(list(calls.values()), num_returns=len(calls), timeout=timeout_s + ASK_AGAIN_S)
+        ray.wait(list(calls.values()), num_returns=len(calls), timeout=timeout_s + POLL_S)
     for name, call in calls.items():
         try:
             results[name] = ray.get(call, timeout=0)
@@ -338,14 +340,14 @@ def snapshot(cluster: str, names: Sequence[str], timeout_s: float) -> dict[str, 
 def send_view(handles: list[Any], view: View) -> None:
     rows = view.to_rows()
     calls = [handle.learn.remote(rows) for handle in handles]
-    ray.wait(calls, num_returns=len(calls), timeout=ASK_S)
+    ray.wait(calls, num_returns=len(calls), timeout=CALL_S)
 
 
 def stop(handles: list[Any]) -> None:
     """Stop these members gracefully, then kill their actors, including any that hang."""
     closing = [handle.stop.remote() for handle in handles]
     while closing:
-        closed, closing = ray.wait(closing, timeout=ASK_S)
+        closed, closing = ray.wait(closing, timeout=CALL_S)
         if not closed:
             break
     for handle in handles:

@@ -22,11 +22,11 @@ from dynamo_ray.core.messages.messages import Code, Refused
 
 T = TypeVar("T")
 ENDING = {"state": "ending"}
-DOOR_S = 60.0
-AGAIN_S, AT_LEAST_EACH_S = 1.0, 15.0
+REQUEST_S = 60.0
+RETRY_S, MAX_RETRY_S = 1.0, 15.0
 
 
-class Hosted:
+class HostedServer:
     def __init__(self, opener: Callable[[], Coroutine[Any, Any, Any]]) -> None:
         self.server: Any = None
         self.problem = ""
@@ -39,10 +39,10 @@ class Hosted:
         asyncio.run_coroutine_threadsafe(self._start(opener), self._loop)
 
     async def _start(self, opener: Callable[[], Coroutine[Any, Any, Any]]) -> None:
-        pause_s = AGAIN_S
+        pause_s = RETRY_S
         while not await self._open(opener):
             await asyncio.sleep(pause_s)
-            pause_s = min(2 * pause_s, AT_LEAST_EACH_S)
+            pause_s = min(2 * pause_s, MAX_RETRY_S)
 
     async def _open(self, opener: Callable[[], Coroutine[Any, Any, Any]]) -> bool:
         try:
@@ -74,7 +74,7 @@ class Hosted:
             return ENDING
         return {"state": "up", "view": self.server.view.to_rows(), **self.server.status()}
 
-    def run(self, work: Coroutine[Any, Any, Any], timeout_s: float = DOOR_S) -> Any:
+    def run(self, work: Coroutine[Any, Any, Any], timeout_s: float = REQUEST_S) -> Any:
         """Run a coroutine in the server's event loop and return its result. Raises TimeoutError."""
         return asyncio.run_coroutine_threadsafe(work, self._loop).result(timeout_s)
 
@@ -92,7 +92,7 @@ class Hosted:
             self._loop.call_soon_threadsafe(self._dispatch, caller, call, kind, fields)
         else:
             caller.reply(call, Refused.KIND, (int(Code.NOT_READY), "the member has stopped"))
-        return response.result(DOOR_S)
+        return response.result(REQUEST_S)
 
     def _dispatch(self, caller: _Caller, call: int, kind: int, fields: list[Any]) -> None:
         if self.server is None:
@@ -103,7 +103,7 @@ class Hosted:
         except Exception as error:
             caller.fail(error)
 
-    def close(self, timeout_s: float = DOOR_S) -> None:
+    def close(self, timeout_s: float = REQUEST_S) -> None:
         """Stop the server and its thread, unless already stopped. Raises TimeoutError."""
         self._is_closing = True
         with self._close_lock:

@@ -19,7 +19,7 @@ from dynamo_ray.errors import AuthenticationError, ClusterNotFoundError, DynamoE
 from dynamo_ray.profiles import similar
 
 if TYPE_CHECKING:
-    from dynamo_ray.actors.fleet import Place
+    from dynamo_ray.actors.fleet import ClusterInfo
 
 ANSWER_S = 60.0
 # Use this process's import paths, so that the subprocess finds the same dynamo_ray.
@@ -82,7 +82,7 @@ def answer(cluster: str, ray_address: str) -> None:
     os._exit(0)  # disconnecting from Ray would take time
 
 
-def as_values(place: Place) -> dict[str, Any]:
+def as_values(place: ClusterInfo) -> dict[str, Any]:
     return {
         "charter": place.charter.to_dict(),
         "secrets": place.secrets,
@@ -92,7 +92,7 @@ def as_values(place: Place) -> dict[str, Any]:
     }
 
 
-def locate(cluster: str) -> Place:
+def locate(cluster: str) -> ClusterInfo:
     """Return the charter, view and secrets of a cluster in the connected Ray cluster.
 
     Raises ClusterNotFoundError, whose message suggests similar cluster names if there are any.

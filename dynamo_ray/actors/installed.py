@@ -21,11 +21,11 @@ from ray import cloudpickle
 LOAD_S = 180.0
 _PATHS = "import json, sys; sys.path[:] = json.loads(sys.argv[1]);"
 # Import everything that a member loads, to notice a half-finished installation.
-_LOADED = (
+_IMPORT_CODE = (
     " import dynamo_ray, dynamo_ray.actors.members, dynamo_ray.server.node;"
     " print(dynamo_ray.__version__)"
 )
-_TRIED = " from dynamo_ray.actors.tls_preflight import answer; answer()"
+_PREFLIGHT_CODE = " from dynamo_ray.actors.tls_preflight import answer; answer()"
 
 
 def running(actor: Any, label: str) -> dict[str, Any]:
@@ -34,7 +34,9 @@ def running(actor: Any, label: str) -> dict[str, Any]:
     `label` is the Ray label that holds the machine's name.
     """
     machine = ray.get_runtime_context().get_node_labels().get(label) or socket.gethostname()
-    class_names = {each.__name__ for each in type(actor).__mro__}  # see lasting.py for `Lasting`
+    class_names = {
+        each.__name__ for each in type(actor).__mro__
+    }  # see lasting.py for `Restartable`
     version = str(getattr(sys.modules.get("dynamo_ray"), "__version__", ""))
     encrypt = os.environ.get("DYNAMO_RAY_ENCRYPT", "")
     return {
@@ -46,7 +48,7 @@ def running(actor: Any, label: str) -> dict[str, Any]:
 
 
 def installed(actor: Any) -> dict[str, str]:
-    output, problem = _in_a_new_process(_LOADED)
+    output, problem = _run_python(_IMPORT_CODE)
     if output and not problem:
         return {"installed": output.split()[-1], "problem": ""}
     return {"installed": "", "problem": problem or "importing it printed no version"}
@@ -59,7 +61,7 @@ def tried(actor: Any, encrypt: str, host: str, others: dict[str, str]) -> dict[s
     Returns `problem` (an error message or "") and `authority` (this machine's CA certificate).
     """
     arguments = {"encrypt": encrypt, "host": host, "others": others}
-    output, problem = _in_a_new_process(_TRIED, json.dumps(arguments))
+    output, problem = _run_python(_PREFLIGHT_CODE, json.dumps(arguments))
     return {"problem": problem, "authority": ""} if problem else dict(json.loads(output))
 
 
@@ -72,7 +74,7 @@ def old_clients(actor: Any) -> dict[str, list[str]]:
     return {"hosts": sorted({str(one.address[0]) for one in old})}
 
 
-def _in_a_new_process(code: str, stdin: str = "") -> tuple[str, str]:
+def _run_python(code: str, stdin: str = "") -> tuple[str, str]:
     """Run Python code in a subprocess. Return (stdout, error message), with "" for no error."""
     command = [sys.executable, "-c", _PATHS + code, json.dumps(list(map(str, sys.path)))]
     try:

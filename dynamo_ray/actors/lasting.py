@@ -24,7 +24,7 @@ PAUSE_S = 10.0
 MEMBERS = "dynamo_ray.actors.members"
 
 
-class Lasting:
+class Restartable:
     def __init__(self, *args: Any) -> None:
         self.member: Any = None
         self.problem = ""
@@ -34,17 +34,17 @@ class Lasting:
         except BaseException as error:
             traceback.print_exc()
             self.problem = f"{type(error).__name__}: {error}"
-            threading.Thread(target=_end_later, daemon=True).start()
+            threading.Thread(target=_exit_later, daemon=True).start()
 
 
-def _end_later() -> None:
+def _exit_later() -> None:
     """Exit with an error after a pause, so that Ray restarts the actor."""
     time.sleep(PAUSE_S)
     os._exit(1)
 
 
 def _forwarder(name: str) -> Callable[..., Any]:
-    def call(self: Lasting, *args: Any) -> Any:
+    def call(self: Restartable, *args: Any) -> Any:
         if self.member is not None:
             return getattr(self.member, name)(*args)
         pid = os.getpid()
@@ -62,10 +62,10 @@ def _forwarder(name: str) -> Callable[..., Any]:
     return call
 
 
-def lasting(member: type) -> type:
+def restartable(member: type) -> type:
     """Wrap the actor class `member` so that its constructor never raises; return the wrapper."""
     methods = {n: _forwarder(n) for n in dir(member) if not n.startswith("_")}
-    return type(member.__name__, (Lasting,), {**methods, "__module__": __name__})
+    return type(member.__name__, (Restartable,), {**methods, "__module__": __name__})
 
 
 cloudpickle.register_pickle_by_value(sys.modules[__name__])  # type: ignore[no-untyped-call]

@@ -32,11 +32,11 @@ from dynamo_ray.profiles import write_private
 
 OBJECT_STORE_BYTES = 100 * 1024 * 1024
 START_S = 90.0
-END_S = 8.0
+STOP_S = 8.0
 # The `ray[client]` server, the only Ray process without the temporary directory in its arguments.
 CLIENT_SERVER = b"ray.util.client.server"
 # Part of Ray's message when its processes took longer than the 30 s that it allows.
-TOO_SLOW = "timed out during startup"
+STARTUP_TIMEOUT = "timed out during startup"
 
 # A cluster must survive a long GCS outage, and must notice a dead process quickly. Ray's memory
 # monitor is off because it would kill members even when other programs use up the memory.
@@ -58,20 +58,20 @@ PROC = Path("/proc")
 T = TypeVar("T")
 
 
-def _retried(start: Callable[[], T]) -> Callable[[], T]:
+def _with_retry(start: Callable[[], T]) -> Callable[[], T]:
     @wraps(start)
     def start_with_retry() -> T:
         try:
             return start()
         except UnavailableError as error:
-            if TOO_SLOW not in str(error):
+            if STARTUP_TIMEOUT not in str(error):
                 raise
             return start()  # faster now, as its files are in the page cache
 
     return start_with_retry
 
 
-@_retried
+@_with_retry
 def start_here() -> None:
     """Start a local Ray cluster that lasts until this process exits. Raises UnavailableError."""
     for name, value in RAY_SETTINGS.items():
@@ -79,10 +79,10 @@ def start_here() -> None:
     import ray  # imported late, because Ray reads these variables on import
 
     temp_dir = tempfile.mkdtemp(prefix="dr", dir="/tmp")
-    atexit.register(_end_here, temp_dir, os.getpid())
+    atexit.register(_stop_local, temp_dir, os.getpid())
     keep_token_private(make=True)
     try:
-        with own_handlers(), _loopback_only():
+        with preserve_handlers(), _loopback_only():
             ray.init(
                 address="local",
                 namespace="dynamo_ray",
@@ -94,7 +94,7 @@ def start_here() -> None:
                 _temp_dir=temp_dir,
             )
     except Exception as error:  # Ray has no specific type for this error
-        if TOO_SLOW not in str(error):
+        if STARTUP_TIMEOUT not in str(error):
             raise
         end({"temp_dir": temp_dir})
         why = f"Ray did not start in time because this machine is overloaded ({error})"
@@ -145,7 +145,7 @@ def keep_token_private(make: bool = False) -> None:
 
 
 @contextmanager
-def own_handlers() -> Iterator[None]:
+def preserve_handlers() -> Iterator[None]:
     """Restore the SIGTERM and SIGHUP handlers after the block, in case Ray has replaced them."""
     if threading.current_thread() is not threading.main_thread():
         yield
@@ -159,7 +159,7 @@ def own_handlers() -> Iterator[None]:
                 signal.signal(signum, handler)
 
 
-def _end_here(temp_dir: str, owner: int) -> None:
+def _stop_local(temp_dir: str, owner: int) -> None:
     if os.getpid() != owner:
         return
     import ray
@@ -168,7 +168,7 @@ def _end_here(temp_dir: str, owner: int) -> None:
     end({"temp_dir": temp_dir})  # Ray does not wait for its processes, and one may hang
 
 
-@_retried
+@_with_retry
 def launch() -> dict[str, Any]:
     """Start a Ray head node that outlives this process, and return a dict that describes it.
 
@@ -257,7 +257,7 @@ def end(instance: dict[str, Any]) -> None:
         for pid in left:
             with suppress(ProcessLookupError):
                 os.kill(pid, signum)
-        deadline = time.monotonic() + END_S / 2
+        deadline = time.monotonic() + STOP_S / 2
         while (left := _pids_of(temp_dir, left)) and time.monotonic() < deadline:
             time.sleep(0.05)
     shutil.rmtree(temp_dir, ignore_errors=True)

@@ -21,20 +21,20 @@ from typing import Any
 import ray
 from ray.util.annotations import RayDeprecationWarning
 
-from dynamo_ray.actors.hosting import DOOR_S, Hosted
+from dynamo_ray.actors.hosting import REQUEST_S, HostedServer
 from dynamo_ray.actors.placement import own_address
 from dynamo_ray.core.membership.charter import charter_from
 from dynamo_ray.core.membership.membership import View, merge_views, view_from
 from dynamo_ray.core.membership.pool import LEAVING
 from dynamo_ray.core.membership.ring import Member as RingMember
 from dynamo_ray.core.settings import Durability
-from dynamo_ray.restarts import SETTLED_S, Run
+from dynamo_ray.restarts import SETTLED_S, CrashHistory
 from dynamo_ray.server.coordinator import open_coordinator
 from dynamo_ray.server.host import ENVIRONMENT
 from dynamo_ray.server.log_sync_watchdog import LogSyncWatchdog
 from dynamo_ray.server.member import Member, monotonic_ms
+from dynamo_ray.server.ray_worker import lower_oom_score
 from dynamo_ray.server.recovery_progress import RecoveryProgress
-from dynamo_ray.server.surroundings import settle_in
 from dynamo_ray.wire import encryption
 from dynamo_ray.wire.keys import CLIENT, PEER
 
@@ -71,9 +71,9 @@ def _was_restarted() -> bool:
 
 
 def _watch_machines(cluster: str, coordinator: str) -> None:
-    from dynamo_ray.actors.relocation import keep_looking  # avoids an import cycle
+    from dynamo_ray.actors.relocation import watch_machines  # avoids an import cycle
 
-    keep_looking(cluster, coordinator)
+    watch_machines(cluster, coordinator)
 
 
 def _rejoin(cluster: str, node: str) -> None:
@@ -138,16 +138,16 @@ class MemberActor:
     _role = CLIENT
 
     def __init__(self, founding: Founding, name: str) -> None:
-        settle_in()
+        lower_oom_score()
         self.founding = founding
         self.name = name
         self.charter = charter_from(founding["charter"])
         self.secrets: list[bytes] = founding["secrets"]
         if encrypt := founding.get("encrypt"):
             os.environ[encryption.ENVIRONMENT] = encrypt
-        self._run = Run(self.charter.name, name, _actor_id())
+        self._run = CrashHistory(self.charter.name, name, _actor_id())
         self._begin_at = time.monotonic() + self._run.pause_s
-        self.hosted = Hosted(self._begin)
+        self.hosted = HostedServer(self._begin)
         if _actor_id() and threading.current_thread() is threading.main_thread():
             signal.signal(signal.SIGTERM, self._on_sigterm)
 
@@ -157,7 +157,7 @@ class MemberActor:
     async def _begin(self) -> Member:
         """Start the server. Raises GoingInCirclesError while backing off from a crash loop."""
         if time.monotonic() < self._begin_at:
-            raise GoingInCirclesError(self._run.in_words())
+            raise GoingInCirclesError(self._run.describe())
         self._run.begin()
         try:
             server = await self._open()
@@ -198,7 +198,7 @@ class MemberActor:
     def pid(self) -> int:
         return os.getpid()
 
-    def stop(self, timeout_s: float = DOOR_S) -> bool:
+    def stop(self, timeout_s: float = REQUEST_S) -> bool:
         """Stop the server gracefully; a node also fsyncs its log. Raises TimeoutError."""
         self._run.forget()
         self.hosted.close(timeout_s)
@@ -247,7 +247,7 @@ class NodeActor(MemberActor):
         except TimeoutError:
             return {"problem": f"the snapshot is still running after {timeout_s:g} s"}
 
-    def stop(self, timeout_s: float = DOOR_S) -> bool:
+    def stop(self, timeout_s: float = REQUEST_S) -> bool:
         super().stop(timeout_s)
         if self.closer is not None:
             self.closer.dismiss()
@@ -266,7 +266,7 @@ class NodeActor(MemberActor):
             self._is_first_start(),
             self.recovering,
         )
-        if not server.knew_peers and _actor_id() and _was_restarted():
+        if not server.had_peers and _actor_id() and _was_restarted():
             threading.Thread(
                 target=_rejoin, args=(self.charter.name, self.name), daemon=True
             ).start()

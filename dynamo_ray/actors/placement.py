@@ -28,9 +28,9 @@ from dynamo_ray.server.host import cores
 LOOPBACK = "127.0.0.1"
 NODE_ID = "ray.io/node-id"
 TASK_S = 20.0
-REACH_S = 3.0
-PROBE_AGAIN_S = 60.0
-AT_ONCE = 64
+CONNECT_S = 3.0
+REPROBE_S = 60.0
+CONCURRENCY = 64
 _log = logging.getLogger("dynamo_ray.start")
 
 
@@ -93,7 +93,7 @@ _logged: set[str] = set()  # the unresponsive Ray nodes that have been logged
 
 def _responsive(nodes: Sequence[dict[str, Any]]) -> dict[str, int]:
     """Return {Ray node id: number of cores} for those of `nodes` that answered a recent probe."""
-    since = time.monotonic() - PROBE_AGAIN_S
+    since = time.monotonic() - REPROBE_S
     due = [one for one in nodes if _probes.get(one["NodeID"], (-inf, 0))[0] < since]
     if due:
         cores = _run_probes(_reachable_ids(due))
@@ -104,7 +104,7 @@ def _responsive(nodes: Sequence[dict[str, Any]]) -> dict[str, int]:
 
 
 def _reachable_ids(nodes: Sequence[dict[str, Any]]) -> list[str]:
-    with ThreadPoolExecutor(min(len(nodes), AT_ONCE)) as threads:
+    with ThreadPoolExecutor(min(len(nodes), CONCURRENCY)) as threads:
         reached = list(threads.map(_is_reachable, nodes))
     ids = [node["NodeID"] for node in nodes]
     # If none is reachable, this process may just be outside their network.
@@ -114,7 +114,7 @@ def _reachable_ids(nodes: Sequence[dict[str, Any]]) -> list[str]:
 def _is_reachable(node: dict[str, Any]) -> bool:
     try:
         address = node["NodeManagerAddress"], node["NodeManagerPort"]
-        socket.create_connection(address, REACH_S).close()
+        socket.create_connection(address, CONNECT_S).close()
     except ConnectionError:  # a refusal shows that the machine is up
         return True
     except OSError:

@@ -11,11 +11,11 @@ from dataclasses import replace
 from typing import Any
 
 from dynamo_ray.actors import fleet
-from dynamo_ray.actors.fleet import COORDINATOR, Place
+from dynamo_ray.actors.fleet import COORDINATOR, ClusterInfo
 from dynamo_ray.actors.placement import machines
 from dynamo_ray.actors.replies import replies
 from dynamo_ray.core.membership.membership import View
-from dynamo_ray.core.membership.pool import Scaling, last_words, scaling
+from dynamo_ray.core.membership.pool import Scaling, scaling, with_leave_records
 from dynamo_ray.server.member import wall_ms
 
 ANSWER_S = 3.0
@@ -24,7 +24,7 @@ LEAVE_S = 5.0
 _log = logging.getLogger("dynamo_ray.pool")
 
 
-def begin(place: Place, names: Sequence[str], host: str) -> tuple[list[Any], View]:
+def begin(place: ClusterInfo, names: Sequence[str], host: str) -> tuple[list[Any], View]:
     """Start coordinators and wait until they are up. Return (actor handles, updated view).
 
     If one fails to start, all are stopped and ClusterExistsError or UnavailableError is raised.
@@ -48,7 +48,7 @@ def plan(cluster: str, count: int) -> Scaling:
     return scaling(count, {name: one["state"] for name, one in described.items()})
 
 
-def scale(place: Place, change: Scaling, host: str) -> Place:
+def scale(place: ClusterInfo, change: Scaling, host: str) -> ClusterInfo:
     cluster, view = place.charter.name, place.view
     _stop_coordinators(cluster, [name for name in change.ends if name in change.starts])
     if change.starts:
@@ -58,7 +58,7 @@ def scale(place: Place, change: Scaling, host: str) -> Place:
     _stop_coordinators(cluster, [name for name in change.ends if name not in change.starts])
     members = fleet.members(cluster)
     view = fleet.merged(view, fleet.describe(members, ANSWER_S).values())
-    view = last_words(view, change.wanted, leaving_ms)
+    view = with_leave_records(view, change.wanted, leaving_ms)
     fleet.send_view(list(members.values()), view)
     return replace(place, view=view)
 

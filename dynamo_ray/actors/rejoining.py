@@ -13,7 +13,7 @@ from time import sleep
 from dynamo_ray.actors import fleet
 from dynamo_ray.core.membership.membership import View
 
-FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.2, 30.0
+FIRST_PAUSE_S, MAX_PAUSE_S = 0.2, 30.0
 _log = logging.getLogger("dynamo_ray.pool")
 
 
@@ -27,12 +27,12 @@ def introduce_members(cluster: str, me: str) -> None:
                 return
         except Exception as error:  # Ray's head node may be down
             _log.warning("could not reach the other members through Ray, will retry: %s", error)
-        pause_s = min(LONGEST_PAUSE_S, 2 * pause_s)
+        pause_s = min(MAX_PAUSE_S, 2 * pause_s)
 
 
 def _exchange_views(cluster: str, me: str) -> bool:
     actors, nodes = fleet.members(cluster), set(fleet.member_names(cluster, fleet.NODE))
-    statuses = fleet.describe(actors, fleet.ASK_AGAIN_S)
+    statuses = fleet.describe(actors, fleet.POLL_S)
     running = [name for name, status in statuses.items() if "view" in status]
     view = fleet.merged(View(), statuses.values())
     fleet.send_view([actors[name] for name in running], view)

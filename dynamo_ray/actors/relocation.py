@@ -17,30 +17,30 @@ from ray._private.state import actors
 from dynamo_ray.actors import fleet, placement
 from dynamo_ray.actors.fleet import COORDINATOR
 
-LOOK_S = 15.0
-# How long a machine must be unresponsive: enough for two probes (placement.PROBE_AGAIN_S).
+POLL_S = 15.0
+# How long a machine must be unresponsive: enough for two probes (placement.REPROBE_S).
 SILENT_S = 75.0
 _log = logging.getLogger("dynamo_ray.pool")
 
 
-def keep_looking(cluster: str, me: str) -> None:
+def watch_machines(cluster: str, me: str) -> None:
     """Poll forever for machines that were replaced, and restart their members on the new ones.
 
     Each coordinator runs this loop, and passes its own name as `me`.
     """
     since: dict[str, float] = {}
     while True:
-        time.sleep(LOOK_S)
+        time.sleep(POLL_S)
         try:
             now = time.monotonic()
             since = {one: since.get(one, now) for one in placement.replaced()}
             if lost := [one for one, began in since.items() if now - began >= SILENT_S]:
-                follow(cluster, me, lost)
+                relocate(cluster, me, lost)
         except Exception as error:  # Ray's head node may be down
             _log.warning("could not move members off replaced machines, will retry: %s", error)
 
 
-def follow(cluster: str, me: str, lost: Collection[str]) -> None:
+def relocate(cluster: str, me: str, lost: Collection[str]) -> None:
     """Restart the members that ran on the dead Ray nodes `lost`, on the replacement machines.
 
     `me` is the name of the calling coordinator. Only one coordinator may act, so this does nothing

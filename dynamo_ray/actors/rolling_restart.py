@@ -19,12 +19,12 @@ from typing import Any
 import ray
 
 from dynamo_ray.actors import fleet, installed, pool
-from dynamo_ray.actors.fleet import COORDINATOR, NODE, Place
+from dynamo_ray.actors.fleet import COORDINATOR, NODE, ClusterInfo
 from dynamo_ray.actors.members import NAMESPACE
 from dynamo_ray.actors.replies import replies
 from dynamo_ray.core.membership.machines import MACHINE
 from dynamo_ray.core.membership.pool import Scaling, serving
-from dynamo_ray.core.membership.rolling import GONE, SUBSTITUTE, Found, in_order
+from dynamo_ray.core.membership.rolling import GONE, TEMP_COORDINATOR, MemberState, in_order
 from dynamo_ray.core.membership.slots import placed
 from dynamo_ray.errors import ClusterNotFoundError, UnavailableError
 
@@ -38,21 +38,21 @@ SILENT = "it did not answer"
 
 
 @dataclass(frozen=True, slots=True)
-class Observed:
+class ObservedCluster:
     """The status of all members of a cluster at one moment, as an upgrade sees it."""
 
-    place: Place
+    place: ClusterInfo
     moving: int  # the number of slots being moved
     described: dict[str, dict[str, Any]]
-    members: tuple[Found, ...]
+    members: tuple[MemberState, ...]
     lasting: frozenset[str]  # the members whose actors survive a failed import (lasting.py)
     substitute: str = ""  # the state of the temporary coordinator, which is not in `members`
 
-    def member(self, name: str) -> Found:
+    def member(self, name: str) -> MemberState:
         return next(one for one in self.members if one.name == name)
 
 
-def observe(cluster: str) -> Observed:
+def observe(cluster: str) -> ObservedCluster:
     """Query the status and release of all members in parallel. Raises ClusterNotFoundError."""
     place = fleet.locate(cluster)
     nodes, coordinators = fleet.members(cluster, NODE), fleet.members(cluster, COORDINATOR)
@@ -71,19 +71,19 @@ def observe(cluster: str) -> Observed:
     expected |= {record.name: COORDINATOR for record in serving(place.view)}
     for name in expected.keys() - roles.keys():
         described[name] = {"state": GONE}
-    substitute = described.pop(SUBSTITUTE, {"state": ""})["state"]
+    substitute = described.pop(TEMP_COORDINATOR, {"state": ""})["state"]
     members = []
     for name, role in (expected | roles).items():
         if name in described and (state := described[name]["state"]) != "removed":
             runs = {"runs": "", "machine": "", "encrypt": place.encrypt} | running.get(name, {})
             runs.pop("lasts", None)
-            members.append(Found(name, role, state, installed="", **runs))
+            members.append(MemberState(name, role, state, installed="", **runs))
     lasting = frozenset(name for name, one in running.items() if one["lasts"])
     moving = len(placement.under_way)
-    return Observed(place, moving, described, in_order(members), lasting, substitute)
+    return ObservedCluster(place, moving, described, in_order(members), lasting, substitute)
 
 
-def with_installed(observed: Observed) -> tuple[Found, ...]:
+def with_installed(observed: ObservedCluster) -> tuple[MemberState, ...]:
     """Return the members, each annotated with the release that is installed on its machine."""
     places = {one.name: (one.machine, "") for one in observed.members}
     results = _run_at_each(observed, places, lambda _: (installed.installed,))
@@ -94,7 +94,7 @@ def with_installed(observed: Observed) -> tuple[Found, ...]:
     )
 
 
-def encryption_problems(observed: Observed, encrypt: str) -> dict[str, str]:
+def encryption_problems(observed: ObservedCluster, encrypt: str) -> dict[str, str]:
     """Return {machine: error message} for the machines that cannot use this encryption mode."""
     places = {}
     for one in observed.members:
@@ -112,7 +112,7 @@ def encryption_problems(observed: Observed, encrypt: str) -> dict[str, str]:
     return {machine: problem for machine, problem in problems if problem}
 
 
-def old_clients(observed: Observed) -> list[str]:
+def old_clients(observed: ObservedCluster) -> list[str]:
     calls = {
         name: _run_at(handle, installed.old_clients)
         for name, handle in fleet.members(observed.place.charter.name).items()
@@ -126,7 +126,7 @@ def _run_at(actor: Any, function: Callable[..., Any], *args: Any) -> Any:
 
 
 def _run_at_each(
-    observed: Observed,
+    observed: ObservedCluster,
     places: Mapping[str, tuple[str, str]],
     what: Callable[[str], tuple[Any, ...]],
 ) -> dict[tuple[str, str], dict[str, str]]:
@@ -144,7 +144,7 @@ def _run_at_each(
     return results
 
 
-def describe(cluster: str, member: Found) -> dict[str, Any]:
+def describe(cluster: str, member: MemberState) -> dict[str, Any]:
     try:
         handle = fleet.find(cluster, member.role, member.name)
     except ClusterNotFoundError:
@@ -178,22 +178,26 @@ def upgrade_lock(cluster: str) -> Iterator[None]:
         ray.kill(lock)
 
 
-def start_substitute(observed: Observed, encrypt: str) -> None:
+def start_substitute(observed: ObservedCluster, encrypt: str) -> None:
     """Start a temporary coordinator to serve clients while the only regular one restarts."""
     place = replace(observed.place, encrypt=encrypt)
-    ends = (SUBSTITUTE,) if observed.substitute else ()
-    pool.scale(place, Scaling((*_pool(observed), SUBSTITUTE), (SUBSTITUTE,), ends), place.host)
+    ends = (TEMP_COORDINATOR,) if observed.substitute else ()
+    pool.scale(
+        place, Scaling((*_pool(observed), TEMP_COORDINATOR), (TEMP_COORDINATOR,), ends), place.host
+    )
 
 
-def stop_substitute(observed: Observed) -> None:
-    pool.scale(observed.place, Scaling(_pool(observed), (), (SUBSTITUTE,)), observed.place.host)
+def stop_substitute(observed: ObservedCluster) -> None:
+    pool.scale(
+        observed.place, Scaling(_pool(observed), (), (TEMP_COORDINATOR,)), observed.place.host
+    )
 
 
-def _pool(observed: Observed) -> tuple[str, ...]:
+def _pool(observed: ObservedCluster) -> tuple[str, ...]:
     return tuple(one.name for one in observed.members if one.role == COORDINATOR)
 
 
-def restart(observed: Observed, member: Found, encrypt: str) -> None:
+def restart(observed: ObservedCluster, member: MemberState, encrypt: str) -> None:
     """Stop a member and trigger its restart with the installed code, without waiting for it."""
     cluster = observed.place.charter.name
     if member.state != GONE:
@@ -211,7 +215,7 @@ def restart(observed: Observed, member: Found, encrypt: str) -> None:
     fleet.recreate(place, member.role, member.name, folder_of(observed), host)
 
 
-def folder_of(observed: Observed) -> Path:
+def folder_of(observed: ObservedCluster) -> Path:
     """Return the cluster's data directory. Raises UnavailableError if no node has reported it."""
     known = observed.described.values()
     folders = {Path(one["data_dir"]).parent for one in known if "data_dir" in one}

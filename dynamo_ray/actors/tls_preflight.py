@@ -13,8 +13,8 @@ from dataclasses import replace
 from pathlib import Path
 from tempfile import NamedTemporaryFile
 
-from dynamo_ray.wire.certificates import files_in, load
-from dynamo_ray.wire.encryption import SECRET, check_way
+from dynamo_ray.wire.certificates import cert_paths, load
+from dynamo_ray.wire.encryption import SECRET, check_method
 from dynamo_ray.wire.errors import CertificateError
 
 
@@ -25,17 +25,17 @@ def tried(encrypt: str, host: str, others: Mapping[str, str]) -> dict[str, str]:
     error message or "", and `authority`, this machine's CA certificate.
     """
     try:
-        check_way(encrypt, host)
+        check_method(encrypt, host)
         if encrypt == SECRET:
             return {"problem": "", "authority": ""}
         distrusting = [
             machine for machine, one in others.items() if not _is_signed_by(encrypt, one)
         ]
-        authority = Path(files_in(encrypt).authority).read_text("ascii", "ignore")
+        authority = Path(cert_paths(encrypt).authority).read_text("ascii", "ignore")
     except (CertificateError, OSError) as error:
         return {"problem": str(error), "authority": ""}
     if distrusting:
-        where = files_in(encrypt)
+        where = cert_paths(encrypt)
         return {
             "problem": f"the certificate in {where.certificate} is not signed by the authority in"
             f" {where.authority} on {', '.join(distrusting)}",
@@ -49,7 +49,7 @@ def _is_signed_by(encrypt: str, authority: str) -> bool:
         file.write(authority)
         file.flush()
         try:
-            load(replace(files_in(encrypt), authority=file.name))
+            load(replace(cert_paths(encrypt), authority=file.name))
         except CertificateError:
             return False
     return True

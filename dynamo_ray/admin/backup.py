@@ -14,21 +14,21 @@ from typing import Any, NamedTuple, TypeVar
 
 from dynamo_ray import runtime
 from dynamo_ray.admin.exact import Values, rows_of
-from dynamo_ray.admin.scan import Reader, reading
+from dynamo_ray.admin.scan import Reader, open_reader
 from dynamo_ray.client.session import Session
 from dynamo_ray.core.reading.listing import ExactRow
 from dynamo_ray.core.reading.sweep import Rows
 from dynamo_ray.errors import BackupError, BackupNotFoundError, BackupRefusedError, UnavailableError
 from dynamo_ray.storage import archive
-from dynamo_ray.storage.archive import Backup, NewBackup, Origin
+from dynamo_ray.storage.archive import Backup, BackupWriter, Origin
 from dynamo_ray.storage.codec import Record
 from dynamo_ray.storage.disk import Folder
 from dynamo_ray.storage.errors import MissingFileError, NewerFormatError, StorageError
-from dynamo_ray.storage.places import open_place
+from dynamo_ray.storage.locations import open_location
 from dynamo_ray.wire.keys import Credentials
 
-PARTITIONS_AT_ONCE = 4
-WHOLE, UNFINISHED, NEWER, DAMAGED = "whole", "unfinished", "newer format", "damaged"
+CONCURRENCY = 4
+COMPLETE, UNFINISHED, NEWER, DAMAGED = "whole", "unfinished", "newer format", "damaged"
 
 T = TypeVar("T", Rows, list[ExactRow])
 
@@ -60,14 +60,14 @@ async def create(
     nodes answer, and BackupError if writing fails. Both leave an unfinished backup behind.
     """
     with _converting_errors():
-        folder = await asyncio.to_thread(open_place, where, new=True)
-        async with reading(session, credentials) as reader:
+        folder = await asyncio.to_thread(open_location, where, new=True)
+        async with open_reader(session, credentials) as reader:
             stamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(runtime.wall_s()))
-            name = archive.free_name(folder, reader.charter.name, stamp)
+            name = archive.unused_name(folder, reader.charter.name, stamp)
             created_ms = runtime.wall_ms()
-            new = await asyncio.to_thread(NewBackup, folder, name)
+            new = await asyncio.to_thread(BackupWriter, folder, name)
             values = Values(session) if exact else None
-            writing = _Writing(reader, values, new, on_progress)
+            writing = _BackupWriter(reader, values, new, on_progress)
             await writing.run()
             origin = _origin(reader, created_ms, version)
         return await asyncio.to_thread(new.finish, origin, sorted(writing.lost))
@@ -76,15 +76,15 @@ async def create(
 def listing(where: str) -> list[Listed]:
     """List the backups at the path or URI `where`. Raises BackupError, BackupNotFoundError."""
     with _converting_errors():
-        folder = open_place(where)
-        return [_listed(folder, name) for name in archive.names_of(folder)]
+        folder = open_location(where)
+        return [_entry(folder, name) for name in archive.backup_names(folder)]
 
 
 def opened(where: str) -> tuple[Folder, Backup]:
     """Open the finished backup at a path or URI, and return (its parent folder, its manifest)."""
-    place, name = _parted(where)
+    place, name = _parent_and_name(where)
     with _converting_errors():
-        folder = open_place(place)
+        folder = open_location(place)
         if not folder.exists(name):
             raise BackupNotFoundError(
                 f"there is no backup {name!r} in {folder.name}; `dynamo-ray backup list` shows the"
@@ -116,9 +116,9 @@ class _ReadError(Exception):
     """Wraps an error from reading the cluster, so that it is not mistaken for a write error."""
 
 
-class _Writing:
+class _BackupWriter:
     def __init__(
-        self, reader: Reader, values: Values | None, new: NewBackup, on_progress: OnProgress
+        self, reader: Reader, values: Values | None, new: BackupWriter, on_progress: OnProgress
     ) -> None:
         self.lost: set[int] = set()  # partitions whose exact keys are permanently lost
         self._reader, self._values = reader, values
@@ -129,7 +129,7 @@ class _Writing:
         self._loop = asyncio.get_running_loop()
 
     async def run(self) -> None:
-        workers = [asyncio.create_task(self._work()) for _ in range(PARTITIONS_AT_ONCE)]
+        workers = [asyncio.create_task(self._work()) for _ in range(CONCURRENCY)]
         try:
             await asyncio.gather(*workers)
         finally:
@@ -202,11 +202,11 @@ def _origin(reader: Reader, created_ms: int, version: str) -> Origin:
     )
 
 
-def _listed(folder: Folder, name: str) -> Listed:
+def _entry(folder: Folder, name: str) -> Listed:
     try:
         if not archive.is_finished(folder, name):
             return Listed(name, UNFINISHED, None, f"it has no {archive.MANIFEST}")
-        return Listed(name, WHOLE, archive.read_backup(folder, name))
+        return Listed(name, COMPLETE, archive.read_backup(folder, name))
     except NewerFormatError as error:
         return Listed(name, NEWER, None, str(error))
     except StorageError as error:
@@ -218,7 +218,7 @@ def backup_in(place: str, name: str) -> str:
     return f"{path.rstrip('/')}/{name}{options}"
 
 
-def _parted(where: str) -> tuple[str, str]:
+def _parent_and_name(where: str) -> tuple[str, str]:
     path, options = _split(where)
     place, slash, name = path.rstrip("/").rpartition("/")
     if not archive.NAME.fullmatch(name):

@@ -6,20 +6,20 @@ import asyncio
 from collections.abc import AsyncGenerator, Iterator, Sequence
 from typing import Any, TypeVar
 
-from dynamo_ray.admin.scan import Reader, reading
+from dynamo_ray.admin.scan import Reader, open_reader
 from dynamo_ray.client.batching import BatchOptions
-from dynamo_ray.client.exact_operations import Ended, ExactGets, ExactWrites, ForgottenError
+from dynamo_ray.client.exact_operations import ExactGets, ExactResult, ExactWrites, ForgottenError
 from dynamo_ray.client.session import Session
-from dynamo_ray.client.traffic import Traffic
+from dynamo_ray.client.traffic import FlowControl
 from dynamo_ray.core.messages.exact import End, Kind
-from dynamo_ray.core.messages.marks import mark_from
+from dynamo_ray.core.messages.summaries import summary_from
 from dynamo_ray.core.reading.listing import ExactRow, TooFewOwners
 from dynamo_ray.errors import DynamoError, OperationTimeoutError, UnavailableError
 from dynamo_ray.wire.keys import Credentials
 
 __all__ = ["ExactRow", "Values", "keys_of", "parts_of", "rows_of", "scan_exact"]
 
-PART_KEYS, PART_BYTES = 500, 4 * 1024 * 1024
+BATCH_KEYS, BATCH_BYTES = 500, 4 * 1024 * 1024
 T = TypeVar("T")
 
 OPTIONS = BatchOptions(5.0)
@@ -30,15 +30,15 @@ class Values:
     """Reads and restores exact keys in batches, retrying transient failures for a limited time."""
 
     def __init__(self, session: Session) -> None:
-        traffic = Traffic(session)
+        traffic = FlowControl(session)
         self._gets, self._writes = ExactGets(traffic), ExactWrites(traffic)
 
-    async def get(self, keys: Sequence[bytes]) -> list[Ended]:
-        found: dict[bytes, Ended] = {}
+    async def get(self, keys: Sequence[bytes]) -> list[ExactResult]:
+        found: dict[bytes, ExactResult] = {}
         deadline = asyncio.get_running_loop().time() + RETRY_FOR_S
         while left := [key for key in keys if key not in found]:
             for key, one in zip(left, await self._gets.many((left,), OPTIONS), strict=True):
-                if not _must_repeat(one, deadline):
+                if not _should_retry(one, deadline):
                     found[key] = one
             if len(found) < len({*keys}):
                 await asyncio.sleep(PAUSE_S)
@@ -77,7 +77,7 @@ class Values:
             failed = []
             for at, end in zip(left, await self._writes.many(columns, options), strict=True):
                 ends[at] = end
-                if not isinstance(end, ForgottenError) and _must_repeat(end, deadline):
+                if not isinstance(end, ForgottenError) and _should_retry(end, deadline):
                     failed.append(at)
             left, options = failed, OPTIONS.again()
             if left:
@@ -85,7 +85,7 @@ class Values:
         return ends
 
 
-def _must_repeat(result: Ended | DynamoError, deadline: float) -> bool:
+def _should_retry(result: ExactResult | DynamoError, deadline: float) -> bool:
     """Return True if `result` is a transient error to retry, and False if it is a success.
 
     Raises `result` if it is a permanent error, or a transient one after `deadline`.
@@ -121,7 +121,7 @@ async def keys_of(
     # Every key whose write was acknowledged before the call is included. Some may have been deleted
     # or have expired since.
     # Wait for owners that are still recovering their votes, unless a partition is already lost.
-    async for page in reader.exact(partition, is_patient=not lost):
+    async for page in reader.exact(partition, may_wait=not lost):
         if isinstance(page, TooFewOwners) and page.is_lost and lost is not None:
             lost.add(partition)
             return
@@ -135,7 +135,7 @@ async def keys_of(
             raise UnavailableError(needed, answered, text)
         sizes = {}
         for key, marks in zip(page.keys, page.marks, strict=True):
-            known = [*map(mark_from, marks.values())]
+            known = [*map(summary_from, marks.values())]
             if any(mark.version for mark in known):  # skip keys that all owners have deleted
                 sizes[key] = max(mark.size for mark in known)
         for keys in parts_of(list(sizes), list(sizes.values())):
@@ -146,7 +146,7 @@ def parts_of(rows: Sequence[T], sizes: Sequence[int]) -> Iterator[list[T]]:
     part: list[T] = []
     size = 0
     for row, more in zip(rows, sizes, strict=True):
-        if part and (len(part) >= PART_KEYS or size + more > PART_BYTES):
+        if part and (len(part) >= BATCH_KEYS or size + more > BATCH_BYTES):
             yield part
             part, size = [], 0
         part.append(row)
@@ -158,7 +158,7 @@ def parts_of(rows: Sequence[T], sizes: Sequence[int]) -> Iterator[list[T]]:
 async def scan_exact(
     session: Session, credentials: Credentials
 ) -> AsyncGenerator[list[bytes], None]:
-    async with reading(session, credentials) as reader:
+    async with open_reader(session, credentials) as reader:
         for partition in range(reader.charter.settings.partitions):
             async for keys in keys_of(reader, partition):
                 yield keys

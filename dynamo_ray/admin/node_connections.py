@@ -16,14 +16,14 @@ from dynamo_ray.core.messages.kinds import STATUS, STATUSED, VIEW, VIEWED
 from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.errors import CallError, WireError
-from dynamo_ray.wire.greeting import connect
+from dynamo_ray.wire.handshake_protocol import connect
 from dynamo_ray.wire.keys import Credentials
 
 ANSWER_S = 5.0
-AGAIN_S = 5.0
+RECONNECT_S = 5.0
 
 
-class Nodes:
+class NodeConnections:
     def __init__(
         self,
         placement: Placement,
@@ -34,7 +34,7 @@ class Nodes:
         self._placement = placement
         self._credentials = credentials
         self._view = view  # returns the caller's latest view, which is merged into ours
-        self._again_s = AGAIN_S if again_s is None else again_s
+        self._again_s = RECONNECT_S if again_s is None else again_s
         self._connections: dict[bytes, Connection] = {}
         self._reaching = asyncio.Lock()
         self._not_before: dict[bytes, float] = {}
@@ -48,7 +48,7 @@ class Nodes:
     def ring(self) -> Ring:
         return self.placement.ring
 
-    async def meet(self) -> None:
+    async def discover(self) -> None:
         """Connect to all nodes and merge their views, repeating until no new node is discovered."""
         visited: set[bytes] = set()
         while new := [one.node for one in self.ring.members if one.node not in visited]:
@@ -139,5 +139,5 @@ def message_in(answer: tuple[int, list[Any]] | None) -> Any:
         return None
 
 
-def is_other_ring(answer: Any) -> bool:
+def is_epoch_mismatch(answer: Any) -> bool:
     return isinstance(answer, Refused) and answer.code == Code.OTHER_EPOCH

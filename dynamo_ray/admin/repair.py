@@ -8,7 +8,7 @@ from contextlib import closing
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from dynamo_ray.admin.node_connections import Nodes, json_in
+from dynamo_ray.admin.node_connections import NodeConnections, json_in
 from dynamo_ray.client.session import Session
 from dynamo_ray.core.messages.kinds import REPAIR, REPAIRED
 from dynamo_ray.wire.keys import Credentials
@@ -17,7 +17,7 @@ POLL_S = 0.2
 GOSSIP_S = 1.0  # by then, gossip has reached every node (core/membership/gossip.py)
 COUNTS = ("comparisons", "keys_received", "keys_sent", "bytes", "failed")
 
-Moved = Callable[[int, int, int], None]
+OnRepairProgress = Callable[[int, int, int], None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,7 +33,7 @@ class NodeRepair:
 
 
 @dataclass(frozen=True, slots=True)
-class Repaired:
+class RepairResult:
     nodes: list[NodeRepair]
 
     @property
@@ -48,28 +48,28 @@ async def repair(
     session: Session,
     credentials: Credentials,
     partition: int | None = None,
-    moved: Moved = lambda left, total, keys: None,
-) -> Repaired:
+    moved: OnRepairProgress = lambda left, total, keys: None,
+) -> RepairResult:
     """Run anti-entropy now on all partitions, or only on `partition`, and wait until it is done.
 
     `moved` is a progress callback: it gets the comparisons left, their total, and the keys copied.
     """
-    with closing(Nodes(session.placement(), credentials, lambda: session.view)) as nodes:
+    with closing(NodeConnections(session.placement(), credentials, lambda: session.view)) as nodes:
         work = _Comparisons(nodes, moved)
-        await nodes.meet()
+        await nodes.discover()
         wanted = [p for p in range(nodes.ring.partitions) if partition in (None, p)]
         requested = [-1 if partition is None else partition]
         while requested:
             ring = nodes.ring
             await work.run(requested)
-            await nodes.meet()
+            await nodes.discover()
             requested = [p for p in wanted if nodes.ring.owners(p) != ring.owners(p)]
             await asyncio.sleep(GOSSIP_S if requested else 0)
-    return Repaired(work.results())
+    return RepairResult(work.results())
 
 
 class _Comparisons:
-    def __init__(self, nodes: Nodes, moved: Moved) -> None:
+    def __init__(self, nodes: NodeConnections, moved: OnRepairProgress) -> None:
         self._nodes = nodes
         self._moved = moved
         self._names: dict[bytes, str] = {}

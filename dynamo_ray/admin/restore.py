@@ -15,16 +15,16 @@ from typing import Any, NamedTuple
 
 from dynamo_ray.admin.backup import OnProgress, verify
 from dynamo_ray.admin.exact import Values, parts_of
-from dynamo_ray.admin.node_connections import Nodes, is_other_ring
+from dynamo_ray.admin.node_connections import NodeConnections, is_epoch_mismatch
 from dynamo_ray.client.session import Session
 from dynamo_ray.core.membership.charter import Charter
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.pool import serving
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.membership.slots import placed
-from dynamo_ray.core.messages.agreeing import OWNERS
+from dynamo_ray.core.messages.epochs import ANY_EPOCH
 from dynamo_ray.core.messages.messages import Code, Fetch, Fetched, Merge, Merged, Refused
-from dynamo_ray.core.reading.following import StaleRingRetries
+from dynamo_ray.core.reading.retries import StaleRingRetries
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions.merge import merge
 from dynamo_ray.errors import BackupRefusedError, RestoreStoppedError, UnavailableError
@@ -36,14 +36,14 @@ from dynamo_ray.wire.keys import client_credentials, client_token, peer_credenti
 
 BATCH_KEYS = 500
 BATCH_BYTES = 1024 * 1024
-BATCHES_AT_ONCE = 4
-ASK_S = 10.0
+CONCURRENCY = 4
+REQUEST_S = 10.0
 RETRY_FOR_S = 15.0
-RETRY_FIRST_S, RETRY_MOST_S = 0.05, 1.0
-PASSING = frozenset({Code.OVERLOADED, Code.NOT_READY, Code.EXPIRED})
+RETRY_FIRST_S, RETRY_MAX_S = 0.05, 1.0
+TRANSIENT = frozenset({Code.OVERLOADED, Code.NOT_READY, Code.EXPIRED})
 
 
-class Inside(NamedTuple):
+class ClusterInternals(NamedTuple):
     """A running cluster's charter, view and secrets."""
 
     charter: Charter
@@ -51,14 +51,14 @@ class Inside(NamedTuple):
     secrets: list[bytes]
 
 
-def peer_connections(cluster: Inside) -> Nodes:
+def peer_connections(cluster: ClusterInternals) -> NodeConnections:
     """Return a pool of connections to the cluster's nodes, using member credentials."""
     credentials = peer_credentials(cluster.secrets[0], cluster.charter.cluster_id)
-    return Nodes(placed(cluster.charter, cluster.view), credentials, again_s=0)
+    return NodeConnections(placed(cluster.charter, cluster.view), credentials, again_s=0)
 
 
 @dataclass(slots=True)
-class Comparison:
+class DryRunCounts:
     new: int = 0
     newer_in_backup: int = 0
     concurrent: int = 0
@@ -77,33 +77,33 @@ class Comparison:
 
 
 @dataclass(slots=True)
-class ExactRestored:
+class ExactRestoreResult:
     keys: int = 0
     written: int = 0
-    comparison: Comparison | None = None
+    comparison: DryRunCounts | None = None
 
     def count(self, held: int, version: int) -> None:
-        comparison = self.comparison = self.comparison or Comparison()
+        comparison = self.comparison = self.comparison or DryRunCounts()
         comparison.new += not held
         comparison.newer_in_backup += 0 < held < version
         comparison.covered += held >= version
 
 
 @dataclass(slots=True)
-class Restored:
+class RestoreResult:
     keys: int  # the number of ordinary keys
     behind: list[str]  # the owners that did not receive all of their keys
-    comparison: Comparison | None = None
-    exact: ExactRestored | None = None
+    comparison: DryRunCounts | None = None
+    exact: ExactRestoreResult | None = None
 
 
 async def restore(
-    cluster: Inside,
+    cluster: ClusterInternals,
     folder: Folder,
     backup: Backup,
     on_progress: OnProgress,
     dry_run: bool = False,
-) -> Restored:
+) -> RestoreResult:
     """Merge a backup into a cluster. With `dry_run`, compare their keys but write nothing.
 
     Raises BackupRefusedError, before writing anything, if a backup file is damaged. Raises
@@ -118,7 +118,7 @@ async def restore(
             damaged,
         )
     with closing(peer_connections(cluster)) as nodes:
-        restoring = _Restoring(nodes, cluster.charter.settings, folder, backup, on_progress)
+        restoring = _Restorer(nodes, cluster.charter.settings, folder, backup, on_progress)
         done = await restoring.run(dry_run)
     if backup.exact_files:
         done.exact = await _restore_exact(cluster, folder, backup, on_progress, dry_run)
@@ -126,14 +126,18 @@ async def restore(
 
 
 async def _restore_exact(
-    cluster: Inside, folder: Folder, backup: Backup, on_progress: OnProgress, dry_run: bool
-) -> ExactRestored:
-    done, size = ExactRestored(), 0
+    cluster: ClusterInternals,
+    folder: Folder,
+    backup: Backup,
+    on_progress: OnProgress,
+    dry_run: bool,
+) -> ExactRestoreResult:
+    done, size = ExactRestoreResult(), 0
     members = [*serving(cluster.view), *cluster.view.nodes().values()]
     seeds = [(member.host, member.port) for member in members]
     session = Session(seeds, client_credentials(client_token(cluster.secrets[0])))
     try:
-        await session.open(ASK_S)
+        await session.open(REQUEST_S)
         values = Values(session)
         for count, partition in enumerate(sorted(backup.exact_files)):
             rows = await asyncio.to_thread(archive.read_exact_file, folder, backup, partition)
@@ -178,10 +182,10 @@ class _Batch(NamedTuple):
         )
 
 
-class _Restoring:
+class _Restorer:
     def __init__(
         self,
-        nodes: Nodes,
+        nodes: NodeConnections,
         settings: Settings,
         folder: Folder,
         backup: Backup,
@@ -189,24 +193,26 @@ class _Restoring:
     ) -> None:
         self._nodes, self._settings = nodes, settings
         self._folder, self._backup, self._on_progress = folder, backup, on_progress
-        self._comparison = Comparison()
+        self._comparison = DryRunCounts()
         self._failed: set[bytes] = set()  # nodes that missed a batch, and get no further ones
         self._done = self._keys = self._bytes = 0
 
-    async def run(self, dry_run: bool) -> Restored:
+    async def run(self, dry_run: bool) -> RestoreResult:
         tasks: set[asyncio.Task[None]] = set()
         try:
             for partition in sorted(self._backup.files):
                 for batch in await asyncio.to_thread(self._read, partition):
                     tasks.add(asyncio.create_task(self._handle(batch, dry_run)))
-                    tasks = await _at_most(BATCHES_AT_ONCE - 1, tasks)
+                    tasks = await _limit_pending(CONCURRENCY - 1, tasks)
                 self._done += 1
                 self._report()
-            await _at_most(0, tasks)
+            await _limit_pending(0, tasks)
         finally:
             for task in tasks:
                 task.cancel()
-        return Restored(self._keys, self._failed_names(), self._comparison if dry_run else None)
+        return RestoreResult(
+            self._keys, self._failed_names(), self._comparison if dry_run else None
+        )
 
     def _read(self, partition: int) -> list[_Batch]:
         try:
@@ -269,7 +275,7 @@ class _Restoring:
         # New dots cannot collide with restored ones, because nodes never mint under a writer id
         # from a backup (core/replica/lives.py).
         message = Merge(batch.keys, batch.partitions, batch.states, b"", True)
-        answers = await self._ask_all(batch.owners, OWNERS, message)
+        answers = await self._ask_all(batch.owners, ANY_EPOCH, message)
         accepted = sum(isinstance(answer, Merged) for answer in answers)
         if accepted < self._settings.w:
             raise RestoreStoppedError(self._settings.w, accepted, self._failed_names())
@@ -295,7 +301,7 @@ class _Restoring:
     async def _ask_all(self, owners: Sequence[bytes], epoch: bytes, message: Any) -> list[Any]:
         answers = await asyncio.gather(*(self._ask(node, epoch, message) for node in owners))
         replies = zip(owners, answers, strict=True)
-        if stale := [node for node, answer in replies if is_other_ring(answer)]:
+        if stale := [node for node, answer in replies if is_epoch_mismatch(answer)]:
             raise _RingChangedError(stale)
         return answers
 
@@ -305,18 +311,18 @@ class _Restoring:
         deadline, wait_s = loop.time() + RETRY_FOR_S, RETRY_FIRST_S
         while node not in self._failed:
             await self._nodes.reach([node])
-            answer = await self._nodes.ask_owner(node, epoch, message, ASK_S)
-            refused_for_now = isinstance(answer, Refused) and answer.code in PASSING
+            answer = await self._nodes.ask_owner(node, epoch, message, REQUEST_S)
+            refused_for_now = isinstance(answer, Refused) and answer.code in TRANSIENT
             if answer is not None and not refused_for_now:
                 is_refused = isinstance(answer, Refused) and not _is_too_long(answer)
-                if is_refused and not is_other_ring(answer):
+                if is_refused and not is_epoch_mismatch(answer):
                     self._failed.add(node)
                 return answer
             if loop.time() + wait_s > deadline:
                 self._failed.add(node)
                 break
             await asyncio.sleep(wait_s)
-            wait_s = min(2 * wait_s, RETRY_MOST_S)
+            wait_s = min(2 * wait_s, RETRY_MAX_S)
         return None
 
 
@@ -324,7 +330,7 @@ def _is_too_long(answer: Any) -> bool:
     return isinstance(answer, Refused) and answer.code == Code.TOO_LONG
 
 
-async def _at_most(most: int, tasks: set[asyncio.Task[None]]) -> set[asyncio.Task[None]]:
+async def _limit_pending(most: int, tasks: set[asyncio.Task[None]]) -> set[asyncio.Task[None]]:
     """Wait until at most `most` tasks are unfinished, and return those. Raises if a task fails."""
     while len(tasks) > most:
         done, tasks = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)

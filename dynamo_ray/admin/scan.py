@@ -7,28 +7,28 @@ from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from typing import Any
 
-from dynamo_ray.admin.node_connections import Nodes, is_other_ring, message_in
+from dynamo_ray.admin.node_connections import NodeConnections, is_epoch_mismatch, message_in
 from dynamo_ray.client.session import Session
 from dynamo_ray.core.membership.ring import Member, by_name
 from dynamo_ray.core.messages.kinds import LIST
 from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.messages.upkeep import Copied, Copy, Scan, Scanned
-from dynamo_ray.core.reading.listing import Listed, Listing, TooFewOwners, Unsupported
+from dynamo_ray.core.reading.listing import ExactListing, Listed, TooFewOwners, Unsupported
 from dynamo_ray.core.reading.sweep import (
+    EpochMismatch,
     FetchView,
-    OtherOwners,
     Page,
     RequestPage,
     Rows,
     Sweep,
-    Swept,
+    SweepDone,
 )
-from dynamo_ray.core.replica.pages import leads_on
+from dynamo_ray.core.replica.pages import is_ascending
 from dynamo_ray.errors import UnavailableError
 from dynamo_ray.wire.keys import Credentials
 
 # The error codes with which a node of an older release rejects an unknown kind of request.
-UNVERSED = (Code.FORBIDDEN, Code.BAD_REQUEST)
+UNSUPPORTED = (Code.FORBIDDEN, Code.BAD_REQUEST)
 
 
 class Reader:
@@ -44,7 +44,7 @@ class Reader:
     def __init__(self, session: Session, credentials: Credentials) -> None:
         self.charter = session.charter
         self.missing: set[bytes] = set()  # nodes that failed to return some partition in full
-        self._nodes = Nodes(session.placement(), credentials, lambda: session.view)
+        self._nodes = NodeConnections(session.placement(), credentials, lambda: session.view)
         self._members: dict[bytes, Member] = {}
         self._old: set[bytes] = set()  # nodes that do not support a prefix
 
@@ -53,7 +53,7 @@ class Reader:
         return sorted(self._members.values(), key=by_name)
 
     async def open(self) -> None:
-        await self._nodes.meet()
+        await self._nodes.discover()
 
     async def states(self, partition: int, prefix: bytes = b"") -> AsyncGenerator[Rows, None]:
         """Yield pages of a partition's keys that begin with `prefix`, with their merged states."""
@@ -69,15 +69,15 @@ class Reader:
         self._nodes.close()
 
     async def exact(
-        self, partition: int, is_patient: bool = True
+        self, partition: int, may_wait: bool = True
     ) -> AsyncGenerator[Listed | TooFewOwners, None]:
         """Yield pages of a partition's exact keys, as listed by a majority of its owners.
 
-        Yields TooFewOwners if no majority can list them. With `is_patient`, it first waits for
+        Yields TooFewOwners if no majority can list them. With `may_wait`, it first waits for
         owners that are still recovering their votes.
         """
         _, owners, epoch = await self._owners_of(partition)
-        machine = Listing(owners, epoch, is_patient)
+        machine = ExactListing(owners, epoch, may_wait)
         async for effect in self._run(machine, LIST, partition):
             yield effect
 
@@ -93,13 +93,13 @@ class Reader:
     ) -> AsyncGenerator[Rows, None]:
         machine = Sweep(*await self._owners_of(partition))
         async for effect in self._run(machine, kind, partition, prefix):
-            if isinstance(effect, Swept):
+            if isinstance(effect, SweepDone):
                 self._check_complete(partition, effect)
             else:
                 yield effect
 
     async def _run(
-        self, machine: Sweep | Listing, kind: int, partition: int, prefix: bytes = b""
+        self, machine: Sweep | ExactListing, kind: int, partition: int, prefix: bytes = b""
     ) -> AsyncGenerator[Any, None]:
         effects: Sequence[Any] = machine.start()
         while True:
@@ -136,7 +136,7 @@ class Reader:
         await self._nodes.reach(nodes)
         return nodes[ring.copies :], nodes[: ring.copies], ring.epoch_of(partition)
 
-    def _check_complete(self, partition: int, swept: Swept) -> None:
+    def _check_complete(self, partition: int, swept: SweepDone) -> None:
         self.missing |= swept.missing
         nodes, w = len(self._members), self.charter.settings.w
         if len(swept.missing) >= w:
@@ -149,30 +149,30 @@ class Reader:
 
     async def _page_within(
         self, partition: int, ask: RequestPage, prefix: bytes
-    ) -> Page | OtherOwners | Unsupported | None:
+    ) -> Page | EpochMismatch | Unsupported | None:
         """Fetch from one node the next page of a partition's keys that begin with `prefix`."""
         if ask.node not in self._old:
             fields = partition, ask.after, ask.epoch, prefix
             answer = message_in(await self._nodes.ask(ask.node, Copy.KIND, fields))
-            if not isinstance(answer, Refused) or answer.code not in UNVERSED:
-                return OtherOwners() if is_other_ring(answer) else _page_of(answer, ask.after)
+            if not isinstance(answer, Refused) or answer.code not in UNSUPPORTED:
+                return EpochMismatch() if is_epoch_mismatch(answer) else _page_of(answer, ask.after)
             self._old.add(ask.node)
-        start = max(ask.after, before(prefix, self.charter.settings.limits.key_bytes))
+        start = max(ask.after, key_before(prefix, self.charter.settings.limits.key_bytes))
         page = await self._page(Copy.KIND, partition, RequestPage(ask.node, start, ask.epoch))
-        return cut(page, prefix) if isinstance(page, Page) else page
+        return trim_page(page, prefix) if isinstance(page, Page) else page
 
     async def _page(
         self, kind: int, partition: int, ask: RequestPage
-    ) -> Page | OtherOwners | Unsupported | None:
+    ) -> Page | EpochMismatch | Unsupported | None:
         epoch = () if ask.epoch is None else (ask.epoch,)
         answer = message_in(await self._nodes.ask(ask.node, kind, (partition, ask.after, *epoch)))
-        if kind == LIST and isinstance(answer, Refused) and answer.code in UNVERSED:
+        if kind == LIST and isinstance(answer, Refused) and answer.code in UNSUPPORTED:
             return Unsupported()
-        return OtherOwners() if is_other_ring(answer) else _page_of(answer, ask.after)
+        return EpochMismatch() if is_epoch_mismatch(answer) else _page_of(answer, ask.after)
 
 
 @asynccontextmanager
-async def reading(session: Session, credentials: Credentials) -> AsyncIterator[Reader]:
+async def open_reader(session: Session, credentials: Credentials) -> AsyncIterator[Reader]:
     reader = Reader(session, credentials)
     try:
         await reader.open()
@@ -183,20 +183,20 @@ async def reading(session: Session, credentials: Credentials) -> AsyncIterator[R
 
 async def scan(session: Session, credentials: Credentials) -> AsyncGenerator[list[bytes], None]:
     """Yield all keys of the cluster in pages, each key once. Raises UnavailableError."""
-    async with reading(session, credentials) as reader:
+    async with open_reader(session, credentials) as reader:
         for partition in range(reader.charter.settings.partitions):
             async for keys in reader.keys(partition):
                 yield list(keys)
 
 
-def before(prefix: bytes, most: int) -> bytes:
+def key_before(prefix: bytes, most: int) -> bytes:
     """Return the greatest key of up to `most` bytes that sorts before `prefix`, or b"" if none."""
     if not prefix or not prefix[-1]:
         return prefix[:-1]
     return (prefix[:-1] + bytes((prefix[-1] - 1,))).ljust(most, b"\xff")
 
 
-def cut(page: Page, prefix: bytes) -> Page:
+def trim_page(page: Page, prefix: bytes) -> Page:
     count = sum(key.startswith(prefix) for key in page.keys)
     is_last = page.last or count < len(page.keys)
     return Page(page.keys[:count], page.states[:count], is_last, page.complete)
@@ -208,5 +208,5 @@ def _page_of(answer: Any, after: bytes) -> Page | None:
     keys = answer.keys
     states = answer.states if isinstance(answer, Copied) else [b""] * len(keys)
     last = len(keys) < answer.size
-    fits = len(states) == len(keys) and leads_on(after, keys) and (keys or last)
+    fits = len(states) == len(keys) and is_ascending(after, keys) and (keys or last)
     return Page(keys, states, last, bool(answer.complete)) if fits else None

@@ -19,14 +19,14 @@ from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.kinds import STATUS, STATUSED
 from dynamo_ray.core.metrics.families import Rows
 from dynamo_ray.wire.errors import CallError, Failure, RefusalCode, RefusedError, WireError
-from dynamo_ray.wire.greeting import connect
+from dynamo_ray.wire.handshake_protocol import connect
 from dynamo_ray.wire.keys import Credentials
 from dynamo_ray.wire.options import Options
 
-ASK_S = 1.0
-LISTENS_S = 0.3
+REQUEST_S = 1.0
+PROBE_S = 0.3
 # The state shown for a node that has run out of each resource.
-LACKING = {"disk": "read-only", "memory": "full"}
+SHORTAGE_STATES = {"disk": "read-only", "memory": "full"}
 # {member: {family: rows}}, as in core/metrics/families.py.
 Metrics = dict[str, dict[str, Rows]]
 
@@ -66,7 +66,7 @@ class NodeStatus:
     @property
     def answers_reads(self) -> bool:
         """Whether the node serves reads, which it does even if its disk or memory is full."""
-        return self.state in ("up", *LACKING.values())
+        return self.state in ("up", *SHORTAGE_STATES.values())
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,7 +153,7 @@ def _node_status(
     state = own.get("state", "up")
     if state == "up":
         suspecting = sum(name in one.get("suspected", {}) for one in answers)
-        lacking = LACKING.get(own.get("lacks", ""), state)
+        lacking = SHORTAGE_STATES.get(own.get("lacks", ""), state)
         state = f"suspected by {suspecting}" if suspecting else lacking
     fields = NodeStatus.__dataclass_fields__.keys() - {"name", "state", "zone", "machine"}
     reported = {field: own[field] for field in fields if field in own}
@@ -164,31 +164,31 @@ async def _ask(record: MemberRecord, credentials: Credentials) -> dict[str, Any]
     began = runtime.monotonic()
     try:
         connection = await connect(
-            record.host, record.port, credentials, options=Options(connect_s=ASK_S)
+            record.host, record.port, credentials, options=Options(connect_s=REQUEST_S)
         )
     except WireError as error:
         if isinstance(error, RefusedError) and error.code is RefusalCode.CERTIFICATE:
             return {"state": "down", "tls": {"problem": str(error)}}
-        is_late = runtime.monotonic() - began > 0.9 * ASK_S
-        return silent(record) if is_late and await listens(record) else None
+        is_late = runtime.monotonic() - began > 0.9 * REQUEST_S
+        return silent_status(record) if is_late and await is_listening(record) else None
     try:
-        kind, fields = await connection.request(STATUS, (), ASK_S)
+        kind, fields = await connection.request(STATUS, (), REQUEST_S)
         return dict(json.loads(fields[0])) if kind == STATUSED else None
     except CallError as error:  # a dead process drops the connection, a hung one does not
-        return None if error.failure is Failure.LOST else silent(record)
+        return None if error.failure is Failure.LOST else silent_status(record)
     finally:
         connection.close()
 
 
-def silent(record: MemberRecord) -> dict[str, Any]:
+def silent_status(record: MemberRecord) -> dict[str, Any]:
     """Return the status for a member that accepts connections but does not reply."""
     return {"state": "silent", "address": f"{record.host}:{record.port}"}
 
 
-async def listens(record: MemberRecord) -> bool:
+async def is_listening(record: MemberRecord) -> bool:
     """Return whether a process, even a suspended one, is listening at a member's address."""
     try:
-        async with asyncio.timeout(LISTENS_S):
+        async with asyncio.timeout(PROBE_S):
             _, writer = await asyncio.open_connection(record.host, record.port)
     except TimeoutError:
         return is_local(record.host)

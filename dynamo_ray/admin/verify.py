@@ -12,7 +12,7 @@ from contextlib import closing
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
-from dynamo_ray.admin.node_connections import Nodes, is_other_ring
+from dynamo_ray.admin.node_connections import NodeConnections, is_epoch_mismatch
 from dynamo_ray.client.session import Session
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.messages import Code, Refused
@@ -24,20 +24,20 @@ from dynamo_ray.core.messages.upkeep import (
     Enumerate,
     Enumerated,
 )
-from dynamo_ray.core.reading.following import StaleRingRetries
-from dynamo_ray.core.repair.handover import CLOSED_MS_MAX
-from dynamo_ray.core.replica.merkle import BUCKETS_A_BRANCH, WIDTH, bucket_of, differing
+from dynamo_ray.core.reading.retries import StaleRingRetries
+from dynamo_ray.core.repair.handover import MAX_CLOSED_MS
+from dynamo_ray.core.replica.merkle import BUCKETS_PER_BRANCH, WIDTH, bucket_of, differing
 from dynamo_ray.wire.keys import Credentials
 
-AT_ONCE = 4
+CONCURRENCY = 4
 SETTLE_S = 1.0
-RECHECKS_IF_MOVING = 2 + CLOSED_MS_MAX // 1000
+RECHECKS_IF_MOVING = 2 + MAX_CLOSED_MS // 1000
 POLL_S = 0.1
-PATIENCE_S = 60.0
-EXAMPLES = 20
+TIMEOUT_S = 60.0
+MAX_EXAMPLES = 20
 
 Digests = dict[bytes, bytes]
-Moved = Callable[[int, int], None]
+OnVerifyProgress = Callable[[int, int], None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +50,7 @@ class Difference:
 
 
 @dataclass(frozen=True, slots=True)
-class Verified:
+class VerifyResult:
     partitions: int
     differences: list[Difference]
     unread: dict[int, list[str]]  # by partition, the owners that did not answer
@@ -65,7 +65,7 @@ class Verified:
 
 
 class _Comparison:
-    def __init__(self, nodes: Nodes, placement: Placement, partition: int) -> None:
+    def __init__(self, nodes: NodeConnections, placement: Placement, partition: int) -> None:
         ring = placement.ring
         self.owners = ring.owners(partition)
         self.epoch = ring.epoch_of(partition)
@@ -99,7 +99,7 @@ class _Comparison:
                 self._names[node]: sum(node not in held for held in differing.values())
                 for node in nodes
             }
-            examples = sorted(differing)[:EXAMPLES]
+            examples = sorted(differing)[:MAX_EXAMPLES]
             self.difference = Difference(
                 self._partition, [*lacking], len(differing), lacking, examples
             )
@@ -109,13 +109,13 @@ class _Comparison:
 
     async def _ask(self, node: bytes, message: Compare | Descend | Enumerate) -> Any:
         answer = await self._nodes.ask_owner(node, self.epoch, message)
-        if is_other_ring(answer):
+        if is_epoch_mismatch(answer):
             self.parted.add(node)
         return answer
 
     async def _branches(self, node: bytes) -> Compared | None:
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + PATIENCE_S
+        deadline = loop.time() + TIMEOUT_S
         while True:
             reply = await self._ask(node, Compare(self._partition, b""))
             if isinstance(reply, Compared) and len(reply.branches) == WIDTH:
@@ -134,7 +134,7 @@ class _Comparison:
                 digests.append(reply.buckets)
             else:
                 self._add_names(self.unread, [node])
-        step = BUCKETS_A_BRANCH
+        step = BUCKETS_PER_BRANCH
         return {branches[row // step] * step + row % step for row in _differing_rows(digests)}
 
     async def _differing_keys(
@@ -174,22 +174,22 @@ async def verify(
     session: Session,
     credentials: Credentials,
     partitions: Sequence[int] | None = None,
-    moved: Moved = lambda done, of: None,
-) -> Verified:
-    semaphore = asyncio.Semaphore(AT_ONCE)
+    moved: OnVerifyProgress = lambda done, of: None,
+) -> VerifyResult:
+    semaphore = asyncio.Semaphore(CONCURRENCY)
     results: dict[int, _Comparison] = {}
 
     async def compare(partition: int) -> None:
         async with semaphore:
-            results[partition] = await _compared(nodes, partition)
+            results[partition] = await _compare(nodes, partition)
         moved(len(results), len(wanted))
 
-    with closing(Nodes(session.placement(), credentials, lambda: session.view)) as nodes:
-        await nodes.meet()
+    with closing(NodeConnections(session.placement(), credentials, lambda: session.view)) as nodes:
+        await nodes.discover()
         wanted = range(nodes.ring.partitions) if partitions is None else partitions
         await asyncio.gather(*map(compare, wanted))
     in_order = sorted(results.items())
-    return Verified(
+    return VerifyResult(
         len(wanted),
         [one.difference for _, one in in_order if one.difference is not None],
         {partition: one.unread for partition, one in in_order if one.unread},
@@ -197,7 +197,7 @@ async def verify(
     )
 
 
-async def _compared(nodes: Nodes, partition: int) -> _Comparison:
+async def _compare(nodes: NodeConnections, partition: int) -> _Comparison:
     retries = StaleRingRetries()
     while True:
         comparison = _Comparison(nodes, nodes.placement, partition)

@@ -15,20 +15,20 @@ from contextlib import closing
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
-from dynamo_ray.admin.node_connections import Nodes, is_other_ring, message_in
-from dynamo_ray.admin.restore import Inside, peer_connections
-from dynamo_ray.admin.scan import before, reading
+from dynamo_ray.admin.node_connections import NodeConnections, is_epoch_mismatch, message_in
+from dynamo_ray.admin.restore import ClusterInternals, peer_connections
+from dynamo_ray.admin.scan import key_before, open_reader
 from dynamo_ray.client.session import Session
 from dynamo_ray.core.membership.ring import by_name, partition_of
 from dynamo_ray.core.messages.kinds import LIST, REPAIR, REPAIRED
-from dynamo_ray.core.messages.marks import Mark, mark_from
+from dynamo_ray.core.messages.summaries import KeySummary, summary_from
 from dynamo_ray.core.messages.upkeep import Copied
-from dynamo_ray.core.reading.following import StaleRingRetries
 from dynamo_ray.core.reading.listing import Listed, TooFewOwners
+from dynamo_ray.core.reading.retries import StaleRingRetries
 from dynamo_ray.errors import BadRequestError
 from dynamo_ray.wire.keys import Credentials
 
-EXAMPLES = 20
+MAX_EXAMPLES = 20
 POLL_S = 0.3
 WAIT_S = 60.0
 
@@ -42,7 +42,7 @@ class Vote:
 
 
 @dataclass(slots=True)
-class Compared:
+class VoteComparison:
     keys: int = 0
     split: int = 0  # keys on which no majority agrees; the next read settles each
     examples: list[bytes] = field(default_factory=list)
@@ -56,12 +56,12 @@ class Compared:
 
     def count(self, page: Listed, needed: int) -> None:
         for key, marks in zip(page.keys, page.marks, strict=True):
-            accepted = [*map(mark_from, marks.values())]
+            accepted = [*map(summary_from, marks.values())]
             if any(mark.version for mark in accepted):
                 self.keys += 1
                 if max(Counter(mark.ballot for mark in accepted).values()) < needed:
                     self.split += 1
-                    self.examples += [key] if len(self.examples) < EXAMPLES else []
+                    self.examples += [key] if len(self.examples) < MAX_EXAMPLES else []
 
     def to_dict(self) -> dict[str, Any]:
         return {"whole": self.is_whole, **asdict(self)}
@@ -72,16 +72,16 @@ async def votes_on(
 ) -> tuple[int, list[Vote]]:
     """Query the owners of an exact key. Return (its partition, what each owner has accepted)."""
     retries = StaleRingRetries()
-    with closing(Nodes(session.placement(), credentials, lambda: session.view)) as nodes:
+    with closing(NodeConnections(session.placement(), credentials, lambda: session.view)) as nodes:
         while True:
             ring = nodes.ring
             partition = partition_of(key, ring.partitions)
             owners, epoch = ring.owners(partition), ring.epoch_of(partition)
             await nodes.reach(owners)
-            fields = partition, before(key, session.settings.limits.key_bytes), epoch
+            fields = partition, key_before(key, session.settings.limits.key_bytes), epoch
             replies = await nodes.ask_all(owners, LIST, fields)
             answers = {node: message_in(reply) for node, reply in replies.items()}
-            refusing = [node for node, answer in answers.items() if is_other_ring(answer)]
+            refusing = [node for node, answer in answers.items() if is_epoch_mismatch(answer)]
             if not refusing or retries.pause_s(epoch) is None:
                 names = {member.node: member.name for member in ring.members}
                 return partition, _votes([names[node] for node in owners], answers.values(), key)
@@ -93,7 +93,7 @@ def _votes(names: Sequence[str], answers: Iterable[Any], key: bytes) -> list[Vot
     for name, answer in zip(names, answers, strict=True):
         if isinstance(answer, Copied):
             is_there = [*answer.keys[:1]] == [key]
-            mark = mark_from(answer.states[0]) if is_there else Mark(b"", 0, 0)
+            mark = summary_from(answer.states[0]) if is_there else KeySummary(b"", 0, 0)
             votes.append((mark.ballot, Vote(name, mark.version, bool(answer.complete))))
         else:
             votes.append((None, Vote(name)))
@@ -103,12 +103,12 @@ def _votes(names: Sequence[str], answers: Iterable[Any], key: bytes) -> list[Vot
 
 async def compare(
     session: Session, credentials: Credentials, partitions: Sequence[int] | None = None
-) -> Compared:
-    found = Compared()
-    async with reading(session, credentials) as reader:
+) -> VoteComparison:
+    found = VoteComparison()
+    async with open_reader(session, credentials) as reader:
         settings = reader.charter.settings
         for partition in range(settings.partitions) if partitions is None else partitions:
-            async for page in reader.exact(partition, is_patient=False):
+            async for page in reader.exact(partition, may_wait=False):
                 if page.incomplete:
                     names = {member.node: member.name for member in reader.members}
                     found.lacking[partition] = [names[node] for node in page.incomplete]
@@ -128,20 +128,20 @@ class Losses:
         return asdict(self)
 
 
-async def losses(cluster: Inside) -> Losses:
+async def losses(cluster: ClusterInternals) -> Losses:
     with closing(peer_connections(cluster)) as nodes:
-        await nodes.meet()
+        await nodes.discover()
         return await _losses(nodes)
 
 
-async def accept_losses(cluster: Inside, wait_s: float = WAIT_S) -> Losses:
+async def accept_losses(cluster: ClusterInternals, wait_s: float = WAIT_S) -> Losses:
     """Tell the nodes to give up on lost votes for exact keys, and to resume voting without them.
 
     Waits up to `wait_s`, and returns which nodes still lack votes or are down. Changes nothing if
     any node is down. Raises BadRequestError if a node's release is too old for this request.
     """
     with closing(peer_connections(cluster)) as nodes:
-        await nodes.meet()
+        await nodes.discover()
         found = await _losses(nodes)
         if found.away or not found.lacking:
             return found
@@ -161,7 +161,7 @@ async def accept_losses(cluster: Inside, wait_s: float = WAIT_S) -> Losses:
         return found
 
 
-async def _losses(nodes: Nodes) -> Losses:
+async def _losses(nodes: NodeConnections) -> Losses:
     names = {member.node: member.name for member in sorted(nodes.ring.members, key=by_name)}
     lacking, away = {}, []
     for node, status in (await nodes.statuses(names)).items():

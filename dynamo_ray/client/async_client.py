@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Literal, Unpack, overload
 from dynamo_ray import runtime
 from dynamo_ray.client.batching import BatchOptions
 from dynamo_ray.client.exact import AsyncExactKeys
-from dynamo_ray.client.ranges import AsyncRange, Position, Terms
+from dynamo_ray.client.ranges import AsyncRange, ScanCursor, ScanOptions
 from dynamo_ray.client.reply_errors import outcomes_of
 from dynamo_ray.client.results import Found, Written, left_ms, value_to_update, written_of
 from dynamo_ray.client.rows import (
@@ -33,13 +33,13 @@ from dynamo_ray.client.rows import (
     value_bytes,
 )
 from dynamo_ray.client.session import Session
-from dynamo_ray.client.shared_sessions import SharedSession, joined
+from dynamo_ray.client.shared_sessions import SharedSession, share_session
 from dynamo_ray.client.time_budget import TimeBudget
 from dynamo_ray.client.traces import Trace
 from dynamo_ray.client.tracing import traced
-from dynamo_ray.client.update_queue import UpdateTurn
+from dynamo_ray.client.update_queue import UpdateLock
 from dynamo_ray.core.messages.options import RequestOptions
-from dynamo_ray.core.versions.expiry import TTL_MAX_MS, keeping
+from dynamo_ray.core.versions.expiry import TTL_MAX_MS, absolute_ttl
 from dynamo_ray.errors import (
     BadRequestError,
     ClosedError,
@@ -79,7 +79,7 @@ class AsyncClient:
 
     def share(self) -> AsyncClient:
         """Reuse the connections of this event loop's other clients of the cluster. Return self."""
-        self._shared = joined(self._shared)
+        self._shared = share_session(self._shared)
         return self
 
     def with_options(
@@ -197,7 +197,7 @@ class AsyncClient:
 
     async def begin_update(
         self, key: Key, change: Any, ttl_s: float | None, budget: TimeBudget
-    ) -> tuple[UpdateTurn, Found]:
+    ) -> tuple[UpdateLock, Found]:
         """Do the first half of an `update`: lock the key within this process, and read it.
 
         Returns (lock, result of the read). The caller must release the lock. `change` and `ttl_s`
@@ -233,10 +233,10 @@ class AsyncClient:
         row = put_row(key, value, found.context, None if value is None else ttl_s)
         keeps_expiry = value is not None and ttl_s is None and found.expiry_ms > 0
         if keeps_expiry:
-            row = (*row[:-1], keeping(found.expiry_ms))
+            row = (*row[:-1], absolute_ttl(found.expiry_ms))
         unknown: OperationTimeoutError | None = None
         for _ in range(UPDATE_TRIES):
-            if budget.is_over and unknown is not None:
+            if budget.is_exhausted and unknown is not None:
                 break
             try:
                 with budget.step() as left_s:
@@ -327,16 +327,16 @@ class AsyncClient:
         A key that exists throughout the iteration is yielded exactly once. A key that is written or
         deleted meanwhile may be skipped.
         """
-        return self._range(Position(prefix, after, limit, partial, r, timeout_s), False)
+        return self._range(ScanCursor(prefix, after, limit, partial, r, timeout_s), False)
 
     @overload
     def scan(
-        self, prefix: Key = b"", *, values: Literal[True] = True, **terms: Unpack[Terms]
+        self, prefix: Key = b"", *, values: Literal[True] = True, **terms: Unpack[ScanOptions]
     ) -> AsyncRange[tuple[bytes, Found]]: ...
 
     @overload
     def scan(
-        self, prefix: Key = b"", *, values: Literal[False], **terms: Unpack[Terms]
+        self, prefix: Key = b"", *, values: Literal[False], **terms: Unpack[ScanOptions]
     ) -> AsyncRange[bytes]: ...
 
     def scan(
@@ -355,13 +355,13 @@ class AsyncClient:
         With `values=False`, yield only the keys. The other arguments are the same as for `keys`.
         Raises BatchError if some values cannot be read.
         """
-        return self._range(Position(prefix, after, limit, partial, r, timeout_s), values)
+        return self._range(ScanCursor(prefix, after, limit, partial, r, timeout_s), values)
 
-    def _range(self, position: Position, values: bool) -> AsyncRange[Any]:
+    def _range(self, position: ScanCursor, values: bool) -> AsyncRange[Any]:
         self._options(self._get_options)
         return AsyncRange(position, self.more_rows if values else self.more_keys)
 
-    async def more_keys(self, position: Position) -> list[bytes]:
+    async def more_keys(self, position: ScanCursor) -> list[bytes]:
         """Fetch the next page of keys of a prefix query. Return [] when there are no more."""
         options = self._options(self._get_options, "r", position.r, None, position.timeout_s)
         with self._in_flight:
@@ -369,7 +369,7 @@ class AsyncClient:
                 self.session, options.request.quorum, options.timeout_s, False
             )
 
-    async def more_rows(self, position: Position) -> list[tuple[bytes, Found]]:
+    async def more_rows(self, position: ScanCursor) -> list[tuple[bytes, Found]]:
         """Fetch the next (key, Found) pairs of a scan. Return [] when there are no more."""
 
         async def get(keys: list[bytes]) -> Mapping[Any, Found]:
@@ -394,9 +394,9 @@ class AsyncClient:
         For `for_s` seconds, this writes and reads 32 test keys named `dynamo-ray:staleness:…`, and
         then deletes them. Raises a DynamoError if no test reached all owners of its key.
         """
-        from dynamo_ray.client.staleness import measured
+        from dynamo_ray.client.staleness import measure_staleness
 
-        return await measured(self, timeout_of(for_s, "for_s"))
+        return await measure_staleness(self, timeout_of(for_s, "for_s"))
 
     async def ask(self, kind: int, fields: Sequence[Any]) -> list[Any]:
         """Send an administrative request, such as status, to a coordinator; return the reply."""

@@ -19,12 +19,12 @@ from dynamo_ray.errors import ClosedError
 # held by the thread that it interrupted. Other threads change shared state only through atomic set,
 # dict and queue operations.
 
-END_S = 5.0
+SHUTDOWN_S = 5.0
 CLOSING_S = 0.01  # time for connections to finish closing
 THREAD = "dynamo_ray-client"
 SHARED = "shared"
 CLOSED = "the client is closed; connect again"
-CUT_SHORT = "the client was closed during the call; the operation may have been applied"
+INTERRUPTED = "the client was closed during the call; the operation may have been applied"
 OWN_THREAD = (
     "a synchronous client cannot be called from dynamo_ray's background thread, for example in a"
     " trace callback; make the call from another thread"
@@ -38,7 +38,7 @@ _INHERITED: list[Any] = []
 class User(Protocol):
     is_closed: bool
 
-    def hang_up(self) -> None:
+    def disconnect(self) -> None:
         """Close this client's connections immediately, because the event loop is shutting down."""
 
 
@@ -85,9 +85,9 @@ class Call:
     def result(self) -> Any:
         """Return the coroutine's result. Raises its error, or ClosedError if it was cancelled."""
         if self.task is None:
-            raise closed(CLOSED)
+            raise closed_error(CLOSED)
         if not self.task.done() or self.task.cancelled():
-            raise closed(CUT_SHORT)
+            raise closed_error(INTERRUPTED)
         return self.task.result()
 
 
@@ -97,12 +97,12 @@ def _discard_error(task: asyncio.Task[Any]) -> None:
         task.exception()
 
 
-class Background:
+class BackgroundLoop:
     def __init__(self, process: _Process) -> None:
         self.loop = uvloop.new_event_loop()
         self.users: set[User] = set()
         self.is_ending = False
-        self._is_over = False
+        self._is_stopped = False
         self._process = process
         self._calls: set[Call] = set()
         self.thread = threading.Thread(target=self._run, name=THREAD, daemon=True)
@@ -110,7 +110,7 @@ class Background:
         self.thread.start()
 
     @property
-    def is_here(self) -> bool:
+    def in_own_thread(self) -> bool:
         return threading.current_thread() is self.thread
 
     def run(self, work: Coroutine[Any, Any, Any], user: User) -> Any:
@@ -129,7 +129,7 @@ class Background:
     def begin(self, work: Coroutine[Any, Any, Any], user: User | None = None) -> Call:
         call = Call(work, user)
         self._calls.add(call)
-        if not self.soon(call.begin, self._calls) or self._is_over:
+        if not self.soon(call.begin, self._calls) or self._is_stopped:
             self._calls.discard(call)
             call.refuse()
         return call
@@ -163,12 +163,12 @@ class Background:
         self.join()
 
     def join(self) -> None:
-        if self.is_ending and not self.is_here:
-            self.thread.join(END_S)
+        if self.is_ending and not self.in_own_thread:
+            self.thread.join(SHUTDOWN_S)
 
     def _run(self) -> None:
         self.loop.run_forever()
-        self._is_over = True
+        self._is_stopped = True
         for call in tuple(self._calls):  # these calls were submitted too late to run
             call.refuse()
         self.loop.close()
@@ -177,20 +177,20 @@ class Background:
 
 class _Process:
     def __init__(self) -> None:
-        self.shared: dict[str, Background] = {}
-        self.loops: set[Background] = set()
+        self.shared: dict[str, BackgroundLoop] = {}
+        self.loops: set[BackgroundLoop] = set()
         self.is_ending = False
 
 
-_here = _Process()
+_state = _Process()
 
 
-def enter(user: User) -> Background:
+def enter(user: User) -> BackgroundLoop:
     while True:
-        here = _here
+        here = _state
         background = here.shared.get(SHARED)
         if background is None:
-            created = Background(here)
+            created = BackgroundLoop(here)
             background = here.shared.setdefault(SHARED, created)
             if background is not created:  # another thread or a signal handler was faster
                 created.end()
@@ -199,18 +199,18 @@ def enter(user: User) -> Background:
             return background
         background.users.discard(user)
         if here.is_ending:
-            raise closed("cannot open a client because the program is exiting")
+            raise closed_error("cannot open a client because the program is exiting")
         time.sleep(0)  # let the stopping loop remove itself from `shared`
 
 
-def is_over() -> bool:
+def is_exiting() -> bool:
     """Return whether the program is exiting, so that a call must run in a temporary event loop."""
     # The background loop is unusable during exit. Daemon threads get False, because their calls
     # must block instead.
-    return _here.is_ending and not threading.current_thread().daemon
+    return _state.is_ending and not threading.current_thread().daemon
 
 
-def run_alone(work: Coroutine[Any, Any, Any]) -> Any:
+def run_in_new_loop(work: Coroutine[Any, Any, Any]) -> Any:
     loop = uvloop.new_event_loop()
     try:
         return loop.run_until_complete(work)
@@ -219,10 +219,10 @@ def run_alone(work: Coroutine[Any, Any, Any]) -> Any:
         loop.close()
 
 
-def closed(text: str) -> ClosedError:
+def closed_error(text: str) -> ClosedError:
     """Return a ClosedError with the message `text`."""
     # While the program exits, a daemon thread blocks forever here instead.
-    if _here.is_ending and threading.current_thread().daemon:
+    if _state.is_ending and threading.current_thread().daemon:
         _block_forever()
     return ClosedError(text)
 
@@ -233,26 +233,26 @@ def _block_forever() -> NoReturn:
 
 
 def _at_exit() -> None:
-    _here.is_ending = True
-    for background in tuple(_here.loops):
+    _state.is_ending = True
+    for background in tuple(_state.loops):
         background.end()
 
 
 def _after_fork() -> None:
     # The child has none of the parent's threads. Keep the parent's loops from being freed.
-    global _here
-    _INHERITED.append(_here)
-    _here = _Process()
+    global _state
+    _INHERITED.append(_state)
+    _state = _Process()
 
 
 async def _end(users: Iterable[User]) -> None:
     for user in users:
-        user.hang_up()
+        user.disconnect()
     others = asyncio.all_tasks() - {asyncio.current_task()}
     for task in others:
         task.cancel()
     if others:
-        await asyncio.wait(others, timeout=END_S / 2)
+        await asyncio.wait(others, timeout=SHUTDOWN_S / 2)
     asyncio.get_running_loop().call_soon(asyncio.get_running_loop().stop)
 
 

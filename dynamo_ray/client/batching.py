@@ -11,19 +11,19 @@ from typing import Any, NamedTuple, Protocol
 
 from dynamo_ray.core.messages.messages import Refused
 from dynamo_ray.core.messages.options import NO_OPTIONS, RequestOptions
-from dynamo_ray.wire.flush_scheduler import turn_of
+from dynamo_ray.wire.flush_scheduler import scheduler_for
 
-MOST_IN_FLIGHT = 4
-MOST_ROWS = 1000
-HELD_S = 0.05  # a timer that fires this late indicates that the event loop was blocked
-READING_S = 0.5
+MAX_IN_FLIGHT = 4
+MAX_ROWS = 1000
+STALL_S = 0.05  # a timer that fires this late indicates that the event loop was blocked
+STALL_GRACE_S = 0.5
 
 Columns = tuple[Sequence[Any], ...]
 Rows = Sequence[tuple[Any, ...]]
 # Called with a reply and a flag `is_last`, which is False while overloaded keys are being retried.
 OnAnswer = Callable[[Any, bool], None]
 # Returns whether a caller still waits for the row at this index. Abandoned rows are not sent.
-Awaits = Callable[[int], bool]
+IsAwaited = Callable[[int], bool]
 
 
 class BatchOptions(NamedTuple):
@@ -52,7 +52,7 @@ class BatchSender(Protocol):
         options: BatchOptions,
         since: float,
         on_answer: OnAnswer,
-        awaits: Awaits,
+        awaits: IsAwaited,
         weight: int,
     ) -> None:
         """Send a batch of operations (`columns`) as one request; pass the reply to `on_answer`.
@@ -63,7 +63,7 @@ class BatchSender(Protocol):
 
     def hold(self, rows: Rows) -> None: ...
 
-    def let_go(self, rows: Rows) -> None: ...
+    def release(self, rows: Rows) -> None: ...
 
     def unsent(self, since: float) -> Refused:
         """Return the error reply for operations that timed out in the queue, without being sent."""
@@ -90,7 +90,7 @@ class Batch:
         self._settle = settle
         self._options = options
         self._loop = asyncio.get_running_loop()
-        self._turn = turn_of(self._loop)
+        self._turn = scheduler_for(self._loop)
         self._waiting: deque[_Waiting] = deque()
         self._in_flight = 0
         self._scheduled = False
@@ -121,7 +121,7 @@ class Batch:
 
     def _send_waiting(self) -> None:
         self._scheduled = False
-        while self._waiting and self._in_flight < MOST_IN_FLIGHT and not self._is_blocked:
+        while self._waiting and self._in_flight < MAX_IN_FLIGHT and not self._is_blocked:
             batch = self._first_batch()
             if not batch:
                 continue  # all callers were cancelled
@@ -156,7 +156,7 @@ class Batch:
         taken = [popleft() for _ in range(count)]
         if held := min(count, self._held):
             self._held -= held
-            self._sender.let_go([row for row, *_ in taken[:held]])
+            self._sender.release([row for row, *_ in taken[:held]])
         return taken
 
     def _hold(self) -> None:
@@ -169,7 +169,7 @@ class Batch:
         waiting, timeout_s = self._waiting, self._options.timeout_s
         while waiting and waiting[0][1].done():
             self._take(1)
-        batch = list(islice(waiting, MOST_ROWS)) if len(waiting) > MOST_ROWS else list(waiting)
+        batch = list(islice(waiting, MAX_ROWS)) if len(waiting) > MAX_ROWS else list(waiting)
         if not batch or batch[-1][2] - batch[0][2] <= timeout_s / 4:
             return batch
         if self._sender.left_s(batch[0][2], timeout_s) >= timeout_s:
@@ -182,13 +182,13 @@ class Batch:
         due = max(ends_at, self._loop.time() + 0.001)
         self._timer = self._loop.call_at(due, self._expire, due)
 
-    def _expire(self, due: float, held_s: float = HELD_S) -> None:
+    def _expire(self, due: float, stall_s: float = STALL_S) -> None:
         waiting, now, late = self._waiting, self._loop.time(), 0
-        if now > due + held_s:
+        if now > due + stall_s:
             # The event loop was blocked. Wait briefly, because unread replies may free capacity.
             # Double the tolerance, so that a loop that is always busy still times out eventually.
-            again = now + READING_S
-            self._timer = self._loop.call_at(again, self._expire, again, 2 * held_s)
+            again = now + STALL_GRACE_S
+            self._timer = self._loop.call_at(again, self._expire, again, 2 * stall_s)
             return
         self._timer = None
         for _, _, since in waiting:

@@ -13,26 +13,26 @@ from dynamo_ray import runtime
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.background import (
     CLOSED,
-    END_S,
     OWN_THREAD,
-    closed,
+    SHUTDOWN_S,
+    closed_error,
     enter,
-    is_over,
-    run_alone,
+    is_exiting,
+    run_in_new_loop,
 )
 from dynamo_ray.client.blocking_exact import ExactKeys
-from dynamo_ray.client.blocking_methods import BlockingMethods, documented_like, like
-from dynamo_ray.client.ranges import Position, Range, Terms
+from dynamo_ray.client.blocking_methods import BlockingMethods, documented_like, wraps_async
+from dynamo_ray.client.ranges import Range, ScanCursor, ScanOptions
 from dynamo_ray.client.results import Found, Written, value_to_update
 from dynamo_ray.client.rows import Key, items_of, quorum_of, read_keys, seconds_of, timeout_of
 from dynamo_ray.client.time_budget import TimeBudget
 from dynamo_ray.client.traces import Trace
-from dynamo_ray.client.tracing import calling
-from dynamo_ray.client.update_queue import ThreadTurn
+from dynamo_ray.client.tracing import check_trace
+from dynamo_ray.client.update_queue import SyncUpdateLock
 from dynamo_ray.errors import ClosedError, OperationTimeoutError
 from dynamo_ray.resolvers import Resolver
 
-CONNECTING_S = 1.0  # minimum time allowed for connecting, even if a call's time-out is shorter
+MIN_CONNECT_S = 1.0  # minimum time allowed for connecting, even if a call's time-out is shorter
 
 Opener = Callable[[], Coroutine[Any, Any, AsyncClient]]
 Operation = Callable[[AsyncClient], Coroutine[Any, Any, Any]]
@@ -47,7 +47,7 @@ class _InnerClient:
         self.background = enter(self)
 
     def run(self, work: Coroutine[Any, Any, Any]) -> Any:
-        if self.background.is_here:
+        if self.background.in_own_thread:
             work.close()
             raise RuntimeError(OWN_THREAD)
         return self.background.run(work, self)
@@ -79,14 +79,14 @@ class _InnerClient:
 
     def close(self, wait_s: float) -> None:
         closing = self.background.begin(self._close(wait_s))
-        if not self.background.is_here and closing.wait(wait_s + END_S):
+        if not self.background.in_own_thread and closing.wait(wait_s + SHUTDOWN_S):
             self.background.join()
 
     def close_soon(self) -> None:
         """Start closing the client without waiting. Safe to call from any thread at any time."""
         self.background.soon(self.close, 0.0)
 
-    def hang_up(self) -> None:
+    def disconnect(self) -> None:
         if self.client is not None:
             self.client.session.close()
 
@@ -132,18 +132,18 @@ class Client(BlockingMethods):
         self._restore = restore
         self._options: dict[str, Any] = {}
         self._shared = _Shared()
-        if not lazily and not is_over():
+        if not lazily and not is_exiting():
             self._connect()
 
-    @like(AsyncClient.get)
+    @wraps_async(AsyncClient.get)
     def get(self, key: Key, **options: Any) -> Any:
         return self._call("get", key, **options)
 
-    @like(AsyncClient.put)
+    @wraps_async(AsyncClient.put)
     def put(self, key: Key, value: Any, context: bytes | None = None, **options: Any) -> Any:
         return self._call("put", key, value, context, **options)
 
-    @like(AsyncClient.delete)
+    @wraps_async(AsyncClient.delete)
     def delete(self, key: Key, context: bytes | None = None, **options: Any) -> Any:
         return self._call("delete", key, context, **options)
 
@@ -167,7 +167,7 @@ class Client(BlockingMethods):
         errors of `get` and `put`.
         """
         budget = TimeBudget(timeout_s)
-        with ThreadTurn() as turn:
+        with SyncUpdateLock() as turn:
             found: Found = self._run(
                 lambda client: turn.begin(client.begin_update, key, change, ttl_s, budget),
                 timeout_s,
@@ -176,15 +176,15 @@ class Client(BlockingMethods):
             written: Written = self._call("write_back", key, changed, found, budget, ttl_s)
             return written
 
-    @like(AsyncClient.get_many)
+    @wraps_async(AsyncClient.get_many)
     def get_many(self, keys: Iterable[Key], **options: Any) -> Any:
         return self._call_many("get_many", read_keys(keys), **options)
 
-    @like(AsyncClient.put_many)
+    @wraps_async(AsyncClient.put_many)
     def put_many(self, items: Mapping[Key, Any], **options: Any) -> Any:
         return self._call_many("put_many", items_of(items), **options)
 
-    @like(AsyncClient.delete_many)
+    @wraps_async(AsyncClient.delete_many)
     def delete_many(self, keys: Iterable[Key], **options: Any) -> Any:
         return self._call_many("delete_many", read_keys(keys), **options)
 
@@ -199,16 +199,16 @@ class Client(BlockingMethods):
         r: int | None = None,
         timeout_s: float | None = None,
     ) -> Range[bytes]:
-        return self._range(Position(prefix, after, limit, partial, r, timeout_s), False)
+        return self._range(ScanCursor(prefix, after, limit, partial, r, timeout_s), False)
 
     @overload
     def scan(
-        self, prefix: Key = b"", *, values: Literal[True] = True, **terms: Unpack[Terms]
+        self, prefix: Key = b"", *, values: Literal[True] = True, **terms: Unpack[ScanOptions]
     ) -> Range[tuple[bytes, Found]]: ...
 
     @overload
     def scan(
-        self, prefix: Key = b"", *, values: Literal[False], **terms: Unpack[Terms]
+        self, prefix: Key = b"", *, values: Literal[False], **terms: Unpack[ScanOptions]
     ) -> Range[bytes]: ...
 
     @documented_like(AsyncClient.scan)
@@ -223,13 +223,13 @@ class Client(BlockingMethods):
         r: int | None = None,
         timeout_s: float | None = None,
     ) -> Range[Any]:
-        return self._range(Position(prefix, after, limit, partial, r, timeout_s), values)
+        return self._range(ScanCursor(prefix, after, limit, partial, r, timeout_s), values)
 
-    @like(AsyncClient.staleness)
+    @wraps_async(AsyncClient.staleness)
     def staleness(self, for_s: float = 5.0) -> Any:
         return self._call("staleness", for_s)
 
-    @like(AsyncClient.ask)
+    @wraps_async(AsyncClient.ask)
     def ask(self, kind: int, fields: Sequence[Any]) -> Any:
         return self._call("ask", kind, fields)
 
@@ -258,7 +258,7 @@ class Client(BlockingMethods):
             "strict": strict,
             "timeout_s": None if timeout_s is None else timeout_of(timeout_s),
             "resolver": resolver,
-            "trace": None if trace is None else calling(trace),
+            "trace": None if trace is None else check_trace(trace),
         }
         other = Client.__new__(Client)
         other.__dict__.update(self.__dict__)
@@ -270,7 +270,7 @@ class Client(BlockingMethods):
         wait_s = seconds_of("wait_s", wait_s)
         self._shared.is_closed = True
         inner = self._shared.held.pop(os.getpid(), None)
-        if inner is not None and not is_over():
+        if inner is not None and not is_exiting():
             inner.close(wait_s)
 
     def __enter__(self) -> Client:
@@ -289,8 +289,8 @@ class Client(BlockingMethods):
         return _restored, (function, args, self._options)
 
     def _run(self, operation: Operation, timeout_s: float | None = None) -> Any:
-        if is_over():
-            return run_alone(self._once(operation))
+        if is_exiting():
+            return run_in_new_loop(self._once(operation))
         inner = self._inner_client()
         if inner.client is not None:
             return inner.run(self._with_options(inner.client, operation))
@@ -303,7 +303,7 @@ class Client(BlockingMethods):
         if timeout_s is None:  # after a fork, take it from the parent's client
             known = [one.client.timeout_s for one in self._shared.held.values() if one.client]
             timeout_s = known[0] if known else None
-        return None if timeout_s is None else max(CONNECTING_S, timeout_of(timeout_s))
+        return None if timeout_s is None else max(MIN_CONNECT_S, timeout_of(timeout_s))
 
     def _with_options(self, client: AsyncClient, operation: Operation) -> Coroutine[Any, Any, Any]:
         return operation(client.with_options(**self._options) if self._options else client)
@@ -330,7 +330,7 @@ class Client(BlockingMethods):
         if inner is not None:
             return inner
         if shared.is_closed:
-            raise closed(CLOSED)
+            raise closed_error(CLOSED)
         created = _InnerClient(self._opener)
         inner = shared.held.setdefault(pid, created)
         if inner is not created:  # another thread or a signal handler was faster

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Literal, Unpack, overload
 
-from dynamo_ray.client.blocking_methods import BlockingMethods, documented_like, like
+from dynamo_ray.client.blocking_methods import BlockingMethods, documented_like, wraps_async
 from dynamo_ray.client.exact import AsyncExactKeys
-from dynamo_ray.client.ranges import ExactTerms, Position, Range
+from dynamo_ray.client.ranges import ExactScanOptions, Range, ScanCursor
 from dynamo_ray.client.results import ExactFound, ExactWritten
 from dynamo_ray.client.rows import Key, items_of, read_keys
 from dynamo_ray.client.time_budget import TimeBudget
-from dynamo_ray.client.update_queue import ThreadTurn
+from dynamo_ray.client.update_queue import SyncUpdateLock
 
 if TYPE_CHECKING:
     from dynamo_ray.client.blocking import Client
@@ -35,19 +35,19 @@ class ExactKeys(BlockingMethods):
     ) -> Any:
         return self._client._run(lambda client: operation(client.exact), timeout_s)
 
-    @like(AsyncExactKeys.get)
+    @wraps_async(AsyncExactKeys.get)
     def get(self, key: Key, **options: Any) -> Any:
         return self._call("get", key, **options)
 
-    @like(AsyncExactKeys.put)
+    @wraps_async(AsyncExactKeys.put)
     def put(self, key: Key, value: Any, **options: Any) -> Any:
         return self._call("put", key, value, **options)
 
-    @like(AsyncExactKeys.delete)
+    @wraps_async(AsyncExactKeys.delete)
     def delete(self, key: Key, **options: Any) -> Any:
         return self._call("delete", key, **options)
 
-    @like(AsyncExactKeys.add)
+    @wraps_async(AsyncExactKeys.add)
     def add(self, key: Key, amount: int = 1, **options: Any) -> Any:
         return self._call("add", key, amount, **options)
 
@@ -69,7 +69,7 @@ class ExactKeys(BlockingMethods):
         Raises ConditionFailedError if every attempt conflicts, and otherwise the errors of `put`.
         """
         budget = TimeBudget(timeout_s)
-        with ThreadTurn() as turn:
+        with SyncUpdateLock() as turn:
             found: ExactFound = self._run(
                 lambda exact: turn.begin(exact.begin_update, key, change, ttl_s, budget),
                 timeout_s,
@@ -82,19 +82,19 @@ class ExactKeys(BlockingMethods):
                     return outcome
                 found, tries = outcome, tries + 1
 
-    @like(AsyncExactKeys.get_many)
+    @wraps_async(AsyncExactKeys.get_many)
     def get_many(self, keys: Iterable[Key], **options: Any) -> Any:
         return self._call_many("get_many", read_keys(keys), **options)
 
-    @like(AsyncExactKeys.put_many)
+    @wraps_async(AsyncExactKeys.put_many)
     def put_many(self, items: Mapping[Key, Any], **options: Any) -> Any:
         return self._call_many("put_many", items_of(items), **options)
 
-    @like(AsyncExactKeys.delete_many)
+    @wraps_async(AsyncExactKeys.delete_many)
     def delete_many(self, keys: Iterable[Key], **options: Any) -> Any:
         return self._call_many("delete_many", read_keys(keys), **options)
 
-    @like(AsyncExactKeys.add_many)
+    @wraps_async(AsyncExactKeys.add_many)
     def add_many(self, amounts: Mapping[Key, int], **options: Any) -> Any:
         return self._call_many("add_many", items_of(amounts, "add_many"), **options)
 
@@ -108,16 +108,16 @@ class ExactKeys(BlockingMethods):
         partial: bool = False,
         timeout_s: float | None = None,
     ) -> Range[bytes]:
-        return self._range(Position(prefix, after, limit, partial, None, timeout_s), False)
+        return self._range(ScanCursor(prefix, after, limit, partial, None, timeout_s), False)
 
     @overload
     def scan(
-        self, prefix: Key = b"", *, values: Literal[True] = True, **terms: Unpack[ExactTerms]
+        self, prefix: Key = b"", *, values: Literal[True] = True, **terms: Unpack[ExactScanOptions]
     ) -> Range[tuple[bytes, ExactFound]]: ...
 
     @overload
     def scan(
-        self, prefix: Key = b"", *, values: Literal[False], **terms: Unpack[ExactTerms]
+        self, prefix: Key = b"", *, values: Literal[False], **terms: Unpack[ExactScanOptions]
     ) -> Range[bytes]: ...
 
     @documented_like(AsyncExactKeys.scan)
@@ -131,4 +131,4 @@ class ExactKeys(BlockingMethods):
         partial: bool = False,
         timeout_s: float | None = None,
     ) -> Range[Any]:
-        return self._range(Position(prefix, after, limit, partial, None, timeout_s), values)
+        return self._range(ScanCursor(prefix, after, limit, partial, None, timeout_s), values)

@@ -6,7 +6,7 @@ from collections.abc import Callable, Coroutine
 from inspect import signature
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
-from dynamo_ray.client.ranges import Position, Range, Rows
+from dynamo_ray.client.ranges import Range, RowBuffer, ScanCursor
 from dynamo_ray.client.rows import read_mapping
 
 Async = TypeVar("Async")
@@ -16,7 +16,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-def like(
+def wraps_async(
     method: Callable[Concatenate[Async, P], Coroutine[Any, Any, T]],
 ) -> Callable[[Callable[Concatenate[Sync, ...], Any]], Callable[Concatenate[Sync, P], T]]:
     """Return a decorator that copies the signature and docstring of the async `method`."""
@@ -55,12 +55,12 @@ class BlockingMethods:
         copied = {option: read_mapping(value) for option, value in options.items()}
         return self._call(name, rows, **copied)
 
-    def _range(self, position: Position, values: bool) -> Range[Any]:
-        def read_on(rows: Rows[Any]) -> bool:
+    def _range(self, position: ScanCursor, values: bool) -> Range[Any]:
+        def fetch_more(rows: RowBuffer[Any]) -> bool:
             has_more: bool = self._run(
-                lambda client: rows.read_on(client.more_rows if values else client.more_keys),
+                lambda client: rows.fetch_more(client.more_rows if values else client.more_keys),
                 position.timeout_s,
             )
             return has_more
 
-        return Range(position, read_on)
+        return Range(position, fetch_more)

@@ -23,11 +23,11 @@ T = TypeVar("T")
 BATCH_KEYS = 256
 BATCH_BYTES = 1024 * 1024
 AT_ONCE = 4
-RETRIES_AT_ONCE = 32  # concurrent retry requests, in addition to the AT_ONCE regular ones
+MAX_RETRY_TASKS = 32  # concurrent retry requests, in addition to the AT_ONCE regular ones
 PART_ITEMS, PART_BYTES = 16 * BATCH_KEYS, 2 * BATCH_BYTES
 RETRY_FOR_S = 20.0
-RETRY_FIRST_S, RETRY_MOST_S = 0.1, 2.0
-REFUSALS_KEPT = 1000
+RETRY_FIRST_S, RETRY_MAX_S = 0.1, 2.0
+MAX_REFUSALS = 1000
 
 
 class Item(NamedTuple):
@@ -55,7 +55,7 @@ class Failure(NamedTuple):
     error: DynamoError
 
 
-Given = Item | Refusal | Failure | Omitted
+BulkInput = Item | Refusal | Failure | Omitted
 
 
 @dataclass(slots=True)
@@ -85,11 +85,11 @@ class Tally:
 
     def refuse(self, refusal: Refusal) -> None:
         self.refused += 1
-        if len(self.refusals) < REFUSALS_KEPT:
+        if len(self.refusals) < MAX_REFUSALS:
             self.refusals.append(refusal)
 
     def fail(self, key: Any, error: DynamoError) -> None:
-        if len(self.failures) < REFUSALS_KEPT:
+        if len(self.failures) < MAX_REFUSALS:
             self.failures[key] = error
         where = key.decode(errors="surrogateescape") if isinstance(key, bytes) else str(key)
         self.refuse(Refusal(where, str(error)))
@@ -105,7 +105,7 @@ class WriteOptions:
 
 async def write_all(
     client: AsyncClient,
-    items: Iterable[Given] | AsyncIterable[Iterable[Given]],
+    items: Iterable[BulkInput] | AsyncIterable[Iterable[BulkInput]],
     manner: WriteOptions,
     on_progress: Callable[[Tally], None],
 ) -> Tally:
@@ -113,15 +113,15 @@ async def write_all(
     return await _BulkWrite(client, manner, on_progress).run(items)
 
 
-async def read_aside(items: Iterable[Given]) -> AsyncIterator[list[Given]]:
+async def read_in_thread(items: Iterable[BulkInput]) -> AsyncIterator[list[BulkInput]]:
     """Yield the items in chunks, read in a thread so that slow input cannot block the loop."""
     source = iter(items)
     while part := await in_daemon_thread(lambda: _read_chunk(source)):
         yield part
 
 
-def _read_chunk(source: Iterator[Given]) -> list[Given]:
-    part: list[Given] = []
+def _read_chunk(source: Iterator[BulkInput]) -> list[BulkInput]:
+    part: list[BulkInput] = []
     size = 0
     for item in source:
         part.append(item)
@@ -173,7 +173,7 @@ class _BulkWrite:
         self._keys_in_flight: set[bytes] = set()
         self._written_at = 0.0
 
-    async def run(self, items: Iterable[Given] | AsyncIterable[Iterable[Given]]) -> Tally:
+    async def run(self, items: Iterable[BulkInput] | AsyncIterable[Iterable[BulkInput]]) -> Tally:
         try:
             if isinstance(items, AsyncIterable):
                 async for part in items:
@@ -190,7 +190,7 @@ class _BulkWrite:
                 task.cancel()
         return self._tally
 
-    async def _take(self, items: Iterable[Given]) -> None:
+    async def _take(self, items: Iterable[BulkInput]) -> None:
         for item in items:
             if isinstance(item, Item):
                 await self._add(item)
@@ -275,7 +275,7 @@ class _BulkWrite:
                 return
             if left and not is_retry:
                 await asyncio.sleep(wait_s)
-            checked_at, wait_s = now, min(2 * wait_s, RETRY_MOST_S)
+            checked_at, wait_s = now, min(2 * wait_s, RETRY_MAX_S)
 
     def _count(self, tried: dict[bytes, Item], failures: dict[Any, DynamoError]) -> None:
         written = [item for key, item in tried.items() if key not in failures]
@@ -288,7 +288,7 @@ class _BulkWrite:
         from dynamo_ray.errors import OverloadedError
 
         is_load = any(isinstance(error, OverloadedError) for error in failures.values())
-        return not is_load and len(self._retries) < RETRIES_AT_ONCE
+        return not is_load and len(self._retries) < MAX_RETRY_TASKS
 
     def _fail(self, key: bytes, error: DynamoError, before: int) -> None:
         # `before` is the number of input items that precede the key's batch.

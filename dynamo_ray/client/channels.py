@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Protocol, cast
 
 from dynamo_ray.core.membership.membership import MemberRecord, View
-from dynamo_ray.core.membership.pool import asking_order, serving
+from dynamo_ray.core.membership.pool import serving, try_order
 from dynamo_ray.core.messages.messages import Refused
 from dynamo_ray.wire.calls import Channel as Channel
 from dynamo_ray.wire.calls import OnFailure as OnFailure
@@ -16,7 +16,7 @@ from dynamo_ray.wire.calls import OnReply as OnReply
 IsAlive = Callable[[], bool]
 
 
-async def answer_of(
+async def call_channel(
     channel: Channel, kind: int, fields: Sequence[Any], timeout_s: float
 ) -> list[Any] | None:
     """Send a request and return the fields of the reply, or None if it was refused or lost."""
@@ -36,15 +36,15 @@ async def answer_of(
     return await ended
 
 
-class Here(Protocol):
+class LocalCoordinator(Protocol):
     def ask(self, message: Any, timeout_s: float, answer: Callable[[Any], None]) -> None: ...
 
 
-Opens = Callable[[MemberRecord], Channel]
+OpenChannel = Callable[[MemberRecord], Channel]
 
 
 class Channels:
-    def __init__(self, first: dict[str, Channel], opens: Opens | None, turn: int) -> None:
+    def __init__(self, first: dict[str, Channel], opens: OpenChannel | None, turn: int) -> None:
         self._open = dict(first)
         self._opens = opens
         self._turn = turn
@@ -52,7 +52,9 @@ class Channels:
         self._unhealthy: dict[Channel, IsAlive] = {}
         only = next(iter(first.values())) if len(first) == 1 and opens is None else None
         # The only coordinator, if it runs in this process.
-        self.here: Here | None = cast(Here, only) if hasattr(only, "ask") else None
+        self.here: LocalCoordinator | None = (
+            cast(LocalCoordinator, only) if hasattr(only, "ask") else None
+        )
 
     def __len__(self) -> int:
         return len(self._open)
@@ -86,7 +88,7 @@ class Channels:
             return None
         return self._by_load(channels, self._turn + 1)[0]
 
-    def pass_turn(self) -> None:
+    def rotate(self) -> None:
         self._turn += 1
 
     def ordered(self) -> list[Channel]:
@@ -105,7 +107,7 @@ class Channels:
 
     def _by_load(self, channels: list[Channel], turn: int) -> list[Channel]:
         outstanding = self._outstanding
-        order = asking_order([outstanding[channel] for channel in channels], turn)
+        order = try_order([outstanding[channel] for channel in channels], turn)
         return [channels[index] for index in order]
 
     def begun(self, channel: Channel, work: int) -> None:
@@ -119,7 +121,7 @@ class Channels:
     def is_unhealthy(self, channel: Channel) -> bool:
         return channel in self._unhealthy
 
-    def ask_last(self, channel: Channel, until: IsAlive) -> None:
+    def deprioritize(self, channel: Channel, until: IsAlive) -> None:
         """Make requests try this coordinator last, until the callback `until` returns True."""
         self._unhealthy[channel] = until
 

@@ -11,15 +11,15 @@ from typing import Any, Literal, NamedTuple, Unpack, overload
 
 from dynamo_ray import runtime
 from dynamo_ray.client.batching import BatchOptions
-from dynamo_ray.client.exact_operations import Ended, ForgottenError
-from dynamo_ray.client.ranges import AsyncRange, ExactTerms, Position
+from dynamo_ray.client.exact_operations import ExactResult, ForgottenError
+from dynamo_ray.client.ranges import AsyncRange, ExactScanOptions, ScanCursor
 from dynamo_ray.client.reply_errors import outcomes_of
 from dynamo_ray.client.results import ExactFound, ExactWritten
 from dynamo_ray.client.rows import (
     Key,
     bool_of,
-    by_known_key,
     check_change,
+    check_per_key,
     distinct_keys,
     int_of,
     items_of,
@@ -32,9 +32,9 @@ from dynamo_ray.client.rows import (
 )
 from dynamo_ray.client.shared_sessions import SharedSession
 from dynamo_ray.client.time_budget import TimeBudget
-from dynamo_ray.client.update_queue import UpdateTurn
+from dynamo_ray.client.update_queue import UpdateLock
 from dynamo_ray.core.messages.exact import End, Kind
-from dynamo_ray.core.versions.expiry import KEPT_MS
+from dynamo_ray.core.versions.expiry import KEEP_TTL
 from dynamo_ray.errors import (
     BadRequestError,
     ConditionFailedError,
@@ -51,8 +51,8 @@ UPDATE_TRIES = 50
 UNKNOWN_PAUSE_S = 0.1
 # The initial and the maximum limit of the random back-off between attempts of an update.
 PAUSE_S = 0.002
-MOST_PAUSE_S = 0.5
-MOST = 2**63
+MAX_PAUSE_S = 0.5
+INT64_LIMIT = 2**63
 
 # Takes a time-out; returns the session, the counter of this client's operations, and the options.
 Prepare = Callable[[float | None], tuple[SharedSession, Any, BatchOptions]]
@@ -176,7 +176,7 @@ class AsyncExactKeys:
 
     async def begin_update(
         self, key: Key, change: Any, ttl_s: float | None, budget: TimeBudget
-    ) -> tuple[UpdateTurn, ExactFound]:
+    ) -> tuple[UpdateLock, ExactFound]:
         """Do the first half of an `update`: lock the key within this process, and read it.
 
         Returns (lock, result of the read). The caller must release the lock. `change` and `ttl_s`
@@ -185,7 +185,7 @@ class AsyncExactKeys:
         check_change(change, "found.version")
         ttl_ms_of(ttl_s)
         shared, _, options = self._prepare(budget.timeout_s)
-        turn = await shared.turn(shared.exact_turns, key_bytes(key), options.timeout_s, budget)
+        turn = await shared.turn(shared.exact_locks, key_bytes(key), options.timeout_s, budget)
         try:
             with budget.step() as left_s:
                 return turn, await self.get(key, timeout_s=left_s)
@@ -211,7 +211,7 @@ class AsyncExactKeys:
         value = None if changed is None else value_bytes(changed)
         kind = Kind.DELETE if value is None else Kind.PUT
         keeps_expiry = value is not None and ttl_s is None and found.left_s is not None
-        ttl_ms = KEPT_MS if keeps_expiry else 0 if value is None else ttl_ms_of(ttl_s)
+        ttl_ms = KEEP_TTL if keeps_expiry else 0 if value is None else ttl_ms_of(ttl_s)
         row = key_bytes(key), value, int(kind), found.version, ttl_ms
         try:
             try:
@@ -226,10 +226,10 @@ class AsyncExactKeys:
                     ended = await self._write(row, left_s, is_repeated=True)
             return ExactWritten(0) if value is None else written_of(ended)
         except ConditionFailedError:
-            if tries >= UPDATE_TRIES or budget.is_over:
+            if tries >= UPDATE_TRIES or budget.is_exhausted:
                 raise
         with budget.step():
-            await asyncio.sleep(runtime.chance().uniform(0, min(MOST_PAUSE_S, PAUSE_S * 2**tries)))
+            await asyncio.sleep(runtime.rng().uniform(0, min(MAX_PAUSE_S, PAUSE_S * 2**tries)))
         with budget.step() as left_s:
             return await self.get(key, timeout_s=left_s)
 
@@ -313,16 +313,16 @@ class AsyncExactKeys:
         A majority of each partition's owners must reply. A key that has just expired may still be
         listed. The arguments have the same meaning as for `client.keys`.
         """
-        return self._range(Position(prefix, after, limit, partial, None, timeout_s), False)
+        return self._range(ScanCursor(prefix, after, limit, partial, None, timeout_s), False)
 
     @overload
     def scan(
-        self, prefix: Key = b"", *, values: Literal[True] = True, **terms: Unpack[ExactTerms]
+        self, prefix: Key = b"", *, values: Literal[True] = True, **terms: Unpack[ExactScanOptions]
     ) -> AsyncRange[tuple[bytes, ExactFound]]: ...
 
     @overload
     def scan(
-        self, prefix: Key = b"", *, values: Literal[False], **terms: Unpack[ExactTerms]
+        self, prefix: Key = b"", *, values: Literal[False], **terms: Unpack[ExactScanOptions]
     ) -> AsyncRange[bytes]: ...
 
     def scan(
@@ -340,18 +340,18 @@ class AsyncExactKeys:
         Each value was current at some point after the scan began. With `values=False`, yield only
         the keys. The other arguments are the same as for `keys`.
         """
-        return self._range(Position(prefix, after, limit, partial, None, timeout_s), values)
+        return self._range(ScanCursor(prefix, after, limit, partial, None, timeout_s), values)
 
-    def _range(self, position: Position, values: bool) -> AsyncRange[Any]:
+    def _range(self, position: ScanCursor, values: bool) -> AsyncRange[Any]:
         return AsyncRange(position, self.more_rows if values else self.more_keys)
 
-    async def more_keys(self, position: Position) -> list[bytes]:
+    async def more_keys(self, position: ScanCursor) -> list[bytes]:
         """Fetch the next page of keys of a prefix query. Return [] when there are no more."""
         shared, in_flight, options = self._prepare(position.timeout_s)
         with in_flight:
             return await position.keys(shared.session, 0, options.timeout_s, True)
 
-    async def more_rows(self, position: Position) -> list[tuple[bytes, ExactFound]]:
+    async def more_rows(self, position: ScanCursor) -> list[tuple[bytes, ExactFound]]:
         """Fetch the next (key, ExactFound) pairs of a scan. Return [] when there are no more."""
 
         async def get(keys: list[bytes]) -> Mapping[Any, ExactFound]:
@@ -363,15 +363,15 @@ class AsyncExactKeys:
 
     async def _write(
         self, row: tuple[Any, ...], timeout_s: float | None, is_repeated: bool = False
-    ) -> Ended:
+    ) -> ExactResult:
         """Send one write to an exact key, and return its outcome."""
         shared, in_flight, options = self._prepare(timeout_s)
         writes = shared.exact_writes
         # Batch puts that keep their expiry separately, because older releases reject any request
         # that contains such a put.
-        client = in_flight if row[-1] != KEPT_MS else None
+        client = in_flight if row[-1] != KEEP_TTL else None
         budget = TimeBudget(timeout_s)
-        budget.begin(shared.traffic.whole_s(options.timeout_s))
+        budget.begin(shared.traffic.overall_s(options.timeout_s))
         with in_flight:
             tries = 0
             while True:
@@ -380,14 +380,16 @@ class AsyncExactKeys:
                     one = (*row, *ids)
                     try:
                         with budget.step():
-                            return done_of(await writes.add(one, options, client), row)
+                            return check_result(await writes.add(one, options, client), row)
                     except ForgottenError:
                         if tries >= FORGOTTEN_TRIES:
                             raise
                     except OperationTimeoutError as error:
                         if not is_repeated or not error.maybe_applied:
                             raise
-                        return done_of(await self._repeat(one, options, client, error, budget), row)
+                        return check_result(
+                            await self._repeat(one, options, client, error, budget), row
+                        )
 
     async def _repeat(
         self,
@@ -396,19 +398,19 @@ class AsyncExactKeys:
         client: Any,
         unknown: OperationTimeoutError,
         budget: TimeBudget,
-    ) -> Ended:
+    ) -> ExactResult:
         """Resend a timed-out write with the same operation id, and return its outcome.
 
         If the retries fail too, raises `unknown`, the original time-out error.
         """
         shared, _, _ = self._prepare(None)
         for _ in range(UNKNOWN_TRIES):
-            if budget.is_over:
+            if budget.is_exhausted:
                 break
             with budget.step(options.timeout_s) as left_s:
                 again = options.again()._replace(timeout_s=left_s or options.timeout_s)
                 try:
-                    ended: Ended = await shared.exact_writes.add(row, again, client)
+                    ended: ExactResult = await shared.exact_writes.add(row, again, client)
                     return ended
                 except (BadRequestError, OperationTimeoutError, OverloadedError, UnavailableError):
                     # A failed retry says nothing about the first try (rule known-outcomes).
@@ -439,8 +441,8 @@ class AsyncExactKeys:
                 if not rows:
                     break
         return [
-            error_of_end(outcome, condition, key) or outcome
-            if isinstance(outcome, Ended)
+            error_of_result(outcome, condition, key) or outcome
+            if isinstance(outcome, ExactResult)
             else outcome
             for outcome, condition, key in zip(results, conditions, keys, strict=True)
         ]
@@ -460,7 +462,7 @@ def condition_of(if_absent: Any, if_version: Any) -> int | None:
     version = int_of("if_version must be an integer", if_version)
     if is_absent and version:
         raise BadRequestError("if_absent and if_version are mutually exclusive; pass only one")
-    if not 0 <= version < MOST:
+    if not 0 <= version < INT64_LIMIT:
         raise BadRequestError(f"if_version must be between 0 and 2^63 - 1, not {version}")
     return version
 
@@ -472,18 +474,18 @@ def conditions_of(
     if_versions: Mapping[Key, int] | None,
 ) -> list[int | None]:
     keys = list(good)
-    known = by_known_key("if_versions", if_versions, [*keys, *wrong])
+    known = check_per_key("if_versions", if_versions, [*keys, *wrong])
     return [condition_of(if_absent, known.get(key, ANY)) for key in keys]
 
 
 def amount_bytes(amount: Any) -> bytes:
     number = int_of("the amount must be an integer", amount)
-    if not -MOST < number < MOST:
+    if not -INT64_LIMIT < number < INT64_LIMIT:
         raise BadRequestError(f"the amount to add must be above -2^63 and below 2^63, not {number}")
     return b"%d" % number
 
 
-def error_of_end(ended: Ended, condition: int | None, key: Key) -> DynamoError | None:
+def error_of_result(ended: ExactResult, condition: int | None, key: Key) -> DynamoError | None:
     if ended.end == End.REFUSED:
         return ConditionFailedError(ended.version, ended.value, condition, key)
     if ended.end == End.NO_NUMBER:
@@ -491,21 +493,21 @@ def error_of_end(ended: Ended, condition: int | None, key: Key) -> DynamoError |
     return None
 
 
-def done_of(ended: Ended, row: tuple[Any, ...]) -> Ended:
-    error = error_of_end(ended, row[3], row[0])
+def check_result(ended: ExactResult, row: tuple[Any, ...]) -> ExactResult:
+    error = error_of_result(ended, row[3], row[0])
     if error is not None:
         raise error
     return ended
 
 
-def found_of(ended: Ended) -> ExactFound:
+def found_of(ended: ExactResult) -> ExactFound:
     left_s = ended.left_ms / 1000 if ended.left_ms and ended.value is not None else None
     return ExactFound(ended.value, ended.version, left_s)
 
 
-def written_of(ended: Ended) -> ExactWritten:
+def written_of(ended: ExactResult) -> ExactWritten:
     return ExactWritten(ended.version)
 
 
-def sum_of(ended: Ended) -> int:
+def sum_of(ended: ExactResult) -> int:
     return int(ended.value or b"0")

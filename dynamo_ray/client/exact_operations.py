@@ -9,21 +9,21 @@ from typing import Any, NamedTuple
 from dynamo_ray import runtime
 from dynamo_ray.client.batching import BatchOptions, Columns
 from dynamo_ray.client.operations import GetOperations, OperationKind
-from dynamo_ray.client.reply_errors import MAYBE_DONE, error_of_key, error_of_request
+from dynamo_ray.client.reply_errors import MAYBE_APPLIED, error_of_key, error_of_request
 from dynamo_ray.client.rows import size_of
-from dynamo_ray.client.traffic import Traffic
-from dynamo_ray.core.client.ids import CLIENT_BYTES, IdClock
+from dynamo_ray.client.traffic import FlowControl
+from dynamo_ray.core.client.ids import CLIENT_BYTES, IdGenerator
 from dynamo_ray.core.client.window import KEY_WEIGHT
 from dynamo_ray.core.messages.exact import ClientExact, ExactDone, Kind
 from dynamo_ray.core.messages.messages import Code, Failure, Refused
 from dynamo_ray.errors import DynamoError, OperationTimeoutError
 
 # One exact key costs the nodes as much as this many ordinary keys, so requests have fewer keys.
-AS_MANY = 8
-KEYS_A_REQUEST = 250
+EXACT_KEY_COST = 8
+KEYS_PER_REQUEST = 250
 
 
-class Ended(NamedTuple):
+class ExactResult(NamedTuple):
     end: int  # the status code
     version: int
     value: bytes | None
@@ -35,7 +35,7 @@ class ForgottenError(OperationTimeoutError):
 
 
 class ExactGets(GetOperations):
-    key_weight = AS_MANY * KEY_WEIGHT
+    key_weight = EXACT_KEY_COST * KEY_WEIGHT
     answer = ExactDone
 
     def message(self, columns: Columns, options: BatchOptions) -> ClientExact:
@@ -52,8 +52,8 @@ class ExactGets(GetOperations):
         return super().weight(columns) + (self.key_weight - KEY_WEIGHT) * len(columns[0])
 
     @property
-    def most_keys(self) -> int:
-        return min(KEYS_A_REQUEST, super().most_keys)
+    def max_keys(self) -> int:
+        return min(KEYS_PER_REQUEST, super().max_keys)
 
     def error_of_request(self, refused: Refused) -> DynamoError:
         quorum = self._settings.n // 2 + 1
@@ -64,12 +64,12 @@ class ExactWrites(OperationKind):
     """Sends writes to exact keys. Each row is (key, value, kind, condition, TTL in ms, id)."""
 
     is_write = True
-    key_weight = AS_MANY * KEY_WEIGHT
+    key_weight = EXACT_KEY_COST * KEY_WEIGHT
     answer = ExactDone
 
-    def __init__(self, traffic: Traffic) -> None:
+    def __init__(self, traffic: FlowControl) -> None:
         super().__init__(traffic)
-        self._clock = IdClock(runtime.random_bytes(CLIENT_BYTES))
+        self._clock = IdGenerator(runtime.random_bytes(CLIENT_BYTES))
 
     @contextmanager
     def ids(self, count: int) -> Iterator[list[bytes]]:
@@ -90,8 +90,8 @@ class ExactWrites(OperationKind):
         return size_of(columns) + self.key_weight * len(columns[0])
 
     @property
-    def most_keys(self) -> int:
-        return KEYS_A_REQUEST
+    def max_keys(self) -> int:
+        return KEYS_PER_REQUEST
 
     def results(self, reply: ExactDone) -> list[Any]:
         is_refused = any(failure.code == Code.EXPIRED for failure in reply.failures)
@@ -101,7 +101,7 @@ class ExactWrites(OperationKind):
     def error_of(self, failure: Failure) -> DynamoError:
         if failure.code == Code.UNKNOWN:
             return OperationTimeoutError(
-                failure.required, failure.received, True, failure.text, MAYBE_DONE
+                failure.required, failure.received, True, failure.text, MAYBE_APPLIED
             )
         if failure.code == Code.EXPIRED:
             return ForgottenError(0, 0, False, failure.text)
@@ -110,13 +110,13 @@ class ExactWrites(OperationKind):
     def error_of_request(self, refused: Refused) -> DynamoError:
         quorum = self._settings.n // 2 + 1
         if refused.code in (Code.UNKNOWN, Code.TOO_LONG):  # TOO_LONG: only the reply was lost
-            return OperationTimeoutError(quorum, 0, True, refused.text, MAYBE_DONE)
+            return OperationTimeoutError(quorum, 0, True, refused.text, MAYBE_APPLIED)
         return error_of_request(refused, True, quorum, self._traffic.retry_after_s)
 
 
 def _ended(reply: ExactDone) -> list[Any]:
     columns = reply.ends, reply.versions, reply.values, reply.left_ms
-    return list(map(Ended, *columns))
+    return list(map(ExactResult, *columns))
 
 
 def _wall_ms() -> int:

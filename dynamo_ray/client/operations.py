@@ -14,12 +14,12 @@ from functools import partial
 from typing import Any
 
 from dynamo_ray.client.batching import (
-    HELD_S,
-    READING_S,
-    Awaits,
+    STALL_GRACE_S,
+    STALL_S,
     Batch,
     BatchOptions,
     Columns,
+    IsAwaited,
     OnAnswer,
     Rows,
 )
@@ -27,16 +27,16 @@ from dynamo_ray.client.channels import Channel
 from dynamo_ray.client.reply_errors import error_of_key, error_of_request
 from dynamo_ray.client.requesting import Request
 from dynamo_ray.client.rows import (
-    BYTES_A_REQUEST,
-    KEYS_A_BATCH,
-    KEYS_A_REQUEST,
+    BYTES_PER_REQUEST,
+    KEYS_PER_BATCH,
+    KEYS_PER_REQUEST,
     Row,
     rows_from,
     rows_that_fit,
     size_of,
     types_of,
 )
-from dynamo_ray.client.traffic import Traffic
+from dynamo_ray.client.traffic import FlowControl
 from dynamo_ray.core.client.attempts import columns_of, with_columns
 from dynamo_ray.core.client.window import KEY_WEIGHT
 from dynamo_ray.core.messages.messages import (
@@ -56,16 +56,16 @@ from dynamo_ray.errors import (
     OverloadedError,
     ValueTooLargeError,
 )
-from dynamo_ray.wire.flush_scheduler import turn_of
+from dynamo_ray.wire.flush_scheduler import scheduler_for
 
-BATCHES = 1000  # maximum number of queues; there is one per client and set of options
+MAX_BATCHES = 1000  # maximum number of queues; there is one per client and set of options
 # Maximum requests in flight per multi-key call. Together they stay well below a connection's
 # send-buffer limit.
 PARTS_IN_FLIGHT = 6
 # Memory overhead of a queued operation, in bytes: its task, coroutines and future.
 OPERATION_BYTES = 1500
 # This many concurrent multi-key calls are exempt from the memory limit for queued operations.
-FREE_CALLS = 100
+EXEMPT_CALLS = 100
 
 
 class OperationKind(ABC):
@@ -73,7 +73,7 @@ class OperationKind(ABC):
     key_weight = KEY_WEIGHT
     answer: type  # the reply type, unless the whole request was refused
 
-    def __init__(self, traffic: Traffic) -> None:
+    def __init__(self, traffic: FlowControl) -> None:
         self._traffic = traffic
         self._batches: dict[tuple[Hashable, BatchOptions], Batch] = {}
 
@@ -108,7 +108,7 @@ class OperationKind(ABC):
             raise self._traffic.full()
         batch = self._batches.get((client, options))
         if batch is None:
-            if len(self._batches) >= BATCHES:
+            if len(self._batches) >= MAX_BATCHES:
                 self._batches.clear()
             batch = self._batches[client, options] = Batch(self, self._settle, options)
         return batch
@@ -144,7 +144,7 @@ class OperationKind(ABC):
         return courier is not None and courier.is_waiting
 
     def room_for(self, columns: Columns, on_room: Callable[[], None]) -> tuple[int, int]:
-        count = self._fitting(columns, 0, KEYS_A_BATCH) if len(columns[0]) > 1 else 1
+        count = self._fit_count(columns, 0, KEYS_PER_BATCH) if len(columns[0]) > 1 else 1
         weight = self.weight(rows_from(columns, 0, count))
         return count if self._traffic.has_room(weight, on_room) else 0, weight
 
@@ -154,7 +154,7 @@ class OperationKind(ABC):
         options: BatchOptions,
         since: float,
         on_answer: OnAnswer,
-        awaits: Awaits,
+        awaits: IsAwaited,
         weight: int = 0,
     ) -> None:
         message, weight = self.message(columns, options), weight or self.weight(columns)
@@ -189,7 +189,7 @@ class OperationKind(ABC):
     def hold(self, rows: Rows) -> None:
         self._traffic.hold(self._size(rows))
 
-    def let_go(self, rows: Rows) -> None:
+    def release(self, rows: Rows) -> None:
         self._traffic.hold(-self._size(rows))
 
     def _size(self, rows: Rows) -> int:
@@ -223,7 +223,7 @@ class OperationKind(ABC):
             results = refused | dict(zip(rest, sent, strict=True))
             return [results[at] for at in range(len(columns[0]))]
         traffic, held = self._traffic, 0
-        if traffic.calls >= FREE_CALLS:
+        if traffic.calls >= EXEMPT_CALLS:
             if traffic.is_full:
                 return [traffic.full()] * len(columns[0])
             held = self.weight(columns)
@@ -246,11 +246,11 @@ class OperationKind(ABC):
     async def _send_parts(
         self, columns: Columns, options: BatchOptions, since: float, parts: list[_Part]
     ) -> list[Any]:
-        at, turn = 0, turn_of(self._traffic.loop)
+        at, turn = 0, scheduler_for(self._traffic.loop)
         while at < len(columns[0]):
             if len(parts) >= PARTS_IN_FLIGHT:
                 await parts[-PARTS_IN_FLIGHT].results
-            count = self._fitting(columns, at, KEYS_A_REQUEST)
+            count = self._fit_count(columns, at, KEYS_PER_REQUEST)
             since = self._traffic.since(since, options.timeout_s)
             one = _Part(self, rows_from(columns, at, count), options, since)
             parts.append(one)
@@ -292,21 +292,21 @@ class OperationKind(ABC):
 
     @property
     def request_bytes(self) -> int:
-        return min(BYTES_A_REQUEST, self._settings.limits.batch_bytes)
+        return min(BYTES_PER_REQUEST, self._settings.limits.batch_bytes)
 
     @property
     def _settings(self) -> Settings:
         return self._traffic.session.settings
 
-    def _fitting(self, columns: Columns, start: int, keys: int) -> int:
+    def _fit_count(self, columns: Columns, start: int, keys: int) -> int:
         share = self._traffic.share
-        keys = max(1, min(keys, self.most_keys, share // self.key_weight))
+        keys = max(1, min(keys, self.max_keys, share // self.key_weight))
         return rows_that_fit(columns, start, keys, min(self.request_bytes, share))
 
     @property
-    def most_keys(self) -> int:
+    def max_keys(self) -> int:
         """The maximum number of keys per request, to keep the reply below the frame size limit."""
-        return KEYS_A_BATCH
+        return KEYS_PER_BATCH
 
 
 def settle_one(
@@ -336,8 +336,10 @@ class _Part:
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(due):
                     await self._is_sent.wait()
-            if asyncio.get_running_loop().time() > due + HELD_S:
-                await asyncio.sleep(READING_S)  # the loop was blocked; read pending replies first
+            if asyncio.get_running_loop().time() > due + STALL_S:
+                await asyncio.sleep(
+                    STALL_GRACE_S
+                )  # the loop was blocked; read pending replies first
             if not self._is_sent.is_set() and self.is_late:
                 self.send()
 
@@ -355,7 +357,7 @@ class _Part:
         if self.is_late:
             self._on_answer(self._kind.unsent(self._since), True)
         else:
-            awaits: Awaits = lambda row: not self.results.done()  # noqa: E731
+            awaits: IsAwaited = lambda row: not self.results.done()  # noqa: E731
             # Skip the deduplication in GetOperations.send: these keys are already distinct.
             OperationKind.send(
                 self._kind,
@@ -393,9 +395,9 @@ class GetOperations(OperationKind):
     is_write = False
     answer: type = GetDone
 
-    def __init__(self, traffic: Traffic) -> None:
+    def __init__(self, traffic: FlowControl) -> None:
         super().__init__(traffic)
-        self._bytes_a_key = 0.0  # moving average of the reply size per key
+        self._bytes_per_key = 0.0  # moving average of the reply size per key
 
     def message(self, columns: Columns, options: BatchOptions) -> Any:
         return ClientGet(columns[0], options.request)
@@ -406,7 +408,7 @@ class GetOperations(OperationKind):
         options: BatchOptions,
         since: float,
         on_answer: OnAnswer,
-        awaits: Awaits,
+        awaits: IsAwaited,
         weight: int = 0,
     ) -> None:
         (requested,) = columns
@@ -425,24 +427,24 @@ class GetOperations(OperationKind):
     def measure(self, found: Sequence[bytes | None], answered: int) -> None:
         if answered:
             size = size_of((found,)) / answered
-            self._bytes_a_key = (self._bytes_a_key + size) / 2 if self._bytes_a_key else size
+            self._bytes_per_key = (self._bytes_per_key + size) / 2 if self._bytes_per_key else size
 
     def results(self, reply: Any) -> list[Any]:
         self.measure(reply.states, len(reply.states) - len(reply.failures))
         return list(zip(reply.states, reply.seals, reply.flags, strict=True))
 
     def weight(self, columns: Columns) -> int:
-        return len(columns[0]) * (KEY_WEIGHT + int(self._bytes_a_key))
+        return len(columns[0]) * (KEY_WEIGHT + int(self._bytes_per_key))
 
     @property
-    def most_keys(self) -> int:
+    def max_keys(self) -> int:
         # After many missing keys the average is nearly 0, and a division by it would overflow.
-        return max(1, int(self.request_bytes / max(1.0, self._bytes_a_key)))
+        return max(1, int(self.request_bytes / max(1.0, self._bytes_per_key)))
 
-    def _fitting(self, columns: Columns, start: int, keys: int) -> int:
+    def _fit_count(self, columns: Columns, start: int, keys: int) -> int:
         # Duplicates of keys in the request are free, because each key is fetched only once.
         (requested,) = columns
-        end = start + super()._fitting(columns, start, keys)
+        end = start + super()._fit_count(columns, start, keys)
         if end < len(requested) and requested[end] in (taken := set(requested[start:end])):
             while end < len(requested) and requested[end] in taken:
                 end += 1
@@ -462,7 +464,7 @@ class GetOperations(OperationKind):
     ) -> list[Any]:
         since = self._traffic.loop.time() if since is None else since
         (keys,) = columns
-        most = min(len(keys), self.most_keys, KEYS_A_REQUEST)
+        most = min(len(keys), self.max_keys, KEYS_PER_REQUEST)
         results = await super().many(columns, options, since)
         if AnswerTooLongError not in types_of(results):
             return results

@@ -15,7 +15,7 @@ from dynamo_ray import runtime
 from dynamo_ray.client.channels import Channel
 from dynamo_ray.client.rows import Key, bool_of, int_of, key_bytes, quorum_of, timeout_of
 from dynamo_ray.client.session import Session
-from dynamo_ray.core.messages.encoding import BadMessageError, from_fields, to_fields, unknown
+from dynamo_ray.core.messages.encoding import BadMessageError, from_fields, to_fields, unknown_kind
 from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.messages.ranges import ClientRange, RangeDone
 from dynamo_ray.errors import (
@@ -30,31 +30,31 @@ from dynamo_ray.wire.errors import Failure
 T = TypeVar("T")
 GetMany = Callable[[list[bytes]], Awaitable[Mapping[Any, Any]]]
 
-KEYS_A_PAGE = 1000
-FIRST_VALUES = 50
-BYTES_OF_VALUES = 4 * 1024 * 1024  # approximate size of the values fetched per request
-PATIENCE_S = 10.0
+KEYS_PER_PAGE = 1000
+FIRST_FETCH = 50
+FETCH_BYTES = 4 * 1024 * 1024  # approximate size of the values fetched per request
+PAGE_TIMEOUT_S = 10.0
 SILENCE_S = 0.5
 PAUSE_S = 0.1
-LEAST_S = 0.01
+MIN_TIMEOUT_S = 0.01
 TOO_OLD = (
     "the cluster runs an earlier release, which cannot list keys; upgrade all its members,"
     " or read everything with `dynamo-ray dump`"
 )
 
 
-class ExactTerms(TypedDict, total=False):
+class ExactScanOptions(TypedDict, total=False):
     after: Key | None
     limit: int | None
     partial: bool
     timeout_s: float | None
 
 
-class Terms(ExactTerms, total=False):
+class ScanOptions(ExactScanOptions, total=False):
     r: int | None
 
 
-class Position:
+class ScanCursor:
     def __init__(
         self,
         prefix: Key,
@@ -74,11 +74,11 @@ class Position:
         self._after = b"" if after is None else key_bytes(after)
         self._allows_partial = bool_of("partial", partial)
         self._keys: list[bytes] = []  # listed keys whose values have not been read yet
-        self._values = FIRST_VALUES
+        self._values = FIRST_FETCH
         self._is_last = False
 
     async def keys(self, session: Session, r: int, timeout_s: float, exact: bool) -> list[bytes]:
-        wanted = most = KEYS_A_PAGE if self._left is None else min(self._left, KEYS_A_PAGE)
+        wanted = most = KEYS_PER_PAGE if self._left is None else min(self._left, KEYS_PER_PAGE)
         while not self._is_last and wanted:
             request = ClientRange(self._prefix, self._after, most, r, exact)
             done = await _page(session, request, timeout_s, self._allows_partial)
@@ -90,7 +90,7 @@ class Position:
                     self._after, self._is_last = keys[-1], False
                 self._count(len(keys))
                 return keys
-            most = KEYS_A_PAGE  # this page had only deleted keys, and there may be many more
+            most = KEYS_PER_PAGE  # this page had only deleted keys, and there may be many more
         return []
 
     async def rows(
@@ -108,7 +108,7 @@ class Position:
             self._count(len(rows) - len(part))
             if rows:
                 size = sum(size_of(one) for _, one in rows)
-                self._values = max(1, min(KEYS_A_PAGE, BYTES_OF_VALUES * len(rows) // (size + 1)))
+                self._values = max(1, min(KEYS_PER_PAGE, FETCH_BYTES * len(rows) // (size + 1)))
                 return rows
 
     def _count(self, given: int) -> None:
@@ -121,23 +121,23 @@ def size_of(found: Any) -> int:
     return sum(map(len, values))
 
 
-More = Callable[[Position], Coroutine[Any, Any, list[T]]]
+FetchPage = Callable[[ScanCursor], Coroutine[Any, Any, list[T]]]
 
 
-class Rows(Generic[T]):
-    def __init__(self, position: Position) -> None:
+class RowBuffer(Generic[T]):
+    def __init__(self, position: ScanCursor) -> None:
         self.position = position
         self.read: deque[T] = deque()
         self._reading: asyncio.Task[bool] | None = None
 
-    async def read_on(self, more: More[T]) -> bool:
+    async def fetch_more(self, more: FetchPage[T]) -> bool:
         """Fetch the next page into the buffer by calling `more`. Return False if there is none."""
         loop = asyncio.get_running_loop()
         if self._reading is None or self._reading.get_loop() is not loop:  # e.g. after a fork
             self._reading = loop.create_task(self._read_page(more))
         return await runtime.shielded(self._reading)
 
-    async def _read_page(self, more: More[T]) -> bool:
+    async def _read_page(self, more: FetchPage[T]) -> bool:
         try:
             page = await more(self.position)
             self.read.extend(page)
@@ -152,8 +152,8 @@ class AsyncRange(AsyncIterator[T], Generic[T]):
     Several tasks may share it; each key goes to one of them.
     """
 
-    def __init__(self, position: Position, more: More[T]) -> None:
-        self._rows: Rows[T] = Rows(position)
+    def __init__(self, position: ScanCursor, more: FetchPage[T]) -> None:
+        self._rows: RowBuffer[T] = RowBuffer(position)
         self._more = more
 
     @property
@@ -163,7 +163,7 @@ class AsyncRange(AsyncIterator[T], Generic[T]):
 
     async def __anext__(self) -> T:
         while not self._rows.read:
-            if not await self._rows.read_on(self._more):
+            if not await self._rows.fetch_more(self._more):
                 raise StopAsyncIteration
         return self._rows.read.popleft()
 
@@ -174,9 +174,9 @@ class Range(Iterator[T], Generic[T]):
     Several threads may share it; each key goes to one of them.
     """
 
-    def __init__(self, position: Position, read_on: Callable[[Rows[T]], bool]) -> None:
-        self._rows: Rows[T] = Rows(position)
-        self._read_on = read_on
+    def __init__(self, position: ScanCursor, fetch_more: Callable[[RowBuffer[T]], bool]) -> None:
+        self._rows: RowBuffer[T] = RowBuffer(position)
+        self._fetch_more = fetch_more
 
     @property
     def degraded(self) -> bool:
@@ -187,7 +187,7 @@ class Range(Iterator[T], Generic[T]):
         while True:
             with suppress(IndexError):  # another thread may have taken the last row
                 return self._rows.read.popleft()
-            if not self._read_on(self._rows):
+            if not self._fetch_more(self._rows):
                 raise StopIteration
 
 
@@ -203,13 +203,13 @@ async def _page(
     retry_until = ends_at = loop.time() + timeout_s
     if timeout_s == session.settings.times.timeout_s:
         # Extend the default time-out: the first query after an idle period can take seconds.
-        ends_at = max(ends_at, loop.time() + PATIENCE_S)
+        ends_at = max(ends_at, loop.time() + PAGE_TIMEOUT_S)
     short: RangeDone | None = None
     refusal: Refused | None = None
     while True:
         for channel in session.ordered():
             left_s = ends_at - loop.time()
-            if left_s <= LEAST_S:
+            if left_s <= MIN_TIMEOUT_S:
                 break
             reply = await _ask(session, channel, request, left_s)
             if isinstance(reply, RangeDone):
@@ -224,7 +224,7 @@ async def _page(
             refusal = reply or refusal
         pause_s = min(PAUSE_S, retry_until - loop.time())
         is_refused = short is None and refusal is not None and refusal.code == Code.BAD_REQUEST
-        if pause_s <= LEAST_S or is_refused:
+        if pause_s <= MIN_TIMEOUT_S or is_refused:
             if partial and short is not None:
                 return short
             raise _error(short, refusal, timeout_s)
@@ -275,7 +275,7 @@ def _error(short: RangeDone | None, refusal: Refused | None, timeout_s: float) -
             text += f"; {short.old} nodes run an earlier release and must be upgraded"
         return UnavailableError(short.needed, short.received, text)
     if refusal is not None and refusal.code == Code.BAD_REQUEST:
-        is_old = refusal.text == unknown(ClientRange.KIND)
+        is_old = refusal.text == unknown_kind(ClientRange.KIND)
         return BadRequestError(TOO_OLD if is_old else refusal.text)
     if refusal is not None and refusal.code == Code.OVERLOADED:
         return OverloadedError(PAUSE_S, refusal.text)

@@ -30,7 +30,7 @@ _OF_ANY_REQUEST = frozenset(
     {Code.OVERLOADED, Code.UNKNOWN, Code.EXPIRED, Code.TOO_LONG, Code.UNAVAILABLE, Code.NOT_READY}
 )
 # Advice for writes that are not idempotent.
-MAYBE_DONE = (
+MAYBE_APPLIED = (
     "the write may still take effect; read the key before retrying, because a retry is a new write"
 )
 
@@ -82,21 +82,21 @@ def error_of_request(
 def outcomes_of(
     keys: Collection[Key],
     results: list[Any],
-    made_of: Callable[[list[Any]], Iterable[T]],
+    convert: Callable[[list[Any]], Iterable[T]],
     wrong: dict[Any, DynamoError],
 ) -> dict[Key, T]:
     """Return the result of a multi-key call: a dict that maps each key to its result.
 
-    `made_of` converts the raw `results` to the public result type. Raises BatchError if any result
+    `convert` converts the raw `results` to the public result type. Raises BatchError if any result
     is an error, or if `wrong` (the errors of keys that failed validation) is not empty.
     """
     if not wrong and not any(issubclass(kind, DynamoError) for kind in types_of(results)):
-        return dict(zip(keys, made_of(results), strict=True))
+        return dict(zip(keys, convert(results), strict=True))
     failures = wrong | {
         key: result
         for key, result in zip(keys, results, strict=True)
         if isinstance(result, DynamoError)
     }
     succeeded = [(key, one) for key, one in zip(keys, results, strict=True) if key not in failures]
-    converted = made_of([one for _, one in succeeded])
+    converted = convert([one for _, one in succeeded])
     raise BatchError(failures, dict(zip((key for key, _ in succeeded), converted, strict=True)))

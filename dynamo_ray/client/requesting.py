@@ -7,18 +7,18 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Protocol
 
-from dynamo_ray.client.batching import HELD_S
-from dynamo_ray.client.channels import Channel, Channels, Here
-from dynamo_ray.core.client.attempts import NOT_BEGUN, Answered, Attempt, Attempts, is_final
+from dynamo_ray.client.batching import STALL_S
+from dynamo_ray.client.channels import Channel, Channels, LocalCoordinator
+from dynamo_ray.core.client.attempts import NOT_STARTED, Answered, Attempt, Attempts, is_final
 from dynamo_ray.core.messages.encoding import BadMessageError, from_fields, to_fields
 from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.wire.errors import Failure
 
 GRACE_S = 0.25
-PATIENCE_S = 0.2
-LEAST_PATIENCE_S = 0.05
+HEDGE_S = 0.2
+MIN_HEDGE_S = 0.05
 # How long a reply is still accepted after the time-out, in case the event loop was blocked.
-STRAGGLER_S = 10.0
+LATE_REPLY_S = 10.0
 TOO_LATE = Refused(Code.EXPIRED, "the request timed out before it could be sent to a coordinator")
 
 
@@ -37,8 +37,12 @@ class Pool(Protocol):
     def ended(self) -> None: ...
 
 
-def ask_here(
-    pool: Pool, here: Here, message: Any, timeout_s: float, on_answer: Callable[[Any], None]
+def ask_local(
+    pool: Pool,
+    here: LocalCoordinator,
+    message: Any,
+    timeout_s: float,
+    on_answer: Callable[[Any], None],
 ) -> None:
     ends_at = asyncio.get_running_loop().time() + timeout_s
 
@@ -96,7 +100,7 @@ class Request:
         self._current: Channel | None = None
         loop = asyncio.get_running_loop()
         self._ends_at = loop.time() + timeout_s + GRACE_S
-        self._patience_s = min(PATIENCE_S, max(LEAST_PATIENCE_S, timeout_s / 4))
+        self._patience_s = min(HEDGE_S, max(MIN_HEDGE_S, timeout_s / 4))
         waits_s = self._patience_s if sent_to is None else 0.0  # the caller has waited already
         self._timer = loop.call_later(waits_s, self._check_alive)
         pool.begun()
@@ -159,7 +163,7 @@ class Request:
             (channel.remote_expiry(int(left_s * 1000)), *to_fields(effect.message)),
             partial(self.on_reply, channel, request=effect.message),
             partial(self.on_failure, channel),
-            left_s + STRAGGLER_S,
+            left_s + LATE_REPLY_S,
         )
 
     def on_reply(self, channel: Channel, kind: int, fields: list[Any], request: Any = None) -> None:
@@ -177,7 +181,7 @@ class Request:
     def _on_message(
         self, channel: Channel, message: Any, request: Any = None
     ) -> list[Attempt | Answered]:
-        if isinstance(message, Refused) and message.code in NOT_BEGUN:
+        if isinstance(message, Refused) and message.code in NOT_STARTED:
             self._pool.mark_failed(channel)
             if message.code == Code.EXPIRED:
                 channel.listen()  # re-measure the clock offset, which a blocked loop can skew
@@ -204,11 +208,11 @@ class Request:
         else:
             self._perform(self._attempts.on_failure(failure.maybe_received))
 
-    def _on_deadline(self, due: float | None = None, held_s: float = HELD_S) -> None:
+    def _on_deadline(self, due: float | None = None, stall_s: float = STALL_S) -> None:
         loop = asyncio.get_running_loop()
         now = loop.time()
-        if now > (due or self._ends_at) + held_s:
+        if now > (due or self._ends_at) + stall_s:
             # Double the tolerance, so that a loop that is always busy still times out eventually.
-            self._timer = loop.call_later(GRACE_S, self._on_deadline, now + GRACE_S, 2 * held_s)
+            self._timer = loop.call_later(GRACE_S, self._on_deadline, now + GRACE_S, 2 * stall_s)
         else:
             self._perform(self._attempts.on_deadline())

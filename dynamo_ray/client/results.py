@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
-from dynamo_ray.core.versions.repeats import shown
+from dynamo_ray.core.versions.repeats import visible_state
 from dynamo_ray.core.versions.version import (
     EMPTY_CLOCK,
     EXPIRY_AT,
@@ -65,7 +65,7 @@ class ExactWritten(NamedTuple):
     version: int
 
 
-class InPython:
+class PyFoundBase:
     """The pure-Python base class of `Found`, used if the C version (native/kept.c) is missing."""
 
     __slots__ = ("_resolver", "_seal", "_state", "degraded")
@@ -101,9 +101,9 @@ class InPython:
 
 _written_of: Any = getattr(module(), "written_of", None)
 if TYPE_CHECKING:
-    Kept = InPython
+    Kept = PyFoundBase
 else:
-    Kept = getattr(module(), "Kept", InPython)
+    Kept = getattr(module(), "Kept", PyFoundBase)
 
 
 class Found(Kept):
@@ -201,7 +201,7 @@ def shown_at(state: bytes, now_ms: int) -> tuple[Sibling, ...]:
         wall_ms = int.from_bytes(state[WALL_AT:EXPIRY_AT], "big")
         is_value = state[KIND_AT] == Kind.VALUE
         return (Sibling(state[PAYLOAD_AT:], wall_ms),) if is_value else ()
-    siblings = Found(shown(state, now_ms), b"", degraded=False).siblings
+    siblings = Found(visible_state(state, now_ms), b"", degraded=False).siblings
     return tuple({sibling.value: sibling for sibling in siblings}.values())
 
 

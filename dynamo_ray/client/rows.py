@@ -31,11 +31,11 @@ Checked = tuple[Mapping[Key, bytes | None], dict[Any, DynamoError]]
 # A multi-key call is split into requests of this size. They are small enough to be pipelined
 # through client, coordinator and nodes without blocking any event loop for much over a millisecond,
 # and large enough to amortize the fixed cost of a request.
-KEYS_A_REQUEST = 1000
-KEYS_A_BATCH = 1000
+KEYS_PER_REQUEST = 1000
+KEYS_PER_BATCH = 1000
 # A member handles a message of this size in two or three milliseconds.
-BYTES_A_REQUEST = 1024 * 1024
-PUT_IDS_A_DRAW = 64
+BYTES_PER_REQUEST = 1024 * 1024
+PUT_ID_BATCH = 64
 _native = module()
 
 
@@ -87,12 +87,12 @@ def put_id() -> bytes:
     try:
         return _put_ids.pop()
     except IndexError:
-        ids = _drawn(PUT_IDS_A_DRAW)
+        ids = _new_put_ids(PUT_ID_BATCH)
         _put_ids.extend(ids[1:])
         return ids[0]
 
 
-def _drawn(count: int) -> list[bytes]:
+def _new_put_ids(count: int) -> list[bytes]:
     """Return `count` new put ids. Each is a timestamp followed by random bits."""
     time_ms = (runtime.wall_ms()).to_bytes(TIME_BYTES, "big")
     if _native is not None:
@@ -118,10 +118,10 @@ def put_columns(
     contexts: Mapping[Key, bytes] | None,
     ttl_s: float | None,
 ) -> Columns:
-    known = by_known_key("contexts", contexts, keys)
+    known = check_per_key("contexts", contexts, keys)
     count = len(keys)
     seen = [_checked_context(known.get(key)) for key in keys] if known else [None] * count
-    return keys_bytes(keys), values, seen, _drawn(count), [ttl_ms_of(ttl_s)] * count
+    return keys_bytes(keys), values, seen, _new_put_ids(count), [ttl_ms_of(ttl_s)] * count
 
 
 def rows_from(columns: Columns, start: int, count: int) -> Columns:
@@ -137,7 +137,7 @@ def size_of(columns: Columns) -> int:
 
 
 def rows_that_fit(
-    columns: Columns, start: int = 0, keys: int = KEYS_A_BATCH, most: int = BYTES_A_REQUEST
+    columns: Columns, start: int = 0, keys: int = KEYS_PER_BATCH, most: int = BYTES_PER_REQUEST
 ) -> int:
     """Return how many operations, from index `start` on, fit in one request (at least one)."""
     some = rows_from(columns, start, keys)
@@ -290,7 +290,7 @@ def seconds_of(name: str, given: Any) -> float:
     raise WrongTypeError(f"{name} must be a number of seconds, not {kind}")
 
 
-def by_known_key(name: str, given: Mapping[Key, T] | None, keys: Iterable[Key]) -> Mapping[Key, T]:
+def check_per_key(name: str, given: Mapping[Key, T] | None, keys: Iterable[Key]) -> Mapping[Key, T]:
     """Validate and return a dict argument that has an entry per key, such as `contexts`.
 
     Raises BadRequestError if the dict has a key that is not in `keys`.

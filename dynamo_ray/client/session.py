@@ -11,8 +11,8 @@ from collections.abc import Awaitable, Callable, Hashable, Sequence
 from typing import Any
 
 from dynamo_ray import runtime
-from dynamo_ray.client.channels import Channel, Channels, Opens, answer_of
-from dynamo_ray.client.requesting import Request, ask_here
+from dynamo_ray.client.channels import Channel, Channels, OpenChannel, call_channel
+from dynamo_ray.client.requesting import Request, ask_local
 from dynamo_ray.core.membership.charter import Charter, CharterError, charter_from
 from dynamo_ray.core.membership.membership import MemberRecord, View, merge_views, view_from
 from dynamo_ray.core.membership.slots import Placement, placed
@@ -25,13 +25,13 @@ from dynamo_ray.wire.options import Options, ignore
 from dynamo_ray.wire.peers import Hooks, Peer
 
 REFRESH_S = 5.0
-SEARCH_S = 0.5
+MIN_REFRESH_S = 0.5
 LOST_S = 0.05
 FIND_S = 3.0
-ASK_S = 0.5
-REST_S = 0.2
+VIEW_TIMEOUT_S = 0.5
+AVOID_S = 0.2
 # The most permissive limits, used until the charter is known. The cluster still checks sizes.
-UNKNOWN = Settings(limits=Limits(key_bytes=65_535, value_bytes=2**38, frame_bytes=2**39))
+LOOSE_SETTINGS = Settings(limits=Limits(key_bytes=65_535, value_bytes=2**38, frame_bytes=2**39))
 
 Address = tuple[str, int]
 Find = Callable[[], Awaitable[Sequence[Address]]]
@@ -46,7 +46,7 @@ class Session:
         credentials: Credentials | None,
         channels: dict[str, Channel] | None = None,
         options: Options | None = None,
-        opens: Opens | None = None,
+        opens: OpenChannel | None = None,
         find: Find | None = None,
     ) -> None:
         """Create a session that uses the given `channels`, or else connects to `seeds` over TCP.
@@ -60,7 +60,9 @@ class Session:
             "the client has not yet received the cluster's charter (its id and settings); try "
             "again once the client is connected"
         )
-        self.settings = UNKNOWN  # replaced by the cluster's settings once the charter is known
+        self.settings = (
+            LOOSE_SETTINGS  # replaced by the cluster's settings once the charter is known
+        )
         self._charter_json = ""  # as it was received
         self._cluster_id: str | None = None
         self.on_lost: Callable[[], None] = ignore  # called when a connection is lost
@@ -70,7 +72,7 @@ class Session:
         self._is_remote = not channels
         self._follows = self._is_remote or opens is not None
         opens = self._peer_of if self._is_remote else opens
-        self._channels = Channels(channels or {}, opens, runtime.chance().randrange(1 << 16))
+        self._channels = Channels(channels or {}, opens, runtime.rng().randrange(1 << 16))
         self._seed_peers: list[Peer] = []
         self._pending = 0
         self._idle = asyncio.Event()
@@ -114,12 +116,12 @@ class Session:
             if self._is_remote:
                 await self._connect(timeout_s, members_only)
             else:
-                await self._ask_charter(timeout_s)
+                await self._fetch_charter(timeout_s)
         except BaseException:  # also a cancellation, or the peers would reconnect forever
             self.close()
             raise
         if self._follows:
-            self._refreshing = asyncio.get_running_loop().create_task(self._refresh_often())
+            self._refreshing = asyncio.get_running_loop().create_task(self._refresh_loop())
 
     async def _connect(self, timeout_s: float, members_only: bool) -> None:
         assert self._credentials is not None
@@ -174,11 +176,11 @@ class Session:
         if here is None:
             Request(self, message, timeout_s, on_answer)
         else:
-            ask_here(self, here, message, timeout_s, on_answer)
+            ask_local(self, here, message, timeout_s, on_answer)
 
     async def request(self, kind: int, fields: Sequence[Any], timeout_s: float) -> list[Any]:
         for channel in self.ordered():
-            answer = await answer_of(channel, kind, fields, timeout_s)
+            answer = await call_channel(channel, kind, fields, timeout_s)
             if answer is not None:
                 return answer
         raise ClusterNotFoundError(
@@ -203,9 +205,9 @@ class Session:
             if not len(self._channels):
                 await self._refresh()
 
-    async def _ask_charter(self, timeout_s: float) -> None:
+    async def _fetch_charter(self, timeout_s: float) -> None:
         for channel in self._channels.values():
-            answer = await answer_of(channel, VIEW, (), timeout_s)
+            answer = await call_channel(channel, VIEW, (), timeout_s)
             if answer is not None:
                 self.learn(answer)
                 return
@@ -213,13 +215,13 @@ class Session:
             "no coordinator answers; check with `dynamo-ray status` that the cluster is running"
         )
 
-    async def _refresh_often(self) -> None:
+    async def _refresh_loop(self) -> None:
         # Start with a short interval, because the first member to answer may not yet know all
         # members of a new cluster.
-        pause_s = SEARCH_S
+        pause_s = MIN_REFRESH_S
         while True:
             if not all(channel.connected for channel in self._channels.values()):
-                pause_s = SEARCH_S
+                pause_s = MIN_REFRESH_S
             # Avoid wait_for: in Python 3.11 it loses a cancellation that races with the event.
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(pause_s):
@@ -282,7 +284,7 @@ class Session:
         for one in sorted([*channels.values(), *self._seed_peers], key=channels.is_unhealthy):
             if not one.connected and not (isinstance(one, Peer) and await one.wait_connected(0.02)):
                 continue
-            answer = await answer_of(one, VIEW, (), ASK_S)
+            answer = await call_channel(one, VIEW, (), VIEW_TIMEOUT_S)
             if answer is not None:
                 self.learn(answer)
                 return True
@@ -315,7 +317,7 @@ class Session:
         assert self._credentials is not None
         hooks = Hooks(on_down=self._on_down)
         return Peer(
-            address, self._credentials, rng=runtime.chance(), hooks=hooks, options=self._options
+            address, self._credentials, rng=runtime.rng(), hooks=hooks, options=self._options
         )
 
     def _on_down(self, reason: str) -> None:
@@ -323,14 +325,14 @@ class Session:
         self.on_lost()
 
     def mark_silent(self, channel: Channel, is_alive: Callable[[], bool]) -> None:
-        self._channels.ask_last(channel, is_alive)
+        self._channels.deprioritize(channel, is_alive)
         self._lost.set()
 
     def mark_failed(self, channel: Channel) -> None:
         # A coordinator that fails fast appears lightly loaded, so it would otherwise attract most
         # requests. It may also have left the cluster.
         loop = asyncio.get_running_loop()
-        avoid_until = loop.time() + REST_S
+        avoid_until = loop.time() + AVOID_S
         self.mark_silent(channel, lambda: loop.time() > avoid_until)
 
     def begun(self) -> None:

@@ -16,32 +16,32 @@ from dynamo_ray.client.operations import GetOperations, PutOperations
 from dynamo_ray.client.session import Session
 from dynamo_ray.client.single_requests import SingleRequests
 from dynamo_ray.client.time_budget import TimeBudget
-from dynamo_ray.client.traffic import Traffic
-from dynamo_ray.client.update_queue import UpdateQueue, UpdateTurn
+from dynamo_ray.client.traffic import FlowControl
+from dynamo_ray.client.update_queue import UpdateLock, UpdateQueue
 
 
 class SharedSession:
     def __init__(self, session: Session) -> None:
         self.session = session
         self.loop = asyncio.get_running_loop()
-        self.traffic = Traffic(session)
+        self.traffic = FlowControl(session)
         self.puts = PutOperations(self.traffic)
         self.gets = GetOperations(self.traffic)
         self.single_requests = SingleRequests(self.traffic, self.puts, self.gets)
         self.turns = UpdateQueue(self.loop)
         self.exact_gets = ExactGets(self.traffic)
         self.exact_writes = ExactWrites(self.traffic)
-        self.exact_turns = UpdateQueue(self.loop)
+        self.exact_locks = UpdateQueue(self.loop)
         self._users = 1
 
     async def turn(
         self, turns: UpdateQueue, key: bytes, timeout_s: float, budget: TimeBudget
-    ) -> UpdateTurn:
+    ) -> UpdateLock:
         """Acquire and return the lock that serializes this process's `update` calls of `key`.
 
         `turns` holds the per-key locks. The wait counts against `budget`, the update's time limit.
         """
-        budget.begin(self.traffic.whole_s(timeout_s))
+        budget.begin(self.traffic.overall_s(timeout_s))
         with budget.step(self.traffic.patience_s(timeout_s)) as left_s:
             return await turns.take(key, left_s)
 
@@ -62,19 +62,19 @@ class SharedSession:
 _sessions: WeakValueDictionary[Hashable, SharedSession] = WeakValueDictionary()
 
 
-def joined(shared: SharedSession) -> SharedSession:
+def share_session(shared: SharedSession) -> SharedSession:
     """Return the session that a newly connected client should use.
 
     This is the event loop's existing session with the same cluster, if there is one. Otherwise it
     is the client's own session `shared`, which later clients will then reuse.
     """
-    # If OpenTelemetry is configured, `spanned` makes the session record operations as spans.
-    from dynamo_ray.client.spans import spanned  # avoids a circular import
+    # If OpenTelemetry is configured, `with_spans` makes the session record operations as spans.
+    from dynamo_ray.client.spans import with_spans  # avoids a circular import
 
-    return spanned(_joined(shared))
+    return with_spans(_find_or_add(shared))
 
 
-def _joined(shared: SharedSession) -> SharedSession:
+def _find_or_add(shared: SharedSession) -> SharedSession:
     key = _key(shared)
     known = _sessions.get(key)
     if known is None or known.loop is not shared.loop or not known.session.is_connected:

@@ -8,20 +8,20 @@ from typing import Any
 from dynamo_ray import runtime
 from dynamo_ray.client.channels import Channel
 from dynamo_ray.client.operations import OperationKind
-from dynamo_ray.client.requesting import PATIENCE_S, STRAGGLER_S
+from dynamo_ray.client.requesting import HEDGE_S, LATE_REPLY_S
 from dynamo_ray.client.session import Session
-from dynamo_ray.client.traffic import Traffic
+from dynamo_ray.client.traffic import FlowControl
 from dynamo_ray.native import module
 from dynamo_ray.wire.connections import Connection
 
-LOOK_S = PATIENCE_S / 4
-LEAST_S = 4 * PATIENCE_S  # operations with a shorter time-out take the slow path
+POLL_S = HEDGE_S / 4
+MIN_TIMEOUT_S = 4 * HEDGE_S  # operations with a shorter time-out take the slow path
 
 
 class SingleRequests:
     """Turns a session's fast path on and off, and chooses the connection that it uses."""
 
-    def __init__(self, traffic: Traffic, puts: OperationKind, gets: OperationKind) -> None:
+    def __init__(self, traffic: FlowControl, puts: OperationKind, gets: OperationKind) -> None:
         self.courier: Any = None
         self._traffic = traffic
         self._kinds = gets, puts
@@ -46,7 +46,7 @@ class SingleRequests:
         usual_s = self._traffic.usual_s
         courier.usual_s = usual_s
         courier.patience_s = self._traffic.left_s(0.0, usual_s)
-        courier.least_s = LEAST_S
+        courier.least_s = MIN_TIMEOUT_S
         courier.is_open = True
         self._traffic.courier = courier
         return courier
@@ -70,14 +70,14 @@ class SingleRequests:
         self._schedule_poll(connection, channel)
 
     def _schedule_poll(self, connection: Connection, channel: Channel) -> None:
-        self._traffic.loop.call_later(LOOK_S, self._poll, connection, channel)
+        self._traffic.loop.call_later(POLL_S, self._poll, connection, channel)
 
     def _poll(self, connection: Connection, channel: Channel) -> None:
         courier: Any = connection.interceptor
         count, *latencies = courier.paces()
         if count:
-            self._traffic.on_paces(*latencies)
-        if courier.is_waiting and courier.sent_at + PATIENCE_S <= runtime.monotonic():
+            self._traffic.on_latencies(*latencies)
+        if courier.is_waiting and courier.sent_at + HEDGE_S <= runtime.monotonic():
             self._hand_over(connection)
         courier.is_used = bool(count or courier.is_waiting)
         if courier.is_used:
@@ -85,7 +85,7 @@ class SingleRequests:
         else:
             self._traffic.session.channels.ended(channel, 1)
         if courier is self.courier and not courier.is_waiting:
-            self._traffic.session.channels.pass_turn()
+            self._traffic.session.channels.rotate()
             # Choose again, to rotate among coordinators. If this courier is idle and its time-out
             # was extended, that time-out will be stale by the next operation: use the slow path.
             self._on_busy(not courier.is_used and courier.patience_s > courier.usual_s)
@@ -108,5 +108,5 @@ class SingleRequests:
             call,
             partial(request.on_reply, channel),
             partial(request.on_failure, channel),
-            left_s + STRAGGLER_S,
+            left_s + LATE_REPLY_S,
         )

@@ -29,7 +29,7 @@ def _api() -> Any:
     return None if isinstance(api.get_tracer_provider(), unset) else api
 
 
-def spanned(shared: SharedSession) -> SharedSession:
+def with_spans(shared: SharedSession) -> SharedSession:
     api = _api()
     return shared if api is None else SpannedSession(shared, api)
 
@@ -40,8 +40,8 @@ class SpannedSession(SharedSession):
         self.inner = shared
         spans = _Spans(shared, api)
         kinds: Any = shared.gets, shared.puts, shared.exact_gets, shared.exact_writes
-        spanned: Any = [_SpannedOperations(spans, kind) for kind in kinds]
-        self.gets, self.puts, self.exact_gets, self.exact_writes = spanned
+        with_spans: Any = [_SpannedOperations(spans, kind) for kind in kinds]
+        self.gets, self.puts, self.exact_gets, self.exact_writes = with_spans
         single_requests: Any = _SpannedSingleRequests(spans, shared.single_requests)
         self.single_requests = single_requests
 

@@ -12,7 +12,7 @@ from itertools import count, pairwise
 from statistics import median
 from typing import TYPE_CHECKING, Any
 
-from dynamo_ray.client.channels import answer_of
+from dynamo_ray.client.channels import call_channel
 from dynamo_ray.client.traces import Trace
 from dynamo_ray.core.coordination.staleness import (
     Observation,
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 KEY = "dynamo-ray:staleness:%d"
 KEYS = 32  # enough to cover many sets of owners; the keys are overwritten repeatedly
-AT_ONCE = 4
+CONCURRENCY = 4
 TTL_S = 60.0  # in case the program is killed before it deletes the keys
 TIMEOUT_S = 2.0
 TIMER_S = 0.002
@@ -139,7 +139,7 @@ class Staleness:
         return {**known, "missed_by_age_ms": dict(self.missed), "table": rows}
 
 
-async def measured(client: AsyncClient, for_s: float) -> Staleness:
+async def measure_staleness(client: AsyncClient, for_s: float) -> Staleness:
     """Measure read staleness by probing for `for_s` seconds. Raises if no probe succeeds."""
     settings = client.session.settings
     probes = _Probes(client, settings)
@@ -186,7 +186,7 @@ class _Probes:
 
     async def run(self, for_s: float) -> None:
         ends_at = asyncio.get_running_loop().time() + for_s
-        parts = [self.keys[at::AT_ONCE] for at in range(AT_ONCE)]
+        parts = [self.keys[at::CONCURRENCY] for at in range(CONCURRENCY)]
         await asyncio.gather(*(self._work(keys, ends_at) for keys in parts))
 
     async def _work(self, keys: Sequence[str], ends_at: float) -> None:
@@ -208,7 +208,7 @@ class _Probes:
 
     def _delay_ms(self, turn: int) -> float:
         # Time the test get so that it overlaps the replication of the preceding put.
-        if len(self._timings) < AT_ONCE:
+        if len(self._timings) < CONCURRENCY:
             return 0.0
         first_ms, spread_ms, way_ms = (float(median(ms)) for ms in zip(*self._timings, strict=True))
         return first_ms - way_ms + (turn % 8) / 5 * spread_ms
@@ -263,7 +263,7 @@ async def _read_counters(client: AsyncClient) -> tuple[int | None, Counter[str]]
     reads: int | None = None
     missed: Counter[str] = Counter()
     for channel in client.session.channels.values():
-        answer = await answer_of(channel, STATUS, (), TIMEOUT_S)
+        answer = await call_channel(channel, STATUS, (), TIMEOUT_S)
         counts = json.loads(answer[0]).get("missed") if answer else None  # older releases lack it
         if counts is not None:
             reads = (reads or 0) + counts["reads"]

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 from dynamo_ray import runtime
 
-LEAST_S = 0.4  # minimum time-out of a step, so that it has a chance to succeed
+MIN_STEP_S = 0.4  # minimum time-out of a step, so that it has a chance to succeed
 
 
 class TimeBudget:
@@ -27,7 +27,7 @@ class TimeBudget:
         self._left_s = timeout_s
 
     @property
-    def is_over(self) -> bool:
+    def is_exhausted(self) -> bool:
         return self._left_s is not None and self._left_s <= 0
 
     @contextmanager
@@ -38,7 +38,7 @@ class TimeBudget:
         """
         began = runtime.monotonic()
         try:
-            yield usual_s if self._left_s is None else max(LEAST_S, self._left_s)
+            yield usual_s if self._left_s is None else max(MIN_STEP_S, self._left_s)
         finally:
             if self._left_s is not None:
                 self._left_s -= runtime.monotonic() - began

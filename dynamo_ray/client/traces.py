@@ -8,9 +8,9 @@ from typing import Any
 
 WIDTH = 80
 WRITES = frozenset({"put", "delete"})
-LEAST_BAR = 12
-MOST_SAID = 34
-SAID = {
+MIN_BAR = 12
+MAX_TEXT = 34
+OUTCOME_TEXT = {
     "minted": "made the new version",
     "merged": "has a copy",
     "exactdone": "agreed on it with the others",
@@ -54,7 +54,7 @@ class Step:
             return "silent: suspected"
         if self.said == "refused":
             return f"refused: {self.why}" if self.why else "refused"
-        text = self._found() if self.said == "fetched" else SAID.get(self.said, self.said)
+        text = self._found() if self.said == "fetched" else OUTCOME_TEXT.get(self.said, self.said)
         if self.hint_for:
             return f"{text}, with a hint for {self.hint_for}"
         return f"{text}, as a stand-in" if self.stands_in else text
@@ -130,13 +130,13 @@ class Trace:
     def draw(self, columns: int = WIDTH) -> str:
         """Render the trace as a text timeline that fits in `columns` characters if possible."""
         title = _wrapped(self.title, columns)
-        return "\n".join([*title, "", *_Drawing(self, columns).lines()])
+        return "\n".join([*title, "", *_Timeline(self, columns).lines()])
 
     def __str__(self) -> str:
         return self.draw()
 
 
-class _Drawing:
+class _Timeline:
     def __init__(self, trace: Trace, columns: int) -> None:
         self._trace = trace
         steps = [step for one in trace.attempts for step in one.steps]
@@ -150,9 +150,9 @@ class _Drawing:
         names = [len(one.coordinator) for one in trace.attempts]
         self._label = max(4 + self._node + self._type_width, *names, 0)
         words = [len(step.text) for step in steps] + [len(one.said) for one in trace.attempts]
-        text_width = min(MOST_SAID, max(words, default=0))
-        self._bar = max(LEAST_BAR, columns - self._label - text_width - 14)
-        self._text_width = max(LEAST_BAR, columns - self._label - self._bar - 14)
+        text_width = min(MAX_TEXT, max(words, default=0))
+        self._bar = max(MIN_BAR, columns - self._label - text_width - 14)
+        self._text_width = max(MIN_BAR, columns - self._label - self._bar - 14)
 
     def lines(self) -> list[str]:
         lines = []
@@ -213,9 +213,9 @@ def _ms(ms: float) -> str:
 _STEP = {field.name for field in fields(Step)}
 
 
-def steps_of(told: Mapping[str, Any], shift_ms: float) -> tuple[Step, ...]:
+def steps_of(report: Mapping[str, Any], shift_ms: float) -> tuple[Step, ...]:
     steps = []
-    for call in told.get("calls", ()):
+    for call in report.get("calls", ()):
         known = {name: one for name, one in call.items() if name in _STEP}
         for name in ("from_ms", "until_ms", "suspected_ms"):
             if known.get(name) is not None:
@@ -224,5 +224,5 @@ def steps_of(told: Mapping[str, Any], shift_ms: float) -> tuple[Step, ...]:
     return tuple(steps)
 
 
-def names_of(told: Mapping[str, Any]) -> Sequence[str]:
-    return tuple(told.get("passed_by", ()))
+def names_of(report: Mapping[str, Any]) -> Sequence[str]:
+    return tuple(report.get("passed_by", ()))

@@ -21,11 +21,11 @@ from dynamo_ray.client.requesting import Request
 from dynamo_ray.client.rows import Row
 from dynamo_ray.client.session import Session
 from dynamo_ray.client.shared_sessions import SharedSession
-from dynamo_ray.client.spans import SpannedSession, spanned
+from dynamo_ray.client.spans import SpannedSession, with_spans
 from dynamo_ray.client.traces import Attempt, Trace, names_of, steps_of
-from dynamo_ray.client.traffic import Traffic
-from dynamo_ray.core.client.attempts import changes
-from dynamo_ray.core.messages.encoding import unknown
+from dynamo_ray.client.traffic import FlowControl
+from dynamo_ray.core.client.attempts import has_writes
+from dynamo_ray.core.messages.encoding import unknown_kind
 from dynamo_ray.core.messages.exact import ClientExact, Kind
 from dynamo_ray.core.messages.messages import ClientPut, ClientTraced, Code, Refused, Traced
 from dynamo_ray.errors import WrongTypeError
@@ -43,9 +43,9 @@ ENDS = {
 
 
 def traced(shared: SharedSession, trace: Any) -> SharedSession:
-    on_trace = calling(trace)
+    on_trace = check_trace(trace)
     if isinstance(shared, SpannedSession):
-        return spanned(TracedSession(shared.inner, on_trace))
+        return with_spans(TracedSession(shared.inner, on_trace))
     return TracedSession(shared, on_trace)
 
 
@@ -54,17 +54,17 @@ class TracedSession(SharedSession):
         self.origin: SharedSession = shared.origin if isinstance(shared, TracedSession) else shared
         self.session, self.loop = shared.session, shared.loop
         session = cast("Session", _RecordingSession(shared.session, on_trace))
-        self.traffic = traffic = Traffic(session, shared.loop)
+        self.traffic = traffic = FlowControl(session, shared.loop)
         self.puts, self.gets = _Puts(traffic), _Gets(traffic)
         self.exact_gets, self.exact_writes = _ExactGets(traffic), _ExactWrites(traffic)
-        self.turns, self.exact_turns = shared.turns, shared.exact_turns
+        self.turns, self.exact_locks = shared.turns, shared.exact_locks
         self.single_requests = _NO_FAST_PATH
 
     async def leave(self, wait_s: float) -> None:
         await self.origin.leave(wait_s)
 
 
-class _OneByOne(OperationKind):
+class _Unbatched(OperationKind):
     # Disables batching, so that each operation gets its own trace.
     def add(self, row: Row, options: BatchOptions, client: Hashable = None) -> asyncio.Future[Any]:
         self.check(row)
@@ -75,19 +75,19 @@ class _OneByOne(OperationKind):
         return future
 
 
-class _Puts(_OneByOne, PutOperations):
+class _Puts(_Unbatched, PutOperations):
     pass
 
 
-class _Gets(_OneByOne, GetOperations):
+class _Gets(_Unbatched, GetOperations):
     pass
 
 
-class _ExactGets(_OneByOne, ExactGets):
+class _ExactGets(_Unbatched, ExactGets):
     pass
 
 
-class _ExactWrites(_OneByOne, ExactWrites):
+class _ExactWrites(_Unbatched, ExactWrites):
     pass
 
 
@@ -105,10 +105,10 @@ class _RecordingSession:
         return self._session.settings
 
     def ask(self, message: Any, timeout_s: float, on_answer: Callable[[Any], None]) -> None:
-        _Record(self._session, message, self._on_trace, on_answer).begin(timeout_s)
+        _Recorder(self._session, message, self._on_trace, on_answer).begin(timeout_s)
 
 
-class _Record:
+class _Recorder:
     def __init__(
         self,
         session: Session,
@@ -141,7 +141,7 @@ class _Record:
     # ---- the Pool protocol (requesting.py)
 
     @property
-    def channels(self) -> _Record:
+    def channels(self) -> _Recorder:
         # This class also implements the `begun` and `ended` methods of Channels.
         return self
 
@@ -202,7 +202,7 @@ class _Record:
         )
 
     def _error(self, reply: Any, needed: int) -> str:
-        is_write = changes(self._message)
+        is_write = has_writes(self._message)
         if isinstance(reply, Refused):
             return str(error_of_request(reply, is_write, needed))
         if not reply.failures:
@@ -213,7 +213,7 @@ class _Record:
 
 
 class _TracedChannel:
-    def __init__(self, channel: Channel, name: str, record: _Record) -> None:
+    def __init__(self, channel: Channel, name: str, record: _Recorder) -> None:
         self.channel = channel
         self._name = name
         self._record = record
@@ -239,7 +239,7 @@ class _TracedChannel:
         self._record.attempts.append(Attempt(self._name, from_ms))
 
         def replied(kind_of_reply: int, reply: list[Any]) -> None:
-            if kind_of_reply == Refused.KIND and reply[1:] == [unknown(ClientTraced.KIND)]:
+            if kind_of_reply == Refused.KIND and reply[1:] == [unknown_kind(ClientTraced.KIND)]:
                 without_steps = partial(self._replied, at, on_reply, NO_STEPS)
                 self.channel.call(kind, fields, without_steps, failed, timeout_s)
             elif kind_of_reply == Traced.KIND:
@@ -289,7 +289,7 @@ class _TracedChannel:
         )
 
 
-def calling(trace: Any) -> TraceFunction:
+def check_trace(trace: Any) -> TraceFunction:
     """Validate and return a `trace` callback. Raises WrongTypeError if it is not callable."""
     if not callable(trace):
         raise WrongTypeError(f"trace must be a callback function, not {type(trace).__name__}")

@@ -11,46 +11,46 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
-from dynamo_ray.client.batching import Awaits, OnAnswer
+from dynamo_ray.client.batching import IsAwaited, OnAnswer
 from dynamo_ray.client.channels import Channel
 from dynamo_ray.client.requesting import Request
 from dynamo_ray.client.session import Session
 from dynamo_ray.core.client.attempts import (
-    busy_rows,
     count_of,
-    filled,
     is_strict,
-    narrowed,
+    overloaded_rows,
     refused,
-    unbegun,
+    refused_reply,
+    select_rows,
+    with_retried,
 )
-from dynamo_ray.core.client.window import Window
+from dynamo_ray.core.client.window import CongestionWindow
 from dynamo_ray.core.messages.messages import BUSY, Code, Refused
 from dynamo_ray.errors import OverloadedError
 from dynamo_ray.wire.options import ignore
 
-MOST_WAIT_S = 300.0
-LOAD_S = 10.0
+MAX_WAIT_S = 300.0
+OVERLOAD_GRACE_S = 10.0
 PAUSE_S = 0.05
-LEAST_S = 0.01
-LEAST_RETRY_S = 0.1
-MOST_HELD = 2_000_000_000  # bytes; a million small operations, with their tasks
+MIN_TIMEOUT_S = 0.01
+MIN_RETRY_S = 0.1
+MAX_QUEUED_BYTES = 2_000_000_000  # bytes; a million small operations, with their tasks
 NOT_SENT = "not sent: earlier requests from this client are still unanswered"
 
-GONE = Refused(
+ABANDONED = Refused(
     Code.OVERLOADED,
     "the operation was rejected because of overload, and was not retried because its caller had "
     "stopped waiting",
 )
 
 
-class Traffic:
+class FlowControl:
     # The default time-out is extended if recent replies were slow. With it, an operation can first
-    # wait in the queue for up to MOST_WAIT_S, as long as the cluster answers other requests.
+    # wait in the queue for up to MAX_WAIT_S, as long as the cluster answers other requests.
     def __init__(self, session: Session, loop: asyncio.AbstractEventLoop | None = None) -> None:
         self.session = session
         self.loop = loop or asyncio.get_running_loop()
-        self._window = Window(self.usual_s / 4)
+        self._window = CongestionWindow(self.usual_s / 4)
         self._held: deque[tuple[int, Callable[[], None]]] = deque()
         self._is_granting = self._is_waking = False
         self._answered_at = self.loop.time()
@@ -80,11 +80,11 @@ class Traffic:
     @property
     def retry_after_s(self) -> float:
         """The retry delay to suggest after overload, based on the last request's queueing time."""
-        return max(LEAST_RETRY_S, round(self._waited_s, 1))
+        return max(MIN_RETRY_S, round(self._waited_s, 1))
 
     def hold(self, size: int) -> None:
         self.held += size
-        self.is_full = self.held > MOST_HELD
+        self.is_full = self.held > MAX_QUEUED_BYTES
 
     def full(self) -> OverloadedError:
         text = f"this process has queued {self.held / 1e6:,.0f} MB of operations; await some first"
@@ -113,7 +113,7 @@ class Traffic:
         timeout_s: float,
         since: float,
         on_answer: OnAnswer,
-        awaits: Awaits = lambda row: True,
+        awaits: IsAwaited = lambda row: True,
     ) -> None:
         """Send the request `message` to a coordinator, and pass the reply to `on_answer`.
 
@@ -131,12 +131,12 @@ class Traffic:
         timeout_s: float,
         sent_at: float,
         on_answer: OnAnswer,
-        awaits: Awaits,
+        awaits: IsAwaited,
     ) -> Request:
         request = _TrackedRequest(self, message, weight, timeout_s, sent_at, on_answer, awaits)
         return request.resume(channel, sent_at)
 
-    def on_paces(self, quickest_s: float, slowest_s: float) -> None:
+    def on_latencies(self, quickest_s: float, slowest_s: float) -> None:
         """Update the latency estimate from the shortest and longest recent fast-path latency."""
         self._answered_at = now = self.loop.time()
         for took_s in (quickest_s, slowest_s):
@@ -151,7 +151,7 @@ class Traffic:
         if not self._is_default(timeout_s):
             return since + timeout_s
         patience_s = self._patience_s
-        return min(max(since, self._answered_at) + patience_s, since + max(patience_s, MOST_WAIT_S))
+        return min(max(since, self._answered_at) + patience_s, since + max(patience_s, MAX_WAIT_S))
 
     def since(self, begun: float, timeout_s: float) -> float:
         """Return when the time-out starts for the next request of a multi-key call.
@@ -163,9 +163,9 @@ class Traffic:
 
     def patience_s(self, timeout_s: float) -> float:
         """Return the maximum time that an operation may spend queued behind earlier ones."""
-        return max(timeout_s, MOST_WAIT_S) if self._is_default(timeout_s) else timeout_s
+        return max(timeout_s, MAX_WAIT_S) if self._is_default(timeout_s) else timeout_s
 
-    def whole_s(self, timeout_s: float) -> float | None:
+    def overall_s(self, timeout_s: float) -> float | None:
         """Return the overall time limit of a multi-step call such as `update`, or None.
 
         If the user set `timeout_s`, that is the limit. If `timeout_s` is the default, there is no
@@ -206,10 +206,10 @@ class Traffic:
 
     def _on_busy(self, now: float) -> None:
         # An overload rejection shows that the cluster is alive. Count it as a reply for up to
-        # LOAD_S, so that queued operations do not time out.
+        # OVERLOAD_GRACE_S, so that queued operations do not time out.
         if self._busy_since is None:
             self._busy_since = now
-        if now < self._busy_since + LOAD_S:
+        if now < self._busy_since + OVERLOAD_GRACE_S:
             self._answered_at = now
 
 
@@ -231,13 +231,13 @@ class _TrackedRequest:
 
     def __init__(
         self,
-        traffic: Traffic,
+        traffic: FlowControl,
         message: Any,
         weight: int,
         timeout_s: float,
         since: float,
         on_answer: OnAnswer,
-        awaits: Awaits,
+        awaits: IsAwaited,
     ) -> None:
         self._awaits = awaits
         self._traffic = traffic
@@ -254,14 +254,14 @@ class _TrackedRequest:
     def send(self) -> None:
         traffic = self._traffic
         self._sent_at = traffic.began(self._weight, self._since)
-        left_s = max(LEAST_S, traffic.left_s(self._since, self._timeout_s))
+        left_s = max(MIN_TIMEOUT_S, traffic.left_s(self._since, self._timeout_s))
         traffic.session.ask(self._message, left_s, self._on_reply)
 
     def resume(self, channel: Channel, sent_at: float) -> Request:
         traffic = self._traffic
         now = traffic.began(self._weight, self._since)
         self._sent_at = sent_at
-        left_s = max(LEAST_S, traffic.left_s(now, self._timeout_s) - (now - sent_at))
+        left_s = max(MIN_TIMEOUT_S, traffic.left_s(now, self._timeout_s) - (now - sent_at))
         return Request(traffic.session, self._message, left_s, self._on_reply, sent_to=channel)
 
     def _on_reply(self, reply: Any) -> None:
@@ -286,8 +286,8 @@ class _TrackedRequest:
 
     def _on_failures(self, reply: Any) -> None:
         if self._partial is not None:
-            reply = filled(self._partial, self._rows, reply, is_strict(self._message))
-        again = busy_rows(reply)
+            reply = with_retried(self._partial, self._rows, reply, is_strict(self._message))
+        again = overloaded_rows(reply)
         is_retrying = bool(again) and self._schedule_retry()
         if is_retrying:
             before = self._rows or range(len(self._message.keys))
@@ -299,7 +299,7 @@ class _TrackedRequest:
 
     def _narrow(self, rows: list[int]) -> None:
         self._weight = self._weight * len(rows) // len(self._message.keys)
-        self._message = narrowed(self._message, rows)
+        self._message = select_rows(self._message, rows)
 
     def _send_again(self) -> None:
         # A cancelled put must not be resent, because it could overwrite a later write.
@@ -307,7 +307,7 @@ class _TrackedRequest:
         rows = [at for at, row in enumerate(before) if self._awaits(row)]
         if len(rows) < len(before):
             if self._partial is None:
-                self._partial = unbegun(self._message, GONE)
+                self._partial = refused_reply(self._message, ABANDONED)
             if not rows:
                 self._on_answer(self._partial, True)
                 return

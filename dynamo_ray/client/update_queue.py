@@ -17,7 +17,7 @@ T = TypeVar("T")
 HOLD_S = 5.0
 
 
-class UpdateTurn:
+class UpdateLock:
     __slots__ = ("_key", "_timer", "_turns")
 
     def __init__(self, turns: UpdateQueue, key: bytes) -> None:
@@ -29,13 +29,13 @@ class UpdateTurn:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-            self._turns.pass_on(self._key)
+            self._turns.release(self._key)
 
     def end_soon(self) -> None:
         with contextlib.suppress(RuntimeError):  # the loop is closed, so no update is waiting
             self._turns.loop.call_soon_threadsafe(self.end)
 
-    def __enter__(self) -> UpdateTurn:
+    def __enter__(self) -> UpdateLock:
         return self
 
     def __exit__(
@@ -47,30 +47,30 @@ class UpdateTurn:
         self.end()
 
 
-class ThreadTurn:
+class SyncUpdateLock:
     """A context manager that holds the per-key lock of an `update` for a synchronous caller."""
 
     # The lock is released even if KeyboardInterrupt leaves the block while it is being acquired.
 
     def __init__(self) -> None:
-        self._turn: UpdateTurn | None = None
-        self._is_over = False
+        self._turn: UpdateLock | None = None
+        self._has_exited = False
 
-    async def begin(self, begin: Callable[..., Awaitable[tuple[UpdateTurn, T]]], *args: Any) -> T:
+    async def begin(self, begin: Callable[..., Awaitable[tuple[UpdateLock, T]]], *args: Any) -> T:
         """Run the coroutine function `begin`, which locks and reads a key; return what it read.
 
         The key stays locked against other updates until this object's `with` block exits.
         """
         self._turn, found = await begin(*args)
-        if self._is_over:
+        if self._has_exited:
             self._turn.end()
         return found
 
-    def __enter__(self) -> ThreadTurn:
+    def __enter__(self) -> SyncUpdateLock:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._is_over = True
+        self._has_exited = True
         if self._turn is not None:
             self._turn.end_soon()
 
@@ -80,7 +80,7 @@ class UpdateQueue:
         self.loop = loop
         self._waiting: dict[bytes, deque[asyncio.Future[None]]] = {}
 
-    async def take(self, key: bytes, timeout_s: float | None = None) -> UpdateTurn:
+    async def take(self, key: bytes, timeout_s: float | None = None) -> UpdateLock:
         """Acquire the lock that serializes the updates of `key`.
 
         If it is not free within `timeout_s`, return a dummy lock, so that the update runs anyway.
@@ -88,7 +88,7 @@ class UpdateQueue:
         waiting = self._waiting.get(key)
         if waiting is None:
             self._waiting[key] = deque()
-            return UpdateTurn(self, key)
+            return UpdateLock(self, key)
         mine: asyncio.Future[None] = self.loop.create_future()
         waiting.append(mine)
         try:
@@ -96,15 +96,15 @@ class UpdateQueue:
                 await mine
         except TimeoutError:
             if mine.done() and not mine.cancelled():
-                return UpdateTurn(self, key)
+                return UpdateLock(self, key)
             return await UpdateQueue(self.loop).take(key)
         except asyncio.CancelledError:
             if mine.done() and not mine.cancelled():  # the lock was granted at the same moment
-                self.pass_on(key)
+                self.release(key)
             raise
-        return UpdateTurn(self, key)
+        return UpdateLock(self, key)
 
-    def pass_on(self, key: bytes) -> None:
+    def release(self, key: bytes) -> None:
         waiting = self._waiting[key]
         while waiting:
             following = waiting.popleft()

@@ -14,7 +14,7 @@ from dynamo_ray.client.rows import int_of, seconds_of
 from dynamo_ray.errors import WrongTypeError
 
 T = TypeVar("T")
-MOST = 2**64
+MAX_MAGNITUDE = 2**64
 
 
 def whole_number(name: str, given: Any, what: str = "a whole number") -> int:
@@ -25,7 +25,7 @@ def whole_number(name: str, given: Any, what: str = "a whole number") -> int:
     number = plain_number(name, given, what)
     if isinstance(number, int) or number.is_integer():
         return int(number)
-    raise WrongTypeError(wants(name, given, what))
+    raise WrongTypeError(wrong_type_text(name, given, what))
 
 
 def plain_number(name: str, given: Any, what: str = "a number") -> int | float:
@@ -38,15 +38,15 @@ def plain_number(name: str, given: Any, what: str = "a number") -> int | float:
             number = kind(name, given)
         except WrongTypeError:
             continue
-        if abs(number) >= MOST:
+        if abs(number) >= MAX_MAGNITUDE:
             return math.inf if number > 0 else -math.inf
         return number
-    raise WrongTypeError(wants(name, given, what))
+    raise WrongTypeError(wrong_type_text(name, given, what))
 
 
 def plain_text(name: str, given: Any) -> str:
     if not isinstance(given, str):
-        raise WrongTypeError(wants(name, given, "text"))
+        raise WrongTypeError(wrong_type_text(name, given, "text"))
     return str(given)
 
 
@@ -63,7 +63,7 @@ def plain_list(name: str, given: Any, what: str, item: Callable[[str, Any], T]) 
             return [item(name, one) for one in given]
         except WrongTypeError:
             pass
-    raise WrongTypeError(wants(name, given, what))
+    raise WrongTypeError(wrong_type_text(name, given, what))
 
 
 def plain_dict(name: str, given: Any) -> dict[Any, Any]:
@@ -72,13 +72,13 @@ def plain_dict(name: str, given: Any) -> dict[Any, Any]:
         return {}
     if isinstance(given, Mapping) or (hasattr(given, "items") and getattr(given, "ndim", 0) == 1):
         return dict(given.items())
-    raise WrongTypeError(wants(name, given, "a dict of numbers by name"))
+    raise WrongTypeError(wrong_type_text(name, given, "a dict of numbers by name"))
 
 
-def wants(name: str, value: Any, what: str) -> str:
-    return f"{name} is {shown(value)}, which is {type(value).__name__}; give {what}"
+def wrong_type_text(name: str, value: Any, what: str) -> str:
+    return f"{name} is {short_repr(value)}, which is {type(value).__name__}; give {what}"
 
 
-def shown(value: Any) -> str:
+def short_repr(value: Any) -> str:
     text = " ".join(repr(value).split())
     return text if len(text) <= 60 else f"{text[:57]}..."

@@ -23,7 +23,7 @@ from dynamo_ray.actors.ray_selection import is_connected, parents_ray
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.blocking import Client
 from dynamo_ray.client.bulk_write import in_daemon_thread
-from dynamo_ray.client.channels import Channel, Opens
+from dynamo_ray.client.channels import Channel, OpenChannel
 from dynamo_ray.client.rows import bool_of, quorum_of, timeout_of
 from dynamo_ray.client.session import Session
 from dynamo_ray.cluster.running import only_cluster
@@ -56,8 +56,8 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 CONNECT_S = 5.0
-LIKELY_S = 2.0  # shorter timeout for cached addresses, which may be out of date
-ASK_RAY_AGAIN_S = 15.0
+CACHED_ADDRESS_S = 2.0  # shorter timeout for cached addresses, which may be out of date
+RAY_REQUERY_S = 15.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,7 +96,9 @@ def connect(
 
     Raises ClusterNotFoundError, AuthenticationError, BadRequestError.
     """
-    return client_of(way_to(name, address, token, resolver, coordination, transport, defaults))
+    return client_of(
+        connect_args(name, address, token, resolver, coordination, transport, defaults)
+    )
 
 
 async def connect_async(
@@ -110,7 +112,7 @@ async def connect_async(
     **defaults: Any,
 ) -> AsyncClient:
     """Connect to a cluster and return an AsyncClient. Takes the same arguments as `connect`."""
-    way = way_to(name, address, token, resolver, coordination, transport, defaults)
+    way = connect_args(name, address, token, resolver, coordination, transport, defaults)
     return (await open_async(way)).share()
 
 
@@ -123,10 +125,10 @@ def client_of(way: Way, lazily: bool = False) -> Client:
 
     async def connected() -> AsyncClient:
         nonlocal known
-        session, location = await _reach(way, known=known)
+        session, location = await _connect_first(way, known=known)
         records = [*serving(session.view), *session.view.nodes().values()]
         addresses = [f"{record.host}:{record.port}" for record in records] or location.addresses
-        known = replace(location, addresses=addresses, patience_s=LIKELY_S)
+        known = replace(location, addresses=addresses, patience_s=CACHED_ADDRESS_S)
         return _client(way, session)
 
     # An unpickled client must be lazy: Ray unpickles under a lock that a lookup by name needs.
@@ -142,7 +144,7 @@ async def open_async(way: Way, members_only: bool = False) -> AsyncClient:
 
 
 async def open_with_token(way: Way, members_only: bool = False) -> tuple[AsyncClient, str]:
-    session, location = await _reach(way, members_only)
+    session, location = await _connect_first(way, members_only)
     return _client(way, session), location.token
 
 
@@ -184,7 +186,7 @@ def parse_addresses(given: str | Sequence[str]) -> list[str]:
     return addresses
 
 
-def way_to(
+def connect_args(
     name: str | None,
     address: str | Sequence[str] | None,
     token: str | None,
@@ -234,7 +236,7 @@ def way_to(
     return Way(name, joined, token, resolver_of(resolver), coordination, transport, options)
 
 
-async def _reach(
+async def _connect_first(
     way: Way, members_only: bool = False, known: Location | None = None
 ) -> tuple[Session, Location]:
     """Try the cluster's possible addresses in turn, and return (open session, location used)."""
@@ -280,16 +282,16 @@ async def _session(way: Way, location: Location, members_only: bool) -> Session:
     name = way.name or ""
     finder = _Finder(way, location.token) if name else None
     channels: dict[str, Channel] | None = None  # None means TCP
-    opens: Opens | None = None
+    opens: OpenChannel | None = None
     if way.transport == "ray":
         from dynamo_ray.actors.ray_channels import ray_channel, ray_channels
 
         channels, opens = ray_channels(name), partial(ray_channel, name)
     elif way.coordination == "client":
-        from dynamo_ray.cluster.embedding import Embedding
+        from dynamo_ray.cluster.embedding import EmbeddedCoordinator
 
         assert finder is not None
-        channels = {"here": Embedding(await _embedded(location), finder.embedded)}
+        channels = {"here": EmbeddedCoordinator(await _embedded(location), finder.embedded)}
     options = Options(interval_s=0.5, missed_pings=10)
     session = Session(seeds, credentials_of(location.token), channels, options, opens, finder)
     # Connecting to an unreachable cluster must not take longer than the caller's request timeout.
@@ -332,7 +334,7 @@ def locations_of(way: Way, remembered: bool = True, by_ray: bool = True) -> Iter
     if ray_address and remembered and not needs_ray:
         for known in (profile, found_before(name, ray_address)):
             if known and _is_in(known, ray_address):
-                yield Location(known.addresses, known.token, LIKELY_S)
+                yield Location(known.addresses, known.token, CACHED_ADDRESS_S)
     if by_ray and (ray_address or needs_ray or is_connected()):
         try:
             details = _query_ray(name, "" if way.transport == "ray" else ray_address)
@@ -369,7 +371,7 @@ def _query_ray(name: str, ray_address: str) -> dict[str, Any]:
     return details
 
 
-def located(way: Way) -> Way:
+def with_address(way: Way) -> Way:
     """Look up the cluster by name, and return `way` with the address and client token filled in."""
     location = next(locations_of(way, remembered=False))
     return replace(way, address=",".join(location.addresses), token=location.token)
@@ -391,7 +393,7 @@ class _Finder:
     async def _find(self) -> list[Location]:
         by_ray = time.monotonic() >= self._next_query_at  # rate limit: a query starts a process
         if by_ray:
-            self._next_query_at = time.monotonic() + ASK_RAY_AGAIN_S
+            self._next_query_at = time.monotonic() + RAY_REQUERY_S
 
         def find() -> Iterator[Location]:
             with suppress(ClusterNotFoundError, AuthenticationError):  # no more candidates

@@ -12,9 +12,9 @@ from typing import Any
 
 import pyarrow as pa
 
-from dynamo_ray.admin.scan import reading
+from dynamo_ray.admin.scan import open_reader
 from dynamo_ray.client.bulk_write import (
-    REFUSALS_KEPT,
+    MAX_REFUSALS,
     RETRY_FOR_S,
     Failure,
     Item,
@@ -34,12 +34,12 @@ from dynamo_ray.client.rows import (
 )
 from dynamo_ray.cluster.connecting import (
     Way,
+    connect_args,
     credentials_of,
     iterate,
-    located,
     open_async,
     run_in_thread,
-    way_to,
+    with_address,
 )
 from dynamo_ray.codecs import codec as codec_named
 from dynamo_ray.errors import (
@@ -154,10 +154,10 @@ def write_dataset(
     writing = Writing(_reachable(cluster, address, token), columns, codec, options)
     from dynamo_ray.actors.datasets import write_to
 
-    return counted(write_to(dataset, partial(write_tables, writing)))
+    return sum_counts(write_to(dataset, partial(write_tables, writing)))
 
 
-def counted(parts: Iterable[Tally]) -> Tally:
+def sum_counts(parts: Iterable[Tally]) -> Tally:
     """Add up the counts of all write tasks. Raises BatchError if any row failed."""
     total = Tally()
     for tally in parts:
@@ -166,10 +166,10 @@ def counted(parts: Iterable[Tally]) -> Tally:
         total.retried += tally.retried
         total.refused += tally.refused
         for key, error in tally.failures.items():
-            if len(total.failures) < REFUSALS_KEPT:
+            if len(total.failures) < MAX_REFUSALS:
                 total.failures[key] = error
     if total.refused:
-        raise _failed(total)
+        raise _batch_error(total)
     return total
 
 
@@ -191,11 +191,11 @@ def write_tables(writing: Writing, given: Iterable[pa.Table]) -> Tally:
 
     tally = asyncio.run(write())
     if tally.stopped is not None:
-        raise _failed(tally) from tally.stopped
+        raise _batch_error(tally) from tally.stopped
     return tally
 
 
-def _failed(tally: Tally) -> BatchError:
+def _batch_error(tally: Tally) -> BatchError:
     attempted = tally.objects + tally.refused
     text = f"{tally.refused:,} of {attempted:,} keys failed"
     if tally.stopped is not None:
@@ -235,12 +235,12 @@ def check_dataset(dataset: Any, columns: tuple[str, str], is_coded: bool) -> Non
         raise BadRequestError(problem)
     types = dict(zip(schema.names, schema.types, strict=True))
     key, value = (types[name] for name in columns)
-    if _cannot_be(key, BYTES | TEXT):
+    if _is_wrong_type(key, BYTES | TEXT):
         raise WrongTypeError(
             f"the key column {columns[0]!r} has type {key}, but keys must be text or bytes;"
             " convert the column"
         )
-    if not is_coded and _cannot_be(value, BYTES):
+    if not is_coded and _is_wrong_type(value, BYTES):
         raise WrongTypeError(
             f"the value column {columns[1]!r} has type {value}, but values must be bytes; convert"
             " the column, or pass codec= to encode it"
@@ -252,7 +252,7 @@ def _missing_column(what: str, names: Sequence[str], wanted: Sequence[str]) -> s
     return "" if name is None else f"the {what} has no column {name!r}; it has {', '.join(names)}"
 
 
-def _cannot_be(kind: Any, wanted: frozenset[str]) -> bool:
+def _is_wrong_type(kind: Any, wanted: frozenset[str]) -> bool:
     if not isinstance(kind, pa.DataType) or isinstance(kind, pa.BaseExtensionType):
         return False
     if pa.types.is_dictionary(kind):
@@ -261,8 +261,8 @@ def _cannot_be(kind: Any, wanted: frozenset[str]) -> bool:
 
 
 def _reachable(cluster: str | None, address: str | Sequence[str] | None, token: str | None) -> Way:
-    way = way_to(cluster, address, token, None, "server", "wire", {})
-    return located(way) if way.address is None else way
+    way = connect_args(cluster, address, token, None, "server", "wire", {})
+    return with_address(way) if way.address is None else way
 
 
 async def _partitions(way: Way) -> int:
@@ -276,7 +276,7 @@ async def _partitions(way: Way) -> int:
 async def _tables(read: Reading, partitions: Sequence[int]) -> AsyncGenerator[pa.Table, None]:
     client = await open_async(read.way, members_only=True)
     try:
-        async with reading(client.session, credentials_of(read.way.token or "")) as reader:
+        async with open_reader(client.session, credentials_of(read.way.token or "")) as reader:
             keys: list[bytes] = []
             values: list[Any] = []
             size = 0

@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Any
 
 from dynamo_ray.actors import ray_selection
-from dynamo_ray.cluster.arguments import wants
-from dynamo_ray.cluster.directory import do_here, node_folders, stored_in
+from dynamo_ray.cluster.arguments import wrong_type_text
+from dynamo_ray.cluster.directory import do_here, node_folders, read_stored
 from dynamo_ray.cluster.running import clear_abandoned, profile_of_running
 from dynamo_ray.core.membership.charter import Charter
 from dynamo_ray.errors import (
@@ -85,11 +85,11 @@ def find_stopped(name: str, data_dir: str | os.PathLike[str] | None = None) -> S
     """
     check_name(name)
     if data_dir is not None and not isinstance(data_dir, str | os.PathLike):
-        raise WrongTypeError(wants("data_dir", data_dir, "the path of a folder"))
+        raise WrongTypeError(wrong_type_text("data_dir", data_dir, "the path of a folder"))
     folder = Path(data_dir_to_start(name) if data_dir is None else data_dir).absolute()
     if is_held(folder) or profile_of_running(name) is not None:
         raise ClusterExistsError(f"cluster {name!r} is running; stop it: `dynamo-ray stop {name}`")
-    stored = stored_in(folder)
+    stored = read_stored(folder)
     if stored is None:
         raise ClusterNotFoundError(missing(name, f"there is no cluster {name!r} in {folder}"))
     charter = stored.charter

@@ -23,8 +23,8 @@ from dynamo_ray.cluster.arguments import (
     plain_list,
     plain_number,
     plain_text,
-    wants,
     whole_number,
+    wrong_type_text,
 )
 from dynamo_ray.core.membership.charter import FORMAT, Charter, CharterError, charter_from
 from dynamo_ray.core.membership.machines import (
@@ -32,8 +32,8 @@ from dynamo_ray.core.membership.machines import (
     MACHINE,
     ZONE,
     Machine,
-    nodes_here,
-    nodes_on,
+    assign_machines,
+    local_node_count,
     partitions_for,
     zone_from,
 )
@@ -48,20 +48,20 @@ from dynamo_ray.errors import (
     WrongTypeError,
 )
 from dynamo_ray.profiles import CHARTER_FILE, load_profile, write_private
-from dynamo_ray.server.host import Budget, cores
+from dynamo_ray.server.host import MemoryBudget, cores
 from dynamo_ray.storage.errors import StorageError
 from dynamo_ray.storage.identity import PATH as IDENTITY
-from dynamo_ray.storage.ownership import holds_records, is_in_use, refuse_others
+from dynamo_ray.storage.ownership import check_ownership, has_records, is_in_use
 from dynamo_ray.storage.views import PATH as VIEW
 from dynamo_ray.storage.views import read_view
 from dynamo_ray.wire.certificates import RAY
-from dynamo_ray.wire.encryption import SECRET, check_way
+from dynamo_ray.wire.encryption import SECRET, check_method
 from dynamo_ray.wire.errors import CertificateError
 from dynamo_ray.wire.keys import SECRET_BYTES
 
 NODES = 5
 UNDO_S = 3.0
-LEAST_MEMORY = 128 * 2**20
+MIN_MEMORY = 128 * 2**20
 OFF = "off"
 ENCRYPTIONS = f'"{SECRET}", "{RAY}", "{OFF}", or the path of a folder with certificates'
 
@@ -142,11 +142,13 @@ class StartArguments:
                     f"the zones option cannot be used when Ray nodes have the label {MACHINE};"
                     f" omit it, and set the label {ZONE} on each Ray node instead"
                 )
-            machines = nodes_on(self.machines, self.nodes, copies, self.nodes_per_machine or 1)
+            machines = assign_machines(
+                self.machines, self.nodes, copies, self.nodes_per_machine or 1
+            )
             return [(machine.zone, machine.name) for machine in machines]
         count = NODES if self.nodes is None else self.nodes
         if self.nodes_per_machine is not None:
-            count = nodes_here(cores(), copies, self.nodes_per_machine)
+            count = local_node_count(cores(), copies, self.nodes_per_machine)
         if count < copies:
             raise SettingsError(
                 f"n is {copies} (copies per key), but there are only {count} nodes; use more nodes"
@@ -184,7 +186,7 @@ class StartArguments:
                 yield name, given, actual
 
     def encrypted(self, before: str) -> str:
-        return way_of(self.encrypt) if self.encrypt else before
+        return encryption_mode(self.encrypt) if self.encrypt else before
 
     def check_running(self, name: str, node_memory: str, encrypt: str = "") -> None:
         """Raise SettingsError if these arguments of `start` conflict with the running cluster.
@@ -228,14 +230,14 @@ class StoredCluster:
 def check_encrypt(given: str) -> None:
     """Validate the `encrypt` argument of `start`. Raises WrongTypeError or SettingsError."""
     if not isinstance(given, str):
-        raise WrongTypeError(wants("encrypt", given, ENCRYPTIONS))
+        raise WrongTypeError(wrong_type_text("encrypt", given, ENCRYPTIONS))
     if given not in ("", OFF, SECRET, RAY) and os.sep not in given:
         raise SettingsError(
             f"encrypt is {given!r}, which is not an encryption mode; give {ENCRYPTIONS}"
         )
 
 
-def way_of(given: str) -> str:
+def encryption_mode(given: str) -> str:
     if os.sep in given:
         return os.path.abspath(os.path.expanduser(given))
     return "" if given == OFF else given
@@ -244,16 +246,16 @@ def way_of(given: str) -> str:
 def check_memory(given: str) -> None:
     """Validate the `node_memory` argument of `start`. Raises WrongTypeError or SettingsError."""
     if not isinstance(given, str):
-        raise WrongTypeError(wants("node_memory", given, 'text, as "2GB" or "50%"'))
+        raise WrongTypeError(wrong_type_text("node_memory", given, 'text, as "2GB" or "50%"'))
     if not given:
         return
     try:
-        bound = Budget(given).bound(1)
+        bound = MemoryBudget(given).bound(1)
     except ValueError as error:
         raise SettingsError(str(error)) from error
-    if 0 < bound < LEAST_MEMORY:
+    if 0 < bound < MIN_MEMORY:
         raise SettingsError(
-            f"a node's memory must be at least {LEAST_MEMORY >> 20} MiB, because an empty node"
+            f"a node's memory must be at least {MIN_MEMORY >> 20} MiB, because an empty node"
             f" already uses about 100 MB; raise node_memory, which is {given!r}"
         )
 
@@ -279,7 +281,7 @@ def check_start(folder: Path, name: str, arguments: StartArguments) -> Charter |
 
     Changes nothing. Raises SettingsError or DataDirectoryError if it cannot start.
     """
-    stored = stored_in(folder, name)
+    stored = read_stored(folder, name)
     if stored is None:
         if folder.exists() and not folder.is_dir():
             raise DataDirectoryError(f"{folder} is not a directory; choose another data directory")
@@ -294,7 +296,7 @@ def check_start(folder: Path, name: str, arguments: StartArguments) -> Charter |
     arguments.check(charter)
     for member in charter.members:
         try:
-            refuse_others(
+            check_ownership(
                 folder / member.name, charter.cluster_id, member.node, charter.settings.partitions
             )
         except (StorageError, OSError) as error:
@@ -327,7 +329,7 @@ def create_or_read(folder: Path, name: str, arguments: StartArguments) -> Stored
     If several processes create it at once, all get the cluster that the first one created.
     """
     check_start(folder, name, arguments)
-    if (stored := stored_in(folder, name)) is not None:
+    if (stored := read_stored(folder, name)) is not None:
         memory = arguments.node_memory or stored.node_memory
         return replace(stored, node_memory=memory, encrypt=arguments.encrypted(stored.encrypt))
     charter, secret = arguments.charter(name), secrets.token_bytes(SECRET_BYTES)
@@ -340,7 +342,7 @@ def create_or_read(folder: Path, name: str, arguments: StartArguments) -> Stored
     return stored
 
 
-def remember_start(started: StoredCluster) -> None:
+def save_defaults(started: StoredCluster) -> None:
     """Save `node_memory` and `encrypt` in CLUSTER.json, as the defaults for the next start."""
     before = _read(started.folder / CHARTER_FILE)
     if (before.node_memory, before.encrypt) != (started.node_memory, started.encrypt):
@@ -348,21 +350,21 @@ def remember_start(started: StoredCluster) -> None:
 
 
 def keep_encryption(folder: Path, cluster_id: bytes, encrypt: str) -> bool:
-    stored = stored_in(folder)
+    stored = read_stored(folder)
     if stored is None or stored.charter.cluster_id != cluster_id:
         return False
-    remember_start(replace(stored, encrypt=encrypt))
+    save_defaults(replace(stored, encrypt=encrypt))
     return True
 
 
-def stored_in(folder: Path, name: str = "") -> StoredCluster | None:
+def read_stored(folder: Path, name: str = "") -> StoredCluster | None:
     """Read CLUSTER.json in `folder`, or return None if there is none. Raises DataDirectoryError."""
     path = folder / CHARTER_FILE
     return _read(path, name) if _exists(path) else None
 
 
 def encryption_in(folder: Path) -> str:
-    stored = stored_in(folder)
+    stored = read_stored(folder)
     return "" if stored is None else stored.encrypt
 
 
@@ -374,7 +376,7 @@ def check_encryption(folder: Path, arguments: StartArguments, host: str) -> None
     encrypt = arguments.encrypted(encryption_in(folder))
     try:
         if host or encrypt == SECRET:
-            check_way(encrypt, host)
+            check_method(encrypt, host)
     except CertificateError as error:
         problem = str(error)
         if not arguments.encrypt:
@@ -384,7 +386,7 @@ def check_encryption(folder: Path, arguments: StartArguments, host: str) -> None
         raise SettingsError(problem) from error
 
 
-def nodes_away(placement: Placement, machines: Sequence[Machine], ray: str) -> list[str]:
+def absent_nodes(placement: Placement, machines: Sequence[Machine], ray: str) -> list[str]:
     """Return the names of the storage nodes whose machines are not among `machines`.
 
     Raises SettingsError if no node's machine is there. `ray` is the Ray address for that message.
@@ -432,7 +434,7 @@ def undo(created: StoredCluster, do_on: Callable[..., Any] = do_here) -> None:
 
 
 def are_kept(nodes: Sequence[Path]) -> bool:
-    return _are_in_use(nodes) or any(map(holds_records, nodes))
+    return _are_in_use(nodes) or any(map(has_records, nodes))
 
 
 def is_running(folder: Path) -> bool:
@@ -440,7 +442,7 @@ def is_running(folder: Path) -> bool:
     return _are_in_use(node_folders(folder))
 
 
-def refuse_running(folder: Path, name: str) -> None:
+def check_not_running(folder: Path, name: str) -> None:
     """Raise ClusterExistsError if nodes are running in `folder`."""
     if not is_running(folder):
         return

@@ -16,15 +16,15 @@ from typing import Any
 from dynamo_ray.core.messages.kinds import STATUS
 from dynamo_ray.server.embedded import EmbeddedChannel
 
-LOOK_S = 1.0
+POLL_S = 1.0
 DRAIN_S = 5.0
 _log = logging.getLogger("dynamo_ray.client")
 
-Anew = Callable[[], Awaitable[EmbeddedChannel | None]]
+ChannelFactory = Callable[[], Awaitable[EmbeddedChannel | None]]
 
 
-class Embedding(EmbeddedChannel):
-    def __init__(self, first: EmbeddedChannel, anew: Anew) -> None:
+class EmbeddedCoordinator(EmbeddedChannel):
+    def __init__(self, first: EmbeddedChannel, anew: ChannelFactory) -> None:
         self._last = 0
         self._use(first)
         self._reopen = anew  # starts a new coordinator; returns None if the cluster is not found
@@ -43,7 +43,7 @@ class Embedding(EmbeddedChannel):
 
     async def _watch(self) -> None:
         while not self._closed:
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
             if not self._reaches_a_node():
                 await self._move()
 

@@ -17,14 +17,14 @@ from dynamo_ray import profiles
 from dynamo_ray.actors import ray_selection
 from dynamo_ray.actors.uninterrupted import uninterrupted
 from dynamo_ray.admin.exact import scan_exact
-from dynamo_ray.admin.restore import Inside
+from dynamo_ray.admin.restore import ClusterInternals
 from dynamo_ray.admin.scan import scan as scan_keys
 from dynamo_ray.admin.status import Status
 from dynamo_ray.admin.status import status as query_status
 from dynamo_ray.client.blocking import Client
 from dynamo_ray.client.rows import bool_of, seconds_of
 from dynamo_ray.cluster import directory
-from dynamo_ray.cluster.arguments import plain_list, plain_text, wants, whole_number
+from dynamo_ray.cluster.arguments import plain_list, plain_text, whole_number, wrong_type_text
 from dynamo_ray.cluster.connecting import (
     Way,
     client_of,
@@ -35,17 +35,17 @@ from dynamo_ray.cluster.connecting import (
 )
 from dynamo_ray.cluster.directory import StartArguments, StoredCluster
 from dynamo_ray.cluster.node_changes import NodeChanges
-from dynamo_ray.cluster.running import clear_abandoned, end_left, only_cluster, why_not_killable
+from dynamo_ray.cluster.running import clear_abandoned, end_leftover_ray, kill_error, only_cluster
 from dynamo_ray.core.membership.charter import Charter
 from dynamo_ray.core.membership.machines import MACHINE, Machine
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.pool import (
-    LEAST,
+    MIN_POOL,
     PoolError,
     Scaling,
-    last_words,
-    pool_of,
+    pool_names,
     pool_size,
+    with_leave_records,
 )
 from dynamo_ray.core.settings import Limits, Times, check_names
 from dynamo_ray.errors import (
@@ -55,9 +55,9 @@ from dynamo_ray.errors import (
     DynamoError,
     WrongTypeError,
 )
-from dynamo_ray.wire.certificates import ANYWHERE
+from dynamo_ray.wire.certificates import WILDCARD_HOSTS
 
-HERE = "127.0.0.1"
+LOOPBACK = "127.0.0.1"
 _log = logging.getLogger("dynamo_ray.start")
 
 
@@ -162,7 +162,7 @@ class Cluster(NodeChanges):
 
         for node in self.status().nodes:
             if node.name == name and node.pid:
-                if problem := why_not_killable(node):
+                if problem := kill_error(node):
                     raise BadRequestError(problem)
                 log_filter.expect_members([node.pid])
                 os.kill(node.pid, signal.SIGKILL)
@@ -190,7 +190,7 @@ class Cluster(NodeChanges):
         if self._owns_ray:
             fleet.detach_ray()
         else:  # this process may still have tasks in a Ray cluster that the command line launched
-            atexit.register(end_left, self.name)
+            atexit.register(end_leftover_ray, self.name)
 
     def __enter__(self) -> Cluster:
         return self
@@ -257,10 +257,10 @@ def start(
     profiles.check_name(name)
     exist_ok = bool_of("exist_ok", exist_ok)
     if data_dir is not None and not isinstance(data_dir, str | os.PathLike):
-        raise WrongTypeError(wants("data_dir", data_dir, "the path of a folder"))
+        raise WrongTypeError(wrong_type_text("data_dir", data_dir, "the path of a folder"))
     for what, given in (("host", host), ("ray_address", ray_address)):
         if given is not None and not isinstance(given, str):
-            raise WrongTypeError(wants(what, given, "an address as text"))
+            raise WrongTypeError(wrong_type_text(what, given, "an address as text"))
     coordinator_names = () if coordinators is None else _pool(coordinators)
     numbers = {"n": n, "r": r, "w": w, "partitions": partitions, "durability": durability}
     settings = {what: value for what, value in numbers.items() if value is not None}
@@ -292,8 +292,8 @@ def _start(
     if not ray_selection.is_chosen(ray_address):  # validate before starting a Ray cluster
         profiles.check_mounted(name, folder)
         directory.check_start(folder, name, arguments)
-        directory.check_host(host or HERE)
-        directory.check_encryption(folder, arguments, host or HERE)
+        directory.check_host(host or LOOPBACK)
+        directory.check_encryption(folder, arguments, host or LOOPBACK)
         if directory.is_running(folder):
             return _running(name, arguments, exist_ok)
         directory.check_writable(folder)
@@ -303,7 +303,7 @@ def _start(
 
     if fleet.member_names(name, fleet.NODE):
         return _running(name, arguments, exist_ok)
-    if host in ANYWHERE:
+    if host in WILDCARD_HOSTS:
         _log.warning(
             "members will advertise the address %s, which other machines cannot connect to; if"
             " clients run on other machines, set host to an address that they can reach",
@@ -313,9 +313,9 @@ def _start(
     machines = _machines(host)
     if not machines:
         directory.check_start(folder, name, arguments)
-        directory.refuse_running(folder, name)
+        directory.check_not_running(folder, name)
         directory.check_writable(folder)
-    directory.check_encryption(folder, arguments, "" if machines else host or HERE)
+    directory.check_encryption(folder, arguments, "" if machines else host or LOOPBACK)
     stored = directory.create_or_read(folder, name, replace(arguments, machines=machines))
     address = fleet.ray_address()
     profile = profiles.Profile(
@@ -432,7 +432,7 @@ def _way(addresses: Sequence[str], token: str, **defaults: Any) -> Way:
 
 def _pool(count: int) -> tuple[str, ...]:
     try:
-        return pool_of(whole_number("coordinators", count))
+        return pool_names(whole_number("coordinators", count))
     except PoolError as error:
         raise BadRequestError(str(error)) from error
 
@@ -474,11 +474,13 @@ def _launch(
     charter, folder = stored.charter, stored.folder.absolute()
     machine_names = [machine.name for machine in machines] or [""]
     present = stored.placement(machine_names, placement.do_on)
-    absent = directory.nodes_away(present, machines, fleet.ray_address())
+    absent = directory.absent_nodes(present, machines, fleet.ray_address())
     if not names:
-        count = pool_size(len(present.ring.members)) if charter.nodes_per_machine else LEAST
-        names = pool_of(count)
-    place = fleet.Place(charter, present.view, stored.secrets, stored.node_memory, stored.encrypt)
+        count = pool_size(len(present.ring.members)) if charter.nodes_per_machine else MIN_POOL
+        names = pool_names(count)
+    place = fleet.ClusterInfo(
+        charter, present.view, stored.secrets, stored.node_memory, stored.encrypt
+    )
     nodes: dict[str, Any] = {}
     coordinators: list[Any] = []
     try:
@@ -491,11 +493,11 @@ def _launch(
         _log.info("the nodes are up; starting %d coordinators", len(names))
         # The nodes' views may still list extra coordinators from an earlier start.
         view = fleet.merged(View(), described.values())
-        view = last_words(view, names, time.time_ns() // 1_000_000)
+        view = with_leave_records(view, names, time.time_ns() // 1_000_000)
         fleet.send_view(list(up.values()), view)
         coordinators, view = pool.begin(replace(place, view=view), names, host)
         fleet.send_view([*up.values(), *coordinators], view)
-        directory.remember_start(stored)
+        directory.save_defaults(stored)
     except BaseException:
         # Otherwise Ray would restart the members of a cluster that is only half started.
         uninterrupted(fleet.stop, [*nodes.values(), *coordinators])
@@ -506,10 +508,10 @@ def _launch(
     )
 
 
-def inside(name: str, ray_address: str | None = None) -> Inside:
+def internals(name: str, ray_address: str | None = None) -> ClusterInternals:
     """Fetch a running cluster's charter, view and secrets from Ray. Raises ClusterNotFoundError."""
     from dynamo_ray.actors import fleet
 
     fleet.attach_ray(ray_address)
     place = fleet.locate(name)
-    return Inside(place.charter, place.view, place.secrets)
+    return ClusterInternals(place.charter, place.view, place.secrets)

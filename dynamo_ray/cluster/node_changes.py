@@ -16,10 +16,10 @@ from typing import Any
 
 from dynamo_ray.client.rows import bool_of, seconds_of
 from dynamo_ray.cluster import node_plans, upgrading
-from dynamo_ray.cluster.arguments import plain_number, shown
+from dynamo_ray.cluster.arguments import plain_number, short_repr
 from dynamo_ray.cluster.node_plans import Planner, member_of
 from dynamo_ray.cluster.upgrading import Upgrade
-from dynamo_ray.core.membership.machines import CORES, MACHINE, ZONE, Machine, freest
+from dynamo_ray.core.membership.machines import CORES, MACHINE, ZONE, Machine, least_loaded
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.plan import Plan
 from dynamo_ray.core.membership.ring import Member
@@ -44,10 +44,10 @@ class Transfers:
     giving: dict[str, dict[str, Any]]
 
 
-Moved = Callable[[Transfers], None]
+OnTransfers = Callable[[Transfers], None]
 
 
-def nobody(transfers: Transfers) -> None:
+def no_progress(transfers: Transfers) -> None:
     """Do nothing. This is the default progress callback."""
 
 
@@ -74,7 +74,7 @@ def commit(name: str, forced: bool = False) -> int:
     placement, _, described = observe(name)
     if placement.under_way:
         return 0
-    plan = _checked(node_plans.balancing(), placement, described, forced)
+    plan = _checked(node_plans.balance_planner(), placement, described, forced)
     if plan.moves:
         # The timestamp orders concurrent commands, as far as system clocks agree.
         stamp = (time.time_ns() // 1_000_000).to_bytes(6, "big") + os.urandom(8)
@@ -82,7 +82,9 @@ def commit(name: str, forced: bool = False) -> int:
     return len(plan.moves)
 
 
-def settle(name: str, timeout_s: float, moved: Moved = nobody, forced: bool = False) -> None:
+def settle(
+    name: str, timeout_s: float, moved: OnTransfers = no_progress, forced: bool = False
+) -> None:
     """Request slot moves and wait until the ring is balanced, calling `moved` with the progress.
 
     Unless `forced` is set, raises UnsafeChangeError if a partition to be moved has fewer than W
@@ -113,14 +115,14 @@ def _wait_while(remaining: Callable[[], str], timeout_s: float, spent_s: float =
 
 
 @dataclass(frozen=True, slots=True)
-class Site:
-    member: Member  # its id decides which slots move, so a change reuses its dry run's Site
+class NodeSite:
+    member: Member  # its id decides which slots move, so a change reuses its dry run's site
     folder: str
 
 
 def site_for(
     name: str, node: str | None, zone: str = "", weight: float = 1.0, old: str | None = None
-) -> Site:
+) -> NodeSite:
     """Choose the name, machine, zone and directory of a new node in the cluster `name`.
 
     `node` is the new node's name, by default the next free one. `old` names the node that it
@@ -138,7 +140,7 @@ def site_for(
             f" {name!r} answers; check the nodes with `dynamo-ray status`",
         )
     replaced = None if old is None else member_of(placement.ring, old)
-    home = _home(placement, replaced)
+    home = _pick_machine(placement, replaced)
     if home and zone:
         raise BadRequestError(
             f"zone {zone!r} cannot be given, because cluster {name!r} takes each node's zone from"
@@ -149,17 +151,17 @@ def site_for(
     elif replaced is not None:
         zone = replaced.zone
     else:
-        zone = node_plans.zone_among(placement.ring, zone)
+        zone = node_plans.check_zone(placement.ring, zone)
     machine = home.name if home else ""
     node = node_plans.name_for(node, placement, do_on(machine, names_in, folders[0]))
-    return Site(node_plans.new_member(node, zone, weight, machine), str(folders[0] / node))
+    return NodeSite(node_plans.new_member(node, zone, weight, machine), str(folders[0] / node))
 
 
 def names_in(folder: Path) -> list[str]:
     return os.listdir(folder) if folder.is_dir() else []
 
 
-def _home(placement: Placement, replaced: Member | None) -> Machine | None:
+def _pick_machine(placement: Placement, replaced: Member | None) -> Machine | None:
     from dynamo_ray.actors.placement import machines
 
     used = [member.machine for member in placement.ring.members]
@@ -175,15 +177,19 @@ def _home(placement: Placement, replaced: Member | None) -> Machine | None:
     for machine in present:
         if replaced is not None and machine.name == replaced.machine:
             return machine
-    return freest(present, used, placement.charter.nodes_per_machine == CORES)
+    return least_loaded(present, used, placement.charter.nodes_per_machine == CORES)
 
 
 def join(
-    name: str, site: Site, forced: bool = False, timeout_s: float = 600.0, moved: Moved = nobody
+    name: str,
+    site: NodeSite,
+    forced: bool = False,
+    timeout_s: float = 600.0,
+    moved: OnTransfers = no_progress,
 ) -> str:
     from dynamo_ray.actors import fleet
 
-    _plan(name, node_plans.adding(site.member), forced)
+    _plan(name, node_plans.add_planner(site.member), forced)
     fleet.join(name, site.member, site.folder, View())
     settle(name, timeout_s, moved, forced)
     return site.member.name
@@ -192,14 +198,14 @@ def join(
 def replace(
     name: str,
     old: str,
-    site: Site,
+    site: NodeSite,
     forced: bool = False,
     timeout_s: float = 600.0,
-    moved: Moved = nobody,
+    moved: OnTransfers = no_progress,
 ) -> str:
     from dynamo_ray.actors import fleet
 
-    plan = _plan(name, node_plans.replacing(old, site.member, forced), forced)
+    plan = _plan(name, node_plans.replace_planner(old, site.member, forced), forced)
     (gone,) = plan.dead
     member = member_of(plan.after, site.member.name)
     fleet.end(name, old)
@@ -238,11 +244,11 @@ def _checked(
     return plan
 
 
-def _checked_arguments(force: bool, timeout_s: float, moved: Moved) -> tuple[bool, float]:
+def _checked_arguments(force: bool, timeout_s: float, moved: OnTransfers) -> tuple[bool, float]:
     if not callable(moved):
         raise WrongTypeError(
             "moved must be a function (a progress callback that takes one Transfers argument),"
-            f" not {shown(moved)}"
+            f" not {short_repr(moved)}"
         )
     return bool_of("force", force), seconds_of("timeout_s", timeout_s)
 
@@ -261,7 +267,7 @@ class NodeChanges:
         weight: float = 1.0,
         force: bool = False,
         timeout_s: float = 600.0,
-        moved: Moved = nobody,
+        moved: OnTransfers = no_progress,
     ) -> str:
         """Add a storage node, wait until it has its share of the data, and return its name.
 
@@ -280,7 +286,7 @@ class NodeChanges:
         weight: float = 0.0,
         force: bool = False,
         timeout_s: float = 600.0,
-        moved: Moved = nobody,
+        moved: OnTransfers = no_progress,
     ) -> None:
         """Lower a node's weight, and wait until its surplus data has moved to other nodes.
 
@@ -292,7 +298,7 @@ class NodeChanges:
         weight = float(plain_number("weight", weight))
         from dynamo_ray.actors import fleet
 
-        _plan(self.name, node_plans.weighing(name, weight), force)
+        _plan(self.name, node_plans.weight_planner(name, weight), force)
         fleet.set_weight(self.name, name, weight)
         settle(self.name, timeout_s, moved, force)
 
@@ -302,7 +308,7 @@ class NodeChanges:
         *,
         force: bool = False,
         timeout_s: float = 600.0,
-        moved: Moved = nobody,
+        moved: OnTransfers = no_progress,
     ) -> None:
         """Move a node's data to other nodes, then remove it from the cluster. Its files are kept.
 
@@ -336,7 +342,7 @@ class NodeChanges:
         *,
         force: bool = False,
         timeout_s: float = 600.0,
-        moved: Moved = nobody,
+        moved: OnTransfers = no_progress,
     ) -> str:
         """Replace a permanently lost node with a new one, and return the new node's name.
 
@@ -350,7 +356,7 @@ class NodeChanges:
         return replace(self.name, old, site, force, timeout_s, moved)
 
     def rebalance(
-        self, *, force: bool = False, timeout_s: float = 600.0, moved: Moved = nobody
+        self, *, force: bool = False, timeout_s: float = 600.0, moved: OnTransfers = no_progress
     ) -> None:
         """Finish interrupted node changes, and wait until every node has its share of the data.
 

@@ -11,9 +11,9 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 from typing import Any
 
-from dynamo_ray.cluster.arguments import plain_number, shown
+from dynamo_ray.cluster.arguments import plain_number, short_repr
 from dynamo_ray.core.membership.machines import zone_from
-from dynamo_ray.core.membership.plan import Plan, plan, rebalanced
+from dynamo_ray.core.membership.plan import Plan, plan, plan_rebalance
 from dynamo_ray.core.membership.ring import Member, Ring
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.errors import BadRequestError, UnavailableError, UnsafeChangeError, WrongTypeError
@@ -21,7 +21,7 @@ from dynamo_ray.profiles import check_name
 
 States = Mapping[str, str]
 Planner = Callable[[Ring, States], Plan]
-_COMING_BACK = ("starting", "recovering")
+_STARTING_STATES = ("starting", "recovering")
 
 
 def new_member(name: str, zone: str = "", weight: float = 1.0, machine: str = "") -> Member:
@@ -34,13 +34,13 @@ def new_member(name: str, zone: str = "", weight: float = 1.0, machine: str = ""
         raise BadRequestError(str(error)) from error
 
 
-def zone_among(ring: Ring, given: str) -> str:
+def check_zone(ring: Ring, given: str) -> str:
     """Validate a new node's zone name, and return it as the ring's existing nodes spell it.
 
     Spellings may differ only in surrounding whitespace. A new zone is returned stripped.
     """
     if not isinstance(given, str):
-        raise WrongTypeError(f"zone must be a string, not {shown(given)}")
+        raise WrongTypeError(f"zone must be a string, not {short_repr(given)}")
     known = [member.zone for member in ring.members]
     if given in known:
         return given
@@ -51,11 +51,11 @@ def zone_among(ring: Ring, given: str) -> str:
     return next((one for one in known if one.strip() == zone), zone)
 
 
-def adding(member: Member) -> Planner:
+def add_planner(member: Member) -> Planner:
     return lambda ring, states: _validated(lambda: plan(ring, add=[member]))
 
 
-def weighing(name: str, weight: float) -> Planner:
+def weight_planner(name: str, weight: float) -> Planner:
     """Return a function that plans changing a node's weight. Weight 0 drains the node.
 
     That function raises BadRequestError if the change is invalid. It raises UnavailableError if the
@@ -84,15 +84,15 @@ def weighing(name: str, weight: float) -> Planner:
     return planner
 
 
-def balancing() -> Planner:
-    return lambda ring, states: rebalanced(ring)
+def balance_planner() -> Planner:
+    return lambda ring, states: plan_rebalance(ring)
 
 
-def replacing(old: str, new: Member, forced: bool = False) -> Planner:
+def replace_planner(old: str, new: Member, forced: bool = False) -> Planner:
     def planner(ring: Ring, states: States) -> Plan:
         known = member_of(ring, old)
         state = states.get(old, "down")
-        if not forced and (_is_responsive(state) or state in _COMING_BACK):
+        if not forced and (_is_responsive(state) or state in _STARTING_STATES):
             raise BadRequestError(
                 f"node {old!r} is {state}, and replacing a live node can lose data; drain or"
                 " remove it instead, or force the change (--force, or force=True)"
@@ -108,12 +108,12 @@ def check_safety(change: Plan, states: States, least: int, forced: bool) -> None
 
     `forced` turns the check off.
     """
-    weak = change.weak(living(change.before, states), least)
-    if weak and not forced:
-        raise UnsafeChangeError(weak, least)
+    under_replicated = change.under_replicated(live_nodes(change.before, states), least)
+    if under_replicated and not forced:
+        raise UnsafeChangeError(under_replicated, least)
 
 
-def living(ring: Ring, states: States) -> list[bytes]:
+def live_nodes(ring: Ring, states: States) -> list[bytes]:
     return [member.node for member in ring.members if states.get(member.name) == "up"]
 
 

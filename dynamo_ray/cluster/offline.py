@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from dynamo_ray.cluster.directory import stored_in
+from dynamo_ray.cluster.directory import read_stored
 from dynamo_ray.core.membership.charter import Charter
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Member
@@ -23,26 +23,26 @@ from dynamo_ray.storage import identity as identities
 from dynamo_ray.storage import registers
 from dynamo_ray.storage.damage import NODE, Damage
 from dynamo_ray.storage.disk import Disk, RealDisk, boot_id
+from dynamo_ray.storage.dry_run import DryRunDisk
+from dynamo_ray.storage.dry_run import FileChange as FileChange
 from dynamo_ray.storage.errors import DirectoryInUseError, DirectoryRefusedError, StorageError
 from dynamo_ray.storage.examine import (
-    Counts,
+    DataCounts,
     Examination,
-    Segment,
-    count,
+    SegmentInfo,
+    count_data,
     examine,
     is_node_directory,
-    missing,
-    opening_of,
-    segments_in,
-    set_aside,
-    strangers,
+    missing_directory,
+    options_for,
+    quarantined_files,
+    segment_infos,
+    unknown_files,
 )
-from dynamo_ray.storage.frames import Owner
-from dynamo_ray.storage.mend import mend
-from dynamo_ray.storage.ownership import LOCK, Opening
+from dynamo_ray.storage.frames import StoreId
+from dynamo_ray.storage.ownership import LOCK, OpenOptions
 from dynamo_ray.storage.recovered import Recovery
-from dynamo_ray.storage.rehearsal import Act as Act
-from dynamo_ray.storage.rehearsal import Rehearsal
+from dynamo_ray.storage.repair import repair_store
 from dynamo_ray.storage.snapshot import MANIFEST, directory
 from dynamo_ray.storage.views import read_view
 from dynamo_ray.storage.voted import FOLDER as EXACT
@@ -50,7 +50,7 @@ from dynamo_ray.storage.voted import has_voted
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class NodeDir:
     folder: Path
     charter: Charter | None = None
     member: Member | None = None
@@ -66,7 +66,7 @@ class Place:
 
 @dataclass(frozen=True, slots=True)
 class DirectoryCheck:
-    place: Place
+    place: NodeDir
     damages: list[Damage]
     notes: list[str] = field(default_factory=list)
     doubted: int = 0  # the number of doubted partitions
@@ -86,11 +86,11 @@ class DirectoryCheck:
 
 
 @dataclass(frozen=True, slots=True)
-class Picture:
-    place: Place
+class DirectorySummary:
+    place: NodeDir
     examined: Examination
-    segments: list[Segment]
-    counts: Counts
+    segments: list[SegmentInfo]
+    counts: DataCounts
     quarantined: list[tuple[str, int]]
     snapshot_bytes: int
     snapshot_age_ms: int | None
@@ -104,14 +104,14 @@ class Picture:
     @property
     def exact_keys(self) -> int:
         """The number of exact keys stored, including deleted ones."""
-        return sum(len(of) - (registers.KEY in of) for of in self.exact.maps)
+        return sum(len(of) - (registers.META_KEY in of) for of in self.exact.maps)
 
     @property
     def format(self) -> int:
         return self.examined.identity.format
 
 
-def places(folder: Path) -> list[Place]:
+def node_dirs(folder: Path) -> list[NodeDir]:
     """Return the node directories in `folder`, or just `folder` if it is a node directory itself.
 
     Raises BadRequestError if there are none, DataDirectoryError for an unreadable CLUSTER.json.
@@ -122,7 +122,7 @@ def places(folder: Path) -> list[Place]:
         )
     if _holds_node(folder):
         charter = _charter_in(folder.absolute().parent)
-        return [_place(folder, charter)]
+        return [_node_dir(folder, charter)]
     charter = _charter_in(folder)
     names = {member.name for member in charter.members} if charter is not None else set()
     names |= {one.name for one in folder.iterdir() if one.is_dir() and _holds_node(one)}
@@ -130,10 +130,10 @@ def places(folder: Path) -> list[Place]:
         raise BadRequestError(
             f"{folder} holds no storage node's data; give the data directory of a node or a cluster"
         )
-    return [_place(folder / name, charter) for name in sorted(names)]
+    return [_node_dir(folder / name, charter) for name in sorted(names)]
 
 
-def inspect(place: Place) -> Picture:
+def inspect(place: NodeDir) -> DirectorySummary:
     """Summarise a node's data directory. Raises DataDirectoryError if it cannot be opened."""
     used_by = ""
     with _opened(place) as disk:
@@ -141,31 +141,31 @@ def inspect(place: Place) -> Picture:
             disk.share(LOCK)
         except DirectoryInUseError as error:
             used_by = str(error)
-        opening = _opening(disk, Place(place.folder))
+        opening = _opening(disk, NodeDir(place.folder))
         examined = examine(disk, opening)
         generation = examined.found.generation
         age, size = None, 0
         if generation is not None:
             size = sum(seal.size for seal in generation.files.values())
             path = f"{directory(generation.number)}/{MANIFEST}"
-            age = max(0, opening.now_ms - disk.changed_ms(path))
-        return Picture(
+            age = max(0, opening.now_ms - disk.mtime_ms(path))
+        return DirectorySummary(
             place,
             examined,
-            segments_in(disk, Owner(opening.cluster_id, examined.identity.node_id).seed),
-            count(examined.found, opening.now_ms),
-            set_aside(disk),
+            segment_infos(disk, StoreId(opening.cluster_id, examined.identity.node_id).seed),
+            count_data(examined.found, opening.now_ms),
+            quarantined_files(disk),
             size,
             age,
             used_by,
-            _examine_registers(disk, Place(place.folder)),
+            _examine_registers(disk, NodeDir(place.folder)),
         )
 
 
-def verify(place: Place) -> DirectoryCheck:
+def verify(place: NodeDir) -> DirectoryCheck:
     """Read a node's whole directory and report any damage. Raises DataDirectoryError if in use."""
     if not place.is_there:
-        return DirectoryCheck(place, [missing(str(place.folder))])
+        return DirectoryCheck(place, [missing_directory(str(place.folder))])
     try:
         with _opened(place) as disk:
             disk.share(LOCK)
@@ -183,7 +183,7 @@ def verify(place: Place) -> DirectoryCheck:
                 len(owned & (found.doubted | exact.doubted)),
                 found.torn_bytes + exact.torn_bytes,
                 found.records + exact.records,
-                strangers(disk),
+                unknown_files(disk),
             )
     except OSError as error:
         raise DataDirectoryError(
@@ -192,7 +192,7 @@ def verify(place: Place) -> DirectoryCheck:
         ) from error
 
 
-def plan(place: Place) -> list[Act]:
+def plan(place: NodeDir) -> list[FileChange]:
     """Return the file changes that a repair of this node directory would make.
 
     Raises DataDirectoryError if the directory is missing, in use or beyond repair.
@@ -204,24 +204,24 @@ def plan(place: Place) -> list[Act]:
         )
     with _opened(place) as disk:
         disk.share(LOCK)
-        opening, acts = _opening(disk, place), list[Act]()
+        opening, changes = _opening(disk, place), list[FileChange]()
         if _is_damaged(examine(disk, opening).found):
-            rehearsal = Rehearsal(disk)
-            mend(rehearsal, opening, bytes(8))
-            acts += rehearsal.acts
+            dry_run = DryRunDisk(disk)
+            repair_store(dry_run, opening, bytes(8))
+            changes += dry_run.changes
         if _is_damaged(_examine_registers(disk, place)):
-            if (folder := registers.folder_in(disk)) is None:
-                return [*acts, Act("make", EXACT)]
-            rehearsal, below = Rehearsal(folder), f"{EXACT}/"
-            _repair_registers(rehearsal, disk, opening, bytes(8))
-            acts += (
+            if (folder := registers.open_exact_dir(disk)) is None:
+                return [*changes, FileChange("make", EXACT)]
+            dry_run, below = DryRunDisk(folder), f"{EXACT}/"
+            _repair_registers(dry_run, disk, opening, bytes(8))
+            changes += (
                 act._replace(path=below + act.path, to=act.to and below + act.to)
-                for act in rehearsal.acts
+                for act in dry_run.changes
             )
-        return acts
+        return changes
 
 
-def repair(place: Place) -> DirectoryCheck:
+def repair(place: NodeDir) -> DirectoryCheck:
     """Repair a node's directory, then verify it and return the result. Raises DynamoError."""
     with _opened(place) as disk:
         disk.lock(LOCK)
@@ -231,17 +231,19 @@ def repair(place: Place) -> DirectoryCheck:
             _repair_registers(RealDisk(place.folder / EXACT), disk, opening, os.urandom(8))
         if is_damaged:
             disk.close()  # a store locks its directory itself
-            mend(disk, opening, os.urandom(8))
+            repair_store(disk, opening, os.urandom(8))
     return verify(place)
 
 
-def _repair_registers(folder: Disk, home: Disk, opening: Opening, incarnation_id: bytes) -> None:
-    with registers.saying_what_to_do(folder):
-        exact = registers.opening_from(home, opening)
-        mend(folder, exact, incarnation_id, registers.judge_of(opening.partitions))
+def _repair_registers(
+    folder: Disk, home: Disk, opening: OpenOptions, incarnation_id: bytes
+) -> None:
+    with registers.recovery_advice(folder):
+        exact = registers.exact_options(home, opening)
+        repair_store(folder, exact, incarnation_id, registers.validator_for(opening.partitions))
 
 
-def _owned(place: Place, identity: identities.Identity) -> frozenset[int]:
+def _owned(place: NodeDir, identity: identities.Identity) -> frozenset[int]:
     """Return the partitions that the node owns according to the view in its directory."""
     charter = _charter_in(place.folder.absolute().parent)
     if charter is None:
@@ -253,14 +255,14 @@ def _is_damaged(found: Recovery) -> bool:
     return bool(found.damages or found.torn_bytes)
 
 
-def _examine_registers(home: RealDisk, place: Place) -> Recovery:
-    folder = registers.folder_in(home)
+def _examine_registers(home: RealDisk, place: NodeDir) -> Recovery:
+    folder = registers.open_exact_dir(home)
     if folder is None or not folder.names(""):
         return Recovery([], damages=[registers.LOST] if has_voted(home) else [])
-    opening = registers.opening_from(home, _opening(home, place))
+    opening = registers.exact_options(home, _opening(home, place))
     try:
-        with registers.saying_what_to_do(folder):
-            found = examine(folder, opening, registers.judge_of(opening.partitions)).found
+        with registers.recovery_advice(folder):
+            found = examine(folder, opening, registers.validator_for(opening.partitions)).found
     except DirectoryRefusedError as error:
         return Recovery([], damages=[Damage(EXACT, 0, 0, str(error), NODE)])
     finally:
@@ -271,7 +273,7 @@ def _examine_registers(home: RealDisk, place: Place) -> Recovery:
 
 
 @contextmanager
-def _opened(place: Place) -> Iterator[RealDisk]:
+def _opened(place: NodeDir) -> Iterator[RealDisk]:
     try:
         disk = RealDisk(place.folder, create=False)
         try:
@@ -284,14 +286,14 @@ def _opened(place: Place) -> Iterator[RealDisk]:
         raise DynamoError(str(error)) from error
 
 
-def _opening(disk: RealDisk, place: Place) -> Opening:
+def _opening(disk: RealDisk, place: NodeDir) -> OpenOptions:
     identity = identities.load(disk)
     if identity is None:
         raise DirectoryRefusedError(
             f"the node directory {disk.name} has no identity file ({identities.PATH}); move the"
             " directory aside, and replace the node with `dynamo-ray node replace`"
         )
-    opening = opening_of(identity, boot_id(), time.time_ns() // 1_000_000)
+    opening = options_for(identity, boot_id(), time.time_ns() // 1_000_000)
     charter, member = place.charter, place.member
     if charter is None or member is None:
         return opening
@@ -304,14 +306,14 @@ def _opening(disk: RealDisk, place: Place) -> Opening:
 
 
 def _charter_in(folder: Path) -> Charter | None:
-    stored = stored_in(folder)
+    stored = read_stored(folder)
     return None if stored is None else stored.charter
 
 
-def _place(folder: Path, charter: Charter | None) -> Place:
+def _node_dir(folder: Path, charter: Charter | None) -> NodeDir:
     members = charter.members if charter is not None else ()
     member = next((one for one in members if one.name == folder.absolute().name), None)
-    return Place(folder, charter if member is not None else None, member)
+    return NodeDir(folder, charter if member is not None else None, member)
 
 
 def _holds_node(folder: Path) -> bool:

@@ -35,7 +35,7 @@ from dynamo_ray.profiles import (
     under_way,
 )
 
-LISTEN_S = 1.0
+PROBE_S = 1.0
 RAYLET = "session_latest/sockets/raylet"
 CLUSTER_VARIABLE = "DYNAMO_RAY_CLUSTER"
 
@@ -47,7 +47,7 @@ def only_cluster() -> str:
     """
     if name := os.environ.get(CLUSTER_VARIABLE):
         return name
-    known = _in_this_ray() or running_clusters()
+    known = _clusters_in_ray() or running_clusters()
     if not known:
         raise ClusterNotFoundError(nothing_runs())
     if len(known) > 1:
@@ -75,56 +75,56 @@ def profile_of_running(name: str) -> Profile | None:
     if profile is None and name not in under_way():
         left = load_stopped(name)
         profile = left if left and (left.is_unfinished or has_ray(left)) else None
-    return profile if profile and (has_ray(profile) or not is_over(profile)) else None
+    return profile if profile and (has_ray(profile) or not has_exited(profile)) else None
 
 
 def has_ray(profile: Profile) -> bool:
     return bool(profile.ray.get("started_here")) and is_alive(profile.ray)
 
 
-def beside(name: str, instance: dict[str, Any]) -> list[Profile]:
+def clusters_sharing(name: str, instance: dict[str, Any]) -> list[Profile]:
     """Return this user's running clusters, other than `name`, in the Ray cluster `instance`."""
     profiles = [load_profile(one) for one in list_profiles() if one != name]
     in_ray = [one for one in profiles if one and one.ray.get("address") == instance.get("address")]
-    return [one for one in in_ray if not is_over(one)]
+    return [one for one in in_ray if not has_exited(one)]
 
 
-def hand_on(name: str, instance: dict[str, Any]) -> bool:
+def transfer_ray(name: str, instance: dict[str, Any]) -> bool:
     """Pass the duty to shut down the Ray `instance` from the store `name` to another store in it.
 
     Call this when `name` stops. Returns False if no other store uses that Ray instance.
     """
-    others = beside(name, instance)
+    others = clusters_sharing(name, instance)
     if others:
         save_profile(replace(others[0], ray={**instance, "started_here": True}))
     return bool(others)
 
 
-def end_left(name: str) -> None:
+def end_leftover_ray(name: str) -> None:
     """Shut down the Ray cluster launched for the stopped cluster `name`, unless others use it."""
     with suppress(BadRequestError):
         left = load_stopped(name)
         if left is None or load_profile(name) is not None or not left.ray.get("started_here"):
             return
-        if not hand_on(name, left.ray):
+        if not transfer_ray(name, left.ray):
             end(left.ray)
         remove_profile(name)
 
 
 def neighbours(name: str) -> list[str]:
-    return [one for one in _in_this_ray() if one != name]
+    return [one for one in _clusters_in_ray() if one != name]
 
 
-def is_over(profile: Profile) -> bool:
+def has_exited(profile: Profile) -> bool:
     """Return whether all members of a cluster have exited."""
     if profile.data_dir and is_held(profile.data_dir):
         return False
     # Members on other machines may have restarted on other ports, so a closed port proves nothing.
-    is_here = all(map(_is_of_this_machine, [*profile.addresses, profile.ray_address]))
-    return is_here and not is_anybody_at(profile.addresses)
+    is_here = all(map(_is_local_address, [*profile.addresses, profile.ray_address]))
+    return is_here and not any_listening(profile.addresses)
 
 
-def _in_this_ray() -> list[str]:
+def _clusters_in_ray() -> list[str]:
     if not is_connected():
         return []
     from dynamo_ray.actors import fleet
@@ -132,7 +132,7 @@ def _in_this_ray() -> list[str]:
     return fleet.clusters()
 
 
-def is_anybody_at(addresses: Iterable[str]) -> bool:
+def any_listening(addresses: Iterable[str]) -> bool:
     """Return False if every address refuses a TCP connection, True if any accepts or times out."""
     several = list(addresses)
     with ThreadPoolExecutor(max(1, len(several))) as threads:
@@ -144,7 +144,7 @@ def _host_and_port(address: str) -> tuple[str, int]:
     return host.strip("[]").removeprefix("::ffff:"), int(port)
 
 
-def _is_of_this_machine(address: str) -> bool:
+def _is_local_address(address: str) -> bool:
     if not address:
         return True
     try:
@@ -158,7 +158,7 @@ def _is_of_this_machine(address: str) -> bool:
 
 def _accepts(address: str) -> bool:
     try:
-        socket.create_connection(_host_and_port(address), LISTEN_S).close()
+        socket.create_connection(_host_and_port(address), PROBE_S).close()
     except (ConnectionRefusedError, ValueError):
         return False
     except OSError:
@@ -196,13 +196,13 @@ def _remove_abandoned(temp_dir: str) -> None:
             pass
 
 
-def is_other_version(error: Exception) -> bool:
+def is_ray_mismatch(error: Exception) -> bool:
     from dynamo_ray.actors.attaching import RayMismatchError
 
     return isinstance(error, RayMismatchError)
 
 
-def why_not_killable(node: NodeStatus) -> str:
+def kill_error(node: NodeStatus) -> str:
     """Return an error message if the node does not run on this machine, and "" if it does.
 
     Check this before killing by pid: a remote node's pid may belong to an unrelated local process.

@@ -8,18 +8,18 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from dynamo_ray.actors.uninterrupted import uninterrupted
-from dynamo_ray.cluster.directory import OFF, check_encrypt, keep_encryption, way_of
+from dynamo_ray.cluster.directory import OFF, check_encrypt, encryption_mode, keep_encryption
 from dynamo_ray.core.membership.membership import NODE_ROLE
 from dynamo_ray.core.membership.rolling import (
-    LEFT_HALF_WAY,
-    SUBSTITUTE,
-    Found,
-    encrypted_otherwise,
+    INTERRUPTED,
+    TEMP_COORDINATOR,
+    MemberState,
     failures,
-    hindrances,
+    restart_blockers,
+    restart_order,
     risks,
-    to_blame,
-    turns,
+    sole_blocker,
+    with_other_tls,
     without_tls,
 )
 from dynamo_ray.core.release import VERSION
@@ -29,15 +29,15 @@ from dynamo_ray.profiles import CHARTER_FILE, save_addresses
 from dynamo_ray.wire.encryption import SECRET
 
 if TYPE_CHECKING:
-    from dynamo_ray.actors.rolling_restart import Observed
+    from dynamo_ray.actors.rolling_restart import ObservedCluster
 
 POLL_S = 0.3
 # How long to wait for transient problems to clear before the first restart.
-SETTLING_S = 20.0
+SETTLE_S = 20.0
 # The pause between coordinator restarts. Clients refresh their list of coordinators every 5 s.
-NOTICED_S = 8.0
+DETECT_S = 8.0
 # How long a restarted member may go without answering or making progress in its recovery.
-BACK_S = 180.0
+RESTART_S = 180.0
 CANNOT_USE_TLS = (
     "programs with a release of dynamo_ray before 0.4 cannot use TLS, and will be refused{};"
     " upgrade these programs first"
@@ -57,7 +57,7 @@ class Upgrade:
     """
 
     version: str
-    members: tuple[Found, ...]
+    members: tuple[MemberState, ...]
     turns: tuple[str, ...]
     hindrances: tuple[str, ...] = ()
     risks: tuple[str, ...] = ()
@@ -76,7 +76,7 @@ def plan(cluster: str, everybody: bool = False, encrypt: str | None = None) -> U
 
     if encrypt is not None:
         check_encrypt(encrypt)
-        encrypt = way_of(encrypt) if encrypt else None
+        encrypt = encryption_mode(encrypt) if encrypt else None
     observed = rolling_restart.observe(cluster)
     members = rolling_restart.with_installed(observed)
     _check_installed(members)
@@ -97,19 +97,21 @@ def plan(cluster: str, everybody: bool = False, encrypt: str | None = None) -> U
         VERSION,
         members,
         waiting,
-        tuple(hindrances(observed.described, observed.moving)),
+        tuple(restart_blockers(observed.described, observed.moving)),
         tuple(expected),
         encrypt,
-        (SUBSTITUTE,) if observed.substitute else (),
+        (TEMP_COORDINATOR,) if observed.substitute else (),
     )
 
 
-def _turns(members: tuple[Found, ...], encrypt: str | None, also: set[str]) -> tuple[str, ...]:
-    otherwise = set() if encrypt is None else encrypted_otherwise(members, encrypt)
-    return turns(members, VERSION, also | otherwise)
+def _turns(
+    members: tuple[MemberState, ...], encrypt: str | None, also: set[str]
+) -> tuple[str, ...]:
+    otherwise = set() if encrypt is None else with_other_tls(members, encrypt)
+    return restart_order(members, VERSION, also | otherwise)
 
 
-def _check_installed(members: tuple[Found, ...]) -> None:
+def _check_installed(members: tuple[MemberState, ...]) -> None:
     problems: dict[str, str] = {}
     for one in members:
         if one.machine and one.installed != VERSION:
@@ -122,7 +124,7 @@ def _check_installed(members: tuple[Found, ...]) -> None:
         )
 
 
-def _check_encrypted(observed: Observed, encrypt: str) -> None:
+def _check_encrypted(observed: ObservedCluster, encrypt: str) -> None:
     """Raise an error if any member or machine cannot use the encryption mode `encrypt`."""
     from dynamo_ray.actors import rolling_restart
 
@@ -146,7 +148,7 @@ def _by_machine(problems: dict[str, str]) -> str:
     return "; ".join(f"{machine}: {problem}" for machine, problem in sorted(problems.items()))
 
 
-def carry_out(
+def execute(
     cluster: str, timeout_s: float, everybody: bool = False, encrypt: str | None = None
 ) -> None:
     """Restart, one at a time, each member whose release or encryption mode is out of date.
@@ -184,7 +186,7 @@ class _Rollout:
             down_s = self._restart(observed, member)
             progress = f"{self._done} of {self._done + len(waiting) - 1}"
             if member.role != NODE_ROLE and len(waiting) > 1:
-                time.sleep(NOTICED_S)
+                time.sleep(DETECT_S)
             observed, waiting = self._next()
             failed = failures(before, observed.described)
             result = "" if failed is None else f", and {failed} requests failed"
@@ -199,29 +201,29 @@ class _Rollout:
                 result,
             )
         if observed.substitute:
-            time.sleep(NOTICED_S)
+            time.sleep(DETECT_S)
             rolling_restart.stop_substitute(observed)
-            _log.info("the temporary coordinator %s has stopped", SUBSTITUTE)
+            _log.info("the temporary coordinator %s has stopped", TEMP_COORDINATOR)
             observed = rolling_restart.observe(self._cluster)
         charter = observed.place.charter
         save_addresses(charter.name, charter.cluster_id, observed.place.addresses)
 
-    def _next(self) -> tuple[Observed, tuple[str, ...]]:
+    def _next(self) -> tuple[ObservedCluster, tuple[str, ...]]:
         """Wait until it is safe to stop a member; return (cluster status, members to restart)."""
         from dynamo_ray.actors import rolling_restart
 
-        limit_s = self._timeout_s if self._done else SETTLING_S
+        limit_s = self._timeout_s if self._done else SETTLE_S
         deadline, last_reason = time.monotonic() + limit_s, ""
         while True:
             observed = rolling_restart.observe(self._cluster)
             waiting = _turns(observed.members, self._encrypt, self._forced)
-            if any(one.state in LEFT_HALF_WAY for one in observed.members):
+            if any(one.state in INTERRUPTED for one in observed.members):
                 return observed, waiting
-            reasons = list(hindrances(observed.described, observed.moving))
+            reasons = list(restart_blockers(observed.described, observed.moving))
             if not reasons:
                 return observed, waiting
             if time.monotonic() > deadline:
-                if name := to_blame(observed.described, observed.moving, waiting):
+                if name := sole_blocker(observed.described, observed.moving, waiting):
                     return observed, (name, *(one for one in waiting if one != name))
                 why = "; ".join(reasons)
                 if not self._done:
@@ -237,18 +239,20 @@ class _Rollout:
                 _log.debug("%s", last_reason)
             time.sleep(POLL_S)
 
-    def _restart(self, observed: Observed, member: Found) -> float:
+    def _restart(self, observed: ObservedCluster, member: MemberState) -> float:
         """Restart a member, wait until it is back, and return its downtime in seconds."""
         from dynamo_ray.actors import rolling_restart
 
         encrypt = member.encrypt if self._encrypt is None else self._encrypt
         if [one for one in observed.members if one.role != NODE_ROLE] == [member]:
             _log.info(
-                "the temporary coordinator %s serves while %s restarts", SUBSTITUTE, member.name
+                "the temporary coordinator %s serves while %s restarts",
+                TEMP_COORDINATOR,
+                member.name,
             )
             if observed.substitute != "up":
                 rolling_restart.start_substitute(observed, encrypt)
-            time.sleep(NOTICED_S)
+            time.sleep(DETECT_S)
         _log.info("%s is restarting with %s", member.name, self._target)
         began = time.monotonic()
         # Defer Ctrl-C, which could otherwise leave the member stopped.
@@ -258,7 +262,7 @@ class _Rollout:
         self._forced.discard(member.name)
         return time.monotonic() - began
 
-    def _wait_for(self, member: Found, encrypt: str, old_pid: int | None) -> None:
+    def _wait_for(self, member: MemberState, encrypt: str, old_pid: int | None) -> None:
         """Wait until a member is back with the new release and encryption. Raises TimeoutError."""
         from dynamo_ray.actors import rolling_restart
 
@@ -272,7 +276,7 @@ class _Rollout:
             now = time.monotonic()
             if status.get("recovery") != recovery:
                 recovery, progress_at = status.get("recovery"), now
-            if now > min(progress_at + BACK_S, began + self._timeout_s):
+            if now > min(progress_at + RESTART_S, began + self._timeout_s):
                 why = status.get("problem") or f"it is {status['state']}"
                 raise TimeoutError(
                     f"the upgrade stopped because {member.name} did not come back with release"
@@ -282,7 +286,7 @@ class _Rollout:
             time.sleep(POLL_S)
 
 
-def _save_encryption(observed: Observed, encrypt: str) -> None:
+def _save_encryption(observed: ObservedCluster, encrypt: str) -> None:
     from dynamo_ray.actors import placement, rolling_restart
 
     folder, cluster_id = rolling_restart.folder_of(observed), observed.place.charter.cluster_id
@@ -305,5 +309,5 @@ def upgrade(
 ) -> Upgrade:
     upgrade_plan = plan(cluster, everybody, encrypt)
     if (upgrade_plan.turns or upgrade_plan.ends) and not dry_run:
-        carry_out(cluster, timeout_s, everybody, upgrade_plan.encrypt)
+        execute(cluster, timeout_s, everybody, upgrade_plan.encrypt)
     return upgrade_plan

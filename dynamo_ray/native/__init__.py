@@ -19,7 +19,7 @@ from dynamo_ray.core.coordination.requests import RoutingContext
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.replica.fast_path import FastResults
-from dynamo_ray.core.replica.forest import EFFORT_A_SLICE, Hashing, Mark
+from dynamo_ray.core.replica.forest import COST_PER_SLICE, DirtyKeys, Hasher
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.native.sources import checksum_of
 
@@ -34,7 +34,7 @@ def module() -> Any:
     return None if os.environ.get(ENVIRONMENT) == "0" else found()[0]
 
 
-def lack() -> str:
+def why_unused() -> str:
     """Return a short explanation of why the C extension is not in use, or "" if it is in use."""
     return f"{ENVIRONMENT}=0 is set" if os.environ.get(ENVIRONMENT) == "0" else found()[1]
 
@@ -92,12 +92,12 @@ class CompiledNode:
     def __init__(self, node: Node, settings: Settings, compiled: Any) -> None:
         self._node = node
         self._compiled = compiled.Node(node.replica.maps, FastResults)
-        node.replica.puts.hold_in(new_map)
+        node.replica.puts.use_map_type(new_map)
         self._mint_ms = int(settings.times.message_s / 2 * 1000)
         self._batch_bytes = settings.limits.batch_bytes
-        self.hashing = CompiledHashing(compiled)
-        self._known: tuple[tuple[bytes, ...], frozenset[int]] = (), frozenset()
-        self._open: tuple[bytes | None, ...] = ()
+        self.hasher = CompiledHasher(compiled)
+        self._epochs_key: tuple[tuple[bytes, ...], frozenset[int]] = (), frozenset()
+        self._open_epochs: tuple[bytes | None, ...] = ()
         # Process one request. Returns False, and changes nothing, if it needs the slow path.
         self.take = self._compiled.take
         self.take_frames = self._compiled.take_frames
@@ -139,23 +139,23 @@ class CompiledNode:
         """Return each partition's epoch, or None for a partition that is closed for a move."""
         # The C code leaves requests for a partition without an epoch to the slow path.
         closed = self._node.handover.closed
-        if self._known != (ring.epochs, closed):
+        if self._epochs_key != (ring.epochs, closed):
             epochs = [None if p in closed else one for p, one in enumerate(ring.epochs)]
-            self._known, self._open = (ring.epochs, closed), tuple(epochs)
-        return self._open
+            self._epochs_key, self._open_epochs = (ring.epochs, closed), tuple(epochs)
+        return self._open_epochs
 
 
-class CompiledHashing(Hashing):
+class CompiledHasher(Hasher):
     """Hashes keys and states for the Merkle trees in C, about twenty times faster than Python."""
 
-    look_at = 10 * Hashing.look_at
-    AT_ONCE = 64 * 1024  # bytes of states per call, which take a fraction of a millisecond
-    BYTES_AN_EFFORT = 1024
+    slice_keys = 10 * Hasher.slice_keys
+    BYTES_PER_CALL = 64 * 1024  # bytes of states per call, which take a fraction of a millisecond
+    BYTES_PER_COST = 1024
 
     def __init__(self, compiled: Any) -> None:
         self._compiled = compiled
 
-    def mark_stale(self, stale: dict[int, bytearray], marks: list[Mark]) -> None:
+    def mark_stale(self, stale: dict[int, bytearray], marks: list[DirtyKeys]) -> None:
         self._compiled.mark_stale(stale, marks)
 
     def keys_of(self, of: dict[bytes, bytes]) -> Sequence[bytes]:
@@ -169,8 +169,8 @@ class CompiledHashing(Hashing):
         `taken[bucket]` is nonzero if that bucket is out of date. Returns a list of (bucket, key)
         pairs, and an estimate of the CPU cost of this call.
         """
-        found = self._compiled.find_stale(keys, at, at + self.look_at, taken)
-        return found, EFFORT_A_SLICE + len(found) // 10
+        found = self._compiled.find_stale(keys, at, at + self.slice_keys, taken)
+        return found, COST_PER_SLICE + len(found) // 10
 
     def entries(self, of: dict[bytes, bytes], keys: list[bytes], at: int) -> tuple[bytes, int, int]:
         """Serialise a batch of keys and their states, as input for a Merkle bucket's hash.
@@ -178,10 +178,10 @@ class CompiledHashing(Hashing):
         The batch starts at `keys[at]`, and `of` maps keys to states. Returns the serialised bytes,
         the index of the first key after the batch, and an estimate of the CPU cost of this call.
         """
-        entries, stop, size = self._compiled.entries(of, keys, at, self.AT_ONCE)
+        entries, stop, size = self._compiled.entries(of, keys, at, self.BYTES_PER_CALL)
         if stop == at:
             return super().entries(of, keys, at)  # this state is too complex or large for C
-        return entries, stop, 1 + size // self.BYTES_AN_EFFORT + (stop - at) // 2
+        return entries, stop, 1 + size // self.BYTES_PER_COST + (stop - at) // 2
 
 
 def compiled_coordinator(routing: RoutingContext) -> Any:
@@ -191,7 +191,7 @@ def compiled_coordinator(routing: RoutingContext) -> Any:
         return None
     settings, limits = routing.settings, routing.settings.limits
     return compiled.Front(
-        *routing.contexts.sealing,
+        *routing.contexts.signing_params,
         limits.key_bytes,
         limits.value_bytes,
         limits.batch_keys,

@@ -1,6 +1,6 @@
 /* Speeds up recovery by loading log frames and snapshot files directly into tables.
  *
- * The results match storage/filling.py. Replay stops at the first frame that Python must handle:
+ * The results match storage/loader.py. Replay stops at the first frame that Python must handle:
  * one that is damaged, out of order or closes the log, or that has hints, deltas or dropped
  * keys. */
 #define PY_SSIZE_T_CLEAN
@@ -74,7 +74,7 @@ static bool read_frame(LogFrame *frame, const Segment *log, uint64_t at, uint64_
            read_message(frame, message, size, partitions);
 }
 
-/* The recovery state, mirroring Filling in storage/filling.py. `told` is a list that collects
+/* The recovery state, mirroring StateLoader in storage/loader.py. `told` is a list that collects
  * replaced states, or None if the caller does not need them. */
 typedef struct {
     PyObject *maps, *hints, *older, *told;

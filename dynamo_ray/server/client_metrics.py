@@ -32,11 +32,11 @@ _OUTCOMES: dict[int, str] = {
     **dict.fromkeys((Code.INVALID_CONTEXT, Code.KEY_SIZE, Code.VALUE_SIZE), INVALID),
     **dict.fromkeys((Code.TOO_MANY_SIBLINGS, Code.BAD_REQUEST, Code.TOO_LONG), INVALID),
 }
-_OF_EXACT: dict[int, str] = {End.DONE: OK, End.REFUSED: CONFLICT, End.NO_NUMBER: INVALID}
+_EXACT_OUTCOMES: dict[int, str] = {End.DONE: OK, End.REFUSED: CONFLICT, End.NO_NUMBER: INVALID}
 _EXACT: dict[int, str] = {kind: f"exact_{kind.name.lower()}" for kind in Kind}
 # Export these counters as 0 from the start: Prometheus misses the first increment of a new series.
-_FIRST = ("get", "put", "delete")
-_ALWAYS = (OK, REFUSED, FAILED, UNKNOWN)
+_BASE_OPS = ("get", "put", "delete")
+_BASE_OUTCOMES = (OK, REFUSED, FAILED, UNKNOWN)
 KEYS = "keys"  # one page of a key listing counts once, however many keys it has
 _READS = frozenset({"get", KEYS, _EXACT[Kind.GET]})
 
@@ -46,7 +46,7 @@ class ClientMetrics:
         self._outcomes: Counter[tuple[str, str]] = Counter()
         self._latencies: defaultdict[str, Histogram] = defaultdict(Histogram)
 
-    def awaiting(
+    def instrument(
         self, message: Any, began: float, answer: Callable[[Any], Any]
     ) -> Callable[[Any], None]:
         """Wrap the reply callback `answer` so that it also records the request's metrics.
@@ -60,7 +60,7 @@ class ClientMetrics:
     def _on_reply(
         self, message: Any, began: float, answer: Callable[[Any], Any], reply: Any
     ) -> None:
-        self._latencies[request_of(message)].observe(runtime.monotonic() - began)
+        self._latencies[op_label(message)].observe(runtime.monotonic() - began)
         instead, ends = answer(reply), self._outcomes
         reply = instead if isinstance(instead, Refused) else reply  # the reply was too long to send
         if isinstance(reply, GetDone) and not (reply.failures or reply.degraded):
@@ -70,7 +70,7 @@ class ClientMetrics:
             ends["put", OK] += len(message.values) - deletes
             ends["delete", OK] += deletes
         else:
-            for end in ends_of(message, reply):
+            for end in outcomes_of(message, reply):
                 ends[end] += 1
 
     def on_too_long(self, op: str, keys: int) -> None:
@@ -86,14 +86,16 @@ class ClientMetrics:
         for op, (keys, row) in zip(("get", "put"), front.ends() if front else (), strict=False):
             ends[op, OK] += keys
             took[op] = took.get(op, Histogram()) + Histogram(*row)
-        rows = dict.fromkeys(product(dict.fromkeys((*_FIRST, *(op for op, _ in ends))), _ALWAYS), 0)
+        rows = dict.fromkeys(
+            product(dict.fromkeys((*_BASE_OPS, *(op for op, _ in ends))), _BASE_OUTCOMES), 0
+        )
         return {
             "dynamo_operations_total": [[*what, count] for what, count in (rows | ends).items()],
             "dynamo_request_seconds": [[op, one.to_row()] for op, one in took.items() if one.count],
         }
 
 
-def request_of(message: Any) -> str:
+def op_label(message: Any) -> str:
     """Return the `op` label, such as "get" or "put", for this request in the latency metrics."""
     if isinstance(message, ClientExact):
         return _EXACT[Kind.PUT if any(message.kinds) else Kind.GET]
@@ -102,13 +104,13 @@ def request_of(message: Any) -> str:
     return "get" if isinstance(message, ClientGet) else "put"
 
 
-def ends_of(message: Any, reply: Any) -> Iterable[tuple[str, str]]:
+def outcomes_of(message: Any, reply: Any) -> Iterable[tuple[str, str]]:
     ops = _ops(message)
     ends = [OK] * len(ops)
     if isinstance(reply, Refused):
         ends = [_outcome(op, reply.code) for op in ops]
     elif isinstance(reply, ExactDone):
-        ends = [_OF_EXACT.get(end, FAILED) for end in reply.ends]
+        ends = [_EXACT_OUTCOMES.get(end, FAILED) for end in reply.ends]
     elif isinstance(reply, RangeDone):
         ends = [FAILED if reply.incomplete else OK]
     elif isinstance(reply, GetDone) and reply.degraded:

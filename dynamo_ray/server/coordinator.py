@@ -17,13 +17,18 @@ from dynamo_ray import runtime
 from dynamo_ray.core.coordination.coordinator import Coordinator
 from dynamo_ray.core.coordination.exact_requests import ExactRequests
 from dynamo_ray.core.coordination.requests import RoutingContext
-from dynamo_ray.core.coordination.steps import Steps
+from dynamo_ray.core.coordination.steps import TraceRecorder
 from dynamo_ray.core.membership.charter import Charter
 from dynamo_ray.core.membership.levels import FIRST_REVISION, Level
 from dynamo_ray.core.membership.membership import COORDINATOR_ROLE, MemberRecord, View
-from dynamo_ray.core.membership.pool import CHANCE_BYTES, contradiction, last_word, last_word_on
+from dynamo_ray.core.membership.pool import (
+    RANDOM_BYTES,
+    find_leave_record,
+    leave_record,
+    refutation,
+)
 from dynamo_ray.core.messages.encoding import (
-    KEEPS_NONE,
+    NO_KEEP_EXPIRY,
     TOO_OLD,
     BadMessageError,
     from_fields,
@@ -41,7 +46,7 @@ from dynamo_ray.core.messages.messages import (
 from dynamo_ray.core.messages.ranges import ClientRange
 from dynamo_ray.core.metrics.families import Rows
 from dynamo_ray.core.versions.context import ContextKeys
-from dynamo_ray.core.versions.expiry import is_keeping
+from dynamo_ray.core.versions.expiry import has_absolute_ttl
 from dynamo_ray.server.client_metrics import ClientMetrics
 from dynamo_ray.server.coordinator_fast_path import ClientFrames, fast_path_for
 from dynamo_ray.server.effects import EffectRunner
@@ -53,9 +58,9 @@ from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.handshake import Identity
 
 # Grace period at shutdown, in which clients learn of it and switch to another coordinator.
-NOTICE_S = 0.3
+GRACE_S = 0.3
 LEAVE_POLL_S = 0.01
-LEAVES = Refused(Code.NOT_READY, "the coordinator is shutting down; use another one")
+SHUTTING_DOWN = Refused(Code.NOT_READY, "the coordinator is shutting down; use another one")
 
 
 class CoordinatorServer(Member):
@@ -71,7 +76,7 @@ class CoordinatorServer(Member):
             self, self.coordinator, settings.limits.queued_bytes // settings.n
         )
         self.exact = EffectRunner(self, self.exact_requests)
-        self._levelling = FeatureNegotiation(self)
+        self._features = FeatureNegotiation(self)
         self._ranges = RangeRequests(self)
         self.requests = 0
         self.answers = ClientMetrics()
@@ -91,7 +96,7 @@ class CoordinatorServer(Member):
         connection.interceptor = self.interceptor_for(connection)
 
     def interceptor_for(self, connection: Any) -> ClientFrames | None:
-        return None if self._fast_path is None else self._fast_path.of_client(connection)
+        return None if self._fast_path is None else self._fast_path.interceptor_for(connection)
 
     def to(self, connection: Any, call: int) -> Callable[[Any], Any]:
         """Return a callback that sends the reply to request number `call` on `connection`.
@@ -131,7 +136,7 @@ class CoordinatorServer(Member):
         self.requests += 1
         now, fast_path = runtime.monotonic(), self._fast_path
         if self.leaving:
-            self.answers.awaiting(message, now, answer)(LEAVES)
+            self.answers.instrument(message, now, answer)(SHUTTING_DOWN)
             return
         if fast_path is not None and now < expires and isinstance(message, ClientPut | ClientGet):
             deadline = min(expires, now + self.settings.times.timeout_max_s)
@@ -140,7 +145,7 @@ class CoordinatorServer(Member):
         if isinstance(message, ClientTraced):
             ask_traced(self, message, expires, answer, client)
             return
-        answer = self.answers.awaiting(message, now, answer)
+        answer = self.answers.instrument(message, now, answer)
         if isinstance(message, ClientRange):
             self._ranges.ask(message, expires, answer)
         else:
@@ -152,48 +157,52 @@ class CoordinatorServer(Member):
         expires: float,
         answer: Callable[[Any], None],
         client: Hashable = None,
-        steps: Steps | None = None,
+        steps: TraceRecorder | None = None,
     ) -> None:
-        is_exact, levels = isinstance(message, ClientExact), self._levelling
+        is_exact, levels = isinstance(message, ClientExact), self._features
         if is_exact and levels.is_missing(Level.EXACT):
             answer(TOO_OLD)
-        elif is_keeping(getattr(message, "ttls_ms", ())) and not levels.is_known_to_all(Level.ENDS):
-            answer(KEEPS_NONE)
+        elif has_absolute_ttl(getattr(message, "ttls_ms", ())) and not levels.all_support(
+            Level.ENDS
+        ):
+            answer(NO_KEEP_EXPIRY)
         else:
             runner = self.exact if is_exact else self.ordinary
             runner.ask(message, expires, answer, client, steps)
 
     def _on_up(self, node: bytes) -> None:
         super()._on_up(node)
-        self._forget_fast_path()
+        self._reset_fast_path()
 
     def on_suspicion(self, new: frozenset[bytes]) -> None:
-        self._forget_fast_path()
+        self._reset_fast_path()
         self.ordinary.on_suspicion(new)
         self.exact.on_suspicion(new)
 
-    def on_view(self, is_other_ring: bool) -> None:
-        """Handle a changed view. `is_other_ring` is True if the ring changed too.
+    def on_view(self, ring_changed: bool) -> None:
+        """Handle a changed view. `ring_changed` is True if the ring changed too.
 
         If the view says that this coordinator has shut down, it stops accepting requests.
         """
-        if is_other_ring:
-            self._forget_fast_path()
+        if ring_changed:
+            self._reset_fast_path()
             self.exact.on_ring(self.ring)
             self.ordinary.on_ring(self.ring)
-        farewell = last_word_on(self.record.name, self.view) if self.record is not None else None
+        farewell = (
+            find_leave_record(self.record.name, self.view) if self.record is not None else None
+        )
         if self.record is None or farewell is None:
             return
         if farewell.member == self.me:
             self.leaving = True
         else:
             # The notice is from an earlier process of this name, so publish a newer record.
-            self.record = contradiction(
-                self.record, farewell, wall_ms(), runtime.random_bytes(CHANCE_BYTES)
+            self.record = refutation(
+                self.record, farewell, wall_ms(), runtime.random_bytes(RANDOM_BYTES)
             )
             self.placement = self.placement.learn(View().with_records([self.record]))
 
-    def on_told(self, node: bytes, view: View | None) -> None:
+    def on_gossip_done(self, node: bytes, view: View | None) -> None:
         """Retry the requests that `node` had refused because its epoch differed from ours.
 
         Called after this coordinator has exchanged views with `node`, so the epochs should match.
@@ -207,22 +216,22 @@ class CoordinatorServer(Member):
             self._fast_path.on_tick(now)
         self.ordinary.on_tick(now)
         self.exact.on_tick(now)
-        self._levelling.on_tick()
+        self._features.on_tick()
 
     async def leave(self, timeout_s: float) -> None:
         """Shut down gracefully: announce it, refuse new requests, and finish those in flight."""
         self.leaving = True
         if self.record is not None:
-            self.learn(View().with_records([last_word(self.record, wall_ms())]))
+            self.learn(View().with_records([leave_record(self.record, wall_ms())]))
         loop = asyncio.get_running_loop()
         begun = loop.time()
         while self.in_flight and loop.time() < begun + timeout_s:
             await asyncio.sleep(LEAVE_POLL_S)
-        await asyncio.sleep(min(timeout_s, begun + NOTICE_S - loop.time()))
+        await asyncio.sleep(min(timeout_s, begun + GRACE_S - loop.time()))
 
     async def close(self) -> None:
         """Close all connections at once. Clients cannot tell whether pending requests succeeded."""
-        self._forget_fast_path()
+        self._reset_fast_path()
         self.ordinary.close()
         self.exact.close()
         await super().close()
@@ -251,7 +260,7 @@ class CoordinatorServer(Member):
             "dynamo_speculative_mints_total": [[machine.speculation.speculated]],
         }
 
-    def _forget_fast_path(self) -> None:
+    def _reset_fast_path(self) -> None:
         if self._fast_path is not None:
             self._fast_path.forget()
 
@@ -263,7 +272,7 @@ class CoordinatorServer(Member):
 
 def _answer(connection: Any, call: int, message: Any) -> Refused | None:
     is_partial = isinstance(message, GetDone) and not isinstance(message.degraded, bool)
-    if is_partial and not connection.knows_rows:  # a client of release 0.5 or earlier
+    if is_partial and not connection.supports_rows:  # a client of release 0.5 or earlier
         message = replace(message, degraded=True)
     return reply_to(connection, call, message.KIND, to_fields(message))
 
@@ -279,7 +288,7 @@ async def open_coordinator(
     identity = Identity(charter.cluster_id, me, incarnation)
     # Connect before listening: an unconnected node looks failed, so a retried put that this node
     # has already minted would be minted a second time elsewhere.
-    await server.reach_nodes(charter.settings.times.suspect_s)
+    await server.wait_for_nodes(charter.settings.times.suspect_s)
     host, port = await server.open(host, port, identity)
     server.join(MemberRecord(incarnation, FIRST_REVISION, me, COORDINATOR_ROLE, name, host, port))
     return server

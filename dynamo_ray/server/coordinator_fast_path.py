@@ -50,11 +50,11 @@ class CoordinatorFastPath:
     def __init__(self, server: CoordinatorServer, compiled: Any) -> None:
         self._server = server
         self._compiled = compiled
-        self._lines: dict[bytes, int] = {}
+        self._indexes: dict[bytes, int] = {}
         self._nodes: list[bytes] = []
         self._connections: list[Connection | None] = []
-        self._is_known = False
-        self._is_emptying = False
+        self._has_routes = False
+        self._is_draining = False
         compiled.serve(runtime.monotonic, wall_ms, self._finish)
 
     @property
@@ -107,10 +107,10 @@ class CoordinatorFastPath:
 
         Returns False, and starts no batch, while the fast path's routes are being invalidated.
         """
-        if self._is_emptying:
+        if self._is_draining:
             return False
-        if not self._is_known:
-            self._know()
+        if not self._has_routes:
+            self._load_routes()
         self._compiled.begin(now, wall)
         return True
 
@@ -145,11 +145,11 @@ class CoordinatorFastPath:
         if payload is not None:
             _, kind, _, *fields = msgpack.unpackb(payload)
             message = from_fields(kind, fields)
-        answer = server.answers.awaiting(message, begun.began, begun.to)
+        answer = server.answers.instrument(message, begun.began, begun.to)
         begun = replace(begun, message=message, to=answer)
         out, awaited = server.coordinator.take_over(begun, is_answered, sent, now, wall_ms())
         for effect, call in awaited:
-            connection = self._connections[self._lines[effect.node]]
+            connection = self._connections[self._indexes[effect.node]]
             assert connection is not None
             left_s = max(0.0, effect.timeout_s - (now - begun.began))
             server.ordinary.await_call(connection, call.call, effect.call, left_s)
@@ -178,11 +178,11 @@ class CoordinatorFastPath:
 
     def _sent_calls(self, messages: list[Message]) -> SentCalls:
         sent: SentCalls = {}
-        for line, kind, key, call, at, payload in messages:
+        for index, kind, key, call, at, payload in messages:
             reply = None
             if at:
-                reply = MERGED if kind == Merge.KIND else _unpacked(payload)
-            sent[self._nodes[line], kind, key] = SentCall(call, at, reply)
+                reply = MERGED if kind == Merge.KIND else _unpack(payload)
+            sent[self._nodes[index], kind, key] = SentCall(call, at, reply)
         return sent
 
     def forget(self) -> None:
@@ -193,53 +193,53 @@ class CoordinatorFastPath:
         if self._compiled.under_way:
             # Accept no new requests meanwhile. An in-process caller may send its next request as
             # soon as it gets a reply, and that request would use the outdated routes.
-            self._is_emptying = True
+            self._is_draining = True
             try:
                 self._compiled.leave()
                 self.end()
             finally:
-                self._is_emptying = False
-        self._is_known = False
+                self._is_draining = False
+        self._has_routes = False
 
     def on_tick(self, now: float) -> None:
         if self._compiled.under_way:
             self._compiled.leave_late(now, self._server.settings.times.tick_s)
             self.end()
         speculation = self._server.coordinator.speculation
-        for line, count, took_s in self._compiled.paces():
-            speculation.on_paces(self._nodes[line], count, took_s)
-            self._connect(line)
+        for index, count, took_s in self._compiled.paces():
+            speculation.on_latencies(self._nodes[index], count, took_s)
+            self._connect(index)
 
-    def of_client(self, connection: Connection) -> ClientFrames:
+    def interceptor_for(self, connection: Connection) -> ClientFrames:
         return ClientFrames(self, self._compiled, self._server, connection)
 
-    def _know(self) -> None:
+    def _load_routes(self) -> None:
         server, compiled = self._server, self._compiled
         routing = server.coordinator.routing
         for node, peer in server.peers.items():
-            line = self._lines.setdefault(node, len(self._lines))
-            if line == len(self._nodes):
+            index = self._indexes.setdefault(node, len(self._indexes))
+            if index == len(self._nodes):
                 self._nodes.append(node)
                 self._connections.append(None)
-            self._connections[line] = connection = peer.connection
-            self._connect(line)
+            self._connections[index] = connection = peer.connection
+            self._connect(index)
             if connection is not None:
-                connection.interceptor = NodeFrames(compiled, line)
+                connection.interceptor = NodeFrames(compiled, index)
         epochs = routing.ring.route_epochs
-        routes = tuple(map(self._encoded, routing.routes, epochs))
+        routes = tuple(map(self._encode_route, routing.routes, epochs))
         compiled.know(tuple(routing.ring.route_keys_of(range(routing.ring.partitions))), routes)
-        self._is_known = True
+        self._has_routes = True
 
-    def _connect(self, line: int) -> None:
-        patience_s = self._server.coordinator.speculation.patience_s(self._nodes[line])
-        self._compiled.connect(line, self._connections[line], *patience_s)
+    def _connect(self, index: int) -> None:
+        patience_s = self._server.coordinator.speculation.patience_s(self._nodes[index])
+        self._compiled.connect(index, self._connections[index], *patience_s)
 
-    def _encoded(self, route: Route, epoch: bytes) -> tuple[bytes, tuple[int, ...], int]:
+    def _encode_route(self, route: Route, epoch: bytes) -> tuple[bytes, tuple[int, ...], int]:
         """Encode a route for the C code as (epoch, indexes of the healthy owners, mode).
 
         The mode tells the C code which kinds of requests it may serve on this route.
         """
-        owners = tuple(self._lines[one] for one in route.healthy_owners if one in self._lines)
+        owners = tuple(self._indexes[one] for one in route.healthy_owners if one in self._indexes)
         if len(owners) == len(route.owners):
             return epoch, owners, ALL
         # An owner is down. If a stand-in is available, puts need the slow path to write to it.
@@ -297,14 +297,14 @@ class ClientFrames:
 class NodeFrames:
     in_order = False  # replies may be processed in any order
 
-    def __init__(self, compiled: Any, line: int) -> None:
-        self.take = partial(compiled.take, line)
-        self.take_frames = partial(compiled.take_frames, line)
+    def __init__(self, compiled: Any, index: int) -> None:
+        self.take = partial(compiled.take, index)
+        self.take_frames = partial(compiled.take_frames, index)
         self.begin = compiled.begin_chunk
         self.end = compiled.end_chunk
 
 
-def _unpacked(payload: bytes | None) -> Any:
+def _unpack(payload: bytes | None) -> Any:
     _, kind, *fields = msgpack.unpackb(payload or b"")
     return from_fields(kind, fields)
 

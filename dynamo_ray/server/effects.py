@@ -9,10 +9,10 @@ from functools import partial
 from typing import Any
 
 from dynamo_ray import runtime
-from dynamo_ray.core.coordination.owner_calls import Out, OwnerCalls, ToNode
-from dynamo_ray.core.coordination.steps import Steps
+from dynamo_ray.core.coordination.owner_calls import BaseCoordinator, Out, ToNode
+from dynamo_ray.core.coordination.steps import TraceRecorder
 from dynamo_ray.core.membership.ring import Ring
-from dynamo_ray.core.messages.agreeing import Exchange
+from dynamo_ray.core.messages.epochs import ExchangeViews
 from dynamo_ray.core.messages.messages import Code, Mint, Refused
 from dynamo_ray.server.member import Member, wall_ms
 from dynamo_ray.server.member_requests import ask, reading
@@ -25,11 +25,11 @@ FULL = Refused(Code.OVERLOADED, "the coordinator's queues to storage nodes are f
 
 class EffectRunner:
     def __init__(
-        self, server: Member, machine: OwnerCalls[Any], most_unsent: float = math.inf
+        self, server: Member, machine: BaseCoordinator[Any], max_unsent: float = math.inf
     ) -> None:
         self._server = server
         self._machine = machine
-        self._most_unsent = most_unsent
+        self._max_unsent = max_unsent
         self._timer: asyncio.TimerHandle | None = None
         self._wakes_at = math.inf
 
@@ -39,7 +39,7 @@ class EffectRunner:
         expires: float,
         answer: Callable[[Any], None],
         client: Hashable = None,
-        steps: Steps | None = None,
+        steps: TraceRecorder | None = None,
     ) -> None:
         begin, now = self._machine.on_request, runtime.monotonic()
         self.perform(begin(answer, message, expires, now, wall_ms(), client, steps))
@@ -61,7 +61,7 @@ class EffectRunner:
         for effect in out:
             if isinstance(effect, ToNode):
                 self._send(effect)
-            elif isinstance(effect, Exchange):
+            elif isinstance(effect, ExchangeViews):
                 self._server.exchange(effect.node)
             else:
                 effect.to(effect.message)
@@ -88,7 +88,7 @@ class EffectRunner:
         peer = self._server.peers.get(effect.node)
         on_end = partial(self._on_end, effect.call)
         if isinstance(effect.message, Mint) and peer is not None and peer.connection is not None:
-            if peer.connection.unsent_bytes > self._most_unsent:
+            if peer.connection.unsent_bytes > self._max_unsent:
                 on_end(Failure.OVERLOADED)
                 return
         ask(peer, effect.message, effect.epoch, effect.timeout_s, on_end, STRAGGLER_S)

@@ -18,14 +18,14 @@ from dynamo_ray.core.messages.kinds import STATUS, VIEW, WHERE
 from dynamo_ray.server.coordinator import CoordinatorServer
 from dynamo_ray.server.member import monotonic_ms
 from dynamo_ray.wire.calls import Channel, OnFailure, OnReply
-from dynamo_ray.wire.flush_scheduler import turn_of
+from dynamo_ray.wire.flush_scheduler import scheduler_for
 from dynamo_ray.wire.frames import FrameReader, pack
 from dynamo_ray.wire.keys import CLIENT
 
 READY_S = 5.0
 
 
-class Inside:
+class LocalConnection:
     """An in-memory connection between a client and a coordinator in the same process."""
 
     role = CLIENT
@@ -34,7 +34,7 @@ class Inside:
         self.connected = True  # set to False when the client has switched to another coordinator
         self.interceptor: Any = None  # the client's fast path
         self._server = server
-        self._turn = turn_of(asyncio.get_running_loop())
+        self._flusher = scheduler_for(asyncio.get_running_loop())
         self._last = 0
         self._waiting: dict[int, OnReply] = {}
         self._fast_path = server.interceptor_for(self)
@@ -42,7 +42,7 @@ class Inside:
     # ---- called by the client
 
     def open_now(self) -> tuple[int, int] | None:
-        is_busy = self._turn.receiving or not self.connected
+        is_busy = self._flusher.receiving or not self.connected
         return None if is_busy else (self._last, monotonic_ms())
 
     def send_now(self, frames: bytes, last: int) -> None:
@@ -81,7 +81,7 @@ class Inside:
 
 class EmbeddedChannel(Channel):
     def __init__(self, server: CoordinatorServer) -> None:
-        self.connection = Inside(server)
+        self.connection = LocalConnection(server)
         self._server = server
         self._last = 0
 
@@ -128,7 +128,7 @@ class _Caller:
 async def embedded_channel(charter: Charter, secrets: list[bytes], view: View) -> EmbeddedChannel:
     """Start a coordinator inside this process, and return a channel to it."""
     server = CoordinatorServer(charter, secrets, runtime.random_bytes(8), view)
-    server.start_without_door()
-    await server.reach_nodes(charter.settings.times.suspect_s)
-    await server.reach_nodes(READY_S, at_least=charter.settings.n)
+    server.start_embedded()
+    await server.wait_for_nodes(charter.settings.times.suspect_s)
+    await server.wait_for_nodes(READY_S, at_least=charter.settings.n)
     return EmbeddedChannel(server)

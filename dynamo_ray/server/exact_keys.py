@@ -14,9 +14,9 @@ import asyncio
 import logging
 from typing import TYPE_CHECKING, Any
 
-from dynamo_ray.core.exact.memory import KEY as MEMORY
-from dynamo_ray.core.exact.owner import Owner
-from dynamo_ray.core.exact.registers import Record
+from dynamo_ray.core.exact.metadata import META_KEY
+from dynamo_ray.core.exact.owner import ExactOwner
+from dynamo_ray.core.exact.registers import PersistVotes
 from dynamo_ray.core.messages.messages import Reply
 from dynamo_ray.core.messages.upkeep import Copied, Copy
 from dynamo_ray.core.metrics.histogram import Histogram
@@ -35,15 +35,15 @@ class ExactKeyDriver:
         self._server = server
         self._registers = registers
         registers.on_synced, registers.on_failed = self._on_synced, self._on_failed
-        self._is_noted = not registers.is_new
-        self._is_noting = self._has_begun = False
-        self._waiting: list[Record] = []
+        self._has_marker = not registers.is_new
+        self._is_marking = self._has_begun = False
+        self._waiting: list[PersistVotes] = []
         """Records with votes, held back until the directory has the marker that votes exist."""
         self._synced = 0
-        self._has_lost_view = not registers.is_new and not server.storage.knew_view
-        self.owner: Owner | None = None
+        self._has_lost_view = not registers.is_new and not server.storage.had_view
+        self.owner: ExactOwner | None = None
         """The state machine for exact keys, or None until this node starts voting."""
-        self.keeps_view_back = False
+        self.blocks_view_save = False
         """True if saving the view must wait until a loss of votes has been recorded on disk."""
 
     def begin(self) -> None:
@@ -51,24 +51,24 @@ class ExactKeyDriver:
         placement, doubted_partitions = server.placement, registers.doubted
         if self._has_lost_view:
             doubted_partitions = frozenset(range(placement.ring.partitions))
-        self.owner = Owner(server.me, server.settings, placement, registers.maps)
+        self.owner = ExactOwner(server.me, server.settings, placement, registers.maps)
         begun = self.owner.begin(placement, doubted_partitions, registers.is_new)
-        self.keeps_view_back = self._has_lost_view and bool(begun)
+        self.blocks_view_save = self._has_lost_view and bool(begun)
         server.node.begin_exact(self.owner)
         if server.incarnation:
             self.owner.on_incarnation(server.incarnation)
         server.perform(begun)
 
-    def persist(self, record: Record) -> None:
+    def persist(self, record: PersistVotes) -> None:
         # Per-partition records hold no votes, so they can be logged before the marker exists.
-        has_votes = any(key != MEMORY for key in record.keys)
-        if self._is_noted or not (has_votes or self._waiting):
+        has_votes = any(key != META_KEY for key in record.keys)
+        if self._has_marker or not (has_votes or self._waiting):
             self._has_begun = True
             self._registers.persist([record])
             return
         self._waiting.append(record)
         if not self._has_begun:
-            self._begin_note()
+            self._ensure_marker()
 
     def page(self, to: Any, request: Copy) -> list[Reply]:
         """Answer a request to copy a partition's exact keys with one page of registers.
@@ -91,27 +91,27 @@ class ExactKeyDriver:
         await self._registers.close()
 
     def _on_synced(self, position: int) -> None:
-        self.keeps_view_back, self._synced = False, position
-        if self._is_noted:
+        self.blocks_view_save, self._synced = False, position
+        if self._has_marker:
             self._server.perform(self._server.node.on_votes_synced(position))
         else:
-            self._begin_note()
+            self._ensure_marker()
 
-    def _begin_note(self) -> None:
-        if not self._is_noting:
-            self._is_noting = True
-            self._server.spawn(self._note())
+    def _ensure_marker(self) -> None:
+        if not self._is_marking:
+            self._is_marking = True
+            self._server.spawn(self._write_marker())
 
-    async def _note(self) -> None:
+    async def _write_marker(self) -> None:
         storage, registers = self._server.storage, self._registers
         try:
-            is_kept = await asyncio.to_thread(storage.keep_view, self._server.view)
-            self._is_noted = is_kept and await registers.begin_in_turn()
+            is_saved = await asyncio.to_thread(storage.persist_view, self._server.view)
+            self._has_marker = is_saved and await registers.begin_queued()
         except StorageError as error:
             _log.error("cannot start voting on exact keys, will retry: %s", error)
         finally:
-            self._is_noting = False
-        if not self._is_noted:
+            self._is_marking = False
+        if not self._has_marker:
             self._on_failed(cut_back=True)
             return
         registers.persist(self._waiting)

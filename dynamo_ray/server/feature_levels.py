@@ -15,14 +15,14 @@ from typing import TYPE_CHECKING, Any
 from dynamo_ray.core.membership.levels import Level, Levels, published_level
 from dynamo_ray.core.membership.membership import MemberRecord
 from dynamo_ray.core.messages.kinds import STATUS, STATUSED
-from dynamo_ray.core.replica.replica import WHOLE_BYTES
+from dynamo_ray.core.replica.replica import DELTA_THRESHOLD
 from dynamo_ray.server.member import Member
 from dynamo_ray.wire.errors import Failure
 
 if TYPE_CHECKING:
     from dynamo_ray.server.node import NodeServer
 
-ASK_S = 2.0
+STATUS_TIMEOUT_S = 2.0
 
 
 class FeatureNegotiation:
@@ -35,7 +35,7 @@ class FeatureNegotiation:
         """True if at least one node is known not to support this level."""
         return bool(self._levels.members_below(level, self._server.view))
 
-    def is_known_to_all(self, level: Level) -> bool:
+    def all_support(self, level: Level) -> bool:
         """True if every member, including coordinators, announces support of this level."""
         records = self._server.view.records.values()
         return all(published_level(record) >= level for record in records if record.host)
@@ -46,7 +46,13 @@ class FeatureNegotiation:
             if peer is not None and peer.connected and record.member not in self._requested:
                 self._requested.add(record.member)
                 on_reply = partial(self._on_status, record)
-                peer.call(STATUS, (), on_reply, partial(self._on_failure, record), timeout_s=ASK_S)
+                peer.call(
+                    STATUS,
+                    (),
+                    on_reply,
+                    partial(self._on_failure, record),
+                    timeout_s=STATUS_TIMEOUT_S,
+                )
 
     def _on_status(self, record: MemberRecord, kind: int, fields: list[Any]) -> None:
         self._requested.discard(record.member)
@@ -70,24 +76,24 @@ class NodeFeatureNegotiation(FeatureNegotiation):
     def __init__(self, server: NodeServer) -> None:
         super().__init__(server)
         self._node = server
-        self._holds_back = server.storage.is_held_back
-        if self._holds_back:
-            server.node.replica.whole_bytes = sys.maxsize  # so that no delta is logged
+        self._is_gated = server.storage.is_held_back
+        if self._is_gated:
+            server.node.replica.delta_threshold = sys.maxsize  # so that no delta is logged
 
     def on_tick(self) -> None:
         """Enable the new features once all nodes run a release that supports them."""
-        if not self._holds_back:
+        if not self._is_gated:
             return
         super().on_tick()
         server = self._node
         nodes = [member.node for member in server.ring.members]
         if self._levels.all_support(Level.EXACT, server.view, nodes):
-            self._holds_back = False
+            self._is_gated = False
             server.spawn(self._begin())
 
     async def _begin(self) -> None:
-        is_saved = await self._node.with_the_log(self._node.storage.begin_level, Level.EXACT)
+        is_saved = await self._node.run_on_writer(self._node.storage.begin_level, Level.EXACT)
         if is_saved:
-            self._node.node.replica.whole_bytes = WHOLE_BYTES
-            self._node.vote()
-        self._holds_back = not is_saved
+            self._node.node.replica.delta_threshold = DELTA_THRESHOLD
+            self._node.start_voting()
+        self._is_gated = not is_saved

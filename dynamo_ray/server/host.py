@@ -13,18 +13,18 @@ ENVIRONMENT = "DYNAMO_RAY_NODE_MEMORY"
 SHARE = "50%"
 UNITS = {"": 1, "k": 10**3, "m": 10**6, "g": 10**9, "t": 10**12}
 UNITS |= {"ki": 2**10, "mi": 2**20, "gi": 2**30, "ti": 2**40}
-GIVEN = re.compile(r"\s*([0-9]+(?:\.[0-9]+)?)\s*(%|[kmgt]i?|)b?\s*", re.IGNORECASE)
-GROUPS = Path("/sys/fs/cgroup")
-OWN_GROUPS = Path("/proc/self/cgroup")
+SIZE_PATTERN = re.compile(r"\s*([0-9]+(?:\.[0-9]+)?)\s*(%|[kmgt]i?|)b?\s*", re.IGNORECASE)
+CGROUP_ROOT = Path("/sys/fs/cgroup")
+OWN_CGROUPS = Path("/proc/self/cgroup")
 PAGE = os.sysconf("SC_PAGE_SIZE")
 # The minimum memory for a node's data, on top of the memory of an empty process.
-LEAST = 64 * 2**20
+MIN_DATA_BYTES = 64 * 2**20
 # Memory needed per core: enough for one storage node and half a coordinator, which use a third of
 # it when they are empty.
-A_CORE = 512 * 2**20
+BYTES_PER_CORE = 512 * 2**20
 
 
-class Budget:
+class MemoryBudget:
     """A storage node's memory limit, parsed from a text such as "2GB" or "50%".
 
     A percentage refers to the machine's memory, and is shared by all nodes on the machine.
@@ -32,7 +32,7 @@ class Budget:
 
     def __init__(self, given: str = "") -> None:
         text = given or os.environ.get(ENVIRONMENT, "") or SHARE
-        found = GIVEN.fullmatch(text)
+        found = SIZE_PATTERN.fullmatch(text)
         if found is None or not float(found[1]) or (found[2] == "%" and float(found[1]) > 100):
             raise ValueError(
                 f"the memory limit {text!r} is not valid for a node; use a positive size or a"
@@ -47,7 +47,7 @@ class Budget:
         """Return the per-node limit in bytes if this machine runs `nodes` nodes; 0 if unknown."""
         if self._bytes or not self._share:
             return self._bytes
-        return max(self._share // max(1, nodes), self._own + LEAST)
+        return max(self._share // max(1, nodes), self._own + MIN_DATA_BYTES)
 
     @property
     def own(self) -> int:
@@ -78,7 +78,7 @@ def cores() -> int:
             period = period or [limit.with_name("cpu.cfs_period_us").read_text()]
             if int(quota) > 0:
                 found = min(found, int(quota) // int(period[0]))
-    return max(1, min(found, (memory() or found * A_CORE) // A_CORE))
+    return max(1, min(found, (memory() or found * BYTES_PER_CORE) // BYTES_PER_CORE))
 
 
 def resident() -> int:
@@ -95,11 +95,11 @@ def resident() -> int:
 def _limits(controller: str, name: str, v1_name: str) -> list[Path]:
     found = []
     with suppress(OSError):
-        for line in OWN_GROUPS.read_text().splitlines():
+        for line in OWN_CGROUPS.read_text().splitlines():
             _, kinds, path = line.split(":", 2)
             if kinds and controller not in kinds.split(","):
                 continue
-            root, file = (GROUPS / controller, v1_name) if kinds else (GROUPS, name)
+            root, file = (CGROUP_ROOT / controller, v1_name) if kinds else (CGROUP_ROOT, name)
             inside = root / path.lstrip("/")
             groups = [inside, *inside.parents]
             found += [group / file for group in groups if group.is_relative_to(root)]

@@ -7,34 +7,34 @@ import logging
 from typing import TYPE_CHECKING, Any
 
 from dynamo_ray import runtime
-from dynamo_ray.core.node.memory import counted
-from dynamo_ray.core.node.space import Space, snapshot_bytes
+from dynamo_ray.core.node.memory import estimate_memory
+from dynamo_ray.core.node.space import DiskSpace, snapshot_bytes
 from dynamo_ray.core.node.trend import Trend
-from dynamo_ray.server.host import Budget, resident
-from dynamo_ray.server.snapshots import Snapshotting
+from dynamo_ray.server.host import MemoryBudget, resident
+from dynamo_ray.server.snapshots import NodeSnapshotTask
 from dynamo_ray.storage.errors import StorageError
 
 if TYPE_CHECKING:
     from dynamo_ray.server.node import NodeServer
 
 # Interval between usage checks. Even an idle node checks, since other processes may fill the disk.
-LOOK_S = 1.0
+CHECK_EVERY_S = 1.0
 # Delay before a failed snapshot is retried.
-AGAIN_S = 5.0
+RETRY_S = 5.0
 _log = logging.getLogger("dynamo_ray.server")
 
 
 class Housekeeping:
-    def __init__(self, server: NodeServer, budget: Budget) -> None:
-        self.space: Space | None = None
+    def __init__(self, server: NodeServer, budget: MemoryBudget) -> None:
+        self.space: DiskSpace | None = None
         self._server = server
         self._budget = budget
         self._trend = Trend()
         self._now_s = self._retry_at_s = self._next_check_s = 0.0
         self._trusted_bytes = 0
-        self._taken: asyncio.Future[dict[str, Any]] | None = None
+        self._running: asyncio.Future[dict[str, Any]] | None = None
         self._last: dict[str, Any] = {}
-        self._cutting = False
+        self._truncating = False
         self._logged_shortage = ""
 
     @property
@@ -49,72 +49,72 @@ class Housekeeping:
 
     def on_tick(self, now_s: float) -> None:
         storage = self._server.storage
-        if now_s >= self._next_check_s or not self._server.node.room.is_ample:
-            self.look(now_s)
-        if self._taken is not None or self._cutting:
+        if now_s >= self._next_check_s or not self._server.node.admission.has_capacity:
+            self.check_usage(now_s)
+        if self._running is not None or self._truncating:
             return
         if now_s >= self._retry_at_s and storage.wants_snapshot(self.space):
             self.snapshot()
-        elif storage.wants_cut or (self.is_tight and storage.has_covered):
-            self._cutting = True
-            self._server.spawn(self._cut())
+        elif storage.needs_truncation or (self.is_tight and storage.has_covered):
+            self._truncating = True
+            self._server.spawn(self._truncate())
 
-    def look(self, now_s: float) -> None:
-        self._next_check_s = now_s + LOOK_S
-        server, room = self._server, self._server.node.room
+    def check_usage(self, now_s: float) -> None:
+        self._next_check_s = now_s + CHECK_EVERY_S
+        server, admission = self._server, self._server.node.admission
         replica, nodes = server.node.replica, self._nodes_on_host()
         exact = server.node.exact
         registers = exact.registers.maps if exact is not None else ()
-        count = counted(replica, registers) + self._budget.own
-        room.memory.on_look(count, resident(), self._budget.bound(nodes))
-        replica.puts.limit(room.memory.most_put_ids)
-        is_taking = self._taken is not None
-        self.space = server.storage.space(snapshot_bytes(replica), nodes, is_taking)
-        room.disk.on_look(self.space)
-        self._trusted_bytes = room.trusted_bytes
+        count = estimate_memory(replica, registers) + self._budget.own
+        admission.memory.on_sample(count, resident(), self._budget.bound(nodes))
+        replica.puts.limit(admission.memory.max_put_ids)
+        is_snapshotting = self._running is not None
+        self.space = server.storage.space(snapshot_bytes(replica), nodes, is_snapshotting)
+        admission.disk.on_sample(self.space)
+        self._trusted_bytes = admission.recheck_bytes
         self._now_s = now_s
-        self._trend.on_look(now_s, room.memory.used)
-        if room.shortage != self._logged_shortage:
-            self._logged_shortage = room.shortage
-            _log.warning("%s", self._shortage_message(room.shortage))
+        self._trend.on_sample(now_s, admission.memory.used)
+        if admission.shortage != self._logged_shortage:
+            self._logged_shortage = admission.shortage
+            _log.warning("%s", self._shortage_message(admission.shortage))
 
     def snapshot(self) -> asyncio.Future[dict[str, Any]]:
         """Start a snapshot unless one is running, and return a future for its statistics.
 
         If the snapshot fails, the result is `{"problem": error message}`.
         """
-        if self._taken is None:
-            self._taken = asyncio.get_running_loop().create_future()
-            self._server.spawn(self._take(self._taken))
-        return asyncio.shield(self._taken)
+        if self._running is None:
+            self._running = asyncio.get_running_loop().create_future()
+            self._server.spawn(self._take_snapshot(self._running))
+        return asyncio.shield(self._running)
 
-    async def shorten_log(self) -> None:
+    async def truncate_log(self) -> None:
         """Delete the log segments whose data is already in the last snapshot."""
         server = self._server
         try:
             if self.is_tight:
                 puts = server.node.replica.puts.all()
-                await server.with_the_log(server.storage.release_log, puts)
+                await server.run_on_writer(server.storage.release_log, puts)
             else:
-                await server.with_the_log(server.storage.cut_log)
+                await server.run_on_writer(server.storage.cut_log)
         except StorageError as error:
             _log.warning("old log segments could not be deleted: %s", error)
 
     async def close(self) -> None:
-        if self._taken is not None:
-            await asyncio.wait([self._taken])
+        if self._running is not None:
+            await asyncio.wait([self._running])
 
     def status(self) -> dict[str, Any]:
-        room, space = self._server.node.room, self.space
-        memory = room.memory
-        lasts_s = self._trend.lasts_s(self._now_s, memory.used, memory.bound)
+        admission, space = self._server.node.admission, self.space
+        memory = admission.memory
+        time_left_s = self._trend.time_left_s(self._now_s, memory.used, memory.bound)
         report: dict[str, Any] = {
-            "lacks": room.shortage,
+            "lacks": admission.shortage,
             "memory": {
                 "used": memory.used,
                 "bound": memory.bound,
                 "is_nearly_full": memory.is_nearly_full,
-                "lasts_s": None if lasts_s is None or not memory.bound else round(lasts_s),
+                "lasts_s": None if time_left_s is None or not memory.bound else round(time_left_s),
             },
             "disk": {},
             "snapshot": self._last,
@@ -134,27 +134,27 @@ class Housekeeping:
         advice = f"free {missing / 1e6:,.1f} MB, and it resumes automatically"
         return f"the node refuses new data because its disk is full; {advice}"
 
-    async def _take(self, taken: asyncio.Future[dict[str, Any]]) -> None:
+    async def _take_snapshot(self, taken: asyncio.Future[dict[str, Any]]) -> None:
         written = {
             "problem": "the snapshot was cancelled because the node is stopping; take another"
             " snapshot after the node has restarted"
         }
         try:
-            written = await Snapshotting(self._server).take()
+            written = await NodeSnapshotTask(self._server).take()
             if "problem" not in written:
                 self._last = written
             else:
                 # Add jitter, because all nodes on a full disk fail at the same time.
-                self._retry_at_s = self._now_s + AGAIN_S * (0.5 + runtime.chance().random())
+                self._retry_at_s = self._now_s + RETRY_S * (0.5 + runtime.rng().random())
         finally:
-            self._taken = None
+            self._running = None
             taken.set_result(written)
 
-    async def _cut(self) -> None:
+    async def _truncate(self) -> None:
         try:
-            await self.shorten_log()
+            await self.truncate_log()
         finally:
-            self._cutting = False
+            self._truncating = False
 
     def _nodes_on_host(self) -> int:
         server = self._server

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
-from dynamo_ray.core.membership.detector import leads
+from dynamo_ray.core.membership.detector import is_pinger
 from dynamo_ray.core.membership.membership import NODE_ROLE
 from dynamo_ray.core.messages.kinds import STATUS, STATUSED
 from dynamo_ray.wire.connections import Connection
@@ -41,8 +41,8 @@ class IncomingConnections:
         for node, peer in self._peers.items():
             host, port = peer.address
             connection = self._unknown.pop(f"{host}:{port}", None)
-            if connection is not None and not leads(self._me, node):
-                peer.leave_pinging(connection)
+            if connection is not None and not is_pinger(self._me, node):
+                peer.delegate_pings(connection)
 
 
 def _node_at(fields: list[Any]) -> str:

@@ -20,7 +20,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from dynamo_ray.storage.disk import RealDisk
-from dynamo_ray.storage.ended import note_end, sync_log
+from dynamo_ray.storage.ended import mark_ended, sync_log
 from dynamo_ray.storage.errors import DirectoryInUseError, StorageError
 
 LOCK_S = 2.0
@@ -30,7 +30,7 @@ CLOSED = b"."
 IGNORED = signal.SIGTERM, signal.SIGINT, signal.SIGHUP
 # Shell script that daemonises a command: run it in the background with the shell's stdin, print its
 # pid, and exit.
-APART = 'exec 3<&0; "$@" <&3 3<&- & echo $!'
+DAEMONIZE = 'exec 3<&0; "$@" <&3 3<&- & echo $!'
 
 
 class LogSyncWatchdog:
@@ -49,7 +49,7 @@ class LogSyncWatchdog:
         before = signal.pthread_sigmask(signal.SIG_BLOCK, IGNORED)
         try:
             self._process = subprocess.Popen(
-                ["sh", "-c", APART, "sh", sys.executable, "-S", "-m", __name__]
+                ["sh", "-c", DAEMONIZE, "sh", sys.executable, "-S", "-m", __name__]
                 + [data_dir, lock, earlier],
                 env={**os.environ, "PYTHONPATH": package},
                 stdin=subprocess.PIPE,
@@ -69,7 +69,7 @@ class LogSyncWatchdog:
             self._process.communicate(CLOSED, timeout=END_S)
 
 
-def close_for(data_dir: str, lock: str, earlier: str = "") -> bool:
+def finalize_log(data_dir: str, lock: str, earlier: str = "") -> bool:
     """Fsync the log of a node that has exited, and record on disk that the log is complete.
 
     Returns False if another process, such as the restarted node, holds the lock file `lock`.
@@ -86,7 +86,7 @@ def close_for(data_dir: str, lock: str, earlier: str = "") -> bool:
                 if time.monotonic() > deadline:
                     return False
                 time.sleep(POLL_S)
-        note_end(disk, synced, earlier)
+        mark_ended(disk, synced, earlier)
     finally:
         disk.close()
     return True
@@ -97,7 +97,7 @@ def main(data_dir: str, lock: str, earlier: str = "") -> None:
         signal.signal(signum, signal.SIG_IGN)
     if not os.read(0, 1):
         with suppress(StorageError):  # on failure, the node doubts its data when it restarts
-            close_for(data_dir, lock, earlier)
+            finalize_log(data_dir, lock, earlier)
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
 """The base class of the storage node server and the coordinator server.
 
 A member listens on one port, keeps a connection to every storage node, and monitors their
-heartbeats. It keeps its view of the cluster up to date by gossip (server/gossiping.py). All state
+heartbeats. It keeps its view of the cluster up to date by gossip (gossip_driver.py). All state
 belongs to one asyncio loop, so there are no locks.
 """
 
@@ -17,7 +17,7 @@ from typing import Any
 
 from dynamo_ray import runtime
 from dynamo_ray.core.membership.charter import Charter
-from dynamo_ray.core.membership.detector import Detector, Silence
+from dynamo_ray.core.membership.detector import FailureDetector, Silence
 from dynamo_ray.core.membership.membership import MemberRecord, View
 from dynamo_ray.core.membership.ring import Ring, partition_of
 from dynamo_ray.core.membership.slots import placed
@@ -36,21 +36,21 @@ from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.metrics.families import Rows
 from dynamo_ray.core.ordered import OrderedSet
 from dynamo_ray.core.release import VERSION
-from dynamo_ray.server.gossiping import Gossiping
+from dynamo_ray.server.gossip_driver import GossipDriver
 from dynamo_ray.server.process_metrics import ProcessMetrics
-from dynamo_ray.server.surroundings import advice
+from dynamo_ray.server.ray_worker import advice
 from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.encryption import ENVIRONMENT, remember
 from dynamo_ray.wire.errors import FrameError
-from dynamo_ray.wire.flush_scheduler import FlushScheduler, turn_of
+from dynamo_ray.wire.flush_scheduler import FlushScheduler, scheduler_for
 from dynamo_ray.wire.handshake import EncryptionInfo, Identity
 from dynamo_ray.wire.keys import PEER, peer_credentials
 from dynamo_ray.wire.listener import Door, Listener, serve
 from dynamo_ray.wire.options import Options
 from dynamo_ray.wire.peers import Hooks, Peer
-from dynamo_ray.wire.tick_alignment import until_next_beat
+from dynamo_ray.wire.tick_alignment import until_next_tick
 
-REACH_POLL_S = 0.005
+CONNECT_POLL_S = 0.005
 # Maximum backoff between connection attempts. An unanswered attempt lasts two seconds and sends two
 # requests, a second apart. So a node that becomes reachable again is connected within 2 s.
 RETRY_S = 0.5
@@ -76,10 +76,10 @@ class Member:
         self.me = me
         self.record: MemberRecord | None = None
         times, limits = self.settings.times, self.settings.limits
-        self.detector = Detector(times)
+        self.detector = FailureDetector(times)
         self.peers: dict[bytes, Peer] = {}
         self.listener: Listener | None = None
-        self.longest_hold_s = 0.0
+        self.longest_stall_s = 0.0
         self.started_at = runtime.wall_s()
         self._process_metrics = ProcessMetrics()
         self._secrets = secrets
@@ -92,16 +92,16 @@ class Member:
             max_out_bytes=limits.queued_bytes,
             interval_s=times.heartbeat_s,
             missed_pings=20,
-            backoff_most_s=RETRY_S,
+            backoff_max_s=RETRY_S,
             encrypt=encrypt,
         )
-        self._chance = runtime.chance()
-        self._gossip = Gossiping(
-            view, self.peers, self._accepted, self._chance, self.learn, self.on_told
+        self._rng = runtime.rng()
+        self._gossip = GossipDriver(
+            view, self.peers, self._accepted, self._rng, self.learn, self.on_gossip_done
         )
         self._tasks = OrderedSet[asyncio.Task[None]]()
         self._closing = False
-        self._turn: FlushScheduler | None = None
+        self._flusher: FlushScheduler | None = None
 
     @property
     def fact(self) -> MemberRecord | None:
@@ -130,10 +130,10 @@ class Member:
     def on_tick(self) -> None:
         """Called every `tick_s` seconds, for periodic work."""
 
-    def on_view(self, is_other_ring: bool) -> None:
-        """Called when the view has changed. `is_other_ring` is True if the ring changed too."""
+    def on_view(self, ring_changed: bool) -> None:
+        """Called when the view has changed. `ring_changed` is True if the ring changed too."""
 
-    def on_told(self, node: bytes, view: View | None) -> None:
+    def on_gossip_done(self, node: bytes, view: View | None) -> None:
         """Called when a gossip exchange with `node` has finished.
 
         `view` is the view that the node is now known to have, or None if the node did not reply.
@@ -150,10 +150,10 @@ class Member:
             "suspected": {self._name(n): round(heard[n].silence_s, 3) for n in sorted(suspected)},
             "heard": {self._name(n): _rounded(silence) for n, silence in heard.items()},
             "connected": sorted(self._name(n) for n, p in self.peers.items() if p.connected),
-            "longest_hold_ms": round(self.longest_hold_s * 1000, 1),
+            "longest_hold_ms": round(self.longest_stall_s * 1000, 1),
             "uptime_s": round(runtime.wall_s() - self.started_at, 1),
             "epoch": self.ring.epoch.hex(),
-            "advice": [*advice(), *self._advice_on_certificates()],
+            "advice": [*advice(), *self._certificate_advice()],
             "metrics": self.metrics(),
             "tls": {} if self.listener is None else self.listener.lock.status(),
         }
@@ -161,7 +161,7 @@ class Member:
     def metrics(self) -> dict[str, Rows]:
         return self._process_metrics.metrics()
 
-    def _advice_on_certificates(self) -> list[str]:
+    def _certificate_advice(self) -> list[str]:
         if self.listener is None or self.record is None:
             return []
         return [f"{self.record.name}: {one}" for one in self.listener.lock.advice(runtime.wall_s())]
@@ -178,19 +178,19 @@ class Member:
         }
 
     async def open(self, host: str, port: int, identity: Identity) -> tuple[str, int]:
-        door = Door(identity, self._secrets, self.on_open)
-        self.listener = await serve(host, port, self._on_call, door=door, options=self._options)
+        config = Door(identity, self._secrets, self.on_open)
+        self.listener = await serve(host, port, self._on_call, config=config, options=self._options)
         return host, self.listener.port
 
     def join(self, record: MemberRecord) -> None:
         """Join the cluster: publish `record`, connect to all nodes, and start the periodic tick."""
         self.record = record
         self.placement = self.placement.learn(View().with_records([record]))
-        self._follow_view(is_other_ring=True)
+        self._follow_view(ring_changed=True)
         self._spread()
-        self.spawn(self._ticking())
+        self.spawn(self._tick_loop())
 
-    async def reach_nodes(self, timeout_s: float, at_least: int | None = None) -> None:
+    async def wait_for_nodes(self, timeout_s: float, at_least: int | None = None) -> None:
         self._follow_view()
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s
@@ -198,19 +198,19 @@ class Member:
             wanted = len(self.peers) if at_least is None else at_least
             if sum(peer.connected for peer in self.peers.values()) >= wanted:
                 break
-            await asyncio.sleep(REACH_POLL_S)
+            await asyncio.sleep(CONNECT_POLL_S)
 
-    def start_without_door(self) -> None:
+    def start_embedded(self) -> None:
         """Start this member without a listening port, as a coordinator inside a client does."""
         self._follow_view()
-        self.spawn(self._ticking())
+        self.spawn(self._tick_loop())
 
     def learn(self, view: View) -> None:
         before = self.placement
         self.placement = before.learn(view)
         if self.placement is not before:
             self._follow_view(self.placement.ring is not before.ring)
-            self.at_the_end_of_this_turn(self._spread)
+            self.before_flush(self._spread)
 
     async def close(self) -> None:
         self._closing = True
@@ -233,22 +233,22 @@ class Member:
         if not task.cancelled() and (error := task.exception()) is not None:
             _log.error("background task %s failed", task.get_coro(), exc_info=error)
 
-    def at_the_end_of_this_turn(self, act: Callable[[], None]) -> None:
-        if self._turn is None:
+    def before_flush(self, act: Callable[[], None]) -> None:
+        if self._flusher is None:
             self._loop = asyncio.get_running_loop()
-            self._turn = turn_of(self._loop)
-        self._turn.before_flush(act, self._loop)
+            self._flusher = scheduler_for(self._loop)
+        self._flusher.before_flush(act, self._loop)
 
     def _on_call(self, connection: Connection, call: int, kind: int, fields: list[Any]) -> None:
         begun = runtime.monotonic()
         self.handle(connection, call, kind, fields)
-        self.held_since(begun)
+        self.record_stall(begun)
 
-    def held_since(self, begun: float) -> float:
+    def record_stall(self, begun: float) -> float:
         """Return how many seconds the caller has blocked the event loop since the time `begun`."""
         held = runtime.monotonic() - begun
-        if held > self.longest_hold_s:
-            self.longest_hold_s = held
+        if held > self.longest_stall_s:
+            self.longest_stall_s = held
         return held
 
     def handle(self, connection: Any, call: int, kind: int, fields: list[Any]) -> None:
@@ -282,7 +282,7 @@ class Member:
         found = next((m.name for m in self.charter.members if m.node == node), None)
         return found or node.hex()
 
-    def _follow_view(self, is_other_ring: bool = False) -> None:
+    def _follow_view(self, ring_changed: bool = False) -> None:
         for node in self.peers.keys() & self.view.ends.keys():
             self.peers.pop(node).close()
         for node, record in self.view.nodes().items():
@@ -297,7 +297,7 @@ class Member:
         self.detector.watch(self.peers, runtime.monotonic())
         for peer in self.peers.values():
             peer.ping_every(self.detector.beat_s)
-        self.on_view(is_other_ring)
+        self.on_view(ring_changed)
         self._gossip.on_view(self.view)
 
     def _peer(self, node: bytes, record: MemberRecord) -> Peer:
@@ -312,7 +312,7 @@ class Member:
         return Peer(
             (record.host, record.port),
             peer_credentials(self._secrets[0], self.charter.cluster_id),
-            rng=self._chance,
+            rng=self._rng,
             hooks=hooks,
             options=self._options,
             server_id=node,
@@ -337,7 +337,7 @@ class Member:
         if not self._closing:
             self._gossip.spread()
 
-    async def _ticking(self) -> None:
+    async def _tick_loop(self) -> None:
         tick_s = self.settings.times.tick_s
         while True:
             now = runtime.monotonic()
@@ -348,11 +348,11 @@ class Member:
                     self._report_suspicion(new)
                 begun = runtime.monotonic()
                 self.on_tick()
-                self.held_since(begun)
+                self.record_stall(begun)
                 self._gossip.on_tick(now)
             except Exception:
                 _log.exception("unexpected error in the periodic tick; retrying at the next tick")
-            await asyncio.sleep(until_next_beat(tick_s))
+            await asyncio.sleep(until_next_tick(tick_s))
 
 
 def reply_to(connection: Any, call: int, kind: int, fields: Any) -> Refused | None:

@@ -17,13 +17,13 @@ from functools import partial
 from typing import Any
 
 from dynamo_ray import runtime
-from dynamo_ray.core.exact.registers import Record
+from dynamo_ray.core.exact.registers import PersistVotes
 from dynamo_ray.core.membership.charter import Charter
 from dynamo_ray.core.membership.levels import FIRST_REVISION
 from dynamo_ray.core.membership.membership import NODE_ROLE, MemberRecord, View, merge_views
 from dynamo_ray.core.membership.ring import Member as RingMember
-from dynamo_ray.core.messages.agreeing import Exchange, judge
 from dynamo_ray.core.messages.encoding import BadMessageError, from_fields, to_fields
+from dynamo_ray.core.messages.epochs import ExchangeViews, check_epoch
 from dynamo_ray.core.messages.exact import Entrust, Forget, Inherit, Operate, Vote
 from dynamo_ray.core.messages.kinds import COPY, LIST, REPAIR, REPAIRED, SCAN
 from dynamo_ray.core.messages.messages import (
@@ -53,7 +53,7 @@ from dynamo_ray.core.messages.upkeep import (
     Seal,
 )
 from dynamo_ray.core.metrics.families import Rows
-from dynamo_ray.core.node.node import Answer, Fsync, Node, Out
+from dynamo_ray.core.node.node import Fsync, Node, Out, SendReply
 from dynamo_ray.core.repair.handover import Publish
 from dynamo_ray.core.repair.receive import Grant
 from dynamo_ray.core.replica.fast_path import FastResults
@@ -61,7 +61,7 @@ from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.native import compiled_node
 from dynamo_ray.server.exact_keys import ExactKeyDriver
 from dynamo_ray.server.feature_levels import NodeFeatureNegotiation
-from dynamo_ray.server.host import Budget
+from dynamo_ray.server.host import MemoryBudget
 from dynamo_ray.server.housekeeping import Housekeeping
 from dynamo_ray.server.incoming_connections import IncomingConnections
 from dynamo_ray.server.member import Member, monotonic_ms, reply_to, wall_ms
@@ -80,8 +80,8 @@ from dynamo_ray.wire.handshake import Identity
 from dynamo_ray.wire.keys import PEER
 
 INLINE_BYTES = 1024 * 1024
-RENEW_EVERY_S = KEEP_EVERY_S = 1.0
-STOPS = Refused(Code.NOT_READY, "the node is stopping; try another node")
+RENEW_EVERY_S = SAVE_VIEW_EVERY_S = 1.0
+STOPPING = Refused(Code.NOT_READY, "the node is stopping; try another node")
 # Read-only repair requests. Clients may send them, because they can read all data anyway.
 _READ_ONLY = (Compare.KIND, Descend.KIND, Enumerate.KIND)
 _UPKEEP = (Confirm.KIND, Reap.KIND, Offer.KIND, Seal.KIND)
@@ -99,15 +99,15 @@ class NodeServer(Member):
         view: View,
         storage: NodeStorage,
         registers: RegisterStore,
-        budget: Budget,
+        budget: MemoryBudget,
     ) -> None:
         super().__init__(charter, secrets, me, view)
         self._incoming = IncomingConnections(me, self.peers)
         self.storage = storage
-        self.knew_peers = storage.knew_view and any(node != me for node in view.nodes())
+        self.had_peers = storage.had_view and any(node != me for node in view.nodes())
         """Whether the data directory had the address of another node when the server started."""
         replica = Replica(me, charter.settings, storage.maps, self.placement.owned(me))
-        storage.hand_over(replica)
+        storage.init_replica(replica)
         self._exact_keys = ExactKeyDriver(self, registers)
         self.node = Node(replica, charter.settings, self.placement, storage.granted)
         self.incarnation = b""
@@ -115,13 +115,13 @@ class NodeServer(Member):
             storage.append,
             self._on_append,
             size_of,
-            is_short=self._may_append_now,
-            soon=self.at_the_end_of_this_turn,
+            is_inline=self._may_append_now,
+            soon=self.before_flush,
         )
         self._appends = self._log.waiting
         self._syncing: asyncio.Task[None] | None = None
         self._sync_due = False
-        self._end: asyncio.Task[None] | None = None
+        self._close_task: asyncio.Task[None] | None = None
         self._last_sync = 0.0
         self._renewing = False
         self.rebuild = RebuildDriver(self)
@@ -131,16 +131,16 @@ class NodeServer(Member):
         self.fast_path = NodeFastPath(self, compiled) if compiled is not None else None
         self.request_metrics = NodeMetrics(compiled)
         if compiled is not None:
-            replica.forest.hashing = compiled.hashing
-        self._keeping = False
-        self._keep_from = 0.0
+            replica.forest.hasher = compiled.hasher
+        self._saving_view = False
+        self._next_save_at = 0.0
         self._grants: list[Grant] = []
 
     # ---- requests
 
     def on_message(self, connection: Any, call: int, kind: int, fields: list[Any]) -> None:
         if self._closing:
-            reply_to(connection, call, Refused.KIND, to_fields(STOPS))
+            reply_to(connection, call, Refused.KIND, to_fields(STOPPING))
             return
         if kind in (SCAN, COPY, LIST):
             self._list(connection, call, kind, fields)
@@ -148,13 +148,13 @@ class NodeServer(Member):
         if kind == REPAIR:
             self._repair(connection, call, fields)
             return
-        message = self._judge_envelope(connection, kind, fields)
+        message = self._check_envelope(connection, kind, fields)
         if message is None:
             try:
                 message = from_fields(kind, fields[2:])
             except BadMessageError as error:
                 message = Refused(Code.BAD_REQUEST, str(error))
-        if isinstance(message, Inherit) and not self.storage.is_kept(self.view):
+        if isinstance(message, Inherit) and not self.storage.is_saved(self.view):
             # The view must be on disk first. Otherwise, after a power loss, both this node and the
             # node that it replaced might count as heirs.
             message = Refused(
@@ -178,10 +178,10 @@ class NodeServer(Member):
         Returns the reply frames that were sent, or b"" if the replies cannot be sent yet, for
         example because they must wait for a log append.
         """
-        if reads := self.node.reads_now(done):
+        if reads := self.node.ready_replies(done):
             connection.reply_now(reads)
             return reads
-        record, problem = self.node.record_ahead(done), None
+        record, problem = self.node.fast_log_record(done), None
         size = done.changes.size if done.changes is not None else 0
         if record is not None and self._may_append_now(size):
             problem = self.storage.append([record])
@@ -190,22 +190,24 @@ class NodeServer(Member):
                 connection.reply_now(answers)
                 self.housekeeping.on_logged(size)
                 return answers
-        self._do(self.node.on_fast_path(self.request_metrics.asked(connection, 0, None), done))
+        self._dispatch(
+            self.node.on_fast_path(self.request_metrics.asked(connection, 0, None), done)
+        )
         if problem is not None:
             self._log.drop()
             self._on_append([], 0, problem)
         elif self._appends:
-            self._log.go_on()
+            self._log.process()
         return b""
 
-    def _judge_envelope(self, connection: Any, kind: int, fields: list[Any]) -> Refused | None:
+    def _check_envelope(self, connection: Any, kind: int, fields: list[Any]) -> Refused | None:
         if connection.role != PEER and kind not in _READ_ONLY:
             return Refused(
                 Code.FORBIDDEN,
                 "storage nodes do not accept this request from clients; send it to a coordinator",
             )
-        is_shaped = len(fields) >= 2 and isinstance(fields[0], int) and type(fields[1]) is bytes
-        if kind not in _NODE_KINDS or not is_shaped:
+        is_valid = len(fields) >= 2 and isinstance(fields[0], int) and type(fields[1]) is bytes
+        if kind not in _NODE_KINDS or not is_valid:
             return Refused(
                 Code.BAD_REQUEST,
                 f"the node does not support requests of kind {kind}, or the request is malformed;"
@@ -222,8 +224,8 @@ class NodeServer(Member):
         arguments: list[Any] = fields if len(fields) in (2, 3) else [None]
         partition, *rest = arguments
         known = range(self.ring.partitions)
-        is_shaped = all(type(one) is bytes for one in (*rest, prefix))
-        if type(partition) is not int or partition not in known or not is_shaped:
+        is_valid = all(type(one) is bytes for one in (*rest, prefix))
+        if type(partition) is not int or partition not in known or not is_valid:
             refused = Refused(
                 Code.BAD_REQUEST,
                 "the request to list a partition's keys is malformed: it needs a partition number"
@@ -233,15 +235,15 @@ class NodeServer(Member):
             return
         to, epoch = (connection, call), rest[1] if len(rest) > 1 else None
         if prefix:
-            self.take_in(to, CopyWithin(partition, rest[0], prefix), epoch)
+            self.submit_local(to, CopyWithin(partition, rest[0], prefix), epoch)
             return
         if kind != LIST:
-            self.take_in(to, (Copy if kind == COPY else Scan)(partition, rest[0]), epoch)
+            self.submit_local(to, (Copy if kind == COPY else Scan)(partition, rest[0]), epoch)
             return
         asked = Copy(partition, rest[0])
         # the answer may have to wait for an fsync
         later = self.request_metrics.asked(connection, call, asked)
-        refusal = judge(self.ring, frozenset(), frozenset(), asked, epoch)
+        refusal = check_epoch(self.ring, frozenset(), frozenset(), asked, epoch)
         replies = self._exact_keys.page(later, asked) if refusal is None else [Reply(to, refusal)]
         for reply in replies:
             reply_to(connection, call, reply.message.KIND, to_fields(reply.message))
@@ -266,7 +268,7 @@ class NodeServer(Member):
             status["without_votes"] = sorted(self.node.exact.accept_loss(wanted))
         reply_to(connection, call, REPAIRED, (json.dumps(status),))
 
-    def take_in(self, to: Any, message: Any, epoch: bytes | None = None) -> None:
+    def submit_local(self, to: Any, message: Any, epoch: bytes | None = None) -> None:
         """Pass a request that has no deadline to the node's state machine, and perform its effects.
 
         The reply is sent to `to`, which is a pair of a connection and a call number.
@@ -277,13 +279,13 @@ class NodeServer(Member):
     # ---- effects
 
     def perform(self, out: Sequence[Out]) -> None:
-        self._do(out)
+        self._dispatch(out)
         if self._appends:
             self._log.write_soon()
 
-    def _do(self, out: Sequence[Out]) -> None:
+    def _dispatch(self, out: Sequence[Out]) -> None:
         for effect in out:
-            if isinstance(effect, Answer):
+            if isinstance(effect, SendReply):
                 (connection, call, *_), message = effect.to, effect.message
                 self.request_metrics.on_answer(effect.to, message)
                 if isinstance(message, Frames):
@@ -295,13 +297,13 @@ class NodeServer(Member):
                     reply_to(connection, call, message.KIND, to_fields(message))
             elif isinstance(effect, Persist):
                 self._appends.append(effect)
-            elif isinstance(effect, Record):
+            elif isinstance(effect, PersistVotes):
                 self._exact_keys.persist(effect)
             elif isinstance(effect, Fsync):
                 self._sync()
             elif isinstance(effect, Renew):
                 self.renew()
-            elif isinstance(effect, Exchange):
+            elif isinstance(effect, ExchangeViews):
                 self.exchange(effect.node)
             elif isinstance(effect, Publish):
                 self.spawn(self._publish(effect))
@@ -359,38 +361,38 @@ class NodeServer(Member):
         """Start a new incarnation after a failed log append, retrying while the disk is full."""
         if not self._renewing:
             self._renewing = True
-            self.spawn(self._renewed())
+            self.spawn(self._retry_renew())
 
-    async def _renewed(self) -> None:
+    async def _retry_renew(self) -> None:
         renew = self.storage.new_incarnation
-        while not (incarnation := await self.with_the_log(renew, wall_ms())):
+        while not (incarnation := await self.run_on_writer(renew, wall_ms())):
             await asyncio.sleep(RENEW_EVERY_S)
         self.begin(incarnation)
         self._renewing = False
 
-    async def prove(self, partitions: frozenset[int]) -> None:
+    async def clear_doubt(self, partitions: frozenset[int]) -> None:
         """Stop doubting these partitions, whose data is now known to be complete."""
 
         def still_to_prove() -> frozenset[int]:
             # Exclude partitions that this node has inherited in the meantime.
-            return partitions & self.node.to_prove
+            return partitions & self.node.to_rebuild
 
-        sure, is_durable = await self._log.in_turn(still_to_prove, self.storage.proved)
+        sure, is_durable = await self._log.run_prepared(still_to_prove, self.storage.proved)
         if is_durable:
-            self.node.replica.doubted -= sure & self.node.to_prove
+            self.node.replica.doubted -= sure & self.node.to_rebuild
 
-    async def _keep_view(self) -> None:
+    async def _persist_view(self) -> None:
         # A failure is harmless: after a restart, the node gets the view from other members.
-        await asyncio.to_thread(self.storage.keep_view, self.view)
-        self._keeping = False
+        await asyncio.to_thread(self.storage.persist_view, self.view)
+        self._saving_view = False
 
     async def _publish(self, effect: Publish) -> None:
         # If the view cannot be saved, the new owners are not announced (rule single-writer).
         view = View(slots=effect.slots)
         known, doubted = merge_views(self.view, view), effect.doubted
-        is_durable = not doubted or await self.with_the_log(self.storage.doubt, doubted)
-        is_durable = is_durable and not self._exact_keys.keeps_view_back
-        is_durable = is_durable and await asyncio.to_thread(self.storage.keep_view, known)
+        is_durable = not doubted or await self.run_on_writer(self.storage.doubt, doubted)
+        is_durable = is_durable and not self._exact_keys.blocks_view_save
+        is_durable = is_durable and await asyncio.to_thread(self.storage.persist_view, known)
         if is_durable:
             self.learn(view)
         self.perform(self.node.on_published(is_durable))
@@ -402,12 +404,12 @@ class NodeServer(Member):
         def still_valid() -> list[Grant]:
             nonlocal grants
             grants, self._grants = self._grants, []
-            return [one for one in grants if self.node.receiver.stands(one)]
+            return [one for one in grants if self.node.receiver.is_current(one)]
 
         def save(standing: list[Grant]) -> bool:
             return bool(standing) and self.storage.grant(standing)
 
-        standing, is_durable = await self._log.in_turn(still_valid, save)
+        standing, is_durable = await self._log.run_prepared(still_valid, save)
         for one in grants:
             self.perform(self.node.on_granted(one, is_durable and one in standing))
 
@@ -416,16 +418,16 @@ class NodeServer(Member):
         self.incarnation = incarnation
         self.node.on_incarnation(incarnation)
         if self.record is not None:
-            self.say(replace(self.record, incarnation=incarnation, revision=FIRST_REVISION))
+            self.announce(replace(self.record, incarnation=incarnation, revision=FIRST_REVISION))
 
-    def vote(self) -> None:
+    def start_voting(self) -> None:
         self._exact_keys.begin()
 
     def weigh(self, weight: float) -> None:
         assert self.record is not None
-        self.say(replace(self.record, weight=weight, revision=self.record.revision + 1))
+        self.announce(replace(self.record, weight=weight, revision=self.record.revision + 1))
 
-    def say(self, member_record: MemberRecord) -> None:
+    def announce(self, member_record: MemberRecord) -> None:
         self.record = member_record
         self.learn(View().with_records([member_record]))
 
@@ -441,28 +443,28 @@ class NodeServer(Member):
             self._sync()
         self.rebuild.on_tick(unreachable, now)
         self._features.on_tick()
-        may_keep = not self._keeping and not self._exact_keys.keeps_view_back
-        if now >= self._keep_from and may_keep and not self.storage.is_kept(self.view):
-            self._keeping, self._keep_from = True, now + KEEP_EVERY_S
-            self.spawn(self._keep_view())
+        may_save = not self._saving_view and not self._exact_keys.blocks_view_save
+        if now >= self._next_save_at and may_save and not self.storage.is_saved(self.view):
+            self._saving_view, self._next_save_at = True, now + SAVE_VIEW_EVERY_S
+            self.spawn(self._persist_view())
         self.housekeeping.on_tick(now)
 
     def snapshot(self) -> asyncio.Future[dict[str, Any]]:
         return self.housekeeping.snapshot()
 
-    async def with_the_log(self, act: Callable[..., Any], *args: Any) -> Any:
+    async def run_on_writer(self, act: Callable[..., Any], *args: Any) -> Any:
         return await self._log.run(act, *args)
 
-    async def all_is_logged(self) -> None:
+    async def wait_logged(self) -> None:
         await self._log.written()
 
-    def on_view(self, is_other_ring: bool) -> None:
+    def on_view(self, ring_changed: bool) -> None:
         self.node.on_placement(self.placement)
         self._incoming.on_view()
-        if is_other_ring:
+        if ring_changed:
             self.rebuild.on_ring(self.ring)
 
-    def on_told(self, node: bytes, view: View | None) -> None:
+    def on_gossip_done(self, node: bytes, view: View | None) -> None:
         if view is not None:
             self.node.on_peer_view(node, view)
 
@@ -516,9 +518,9 @@ class NodeServer(Member):
 
     async def close(self) -> None:
         """Finish the requests in progress, and close the log. Safe to call more than once."""
-        if self._end is None:
-            self._end = asyncio.ensure_future(self._close())
-        await asyncio.shield(self._end)
+        if self._close_task is None:
+            self._close_task = asyncio.ensure_future(self._close())
+        await asyncio.shield(self._close_task)
 
     async def _close(self) -> None:
         self._closing = True
@@ -557,16 +559,16 @@ async def open_node(
     The server listens on `host`, on the node's previous port if that is free. `recovering` receives
     progress updates.
     """
-    budget = Budget()
+    budget = MemoryBudget()
     recovering = recovering or RecoveryProgress(member.name)
     storage = await asyncio.to_thread(
         open_storage, charter, member, data_dir, first_start, recovering
     )
-    known = storage.known_view(view)
+    known = storage.recover_view(view)
     registers = await asyncio.to_thread(open_registers, data_dir, charter, member)
     server = NodeServer(charter, secrets, member.node, known, storage, registers, budget)
     if not storage.is_held_back:
-        server.vote()
+        server.start_voting()
     before = known.nodes().get(member.node)
     incarnation = await asyncio.to_thread(storage.new_incarnation, wall_ms())
     if incarnation:

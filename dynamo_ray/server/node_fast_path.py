@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from dynamo_ray.wire.connections import Connection
 
 
-NO_PING = 32  # chunks below this size can hold only a ping, so they skip the fast path
+MIN_CHUNK_BYTES = 32  # chunks below this size can hold only a ping, so they skip the fast path
 
 
 class NodeFastPath:
@@ -26,7 +26,7 @@ class NodeFastPath:
         self._began = 0.0
 
     def begin(self, size: int) -> bool:
-        if size < NO_PING:
+        if size < MIN_CHUNK_BYTES:
             return False
         self._began = now = runtime.monotonic()
         wall_ms = runtime.wall_ms()
@@ -39,5 +39,5 @@ class NodeFastPath:
         held = runtime.monotonic() - self._began
         if sent:
             self._compiled.note_left(sent, held)
-        if held > self._server.longest_hold_s:
-            self._server.longest_hold_s = held
+        if held > self._server.longest_stall_s:
+            self._server.longest_stall_s = held

@@ -20,25 +20,25 @@ _KINDS = {Mint: MINT, Merge: MERGE, Fetch: FETCH}
 _KINDS |= {Range: "range", Operate: "operate", Vote: "vote"}
 DELIVERY, UPKEEP = "delivery", "upkeep"
 # Export these refusal counters as 0 from the start, so that Prometheus sees the first increment.
-_ALWAYS = (Code.OVERLOADED, Code.EXPIRED, Code.NO_MEMORY, Code.READ_ONLY, Code.HINTS_FULL)
+_BASE_CODES = (Code.OVERLOADED, Code.EXPIRED, Code.NO_MEMORY, Code.READ_ONLY, Code.HINTS_FULL)
 
 
 # A request being timed: (connection, call number, `kind` label or "" on the fast path, start time).
 # A plain tuple, because creating a NamedTuple would double the cost of the metrics.
-Asked = tuple[Any, int, str, float]
+TimedRequest = tuple[Any, int, str, float]
 
 
 class NodeMetrics:
     def __init__(self, compiled: CompiledNode | None) -> None:
         self._compiled = compiled
-        self._took: defaultdict[str, Histogram] = defaultdict(Histogram)
+        self._latencies: defaultdict[str, Histogram] = defaultdict(Histogram)
         self._refused: Counter[int] = Counter()
 
-    def asked(self, connection: Any, call: int, message: Any) -> Asked:
+    def asked(self, connection: Any, call: int, message: Any) -> TimedRequest:
         """Start timing a request. Pass the returned handle to `on_answer` with the reply."""
         return connection, call, _kind_of(message), runtime.monotonic()
 
-    def on_answer(self, asked: Asked, answer: Any) -> None:
+    def on_answer(self, asked: TimedRequest, answer: Any) -> None:
         _, _, kind, began = asked
         took_s = runtime.monotonic() - began
         if isinstance(answer, Refused):
@@ -46,19 +46,19 @@ class NodeMetrics:
         elif isinstance(answer, AllRefused):
             self._refused[answer.refused.code] += len(answer.calls)
         elif isinstance(answer, Frames):
-            self.on_left(answer.frames, took_s)
+            self.on_sent(answer.frames, took_s)
         else:
-            self._took[kind].observe(took_s)
+            self._latencies[kind].observe(took_s)
 
-    def on_left(self, frames: bytes, took_s: float) -> None:
+    def on_sent(self, frames: bytes, took_s: float) -> None:
         if self._compiled is not None:
             self._compiled.note_left(frames, took_s)
 
     def metrics(self) -> dict[str, Rows]:
-        took = dict(self._took)
+        took = dict(self._latencies)
         for kind, row in zip(FAST, self._compiled.took() if self._compiled else (), strict=False):
             took[kind] = took.get(kind, Histogram()) + Histogram(*row)
-        refused = dict.fromkeys(_ALWAYS, 0) | self._refused
+        refused = dict.fromkeys(_BASE_CODES, 0) | self._refused
         return {
             "dynamo_node_request_seconds": [
                 [kind, one.to_row()] for kind, one in took.items() if one.count

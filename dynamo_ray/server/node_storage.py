@@ -14,40 +14,40 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from dynamo_ray import runtime
-from dynamo_ray.core.exact.registers import Record
+from dynamo_ray.core.exact.registers import PersistVotes
 from dynamo_ray.core.membership.charter import Charter
 from dynamo_ray.core.membership.membership import View, merge_views
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.messages.messages import Persist
 from dynamo_ray.core.metrics.histogram import Histogram
-from dynamo_ray.core.node.space import Space
+from dynamo_ray.core.node.space import DiskSpace
 from dynamo_ray.core.repair.receive import Grant
-from dynamo_ray.core.replica.remembered import RememberedPuts
+from dynamo_ray.core.replica.remembered import RecentPuts
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.native import new_map
 from dynamo_ray.server.recovery_progress import RecoveryProgress
 from dynamo_ray.storage import disk as disks
 from dynamo_ray.storage.codec import Columns, warm_up
 from dynamo_ray.storage.disk import RealDisk
-from dynamo_ray.storage.earlier import note_earlier
+from dynamo_ray.storage.earlier import mark_legacy
 from dynamo_ray.storage.errors import (
     AppendFailedError,
     StorageError,
     SyncFailedError,
     WriteFailedError,
 )
-from dynamo_ray.storage.ownership import Opening
+from dynamo_ray.storage.ownership import OpenOptions
 from dynamo_ray.storage.puts import PATH as PUTS
 from dynamo_ray.storage.puts import load_puts, save_puts
 from dynamo_ray.storage.recovered import Recovery
-from dynamo_ray.storage.snapshot import NewSnapshot
+from dynamo_ray.storage.snapshot import SnapshotWriter
 from dynamo_ray.storage.store import Store
 from dynamo_ray.storage.views import load_view, save_view
 
 SNAPSHOT_BYTES = 64 * 1024 * 1024
 # The log is truncated after this multiple of the time for which retries need it. The factor exceeds
 # 1 because log positions are sampled only every tenth of that time.
-CUT_AFTER = 1.2
+TRUNCATE_AFTER = 1.2
 _log = logging.getLogger("dynamo_ray.server")
 
 
@@ -66,7 +66,7 @@ class SnapshotSchedule:
     def begin(self) -> None:
         self._taken_at = runtime.monotonic()
 
-    def is_due(self, space: Space | None, log_bytes: int, has_more: bool) -> bool:
+    def is_due(self, space: DiskSpace | None, log_bytes: int, has_more: bool) -> bool:
         """Return whether to take a snapshot now, given the disk space and the size of the log.
 
         `has_more` is True if records were logged since the last snapshot.
@@ -90,7 +90,7 @@ class NodeStorage:
     ) -> None:
         times, limits = charter.settings.times, charter.settings.limits
         keep_ms = int(times.timeout_max_s * 10_000)
-        self.puts = RememberedPuts(keep_ms, limits.remembered_puts, new_map)
+        self.puts = RecentPuts(keep_ms, limits.remembered_puts, new_map)
         self.puts.remember(load_puts(disk).items())
         recovering.begin()
         found = store.recover(self._remember, recovering.on_progress)
@@ -104,7 +104,7 @@ class NodeStorage:
             "suspect": found.suspect,
             "notes": found.notes[:20],
         }
-        self.knew_view = False
+        self.had_view = False
         """True if a saved membership view was found in the data directory at startup."""
         self.fsyncs = Histogram()
         self.appended = 0
@@ -113,16 +113,16 @@ class NodeStorage:
         self._store = store
         # How long log segments are kept, so that a restarted node can recognise retried puts.
         self._keep_s = times.timeout_max_s * 10
-        self._marks: deque[tuple[float, int]] = deque()
+        self._positions: deque[tuple[float, int]] = deque()
         # The end of the log if the last snapshot covers all of it; else -1.
-        self._held = store.position if not found.frames else -1
-        self._kept_view = self._seen = View()
+        self._covered_to = store.position if not found.frames else -1
+        self._saved_view = self._seen = View()
         self._view_lock, self._sync_lock = runtime.Lock(), runtime.Lock()
         self._is_closed = False
         self._snapshots = SnapshotSchedule(times.snapshot_s, found)
-        self._cut_from = self._puts_from = runtime.monotonic()
+        self._truncated_at = self._puts_saved_at = runtime.monotonic()
 
-    def hand_over(self, replica: Replica) -> None:
+    def init_replica(self, replica: Replica) -> None:
         replica.puts = self.puts
         replica.doubted = self._store.doubted
         replica.load_hints(self.hints)
@@ -132,7 +132,7 @@ class NodeStorage:
 
     def append(self, batch: Sequence[Persist]) -> AppendFailedError | None:
         try:
-            self._store.append_columns(batch[0] if len(batch) == 1 else together(batch))
+            self._store.append_columns(batch[0] if len(batch) == 1 else concat_records(batch))
         except AppendFailedError as error:
             _log.error("%s", error)
             return error
@@ -194,45 +194,47 @@ class NodeStorage:
 
     # ---- snapshots (the log must not be truncated while an append runs)
 
-    def space(self, held: int, nodes: int, is_taking: bool) -> Space | None:
+    def space(self, held: int, nodes: int, is_snapshotting: bool) -> DiskSpace | None:
         """Return the disk's free space and this node's space needs, or None if they are unknown.
 
         `held` is the expected size of a snapshot in bytes, and `nodes` is the number of nodes that
-        share the disk. `is_taking` is True while a snapshot is being written.
+        share the disk. `is_snapshotting` is True while a snapshot is being written.
         """
         room = self._disk.room()
         if room is None:
             return None
-        return Space(*room, held, self._store.log_bytes, self.log_bytes, nodes, is_taking)
+        return DiskSpace(*room, held, self._store.log_bytes, self.log_bytes, nodes, is_snapshotting)
 
-    def wants_snapshot(self, space: Space | None) -> bool:
+    def wants_snapshot(self, space: DiskSpace | None) -> bool:
         self._sample_position()
-        return self._snapshots.is_due(space, self.log_bytes, self._store.position > self._held)
+        return self._snapshots.is_due(
+            space, self.log_bytes, self._store.position > self._covered_to
+        )
 
     @property
     def starts_segment(self) -> bool:
         """True if the next append creates a new log file, which is too slow for the event loop."""
         return self._store.starts_segment
 
-    def begin_snapshot(self) -> NewSnapshot:
+    def begin_snapshot(self) -> SnapshotWriter:
         self._snapshots.begin()
         return self._store.begin_snapshot()
 
-    def on_snapshot(self, taken: NewSnapshot) -> None:
-        self._held = taken.position
+    def on_snapshot(self, taken: SnapshotWriter) -> None:
+        self._covered_to = taken.position
 
     @property
-    def wants_cut(self) -> bool:
-        return runtime.monotonic() - self._cut_from > self._keep_s * CUT_AFTER
+    def needs_truncation(self) -> bool:
+        return runtime.monotonic() - self._truncated_at > self._keep_s * TRUNCATE_AFTER
 
     def cut_log(self) -> int:
         """Delete old log segments whose data is in the last snapshot, and return their number."""
-        self._cut_from = runtime.monotonic()
-        horizon = self._cut_from - self._keep_s
+        self._truncated_at = runtime.monotonic()
+        horizon = self._truncated_at - self._keep_s
         through = 0
-        while self._marks and self._marks[0][0] <= horizon:
-            through = self._marks.popleft()[1]
-        if self._puts_from <= horizon and self._disk.exists(PUTS):
+        while self._positions and self._positions[0][0] <= horizon:
+            through = self._positions.popleft()[1]
+        if self._puts_saved_at <= horizon and self._disk.exists(PUTS):
             self._disk.remove(PUTS)
         return self._store.cut_log(through)
 
@@ -246,7 +248,7 @@ class NodeStorage:
         Those segments also hold recent put ids, which a restarted node needs to recognise retried
         puts. So this method saves the ids (`puts`) to a separate file.
         """
-        self._puts_from = runtime.monotonic()
+        self._puts_saved_at = runtime.monotonic()
         try:
             with suppress(WriteFailedError):
                 save_puts(self._disk, puts)
@@ -260,8 +262,8 @@ class NodeStorage:
 
     def _sample_position(self) -> None:
         now = runtime.monotonic()
-        if not self._marks or now - self._marks[-1][0] > self._keep_s / 10:
-            self._marks.append((now, self._store.position))
+        if not self._positions or now - self._positions[-1][0] > self._keep_s / 10:
+            self._positions.append((now, self._store.position))
 
     # ---- the rest of the directory
 
@@ -272,13 +274,13 @@ class NodeStorage:
     def doubt(self, partitions: frozenset[int]) -> bool:
         return self._try_write(self._store.doubt, partitions)
 
-    def is_kept(self, view: View) -> bool:
+    def is_saved(self, view: View) -> bool:
         """True if the view saved on disk already includes everything in `view`."""
-        if view is not self._seen and merge_views(self._kept_view, view) is self._kept_view:
+        if view is not self._seen and merge_views(self._saved_view, view) is self._saved_view:
             self._seen = view  # checked at every tick, nearly always for the same view
         return view is self._seen
 
-    def keep_view(self, view: View) -> bool:
+    def persist_view(self, view: View) -> bool:
         """Merge `view` into the view saved on disk. Return False if it could not be written."""
         # Only this node publishes who gets its slots, so if that is not saved, no other member can
         # restore it (rule single-writer). Merging ensures that an older view never replaces a newer
@@ -286,7 +288,7 @@ class NodeStorage:
         with self._view_lock:
             if self._is_closed:  # another process may use the directory by now
                 return False
-            newer = merge_views(self._kept_view, view)
+            newer = merge_views(self._saved_view, view)
             try:
                 save_view(self._disk, newer)
             except SyncFailedError as error:
@@ -294,7 +296,7 @@ class NodeStorage:
             except StorageError as error:
                 _log.error("the membership view could not be saved: %s", error)
                 return False
-            self._kept_view = newer
+            self._saved_view = newer
         return True
 
     @property
@@ -322,11 +324,11 @@ class NodeStorage:
             return False
         return True
 
-    def known_view(self, view: View) -> View:
+    def recover_view(self, view: View) -> View:
         known = load_view(self._disk)
-        self.knew_view = known is not None
-        self._kept_view = known or View()
-        return merge_views(view, self._kept_view)
+        self.had_view = known is not None
+        self._saved_view = known or View()
+        return merge_views(view, self._saved_view)
 
     def close(self, has_unlogged: bool = False) -> None:
         """Wait for other threads to finish their writes to the directory, and close the log.
@@ -345,7 +347,7 @@ class NodeStorage:
         self.puts.on_replayed(before, after)
 
 
-def together(batch: Sequence[Persist | Record]) -> Columns:
+def concat_records(batch: Sequence[Persist | PersistVotes]) -> Columns:
     hints: list[bytes] = []
     if any(one.hints for one in batch):
         hints = [hint for one in batch for hint in one.hints or [b""] * len(one.keys)]
@@ -357,7 +359,7 @@ def together(batch: Sequence[Persist | Record]) -> Columns:
     )
 
 
-def size_of(record: Persist | Record) -> int:
+def size_of(record: Persist | PersistVotes) -> int:
     return sum(map(len, filter(None, record.states)))
 
 
@@ -367,13 +369,13 @@ def open_storage(
     """Open a node's data directory and recover its data. Raises StorageError on failure."""
     warm_up()
     disk = disks.disk_at(Path(data_dir))
-    note_earlier(disk, first_start)
+    mark_legacy(disk, first_start)
     store = Store.open(disk, opening_of(charter, member, first_start))
     return NodeStorage(disk, store, charter, recovering)
 
 
-def opening_of(charter: Charter, member: Member, first_start: bool) -> Opening:
-    return Opening(
+def opening_of(charter: Charter, member: Member, first_start: bool) -> OpenOptions:
+    return OpenOptions(
         charter.cluster_id,
         member.node,
         runtime.random_bytes(8),

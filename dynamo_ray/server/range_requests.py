@@ -14,28 +14,31 @@ from dynamo_ray import runtime
 from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.messages.ranges import ClientRange, Range, Ranged, RangeDone
 from dynamo_ray.core.reading.listing import Unsupported
-from dynamo_ray.core.reading.ranging import Answer, Ranging, Span
-from dynamo_ray.core.reading.sweep import FetchView, OtherOwners, RequestPage
+from dynamo_ray.core.reading.ranging import Answer, KeyPage, PrefixListing
+from dynamo_ray.core.reading.sweep import EpochMismatch, FetchView, RequestPage
 from dynamo_ray.server.member import Member, wall_ms
 from dynamo_ray.server.member_requests import ask
 
-LOOK_S = 0.01  # interval for checking whether the replies received so far suffice
-LEAST_PAUSE_S = 0.005  # time for a node to exchange views
+POLL_S = 0.01  # interval for checking whether the replies received so far suffice
+MIN_PAUSE_S = 0.005  # time for a node to exchange views
 SHARE = 0.7  # a query may use this share of the timeout; the rest is for sending the reply
-MOST_KEYS = 1000
-AT_ONCE = 4
+MAX_KEYS = 1000
+MAX_CONCURRENT = 4
 FULL = Refused(
     Code.OVERLOADED, "the coordinator is busy with other queries that list keys; try again later"
 )
 # Refusal codes that carry information. Any other refusal is treated like a missing reply.
-MEANINGS: dict[int, Answer] = {Code.OTHER_EPOCH: OtherOwners(), Code.BAD_REQUEST: Unsupported()}
+REFUSAL_ANSWERS: dict[int, Answer] = {
+    Code.OTHER_EPOCH: EpochMismatch(),
+    Code.BAD_REQUEST: Unsupported(),
+}
 Pages = dict[bytes, Answer]  # by node
 
 
 class RangeRequests:
     def __init__(self, server: Member) -> None:
         self._server = server
-        self._turns = asyncio.Semaphore(AT_ONCE)
+        self._semaphore = asyncio.Semaphore(MAX_CONCURRENT)
 
     def ask(self, message: ClientRange, expires: float, answer: Callable[[Any], None]) -> None:
         copies = self._server.settings.n
@@ -43,22 +46,22 @@ class RangeRequests:
             text = f"r={message.r} is too large: a key has only {copies} copies; use r <= {copies}"
             answer(Refused(Code.BAD_REQUEST, text))
             return
-        self._server.spawn(self._read_in_turn(message, expires, answer))
+        self._server.spawn(self._read_limited(message, expires, answer))
 
-    async def _read_in_turn(
+    async def _read_limited(
         self, message: ClientRange, expires: float, answer: Callable[[Any], None]
     ) -> None:
         # Limit the concurrency: if all queries ran at once, none would finish in time.
         try:
             async with asyncio.timeout(SHARE * max(0.0, expires - runtime.monotonic())):
-                await self._turns.acquire()
+                await self._semaphore.acquire()
         except TimeoutError:
             answer(FULL)
             return
         try:
             await self._read(message, expires, answer)
         finally:
-            self._turns.release()
+            self._semaphore.release()
 
     async def _read(
         self, message: ClientRange, expires: float, answer: Callable[[Any], None]
@@ -67,19 +70,19 @@ class RangeRequests:
         now = runtime.monotonic()
         until = now + SHARE * (min(expires, now + settings.times.timeout_max_s) - now)
         needed = settings.n // 2 + 1 if message.exact else message.r or settings.r
-        request = Range(message.prefix, message.after, min(message.most, MOST_KEYS), message.exact)
-        machine = Ranging(request, needed, wall_ms(), server.ring, server.detector.suspected)
+        request = Range(message.prefix, message.after, min(message.most, MAX_KEYS), message.exact)
+        machine = PrefixListing(request, needed, wall_ms(), server.ring, server.detector.suspected)
         effects: Sequence[Any] = machine.start()
-        while not isinstance(effects[0], Span):
+        while not isinstance(effects[0], KeyPage):
             if runtime.monotonic() >= until:
                 effects = machine.on_late()
             elif isinstance(effects[0], FetchView):
                 for node in effects[0].nodes:
                     server.exchange(node)
-                await asyncio.sleep(max(LEAST_PAUSE_S, effects[0].after_s))
+                await asyncio.sleep(max(MIN_PAUSE_S, effects[0].after_s))
                 effects = machine.on_ring(server.ring, server.detector.suspected)
             else:
-                pages = await self._pages(request, effects, until, machine.suffices)
+                pages = await self._pages(request, effects, until, machine.has_quorum)
                 effects = machine.on_pages(pages)
         span = effects[0]
         answer(
@@ -93,13 +96,13 @@ class RangeRequests:
         request: Range,
         pages: Sequence[RequestPage],
         until: float,
-        suffices: Callable[[Pages], bool],
+        has_quorum: Callable[[Pages], bool],
     ) -> Pages:
         ends = {ask.node: self._send(request, ask, until) for ask in pages}
         waiting = set(ends.values())
         while waiting and runtime.monotonic() < until:
-            _, waiting = await asyncio.wait(waiting, timeout=LOOK_S)
-            if waiting and suffices({n: end.result() for n, end in ends.items() if end.done()}):
+            _, waiting = await asyncio.wait(waiting, timeout=POLL_S)
+            if waiting and has_quorum({n: end.result() for n, end in ends.items() if end.done()}):
                 break
             suspected = self._server.detector.suspected
             waiting = {ends[n] for n in ends if ends[n] in waiting and n not in suspected}
@@ -110,14 +113,14 @@ class RangeRequests:
 
         def on_end(answer: Any) -> None:
             if not ended.done():
-                ended.set_result(_page_in(answer))
+                ended.set_result(_to_page(answer))
 
         peer = self._server.peers.get(page.node)
         ask(peer, request, page.epoch, until - runtime.monotonic(), on_end)
         return ended
 
 
-def _page_in(answer: Any) -> Answer:
+def _to_page(answer: Any) -> Answer:
     if isinstance(answer, Refused):
-        return MEANINGS.get(answer.code)
+        return REFUSAL_ANSWERS.get(answer.code)
     return answer if isinstance(answer, Ranged) else None

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-A_DAY_S = 86_400
+DAY_S = 86_400
 # Members should outlive Ray's head node long enough for an operator to restart it.
-AN_HOUR_S = 3_600
+HOUR_S = 3_600
 
 
 def missing(
@@ -38,10 +38,10 @@ def missing(
             f" {score}); start Ray with RAY_worker_oom_score_adjustment=0"
         )
     timeout_s = _number(settings, "RAY_gcs_rpc_server_reconnect_timeout_s", 60)
-    if timeout_s < AN_HOUR_S:
+    if timeout_s < HOUR_S:
         warnings.append(
             f"members stop {timeout_s:g} s after Ray's head node is lost; start Ray with"
-            f" RAY_gcs_rpc_server_reconnect_timeout_s={A_DAY_S}"
+            f" RAY_gcs_rpc_server_reconnect_timeout_s={DAY_S}"
         )
     if is_open:
         warnings.append(

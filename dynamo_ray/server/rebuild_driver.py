@@ -10,7 +10,7 @@ from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.encoding import BadMessageError, from_fields, to_fields
 from dynamo_ray.core.messages.messages import Merged
 from dynamo_ray.core.messages.upkeep import Copied
-from dynamo_ray.core.repair.rebuild import MarkComplete, MergeHere, Out, Rebuild, RequestCopy
+from dynamo_ray.core.repair.rebuild import MarkComplete, MergeLocally, Out, Rebuild, RequestCopy
 from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.errors import Failure
 from dynamo_ray.wire.keys import PEER
@@ -32,7 +32,7 @@ class RebuildDriver:
         if replica.in_doubt:
             self._perform(
                 self._machine.on_tick(
-                    node.to_prove, replica.owned, unreachable, now, node.was_quiet
+                    node.to_rebuild, replica.owned, unreachable, now, node.was_quiet
                 )
             )
 
@@ -56,8 +56,8 @@ class RebuildDriver:
                     out += self._machine.on_failure(effect.node, effect.message)
                 else:
                     self._request(effect, peer.connection)
-            elif isinstance(effect, MergeHere):
-                self._server.take_in((self, effect.partition), effect.message)
+            elif isinstance(effect, MergeLocally):
+                self._server.submit_local((self, effect.partition), effect.message)
             else:
                 self._server.spawn(self._mark_complete(effect))
 
@@ -81,6 +81,6 @@ class RebuildDriver:
 
     async def _mark_complete(self, effect: MarkComplete) -> None:
         try:
-            await self._server.prove(effect.partitions)
+            await self._server.clear_doubt(effect.partitions)
         finally:
             self._machine.on_marked()

@@ -11,7 +11,7 @@ from typing import Any
 
 from dynamo_ray import runtime
 
-SAY_EVERY_S = 5.0
+LOG_EVERY_S = 5.0
 _log = logging.getLogger("dynamo_ray.server")
 
 
@@ -19,22 +19,22 @@ class RecoveryProgress:
     def __init__(self, name: str) -> None:
         self.has_begun = False
         self._name = name
-        self._records = self._bytes = self._bytes_in_all = 0
+        self._records = self._bytes = self._total_bytes = 0
         self._began_at = self._ended_at = self._logged_at = 0.0
 
     def begin(self) -> None:
-        self._records = self._bytes = self._bytes_in_all = 0
+        self._records = self._bytes = self._total_bytes = 0
         self._ended_at = 0.0
         self._began_at = self._logged_at = runtime.monotonic()
         self.has_begun = True
 
     def on_progress(self, records: int, size: int, in_all: int) -> None:
-        self._records, self._bytes, self._bytes_in_all = records, size, in_all
+        self._records, self._bytes, self._total_bytes = records, size, in_all
         now = runtime.monotonic()
-        if now - self._logged_at >= SAY_EVERY_S:
+        if now - self._logged_at >= LOG_EVERY_S:
             self._logged_at = now
             # Logged as a warning, because Ray discards lower log levels.
-            _log.warning("%s", in_words(self._name, self.to_dict()))
+            _log.warning("%s", describe_recovery(self._name, self.to_dict()))
 
     def end(self, records: int, size: int) -> None:
         self._records, self._bytes = records, size
@@ -45,13 +45,13 @@ class RecoveryProgress:
         return {
             "records": self._records,
             "bytes": self._bytes,
-            "bytes_in_all": max(self._bytes, self._bytes_in_all),
+            "bytes_in_all": max(self._bytes, self._total_bytes),
             "seconds": round(seconds, 4),
             "records_per_s": round(self._records / seconds) if seconds > 0 else 0,
         }
 
 
-def in_words(name: str, progress: dict[str, Any]) -> str:
+def describe_recovery(name: str, progress: dict[str, Any]) -> str:
     return (
         f"{name} is recovering its data: {progress['bytes'] / 1e6:,.0f} of"
         f" {progress['bytes_in_all'] / 1e6:,.0f} MB, {progress['records']:,} records,"

@@ -15,24 +15,24 @@ from pathlib import Path
 from typing import Any
 
 from dynamo_ray import runtime
-from dynamo_ray.core.exact.memory import KEY as MEMORY
-from dynamo_ray.core.exact.registers import Record
+from dynamo_ray.core.exact.metadata import META_KEY
+from dynamo_ray.core.exact.registers import PersistVotes
 from dynamo_ray.core.membership.charter import Charter
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.metrics.histogram import Histogram
-from dynamo_ray.core.node.space import Space
+from dynamo_ray.core.node.space import DiskSpace
 from dynamo_ray.core.replica.hints import Hints
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions.deltas import is_delta
 from dynamo_ray.native import new_map
 from dynamo_ray.server.node_storage import (
     SnapshotSchedule,
+    concat_records,
     end_process,
     opening_of,
     size_of,
-    together,
 )
-from dynamo_ray.server.snapshots import Taking
+from dynamo_ray.server.snapshots import SnapshotTask
 from dynamo_ray.server.writer import Writer
 from dynamo_ray.storage import disk as disks
 from dynamo_ray.storage.disk import RealDisk
@@ -43,15 +43,15 @@ from dynamo_ray.storage.errors import (
     WriteFailedError,
 )
 from dynamo_ray.storage.recovered import Recovery
-from dynamo_ray.storage.registers import opening_from, saying_what_to_do, void
-from dynamo_ray.storage.snapshot import NewSnapshot
+from dynamo_ray.storage.registers import exact_options, mark_doubted, recovery_advice
+from dynamo_ray.storage.snapshot import SnapshotWriter
 from dynamo_ray.storage.store import Store
-from dynamo_ray.storage.voted import FOLDER, has_voted, note_voted
+from dynamo_ray.storage.voted import FOLDER, has_voted, mark_voted
 
 # Minimum time between two checks of the free disk space and of the log's growth.
-LOOK_S = 0.05
-AGAIN_S = 5.0
-Folder = tuple[RealDisk, Store]
+CHECK_EVERY_S = 0.05
+RETRY_S = 5.0
+OpenStore = tuple[RealDisk, Store]
 _log = logging.getLogger("dynamo_ray.server")
 
 
@@ -64,9 +64,9 @@ class RegisterStore:
     """
 
     def __init__(
-        self, home: RealDisk, opens: Callable[[], Folder | None], settings: Settings
+        self, home: RealDisk, open_store: Callable[[], OpenStore | None], settings: Settings
     ) -> None:
-        folder, self._opens = opens(), opens
+        folder, self._open_store = open_store(), open_store
         self._home = home
         self._folder = folder
         every = range(settings.partitions)
@@ -76,12 +76,12 @@ class RegisterStore:
             found, has_begun = Recovery([new_map() for _ in every]), has_voted(home)
             found.doubted = frozenset(every)
         self.maps = found.maps
-        """The {key: register} map of each partition. The key `MEMORY` holds its metadata."""
+        """The {key: register} map of each partition. The key `META_KEY` holds its metadata."""
         self.hints = Hints(0)
         self.is_new = not has_begun
         self.doubted = frozenset() if self.is_new else found.doubted
         """The partitions for which this node may have lost votes, for example to disk damage."""
-        void(self.maps, self.doubted)
+        mark_doubted(self.maps, self.doubted)
         self.on_synced: Callable[[int], None] = lambda position: None
         """Called with a log position once all records up to that position are fsynced."""
         self.on_failed: Callable[[bool], None] = lambda cut_back: None
@@ -92,15 +92,15 @@ class RegisterStore:
         self._is_renewed = False
         self._snapshots = SnapshotSchedule(settings.times.snapshot_s, found)
         self._next_check_at = 0.0
-        self._held_until = found.position if not found.frames else -1
+        self._covered_to = found.position if not found.frames else -1
         sizes = [sum(map(len, of.values())) for of in self.maps]
         self._logged, self._logged_bytes = sum(map(len, self.maps)), sum(sizes)
         self._fsync_s = 0.0
         self.fsyncs = Histogram()
         self._is_closed = False
-        self._writer = Writer[Record](self._append, self._on_written, size_of)
-        self._taking: asyncio.Task[None] | None = None
-        self._snapshot: _Snapshot | None = None
+        self._writer = Writer[PersistVotes](self._append, self._on_written, size_of)
+        self._snapshot_task: asyncio.Task[None] | None = None
+        self._snapshot: _RegisterSnapshotTask | None = None
         self._renew()
 
     def begin(self) -> None:
@@ -114,12 +114,12 @@ class RegisterStore:
             path = f"{self._home.name}/{FOLDER}"
             raise WriteFailedError(path, 0, "the disk was too full to open the store of exact keys")
         try:
-            note_voted(self._disk)
-            note_voted(self._home)
+            mark_voted(self._disk)
+            mark_voted(self._home)
         except SyncFailedError as error:
             end_process(error)
 
-    async def begin_in_turn(self) -> bool:
+    async def begin_queued(self) -> bool:
         """Wait for all queued writes, and then record on disk that this node has begun to vote.
 
         Returns False if the store is closed. Raises WriteFailedError if the disk is full.
@@ -129,7 +129,7 @@ class RegisterStore:
         await self._writer.run(self.begin)
         return True
 
-    def persist(self, records: Sequence[Record]) -> None:
+    def persist(self, records: Sequence[PersistVotes]) -> None:
         """Queue these records to be appended to the log and fsynced, in order and in one batch."""
         # Once a record with a partition's metadata is written, that partition is no longer doubted.
         if any(is_delta(state) for record in records for state in record.states):
@@ -144,17 +144,17 @@ class RegisterStore:
 
     def status(self) -> dict[str, Any]:
         return {
-            "keys": sum(len(of) - (MEMORY in of) for of in self.maps),
-            "bytes": self._held_bytes(),
+            "keys": sum(len(of) - (META_KEY in of) for of in self.maps),
+            "bytes": self._live_bytes(),
             "log_bytes": self._store.bytes_since_snapshot if self._folder is not None else 0,
             "fsync_ms": round(self._fsync_s * 1000, 3),
         }
 
     async def close(self) -> None:
         self._is_closed = True
-        if self._taking is not None:
-            self._taking.cancel()
-            await asyncio.wait([self._taking])
+        if self._snapshot_task is not None:
+            self._snapshot_task.cancel()
+            await asyncio.wait([self._snapshot_task])
         await self._writer.close(self._close_store)
 
     def abandon(self) -> None:
@@ -162,8 +162,8 @@ class RegisterStore:
         self._is_closed = True
         if self._snapshot is not None:
             self._snapshot.is_killed = True
-        if self._taking is not None:
-            self._taking.cancel()
+        if self._snapshot_task is not None:
+            self._snapshot_task.cancel()
         self._writer.abandon()
         self._close_disks()
 
@@ -188,7 +188,7 @@ class RegisterStore:
         return self._folder[1]
 
     def _on_written(
-        self, batch: list[Record], size: int, problem: AppendFailedError | None
+        self, batch: list[PersistVotes], size: int, problem: AppendFailedError | None
     ) -> None:
         if problem is None:
             self._logged += sum(len(record.states) for record in batch)
@@ -198,7 +198,7 @@ class RegisterStore:
         else:
             self.on_failed(problem.cut_back)
 
-    def _append(self, batch: list[Record]) -> AppendFailedError | None:
+    def _append(self, batch: list[PersistVotes]) -> AppendFailedError | None:
         if self._folder is None and not self._reopen():
             path = f"{self._home.name}/{FOLDER}"
             return AppendFailedError(
@@ -206,7 +206,7 @@ class RegisterStore:
             )
         try:
             self._renew()
-            self._store.append_columns(batch[0] if len(batch) == 1 else together(batch))
+            self._store.append_columns(batch[0] if len(batch) == 1 else concat_records(batch))
             began = runtime.monotonic()
             self._store.sync()
             self._fsync_s = runtime.monotonic() - began
@@ -221,7 +221,7 @@ class RegisterStore:
 
     def _reopen(self) -> bool:
         # If the directory already contains data, only a restart can load that data.
-        folder = self._opens()
+        folder = self._open_store()
         if folder is None or any(folder[1].recover().maps):
             return False
         self._folder = folder
@@ -239,12 +239,12 @@ class RegisterStore:
         except StorageError as error:
             _log.error("exact keys are read-only until the log can be written again: %s", error)
 
-    def _end_doubt(self, batch: list[Record]) -> None:
+    def _end_doubt(self, batch: list[PersistVotes]) -> None:
         doubted = self._store.doubted
         if not doubted:
             return
         rows = [row for one in batch for row in zip(one.partitions, one.keys, strict=True)]
-        proved = {partition for partition, key in rows if key == MEMORY}
+        proved = {partition for partition, key in rows if key == META_KEY}
         try:
             if proved & doubted:
                 self._store.proved(proved)
@@ -253,57 +253,57 @@ class RegisterStore:
         except StorageError as error:
             _log.error("could not save that partitions have all their votes again: %s", error)
 
-    def _held_bytes(self) -> int:
+    def _live_bytes(self) -> int:
         return sum(map(len, self.maps)) * self._logged_bytes // max(1, self._logged)
 
     def _maybe_snapshot(self) -> None:
         now = runtime.monotonic()
-        if self._taking is not None or self._is_closed or now < self._next_check_at:
+        if self._snapshot_task is not None or self._is_closed or now < self._next_check_at:
             return
-        self._next_check_at = now + LOOK_S
+        self._next_check_at = now + CHECK_EVERY_S
         log_bytes, room = self._store.bytes_since_snapshot, self._disk.room()
         space = None
         if room is not None:
-            space = Space(*room, self._held_bytes(), self._store.log_bytes, log_bytes)
-        if self._snapshots.is_due(space, log_bytes, self._store.position > self._held_until):
-            self._taking = asyncio.ensure_future(self._take())
+            space = DiskSpace(*room, self._live_bytes(), self._store.log_bytes, log_bytes)
+        if self._snapshots.is_due(space, log_bytes, self._store.position > self._covered_to):
+            self._snapshot_task = asyncio.ensure_future(self._take_snapshot())
 
-    async def _take(self) -> None:
-        self._snapshot = _Snapshot(self)
+    async def _take_snapshot(self) -> None:
+        self._snapshot = _RegisterSnapshotTask(self)
         try:
             if "problem" in await self._snapshot.take():
-                self._next_check_at = runtime.monotonic() + AGAIN_S
+                self._next_check_at = runtime.monotonic() + RETRY_S
         finally:
-            self._taking = self._snapshot = None
+            self._snapshot_task = self._snapshot = None
 
-    async def begin_snapshot(self) -> NewSnapshot:
+    async def begin_snapshot(self) -> SnapshotWriter:
         self._snapshots.begin()
         return await self._writer.run(self._store.begin_snapshot)
 
-    async def all_is_logged(self) -> None:
+    async def wait_logged(self) -> None:
         await self._writer.written()
 
-    async def on_snapshot(self, taking: NewSnapshot) -> None:
-        self._held_until = taking.position
+    async def on_snapshot(self, snapshot: SnapshotWriter) -> None:
+        self._covered_to = snapshot.position
         try:
             await self._writer.run(self._store.release_log)
         except SyncFailedError as error:
             end_process(error)
 
 
-class _Snapshot(Taking):
+class _RegisterSnapshotTask(SnapshotTask):
     def __init__(self, registers: RegisterStore) -> None:
         super().__init__(registers)
         self._registers = registers
 
-    async def begin(self) -> NewSnapshot:
+    async def begin(self) -> SnapshotWriter:
         return await self._registers.begin_snapshot()
 
-    async def all_is_logged(self) -> None:
-        await self._registers.all_is_logged()
+    async def wait_logged(self) -> None:
+        await self._registers.wait_logged()
 
-    async def on_taken(self, taking: NewSnapshot) -> None:
-        await self._registers.on_snapshot(taking)
+    async def on_finished(self, snapshot: SnapshotWriter) -> None:
+        await self._registers.on_snapshot(snapshot)
 
     @property
     def is_tight(self) -> bool:
@@ -317,19 +317,19 @@ def open_registers(data_dir: str, charter: Charter, member: Member) -> RegisterS
     """
     home = disks.disk_at(Path(data_dir))
 
-    def opens() -> Folder | None:
+    def open_store() -> OpenStore | None:
         try:
             home.make_dir(FOLDER)
             home.sync_dir("")
             disk = disks.disk_at(Path(data_dir) / FOLDER)
-            with saying_what_to_do(disk):
-                store = Store.open(disk, opening_from(home, opening_of(charter, member, False)))
+            with recovery_advice(disk):
+                store = Store.open(disk, exact_options(home, opening_of(charter, member, False)))
         except WriteFailedError as error:
             _log.error("exact keys are unavailable until disk space is freed: %s", error)
             return None
         if has_voted(disk) and not has_voted(home):
             with suppress(WriteFailedError):
-                note_voted(home)  # restore the deleted marker, in case exact/ is deleted next
+                mark_voted(home)  # restore the deleted marker, in case exact/ is deleted next
         return disk, store
 
-    return RegisterStore(home, opens, charter.settings)
+    return RegisterStore(home, open_store, charter.settings)

@@ -22,12 +22,12 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from dynamo_ray import runtime
-from dynamo_ray.core.repair.pace import rest_s
+from dynamo_ray.core.repair.pace import pause_after
 from dynamo_ray.core.replica.hints import Hints
 from dynamo_ray.native import keys_of
 from dynamo_ray.storage.codec import Columns
 from dynamo_ray.storage.errors import SnapshotFailedError, StorageError
-from dynamo_ray.storage.snapshot import NewSnapshot
+from dynamo_ray.storage.snapshot import SnapshotWriter
 
 if TYPE_CHECKING:
     from dynamo_ray.server.node import NodeServer
@@ -36,26 +36,26 @@ if TYPE_CHECKING:
 # also delays the event loop, because it holds the GIL.
 SLICE_KEYS = 512
 SLICE_BYTES = 256 * 1024
-LOOP_S = 30.0
+LOOP_TIMEOUT_S = 30.0
 T = TypeVar("T")
 _log = logging.getLogger("dynamo_ray.server")
 
 
-class Held(Protocol):
+class SnapshotSource(Protocol):
     @property
     def maps(self) -> Sequence[dict[bytes, bytes]]: ...
     @property
     def hints(self) -> Hints: ...
 
 
-class Taking(ABC):
+class SnapshotTask(ABC):
     """Base class for the task of writing one snapshot in the background."""
 
-    def __init__(self, held: Held) -> None:
-        self.hold_s = 0.0
+    def __init__(self, held: SnapshotSource) -> None:
+        self.stall_s = 0.0
         self.is_killed = False
         """Set to simulate a kill: the files of an interrupted snapshot are then left on disk."""
-        self._held = held
+        self._source = held
         self._loop = asyncio.get_running_loop()
         self._stopped = runtime.Event()
         self._resumed_at = self._ran_s = 0.0
@@ -64,34 +64,34 @@ class Taking(ABC):
         """Write the snapshot, truncate the log, and return statistics or `{"problem": message}`."""
         began = runtime.monotonic()
         try:
-            taking = await self.begin()
-            await self._in_thread(taking, self._write)
-            await self.all_is_logged()
-            await self._in_thread(taking, NewSnapshot.finish)
-            await self.on_taken(taking)
+            snapshot = await self.begin()
+            await self._in_thread(snapshot, self._write)
+            await self.wait_logged()
+            await self._in_thread(snapshot, SnapshotWriter.finish)
+            await self.on_finished(snapshot)
         except StorageError as error:
             _log.warning("a snapshot failed: %s", error)
             return {"problem": str(error)}
         return {
-            "generation": taking.number,
-            "files": len(taking.seals),
-            "records": sum(seal.records for seal in taking.seals),
-            "bytes": sum(seal.size for seal in taking.seals),
+            "generation": snapshot.number,
+            "files": len(snapshot.seals),
+            "records": sum(seal.records for seal in snapshot.seals),
+            "bytes": sum(seal.size for seal in snapshot.seals),
             "seconds": round(runtime.monotonic() - began, 3),
-            "hold_ms": round(self.hold_s * 1000, 2),
+            "hold_ms": round(self.stall_s * 1000, 2),
             "at_ms": runtime.wall_ms(),
         }
 
     @abstractmethod
-    async def begin(self) -> NewSnapshot:
+    async def begin(self) -> SnapshotWriter:
         """Start a new log segment and a snapshot. Must not run concurrently with an append."""
 
     @abstractmethod
-    async def all_is_logged(self) -> None:
+    async def wait_logged(self) -> None:
         """Wait until all pending log appends have completed or failed."""
 
     @abstractmethod
-    async def on_taken(self, taking: NewSnapshot) -> None:
+    async def on_finished(self, snapshot: SnapshotWriter) -> None:
         """Delete the log segments that the finished snapshot covers."""
 
     @property
@@ -99,16 +99,18 @@ class Taking(ABC):
     def is_tight(self) -> bool:
         """True if disk space is low, in which case the snapshot is written at full speed."""
 
-    def held_since(self, began: float) -> float:
+    def record_stall(self, began: float) -> float:
         return runtime.monotonic() - began
 
-    async def _in_thread(self, taking: NewSnapshot, act: Callable[[NewSnapshot], None]) -> None:
+    async def _in_thread(
+        self, snapshot: SnapshotWriter, act: Callable[[SnapshotWriter], None]
+    ) -> None:
         def run_or_abandon() -> None:
             try:
-                act(taking)
+                act(snapshot)
             except BaseException:
                 if not self.is_killed:
-                    taking.abandon()
+                    snapshot.abandon()
                 raise
 
         working = asyncio.ensure_future(asyncio.to_thread(run_or_abandon))
@@ -121,17 +123,17 @@ class Taking(ABC):
 
     # ---- in the thread
 
-    def _write(self, taking: NewSnapshot) -> None:
+    def _write(self, snapshot: SnapshotWriter) -> None:
         self._resumed_at, self._ran_s = runtime.monotonic(), runtime.thread_s()
-        for partition in range(len(self._held.maps)):
-            taking.write_columns(partition, self._slices(partition))
+        for partition in range(len(self._source.maps)):
+            snapshot.write_columns(partition, self._slices(partition))
 
     def _slices(self, partition: int) -> Iterator[Columns]:
-        held = self._held
+        held = self._source
 
         def begin() -> tuple[Sequence[bytes], tuple[Columns, int]]:
             keys = keys_of(held.maps[partition])
-            return keys, slice_of(held, partition, list(keys[:SLICE_KEYS]))
+            return keys, copy_slice(held, partition, list(keys[:SLICE_KEYS]))
 
         keys, (columns, at) = self._on_loop(begin)
         while columns.keys or at < len(keys):
@@ -141,22 +143,22 @@ class Taking(ABC):
             some = list(keys[at : at + SLICE_KEYS])
             if not some:
                 break
-            columns, consumed = self._on_loop(partial(slice_of, held, partition, some))
+            columns, consumed = self._on_loop(partial(copy_slice, held, partition, some))
             at += consumed
 
     def _pause(self, size: int) -> None:
         if self.is_tight:
             return
-        took_s, on_core_s = runtime.monotonic() - self._resumed_at, runtime.thread_s() - self._ran_s
-        self._stopped.wait(rest_s(took_s, on_core_s, size))
+        took_s, cpu_s = runtime.monotonic() - self._resumed_at, runtime.thread_s() - self._ran_s
+        self._stopped.wait(pause_after(took_s, cpu_s, size))
         self._resumed_at, self._ran_s = runtime.monotonic(), runtime.thread_s()
 
-    def _on_loop(self, look: Callable[[], T]) -> T:
-        """Call `look` on the event loop, which owns the data, and wait for its result."""
+    def _on_loop(self, callback: Callable[[], T]) -> T:
+        """Call `callback` on the event loop, which owns the data, and wait for its result."""
         seen: Future[T] = runtime.Answer()
-        self._loop.call_soon_threadsafe(self._look, look, seen)
+        self._loop.call_soon_threadsafe(self._run_callback, callback, seen)
         try:
-            return seen.result(LOOP_S)
+            return seen.result(LOOP_TIMEOUT_S)
         except TimeoutError as error:
             raise SnapshotFailedError(
                 "the snapshot was aborted because the event loop was blocked for half a minute;"
@@ -165,7 +167,7 @@ class Taking(ABC):
 
     # ---- on the loop
 
-    def _look(self, look: Callable[[], T], seen: Future[T]) -> None:
+    def _run_callback(self, callback: Callable[[], T], seen: Future[T]) -> None:
         if self._stopped.is_set():
             seen.set_exception(
                 SnapshotFailedError(
@@ -176,37 +178,39 @@ class Taking(ABC):
             return
         began = runtime.monotonic()
         try:
-            seen.set_result(look())
+            seen.set_result(callback())
         except Exception as error:
             seen.set_exception(error)
-        self.hold_s = max(self.hold_s, self.held_since(began))
+        self.stall_s = max(self.stall_s, self.record_stall(began))
 
 
-class Snapshotting(Taking):
+class NodeSnapshotTask(SnapshotTask):
     def __init__(self, server: NodeServer) -> None:
         super().__init__(server.node.replica)
         self._server = server
 
-    async def begin(self) -> NewSnapshot:
-        taking: NewSnapshot = await self._server.with_the_log(self._server.storage.begin_snapshot)
-        return taking
+    async def begin(self) -> SnapshotWriter:
+        snapshot: SnapshotWriter = await self._server.run_on_writer(
+            self._server.storage.begin_snapshot
+        )
+        return snapshot
 
-    async def all_is_logged(self) -> None:
-        await self._server.all_is_logged()
+    async def wait_logged(self) -> None:
+        await self._server.wait_logged()
 
-    async def on_taken(self, taking: NewSnapshot) -> None:
-        self._server.storage.on_snapshot(taking)
-        await self._server.housekeeping.shorten_log()
+    async def on_finished(self, snapshot: SnapshotWriter) -> None:
+        self._server.storage.on_snapshot(snapshot)
+        await self._server.housekeeping.truncate_log()
 
     @property
     def is_tight(self) -> bool:
         return self._server.housekeeping.is_tight
 
-    def held_since(self, began: float) -> float:
-        return self._server.held_since(began)
+    def record_stall(self, began: float) -> float:
+        return self._server.record_stall(began)
 
 
-def slice_of(source: Held, partition: int, keys: list[bytes]) -> tuple[Columns, int]:
+def copy_slice(source: SnapshotSource, partition: int, keys: list[bytes]) -> tuple[Columns, int]:
     """Copy the states and hints of `keys` from `source`, stopping at SLICE_BYTES of data.
 
     Returns (the copied data, the number of keys that were processed).

@@ -12,7 +12,7 @@ from collections.abc import Callable, Hashable
 from typing import TYPE_CHECKING, Any
 
 from dynamo_ray import runtime
-from dynamo_ray.core.coordination.steps import HOLD_S, Steps
+from dynamo_ray.core.coordination.steps import HOLD_S, TraceRecorder
 from dynamo_ray.core.messages.encoding import BadMessageError, from_fields, to_fields
 from dynamo_ray.core.messages.exact import ClientExact
 from dynamo_ray.core.messages.messages import (
@@ -48,8 +48,8 @@ def ask_traced(
         answer(Refused(Code.BAD_REQUEST, str(error)))
         return
     now = runtime.monotonic()
-    steps = Steps(now)
-    count = server.answers.awaiting(message, now, ignore)
+    steps = TraceRecorder(now)
+    count = server.answers.instrument(message, now, ignore)
     to = _DelayedReply(server, steps, expires, count, answer)
     server.start(message, expires, to, client, steps)
 
@@ -58,7 +58,7 @@ class _DelayedReply:
     def __init__(
         self,
         server: CoordinatorServer,
-        steps: Steps,
+        steps: TraceRecorder,
         expires: float,
         count: Callable[[Any], None],
         answer: Callable[[Any], None],
@@ -72,7 +72,7 @@ class _DelayedReply:
         self._timer: asyncio.TimerHandle | None = None
 
     def __call__(self, message: Any) -> None:
-        if not isinstance(message, Steps):
+        if not isinstance(message, TraceRecorder):
             self._reply = message
             self._count(message)
             hold_s = min(HOLD_S, self._expires - runtime.monotonic())

@@ -18,21 +18,21 @@ from typing import NamedTuple
 
 from dynamo_ray.core.versions.clock import Clock, Dot
 from dynamo_ray.core.versions.context import CLOCK_AT
+from dynamo_ray.core.versions.garbage import dead_since_ms
 from dynamo_ray.core.versions.merge import merge
 from dynamo_ray.core.versions.mint import CONCURRENT
-from dynamo_ray.core.versions.remains import dead_since_ms
 from dynamo_ray.core.versions.repeats import (
     hidden_puts,
-    kept_in_sight,
     marked_puts,
     replaced_puts,
+    shown_puts,
 )
 from dynamo_ray.core.versions.version import Kind, State, Version, hide_expired, purged
-from dynamo_ray.sim.history import FAILED, OK, History, Minted, Read, Reaped, Write, decode
+from dynamo_ray.sim.history import FAILED, OK, History, MintEvent, Read, ReapEvent, Write, decode
 from dynamo_ray.virtual.times import EPOCH_MS, MILLISECOND
 
-FOR_EVER = 1 << 62
-TOLD_US = 2_000 * MILLISECOND  # the time allowed for a put to spread from one owner to all
+FOREVER = 1 << 62
+SPREAD_US = 2_000 * MILLISECOND  # the time allowed for a put to spread from one owner to all
 
 
 class Verdict(NamedTuple):
@@ -45,19 +45,19 @@ class Verdict(NamedTuple):
 
 
 @dataclass(slots=True)
-class KeyTruth:
+class KeyOracle:
     """The true causal history of one key: all its mints, and the dots that each mint replaced."""
 
-    mints: dict[Dot, Minted]
-    of_write: dict[int, list[Dot]]
-    of_put_id: dict[bytes, int]
+    mints: dict[Dot, MintEvent]
+    by_write: dict[int, list[Dot]]
+    by_put_id: dict[bytes, int]
     direct: dict[Dot, frozenset[Dot]]
     partial: bool
-    reaped: list[Reaped]
+    reaped: list[ReapEvent]
     marked: set[bytes]
     """Ids of the puts that have a mark in some clock. Clocks are allowed to drop old marks."""
 
-    def let_go(self, until: int) -> set[Dot]:
+    def reaped_dots(self, until: int) -> set[Dot]:
         """Return the dots that reads may miss because a node garbage-collected this key.
 
         Only garbage collections up to the time `until` count.
@@ -70,7 +70,7 @@ class KeyTruth:
                 found |= self.closure((version.dot for version in gone.versions), whole=True)
         return found
 
-    def forgettable(self) -> set[Dot]:
+    def pruned_dots(self) -> set[Dot]:
         """Return the dots that a clock of this key may lack because of garbage collection."""
         found: set[Dot] = set()
         for one in self.reaped:
@@ -91,79 +91,79 @@ class KeyTruth:
                 found.add(dot)
                 todo.extend(self.direct.get(dot, ()))
                 if whole and dot in self.mints:
-                    todo.extend(self.of_write[self.mints[dot].write])
+                    todo.extend(self.by_write[self.mints[dot].write])
         return found
 
     def covered(self, clock: Clock) -> set[Dot]:
         """Return the dots of this key that `clock` has seen."""
         found = {dot for dot in self.mints if clock.covers(dot)}
         for put_id in marked_puts(clock):
-            found.update(self.of_write.get(self.of_put_id.get(put_id, -1), ()))
+            found.update(self.by_write.get(self.by_put_id.get(put_id, -1), ()))
         return found
 
 
-class Truth:
+class Oracle:
     def __init__(self, history: History) -> None:
         self.history = history
         self.writes: dict[int, Write] = {write.number: write for write in history.writes}
-        self.keys: dict[bytes, KeyTruth] = {}
+        self.keys: dict[bytes, KeyOracle] = {}
         for minted in history.mints:
             self._add_mint(minted)
         for key, reaped in history.reaped.items():
             self.of(key).reaped.extend(reaped)
 
-    def of(self, key: bytes) -> KeyTruth:
-        return self.keys.setdefault(key, KeyTruth({}, {}, {}, {}, False, [], set()))
+    def of(self, key: bytes) -> KeyOracle:
+        return self.keys.setdefault(key, KeyOracle({}, {}, {}, {}, False, [], set()))
 
-    def _add_mint(self, minted: Minted) -> None:
-        truth = self.of(minted.key)
-        if minted.dot in truth.mints:
+    def _add_mint(self, minted: MintEvent) -> None:
+        oracle = self.of(minted.key)
+        if minted.dot in oracle.mints:
             return  # `unique_dots` reports this
-        truth.mints[minted.dot] = minted
-        truth.of_write.setdefault(minted.write, []).append(minted.dot)
-        truth.marked |= marked_puts(decode(minted.after).clock) if minted.after else set()
+        oracle.mints[minted.dot] = minted
+        oracle.by_write.setdefault(minted.write, []).append(minted.dot)
+        oracle.marked |= marked_puts(decode(minted.after).clock) if minted.after else set()
         for version in decode(minted.after).versions if minted.after else ():
             if version.dot == minted.dot:
-                truth.of_put_id[version.put_id] = minted.write
+                oracle.by_put_id[version.put_id] = minted.write
         if minted.context is None:
             direct = frozenset(minted.replaced)
         elif minted.context == CONCURRENT:
             direct = frozenset()
         else:
-            seen = truth.covered(decode(minted.context).clock)
-            truth.partial = truth.partial or seen != truth.closure(seen)
+            seen = oracle.covered(decode(minted.context).clock)
+            oracle.partial = oracle.partial or seen != oracle.closure(seen)
             direct = frozenset(seen)
-        truth.direct[minted.dot] = direct
+        oracle.direct[minted.dot] = direct
 
 
-def nothing_lost(truth: Truth) -> Iterable[str]:
+def nothing_lost(oracle: Oracle) -> Iterable[str]:
     """Check that each acknowledged write is still stored at the end of the run, or was replaced."""
     # A write is exempt if power losses or disk faults destroyed all of its copies.
     kept: dict[bytes, set[Dot]] = {}
-    for write in truth.history.writes:
-        if write.outcome != OK or write.number in truth.history.lost:
+    for write in oracle.history.writes:
+        if write.outcome != OK or write.number in oracle.history.lost:
             continue
-        of = truth.of(write.key)
+        of = oracle.of(write.key)
         if write.key not in kept:
-            states = truth.history.finals.get(write.key, {}).values()
+            states = oracle.history.finals.get(write.key, {}).values()
             shown = of.closure((v.dot for v in _merged(states)), whole=True)
-            kept[write.key] = shown | of.let_go(FOR_EVER)
-        dots = of.of_write.get(write.number, [])
+            kept[write.key] = shown | of.reaped_dots(FOREVER)
+        dots = of.by_write.get(write.number, [])
         if not kept[write.key].intersection(dots):
             yield f"write {write.number} of {write.key!r} was acknowledged, but no node holds it"
 
 
-def nothing_invented(truth: Truth) -> Iterable[str]:
+def nothing_invented(oracle: Oracle) -> Iterable[str]:
     """Check that every version comes from a real write that was not reported as failed."""
-    for where, key, state in _shown(truth.history):
-        of, whole = truth.of(key), decode(state)
+    for where, key, state in _observed(oracle.history):
+        of, whole = oracle.of(key), decode(state)
         hidden = hidden_puts(whole)
         for version in whole.versions:
             minted = of.mints.get(version.dot)
             if minted is None:
                 yield f"{where} shows {version.dot} of {key!r}, which no node minted"
                 continue
-            write = truth.writes[minted.write]
+            write = oracle.writes[minted.write]
             if write.outcome == FAILED:
                 yield f"{where} shows write {write.number} of {key!r}, which was reported as failed"
             is_hidden = version.expiry_ms or version.put_id in hidden
@@ -173,13 +173,13 @@ def nothing_invented(truth: Truth) -> Iterable[str]:
                 yield f"{where} shows write {write.number} of {key!r} with the wrong value"
 
 
-def siblings_sound(truth: Truth) -> Iterable[str]:
+def siblings_sound(oracle: Oracle) -> Iterable[str]:
     """Check that each state's clock covers exactly its versions and the versions they replaced.
 
     Also check that no state contains both a version and the version that replaced it.
     """
-    for where, key, state in _shown(truth.history):
-        of, decoded = truth.of(key), decode(state)
+    for where, key, state in _observed(oracle.history):
+        of, decoded = oracle.of(key), decode(state)
         dots = {version.dot for version in decoded.versions}
         closure, covered = of.closure(dots), of.covered(decoded.clock)
         if dropped := covered - of.closure(dots, whole=True):
@@ -187,8 +187,8 @@ def siblings_sound(truth: Truth) -> Iterable[str]:
             yield f"{where} dropped writes {writes} of {key!r}, though no version replaced them"
         if of.partial:
             continue
-        missed = closure - covered - (dots - covered) - of.forgettable()
-        marked = {of.of_put_id.get(one) for one in of.marked}
+        missed = closure - covered - (dots - covered) - of.pruned_dots()
+        marked = {of.by_put_id.get(one) for one in of.marked}
         if writes := sorted({of.mints[dot].write for dot in missed} - marked):
             yield f"{where} has a clock that omits the replaced writes {writes} of {key!r}"
         replaced = replaced_puts(decoded.clock)
@@ -197,26 +197,26 @@ def siblings_sound(truth: Truth) -> Iterable[str]:
                 yield f"{where} shows {dot} of {key!r} together with the version that replaced it"
 
 
-def contexts_sound(truth: Truth) -> Iterable[str]:
+def contexts_sound(oracle: Oracle) -> Iterable[str]:
     """Check that a context returned to a client covers no version that the client has not seen.
 
     A put with such a context would discard that version unread (rule minimal-contexts).
     """
     # A client has seen the versions that it read or wrote, and the ones that they replaced.
-    for read in truth.history.reads:
+    for read in oracle.history.reads:
         if read.outcome == OK and read.state is not None:
-            of = truth.of(read.key)
+            of = oracle.of(read.key)
             seen = of.closure((v.dot for v in decode(read.state).versions), whole=True)
             if of.covered(decode(read.token[CLOCK_AT:]).clock) - seen:
                 yield f"{_reader(read)} got a context that covers unseen versions of {read.key!r}"
-    for write in truth.history.writes:
+    for write in oracle.history.writes:
         if write.outcome == OK and write.token is not None:
-            yield from _check_write_context(truth, write, decode(write.token[CLOCK_AT:]).clock)
+            yield from _check_write_context(oracle, write, decode(write.token[CLOCK_AT:]).clock)
 
 
-def _check_write_context(truth: Truth, write: Write, clock: Clock) -> Iterable[str]:
-    of = truth.of(write.key)
-    own = of.covered(clock).intersection(of.of_write.get(write.number, []))
+def _check_write_context(oracle: Oracle, write: Write, clock: Clock) -> Iterable[str]:
+    of = oracle.of(write.key)
+    own = of.covered(clock).intersection(of.by_write.get(write.number, []))
     if not own:
         yield f"the context of write {write.number} does not cover its own dot"
     seen = of.closure(own, whole=True)
@@ -227,26 +227,26 @@ def _check_write_context(truth: Truth, write: Write, clock: Clock) -> Iterable[s
         yield f"the context of write {write.number} covers writes {writes} that it never saw"
 
 
-def unique_dots(truth: Truth) -> Iterable[str]:
+def unique_dots(oracle: Oracle) -> Iterable[str]:
     """Check that no dot is minted twice, and that no writer id is used for two keys."""
     dots: dict[tuple[bytes, Dot], int] = {}
     writers: dict[bytes, bytes] = {}
-    for minted in truth.history.mints:
+    for minted in oracle.history.mints:
         first = dots.setdefault((minted.key, minted.dot), minted.write)
-        if first != minted.write or truth.of(minted.key).mints[minted.dot] is not minted:
+        if first != minted.write or oracle.of(minted.key).mints[minted.dot] is not minted:
             yield f"{minted.dot} of {minted.key!r} was minted for writes {first} and {minted.write}"
         if writers.setdefault(minted.dot.writer, minted.key) != minted.key:
             yield f"the writer id of {minted.dot} was used for two different keys"
 
 
-def copies_equal(truth: Truth) -> Iterable[str]:
+def copies_equal(oracle: Oracle) -> Iterable[str]:
     """Check that, at the end of the run, only owners hold each key, and their states are equal."""
     # The final reads of a run trigger read repair. If the run uses anti-entropy, the states must be
     # equal even before those reads.
-    history = truth.history
-    if not history.calm:
+    history = oracle.history
+    if not history.has_settled:
         yield "the cluster did not recover in time: work was still pending, or a final read failed"
-    moments = ("before the final reads", history.unread), ("after the run", history.finals)
+    moments = ("before the final reads", history.before_reads), ("after the run", history.finals)
     for when, held in moments:
         for key, copies in held.items():
             owners = history.owners[key]
@@ -265,36 +265,36 @@ def are_equal(copies: Mapping[str, bytes], owners: Iterable[str]) -> bool:
     return len({_normalized(copies.get(owner)) for owner in owners}) <= 1
 
 
-def reads_see_writes(truth: Truth) -> Iterable[str]:
+def reads_see_writes(oracle: Oracle) -> Iterable[str]:
     """Check that, if R + W > N, a read sees every strict write acknowledged before it began."""
     # A read is exempt if stand-ins made up its quorum (`degraded`), if its only reply may have come
-    # from a replaced node, or if copies of the write were lost (`is_out_of_sight`).
+    # from a replaced node, or if copies of the write were lost (`is_excused_miss`).
     # The check holds even after power losses and disk damage, because R counts neither empty
     # replies from stand-ins nor replies from owners that may have lost writes (rule proven-copies).
-    terms = truth.history.terms
-    acked = [w for w in truth.history.writes if w.outcome == OK and w.strict]
-    for read in truth.history.reads:
+    config = oracle.history.config
+    acked = [w for w in oracle.history.writes if w.outcome == OK and w.strict]
+    for read in oracle.history.reads:
         if read.outcome != OK or read.degraded:
             continue
-        of = truth.of(read.key)
+        of = oracle.of(read.key)
         shown = decode(read.state).versions if read.state is not None else ()
         dots = (version.dot for version in shown)
-        seen = of.closure(dots, whole=True) | of.let_go(read.ended)
+        seen = of.closure(dots, whole=True) | of.reaped_dots(read.ended)
         for write in acked:
             due = write.key == read.key and write.ended < read.invoked
-            if due and write.w + read.r > terms.n:
-                is_seen = seen.intersection(of.of_write.get(write.number, []))
-                if is_seen or is_of_ousted(truth.history, read):
+            if due and write.w + read.r > config.n:
+                is_seen = seen.intersection(of.by_write.get(write.number, []))
+                if is_seen or is_zombie_read(oracle.history, read):
                     continue
-                if not is_out_of_sight(truth.history, write, read):
+                if not is_excused_miss(oracle.history, write, read):
                     yield f"{_reader(read)} missed the earlier write {write.number} of {read.key!r}"
 
 
-def expired_hidden(truth: Truth) -> Iterable[str]:
+def expired_hidden(oracle: Oracle) -> Iterable[str]:
     """Check that reads never return an expired value, and never hide a value before its expiry."""
-    if truth.history.terms.skew_ms:
+    if oracle.history.config.skew_ms:
         return  # with clock skew, the nodes disagree on when a value expires
-    for read in truth.history.reads:
+    for read in oracle.history.reads:
         whole = decode(read.state) if read.state is not None else State()
         hidden = hidden_puts(whole)
         for version in whole.versions:
@@ -306,10 +306,10 @@ def expired_hidden(truth: Truth) -> Iterable[str]:
                 yield f"{_reader(read)} hides a value of {read.key!r} that had not expired"
 
 
-def nothing_revived(truth: Truth) -> Iterable[str]:
+def nothing_revived(oracle: Oracle) -> Iterable[str]:
     """Check that deleted values stay gone after their tombstone is removed (rule joint-removal)."""
-    for where, key, state, at in _shown_at(truth.history):
-        of = truth.of(key)
+    for where, key, state, at in _observed_at(oracle.history):
+        of = oracle.of(key)
         for reaped in of.reaped:
             if at <= reaped.at:
                 continue
@@ -320,37 +320,37 @@ def nothing_revived(truth: Truth) -> Iterable[str]:
                 yield f"{where} shows replaced writes {writes} of {key!r} after tombstone removal"
 
 
-def nothing_reappears(truth: Truth) -> Iterable[str]:
+def nothing_reappears(oracle: Oracle) -> Iterable[str]:
     """Check that an overwritten value does not reappear when a retry mints its put again."""
     # A duplicate can only be hidden once one node has seen all mints of the put and the overwrite.
-    # Reads before that, or within TOLD_US after it, are exempt. So are reads so late that the nodes
+    # Reads before that, or within SPREAD_US after it, are exempt. So are reads so late that nodes
     # have discarded the put's id.
-    keep_us = truth.history.terms.keep_us
-    over = max((read.ended for read in truth.history.reads), default=0)
-    for where, key, state, at in _shown_at(truth.history):
-        of = truth.of(key)
+    keep_us = oracle.history.config.keep_us
+    over = max((read.ended for read in oracle.history.reads), default=0)
+    for where, key, state, at in _observed_at(oracle.history):
+        of = oracle.of(key)
         whole = decode(state)
         # Two puts that replaced each other may both be visible (docs/decisions.md).
-        exempt = hidden_puts(whole) | kept_in_sight(whole.clock)
+        exempt = hidden_puts(whole) | shown_puts(whole.clock)
         shown = [one.dot for one in whole.versions if one.put_id not in exempt]
         dots = [dot for dot in shown if dot in of.mints]
         for dot in dots if len(dots) > 1 else ():
-            write = truth.writes[of.mints[dot].write]
-            own = set(of.of_write[write.number])
+            write = oracle.writes[of.mints[dot].write]
+            own = set(of.by_write[write.number])
             later = of.closure(one for one in dots if of.mints[one].write != write.number)
             by = [of.mints[one] for one in later - own if own & of.direct[one]]
             by.sort(key=lambda minted: minted.at)
-            if by and by[0].context is None and by[0].node not in truth.history.owners[key]:
+            if by and by[0].context is None and by[0].node not in oracle.history.owners[key]:
                 continue  # known limit: a stand-in replaced an unread version (docs/decisions.md)
             by = [minted for minted in by if min(at, over) <= minted.at + keep_us]
-            if at < FOR_EVER:
-                logged = [clock for t, clock in truth.history.clocks[key] if t + TOLD_US <= at]
+            if at < FOREVER:
+                logged = [clock for t, clock in oracle.history.clocks[key] if t + SPREAD_US <= at]
                 informed = [clock for clock in logged if all(map(clock.covers, own))]
                 by = [
                     minted
                     for minted in by
                     if write.outcome == OK
-                    and write.ended <= truth.writes[minted.write].invoked
+                    and write.ended <= oracle.writes[minted.write].invoked
                     and any(clock.covers(minted.dot) for clock in informed)
                 ]
             if by:
@@ -358,9 +358,9 @@ def nothing_reappears(truth: Truth) -> Iterable[str]:
                 yield f"{where} shows write {write.number} of {key!r} {text}"
 
 
-def elements_kept(truth: Truth) -> Iterable[str]:
+def elements_kept(oracle: Oracle) -> Iterable[str]:
     """Check that every element added to a set or cart survives, unless a write removed it."""
-    history = truth.history
+    history = oracle.history
     for key, style in history.styles.items():
         if style not in ("set", "cart"):
             continue
@@ -375,12 +375,12 @@ def elements_kept(truth: Truth) -> Iterable[str]:
                 yield f"{style} {key!r} lacks {sorted(missing)}, which write {write.number} added"
 
 
-def no_breach(truth: Truth) -> Iterable[str]:
-    for breach in truth.history.breaches:
-        yield f"{breach.rule}, at {breach.at / 1e6:.6f} s: {breach.text}"
+def no_breach(oracle: Oracle) -> Iterable[str]:
+    for violation in oracle.history.violations:
+        yield f"{violation.rule}, at {violation.at / 1e6:.6f} s: {violation.text}"
 
 
-CHECKERS: tuple[Callable[[Truth], Iterable[str]], ...] = (
+CHECKERS: tuple[Callable[[Oracle], Iterable[str]], ...] = (
     nothing_lost,
     nothing_invented,
     siblings_sound,
@@ -397,8 +397,8 @@ CHECKERS: tuple[Callable[[Truth], Iterable[str]], ...] = (
 
 
 def check(history: History) -> tuple[Verdict, ...]:
-    truth = Truth(history)
-    return tuple(Verdict(one.__name__, tuple(one(truth))[:20]) for one in CHECKERS)
+    oracle = Oracle(history)
+    return tuple(Verdict(one.__name__, tuple(one(oracle))[:20]) for one in CHECKERS)
 
 
 def elements(value: bytes | None, mark: bytes = b"") -> set[bytes]:
@@ -416,23 +416,23 @@ def elements(value: bytes | None, mark: bytes = b"") -> set[bytes]:
     return {one[1:] for one in changed if one[:1] == mark}
 
 
-def is_out_of_sight(history: History, write: Write, read: Read) -> bool:
+def is_excused_miss(history: History, write: Write, read: Read) -> bool:
     """Return whether `read` may miss `write`, because a node lost its copy of the write."""
     # The loss must precede the end of the read, and one of these conditions must hold: no owner
     # holds the write any more; the copy was lost before the acknowledgement, but counted towards W;
     # or the write used a lower W than the cluster's, so a recovering node may fail to find it.
-    forgot = [at for at in history.forgot(write) if at <= read.ended]
-    if not forgot:
+    loss_times = [at for at in history.loss_times(write) if at <= read.ended]
+    if not loss_times:
         return False
     is_gone = history.unowned.get(write.number, read.ended + 1) <= read.ended
-    return is_gone or min(forgot) <= write.ended or write.w < history.terms.w
+    return is_gone or min(loss_times) <= write.ended or write.w < history.config.w
 
 
-def is_of_ousted(history: History, read: Read) -> bool:
+def is_zombie_read(history: History, read: Read) -> bool:
     """Return whether `read` had R = 1 and may have been served by a node that had been replaced."""
     # With R > 1 another owner must reply too, and owners that know of the replacement refuse
     # requests that are based on the old ring.
-    answers = history.read_at_ousted.get(read.key, ())
+    answers = history.zombie_reads.get(read.key, ())
     return read.r == 1 and any(read.invoked <= at <= read.ended for at in answers)
 
 
@@ -447,7 +447,7 @@ def _merged(states: Iterable[bytes]) -> list[Version]:
     return [version for version in whole.versions if version.put_id not in hidden]
 
 
-def _shown(history: History) -> Iterable[tuple[str, bytes, bytes]]:
+def _observed(history: History) -> Iterable[tuple[str, bytes, bytes]]:
     seen: set[tuple[bytes, bytes]] = set()
     for read in history.reads:
         if read.state is not None and (read.key, read.state) not in seen:
@@ -460,18 +460,18 @@ def _shown(history: History) -> Iterable[tuple[str, bytes, bytes]]:
                 yield f"{node}'s final state", key, state
 
 
-def _shown_at(history: History) -> Iterable[tuple[str, bytes, bytes, int]]:
+def _observed_at(history: History) -> Iterable[tuple[str, bytes, bytes, int]]:
     """Yield (description, key, state, time) for each read with R + W > N, and each final state."""
     for read in history.reads:
-        if read.state is not None and read.r + history.terms.w > history.terms.n:
+        if read.state is not None and read.r + history.config.w > history.config.n:
             yield _reader(read), read.key, read.state, read.invoked
     for key, copies in history.finals.items():
         for node, state in copies.items():
-            yield f"{node}'s final state", key, state, FOR_EVER
+            yield f"{node}'s final state", key, state, FOREVER
 
 
 def _normalized(state: bytes | None) -> bytes | None:
-    return None if state is None else hide_expired(state, FOR_EVER)
+    return None if state is None else hide_expired(state, FOREVER)
 
 
 def ms(at_us: int) -> int:

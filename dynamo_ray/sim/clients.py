@@ -24,23 +24,23 @@ from dynamo_ray.virtual.world import EPOCH_S, Process
 from dynamo_ray.wire.keys import client_credentials, client_token
 
 if TYPE_CHECKING:
-    from dynamo_ray.sim.cluster import Cluster
+    from dynamo_ray.sim.cluster import SimCluster
 
 CONNECT_S = 1.0
-AGAIN_S = 0.1
+RETRY_S = 0.1
 
 
-class Program:
-    def __init__(self, cluster: Cluster, name: str) -> None:
+class Worker:
+    def __init__(self, cluster: SimCluster, name: str) -> None:
         self.cluster, self.name = cluster, name
         self.history = cluster.history
         plan, world = cluster.plan, cluster.world
         self.world = world
-        self.chance = world.stream(name)
+        self.rng = world.stream(name)
         self.think_s = plan.think_us / SECOND
         self.timeout_s = plan.timeout_ms / 1000
         self.repeats = plan.repeats
-        self.coordinates = False
+        self.is_embedded = False
         """True if this client coordinates its own requests, as with `coordination="client"`."""
         self.process: Process = cluster.network.join(world.process(name, name))
         self.process.monotonic_offset_s, self.process.wall_offset_s = cluster.draw_clocks()
@@ -69,12 +69,12 @@ class Program:
                 await session.open(CONNECT_S)
                 break
             except ClusterNotFoundError:
-                await asyncio.sleep(AGAIN_S)
+                await asyncio.sleep(RETRY_S)
         self.client = AsyncClient(session)
 
     async def _session(self) -> Session:
         cluster = self.cluster
-        if self.coordinates:
+        if self.is_embedded:
             channel = await embedded_channel(cluster.charter, [cluster.secret], cluster.view())
             cluster.embedded.append(channel._server)
             return Session([], None, {"here": channel})
@@ -89,8 +89,8 @@ class Program:
     def wall_ms(self) -> int:
         return int((EPOCH_S + self.world.now + self.process.wall_offset_s) * 1000)
 
-    async def rest(self) -> None:
-        await asyncio.sleep(self.chance.random() * 2 * self.think_s)
+    async def think(self) -> None:
+        await asyncio.sleep(self.rng.random() * 2 * self.think_s)
 
     async def put(self, writes: Sequence[Write]) -> None:
         first = writes[0]

@@ -15,37 +15,37 @@ from dynamo_ray.core.membership.ring import Member, partition_of
 from dynamo_ray.core.membership.slots import placed
 from dynamo_ray.core.messages.messages import Merge, Merged
 from dynamo_ray.core.messages.ranges import ClientRange
-from dynamo_ray.core.node.space import Space
+from dynamo_ray.core.node.space import DiskSpace
 from dynamo_ray.core.settings import Durability
 from dynamo_ray.server.coordinator import CoordinatorServer
 from dynamo_ray.server.housekeeping import Housekeeping
-from dynamo_ray.sim.history import History, Terms, Write
+from dynamo_ray.sim.history import History, RunConfig, Write
 from dynamo_ray.sim.hosts import CoordinatorHost, Host, NodeHost
 from dynamo_ray.sim.instruments import installed
-from dynamo_ray.sim.network import NAMES, Frame, WatchedNetwork, WatchedStream
+from dynamo_ray.sim.network import NAMES, WatchedNetwork, WatchedStream, WireFrame
 from dynamo_ray.sim.operator import Operator
 from dynamo_ray.sim.plan import Plan
-from dynamo_ray.sim.upgrading import Upgrading
-from dynamo_ray.sim.witness import ANSWERED
+from dynamo_ray.sim.upgrading import RollingUpgrade
+from dynamo_ray.sim.witness import DURABLE_KINDS
 from dynamo_ray.virtual.computers import Computer
-from dynamo_ray.virtual.network import CALM
-from dynamo_ray.virtual.surroundings import simulated
+from dynamo_ray.virtual.network import DEFAULT_LINKS
+from dynamo_ray.virtual.patching import simulated
 from dynamo_ray.virtual.times import SECOND
 from dynamo_ray.virtual.world import BOOTED_S, World
 
 START_S = 30.0
-LOOK_S = 0.01
+POLL_S = 0.01
 # For each kind of shortage: the memory usage (in percent) and disk space that the node measures.
-CROWDED = {
+SHORTAGE_READINGS = {
     "memory": (100, None),
     "all memory": (200, None),
-    "disk": (0, Space(80, 1000, 100, 0, 0)),
-    "all disk": (0, Space(10, 1000, 100, 0, 0)),
-    "disk for a moment": (0, Space(80, 1000, 40, 900, 0, 2)),
+    "disk": (0, DiskSpace(80, 1000, 100, 0, 0)),
+    "all disk": (0, DiskSpace(10, 1000, 100, 0, 0)),
+    "disk for a moment": (0, DiskSpace(80, 1000, 40, 900, 0, 2)),
 }
 
 
-class Cluster:
+class SimCluster:
     """A simulated cluster. Its nodes are named n1, n2, ... and its coordinators c1, c2, ..."""
 
     def __init__(self, world: World, plan: Plan) -> None:
@@ -56,7 +56,7 @@ class Cluster:
         self.durability = Durability[plan.durability]
         keep_us = int(self.settings.times.remember_s * SECOND)
         self.history = History(
-            Terms(plan.n, plan.r, plan.w, plan.durability, plan.skew_ms, keep_us)
+            RunConfig(plan.n, plan.r, plan.w, plan.durability, plan.skew_ms, keep_us)
         )
         self.on_event: Callable[[str, str], None] | None = None
         self.trace: list[tuple[int, str, str, Any]] | None = None
@@ -64,15 +64,15 @@ class Cluster:
         """The time in µs at which each client sent its latest prefix query."""
         self.embedded: list[CoordinatorServer] = []
         self.first_view = View()
-        self.upgrading = Upgrading(self, plan.release)
+        self.upgrade = RollingUpgrade(self, plan.release)
         self.operator = Operator(self)
-        chance = world.stream("ids")
+        rng = world.stream("ids")
         self._clocks, self._points = world.stream("clocks"), world.stream("points")
-        self.secret = chance.randbytes(32)
+        self.secret = rng.randbytes(32)
         count = plan.nodes + plan.newcomers
-        members = [self._member(i, chance.randbytes(8)) for i in range(count)]
+        members = [self._member(i, rng.randbytes(8)) for i in range(count)]
         founders = tuple(members[: plan.nodes])
-        self.charter = Charter(chance.randbytes(16), "simulated", self.settings, founders)
+        self.charter = Charter(rng.randbytes(16), "simulated", self.settings, founders)
         for member in members:
             self.computers[member.name] = computer = Computer(world, member.name)
             computer.call_s = plan.append_us / SECOND
@@ -90,14 +90,14 @@ class Cluster:
 
     def draw_clocks(self) -> tuple[float, float]:
         """Return a random uptime and a random wall-clock skew for a computer, both in seconds."""
-        chance, skew_ms = self._clocks, self.plan.skew_ms
-        up_s = BOOTED_S + chance.randrange(1_000_000) / 1000
-        return up_s, chance.randint(-skew_ms, skew_ms) / 1000
+        rng, skew_ms = self._clocks, self.plan.skew_ms
+        up_s = BOOTED_S + rng.randrange(1_000_000) / 1000
+        return up_s, rng.randint(-skew_ms, skew_ms) / 1000
 
     @contextmanager
     def running(self) -> Iterator[None]:
         log = logging.getLogger("dynamo_ray")
-        errors, before = _Errors(self), (log.propagate, log.handlers)
+        errors, before = _ErrorHandler(self), (log.propagate, log.handlers)
         with ExitStack() as stack:
             stack.enter_context(simulated(self.world, self.computers))
             stack.enter_context(installed(self))
@@ -111,12 +111,12 @@ class Cluster:
     def start(self) -> None:
         for node in self.nodes:
             node.start()
-        self._wait_for(lambda: all(node.is_known for node in self.nodes))
-        self.teach()
+        self._wait_for(lambda: all(node.has_record for node in self.nodes))
+        self.spread_view()
         for coordinator in self.coordinators:
             coordinator.start()
         self._wait_for(lambda: all(host.server is not None for host in self.coordinators))
-        self.teach()
+        self.spread_view()
         self.first_view = self.view()
 
     def _wait_for(self, is_done: Callable[[], bool]) -> None:
@@ -132,28 +132,28 @@ class Cluster:
         while not is_done():
             if self.world.now >= ends_at:
                 return False
-            self.world.run(LOOK_S)
+            self.world.run(POLL_S)
         return True
 
     def view(self) -> View:
         view = View()
         for host in self.members.values():
-            if host.serves:
+            if host.is_serving:
                 view = merge_views(view, host.server.view)
         return view
 
-    def teach(self) -> None:
+    def spread_view(self) -> None:
         view = self.view()
         for host in self.members.values():
-            if host.serves:
+            if host.is_serving:
                 host.learn(view)
 
     @property
     def now_us(self) -> int:
         return int(self.world.now * SECOND)
 
-    def mend_all(self) -> None:
-        self.network.weather = CALM
+    def undo_faults(self) -> None:
+        self.network.weather = DEFAULT_LINKS
         self.network.heal_all()
         for host in self.members.values():
             if host.ended:
@@ -163,20 +163,20 @@ class Cluster:
                 host.process.callback_s = 0.0
             if isinstance(host, NodeHost):
                 host.fill(False)
-                host.crowd("")
+                host.set_shortage("")
                 host.computer.disk.failing = False
                 if host.up and host.is_damaged:
                     host.stop()  # restart the node, because damage is detected only at startup
             host.start_again()
-        if not self.upgrading.is_latest:
-            self.upgrading.begin()
+        if not self.upgrade.is_latest:
+            self.upgrade.begin()
 
-    def here(self) -> Host:
+    def current_host(self) -> Host:
         process = self.world.current
         assert process is not None, "this method must be called from a simulated process"
         return self.members[process.host]
 
-    def release_here(self) -> int:
+    def current_level(self) -> int:
         """Return the feature level of the current process. Clients always have the latest level."""
         process = self.world.current
         host = None if process is None else self.members.get(process.host)
@@ -186,9 +186,9 @@ class Cluster:
         return next(host for host in self.directory.values() if host.name == name)
 
     def owners(self, key: bytes) -> tuple[str, ...]:
-        return self.order(key)[: self.plan.n]
+        return self.preference_list(key)[: self.plan.n]
 
-    def order(self, key: bytes) -> tuple[str, ...]:
+    def preference_list(self, key: bytes) -> tuple[str, ...]:
         """Return a key's preference list as node names: the owners, then the possible stand-ins."""
         view = self.view() if self.plan.changes else View()
         ring = placed(self.charter, view).ring
@@ -196,7 +196,7 @@ class Cluster:
         return tuple(self.directory[node].name for node in preference)
 
     def is_connected(self) -> bool:
-        serving = [host for host in self.members.values() if host.serves]
+        serving = [host for host in self.members.values() if host.is_serving]
         nodes = [host.id for host in serving if isinstance(host, NodeHost)]
         for server in (host.server for host in serving):
             peers = [server.peers[node] for node in nodes if node in server.peers]
@@ -207,14 +207,14 @@ class Cluster:
     def is_quiet(self) -> bool:
         """Return whether all members are up and idle, and no hints, repairs or moves remain."""
         remaining = [node for node in self.nodes if not node.ended]
-        if not all(host.serves for host in (*remaining, *self.coordinators)):
+        if not all(host.is_serving for host in (*remaining, *self.coordinators)):
             return False
         servers = [host.server for host in self.coordinators if host.server is not None]
         if any(server.in_flight for server in (*servers, *self.embedded)):
             return False
         if any(len(n.replica.hints) or n.replica.in_doubt or n.is_busy for n in remaining):
             return False
-        return self.operator.is_done and self.upgrading.is_done
+        return self.operator.is_done and self.upgrade.is_done
 
     def lost_votes(self) -> set[int]:
         return {partition for partition, n in self._heirs().items() if n > self.plan.n // 2}
@@ -228,26 +228,28 @@ class Cluster:
     def accept_losses(self) -> None:
         """Make all nodes accept the loss of exact-key votes, as `repair accept-loss` does."""
         for node in self.nodes:
-            if node.serves and not node.ended and node.node.exact is not None:
-                node.within(node.node.exact.accept_loss, range(self.plan.partitions))
+            if node.is_serving and not node.ended and node.node.exact is not None:
+                node.call_inside(node.node.exact.accept_loss, range(self.plan.partitions))
 
     def _heirs(self) -> Counter[int]:
-        remaining = [node.node.exact for node in self.nodes if node.serves and not node.ended]
+        remaining = [node.node.exact for node in self.nodes if node.is_serving and not node.ended]
         acceptors = [owner.acceptor for owner in remaining if owner is not None]
         return Counter(one for acceptor in acceptors for one in acceptor.without_votes)
 
     def on_acknowledged(self, write: Write) -> None:
         """Check that a write that was just acknowledged is in the logs of at least W nodes."""
         now_us = self.now_us
-        remaining = [node.witness.logged.get(write.key) for node in self.nodes if not node.ousted]
-        self.history.on_acknowledged_at_ousted(write, now_us, remaining)
+        remaining = [
+            node.witness.logged.get(write.key) for node in self.nodes if not node.is_zombie
+        ]
+        self.history.on_zombie_ack(write, now_us, remaining)
         # Skip writes that a node lost after it replied, but before the client got its reply.
-        if self.durability.survives_process and not self.history.forgot(write):
+        if self.durability.survives_process and not self.history.loss_times(write):
             states = [node.witness.logged.get(write.key) for node in self.nodes]
             states += [node.witness.hinted_copy(write.key) for node in self.nodes]
             self.history.on_acknowledged(write, now_us, states)
 
-    def happened(self, host: str, event: str) -> None:
+    def fire_event(self, host: str, event: str) -> None:
         """Report an event at `host`, so that faults scheduled for that event are triggered."""
         if self.on_event is None:
             return
@@ -257,10 +259,10 @@ class Cluster:
         else:
             self.world.next(self.world.soon, None, self.on_event, host, event)
 
-    def on_sent(self, stream: WatchedStream, frame: Frame) -> None:
+    def on_sent(self, stream: WatchedStream, frame: WireFrame) -> None:
         request = stream.requests.pop(frame.call, None)
         if request is not None:
-            self.node(stream.host).witness.check_answer(request, frame.message)
+            self.node(stream.host).witness.check_reply(request, frame.message)
             if isinstance(request, Merge) and request.durable and frame.kind == Merged.KIND:
                 if isinstance(sender := self.members.get(stream.other.host), NodeHost):
                     sender.witness.delivered_to |= dict.fromkeys(request.keys, stream.host)
@@ -270,26 +272,26 @@ class Cluster:
             now_us = self.now_us
             self.trace.append((now_us, stream.host, stream.other.host, message))
 
-    def on_received(self, stream: WatchedStream, frame: Frame) -> None:
+    def on_received(self, stream: WatchedStream, frame: WireFrame) -> None:
         host = self.members.get(stream.host)
         if isinstance(host, NodeHost):
-            if frame.kind in ANSWERED:
+            if frame.kind in DURABLE_KINDS:
                 stream.requests[frame.call] = frame.message
             if host.level < LATEST:
                 host.witness.check_request(stream.other.host, frame.kind, frame.fields)
-        self.happened(stream.host, NAMES.get(frame.kind, ""))
+        self.fire_event(stream.host, NAMES.get(frame.kind, ""))
 
-    def crowd(self, host: NodeHost, housekeeping: Housekeeping) -> None:
+    def set_shortage(self, host: NodeHost, housekeeping: Housekeeping) -> None:
         """Make the node measure low memory or disk space, if a shortage was injected at `host`."""
         if host.shortage:
-            used, space = CROWDED[host.shortage]
-            room = housekeeping._server.node.room
-            room.memory.on_look(used, 0, 100)
-            room.disk.on_look(space)
+            used, space = SHORTAGE_READINGS[host.shortage]
+            admission = housekeeping._server.node.admission
+            admission.memory.on_sample(used, 0, 100)
+            admission.disk.on_sample(space)
 
 
-class _Errors(logging.Handler):
-    def __init__(self, cluster: Cluster) -> None:
+class _ErrorHandler(logging.Handler):
+    def __init__(self, cluster: SimCluster) -> None:
         super().__init__(logging.ERROR)
         self._cluster = cluster
 
@@ -297,4 +299,4 @@ class _Errors(logging.Handler):
         if record.exc_info and record.exc_info[1] is not None:
             text = f"{record.getMessage()}: {record.exc_info[1]!r}"
             now_us = int(self._cluster.world.now * SECOND)
-            self._cluster.history.breach("error", now_us, text)
+            self._cluster.history.violation("error", now_us, text)

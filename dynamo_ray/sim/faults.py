@@ -1,4 +1,4 @@
-"""Defines the kinds of faults, and generates random fault schedules for sim/storm.py to inject.
+"""Defines the kinds of faults, and generates random fault schedules for sim/nemesis.py to inject.
 
 A fault starts either at a fixed time or at a *crash point*, which is the n-th event of some kind at
 a host, such as the second Mint at n1. Crash points find bugs much faster than random times do. Each
@@ -34,7 +34,7 @@ from random import Random
 from dynamo_ray.sim.plan import DISK_FAULTS, Plan
 from dynamo_ray.virtual.times import MILLISECOND
 
-LACKING = ("all disk", "all memory", "disk", "disk for a moment", "memory")
+SHORTAGES = ("all disk", "all memory", "disk", "disk for a moment", "memory")
 """The kinds of memory or disk shortage that a `crowded` fault can simulate."""
 POINTS = (
     ("n", ("Mint", "Merge", "appended", "synced", "Merged", "Fetch", "incarnation")),
@@ -44,7 +44,7 @@ EXACT_POINTS = (
     ("n", ("Operate", "Vote", "Voted", "voted", "noted", "Inherit", "Inherited", "Entrust")),
     ("c", ("ClientExact", "ExactDone")),
 )
-MOST_EXACT_POINTS = 4
+EXACT_POINTS_MAX = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,68 +67,68 @@ class Fault:
     after: tuple[str, str, int] | None = None
 
 
-def draw_tape(plan: Plan, chance: Random) -> tuple[Fault, ...]:
+def draw_tape(plan: Plan, rng: Random) -> tuple[Fault, ...]:
     kinds = sorted(plan.faults)
     if not kinds:
         return ()
     span_us = plan.operations * plan.think_us * 2
     # Damage fewer than W disks (one if W = 1), so that one of the W copies of a write survives.
     numbers = range(1, plan.nodes + 1)
-    bad_disks = [f"n{i}" for i in chance.sample(numbers, max(1, plan.w - 1))]
+    bad_disks = [f"n{i}" for i in rng.sample(numbers, max(1, plan.w - 1))]
     return tuple(
-        _random_fault(plan, chance, chance.choice(kinds), span_us, bad_disks)
+        _random_fault(plan, rng, rng.choice(kinds), span_us, bad_disks)
         for _ in range(plan.fault_count)
     )
 
 
-def draw_exact_points(plan: Plan, chance: Random) -> tuple[Fault, ...]:
+def draw_exact_points(plan: Plan, rng: Random) -> tuple[Fault, ...]:
     kinds = sorted(plan.faults & {"crash", "power", "full", "pause", "coordinator"})
     if not plan.exact_clients or not kinds:
         return ()
     found = []
-    for _ in range(chance.randint(0, MOST_EXACT_POINTS)):
-        kind, (letter, events) = chance.choice(kinds), chance.choice(EXACT_POINTS)
-        node = f"n{chance.randint(1, plan.nodes)}"
-        coordinator = f"c{chance.randint(1, plan.coordinators)}"
+    for _ in range(rng.randint(0, EXACT_POINTS_MAX)):
+        kind, (letter, events) = rng.choice(kinds), rng.choice(EXACT_POINTS)
+        node = f"n{rng.randint(1, plan.nodes)}"
+        coordinator = f"c{rng.randint(1, plan.coordinators)}"
         point = coordinator if letter == "c" else node
-        after = point, chance.choice(events), chance.randint(1, 12)
-        for_us = int(plan.down_us * (0.2 + chance.random() * 1.6))
+        after = point, rng.choice(events), rng.randint(1, 12)
+        for_us = int(plan.down_us * (0.2 + rng.random() * 1.6))
         host = coordinator if kind == "coordinator" else node
         found.append(Fault(kind, host, for_us=for_us, after=after))
     return tuple(found)
 
 
-def draw_upgrade(plan: Plan, chance: Random) -> tuple[Fault, ...]:
+def draw_upgrade(plan: Plan, rng: Random) -> tuple[Fault, ...]:
     if not plan.is_mixed:
         return ()
     span_us = plan.operations * plan.think_us * 2
-    at_us = sorted(chance.randint(0, span_us) for _ in range(3))
-    kinds = ("upgrade", "take back", "upgrade")[: chance.choice((1, 3))]
+    at_us = sorted(rng.randint(0, span_us) for _ in range(3))
+    kinds = ("upgrade", "take back", "upgrade")[: rng.choice((1, 3))]
     return tuple(Fault(kind, "n1", at) for kind, at in zip(kinds, at_us, strict=False))
 
 
 def _random_fault(
-    plan: Plan, chance: Random, kind: str, span_us: int, bad_disks: Sequence[str]
+    plan: Plan, rng: Random, kind: str, span_us: int, bad_disks: Sequence[str]
 ) -> Fault:
-    node = f"n{chance.randint(1, plan.nodes)}"
-    coordinator = f"c{chance.randint(1, plan.coordinators)}"
-    at_us, for_us = chance.randint(0, span_us), int(plan.down_us * (0.2 + chance.random() * 1.6))
+    node = f"n{rng.randint(1, plan.nodes)}"
+    coordinator = f"c{rng.randint(1, plan.coordinators)}"
+    at_us, for_us = rng.randint(0, span_us), int(plan.down_us * (0.2 + rng.random() * 1.6))
     after = None
     if kind == "point":
         here = plan.faults & {"power", "full", *DISK_FAULTS}
-        kind = chance.choice(sorted(here | {"crash", "pause", "coordinator"}))
-        letter, kinds = chance.choice(POINTS)
+        kind = rng.choice(sorted(here | {"crash", "pause", "coordinator"}))
+        letter, kinds = rng.choice(POINTS)
         host = node if letter == "n" else coordinator
-        after = (host, chance.choice(kinds), chance.randint(1, 6))
+        after = (host, rng.choice(kinds), rng.randint(1, 6))
     if kind in DISK_FAULTS or kind in ("replace", "oust"):
-        node = chance.choice(bad_disks)
+        node = rng.choice(bad_disks)
     host = coordinator if kind == "coordinator" else node
     if kind == "cut":
         names = [f"n{i + 1}" for i in range(plan.nodes)] + [
             f"c{i + 1}" for i in range(plan.coordinators)
         ]
-        other = chance.choice([name for name in names if name != node])
-        host, other = (node, other) if chance.random() < 0.5 else (other, node)
+        other = rng.choice([name for name in names if name != node])
+        host, other = (node, other) if rng.random() < 0.5 else (other, node)
         return Fault(kind, host, at_us, for_us, other)
-    other = chance.choice(LACKING) if kind == "crowded" else ""
+    other = rng.choice(SHORTAGES) if kind == "crowded" else ""
     return Fault(kind, host, 0 if after else at_us, for_us, other, after)

@@ -8,8 +8,8 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from dynamo_ray.core.versions.clock import Clock, Dot
+from dynamo_ray.core.versions.garbage import dead_since_ms, is_collectable
 from dynamo_ray.core.versions.mint import CONCURRENT
-from dynamo_ray.core.versions.remains import dead_since_ms, may_leave
 from dynamo_ray.core.versions.version import State, Version, purged
 from dynamo_ray.core.versions.version import decode as _decode
 
@@ -63,7 +63,7 @@ class Read:
     degraded: bool = False
 
 
-class Minted(NamedTuple):
+class MintEvent(NamedTuple):
     dot: Dot
     write: int
     key: bytes
@@ -81,7 +81,7 @@ class Minted(NamedTuple):
         return tuple(v.dot for v in decode(self.before).versions if v.dot not in kept)
 
 
-class Reaped(NamedTuple):
+class ReapEvent(NamedTuple):
     """The record of one garbage collection, in which a node removed a key or pruned its clock.
 
     `before` and `after` are the key's states; `after` is None if the key was removed. `limit_ms` is
@@ -95,14 +95,14 @@ class Reaped(NamedTuple):
     limit_ms: int
 
 
-class Breach(NamedTuple):
+class Violation(NamedTuple):
     rule: str
     at: int
     text: str
 
 
 @dataclass(slots=True)
-class Terms:
+class RunConfig:
     n: int = 3
     r: int = 2
     w: int = 2
@@ -116,36 +116,36 @@ class History:
     """Everything that was recorded during a simulated run, as input for the checkers.
 
     A run ends by reading every key. `finals` holds each node's state of each key after those reads.
-    In runs with anti-entropy, `unread` holds the states just before them.
+    In runs with anti-entropy, `before_reads` holds the states just before them.
     """
 
-    terms: Terms = field(default_factory=Terms)
+    config: RunConfig = field(default_factory=RunConfig)
     writes: list[Write] = field(default_factory=list)
     reads: list[Read] = field(default_factory=list)
-    mints: list[Minted] = field(default_factory=list)
-    breaches: list[Breach] = field(default_factory=list)
+    mints: list[MintEvent] = field(default_factory=list)
+    violations: list[Violation] = field(default_factory=list)
     logged: dict[tuple[bytes, Dot], Version] = field(default_factory=dict)
     owners: dict[bytes, tuple[str, ...]] = field(default_factory=dict)
-    unread: dict[bytes, dict[str, bytes]] = field(default_factory=dict)
+    before_reads: dict[bytes, dict[str, bytes]] = field(default_factory=dict)
     finals: dict[bytes, dict[str, bytes]] = field(default_factory=dict)
     styles: dict[bytes, str] = field(default_factory=dict)
-    reaped: dict[bytes, list[Reaped]] = field(default_factory=dict)
-    calm: bool = True
+    reaped: dict[bytes, list[ReapEvent]] = field(default_factory=dict)
+    has_settled: bool = True
     by_put_id: dict[tuple[bytes, bytes], Write] = field(default_factory=dict)
-    of_dot: dict[tuple[bytes, Dot], int] = field(default_factory=dict)
+    by_dot: dict[tuple[bytes, Dot], int] = field(default_factory=dict)
     clocks: dict[bytes, list[tuple[int, Clock]]] = field(default_factory=dict)  # as logged
     known_at: dict[tuple[str, bytes], set[int]] = field(default_factory=dict)
     forgotten: dict[int, list[int]] = field(default_factory=dict)
     unowned: dict[int, int] = field(default_factory=dict)
     lost: set[int] = field(default_factory=set)
-    read_at_ousted: dict[bytes, list[int]] = field(default_factory=dict)
+    zombie_reads: dict[bytes, list[int]] = field(default_factory=dict)
 
     @property
     def keys(self) -> set[bytes]:
         return {write.key for write in self.writes}
 
-    def breach(self, rule: str, at: int, text: str) -> None:
-        self.breaches.append(Breach(rule, at, text))
+    def violation(self, rule: str, at: int, text: str) -> None:
+        self.violations.append(Violation(rule, at, text))
 
     def add_write(self, write: Write) -> None:
         self.writes.append(write)
@@ -160,7 +160,7 @@ class History:
         context: bytes | None,
         before: bytes | None,
         after: bytes | None,
-    ) -> Minted | None:
+    ) -> MintEvent | None:
         """Record that `node` minted a version of `key`. Return the record, or None if it did not.
 
         `before` and `after` are the node's states of the key before and after the put.
@@ -172,16 +172,18 @@ class History:
         new = [v.dot for v in decode(after).versions if v.dot not in old]
         write = self.by_put_id.get((key, put_id))
         if write is None:
-            self.breach("mint", at, f"{node} minted a put of {key!r} that no client sent")
+            self.violation("mint", at, f"{node} minted a put of {key!r} that no client sent")
             return None
         if len(new) != 1:
-            self.breach("mint", at, f"{node} minted {len(new)} dots for {key!r}, expected 1")
+            self.violation("mint", at, f"{node} minted {len(new)} dots for {key!r}, expected 1")
             return None
-        minted = Minted(new[0], write.number, key, node, at, context, before, after)
+        minted = MintEvent(new[0], write.number, key, node, at, context, before, after)
         self.mints.append(minted)
-        self.of_dot.setdefault((key, minted.dot), write.number)
+        self.by_dot.setdefault((key, minted.dot), write.number)
         if write.number in self.known_at.get((node, key), ()):
-            self.breach("retry", at, f"{node} minted write {write.number} again after logging it")
+            self.violation(
+                "retry", at, f"{node} minted write {write.number} again after logging it"
+            )
         self._check_replaced(minted, seen)
         return minted
 
@@ -199,15 +201,15 @@ class History:
         self.clocks.setdefault(key, []).append((at, decode(state).clock))
         for version in decode(state).versions:
             known = self.logged.setdefault((key, version.dot), version)
-            write = self.of_dot.get((key, version.dot))
+            write = self.by_dot.get((key, version.dot))
             if write is not None:
                 self.known_at.setdefault((node, key), set()).add(write)
             if known != version and purged(known) != purged(version):
-                self.breach(
+                self.violation(
                     "dots", at, f"{node} logged a second, different version for {version.dot}"
                 )
 
-    def on_reaped(self, key: bytes, reaped: Reaped, others: Mapping[str, bytes]) -> None:
+    def on_reaped(self, key: bytes, reaped: ReapEvent, others: Mapping[str, bytes]) -> None:
         """Record that a node garbage-collected data of `key`, and check that this was safe.
 
         `others` maps each of the other nodes to its state of the key.
@@ -217,18 +219,18 @@ class History:
         self.reaped.setdefault(key, []).append(reaped)
         gone = decode(reaped.before)
         dead = {version.dot for version in gone.versions}
-        if not may_leave(gone, reaped.limit_ms) or (
+        if not is_collectable(gone, reaped.limit_ms) or (
             reaped.after is None and not dead_since_ms(gone)
         ):
             text = f"{reaped.node} removed {key!r} while it was live or within the grace period"
-            self.breach("reap", reaped.at, text)
+            self.violation("reap", reaped.at, text)
         for name, state in others.items():
             old = [v.dot for v in decode(state).versions if v.dot not in dead]
             if any(gone.clock.covers(dot) for dot in old):
                 text = f"{reaped.node} removed {key!r} while {name} still held an older version"
-                self.breach("reap", reaped.at, text)
+                self.violation("reap", reaped.at, text)
 
-    def on_forgotten(
+    def on_lost_writes(
         self,
         key: bytes,
         at: int,
@@ -262,9 +264,7 @@ class History:
                 self.lost.add(number)
         return has_forgotten
 
-    def on_acknowledged_at_ousted(
-        self, write: Write, at: int, there: Iterable[bytes | None]
-    ) -> None:
+    def on_zombie_ack(self, write: Write, at: int, there: Iterable[bytes | None]) -> None:
         """Record an acknowledged write as lost if only nodes that were replaced hold it.
 
         This can happen with W = 1, if a node acknowledges a write before it learns that it was
@@ -276,21 +276,21 @@ class History:
             self.unowned.setdefault(write.number, at)
             self.lost.add(write.number)
 
-    def on_read_at_ousted(self, keys: Iterable[bytes], at: int) -> None:
+    def on_zombie_read(self, keys: Iterable[bytes], at: int) -> None:
         for key in keys:
-            self.read_at_ousted.setdefault(key, []).append(at)
+            self.zombie_reads.setdefault(key, []).append(at)
 
-    def forgot(self, write: Write) -> list[int]:
+    def loss_times(self, write: Write) -> list[int]:
         return [at for at in self.forgotten.get(write.number, ()) if at >= write.invoked]
 
     def _dots_of(self, key: bytes) -> dict[int, list[Dot]]:
         found: dict[int, list[Dot]] = {}
-        for (of, dot), number in self.of_dot.items():
+        for (of, dot), number in self.by_dot.items():
             if of == key:
                 found.setdefault(number, []).append(dot)
         return found
 
-    def forget_what(self, node: str) -> None:
+    def clear_known(self, node: str) -> None:
         """Clear the record of which writes `node` has logged, because the node has lost data."""
         # Minting a logged write again is normally a violation. A node that lost data cannot
         # recognise the retry of such a write, so it is allowed to mint it again.
@@ -308,9 +308,9 @@ class History:
         is_reaped = any(v.dot in dots for state in gone for v in state.versions)
         if copies < write.w and not is_reaped:
             text = f"write {write.number} was acknowledged with {copies} copies, but W={write.w}"
-            self.breach("quorum", at, text)
+            self.violation("quorum", at, text)
 
-    def _check_replaced(self, minted: Minted, seen: State) -> None:
+    def _check_replaced(self, minted: MintEvent, seen: State) -> None:
         """Check that a mint replaced exactly the versions that its put was meant to replace.
 
         `seen` is the key's state before the mint (rule put-modes).
@@ -329,4 +329,4 @@ class History:
         if not due <= set(minted.replaced) <= due | known:
             counts = f"{len(minted.replaced)} versions instead of {len(due)}"
             text = f"{minted.node} replaced {counts} when it minted write {minted.write}"
-            self.breach("replaces", minted.at, text)
+            self.violation("replaces", minted.at, text)

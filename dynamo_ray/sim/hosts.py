@@ -16,22 +16,22 @@ from dynamo_ray.core.settings import Settings
 from dynamo_ray.server.coordinator import CoordinatorServer, open_coordinator
 from dynamo_ray.server.node import NodeServer, open_node
 from dynamo_ray.sim.history import History
-from dynamo_ray.sim.witness import Witness, left_of
+from dynamo_ray.sim.witness import Witness, without_reaped
 from dynamo_ray.virtual.computers import Computer
 from dynamo_ray.virtual.threads import KilledError
 from dynamo_ray.virtual.world import EPOCH_S, Process
 
 if TYPE_CHECKING:
-    from dynamo_ray.sim.cluster import Cluster
+    from dynamo_ray.sim.cluster import SimCluster
 
 RESTART_S = 0.2
 # The most free bytes on a nearly full disk: enough for a few appends or part of a snapshot.
-ROOM = 8192
+FREE_BYTES_MAX = 8192
 LEAVE_S = 2.0  # how long a removed node keeps running, so that others learn of its removal
 
 
 class Host:
-    def __init__(self, cluster: Cluster, name: str) -> None:
+    def __init__(self, cluster: SimCluster, name: str) -> None:
         self.cluster, self.name = cluster, name
         self.world = cluster.world
         self.level: int = LATEST
@@ -54,12 +54,12 @@ class Host:
         return self.process is not None and self.process.is_paused
 
     @property
-    def serves(self) -> bool:
+    def is_serving(self) -> bool:
         return self.up and not self.paused and self.server is not None and not self.is_closing
 
     def start(self) -> None:
         self.runs += 1
-        self.level = self.cluster.upgrading.installed
+        self.level = self.cluster.upgrade.installed
         process = self.world.process(f"{self.name}#{self.runs}", self.name)
         self.process = self.cluster.network.join(process)
         process.monotonic_offset_s, process.wall_offset_s = self.clock_s, self.skew_s
@@ -76,9 +76,9 @@ class Host:
             self.on_start()
         except Exception as error:
             self.on_failed_start(error)
-            self.world.next(self._give_up, process)
+            self.world.next(self._abort_start, process)
 
-    def _give_up(self, process: Process) -> None:
+    def _abort_start(self, process: Process) -> None:
         if self.process is process and self.up:
             self.stop()
             self.start_later()
@@ -122,18 +122,18 @@ class Host:
     def start_later(self) -> None:
         self.world.after(RESTART_S, None, self.start_again)
 
-    def within(self, act: Callable[..., Any], *args: Any) -> Any:
+    def call_inside(self, action: Callable[..., Any], *args: Any) -> Any:
         assert self.process is not None
         before = self.world.current
         self.world.enter(self.process)
         try:
-            return act(*args)
+            return action(*args)
         finally:
             self.world.enter(before)
 
     def learn(self, view: View) -> None:
         """Merge `view` into the server's view, as admin commands do through Ray."""
-        self.within(self.server.learn, view)
+        self.call_inside(self.server.learn, view)
 
     @property
     def now_us(self) -> int:
@@ -163,18 +163,18 @@ class CoordinatorHost(Host):
 class NodeHost(Host):
     server: NodeServer | None
 
-    def __init__(self, cluster: Cluster, member: Member, is_founder: bool) -> None:
+    def __init__(self, cluster: SimCluster, member: Member, is_founder: bool) -> None:
         super().__init__(cluster, member.name)
         self.member, self.id = member, member.node
         self.is_founder = is_founder
         self.computer: Computer = cluster.computers[member.name]
-        self.founding = View()
+        self.seed_view = View()
         self.last: NodeServer
         """The latest server that recovered its data, even if its process has since exited."""
         self.weight = member.weight
         self.shortage = ""
         """The resource that this node is short of because of a `crowded` fault, or "" if none."""
-        self.ousted = False
+        self.is_zombie = False
         self.was_damaged = self.joined_early = False
         self.is_damaged = self.lost_power = self.has_bad_sync = False
         """Flags for the disk faults that have occurred since the node last started."""
@@ -190,18 +190,18 @@ class NodeHost(Host):
             self.member,
             f"/{self.name}",
             self.name,
-            self.founding,
+            self.seed_view,
             is_first,
         )
 
     def join(self, view: View) -> None:
-        self.founding = view
+        self.seed_view = view
         others = [node for node in self.cluster.nodes if node.is_member]
         self.joined_early = any(node.level < Level.EXACT for node in others)
         self.start()
 
     def on_start(self) -> None:
-        if self.runs > 1 and self.server is not None and not self.server.knew_peers:
+        if self.runs > 1 and self.server is not None and not self.server.had_peers:
             self._rejoin(self.server)
 
     def _rejoin(self, server: NodeServer) -> None:
@@ -209,15 +209,15 @@ class NodeHost(Host):
         # This imitates actors/rejoining.py.
         if self.server is not server:
             return
-        if self.serves:
-            self.cluster.teach()
-        if not all(host.serves or host.ended for host in self.cluster.members.values()):
+        if self.is_serving:
+            self.cluster.spread_view()
+        if not all(host.is_serving or host.ended for host in self.cluster.members.values()):
             self.world.after(RESTART_S, None, self._rejoin, server)
 
     def on_failed_start(self, error: Exception) -> None:
         has_bad_disk = self.is_damaged or self.has_bad_sync
         if not (has_bad_disk or self.computer.disk.room is not None):
-            self.breach(
+            self.violation(
                 "start", f"{self.name} failed to start although its disk is healthy: {error!r}"
             )
 
@@ -243,48 +243,50 @@ class NodeHost(Host):
         """Set the node's weight to 0, so that it gives up all its slots. This is idempotent."""
         self.weight = 0.0
         server = self.server
-        if self.is_known and server is not None and server.record is not None:
+        if self.has_record and server is not None and server.record is not None:
             if server.record.weight:
-                self.within(server.weigh, 0.0)
+                self.call_inside(server.weigh, 0.0)
 
     def fill(self, is_full: bool) -> None:
-        disk, chance = self.computer.disk, self.world.stream(f"room {self.name}")
-        room = chance.randint(0, ROOM) if is_full and chance.random() < 0.4 else 0
+        disk, rng = self.computer.disk, self.world.stream(f"room {self.name}")
+        room = rng.randint(0, FREE_BYTES_MAX) if is_full and rng.random() < 0.4 else 0
         disk.room = room if is_full else None
         self.was_full = self.was_full or is_full
-        disk.jammed = is_full and chance.random() < 0.2
+        disk.truncate_fails = is_full and rng.random() < 0.2
 
-    def crowd(self, shortage: str) -> None:
+    def set_shortage(self, shortage: str) -> None:
         self.shortage = shortage
-        if self.is_known and self.server is not None:
-            self.within(self.server.housekeeping.look, self.within(runtime.monotonic))
+        if self.has_record and self.server is not None:
+            self.call_inside(
+                self.server.housekeeping.check_usage, self.call_inside(runtime.monotonic)
+            )
 
     def damage(self, kind: str, where: str) -> None:
         """Inject a disk fault, such as a bit flip, into files whose paths start with `where`."""
-        disk, chance = self.computer.disk, self.world.stream(f"damage {self.name}")
+        disk, rng = self.computer.disk, self.world.stream(f"damage {self.name}")
         self.was_damaged = True
         # At durability `synced`, a failed fsync cannot lose acknowledged writes.
         self.is_damaged |= kind != "fsync" or not self.cluster.durability.survives_power
         if kind == "fsync":
             disk.failing = self.has_bad_sync = True
         elif kind == "wipe":
-            disk.lose_all()
+            disk.wipe()
         else:
-            act = disk.flip if kind == "flip" else disk.spoil_reads
-            for _ in range(chance.randint(1, 3)):
-                act(where)
+            action = disk.flip if kind == "flip" else disk.fail_reads
+            for _ in range(rng.randint(1, 3)):
+                action(where)
 
     def fail(self, why: str) -> None:
         """Simulate the server exiting on a fatal error, such as a failed fsync, and restart it."""
         if not (self.is_damaged or self.has_bad_sync):
-            self.breach("start", f"{self.name} exited although its disk is healthy: {why}")
+            self.violation("start", f"{self.name} exited although its disk is healthy: {why}")
         self.was_damaged = True
         self.stop()
         self.start_later()
         raise KilledError
 
-    def breach(self, rule: str, text: str) -> None:
-        self.history.breach(rule, self.now_us, text)
+    def violation(self, rule: str, text: str) -> None:
+        self.history.violation(rule, self.now_us, text)
 
     @property
     def history(self) -> History:
@@ -326,13 +328,13 @@ class NodeHost(Host):
         # Leave out data that the node deleted on purpose, even if the deletion is not synced yet.
         logged = self.witness.logged
         synced = self.witness.synced
-        kept = {key: left_of(state, logged.get(key)) for key, state in synced.items()}
+        kept = {key: without_reaped(state, logged.get(key)) for key, state in synced.items()}
         return {key: state for key, state in kept.items() if state is not None}
 
     @property
-    def counts(self) -> bool:
+    def is_active(self) -> bool:
         """True unless the node has been removed or replaced, whether or not it knows that yet."""
-        return not self.ended and not self.ousted
+        return not self.ended and not self.is_zombie
 
     @property
     def has_started(self) -> bool:
@@ -340,16 +342,16 @@ class NodeHost(Host):
 
     @property
     def is_member(self) -> bool:
-        return self.counts and self.has_started
+        return self.is_active and self.has_started
 
     @property
-    def is_known(self) -> bool:
-        return self.serves and self.server is not None and self.server.record is not None
+    def has_record(self) -> bool:
+        return self.is_serving and self.server is not None and self.server.record is not None
 
     @property
     def has_lost_votes(self) -> bool:
         """True if this node's votes on exact keys may be missing."""
-        is_lost = self.was_damaged or self.ousted or (self.ended and self.weight > 0)
+        is_lost = self.was_damaged or self.is_zombie or (self.ended and self.weight > 0)
         return is_lost or self.joined_early
 
     @property
@@ -363,8 +365,8 @@ class NodeHost(Host):
         return is_working or node.replica.has_corrections or not node.handover.is_idle
 
     @property
-    def has_nothing_left(self) -> bool:
+    def is_drained(self) -> bool:
         """True if a leaving node has handed over all its slots and copies, so it can be removed."""
-        if not self.is_known or self.is_busy or self.weight:
+        if not self.has_record or self.is_busy or self.weight:
             return False
         return not (self.replica.owned or self.replica.hints or self.node.receiver.strays)

@@ -11,7 +11,7 @@ from itertools import chain
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from dynamo_ray import runtime
-from dynamo_ray.core.exact.registers import Record
+from dynamo_ray.core.exact.registers import PersistVotes
 from dynamo_ray.core.membership.levels import LATEST
 from dynamo_ray.core.messages.messages import Mint, Persist
 from dynamo_ray.core.node.node import Node, Out
@@ -28,23 +28,23 @@ from dynamo_ray.server.node_fast_path import NodeFastPath
 from dynamo_ray.server.node_storage import NodeStorage
 from dynamo_ray.server.register_store import RegisterStore
 from dynamo_ray.sim.hosts import NodeHost
-from dynamo_ray.sim.network import mint_in
-from dynamo_ray.sim.releases import Replaced, restrictions
+from dynamo_ray.sim.network import decode_mint
+from dynamo_ray.sim.releases import Patches, restrictions
 from dynamo_ray.storage.errors import AppendFailedError
 from dynamo_ray.storage.store import Store
 from dynamo_ray.wire.frames import HEADER, HEADER_BYTES
 
 if TYPE_CHECKING:
-    from dynamo_ray.sim.cluster import Cluster
+    from dynamo_ray.sim.cluster import SimCluster
 
 SEGMENT_BYTES = 4096
 SLOW_US = 1000  # slower appends run in the log's thread, as large appends always do
 
 
 @contextmanager
-def installed(cluster: Cluster) -> Iterator[None]:
-    before: Replaced = []
-    restricted = restrictions(cluster.release_here) if cluster.plan.is_mixed else []
+def installed(cluster: SimCluster) -> Iterator[None]:
+    before: Patches = []
+    restricted = restrictions(cluster.current_level) if cluster.plan.is_mixed else []
     try:
         # Install the release restrictions first, because the instruments must wrap them.
         for where, new in chain(restricted, _instruments(cluster)):
@@ -61,7 +61,7 @@ def _replace(where: Any, functions: dict[str, Any]) -> None:
         setattr(where, name, function)
 
 
-def _instruments(cluster: Cluster) -> Iterator[tuple[Any, dict[str, Any]]]:
+def _instruments(cluster: SimCluster) -> Iterator[tuple[Any, dict[str, Any]]]:
     plan = cluster.plan
     yield Node, _machine(cluster)
     yield NodeStorage, _log(cluster)
@@ -72,10 +72,10 @@ def _instruments(cluster: Cluster) -> Iterator[tuple[Any, dict[str, Any]]]:
     yield runtime, {"end_process": _exit_handler(cluster)}
     # Simulated states are small, so lower the size threshold to exercise delta records.
     for module in (replicas, feature_levels):
-        yield module, {"WHOLE_BYTES": 0}
+        yield module, {"DELTA_THRESHOLD": 0}
 
     def has_fast_path() -> bool:
-        return plan.native and cluster.release_here() == LATEST
+        return plan.native and cluster.current_level() == LATEST
 
     yield (
         nodes,
@@ -99,13 +99,13 @@ def _instruments(cluster: Cluster) -> Iterator[tuple[Any, dict[str, Any]]]:
         yield Store, {"open": staticmethod(open_store)}
 
 
-def _current_node(cluster: Cluster) -> NodeHost:
-    host = cluster.here()
+def _current_node(cluster: SimCluster) -> NodeHost:
+    host = cluster.current_host()
     assert isinstance(host, NodeHost), host.name
     return host
 
 
-def _machine(cluster: Cluster) -> dict[str, Any]:
+def _machine(cluster: SimCluster) -> dict[str, Any]:
     original = Node.on_request
 
     def on_request(self: Node, to: Any, message: Any, *more: Any) -> list[Out]:
@@ -118,11 +118,11 @@ def _machine(cluster: Cluster) -> dict[str, Any]:
         return out
 
     def reporting(name: str, event: str) -> Any:
-        act = getattr(Node, name)
+        action = getattr(Node, name)
 
         def on_event(self: Node, *args: Any) -> Any:
-            out = act(self, *args)
-            cluster.happened(_current_node(cluster).name, event)
+            out = action(self, *args)
+            cluster.fire_event(_current_node(cluster).name, event)
             return out
 
         return on_event
@@ -134,7 +134,7 @@ def _machine(cluster: Cluster) -> dict[str, Any]:
     }
 
 
-def _fast_path(cluster: Cluster) -> type[NodeFastPath]:
+def _fast_path(cluster: SimCluster) -> type[NodeFastPath]:
     class WatchedFastPath(NodeFastPath):
         """A fast path that handles requests one at a time, so that each mint can be recorded."""
 
@@ -144,7 +144,7 @@ def _fast_path(cluster: Cluster) -> type[NodeFastPath]:
             self._take_all, self.take_frames = self.take_frames, self._take_each
 
         def _take_watched(self, payload: memoryview) -> bool:
-            message = mint_in(payload)
+            message = decode_mint(payload)
             if message is None:
                 return bool(self._take(payload))
             witness = _current_node(cluster).witness
@@ -161,7 +161,7 @@ def _fast_path(cluster: Cluster) -> type[NodeFastPath]:
                 if end > len(chunk):
                     break
                 frame = bytes(chunk[at:end])
-                message = mint_in(memoryview(frame)[HEADER_BYTES:])
+                message = decode_mint(memoryview(frame)[HEADER_BYTES:])
                 witness = _current_node(cluster).witness
                 before = witness.states(message) if message is not None else []
                 if not self._take_all(frame):
@@ -174,19 +174,19 @@ def _fast_path(cluster: Cluster) -> type[NodeFastPath]:
     return WatchedFastPath
 
 
-def _log(cluster: Cluster) -> dict[str, Any]:
+def _log(cluster: SimCluster) -> dict[str, Any]:
     append, sync, renew = NodeStorage.append, NodeStorage.sync, NodeStorage.new_incarnation
     begin_level = NodeStorage.begin_level
 
     def on_append(self: NodeStorage, batch: Sequence[Persist]) -> AppendFailedError | None:
         host = _current_node(cluster)
-        rows = host.witness.on_given(batch)
+        rows = host.witness.on_submit(batch)
         problem = append(self, batch)
         if problem is None:
             host.witness.on_logged(rows)
-            cluster.happened(host.name, "appended")
+            cluster.fire_event(host.name, "appended")
         else:
-            host.witness.on_refused(problem.cut_back)
+            host.witness.on_append_failed(problem.cut_back)
         return problem
 
     def on_sync(self: NodeStorage) -> None:
@@ -194,12 +194,12 @@ def _log(cluster: Cluster) -> dict[str, Any]:
         covered = host.witness.on_sync()
         sync(self)
         host.witness.on_synced(covered)
-        cluster.happened(host.name, "synced")
+        cluster.fire_event(host.name, "synced")
 
     def on_renew(self: NodeStorage, now_ms: int) -> bytes:
         incarnation = renew(self, now_ms)
         if incarnation:
-            cluster.happened(_current_node(cluster).name, "incarnation")
+            cluster.fire_event(_current_node(cluster).name, "incarnation")
         return incarnation
 
     def on_level(self: NodeStorage, level: int) -> bool:
@@ -214,24 +214,24 @@ def _log(cluster: Cluster) -> dict[str, Any]:
     }
 
 
-def _servers(cluster: Cluster) -> dict[str, Any]:
+def _servers(cluster: SimCluster) -> dict[str, Any]:
     begin, on_view = NodeServer.__init__, NodeServer.on_view
 
     def __init__(self: NodeServer, *args: Any) -> None:
         begin(self, *args)
         _current_node(cluster).witness.on_start(self)
 
-    def on_other_view(self: NodeServer, is_other_ring: bool) -> None:
-        on_view(self, is_other_ring)
+    def on_other_view(self: NodeServer, ring_changed: bool) -> None:
+        on_view(self, ring_changed)
         _current_node(cluster).on_view()
 
     return {"__init__": __init__, "on_view": on_other_view}
 
 
-def _votes(cluster: Cluster) -> dict[str, Any]:
+def _votes(cluster: SimCluster) -> dict[str, Any]:
     original = ExactKeyDriver.persist
 
-    def persist(self: ExactKeyDriver, record: Record) -> None:
+    def persist(self: ExactKeyDriver, record: PersistVotes) -> None:
         if cluster.plan.is_mixed:
             _current_node(cluster).witness.check_votes(record)
         original(self, record)
@@ -239,27 +239,27 @@ def _votes(cluster: Cluster) -> dict[str, Any]:
     return {"persist": persist}
 
 
-def _registers(cluster: Cluster) -> dict[str, Any]:
+def _registers(cluster: SimCluster) -> dict[str, Any]:
     original = RegisterStore.begin
 
     def begin(self: RegisterStore) -> None:
         original(self)
-        cluster.happened(_current_node(cluster).name, "noted")
+        cluster.fire_event(_current_node(cluster).name, "noted")
 
     return {"begin": begin}
 
 
-def _housekeeping(cluster: Cluster) -> dict[str, Any]:
-    original = Housekeeping.look
+def _housekeeping(cluster: SimCluster) -> dict[str, Any]:
+    original = Housekeeping.check_usage
 
-    def look(self: Housekeeping, now_s: float) -> None:
+    def check_usage(self: Housekeeping, now_s: float) -> None:
         original(self, now_s)
-        cluster.crowd(_current_node(cluster), self)
+        cluster.set_shortage(_current_node(cluster), self)
 
-    return {"look": look}
+    return {"check_usage": check_usage}
 
 
-def _exit_handler(cluster: Cluster) -> Any:
+def _exit_handler(cluster: SimCluster) -> Any:
     def end_process(why: str) -> NoReturn:
         _current_node(cluster).fail(why)
         raise AssertionError

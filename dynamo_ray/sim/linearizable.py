@@ -30,17 +30,17 @@ from typing import NamedTuple
 from dynamo_ray.core.messages.exact import End, Kind
 from dynamo_ray.core.values import value
 
-WORK = 1_000_000
+STEPS_MAX = 1_000_000
 """The default step limit of a linearizability search, which takes about 20 seconds to reach."""
 
 NUMBER = re.compile(rb"-?[0-9]{1,4000}")
-SURE_DIGITS = 18
+SAFE_DIGITS = 18
 """Adding numbers of up to this many digits always succeeds, because the sum cannot be too long."""
 
 LINES = 12
 
 
-class NoEnd(Enum):
+class NoResult(Enum):
     """The outcome of an operation for which the client received no result."""
 
     UNKNOWN = "unknown"
@@ -51,8 +51,8 @@ class NoEnd(Enum):
     """The client received an error which guarantees that the operation was not applied."""
 
 
-JUDGED = {Kind.GET, Kind.PUT, Kind.DELETE, Kind.ADD}
-CHANGING = (End.DONE, NoEnd.UNKNOWN, NoEnd.IN_TIME)
+SUPPORTED_KINDS = {Kind.GET, Kind.PUT, Kind.DELETE, Kind.ADD}
+CHANGING = (End.DONE, NoResult.UNKNOWN, NoResult.IN_TIME)
 
 
 @value
@@ -73,7 +73,7 @@ class Operation:
     value: bytes | None = None
     condition: int | None = None
     ttl: float = 0
-    end: End | NoEnd = NoEnd.UNKNOWN
+    end: End | NoResult = NoResult.UNKNOWN
     version: int | None = None
     shown: bytes | None = None
 
@@ -89,17 +89,17 @@ class Finding(Enum):
     UNDECIDED = "undecided"
 
 
-class Judgement(NamedTuple):
+class CheckResult(NamedTuple):
     """The result of a linearizability check. On failure, `text` shows a short counterexample."""
 
     finding: Finding
     text: str = ""
 
 
-def judge(history: Iterable[Operation], work: int = WORK) -> Judgement:
+def check_history(history: Iterable[Operation], work: int = STEPS_MAX) -> CheckResult:
     """Check whether the history of one key is linearizable, in at most `work` search steps."""
     operations = sorted(history, key=lambda operation: operation.called)
-    if other := {one.kind for one in operations} - JUDGED:
+    if other := {one.kind for one in operations} - SUPPORTED_KINDS:
         raise ValueError(
             f"the linearizability checker does not support operations of kind {sorted(other)};"
             " leave out the keys whose histories contain them"
@@ -108,15 +108,15 @@ def judge(history: Iterable[Operation], work: int = WORK) -> Judgement:
     finding = search.run()
     if finding is not Finding.WRONG:
         text = f"the search gave up after {work} steps" if finding is Finding.UNDECIDED else ""
-        return Judgement(finding, text)
-    return Judgement(finding, _Explanation(operations, search.reached).text())
+        return CheckResult(finding, text)
+    return CheckResult(finding, _Shrinker(operations, search.reached).text())
 
 
-def judge_all(
-    histories: Mapping[bytes, Iterable[Operation]], work: int = WORK
-) -> dict[bytes, Judgement]:
+def check_histories(
+    histories: Mapping[bytes, Iterable[Operation]], work: int = STEPS_MAX
+) -> dict[bytes, CheckResult]:
     """Check each key for linearizability. Return results only for failed or undecided keys."""
-    found = {key: judge(history, work) for key, history in histories.items()}
+    found = {key: check_history(history, work) for key, history in histories.items()}
     return {key: one for key, one in found.items() if one.finding is not Finding.LINEARIZABLE}
 
 
@@ -128,14 +128,14 @@ class _State(NamedTuple):
 
     - `value` is None if the key is absent.
     - `version` is the key's version number if `is_exact` is True, and otherwise a lower bound.
-    - `barred` holds version numbers that the key is known not to have.
+    - `excluded` holds version numbers that the key is known not to have.
     - `ends` is the earliest time at which the value may expire.
     """
 
     value: bytes | None = None
     version: int = 0
     is_exact: bool = False
-    barred: frozenset[int] = frozenset()
+    excluded: frozenset[int] = frozenset()
     ends: float = inf
 
 
@@ -145,7 +145,7 @@ def _with_version(state: _State, version: int) -> _State | None:
         return state if state.value is None and version == 0 else None
     if state.is_exact:
         return state if state.version == version else None
-    if version < state.version or version in state.barred:
+    if version < state.version or version in state.excluded:
         return None
     return _State(state.value, version, True, frozenset(), state.ends)
 
@@ -155,10 +155,10 @@ def _without_version(state: _State, version: int) -> _State | None:
         return state if (state.value is None) != (version == 0) else None
     if state.is_exact or version < state.version:
         return None if state.is_exact and state.version == version else state
-    barred, least = state.barred | {version}, state.version
-    while least in barred:
+    excluded, least = state.excluded | {version}, state.version
+    while least in excluded:
         least += 1
-    return state._replace(version=least, barred=frozenset(one for one in barred if one > least))
+    return state._replace(version=least, excluded=frozenset(one for one in excluded if one > least))
 
 
 def _changed(
@@ -180,7 +180,7 @@ def _after(state: _State, operation: Operation) -> _State | None:
             return None
         return _without_version(seen, operation.condition)
     if operation.end is End.NO_NUMBER:
-        return _after_read(state, operation) if _is_no_sum(state.value, operation) else None
+        return _after_read(state, operation) if _add_can_fail(state.value, operation) else None
     return _after_write(state, operation)
 
 
@@ -220,10 +220,10 @@ def _sum(held: bytes | None, operation: Operation) -> bytes | None:
     return b"%d" % (int(held) + int(more))
 
 
-def _is_no_sum(held: bytes | None, operation: Operation) -> bool:
+def _add_can_fail(held: bytes | None, operation: Operation) -> bool:
     numbers = (held or b"", operation.value or b"", _sum(held, operation))
     return operation.kind is Kind.ADD and any(
-        one is None or len(one.strip(b"-")) > SURE_DIGITS for one in numbers
+        one is None or len(one.strip(b"-")) > SAFE_DIGITS for one in numbers
     )
 
 
@@ -242,7 +242,7 @@ def _is_blind(operation: Operation) -> bool:
 
 def _latest(operation: Operation) -> float:
     """Return the highest version number that the key can have just before this operation."""
-    if isinstance(operation.end, NoEnd):
+    if isinstance(operation.end, NoResult):
         return inf
     if not operation.version:
         latest: float = inf
@@ -258,7 +258,7 @@ def _latest(operation: Operation) -> float:
 # --- the search -------------------------------------------------------------------------------
 
 
-class _Place(NamedTuple):
+class _SearchNode(NamedTuple):
     """A state of the search: the operations that are linearized so far, and the key's content."""
 
     first: int  # the index of the first operation that is not linearized yet
@@ -274,10 +274,10 @@ class _Search:
         self.definite = [
             one
             for one in operations
-            if _is_definite(one) or (one.end is NoEnd.IN_TIME and id(one) in useful)
+            if _is_definite(one) or (one.end is NoResult.IN_TIME and id(one) in useful)
         ]
-        self.open = [one for one in operations if one.end is NoEnd.UNKNOWN and id(one) in useful]
-        self.alike = _alike(self.open)
+        self.open = [one for one in operations if one.end is NoResult.UNKNOWN and id(one) in useful]
+        self.alike = _group_identical(self.open)
         self.until = [inf if one.answered is None else one.answered for one in self.definite]
         self.latest = [_latest(one) for one in self.definite]
         self.least = [*self.latest, inf]  # suffix minima of `latest`
@@ -290,7 +290,7 @@ class _Search:
     def run(self) -> Finding:
         if not self.definite:
             return Finding.LINEARIZABLE
-        start = _Place(0, 0, 0, _State(), False)
+        start = _SearchNode(0, 0, 0, _State(), False)
         seen, stack = {start}, [self._successors(start)]
         while stack:
             if self.work < 0:
@@ -305,7 +305,7 @@ class _Search:
                 stack.append(self._successors(place))
         return Finding.WRONG
 
-    def _successors(self, place: _Place) -> Iterator[_Place]:
+    def _successors(self, place: _SearchNode) -> Iterator[_SearchNode]:
         candidates, until, end = self._candidates(place)
         self.work -= len(candidates) + 1
         self.reached = max(self.reached, until)
@@ -315,7 +315,7 @@ class _Search:
         steps = []
         for index in candidates:
             operation = self.definite[index]
-            may_be_void = operation.end is NoEnd.IN_TIME
+            may_be_void = operation.end is NoResult.IN_TIME
             if may_be_void and self.until[index] == until:
                 steps.append(self._explained(place, index, place.state, place.is_unseen))
             if place.is_unseen and _is_blind(operation):
@@ -330,7 +330,7 @@ class _Search:
         yield from steps
         yield from self._spontaneous(place, until)
 
-    def _candidates(self, place: _Place) -> tuple[list[int], float, int]:
+    def _candidates(self, place: _SearchNode) -> tuple[list[int], float, int]:
         """Find the operations that may be linearized next, given the search state `place`.
 
         Returns (their indexes, the time by which one of them must take effect, the index of the
@@ -346,14 +346,16 @@ class _Search:
             ahead >>= 1
         return candidates, until, index
 
-    def _explained(self, place: _Place, index: int, state: _State, is_unseen: bool) -> _Place:
+    def _explained(
+        self, place: _SearchNode, index: int, state: _State, is_unseen: bool
+    ) -> _SearchNode:
         first, ahead = place.first, place.ahead | 1 << (index - place.first)
         while ahead & 1:
             first += 1
             ahead >>= 1
-        return _Place(first, ahead, place.used, state, is_unseen)
+        return _SearchNode(first, ahead, place.used, state, is_unseen)
 
-    def _spontaneous(self, place: _Place, until: float) -> Iterator[_Place]:
+    def _spontaneous(self, place: _SearchNode, until: float) -> Iterator[_SearchNode]:
         """Yield the search states that can follow `place` through a change that no reply reports.
 
         Such a change is the expiry of the value, or a write with an unknown outcome. It must be
@@ -380,13 +382,13 @@ class _Search:
 
 
 def _is_definite(operation: Operation) -> bool:
-    if isinstance(operation.end, NoEnd):
+    if isinstance(operation.end, NoResult):
         return False
     is_read = operation.kind is Kind.GET and operation.end is End.DONE
     return not is_read or operation.version is not None or operation.shown is not None
 
 
-def _alike(operations: Sequence[Operation]) -> list[tuple[int, list[int]]]:
+def _group_identical(operations: Sequence[Operation]) -> list[tuple[int, list[int]]]:
     """Group identical operations. Return each group's indexes, both as a bit mask and as a list."""
     # A TTL counts from the call, so operations with a TTL match only if their call times are equal.
     groups: dict[tuple[object, ...], list[int]] = {}
@@ -400,7 +402,7 @@ def _useful(operations: Sequence[Operation]) -> list[Operation]:
     """Return the writes with unknown outcomes that may have affected another operation's reply."""
     # A put is left out if no operation can have seen its value.
     answered = [one for one in operations if _is_definite(one)]
-    unknown = [one for one in operations if isinstance(one.end, NoEnd) and _is_write(one)]
+    unknown = [one for one in operations if isinstance(one.end, NoResult) and _is_write(one)]
     shown = {one.shown for one in answered} - {None}
     known = {one.version for one in answered if _is_write(one) or one.shown is not None} - {None}
     if any(_saw_unknown_value(one, known) for one in (*answered, *unknown)):
@@ -425,7 +427,7 @@ def _saw_unknown_value(operation: Operation, known: Set[int | None]) -> bool:
 # --- counterexamples --------------------------------------------------------------------------
 
 
-class _Explanation:
+class _Shrinker:
     """Shrinks a non-linearizable history to a short counterexample.
 
     It discards as many replies as it can while the history stays non-linearizable. A write whose
@@ -582,11 +584,11 @@ def _until(operation: Operation) -> float:
 
 
 def _without_reply(operation: Operation) -> Operation:
-    if isinstance(operation.end, NoEnd):
+    if isinstance(operation.end, NoResult):
         return operation
     if operation.end is not End.DONE:
-        return replace(operation, end=NoEnd.NOT_DONE)
-    end = NoEnd.UNKNOWN if operation.answered is None else NoEnd.IN_TIME
+        return replace(operation, end=NoResult.NOT_DONE)
+    end = NoResult.UNKNOWN if operation.answered is None else NoResult.IN_TIME
     return replace(operation, end=end, version=None, shown=None)
 
 
@@ -612,7 +614,7 @@ def _call_text(operation: Operation) -> str:
 
 
 def _answer_text(operation: Operation) -> str:
-    if isinstance(operation.end, NoEnd):
+    if isinstance(operation.end, NoResult):
         return operation.end.value
     text = operation.end.name.lower().replace("_", " ")
     if operation.shown is not None:

@@ -13,20 +13,20 @@ from dynamo_ray.core.messages import kinds
 from dynamo_ray.core.messages.encoding import _BY_KIND, CLIENT_KINDS, BadMessageError, from_fields
 from dynamo_ray.core.messages.messages import Mint
 from dynamo_ray.server.node import _NODE_KINDS
-from dynamo_ray.virtual.network import CALM, Address, Network, Stream, Weather
+from dynamo_ray.virtual.network import DEFAULT_LINKS, Address, Network, Stream, Weather
 from dynamo_ray.virtual.world import Process, World
 from dynamo_ray.wire.errors import FrameError
 from dynamo_ray.wire.frames import PING, FrameReader
 
 # The number of header fields in a request: its expiry and, in requests to nodes, the epoch.
-HEADS = dict.fromkeys(CLIENT_KINDS, 1) | dict.fromkeys(_NODE_KINDS, 2)
+HEADER_FIELDS = dict.fromkeys(CLIENT_KINDS, 1) | dict.fromkeys(_NODE_KINDS, 2)
 NAMES = {kind: cls.__name__ for kind, cls in _BY_KIND.items()}
 NAMES |= {kinds.NEWS: "News", kinds.HEARD: "Heard", kinds.DIGESTS: "Digests", kinds.KNOWN: "Known"}
 # A frame header, then the msgpack array [call, PING, a clock reading of 32 bits].
 _PING = re.compile(rb".{12}\x93(?:[\x00-\x7f]|\xcc.|\xcd..)\x00\xce....", re.DOTALL)
 
 
-class Frame(NamedTuple):
+class WireFrame(NamedTuple):
     call: int
     kind: int
     fields: Sequence[Any]
@@ -39,7 +39,7 @@ class Frame(NamedTuple):
 
 
 def message_of(kind: int, fields: Sequence[Any]) -> Any:
-    fields = fields[:2] if kind == kinds.COPY else fields[HEADS.get(kind, 0) :]
+    fields = fields[:2] if kind == kinds.COPY else fields[HEADER_FIELDS.get(kind, 0) :]
     try:
         return from_fields(kind, fields)
     except BadMessageError:
@@ -47,10 +47,10 @@ def message_of(kind: int, fields: Sequence[Any]) -> Any:
 
 
 class Watcher(Protocol):
-    def on_sent(self, stream: WatchedStream, frame: Frame) -> None:
+    def on_sent(self, stream: WatchedStream, frame: WireFrame) -> None:
         """Called when a process writes a message to a connection."""
 
-    def on_received(self, stream: WatchedStream, frame: Frame) -> None:
+    def on_received(self, stream: WatchedStream, frame: WireFrame) -> None:
         """Called when a process reads a message, before it handles the message."""
 
 
@@ -72,7 +72,7 @@ class WatchedStream(Stream):
         super().__init__(network, process, here, there)
         self.requests: dict[int, Any] = {}
         """The received requests that have not been answered yet, by call number."""
-        self._frames = deque[Frame]()
+        self._frames = deque[WireFrame]()
         self._reader = FrameReader()
         self._sent = self._read_bytes = 0
 
@@ -93,7 +93,7 @@ class WatchedStream(Stream):
         # A frame counts as received only once the peer has read all bytes of this write.
         for call, kind, *fields in messages:
             if kind != PING:
-                frame = Frame(call, kind, fields, self._sent)
+                frame = WireFrame(call, kind, fields, self._sent)
                 self._frames.append(frame)
                 self._network.watcher.on_sent(self, frame)
 
@@ -106,9 +106,17 @@ class WatchedStream(Stream):
             self._network.watcher.on_received(other, self._frames.popleft())
 
 
-def mint_in(payload: memoryview) -> Mint | None:
+def decode_mint(payload: memoryview) -> Mint | None:
     _, kind, *fields = msgpack.unpackb(payload)
-    return from_fields(kind, fields[HEADS[kind] :]) if kind == Mint.KIND else None
+    return from_fields(kind, fields[HEADER_FIELDS[kind] :]) if kind == Mint.KIND else None
 
 
-__all__ = ["CALM", "Frame", "WatchedNetwork", "WatchedStream", "Weather", "message_of", "mint_in"]
+__all__ = [
+    "DEFAULT_LINKS",
+    "WatchedNetwork",
+    "WatchedStream",
+    "Weather",
+    "WireFrame",
+    "decode_mint",
+    "message_of",
+]

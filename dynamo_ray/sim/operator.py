@@ -9,19 +9,19 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from dynamo_ray.core.membership.membership import View
-from dynamo_ray.core.membership.plan import moves_due
+from dynamo_ray.core.membership.plan import rebalance_moves
 from dynamo_ray.sim.hosts import NodeHost
 
 if TYPE_CHECKING:
-    from dynamo_ray.sim.cluster import Cluster
+    from dynamo_ray.sim.cluster import SimCluster
 
-LOOK_S = 0.33
+POLL_S = 0.33
 
 
 class Operator:
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: SimCluster) -> None:
         self._cluster = cluster
-        self._chance = cluster.world.stream("operator")
+        self._rng = cluster.world.stream("operator")
         self._leaving: list[NodeHost] = []
         self._is_polling = False
         self._stamps = 0
@@ -32,11 +32,11 @@ class Operator:
         if not self._is_polling:
             return True
         up = self._up()
-        coordinators = [host.server for host in self._cluster.coordinators if host.serves]
+        coordinators = [host.server for host in self._cluster.coordinators if host.is_serving]
         servers = [*(node.last for node in up), *filter(None, coordinators)]
         rings = {server.ring.epoch for server in servers}
         quiet = all(node.node.handover.is_idle for node in up)
-        is_settled = bool(up) and len(rings) == 1 and quiet and not moves_due(up[0].placement)
+        is_settled = bool(up) and len(rings) == 1 and quiet and not rebalance_moves(up[0].placement)
         return is_settled and not self._leaving
 
     def join(self, node: NodeHost, instead_of: NodeHost | None = None) -> bool:
@@ -44,7 +44,7 @@ class Operator:
         up = [one for one in self._up() if one is not instead_of]
         if not up:
             return False
-        placement = self._chance.choice(up).placement
+        placement = self._rng.choice(up).placement
         if instead_of is not None:
             placement = placement.learn(View(ends={instead_of.id: node.id}))
         cluster = self._cluster
@@ -56,7 +56,7 @@ class Operator:
 
     def leave(self, node: NodeHost) -> bool:
         """Start removing `node` from the cluster, and return whether the removal has started."""
-        staying = [one for one in self._cluster.nodes if one.counts and one.weight > 0]
+        staying = [one for one in self._cluster.nodes if one.is_active and one.weight > 0]
         if len(staying) <= self._cluster.plan.n or node.weight == 0 or node.ended or not node.up:
             return False
         node.leave()
@@ -65,41 +65,41 @@ class Operator:
         return True
 
     def _up(self) -> list[NodeHost]:
-        return [node for node in self._cluster.nodes if node.is_known and not node.ended]
+        return [node for node in self._cluster.nodes if node.has_record and not node.ended]
 
     def _start_polling(self) -> None:
         if not self._is_polling:
             self._is_polling = True
-            self._cluster.world.after(LOOK_S, None, self._poll)
+            self._cluster.world.after(POLL_S, None, self._poll)
 
     def _poll(self) -> None:
         self._remove_empty()
         if up := self._up():
-            node = self._chance.choice(up)
-            if node.counts:
+            node = self._rng.choice(up)
+            if node.is_active:
                 self._update_isolated(node)
-            moves = moves_due(node.placement)
+            moves = rebalance_moves(node.placement)
             if moves:
                 self._stamps += 1
                 stamp = self._cluster.now_us.to_bytes(8, "big") + bytes([self._stamps % 256])
                 node.learn(node.placement.with_transfer_requests(sorted(moves.items()), stamp))
-        self._cluster.world.after(LOOK_S, None, self._poll)
+        self._cluster.world.after(POLL_S, None, self._poll)
 
     def _update_isolated(self, node: NodeHost) -> None:
         # A member whose known peers are all gone cannot find the cluster without an admin command.
         cluster = self._cluster
-        ousted = [one for one in cluster.nodes if one.ousted and not one.ended]
-        for host in (*cluster.coordinators, *ousted):
-            if host.serves and host.server is not None:
+        zombies = [one for one in cluster.nodes if one.is_zombie and not one.ended]
+        for host in (*cluster.coordinators, *zombies):
+            if host.is_serving and host.server is not None:
                 known = (cluster.directory[one] for one in host.server.peers)
-                if not any(one.counts for one in known):
+                if not any(one.is_active for one in known):
                     host.learn(node.placement.view)
 
     def _remove_empty(self) -> None:
         for node in list(self._leaving):
             if node.ended:
                 self._leaving.remove(node)
-            elif node.has_nothing_left:
+            elif node.is_drained:
                 self._leaving.remove(node)
                 node.learn(View(ends={node.id: b""}))
             else:

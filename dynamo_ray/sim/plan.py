@@ -12,7 +12,7 @@ from random import Random
 
 from dynamo_ray.core.membership.levels import LATEST, Level
 from dynamo_ray.core.settings import Limits, Settings, Times
-from dynamo_ray.virtual.network import CALM, Weather
+from dynamo_ray.virtual.network import DEFAULT_LINKS, Weather
 from dynamo_ray.virtual.times import MILLISECOND
 from dynamo_ray.virtual.world import World
 
@@ -57,7 +57,7 @@ class Plan:
     delete_share: float = 0.15
     many_share: float = 0.1
     ttl_share: float = 0.0
-    weather: Weather = CALM
+    weather: Weather = DEFAULT_LINKS
     skew_ms: int = 0
     append_us: int = 100
     sync_us: int = 2000
@@ -161,83 +161,83 @@ def draw_plan(world: World) -> Plan:
     return plan
 
 
-def _with_exact_keys(plan: Plan, chance: Random) -> Plan:
+def _with_exact_keys(plan: Plan, rng: Random) -> Plan:
     return replace(
         plan,
-        exact_clients=chance.randint(1, 4),
-        exact_keys=chance.choice((1, 1, 2, 4)),
-        exact_ttl_share=chance.choice((0.0, 0.0, 0.3)),
+        exact_clients=rng.randint(1, 4),
+        exact_keys=rng.choice((1, 1, 2, 4)),
+        exact_ttl_share=rng.choice((0.0, 0.0, 0.3)),
     )
 
 
-def _random_base_plan(chance: Random) -> Plan:
-    small = chance.random() < 0.7
-    n = chance.choice((1, 2, 3, 3, 3, 3, 4, 5))
-    nodes = min(7, n + chance.choice((0, 0, 1, 1, 2, 3)))
-    keys = chance.randint(1, 2) if small else chance.randint(2, 6)
-    durability = chance.choice(("written", "written", "written", "synced", "synced", "memory"))
-    faults = {name for name in FAULTS if chance.random() < 0.4}
-    if chance.random() < (0.5 if durability == "synced" else 0.15):
+def _random_base_plan(rng: Random) -> Plan:
+    small = rng.random() < 0.7
+    n = rng.choice((1, 2, 3, 3, 3, 3, 4, 5))
+    nodes = min(7, n + rng.choice((0, 0, 1, 1, 2, 3)))
+    keys = rng.randint(1, 2) if small else rng.randint(2, 6)
+    durability = rng.choice(("written", "written", "written", "synced", "synced", "memory"))
+    faults = {name for name in FAULTS if rng.random() < 0.4}
+    if rng.random() < (0.5 if durability == "synced" else 0.15):
         faults.add("power")  # may lose writes unless durability is `synced`; all other rules hold
-    real_storage = chance.random() < 0.25
+    real_storage = rng.random() < 0.25
     if real_storage:
-        faults.update(name for name in DISK_FAULTS if chance.random() < 0.35)
+        faults.update(name for name in DISK_FAULTS if rng.random() < 0.35)
     plan = Plan(
         nodes=nodes,
-        zones=chance.choice((1, 1, 2, 3)),
-        coordinators=chance.choice((1, 2, 2, 3)),
+        zones=rng.choice((1, 1, 2, 3)),
+        coordinators=rng.choice((1, 2, 2, 3)),
         n=n,
-        r=chance.randint(1, n),
-        w=chance.randint(1, n),
-        partitions=chance.choice((1, 2, 4, 8)),
+        r=rng.randint(1, n),
+        w=rng.randint(1, n),
+        partitions=rng.choice((1, 2, 4, 8)),
         durability=durability,
         keys=keys,
-        styles=tuple(chance.choice(STYLES) for _ in range(keys)),
-        clients=chance.randint(2, 4),
-        operations=chance.randint(5, 15) if small else chance.randint(10, 30),
-        think_us=chance.choice((5, 20, 60, 150)) * MILLISECOND,
-        timeout_ms=chance.choice((300, 700, 1000, 1500)),
-        repeats=chance.randint(0, 2),
-        strict_share=chance.choice((0.0, 0.3, 1.0)),
-        odd_quorums=chance.choice((0.0, 0.3)),
-        context_share=chance.choice((0.2, 0.5, 0.9)),
-        delete_share=chance.choice((0.0, 0.15, 0.4)),
-        many_share=chance.choice((0.0, 0.2)),
-        ttl_share=chance.choice((0.0, 0.0, 0.2)),
-        weather=draw_weather(chance),
-        skew_ms=chance.choice((0, 50, 5_000, 3_600_000)),
-        append_us=chance.choice((50, 500, 20_000)),
-        sync_us=chance.choice((500, 5_000, 60_000)),
+        styles=tuple(rng.choice(STYLES) for _ in range(keys)),
+        clients=rng.randint(2, 4),
+        operations=rng.randint(5, 15) if small else rng.randint(10, 30),
+        think_us=rng.choice((5, 20, 60, 150)) * MILLISECOND,
+        timeout_ms=rng.choice((300, 700, 1000, 1500)),
+        repeats=rng.randint(0, 2),
+        strict_share=rng.choice((0.0, 0.3, 1.0)),
+        odd_quorums=rng.choice((0.0, 0.3)),
+        context_share=rng.choice((0.2, 0.5, 0.9)),
+        delete_share=rng.choice((0.0, 0.15, 0.4)),
+        many_share=rng.choice((0.0, 0.2)),
+        ttl_share=rng.choice((0.0, 0.0, 0.2)),
+        weather=draw_weather(rng),
+        skew_ms=rng.choice((0, 50, 5_000, 3_600_000)),
+        append_us=rng.choice((50, 500, 20_000)),
+        sync_us=rng.choice((500, 5_000, 60_000)),
         faults=frozenset(faults),
-        fault_count=chance.randint(2, 8),
-        down_us=chance.choice((50, 400, 1500, 4000)) * MILLISECOND,
+        fault_count=rng.randint(2, 8),
+        down_us=rng.choice((50, 400, 1500, 4000)) * MILLISECOND,
         real_storage=real_storage,
-        hint_bytes=chance.choice((1, 400, 1024 * 1024, 1024 * 1024)),
-        sibling_bytes=chance.choice((400, 1200, 8 * 1024 * 1024, 8 * 1024 * 1024)),
-        suspect_s=(suspect_s := chance.choice((0.3, 0.6, 1.5))),
+        hint_bytes=rng.choice((1, 400, 1024 * 1024, 1024 * 1024)),
+        sibling_bytes=rng.choice((400, 1200, 8 * 1024 * 1024, 8 * 1024 * 1024)),
+        suspect_s=(suspect_s := rng.choice((0.3, 0.6, 1.5))),
         heartbeat_s=suspect_s / 3,
-        tick_s=chance.choice((0.1, 0.2)),
-        sync_s=chance.choice((0.2, 1.0)),
+        tick_s=rng.choice((0.1, 0.2)),
+        sync_s=rng.choice((0.2, 1.0)),
     )
-    if chance.random() < 0.25:
-        plan = _with_tombstone_removal(plan, chance)
-    if chance.random() < 0.25:
-        plan = replace(plan, repair_s=chance.choice((0.2, 1.0, 4.0)))
-    return _with_membership_changes(plan, chance) if chance.random() < 0.25 else plan
+    if rng.random() < 0.25:
+        plan = _with_tombstone_removal(plan, rng)
+    if rng.random() < 0.25:
+        plan = replace(plan, repair_s=rng.choice((0.2, 1.0, 4.0)))
+    return _with_membership_changes(plan, rng) if rng.random() < 0.25 else plan
 
 
-def _with_membership_changes(plan: Plan, chance: Random) -> Plan:
-    changes = {name for name in CHANGES if chance.random() < 0.5} or {"join"}
+def _with_membership_changes(plan: Plan, rng: Random) -> Plan:
+    changes = {name for name in CHANGES if rng.random() < 0.5} or {"join"}
     return replace(
         plan,
-        newcomers=chance.randint(1, 3),
+        newcomers=rng.randint(1, 3),
         faults=plan.faults | changes,
-        fault_count=plan.fault_count + chance.randint(1, 4),
+        fault_count=plan.fault_count + rng.randint(1, 4),
         operations=plan.operations * 2,
     )
 
 
-def _with_tombstone_removal(plan: Plan, chance: Random) -> Plan:
+def _with_tombstone_removal(plan: Plan, rng: Random) -> Plan:
     return replace(
         plan,
         operations=plan.operations * 2,
@@ -246,20 +246,20 @@ def _with_tombstone_removal(plan: Plan, chance: Random) -> Plan:
         # Short timeouts need fast disks, because updating a metadata file takes several fsyncs.
         append_us=min(plan.append_us, 500),
         sync_us=min(plan.sync_us, 5_000),
-        linger_s=chance.choice((0.1, 0.3)),
-        purge_s=chance.choice((0.05, 0.5)),
-        grace_s=chance.choice((0.05, 0.5)),
-        delete_share=chance.choice((0.3, 0.7)),
-        ttl_share=chance.choice((0.0, 0.5)),
+        linger_s=rng.choice((0.1, 0.3)),
+        purge_s=rng.choice((0.05, 0.5)),
+        grace_s=rng.choice((0.05, 0.5)),
+        delete_share=rng.choice((0.3, 0.7)),
+        ttl_share=rng.choice((0.0, 0.5)),
     )
 
 
-def draw_weather(chance: Random) -> Weather:
+def draw_weather(rng: Random) -> Weather:
     return Weather(
-        delay_us=chance.choice((100, 500, 3_000)),
-        tail_us=chance.choice((50, 500, 5_000)),
-        slow_share=chance.choice((0.0, 0.0, 0.05, 0.2)),
-        slow_us=chance.choice((20, 200, 900)) * MILLISECOND,
-        loss=chance.choice((0.0, 0.0, 0.02, 0.15)),
-        kept_by_cut=chance.choice((0.0, 0.5, 1.0)),
+        delay_us=rng.choice((100, 500, 3_000)),
+        tail_us=rng.choice((50, 500, 5_000)),
+        slow_share=rng.choice((0.0, 0.0, 0.05, 0.2)),
+        slow_us=rng.choice((20, 200, 900)) * MILLISECOND,
+        loss=rng.choice((0.0, 0.0, 0.02, 0.15)),
+        cut_survival=rng.choice((0.0, 0.5, 1.0)),
     )

@@ -9,7 +9,7 @@ from typing import Any
 
 from dynamo_ray.core.membership.levels import REVISIONS, Level
 from dynamo_ray.core.membership.membership import MemberRecord
-from dynamo_ray.core.messages.encoding import to_fields, unknown
+from dynamo_ray.core.messages.encoding import to_fields, unknown_kind
 from dynamo_ray.core.messages.exact import ClientExact, Entrust, Forget, Inherit, Operate, Vote
 from dynamo_ray.core.messages.messages import ClientPut, Code, Mint, Refused
 from dynamo_ray.core.messages.ranges import ClientRange, Range
@@ -21,9 +21,9 @@ from dynamo_ray.server.register_store import open_registers
 from dynamo_ray.sim.network import message_of
 from dynamo_ray.storage import identity as identities
 from dynamo_ray.storage.disk import Disk
-from dynamo_ray.storage.earlier import note_earlier
+from dynamo_ray.storage.earlier import mark_legacy
 
-SINCE: Mapping[int, Level] = {
+MIN_LEVELS: Mapping[int, Level] = {
     **dict.fromkeys(
         [one.KIND for one in (ClientExact, Operate, Vote, Inherit, Entrust, Forget)], Level.EXACT
     ),
@@ -31,10 +31,10 @@ SINCE: Mapping[int, Level] = {
 }
 ROWS = 10, 3, 4, 2  # field counts of a membership record, slot, transfer request and end
 NO_FOLDER = "none"  # a dummy folder for the exact-key files of releases that have no exact keys
-Replaced = list[tuple[Any, dict[str, Any]]]
+Patches = list[tuple[Any, dict[str, Any]]]
 
 
-class TooEarlyError(Exception):
+class OldReleaseError(Exception):
     """Raised when a simulated old release opens a data directory that requires a newer release."""
 
 
@@ -43,8 +43,8 @@ def refusal(level: int, kind: int, fields: Sequence[Any]) -> Refused | None:
 
     Returns None if such a member supports the message.
     """
-    if level < SINCE.get(kind, Level.FIRST):
-        return Refused(Code.BAD_REQUEST, unknown(kind))
+    if level < MIN_LEVELS.get(kind, Level.FIRST):
+        return Refused(Code.BAD_REQUEST, unknown_kind(kind))
     if level < Level.ENDS and kind in (Mint.KIND, ClientPut.KIND):
         message = message_of(kind, fields)
         if message is not None and getattr(message, "options", message).again:
@@ -54,58 +54,63 @@ def refusal(level: int, kind: int, fields: Sequence[Any]) -> Refused | None:
     return None
 
 
-def is_legible(rows: Sequence[Sequence[Sequence[Any]]]) -> bool:
+def is_old_format(rows: Sequence[Sequence[Sequence[Any]]]) -> bool:
     """Return whether each row of this encoded view has as many fields as old releases expect."""
     return all(len(row) == count for count, some in zip(ROWS, rows, strict=True) for row in some)
 
 
-def restrictions(level_here: Callable[[], int]) -> Replaced:
+def restrictions(get_level: Callable[[], int]) -> Patches:
     """Return the monkey patches that make the server code act like earlier releases.
 
     Each patch is a pair: a class or module, and the {name: replacement} attributes to set on it.
-    `level_here` returns the feature level of the simulated process that is currently running.
+    `get_level` returns the feature level of the simulated process that is currently running.
     """
-    handle, join, say, vote = Member.handle, Member.join, NodeServer.say, NodeServer.vote
+    handle, join, announce, start_voting = (
+        Member.handle,
+        Member.join,
+        NodeServer.announce,
+        NodeServer.start_voting,
+    )
     status, begin = NodeServer.status, NodeServer.__init__
 
     def on_message(self: Member, connection: Any, call: int, kind: int, fields: list[Any]) -> None:
-        refused = refusal(level_here(), kind, fields)
+        refused = refusal(get_level(), kind, fields)
         if refused is None:
             handle(self, connection, call, kind, fields)
         else:
             reply_to(connection, call, Refused.KIND, to_fields(refused))
 
     def published(record: MemberRecord) -> MemberRecord:
-        is_shown = level_here() >= Level.PUBLISHED
+        is_shown = get_level() >= Level.PUBLISHED
         return record if is_shown else replace(record, revision=record.revision % REVISIONS)
 
     def restricted_status(self: NodeServer) -> dict[str, Any]:
         since = {"lane": Level.DELTAS, "exact": Level.EXACT}
-        hidden = {name for name, level in since.items() if level_here() < level}
+        hidden = {name for name, level in since.items() if get_level() < level}
         return {name: one for name, one in status(self).items() if name not in hidden}
 
     def may_vote(self: NodeServer) -> None:
-        if level_here() >= Level.EXACT:
-            vote(self)
+        if get_level() >= Level.EXACT:
+            start_voting(self)
 
     def new_server(self: NodeServer, *args: Any) -> None:
         begin(self, *args)
-        if level_here() < Level.DELTAS:
-            self.node.replica.whole_bytes = sys.maxsize
+        if get_level() < Level.DELTAS:
+            self.node.replica.delta_threshold = sys.maxsize
 
     def opened(disk: Disk, is_founder: bool = True) -> None:
-        level, known = level_here(), identities.load(disk)
+        level, known = get_level(), identities.load(disk)
         if known is not None and known.level > level:
-            raise TooEarlyError(
+            raise OldReleaseError(
                 f"the data directory {disk.name} needs feature level {known.level}, but this node's"
                 f" release supports only level {level}; start the node with a newer release"
             )
         if level >= Level.EXACT:
             # The first release with exact keys ignored the other nodes' releases when it joined.
-            note_earlier(disk, is_founder or level < Level.PUBLISHED)
+            mark_legacy(disk, is_founder or level < Level.PUBLISHED)
 
     def registers_of(data_dir: str, *args: Any) -> Any:
-        has_one = level_here() >= Level.EXACT
+        has_one = get_level() >= Level.EXACT
         return open_registers(data_dir if has_one else f"{data_dir}/{NO_FOLDER}", *args)
 
     return [
@@ -114,11 +119,11 @@ def restrictions(level_here: Callable[[], int]) -> Replaced:
             NodeServer,
             {
                 "__init__": new_server,
-                "say": lambda self, one: say(self, published(one)),
+                "announce": lambda self, one: announce(self, published(one)),
                 "status": restricted_status,
-                "vote": may_vote,
+                "start_voting": may_vote,
             },
         ),
-        (node_storage, {"note_earlier": opened}),
+        (node_storage, {"mark_legacy": opened}),
         (nodes, {"open_registers": registers_of}),
     ]

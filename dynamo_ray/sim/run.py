@@ -1,6 +1,6 @@
 """Runs one simulation: a fault phase, a recovery phase, and then the checkers.
 
-In the fault phase ("storm"), clients run their workloads while faults are injected. In the recovery
+In the fault phase, clients run their workloads while faults are injected. In the recovery
 phase ("calm"), all faults are undone, the cluster settles, and every key is read with R = N.
 
 The same seed always produces exactly the same run.
@@ -16,22 +16,22 @@ from typing import Any
 
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.sim.checkers import Verdict, are_equal, check
-from dynamo_ray.sim.clients import Program
-from dynamo_ray.sim.cluster import Cluster
-from dynamo_ray.sim.exact import NO_COUNTS, Counts, ExactWork
+from dynamo_ray.sim.clients import Worker
+from dynamo_ray.sim.cluster import SimCluster
+from dynamo_ray.sim.exact import NO_COUNTS, ExactCounts, ExactWorkload
 from dynamo_ray.sim.faults import Fault, draw_exact_points, draw_tape, draw_upgrade
-from dynamo_ray.sim.found import on_prefixes
 from dynamo_ray.sim.history import OK, History, Read
 from dynamo_ray.sim.ladder import draw_ladder
+from dynamo_ray.sim.nemesis import Nemesis
 from dynamo_ray.sim.plan import Plan, draw_plan
-from dynamo_ray.sim.prefixes import PrefixWork
-from dynamo_ray.sim.storm import Storm
+from dynamo_ray.sim.prefix_checks import check_prefixes
+from dynamo_ray.sim.prefixes import PrefixWorkload
 from dynamo_ray.sim.workloads import Workload, draw_keys
 from dynamo_ray.virtual.times import SECOND
 from dynamo_ray.virtual.world import World
 
-STORM_S_MAX = 120.0
-CALM_S_MAX = 30.0
+FAULTS_S_MAX = 120.0
+SETTLE_S_MAX = 30.0
 UPGRADE_S_MAX = 120.0
 
 
@@ -47,7 +47,7 @@ class Result:
     acknowledged: int
     faults: tuple[str, ...]
     plan: Plan
-    exact: Counts = NO_COUNTS
+    exact: ExactCounts = NO_COUNTS
 
     @property
     def ok(self) -> bool:
@@ -92,16 +92,16 @@ class Run:
             tape += draw_upgrade(plan, self.world.stream("upgrade tape"))
         self.tape = tuple(tape)
         self.keys = draw_keys(plan, self.world.stream("settings"))
-        self.cluster = Cluster(self.world, plan)
+        self.cluster = SimCluster(self.world, plan)
         self.history: History = self.cluster.history
         if trace:
             self.cluster.trace = []
         self.workload = Workload(plan, self.keys)
         self.history.styles.update(self.workload.styles)
-        self.exact = ExactWork(self.cluster)
-        self.prefixes = PrefixWork(self.cluster, self.keys)
-        self.clients: list[Program] = []
-        self.storm: Storm
+        self.exact = ExactWorkload(self.cluster)
+        self.prefixes = PrefixWorkload(self.cluster, self.keys)
+        self.clients: list[Worker] = []
+        self.nemesis: Nemesis
         self._running = self.cluster.running()
 
     def __enter__(self) -> Run:
@@ -118,41 +118,41 @@ class Run:
 
     def begin(self) -> None:
         self.cluster.start()
-        self.storm = Storm(self.cluster, self.tape)
+        self.nemesis = Nemesis(self.cluster, self.tape)
 
     def work(self) -> None:
         for i in range(self.plan.clients):
-            client = Program(self.cluster, f"client{i + 1}")
-            client.coordinates = i < self.plan.embedded
+            client = Worker(self.cluster, f"client{i + 1}")
+            client.is_embedded = i < self.plan.embedded
             self.clients.append(client)
             client.start(self.workload.run(client))
         self.exact.begin()
         self.prefixes.begin()
         clients = [*self.clients, *self.exact.clients, *self.prefixes.clients]
-        limit_s = STORM_S_MAX + self.plan.work_us / SECOND
+        limit_s = FAULTS_S_MAX + self.plan.work_us / SECOND
         if not self.cluster.run(limit_s, lambda: not any(one.is_busy for one in clients)):
-            self._breach("calm", "a client did not finish its workload within the time limit")
+            self._violation("calm", "a client did not finish its workload within the time limit")
         for client in clients:
             error = client.error()
             if error is not None:
-                self._breach("error", f"{client.name}: {''.join(format_exception(error))}")
+                self._violation("error", f"{client.name}: {''.join(format_exception(error))}")
 
     def calm(self) -> None:
         """Run the recovery phase: undo all faults, let the cluster settle, and read every key."""
         run, cluster, plan = self.world.run, self.cluster, self.plan
-        self.storm.end()
+        self.nemesis.end()
         quiet = self._until_quiet()
         run(plan.suspect_s + 4 * plan.tick_s)
-        cluster.run(CALM_S_MAX, cluster.is_connected)
+        cluster.run(SETTLE_S_MAX, cluster.is_connected)
         quiet = self._until_quiet() and quiet
         if plan.reaps:
             times = cluster.settings.times
             run(times.grace_s + times.message_s + 1)
         if plan.repairs:
-            cluster.run(CALM_S_MAX, self._is_converged)
-            self.history.unread = self._held()
+            cluster.run(SETTLE_S_MAX, self._is_converged)
+            self.history.before_reads = self._held()
         reads = [Read("reader", key, plan.n, False, 0) for key in self.keys]
-        reader = Program(cluster, "reader")
+        reader = Worker(cluster, "reader")
         reader.timeout_s = 1.5
         reader.start(reader.get(reads))
         cluster.run(5.0, lambda: not reader.is_busy)
@@ -161,19 +161,19 @@ class Run:
         run(0.2)  # let the messages of the last tick arrive
         if plan.repairs:
             # Wait again, because read repair may have restored a tombstone during its removal.
-            cluster.run(CALM_S_MAX, self._is_converged)
+            cluster.run(SETTLE_S_MAX, self._is_converged)
         quiet = self._until_quiet() and quiet  # the last tick may have removed tombstones
         answered = all(read.outcome == OK and not read.degraded for read in reads)
-        self.history.calm = quiet and answered
+        self.history.has_settled = quiet and answered
         self._collect()
-        self.exact.look()
-        self.prefixes.look()
+        self.exact.final_check()
+        self.prefixes.final_check()
 
     def result(self, ladder: bool = False) -> Result:
         for text in self.world.problems:
-            self._breach("error", text)
+            self._violation("error", text)
         self.world.problems.clear()
-        verdicts = check(self.history) + self.exact.verdicts() + self._on_prefixes()
+        verdicts = check(self.history) + self.exact.verdicts() + self._check_prefixes()
         diagram = self._diagram() if ladder and self.cluster.trace is not None else ""
         return Result(
             self.seed,
@@ -184,7 +184,7 @@ class Run:
             self.world.now,
             len(self.history.writes),
             sum(write.outcome == OK for write in self.history.writes),
-            tuple(f"{at / SECOND:.6f} s {fault}" for at, fault in self.storm.happened),
+            tuple(f"{at / SECOND:.6f} s {fault}" for at, fault in self.nemesis.injected),
             self.plan,
             self.exact.history.counts,
         )
@@ -193,23 +193,23 @@ class Run:
         wrong, cluster = self.exact.history.wrong, self.cluster
         clients = self.exact.clients if wrong else self.clients
         hosts = [*clients, *cluster.coordinators, *cluster.nodes]
-        notes = [(at, f"{fault.kind} {fault.host}") for at, fault in self.storm.happened]
+        notes = [(at, f"{fault.kind} {fault.host}") for at, fault in self.nemesis.injected]
         names = [host.name for host in hosts]
         return draw_ladder(cluster.trace or (), names, (wrong or self.keys)[0], notes)
 
-    def _on_prefixes(self) -> tuple[Verdict, ...]:
+    def _check_prefixes(self) -> tuple[Verdict, ...]:
         work = self.prefixes
         if not work.clients:
             return ()
-        return on_prefixes(
-            self.history, self.exact.history, work.pages, work.silent, self.plan.partitions
+        return check_prefixes(
+            self.history, self.exact.history, work.pages, work.failures, self.plan.partitions
         )
 
-    def _breach(self, rule: str, text: str) -> None:
-        self.history.breach(rule, self.cluster.now_us, text)
+    def _violation(self, rule: str, text: str) -> None:
+        self.history.violation(rule, self.cluster.now_us, text)
 
     def _until_quiet(self) -> bool:
-        limit_s = UPGRADE_S_MAX if self.plan.is_mixed else CALM_S_MAX
+        limit_s = UPGRADE_S_MAX if self.plan.is_mixed else SETTLE_S_MAX
         return self.cluster.run(limit_s, self.cluster.is_quiet)
 
     def _is_converged(self) -> bool:
@@ -236,7 +236,7 @@ class Run:
                 if node.ended or not node.has_started:
                     continue
                 if self.history.finals[key].get(node.name) != node.witness.logged.get(key):
-                    self._breach("log", f"{node.name}'s state of {key!r} differs from its log")
+                    self._violation("log", f"{node.name}'s state of {key!r} differs from its log")
 
 
 def run_seed(

@@ -18,11 +18,11 @@ from dataclasses import dataclass, field
 from traceback import format_exc
 from typing import Any, NamedTuple
 
-from dynamo_ray.sim.exact import NO_COUNTS, Counts
+from dynamo_ray.sim.exact import NO_COUNTS, ExactCounts
 from dynamo_ray.sim.run import Result, run_seed
 
-TWICE_EVERY = 20
-WORK = "from dynamo_ray.sim.soak import work; work()"
+RERUN_EVERY = 20
+WORKER_CODE = "from dynamo_ray.sim.soak import work; work()"
 
 
 class FailedSeed(NamedTuple):
@@ -36,7 +36,7 @@ class Soak:
     events: int = 0
     writes: int = 0
     acknowledged: int = 0
-    exact: Counts = NO_COUNTS
+    exact: ExactCounts = NO_COUNTS
     virtual_seconds: float = 0.0
     seconds: float = 0.0
     failed: list[FailedSeed] = field(default_factory=list)
@@ -78,7 +78,7 @@ def soak(
     seeds: Sequence[int],
     jobs: int = 2,
     on_progress: Callable[[Soak], None] | None = None,
-    twice_every: int = TWICE_EVERY,
+    twice_every: int = RERUN_EVERY,
     clock: Callable[[], float] = lambda: 0.0,
 ) -> Soak:
     """Simulate the seeds in `jobs` processes, and return the totals.
@@ -153,7 +153,7 @@ def _rows(shares: Sequence[Sequence[int]], hash_seed: int, found: Soak) -> Itera
 def _worker(share: Sequence[int], hash_seed: int) -> subprocess.Popen[bytes]:
     environment = {**os.environ, "PYTHONHASHSEED": str(hash_seed)}
     environment["PYTHONPATH"] = os.pathsep.join(filter(None, sys.path))
-    command = [sys.executable, "-c", WORK, _format_seeds(share)]
+    command = [sys.executable, "-c", WORKER_CODE, _format_seeds(share)]
     return subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, bufsize=0)
 
 

@@ -7,21 +7,21 @@ from typing import TYPE_CHECKING, Any
 
 from dynamo_ray.core.membership.levels import LATEST
 from dynamo_ray.core.membership.membership import COORDINATOR_ROLE, NODE_ROLE
-from dynamo_ray.core.membership.rolling import Found, hindrances, turns
+from dynamo_ray.core.membership.rolling import MemberState, restart_blockers, restart_order
 from dynamo_ray.sim.hosts import Host, NodeHost
 
 if TYPE_CHECKING:
-    from dynamo_ray.sim.cluster import Cluster
+    from dynamo_ray.sim.cluster import SimCluster
 
-LOOK_S = 0.2
+POLL_S = 0.2
 
 
-class Upgrading:
-    def __init__(self, cluster: Cluster, release: int) -> None:
+class RollingUpgrade:
+    def __init__(self, cluster: SimCluster, release: int) -> None:
         self.installed = self._earlier = release
         """The feature level of the installed release. Each member adopts it at its next start."""
         self._cluster = cluster
-        self._chance = cluster.world.stream("upgrade")
+        self._rng = cluster.world.stream("upgrade")
         self._is_polling = False
 
     @property
@@ -35,7 +35,7 @@ class Upgrading:
     def begin(self) -> None:
         self._install(LATEST)
 
-    def take_back(self) -> bool:
+    def roll_back(self) -> bool:
         """Start rolling back an unfinished upgrade. Return False if no upgrade is in progress."""
         nodes = [host for host in self._members() if isinstance(host, NodeHost)]
         if not self.is_latest or all(node.level == LATEST for node in nodes):
@@ -47,39 +47,39 @@ class Upgrading:
         self.installed = release
         if not self._is_polling:
             self._is_polling = True
-            self._cluster.world.after(LOOK_S, None, self._poll)
+            self._cluster.world.after(POLL_S, None, self._poll)
 
     def _members(self) -> Iterator[Host]:
         for host in self._cluster.members.values():
-            if not (isinstance(host, NodeHost) and not host.counts):
+            if not (isinstance(host, NodeHost) and not host.is_active):
                 yield host
 
     def _poll(self) -> None:
         members = {host.name: host for host in self._members()}
         wanted = str(self.installed)
-        due = turns([_found(host, wanted) for host in members.values()], wanted)
+        due = restart_order([_found(host, wanted) for host in members.values()], wanted)
         if due and self._may_restart(members):
-            members[due[0]].restart(0.05 + 0.45 * self._chance.random())
-        self._cluster.world.after(LOOK_S, None, self._poll)
+            members[due[0]].restart(0.05 + 0.45 * self._rng.random())
+        self._cluster.world.after(POLL_S, None, self._poll)
 
     def _may_restart(self, members: dict[str, Host]) -> bool:
         # Do not wait for permanently lost votes. Their loss is accepted at the end of the run.
         lost = self._cluster.lost_votes()
         statuses = {name: _status(host, lost) for name, host in members.items()}
-        servers = [host.server for host in members.values() if host.serves]
+        servers = [host.server for host in members.values() if host.is_serving]
         moving = max((len(server.placement.under_way) for server in servers), default=0)
-        return not any(hindrances(statuses, moving))
+        return not any(restart_blockers(statuses, moving))
 
 
-def _found(host: Host, installed: str) -> Found:
+def _found(host: Host, installed: str) -> MemberState:
     role = NODE_ROLE if isinstance(host, NodeHost) else COORDINATOR_ROLE
-    return Found(host.name, role, "up", str(host.level), installed)
+    return MemberState(host.name, role, "up", str(host.level), installed)
 
 
 def _status(host: Host, lost: set[int]) -> dict[str, Any]:
-    if not host.serves or (isinstance(host, NodeHost) and not host.is_known):
+    if not host.is_serving or (isinstance(host, NodeHost) and not host.has_record):
         return {"state": "down"}
-    status = {"state": "up", **host.within(host.server.status)}
+    status = {"state": "up", **host.call_inside(host.server.status)}
     if isinstance(host, NodeHost) and host.node.exact is not None:
         missing = host.node.exact.acceptor.without_votes - lost
         status["exact"] = {"without_votes": len(missing)}

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from dynamo_ray.core.exact.memory import KEY as MEMORY
-from dynamo_ray.core.exact.registers import Record
+from dynamo_ray.core.exact.metadata import META_KEY
+from dynamo_ray.core.exact.registers import PersistVotes
 from dynamo_ray.core.membership.levels import Level
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.messages.exact import Operate
@@ -15,21 +15,21 @@ from dynamo_ray.core.messages.messages import Fetch, Fetched, Merge, Merged, Min
 from dynamo_ray.core.messages.ranges import Range, Ranged
 from dynamo_ray.core.messages.upkeep import Copied, Copy
 from dynamo_ray.core.versions.clock import clock
-from dynamo_ray.core.versions.deltas import is_delta, state_in, taken
+from dynamo_ray.core.versions.deltas import apply_record, is_delta, state_in
 from dynamo_ray.core.versions.repeats import is_mark
 from dynamo_ray.core.versions.version import State, Version, encode
-from dynamo_ray.sim.history import Reaped, decode
-from dynamo_ray.sim.releases import is_legible, refusal
+from dynamo_ray.sim.history import ReapEvent, decode
+from dynamo_ray.sim.releases import is_old_format, refusal
 
 if TYPE_CHECKING:
     from dynamo_ray.server.node import NodeServer
     from dynamo_ray.sim.hosts import NodeHost
 
-ANSWERED = frozenset({Mint.KIND, Merge.KIND, Fetch.KIND, Copy.KIND, Range.KIND})
+DURABLE_KINDS = frozenset({Mint.KIND, Merge.KIND, Fetch.KIND, Copy.KIND, Range.KIND})
 """The kinds of requests that a node may answer only after it has persisted the data involved."""
 
 
-class Row(NamedTuple):
+class LogRow(NamedTuple):
     partition: int
     key: bytes
     state: bytes | None  # None if this log entry removes the key
@@ -50,7 +50,7 @@ class Witness:
         self._hinted: dict[bytes, bytes] = {}
         """For each key with a hint, the owners that the key's latest log record names."""
         self._stopped_at = 0
-        self._is_whole = True
+        self._is_intact = True
         """True if the next startup must recover exactly the states that were logged."""
         self._append_failed = False  # since the last startup
         self._has_deltas = False
@@ -60,7 +60,7 @@ class Witness:
 
     def on_stop(self, power_loss: bool) -> None:
         self._stopped_at = self._host.now_us
-        self._is_whole = self._is_whole and not power_loss
+        self._is_intact = self._is_intact and not power_loss
 
     def on_start(self, server: NodeServer) -> None:
         host = self._host
@@ -71,7 +71,7 @@ class Witness:
         replica = host.replica
         found = {key: state for of in replica.maps for key, state in of.items()}
         hints = {key: hint for key in found if (hint := bytes(replica.hints.of(key)))}
-        if self._is_whole and not host.was_damaged:
+        if self._is_intact and not host.was_damaged:
             self._compare(found, hints, self._unlogged_keys(before))
             # On a full disk, even a graceful shutdown may fail to log some records.
             if host.was_closed and not host.was_full:
@@ -86,19 +86,19 @@ class Witness:
             durability.survives_power if host.lost_power else durability.survives_process
         )
         if not is_first:
-            self._record_forgotten(before, may_forget or host.is_damaged, host.is_damaged)
+            self._record_losses(before, may_forget or host.is_damaged, host.is_damaged)
         host.lost_power = False
         # A pending fsync failure may still hit the rest of this startup.
         host.has_bad_sync = host.computer.disk.failing
         host.is_damaged = host.has_bad_sync and not durability.survives_power
         host.was_full = host.computer.disk.room is not None
-        self._is_whole, self._append_failed = True, False
+        self._is_intact, self._append_failed = True, False
 
     def _check_complete(self, recovery: dict[str, Any], was_in_doubt: bool) -> None:
         notes = [note for note in recovery["notes"] if note not in self._notes]
         if notes or (recovery["suspect"] and not was_in_doubt):
             text = f"{self._host.name} found log problems after a graceful shutdown: {notes}"
-            self._host.breach("storage", text)
+            self._host.violation("storage", text)
 
     def _unlogged_keys(self, in_memory: dict[bytes, bytes]) -> set[bytes]:
         """Return the keys whose changes may be in a snapshot although they are not in the log."""
@@ -114,11 +114,9 @@ class Witness:
         # Compare only which keys have hints, because membership changes may alter their owners.
         if differ := sorted((changed | (hints.keys() ^ self._hinted.keys())) - excused):
             text = f"{self._host.name} recovered states or hints that differ from its log: {differ}"
-            self._host.breach("storage", text)
+            self._host.violation("storage", text)
 
-    def _record_forgotten(
-        self, before: dict[bytes, bytes], may_forget: bool, disk_lost: bool
-    ) -> None:
+    def _record_losses(self, before: dict[bytes, bytes], may_forget: bool, disk_lost: bool) -> None:
         """Record the writes that the node lost in a restart, and report any unexcused loss.
 
         `before` maps keys to their states before the restart. A loss is excused only if an injected
@@ -127,45 +125,47 @@ class Witness:
         host = self._host
         q, ring, doubted = host.settings.partitions, host.placement.ring, host.replica.doubted
         if doubted:
-            host.history.forget_what(host.name)
+            host.history.clear_known(host.name)
         for key, state in before.items():
             partition, after = partition_of(key, q), self.logged.get(key)
             if after == state:
                 continue
             owners = ring.owners(partition)
-            of = _left if disk_lost else _held
+            of = _held_unless_moved if disk_lost else _held
             others = {one: peer for one, peer in host.peers.items() if peer.is_member}
             holders = {one: of(peer, partition, key) for one, peer in others.items()}
             at_owners = [held for one, held in holders.items() if one in owners]
-            forgot = host.history.on_forgotten(
+            has_lost = host.history.on_lost_writes(
                 key, self._stopped_at, (state, after), at_owners, list(holders.values())
             )
-            if forgot and (partition not in doubted or not may_forget):
+            if has_lost and (partition not in doubted or not may_forget):
                 why = "for no valid reason" if partition in doubted else "without noticing it"
-                host.breach("recovery", f"{host.name} lost writes of {key!r} {why}")
+                host.violation("recovery", f"{host.name} lost writes of {key!r} {why}")
 
     def record_lost(self, before: dict[bytes, bytes]) -> None:
         """Record that this node is gone for good, along with its {key: state} map `before`."""
         host = self._host
-        host.history.forget_what(host.name)
+        host.history.clear_known(host.name)
         for key, state in before.items():
             partition = partition_of(key, host.settings.partitions)
             owners = host.placement.ring.owners(partition)
             others = [one for one in host.cluster.directory.values() if one is not host]
-            holders = {one.id: _left(one, partition, key) for one in others if one.is_member}
+            holders = {
+                one.id: _held_unless_moved(one, partition, key) for one in others if one.is_member
+            }
             at_owners = [held for one, held in holders.items() if one in owners]
-            host.history.on_forgotten(
+            host.history.on_lost_writes(
                 key, host.now_us, (state, None), at_owners, list(holders.values())
             )
 
     def _check_recovered(self) -> None:
         if self._has_deltas and self._host.level < Level.DELTAS:
             text = f"{self._host.name} has deltas in its log, but its release cannot read them"
-            self._host.breach("level", text)
+            self._host.violation("level", text)
         for key, state in sorted(self.logged.items() - self._submitted):
             if not self._versions.get(key, set()).issuperset(_versions(state)):
                 text = f"{self._host.name} recovered a state of {key!r} that it never logged"
-                self._host.breach("recovery", text)
+                self._host.violation("recovery", text)
 
     def states(self, message: Mint) -> list[bytes | None]:
         maps = self._host.replica.maps
@@ -179,7 +179,7 @@ class Witness:
         for key, put_id, context, old, new in rows:
             host.history.on_minted(host.name, host.now_us, key, put_id, context, old, new)
 
-    def on_given(self, batch: Sequence[Persist]) -> list[Row]:
+    def on_submit(self, batch: Sequence[Persist]) -> list[LogRow]:
         rows = [row for persist in batch for row in _rows(persist)]
         for row in rows:
             self._submitted.add((row.key, row.state))
@@ -191,23 +191,27 @@ class Witness:
                 self._versions[row.key].update(_versions(row.state))
         return rows
 
-    def on_refused(self, cut_back: bool) -> None:
+    def on_append_failed(self, cut_back: bool) -> None:
         """Record a failed log append. `cut_back` is True if it left no partial data in the log."""
-        self._is_whole, self._append_failed = self._is_whole and cut_back, True
+        self._is_intact, self._append_failed = self._is_intact and cut_back, True
 
-    def on_logged(self, rows: Iterable[Row]) -> None:
+    def on_logged(self, rows: Iterable[LogRow]) -> None:
         for row in rows:
             self._on_row(row)
 
-    def _on_row(self, row: Row) -> None:
+    def _on_row(self, row: LogRow) -> None:
         host = self._host
         held, history = self.logged.get(row.key), host.history
-        row = row._replace(state=row.state and taken(held, row.state))
-        if held is not None and row.partition in host.replica.owned and _is_less(held, row.state):
+        row = row._replace(state=row.state and apply_record(held, row.state))
+        if (
+            held is not None
+            and row.partition in host.replica.owned
+            and _has_shrunk(held, row.state)
+        ):
             peers = [peer for peer in host.peers.values() if peer.is_member]
             others = {p.name: p.witness.logged.get(row.key) for p in peers}
             limit_ms = host.wall_ms - int(host.settings.times.grace_s * 1000)
-            reaped = Reaped(host.now_us, host.name, held, row.state, limit_ms)
+            reaped = ReapEvent(host.now_us, host.name, held, row.state, limit_ms)
             history.on_reaped(row.key, reaped, {p: one for p, one in others.items() if one})
         was_hinted = self._hinted.pop(row.key, b"")
         if row.state is None:
@@ -221,20 +225,20 @@ class Witness:
             self._hinted[row.key] = row.hints
             if row.partition not in host.replica.owned:
                 self._as_stand_in[row.key] = row.state
-        history.on_logged(host.name, host.now_us, row.key, row.state, not host.ousted)
+        history.on_logged(host.name, host.now_us, row.key, row.state, not host.is_zombie)
         is_ours = row.partition in host.replica.owned or row.partition in self.ever_owned
-        if not is_ours and not row.hints and not host.node.receiver.expects(row.partition):
+        if not is_ours and not row.hints and not host.node.receiver.must_keep(row.partition):
             text = f"{host.name} logged a copy of {row.key!r} that it does not own, without a hint"
-            host.breach("hints", text)
+            host.violation("hints", text)
 
-    def _check_handed_over(self, row: Row, held: bytes | None) -> None:
+    def _check_handed_over(self, row: LogRow, held: bytes | None) -> None:
         """Check that an owner had fsynced the state `held` before this node deleted its copy."""
         host = self._host
         nodes, ids = host.cluster.directory.values(), host.placement.ring.owners(row.partition)
         owners = [one for one in nodes if one is not host and one.id in ids]
         # The owner may have been replaced between its acknowledgement and this log record.
         receiver = self.delivered_to.pop(row.key, "")
-        owners += [one for one in nodes if one.name == receiver and one.ousted]
+        owners += [one for one in nodes if one.name == receiver and one.is_zombie]
         for owner in owners:
             kept = owner.witness.synced.get(row.key)
             if held is None or kept == held:
@@ -242,7 +246,7 @@ class Witness:
             if kept is not None and has_seen(kept, held):
                 return
         text = f"{host.name} deleted its copy of {row.key!r} before an owner fsynced it"
-        host.breach("let go", text)
+        host.violation("let go", text)
 
     def hinted_copy(self, key: bytes) -> bytes | None:
         """Return the copy that this node kept as a stand-in, if it became an owner before delivery.
@@ -262,14 +266,14 @@ class Witness:
     def on_synced(self, covered: dict[bytes, bytes]) -> None:
         self.synced = covered
 
-    def check_answer(self, request: Any, message: Any) -> None:
+    def check_reply(self, request: Any, message: Any) -> None:
         """Check that the node logged the states in its reply `message` before it sent the reply."""
         host = self._host
         level = host.cluster.durability
         durable = level.survives_power or (isinstance(request, Merge) and request.durable)
-        if host.ousted and isinstance(request, Fetch | Range):
+        if host.is_zombie and isinstance(request, Fetch | Range):
             keys = request.keys if isinstance(request, Fetch) else host.history.keys
-            host.history.on_read_at_ousted(keys, host.now_us)
+            host.history.on_zombie_read(keys, host.now_us)
         if not level.survives_process and not durable:
             return
         if isinstance(message, Minted | Fetched):
@@ -294,7 +298,7 @@ class Witness:
             reaped = [x.before for x in host.history.reaped.get(key, ()) if x.node == host.name]
             if not any(has_seen(one, state) for one in (known, *reaped) if one is not None):
                 text = f"{host.name} answered {type(request).__name__} of {key!r} before logging it"
-                host.breach("persist", text)
+                host.violation("persist", text)
 
     def check_request(self, sender: str, kind: int, fields: Sequence[Any]) -> None:
         """Record a violation if this node's release is too old to understand a received message."""
@@ -303,30 +307,30 @@ class Witness:
         host = self._host
         to = f"{host.name} (level {host.level})"
         if kind in (NEWS, KNOWN):
-            if not is_legible(fields[-1]):
-                host.breach("level", f"{sender} sent {to} a view that it cannot read")
+            if not is_old_format(fields[-1]):
+                host.violation("level", f"{sender} sent {to} a view that it cannot read")
         elif refusal(host.level, kind, fields) is not None:
             if kind not in (Range.KIND, Operate.KIND, Mint.KIND):
-                host.breach("level", f"{sender} sent {to} the unsupported message kind {kind}")
+                host.violation("level", f"{sender} sent {to} the unsupported message kind {kind}")
 
     def check_level(self, level: int, what: str) -> None:
         host = self._host
         members = [host.cluster.directory[one.node] for one in host.placement.ring.members]
         behind = sorted(one.name for one in members if one.is_member and one.level < level)
         if behind:
-            host.breach(
+            host.violation(
                 "level", f"{host.name} {what} with level {level}, which {behind} do not support"
             )
 
-    def check_votes(self, record: Record) -> None:
-        if any(key != MEMORY for key in record.keys):
+    def check_votes(self, record: PersistVotes) -> None:
+        if any(key != META_KEY for key in record.keys):
             self.check_level(Level.EXACT, "votes on exact keys")
 
 
-def _rows(persist: Persist) -> list[Row]:
+def _rows(persist: Persist) -> list[LogRow]:
     hints = persist.hints or [b""] * len(persist.keys)
     columns = persist.partitions, persist.keys, persist.states, hints
-    return [Row(*row) for row in zip(*columns, strict=True)]
+    return [LogRow(*row) for row in zip(*columns, strict=True)]
 
 
 def _versions(record: bytes) -> tuple[Version, ...]:
@@ -337,7 +341,7 @@ def _held(peer: NodeHost, partition: int, key: bytes) -> bytes | None:
     return peer.kept.get(key)
 
 
-def _left(peer: NodeHost, partition: int, key: bytes) -> bytes | None:
+def _held_unless_moved(peer: NodeHost, partition: int, key: bytes) -> bytes | None:
     """Return `peer`'s state of `key`, or None if `peer` has moved the partition to another node."""
     return None if partition in peer.replica.handed_over else _held(peer, partition, key)
 
@@ -349,7 +353,7 @@ def has_seen(state: bytes, other: bytes) -> bool:
     return decode(state).clock.includes(clock(nodes, known.beyond))
 
 
-def left_of(synced: bytes, logged: bytes | None) -> bytes | None:
+def without_reaped(synced: bytes, logged: bytes | None) -> bytes | None:
     """Return a key's fsynced state, without the parts that the node has garbage-collected since.
 
     `synced` is the last fsynced state, and `logged` is the latest state in the log. Returns None if
@@ -369,5 +373,5 @@ def left_of(synced: bytes, logged: bytes | None) -> bytes | None:
     return encode(State(clock(vector, beyond), versions)) if vector or beyond else None
 
 
-def _is_less(before: bytes, after: bytes | None) -> bool:
+def _has_shrunk(before: bytes, after: bytes | None) -> bool:
     return after is None or not has_seen(after, before)

@@ -18,7 +18,7 @@ from random import Random
 from dynamo_ray.core.versions.repeats import TIME_BYTES
 from dynamo_ray.core.versions.version import values
 from dynamo_ray.sim.checkers import elements
-from dynamo_ray.sim.clients import Program
+from dynamo_ray.sim.clients import Worker
 from dynamo_ray.sim.history import OK, Read, Write, decode
 from dynamo_ray.sim.plan import Plan
 
@@ -30,103 +30,103 @@ class Workload:
         self._last = 0
         self._tokens: dict[tuple[str, bytes], list[bytes]] = {}
 
-    async def run(self, program: Program) -> None:
+    async def run(self, worker: Worker) -> None:
         for _ in range(self.plan.operations):
-            await program.rest()
-            await self._next(program)
+            await worker.think()
+            await self._next(worker)
 
-    async def _next(self, program: Program) -> None:
-        chance = program.chance
-        key = self.keys[0] if chance.random() < 0.6 else chance.choice(self.keys)
+    async def _next(self, worker: Worker) -> None:
+        rng = worker.rng
+        key = self.keys[0] if rng.random() < 0.6 else rng.choice(self.keys)
         style = self.styles.get(key, "mixed")
         if style in ("set", "cart"):
-            await self._change_elements(program, key, style)
-        elif style == "mixed" and chance.random() < self.plan.many_share and len(self.keys) > 1:
-            await self._many(program)
-        elif chance.random() < 0.3:
-            await self._read(program, key)
+            await self._change_elements(worker, key, style)
+        elif style == "mixed" and rng.random() < self.plan.many_share and len(self.keys) > 1:
+            await self._many(worker)
+        elif rng.random() < 0.3:
+            await self._read(worker, key)
         else:
-            await self._write(program, key, style)
+            await self._write(worker, key, style)
 
     def write(
-        self, program: Program, key: bytes, value: bytes | None, context: bytes | None
+        self, worker: Worker, key: bytes, value: bytes | None, context: bytes | None
     ) -> Write:
         self._last += 1
-        chance, plan = program.chance, self.plan
+        rng, plan = worker.rng, self.plan
         body = None if value is None else b"%d%b" % (self._last, value)
-        ttl_ms = chance.randint(1, 3000) if body and chance.random() < plan.ttl_share else 0
-        w = chance.randint(1, plan.n) if chance.random() < plan.odd_quorums else plan.w
-        strict = chance.random() < plan.strict_share
-        put_id = program.wall_ms.to_bytes(TIME_BYTES, "big") + chance.randbytes(10)
-        return Write(self._last, program.name, key, body, context, put_id, ttl_ms, w, strict, 0)
+        ttl_ms = rng.randint(1, 3000) if body and rng.random() < plan.ttl_share else 0
+        w = rng.randint(1, plan.n) if rng.random() < plan.odd_quorums else plan.w
+        strict = rng.random() < plan.strict_share
+        put_id = worker.wall_ms.to_bytes(TIME_BYTES, "big") + rng.randbytes(10)
+        return Write(self._last, worker.name, key, body, context, put_id, ttl_ms, w, strict, 0)
 
-    def read(self, program: Program, key: bytes) -> Read:
-        chance, plan = program.chance, self.plan
-        r = chance.randint(1, plan.n) if chance.random() < plan.odd_quorums else plan.r
-        return Read(program.name, key, r, chance.random() < plan.strict_share, 0)
+    def read(self, worker: Worker, key: bytes) -> Read:
+        rng, plan = worker.rng, self.plan
+        r = rng.randint(1, plan.n) if rng.random() < plan.odd_quorums else plan.r
+        return Read(worker.name, key, r, rng.random() < plan.strict_share, 0)
 
-    async def _write(self, program: Program, key: bytes, style: str) -> None:
-        chance = program.chance
-        value = None if chance.random() < self.plan.delete_share else b""
-        known = self._tokens.get((program.name, key), [])
+    async def _write(self, worker: Worker, key: bytes, style: str) -> None:
+        rng = worker.rng
+        value = None if rng.random() < self.plan.delete_share else b""
+        known = self._tokens.get((worker.name, key), [])
         if style == "blind":
             context = None
-        elif style == "concurrent" and chance.random() < 0.6:
+        elif style == "concurrent" and rng.random() < 0.6:
             context = b""
-        elif known and chance.random() < 0.4:
-            context = known[-1] if chance.random() < 0.7 else chance.choice(known)
-        elif chance.random() < self.plan.context_share:
-            read = await self._read(program, key)
+        elif known and rng.random() < 0.4:
+            context = known[-1] if rng.random() < 0.7 else rng.choice(known)
+        elif rng.random() < self.plan.context_share:
+            read = await self._read(worker, key)
             if read.outcome != OK:
                 return
             context = read.token
         else:
-            context = b"" if chance.random() < 0.2 else None
-        await self._put(program, self.write(program, key, value, context))
+            context = b"" if rng.random() < 0.2 else None
+        await self._put(worker, self.write(worker, key, value, context))
 
-    async def _put(self, program: Program, *writes: Write) -> None:
-        await program.put(writes)
+    async def _put(self, worker: Worker, *writes: Write) -> None:
+        await worker.put(writes)
         for write in writes:
             if write.token is not None:
-                self._tokens.setdefault((program.name, write.key), []).append(write.token)
+                self._tokens.setdefault((worker.name, write.key), []).append(write.token)
 
-    async def _read(self, program: Program, key: bytes) -> Read:
-        read = self.read(program, key)
-        await program.get([read])
+    async def _read(self, worker: Worker, key: bytes) -> Read:
+        read = self.read(worker, key)
+        await worker.get([read])
         if read.outcome == OK:
-            self._tokens.setdefault((program.name, key), []).append(read.token)
+            self._tokens.setdefault((worker.name, key), []).append(read.token)
         return read
 
-    async def _change_elements(self, program: Program, key: bytes, style: str) -> None:
-        read = await self._read(program, key)
+    async def _change_elements(self, worker: Worker, key: bytes, style: str) -> None:
+        read = await self._read(worker, key)
         if read.outcome != OK:
             return
         held = seen_elements(read.state)
-        if style == "cart" and held and program.chance.random() < 0.3:
-            gone = program.chance.choice(sorted(held))
+        if style == "cart" and held and worker.rng.random() < 0.3:
+            gone = worker.rng.choice(sorted(held))
             held, change = held - {gone}, b"-" + gone
         else:
             one = b"e%d" % (self._last + 1)
             held, change = held | {one}, b"+" + one
         value = b"|" + b",".join(sorted(held)) + b"|" + change
-        write = self.write(program, key, value, read.token)
+        write = self.write(worker, key, value, read.token)
         write.ttl_ms = 0
-        await self._put(program, write)
+        await self._put(worker, write)
 
-    async def _many(self, program: Program) -> None:
-        chance = program.chance
+    async def _many(self, worker: Worker) -> None:
+        rng = worker.rng
         mixed = [key for key in self.keys if self.styles.get(key, "mixed") == "mixed"]
-        keys = chance.sample(mixed, chance.randint(1, len(mixed)))
-        if chance.random() < 0.4:
-            reads = [self.read(program, key) for key in keys]
+        keys = rng.sample(mixed, rng.randint(1, len(mixed)))
+        if rng.random() < 0.4:
+            reads = [self.read(worker, key) for key in keys]
             for read in reads:
                 read.r, read.strict = reads[0].r, reads[0].strict
-            await program.get(reads)
+            await worker.get(reads)
             return
-        writes = [self.write(program, key, b"", None) for key in keys]
+        writes = [self.write(worker, key, b"", None) for key in keys]
         for write in writes:
             write.w, write.strict = writes[0].w, writes[0].strict
-        await self._put(program, *writes)
+        await self._put(worker, *writes)
 
 
 def seen_elements(state: bytes | None) -> set[bytes]:
@@ -136,6 +136,6 @@ def seen_elements(state: bytes | None) -> set[bytes]:
     return found
 
 
-def draw_keys(plan: Plan, chance: Random) -> list[bytes]:
+def draw_keys(plan: Plan, rng: Random) -> list[bytes]:
     """Return random key names for a run. The first is the hot key, which most operations use."""
-    return [b"k%d-%d" % (i, chance.randint(0, 99)) for i in range(plan.keys)]
+    return [b"k%d-%d" % (i, rng.randint(0, 99)) for i in range(plan.keys)]

@@ -40,9 +40,9 @@ from dynamo_ray.storage.sealed import read_sealed, write_sealed
 from dynamo_ray.storage.snapshot import (
     FileSeal,
     file_name,
-    listed,
+    format_seals,
+    parse_seals,
     read_sealed_arrow,
-    seals_in,
     write_arrow,
 )
 
@@ -57,13 +57,13 @@ EXACT_HEAD = struct.Struct(">QQ")
 
 
 @dataclass(frozen=True, slots=True)
-class Counts:
+class BackupCounts:
     keys: int = 0
     values: int = 0
     tombstones: int = 0
 
-    def plus(self, other: Counts) -> Counts:
-        return Counts(
+    def plus(self, other: BackupCounts) -> BackupCounts:
+        return BackupCounts(
             self.keys + other.keys,
             self.values + other.values,
             self.tombstones + other.tombstones,
@@ -88,7 +88,7 @@ class Origin:
 class Backup:
     name: str
     origin: Origin
-    counts: Counts
+    counts: BackupCounts
     files: dict[int, FileSeal] = field(repr=False)
     exact_files: dict[int, FileSeal] = field(repr=False, default_factory=dict)
     exact_lost: list[int] = field(default_factory=list)
@@ -110,7 +110,7 @@ class Backup:
         return f"{self.name}/{EXACT}{file_name(partition)}"
 
 
-class NewBackup:
+class BackupWriter:
     """Writes a new backup. Partitions may be written from any thread; call `finish` last."""
 
     def __init__(self, folder: Folder, name: str) -> None:
@@ -119,12 +119,12 @@ class NewBackup:
         self._folder = folder
         self._files: dict[int, FileSeal] = {}
         self._exact_files: dict[int, FileSeal] = {}
-        self._counts: dict[int, Counts] = {}
+        self._counts: dict[int, BackupCounts] = {}
         folder.make_dir(name)
         folder.sync_dir("")
 
     def write(self, partition: int, records: Iterable[Record]) -> None:
-        counting = _Counting(records)
+        counting = _CountingIterator(records)
         path = f"{self.name}/{file_name(partition)}"
         seal = write_arrow(self._folder, path, counting)
         if seal is not None:
@@ -142,7 +142,7 @@ class NewBackup:
             self._exact_files[partition] = seal
 
     def finish(self, origin: Origin, exact_lost: Sequence[int] = ()) -> Backup:
-        counts = Counts()
+        counts = BackupCounts()
         for one in self._counts.values():
             counts = counts.plus(one)
         self._folder.sync_dir(self.name)
@@ -151,10 +151,10 @@ class NewBackup:
             "kind": KIND,
             "origin": asdict(origin),
             "counts": asdict(counts),
-            "files": listed(self._files),
+            "files": format_seals(self._files),
         }
         if self._exact_files:
-            content["exact_files"] = listed(self._exact_files)
+            content["exact_files"] = format_seals(self._exact_files)
         if exact_lost:
             content["exact_lost"] = list(exact_lost)
         write_sealed(self._folder, f"{self.name}/{MANIFEST}", content)
@@ -162,13 +162,13 @@ class NewBackup:
         return Backup(self.name, origin, counts, files, exact_files, list(exact_lost))
 
 
-def free_name(folder: Folder, cluster: str, stamp: str) -> str:
+def unused_name(folder: Folder, cluster: str, stamp: str) -> str:
     existing, name = set(folder.names("")), f"{cluster}-{stamp}"
     others = (f"{name}-{i}" for i in range(2, len(existing) + 3))
     return name if name not in existing else next(one for one in others if one not in existing)
 
 
-def names_of(folder: Folder) -> list[str]:
+def backup_names(folder: Folder) -> list[str]:
     return [name for name in folder.names("") if NAME.fullmatch(name)]
 
 
@@ -182,7 +182,7 @@ def read_backup(folder: Folder, name: str) -> Backup:
     Raises StorageError if the manifest is missing or corrupt, or has a newer format.
     """
     where, path = f"{folder.name}/{name}", f"{name}/{MANIFEST}"
-    with _advising_another_backup(where):
+    with _backup_advice(where):
         content = read_sealed(folder, path)
     if content.get("kind") != KIND:
         raise ForeignDirectoryError(
@@ -196,15 +196,15 @@ def read_backup(folder: Folder, name: str) -> Backup:
             f" {FORMAT}; upgrade dynamo_ray to use this backup"
         )
     try:
-        origin, counts = Origin(**content["origin"]), Counts(**content["counts"])
+        origin, counts = Origin(**content["origin"]), BackupCounts(**content["counts"])
         if written_in != FORMAT or not _has_valid_fields(origin) or not _has_valid_fields(counts):
             raise DamagedFileError(
                 f"{where}/{MANIFEST} is damaged: its field 'format', 'origin' or 'counts' is"
                 " invalid; use another backup"
             )
-        with _advising_another_backup(where):
-            files = seals_in(content["files"], origin.partitions, path)
-            exact_files = seals_in(content.get("exact_files", {}), origin.partitions, path)
+        with _backup_advice(where):
+            files = parse_seals(content["files"], origin.partitions, path)
+            exact_files = parse_seals(content.get("exact_files", {}), origin.partitions, path)
         lost = [int(partition) for partition in content.get("exact_lost", [])]
         return Backup(name, origin, counts, files, exact_files, lost)
     except (KeyError, TypeError, ValueError, AttributeError) as error:
@@ -215,7 +215,7 @@ def read_backup(folder: Folder, name: str) -> Backup:
 
 
 @contextmanager
-def _advising_another_backup(where: str) -> Iterator[None]:
+def _backup_advice(where: str) -> Iterator[None]:
     try:
         yield
     except DamagedFileError as error:
@@ -282,14 +282,14 @@ def verify(folder: Folder, backup: Backup) -> Iterator[tuple[str, FileSeal, str]
     The error message is empty if the file is intact.
     """
     for partition in sorted(backup.files):
-        problem = _problem(read_file, folder, backup, partition)
+        problem = _read_error(read_file, folder, backup, partition)
         yield backup.path(partition), backup.files[partition], problem
     for partition in sorted(backup.exact_files):
-        problem = _problem(read_exact_file, folder, backup, partition)
+        problem = _read_error(read_exact_file, folder, backup, partition)
         yield backup.exact_path(partition), backup.exact_files[partition], problem
 
 
-def _problem(read: Callable[..., Any], folder: Folder, backup: Backup, partition: int) -> str:
+def _read_error(read: Callable[..., Any], folder: Folder, backup: Backup, partition: int) -> str:
     try:
         read(folder, backup, partition)
     except StorageError as error:
@@ -297,7 +297,7 @@ def _problem(read: Callable[..., Any], folder: Folder, backup: Backup, partition
     return ""
 
 
-class _Counting:
+class _CountingIterator:
     def __init__(self, records: Iterable[Record]) -> None:
         self._records = records
         self._tally = [0, 0, 0]
@@ -313,15 +313,15 @@ class _Counting:
             yield record
 
     @property
-    def counts(self) -> Counts:
-        return Counts(*self._tally)
+    def counts(self) -> BackupCounts:
+        return BackupCounts(*self._tally)
 
 
 def _kinds_of(state: bytes) -> list[int]:
     return [state[KIND_AT]] if is_simple(state) else [v.kind for v in decode(state).versions]
 
 
-def _has_valid_fields(stored: Origin | Counts) -> bool:
+def _has_valid_fields(stored: Origin | BackupCounts) -> bool:
     for one in fields(stored):
         value: Any = getattr(stored, one.name)
         if one.type == "int":
@@ -332,4 +332,4 @@ def _has_valid_fields(stored: Origin | Counts) -> bool:
             good = type(value) is list and all(type(name) is str for name in value)
         if not good:
             return False
-    return isinstance(stored, Counts) or 0 < stored.partitions <= PARTITIONS_MAX
+    return isinstance(stored, BackupCounts) or 0 < stored.partitions <= PARTITIONS_MAX

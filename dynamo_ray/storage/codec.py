@@ -37,10 +37,10 @@ SCHEMA = pa.schema(
 )
 # Arrow's binary columns have 32-bit offsets. Using only half of that range leaves a safety margin.
 COLUMN_BYTES_MAX = 1 << 30
-# The row counts from which pyarrow encodes (MANY) and decodes (MANY_TO_READ) a column faster than
+# The row counts from which pyarrow encodes and decodes a column faster than
 # plain Python. For fewer rows, its overhead of a few microseconds per call dominates.
-MANY = 48
-MANY_TO_READ = 8
+ARROW_ENCODE_ROWS = 48
+ARROW_DECODE_ROWS = 8
 PADDING = [bytes(-n % 8) for n in range(8)]
 
 HEAD = struct.Struct("<40sq24sq8s22q8s8q")
@@ -82,7 +82,7 @@ class Columns(NamedTuple):
     hints: Sequence[bytes]
 
 
-class Laid(NamedTuple):
+class ColumnBuffers(NamedTuple):
     """The raw buffers of an Arrow binary column."""
 
     nulls: int
@@ -95,12 +95,12 @@ def columns_of(records: Sequence[Record]) -> Columns:
     return Columns(*zip(*records, strict=True)) if records else Columns((), (), (), ())
 
 
-def part_of(columns: Columns, start: int, stop: int) -> Columns:
+def slice_rows(columns: Columns, start: int, stop: int) -> Columns:
     partitions, keys, states, hints = columns
     return Columns(partitions[start:stop], keys[start:stop], states[start:stop], hints[start:stop])
 
 
-def without(columns: Columns, rows: set[int]) -> Columns:
+def drop_rows(columns: Columns, rows: set[int]) -> Columns:
     partitions, keys, states, hints = columns
     kept = [at for at in range(len(keys)) if at not in rows]
     return Columns(
@@ -121,9 +121,9 @@ def encode_columns(columns: Columns) -> bytes:
     rows = len(partitions)
     assert rows and rows == len(keys) == len(states) and len(hints) in (0, rows)
     places = struct.pack(f"<{rows}I", *partitions)
-    key = _lay_out(keys)
-    state = _lay_out(states)
-    hint = _lay_out([one or None for one in hints]) if any(hints) else _all_nulls(rows)
+    key = _buffers(keys)
+    state = _buffers(states)
+    hint = _buffers([one or None for one in hints]) if any(hints) else _all_nulls(rows)
     head = _head(
         rows, len(key.content), len(state.content), len(hint.content), state.nulls, hint.nulls
     )
@@ -152,7 +152,7 @@ def decode_columns(message: bytes) -> Columns:
     states = _values(rows, state_nulls, message, fields[15:21])
     if hint_nulls == rows:
         return Columns(partitions, keys, states, [b""] * rows)
-    hints = node_lists(_values(rows, hint_nulls, message, fields[21:27]))
+    hints = checked_hints(_values(rows, hint_nulls, message, fields[21:27]))
     return Columns(partitions, keys, states, hints)
 
 
@@ -161,7 +161,9 @@ def warm_up() -> None:
     pa.array([b""], BINARY)
 
 
-def node_lists(hints: Sequence[bytes | None], name: str = "a batch of log records") -> list[bytes]:
+def checked_hints(
+    hints: Sequence[bytes | None], name: str = "a batch of log records"
+) -> list[bytes]:
     """Validate a column of hints, and return it with each None replaced by b"".
 
     Each entry must consist of whole 8-byte node ids. Otherwise, this raises MalformedBatchError, in
@@ -221,14 +223,14 @@ def _head(
     # fmt: on
 
 
-def _lay_out(values: Sequence[bytes | None]) -> Laid:
-    laid = _lay_out_few(values) if len(values) < MANY else _lay_out_many(values)
-    if laid is None or len(laid.content) > COLUMN_BYTES_MAX:
+def _buffers(values: Sequence[bytes | None]) -> ColumnBuffers:
+    buffers = _buffers_python(values) if len(values) < ARROW_ENCODE_ROWS else _buffers_arrow(values)
+    if buffers is None or len(buffers.content) > COLUMN_BYTES_MAX:
         raise RecordTooLargeError(TOO_LARGE)
-    return laid
+    return buffers
 
 
-def _lay_out_few(values: Sequence[bytes | None]) -> Laid | None:
+def _buffers_python(values: Sequence[bytes | None]) -> ColumnBuffers | None:
     nulls, bits = values.count(None), b""
     if nulls:
         validity = sum(1 << i for i, value in enumerate(values) if value is not None)
@@ -238,16 +240,16 @@ def _lay_out_few(values: Sequence[bytes | None]) -> Laid | None:
         return None
     sizes = [len(value) if value is not None else 0 for value in values]
     ends = struct.pack(f"<{len(values) + 1}i", *accumulate(sizes, initial=0))
-    return Laid(nulls, bits, ends, content)
+    return ColumnBuffers(nulls, bits, ends, content)
 
 
-def _lay_out_many(values: Sequence[bytes | None]) -> Laid | None:
+def _buffers_arrow(values: Sequence[bytes | None]) -> ColumnBuffers | None:
     array = pa.array(values, BINARY)
     if isinstance(array, pa.ChunkedArray):
         return None
     bits, ends, content = array.buffers()
     nulls = array.null_count
-    return Laid(
+    return ColumnBuffers(
         nulls,
         memoryview(bits)[: -(-len(values) // 8)] if nulls else b"",
         memoryview(ends)[: 4 * len(values) + 4],
@@ -255,8 +257,8 @@ def _lay_out_many(values: Sequence[bytes | None]) -> Laid | None:
     )
 
 
-def _all_nulls(rows: int) -> Laid:
-    return Laid(rows, bytes(-(-rows // 8)), bytes(4 * rows + 4), b"")
+def _all_nulls(rows: int) -> ColumnBuffers:
+    return ColumnBuffers(rows, bytes(-(-rows // 8)), bytes(4 * rows + 4), b"")
 
 
 def _values(rows: int, nulls: int, message: bytes, places: Sequence[int]) -> list[Any]:
@@ -269,7 +271,7 @@ def _values(rows: int, nulls: int, message: bytes, places: Sequence[int]) -> lis
             f" its offsets run from {reach[0]} to {reach[1]}; run `dynamo-ray data verify` to find"
             " the damaged file"
         )
-    if rows < MANY_TO_READ and not bits:
+    if rows < ARROW_DECODE_ROWS and not bits:
         ends = struct.unpack_from(f"<{rows + 1}i", message, ends_at)
         if list(ends) != sorted(ends):
             raise MalformedBatchError(

@@ -34,12 +34,12 @@ class Damage(NamedTuple):
         return "no stored data is lost"
 
 
-class Misfit(NamedTuple):
+class InvalidRecord(NamedTuple):
     """A stored record whose checksum is correct but whose content is invalid."""
 
     row: int
-    why: str
+    reason: str
     partitions: tuple[int, ...]
 
 
-Judge = Callable[[Columns], Iterable[Misfit]]
+Validator = Callable[[Columns], Iterable[InvalidRecord]]

@@ -34,11 +34,11 @@ from dynamo_ray.storage.errors import (
 SAFE_PART = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,127}\Z")
 # O_NONBLOCK keeps open() from blocking on a named pipe. Regular files ignore the flag.
 FLAGS = os.O_NOFOLLOW | os.O_CLOEXEC | os.O_NONBLOCK
-# Reading a huge sparse file would exhaust memory, so a read above CLAIMED_BYTES is refused if it is
-# more than CLAIMED_RATIO times the allocated size. Valid files never compress that well, because
+# Reading a huge sparse file would exhaust memory, so a read above SPARSE_BYTES is refused if it is
+# more than SPARSE_RATIO times the allocated size. Valid files never compress that well, because
 # each value is stored with a few hundred incompressible bytes.
-CLAIMED_BYTES = 64 << 20
-CLAIMED_RATIO = 4096
+SPARSE_BYTES = 64 << 20
+SPARSE_RATIO = 4096
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 # On macOS, fsync leaves the bytes in the drive's own cache. F_FULLFSYNC does not, but not every
 # file system supports it.
@@ -53,7 +53,7 @@ class Folder(Protocol):
     def name(self) -> str: ...
 
     @property
-    def writes_whole(self) -> bool:
+    def atomic_writes(self) -> bool:
         """True if a file becomes visible only when it is complete, as in an object store."""
 
     def read(self, path: str, start: int = 0, size: int | None = None) -> bytes:
@@ -106,7 +106,7 @@ class Disk(Folder, Protocol):
         """Close all files and release the lock. Idempotent."""
 
 
-class Handle:
+class FileHandle:
     __slots__ = ("fd",)
 
     def __init__(self, fd: int) -> None:
@@ -123,7 +123,7 @@ class RealDisk:
     If `create` is true, a missing `root` is created.
     """
 
-    writes_whole = False
+    atomic_writes = False
 
     def __init__(self, root: str | Path, *, create: bool = True) -> None:
         self.name = str(root)
@@ -131,15 +131,15 @@ class RealDisk:
         try:
             if create:
                 os.makedirs(root, mode=0o700, exist_ok=True)
-            self._root = Handle(os.open(root, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
+            self._root = FileHandle(os.open(root, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
         except OSError as error:
             if not create:
                 raise ReadFailedError(self.name, _reason(error)) from error
             raise WriteFailedError(self.name, 0, _reason(error)) from error
         if is_new:
             _sync_parent(self.name)
-        self._open: dict[str, Handle] = {}
-        self._lock: Handle | None = None
+        self._open: dict[str, FileHandle] = {}
+        self._lock: FileHandle | None = None
 
     def read(self, path: str, start: int = 0, size: int | None = None) -> bytes:
         try:
@@ -267,7 +267,7 @@ class RealDisk:
         except OSError as error:
             raise ReadFailedError(self._where(path), _reason(error)) from error
 
-    def changed_ms(self, path: str) -> int:
+    def mtime_ms(self, path: str) -> int:
         """Return the file's mtime in Unix ms. Raises MissingFileError, ReadFailedError."""
         try:
             with self._opened(path, os.O_RDONLY) as fd:
@@ -289,7 +289,7 @@ class RealDisk:
         self._open.clear()
         self._lock = None
 
-    def _flock(self, handle: Handle, how: int) -> None:
+    def _flock(self, handle: FileHandle, how: int) -> None:
         try:
             fcntl.flock(handle.fd, how | fcntl.LOCK_NB)
         except OSError as error:
@@ -308,7 +308,7 @@ class RealDisk:
     def _where(self, path: str) -> str:
         return os.path.join(self.name, path) if path else self.name
 
-    def _keep_open(self, path: str) -> Handle:
+    def _keep_open(self, path: str) -> FileHandle:
         handle = self._handle(path, os.O_WRONLY | os.O_APPEND)
         self._open[path] = handle
         return handle
@@ -318,10 +318,10 @@ class RealDisk:
         handle = self._handle(path, flags)
         yield handle.fd
 
-    def _handle(self, path: str, flags: int) -> Handle:
+    def _handle(self, path: str, flags: int) -> FileHandle:
         with self._parent(path) as (parent, name):
             try:
-                handle = Handle(os.open(name, flags | FLAGS, 0o600, dir_fd=parent))
+                handle = FileHandle(os.open(name, flags | FLAGS, 0o600, dir_fd=parent))
             except OSError as error:
                 raise self._unsafe_or(path, error) from error
         if not stat.S_ISREG(os.fstat(handle.fd).st_mode):
@@ -342,7 +342,7 @@ class RealDisk:
             check_path(path)
         for part in path.split("/") if path else ():
             try:
-                handle = Handle(
+                handle = FileHandle(
                     os.open(part, os.O_RDONLY | os.O_DIRECTORY | FLAGS, dir_fd=handle.fd)
                 )
             except OSError as error:
@@ -390,7 +390,7 @@ def boot_id() -> str:
 
 def _refuse_sparse(size: int, found: os.stat_result) -> None:
     on_disk = found.st_blocks * 512
-    if size > max(CLAIMED_BYTES, on_disk * CLAIMED_RATIO):
+    if size > max(SPARSE_BYTES, on_disk * SPARSE_RATIO):
         raise OSError(
             f"the file is sparse and probably corrupt: its length is {found.st_size:,} bytes,"
             f" but it occupies only {on_disk:,} bytes on disk"
@@ -435,7 +435,9 @@ def _sync(fd: int) -> None:
 
 def _sync_parent(path: str) -> None:
     try:
-        handle = Handle(os.open(os.path.dirname(os.path.abspath(path)), os.O_RDONLY | os.O_CLOEXEC))
+        handle = FileHandle(
+            os.open(os.path.dirname(os.path.abspath(path)), os.O_RDONLY | os.O_CLOEXEC)
+        )
         _sync(handle.fd)
     except OSError as error:
         raise SyncFailedError(path, _reason(error)) from error

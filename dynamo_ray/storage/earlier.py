@@ -19,7 +19,7 @@ TEXT = b"A release before 0.3 may open this directory again, until all nodes run
 JOINED = b"The other nodes may run a release before 0.3; until all are known to run a later one.\n"
 
 
-def note_earlier(disk: Disk, is_founder: bool = True) -> None:
+def mark_legacy(disk: Disk, is_founder: bool = True) -> None:
     """Create the marker file EARLIER if the node may have to work with releases before 0.3.
 
     While the marker exists, the node writes only data that those releases can read. `is_founder`
@@ -32,11 +32,11 @@ def note_earlier(disk: Disk, is_founder: bool = True) -> None:
             replace_file(disk, EARLIER, TEXT if is_used else JOINED)
 
 
-def is_earlier(disk: Disk) -> bool:
+def is_legacy(disk: Disk) -> bool:
     return disk.exists(EARLIER)
 
 
-def has_joined(disk: Disk) -> bool:
+def is_legacy_joiner(disk: Disk) -> bool:
     """Return whether the node is new and still assumes that others may run a release before 0.3.
 
     "New" means that the node joined an existing cluster with an empty disk.
@@ -46,6 +46,6 @@ def has_joined(disk: Disk) -> bool:
     return False
 
 
-def end_earlier(disk: Disk) -> None:
+def clear_legacy(disk: Disk) -> None:
     disk.remove(EARLIER)
     disk.sync_dir("")  # if the file reappeared after a power loss, it would block voting

@@ -17,7 +17,7 @@ from dynamo_ray.storage import identity as identities
 from dynamo_ray.storage.disk import Disk
 from dynamo_ray.storage.errors import StorageError, SyncFailedError
 from dynamo_ray.storage.sealed import read_sealed, write_sealed
-from dynamo_ray.storage.unsynced import note_unsynced
+from dynamo_ray.storage.unsynced import mark_unsynced
 
 ENDED = "ENDED"
 SEGMENTS = "log-"  # not imported from log.py, which would load pyarrow into the watchdog
@@ -29,18 +29,18 @@ def sync_log(disk: Disk) -> dict[str, Any]:
     The dict has the node's incarnation, and the name and size of the last log segment. Raises
     StorageError if the sync fails. A failed fsync is also recorded on disk for the next startup.
     """
-    end = _end_of(disk)  # measure first, because later appends may miss the sync
+    end = _log_end(disk)  # measure first, because later appends may miss the sync
     try:
         for name in _segments(disk):
             disk.sync(name)
         disk.sync_dir("")
     except SyncFailedError as error:
-        note_unsynced(disk, error)
+        mark_unsynced(disk, error)
         raise
     return end
 
 
-def note_end(disk: Disk, synced: dict[str, Any], earlier: str = "") -> None:
+def mark_ended(disk: Disk, synced: dict[str, Any], earlier: str = "") -> None:
     """Record on disk that the log of an exited node is fully synced, for its next startup to see.
 
     `synced` is the result of `sync_log`. `earlier` is the incarnation id (in hex) of the run before
@@ -48,7 +48,7 @@ def note_end(disk: Disk, synced: dict[str, Any], earlier: str = "") -> None:
     """
     # Record nothing if the log or the incarnation has changed since the sync. Nor if the log still
     # belongs to the earlier incarnation, because it may have been torn before this run.
-    if synced and synced == _end_of(disk) and synced["incarnation"] != earlier:
+    if synced and synced == _log_end(disk) and synced["incarnation"] != earlier:
         write_sealed(disk, ENDED, synced)
 
 
@@ -56,7 +56,7 @@ def has_ended(disk: Disk) -> bool:
     """Return whether the node's whole log is known to have been synced after its last exit."""
     with suppress(StorageError):
         stored = read_sealed(disk, ENDED)
-        return bool(stored) and stored == _end_of(disk)
+        return bool(stored) and stored == _log_end(disk)
     return False
 
 
@@ -64,7 +64,7 @@ def _segments(disk: Disk) -> list[str]:
     return [name for name in disk.names("") if name.startswith(SEGMENTS)]
 
 
-def _end_of(disk: Disk) -> dict[str, Any]:
+def _log_end(disk: Disk) -> dict[str, Any]:
     identity, segments = identities.load(disk), _segments(disk)
     if identity is None or not identity.incarnation or not segments:
         return {}

@@ -14,20 +14,20 @@ from dynamo_ray.core.versions.version import Kind, decode, is_canonical, is_expi
 from dynamo_ray.storage import identity as identities
 from dynamo_ray.storage import quarantine
 from dynamo_ray.storage.codec import Columns
-from dynamo_ray.storage.damage import NODE, NOTHING, Damage, Judge, Misfit
+from dynamo_ray.storage.damage import NODE, NOTHING, Damage, InvalidRecord, Validator
 from dynamo_ray.storage.disk import Disk
+from dynamo_ray.storage.dry_run import DryRunDisk, FileChange
 from dynamo_ray.storage.earlier import EARLIER
 from dynamo_ray.storage.ended import ENDED
 from dynamo_ray.storage.errors import MissingFileError, StorageError
 from dynamo_ray.storage.frames import Frame, scan
 from dynamo_ray.storage.identity import Identity
 from dynamo_ray.storage.log import NAME as SEGMENT_NAME
-from dynamo_ray.storage.log import segment_path, segments_on
-from dynamo_ray.storage.ownership import LOCK, Opening
+from dynamo_ray.storage.log import list_segments, segment_path
+from dynamo_ray.storage.ownership import LOCK, OpenOptions
 from dynamo_ray.storage.puts import PATH as PUTS
 from dynamo_ray.storage.recovered import Recovery
-from dynamo_ray.storage.recovery import SEGMENT_BYTES_READ
-from dynamo_ray.storage.rehearsal import Act, Rehearsal
+from dynamo_ray.storage.recovery import READ_BYTES_MAX
 from dynamo_ray.storage.sealed import unseal_bytes
 from dynamo_ray.storage.snapshot import DIRECTORY
 from dynamo_ray.storage.store import Store
@@ -38,7 +38,7 @@ from dynamo_ray.storage.voted import FOLDER as EXACT
 from dynamo_ray.storage.voted import VOTED
 
 KEY_BYTES_MAX = 65_535
-OWN_NAMES = frozenset(
+KNOWN_NAMES = frozenset(
     {
         identities.PATH,
         ENDED,
@@ -53,14 +53,14 @@ OWN_NAMES = frozenset(
         quarantine.FOLDER,
     }
 )
-ASIDE_ENDINGS = (".new", ".aside")
+TEMP_SUFFIXES = (".new", ".aside")
 
 
 @dataclass(frozen=True, slots=True)
 class Examination:
     identity: Identity
     found: Recovery
-    acts: list[Act]
+    changes: list[FileChange]
 
     @property
     def damages(self) -> list[Damage]:
@@ -68,7 +68,7 @@ class Examination:
 
 
 @dataclass(frozen=True, slots=True)
-class Segment:
+class SegmentInfo:
     """A summary of a log segment file."""
 
     number: int
@@ -79,7 +79,7 @@ class Segment:
 
 
 @dataclass(slots=True)
-class Counts:
+class DataCounts:
     """Statistics about the data that a node stores."""
 
     keys: int = 0
@@ -98,8 +98,8 @@ def is_node_directory(disk: Disk) -> bool:
     )
 
 
-def opening_of(identity: Identity, boot_id: str, now_ms: int) -> Opening:
-    return Opening(
+def options_for(identity: Identity, boot_id: str, now_ms: int) -> OpenOptions:
+    return OpenOptions(
         identity.cluster_id,
         identity.node_id,
         b"",
@@ -112,43 +112,43 @@ def opening_of(identity: Identity, boot_id: str, now_ms: int) -> Opening:
     )
 
 
-def examine(disk: Disk, opening: Opening, judge: Judge | None = None) -> Examination:
+def examine(disk: Disk, options: OpenOptions, validator: Validator | None = None) -> Examination:
     """Check every record in a node's data directory without changing it, and return the findings.
 
-    `judge` replaces the default validator of records. Raises DirectoryRefusedError if a node could
+    `validator` replaces the default record check. Raises DirectoryRefusedError if a node could
     not start with this directory.
     """
-    rehearsal = Rehearsal(disk)
-    store = Store.open(rehearsal, opening)
-    found = store.recover(judge=judge or judge_of(opening.partitions))
-    found.damages += damages_to_view(disk)
-    return Examination(store.identity, found, rehearsal.acts)
+    dry_run = DryRunDisk(disk)
+    store = Store.open(dry_run, options)
+    found = store.recover(validator=validator or validator_for(options.partitions))
+    found.damages += view_damages(disk)
+    return Examination(store.identity, found, dry_run.changes)
 
 
-def judge_of(partitions: int) -> Judge:
+def validator_for(partitions: int) -> Validator:
     """Return a validator that takes a batch of stored records and yields the invalid ones."""
 
-    def judge(columns: Columns) -> Iterator[Misfit]:
+    def validator(columns: Columns) -> Iterator[InvalidRecord]:
         expected = partitions_of(columns.keys, partitions)
         for row, (partition, key, state, _) in enumerate(zip(*columns, strict=True)):
             if partition != expected[row]:
-                yield Misfit(
+                yield InvalidRecord(
                     row, "whose keys belong to other partitions", (partition, expected[row])
                 )
             elif not 0 < len(key) <= KEY_BYTES_MAX:
-                yield Misfit(row, "whose keys are empty or too long", (partition,))
+                yield InvalidRecord(row, "whose keys are empty or too long", (partition,))
             elif state is not None and not is_canonical(state_in(state)):
-                yield Misfit(row, "whose states are not canonically encoded", (partition,))
+                yield InvalidRecord(row, "whose states are not canonically encoded", (partition,))
 
-    return judge
-
-
-def segments_in(disk: Disk, seed: int) -> list[Segment]:
-    return [_segment(disk, seed, number) for number in segments_on(disk)]
+    return validator
 
 
-def count(found: Recovery, now_ms: int) -> Counts:
-    counts = Counts()
+def segment_infos(disk: Disk, seed: int) -> list[SegmentInfo]:
+    return [_segment(disk, seed, number) for number in list_segments(disk)]
+
+
+def count_data(found: Recovery, now_ms: int) -> DataCounts:
+    counts = DataCounts()
     for states in found.maps:
         counts.keys += len(states)
         for key, state in states.items():
@@ -165,30 +165,30 @@ def count(found: Recovery, now_ms: int) -> Counts:
     return counts
 
 
-def set_aside(disk: Disk) -> list[tuple[str, int]]:
+def quarantined_files(disk: Disk) -> list[tuple[str, int]]:
     return [
         (name, _size(disk, f"{quarantine.FOLDER}/{name}")) for name in disk.names(quarantine.FOLDER)
     ]
 
 
-def strangers(disk: Disk) -> list[str]:
+def unknown_files(disk: Disk) -> list[str]:
     """Return the names of unrecognised files in a data directory. Nodes never touch them."""
     return [
         name
         for name in disk.names("")
-        if name not in OWN_NAMES
-        and not name.endswith(ASIDE_ENDINGS)
+        if name not in KNOWN_NAMES
+        and not name.endswith(TEMP_SUFFIXES)
         and not SEGMENT_NAME.fullmatch(name)
         and not DIRECTORY.fullmatch(name)
     ]
 
 
-def missing(name: str) -> Damage:
+def missing_directory(name: str) -> Damage:
     text = "the data directory is missing, so the node would start without any data"
     return Damage(name, 0, 0, text, NODE)
 
 
-def damages_to_view(disk: Disk) -> Iterator[Damage]:
+def view_damages(disk: Disk) -> Iterator[Damage]:
     try:
         unseal_bytes(disk.read(VIEW, 0, VIEW_BYTES_MAX), VIEW)
     except MissingFileError:
@@ -197,15 +197,15 @@ def damages_to_view(disk: Disk) -> Iterator[Damage]:
         yield Damage(VIEW, 0, 0, f"{VIEW} is damaged and would not be used ({error})", NOTHING)
 
 
-def _segment(disk: Disk, seed: int, number: int) -> Segment:
+def _segment(disk: Disk, seed: int, number: int) -> SegmentInfo:
     path, content = segment_path(number), b""
     with suppress(StorageError):
-        content = disk.read(path, 0, SEGMENT_BYTES_READ)
+        content = disk.read(path, 0, READ_BYTES_MAX)
     positions = [
         piece.position for piece in scan(content, seed, number) if isinstance(piece, Frame)
     ]
     first, last = (positions[0], positions[-1]) if positions else (0, 0)
-    return Segment(number, _size(disk, path), len(positions), first, last)
+    return SegmentInfo(number, _size(disk, path), len(positions), first, last)
 
 
 def _size(disk: Disk, path: str) -> int:

@@ -29,14 +29,14 @@ FRAME_MAGIC = b"\xd7DR\x1e"
 FRAME = struct.Struct(">4sHQQQIIII")
 FRAME_BYTES = FRAME.size + 4
 HEAD = struct.Struct(FRAME.format + "I")
-CRC = PLACE = struct.Struct(">I")
+CRC = PARTITION = struct.Struct(">I")
 
 # Frame kinds. CLOSED marks a clean shutdown. DELTAS is a BATCH in which some records are deltas.
 BATCH, CLOSED, DELTAS = 0, 1, 2
 KINDS = (BATCH, CLOSED, DELTAS)
 
 
-class Owner(NamedTuple):
+class StoreId(NamedTuple):
     cluster_id: bytes
     node_id: bytes
 
@@ -61,16 +61,16 @@ class Gap(NamedTuple):
 
     start: int
     end: int
-    is_cut: bool
+    is_truncated: bool
 
 
-def segment_header(owner: Owner, number: int, first: int) -> bytes:
+def segment_header(owner: StoreId, number: int, first: int) -> bytes:
     cluster, node = owner
     body = SEGMENT.pack(SEGMENT_MAGIC, LOG_FORMAT, len(cluster), node, cluster, number, first)
     return body + CRC.pack(crc32(body))
 
 
-def first_position(header: bytes, owner: Owner, number: int) -> int | None:
+def first_position(header: bytes, owner: StoreId, number: int) -> int | None:
     """Return the sequence number of a log segment's first frame, read from the segment's header.
 
     Returns None if the header is corrupt, or is not that of segment `number` of the node `owner`.
@@ -106,7 +106,9 @@ def frame(
     kind: int = BATCH,
 ) -> bytes:
     single = len(partitions) == 1
-    listed = PLACE.pack(*partitions) if single else struct.pack(f">{len(partitions)}I", *partitions)
+    listed = (
+        PARTITION.pack(*partitions) if single else struct.pack(f">{len(partitions)}I", *partitions)
+    )
     head = FRAME.pack(
         FRAME_MAGIC,
         kind,
@@ -147,7 +149,7 @@ def _frame_at(content: bytes, at: int, seed: int, segment: int) -> Frame | None:
     partitions: tuple[int, ...] | None = None
     if crc32(listed, seed) == list_crc:
         single = count == 1
-        partitions = PLACE.unpack(listed) if single else struct.unpack(f">{count}I", listed)
+        partitions = PARTITION.unpack(listed) if single else struct.unpack(f">{count}I", listed)
     payload = content[start:end]
     is_intact = crc32(payload, seed) == payload_crc
     return Frame(at, end, kind, position, partitions, payload if is_intact else None)
@@ -174,10 +176,10 @@ def _gap_at(content: bytes, at: int, seed: int, segment: int) -> Gap:
         if _frame_at(content, following, seed, segment) is not None:
             return Gap(at, following, False)
         following = content.find(FRAME_MAGIC, following + 1)
-    return Gap(at, len(content), _is_cut(content, at, seed, segment))
+    return Gap(at, len(content), _is_truncated(content, at, seed, segment))
 
 
-def _is_cut(content: bytes, at: int, seed: int, segment: int) -> bool:
+def _is_truncated(content: bytes, at: int, seed: int, segment: int) -> bool:
     if len(content) - at < FRAME_BYTES:
         return content[at : at + 4] == FRAME_MAGIC[: len(content) - at]
     return _head_at(content, at, seed, segment) is not None

@@ -33,7 +33,7 @@ FORMAT = 2  # format 2 adds `level`; a file without a level is still written as 
 RANDOM_BYTES = 8
 INCARNATION_BYTES = 14
 PARTITIONS_MAX = 65_536
-LAST_MS = (1 << 48) - 1
+TIME_MS_MAX = (1 << 48) - 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,7 +64,7 @@ def next_incarnation(last: bytes, now_ms: int, random8: bytes) -> bytes:
     """
     assert len(random8) == RANDOM_BYTES
     last_ms = int.from_bytes(last[:6], "big") if last else -1
-    return min(max(last_ms + 1, now_ms), LAST_MS).to_bytes(6, "big") + random8
+    return min(max(last_ms + 1, now_ms), TIME_MS_MAX).to_bytes(6, "big") + random8
 
 
 def save(disk: Disk, identity: Identity) -> None:
@@ -152,7 +152,7 @@ def _range_checks(identity: Identity) -> Iterator[tuple[str, bool, str]]:
     yield "cluster_id", 1 <= len(identity.cluster_id) <= 32, "1 to 32 bytes"
     yield "node_id", len(identity.node_id) == NODE_ID_BYTES, f"{NODE_ID_BYTES} bytes"
     yield "partitions", 1 <= count <= PARTITIONS_MAX, f"1 to {PARTITIONS_MAX}"
-    yield "created_ms", 0 <= identity.created_ms <= LAST_MS, f"0 to {LAST_MS}"
+    yield "created_ms", 0 <= identity.created_ms <= TIME_MS_MAX, f"0 to {TIME_MS_MAX}"
     yield "incarnation", len(incarnation) in (0, INCARNATION_BYTES), f"{INCARNATION_BYTES} bytes"
     yield "durability", identity.durability in ("", *Durability.__members__), "a durability level"
     yield "doubted", all(0 <= p < count for p in identity.doubted), f"partitions below {count}"

@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from dynamo_ray.core.versions.deltas import is_delta
 from dynamo_ray.native import module
-from dynamo_ray.storage.codec import Columns, Records, encode_columns, part_of
+from dynamo_ray.storage.codec import Columns, Records, encode_columns, slice_rows
 from dynamo_ray.storage.disk import Disk
 from dynamo_ray.storage.errors import (
     AppendFailedError,
@@ -30,7 +30,7 @@ from dynamo_ray.storage.frames import (
     CLOSED,
     DELTAS,
     SEGMENT_BYTES,
-    Owner,
+    StoreId,
     frame,
     segment_header,
 )
@@ -45,7 +45,7 @@ PACKED_BYTES_MAX = 1 << 20
 NAME = re.compile(r"log-([0-9a-f]{16})\.dynr")
 
 
-class Reached(NamedTuple):
+class LogEnd(NamedTuple):
     """The end of the log, which is saved in a separate file so that recovery can detect data loss.
 
     `segment` is the number of the newest segment. `position` is the sequence number of the last
@@ -60,7 +60,7 @@ def segment_path(number: int) -> str:
     return f"log-{number:016x}.dynr"
 
 
-def segments_on(disk: Disk) -> list[int]:
+def list_segments(disk: Disk) -> list[int]:
     found = map(NAME.fullmatch, disk.names(""))
     return sorted(int(match[1], 16) for match in found if match)
 
@@ -77,8 +77,8 @@ def payloads(columns: Columns) -> Iterator[tuple[Sequence[int], bytes]]:
         yield sorted(set(columns.partitions)), payload
         return
     half = rows // 2
-    yield from payloads(part_of(columns, 0, half))
-    yield from payloads(part_of(columns, half, rows))
+    yield from payloads(slice_rows(columns, 0, half))
+    yield from payloads(slice_rows(columns, half, rows))
 
 
 class Log:
@@ -90,7 +90,7 @@ class Log:
     def __init__(
         self,
         disk: Disk,
-        owner: Owner,
+        owner: StoreId,
         position: int,
         number: int,
         *,
@@ -140,7 +140,7 @@ class Log:
         """
         if self.starts_segment:
             self._start()
-        packed = self._packed(records)
+        packed = self._encode_native(records)
         if packed is not None:
             return self._put(packed, 1)
         columns = Columns(records.partitions, records.keys, records.states, records.hints)
@@ -183,7 +183,7 @@ class Log:
             self._end_segment()
         return self.position
 
-    def has_until(self, through: int) -> bool:
+    def can_cut(self, through: int) -> bool:
         """Return whether the oldest log segment ends at or before sequence number `through`."""
         last = self.segments[1][1] - 1 if len(self.segments) > 1 else self.position
         return last <= through and self.held > SEGMENT_BYTES
@@ -222,7 +222,7 @@ class Log:
             offset += len(encoded)
         return self._put(b"".join(frames), len(frames))
 
-    def _packed(self, records: Records) -> bytes | None:
+    def _encode_native(self, records: Records) -> bytes | None:
         if self._native is None or (records.hints and any(records.hints)):
             return None
         encoded: bytes | None = self._native.record_frame(
@@ -241,7 +241,7 @@ class Log:
         try:
             self._disk.append(self._path, content)
         except WriteFailedError as error:
-            raise self._cut_back(error) from error
+            raise self._roll_back(error) from error
         self._size += len(content)
         if self._size >= self._segment_bytes:
             self.starts_segment = True
@@ -249,7 +249,7 @@ class Log:
         self._tail = (self._path, position)
         return position
 
-    def _cut_back(self, error: WriteFailedError) -> AppendFailedError:
+    def _roll_back(self, error: WriteFailedError) -> AppendFailedError:
         try:
             self._disk.truncate(self._path, self._size)
         except WriteFailedError:

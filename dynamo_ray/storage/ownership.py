@@ -25,18 +25,18 @@ from dynamo_ray.storage.errors import (
 )
 from dynamo_ray.storage.frames import FRAME_BYTES, LOG_FORMAT, SEGMENT_BYTES, newer_format
 from dynamo_ray.storage.identity import Identity
-from dynamo_ray.storage.log import Reached, segment_path, segments_on
+from dynamo_ray.storage.log import LogEnd, list_segments, segment_path
 from dynamo_ray.storage.sealed import read_sealed, write_sealed
 from dynamo_ray.storage.snapshot import FORMAT as SNAPSHOT_FORMAT
-from dynamo_ray.storage.snapshot import MANIFEST, directory, generations_on
+from dynamo_ray.storage.snapshot import MANIFEST, directory, list_snapshots
 from dynamo_ray.storage.unsynced import REACHED
-from dynamo_ray.storage.voted import note_voted
+from dynamo_ray.storage.voted import mark_voted
 
 LOCK = "LOCK"
 
 
 @dataclass(frozen=True, slots=True)
-class Opening:
+class OpenOptions:
     """The arguments for opening a node's data directory."""
 
     cluster_id: bytes
@@ -52,7 +52,7 @@ class Opening:
     first_start: bool
 
 
-def refuse_others(folder: Path, cluster_id: bytes, node_id: bytes, partitions: int) -> None:
+def check_ownership(folder: Path, cluster_id: bytes, node_id: bytes, partitions: int) -> None:
     """Raise DirectoryRefusedError if the directory belongs to another node or a newer release."""
     if not folder.is_dir():
         return
@@ -60,19 +60,21 @@ def refuse_others(folder: Path, cluster_id: bytes, node_id: bytes, partitions: i
     try:
         identity = identities.load(disk)
         if identity is not None:
-            opening = Opening(cluster_id, node_id, b"", folder.name, partitions, "", "", 0, False)
-            check(disk, opening, identity)
+            options = OpenOptions(
+                cluster_id, node_id, b"", folder.name, partitions, "", "", 0, False
+            )
+            check(disk, options, identity)
     finally:
         disk.close()
 
 
-def holds_records(folder: Path) -> bool:
+def has_records(folder: Path) -> bool:
     if not folder.is_dir():
         return False
     disk, empty = RealDisk(folder), SEGMENT_BYTES + FRAME_BYTES
     try:
-        longer = any(disk.size(segment_path(number)) > empty for number in segments_on(disk))
-        return longer or bool(generations_on(disk))
+        longer = any(disk.size(segment_path(number)) > empty for number in list_segments(disk))
+        return longer or bool(list_snapshots(disk))
     finally:
         disk.close()
 
@@ -90,53 +92,53 @@ def is_in_use(folder: Path) -> bool:
     return False
 
 
-def created(disk: Disk, opening: Opening) -> Identity:
+def init_directory(disk: Disk, options: OpenOptions) -> Identity:
     """Initialise a new data directory by writing its IDENTITY file, and return the identity.
 
     Raises DamagedIdentityError if the directory already contains a log or snapshots.
     """
-    if segments_on(disk) or generations_on(disk):
+    if list_segments(disk) or list_snapshots(disk):
         raise DamagedIdentityError(
             f"the data directory {disk.name} holds a log or snapshots but no {identities.PATH}"
             " file; move the directory aside and replace the node with `dynamo-ray node replace`"
         )
     identity = Identity(
-        cluster_id=opening.cluster_id,
-        node_id=opening.node_id or opening.fresh_id,
-        name=opening.name,
-        partitions=opening.partitions,
-        created_ms=opening.now_ms,
-        doubted=frozenset() if opening.first_start else frozenset(range(opening.partitions)),
+        cluster_id=options.cluster_id,
+        node_id=options.node_id or options.fresh_id,
+        name=options.name,
+        partitions=options.partitions,
+        created_ms=options.now_ms,
+        doubted=frozenset() if options.first_start else frozenset(range(options.partitions)),
     )
-    write_sealed(disk, REACHED, Reached(0)._asdict())
-    if not opening.first_start:
-        note_voted(disk)  # first, because once IDENTITY exists the disk no longer looks lost
+    write_sealed(disk, REACHED, LogEnd(0)._asdict())
+    if not options.first_start:
+        mark_voted(disk)  # first, because once IDENTITY exists the disk no longer looks lost
     identities.save(disk, identity)
     return identity
 
 
-def check(disk: Disk, opening: Opening, identity: Identity) -> None:
+def check(disk: Disk, options: OpenOptions, identity: Identity) -> None:
     """Raise DirectoryRefusedError unless the directory is this node's and in a supported format."""
-    if identity.cluster_id != opening.cluster_id:
+    if identity.cluster_id != options.cluster_id:
         raise ForeignDirectoryError(
             f"{disk.name} belongs to cluster {identity.cluster_id.hex()}, not to"
-            f" {opening.cluster_id.hex()}; give the node a directory of its own"
+            f" {options.cluster_id.hex()}; give the node a directory of its own"
         )
-    if opening.node_id not in (None, identity.node_id):
+    if options.node_id not in (None, identity.node_id):
         raise ForeignDirectoryError(
             f"{disk.name} belongs to node {identity.name!r} ({identity.node_id.hex()}), not to"
-            f" {opening.name!r}; give each node a directory of its own"
+            f" {options.name!r}; give each node a directory of its own"
         )
-    if identity.partitions != opening.partitions:
+    if identity.partitions != options.partitions:
         raise ForeignDirectoryError(
             f"{disk.name} was created with {identity.partitions} partitions, but the node is set to"
-            f" {opening.partitions}; start the node with the cluster's original settings"
+            f" {options.partitions}; start the node with the cluster's original settings"
         )
-    for number in segments_on(disk):
+    for number in list_segments(disk):
         with suppress(MissingFileError, ReadFailedError, UnsafePathError):
             header = disk.read(segment_path(number), 0, SEGMENT_BYTES)
             _refuse_newer(disk, segment_path(number), newer_format(header), LOG_FORMAT)
-    for number in generations_on(disk):
+    for number in list_snapshots(disk):
         with suppress(MissingFileError, ReadFailedError, UnsafePathError, DamagedFileError):
             path = f"{directory(number)}/{MANIFEST}"
             _refuse_newer(disk, path, read_sealed(disk, path).get("format"), SNAPSHOT_FORMAT)

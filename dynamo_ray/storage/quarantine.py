@@ -16,23 +16,23 @@ from dynamo_ray.storage.snapshot import MANIFEST, directory
 FOLDER = "quarantine"
 
 
-def place_of(path: str) -> str:
+def path_for(path: str) -> str:
     return f"{FOLDER}/{path.replace('/', '-')}"
 
 
 def copy(disk: Disk, name: str, content: bytes) -> None:
     with suppress(StorageError):
         disk.make_dir(FOLDER)
-        disk.write(place_of(name), [content])
+        disk.write(path_for(name), [content])
 
 
 def move(disk: Disk, path: str) -> None:
     with suppress(StorageError):
         disk.make_dir(FOLDER)
-        disk.rename(path, place_of(path))
+        disk.rename(path, path_for(path))
 
 
-def move_generation(disk: Disk, number: int) -> None:
+def move_snapshot(disk: Disk, number: int) -> None:
     try:
         names = set(disk.names(directory(number))) - {MANIFEST}
     except StorageError:  # the snapshot's name is a symlink or a file, not a directory
@@ -50,10 +50,10 @@ def replace(disk: Disk, path: str, successor: str) -> None:
     Raises WriteFailedError, SyncFailedError.
     """
     disk.make_dir(FOLDER)
-    place, copies = place_of(path), 1
+    place, copies = path_for(path), 1
     while disk.exists(place):
         copies += 1
-        place = f"{place_of(path)}-copy-{copies}"
+        place = f"{path_for(path)}-copy-{copies}"
     disk.rename(path, place)
     disk.sync_dir(FOLDER)
     if successor:

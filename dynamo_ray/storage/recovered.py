@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from dynamo_ray.storage.damage import Damage
-from dynamo_ray.storage.snapshot import Generation
+from dynamo_ray.storage.snapshot import SnapshotInfo
 
 
 @dataclass
@@ -32,7 +32,7 @@ class Recovery:
     doubted: frozenset[int] = frozenset()
     notes: list[str] = field(default_factory=list)
     damages: list[Damage] = field(default_factory=list)
-    generation: Generation | None = None
+    generation: SnapshotInfo | None = None
 
     @property
     def complete(self) -> bool:

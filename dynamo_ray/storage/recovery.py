@@ -11,42 +11,42 @@ from contextlib import suppress
 
 from dynamo_ray.native import module
 from dynamo_ray.storage import quarantine
-from dynamo_ray.storage.codec import Columns, decode_columns, without
-from dynamo_ray.storage.damage import NODE, NOTHING, PARTITIONS, Damage, Judge
+from dynamo_ray.storage.codec import Columns, decode_columns, drop_rows
+from dynamo_ray.storage.damage import NODE, NOTHING, PARTITIONS, Damage, Validator
 from dynamo_ray.storage.disk import Disk
 from dynamo_ray.storage.errors import MalformedBatchError, MissingFileError, StorageError
-from dynamo_ray.storage.filling import Filling, Replaced
 from dynamo_ray.storage.frames import (
     CLOSED,
     SEGMENT_BYTES,
     Frame,
     Gap,
-    Owner,
+    StoreId,
     first_position,
     scan,
 )
-from dynamo_ray.storage.log import Reached, segment_path, segments_on
+from dynamo_ray.storage.loader import OnReplaced, StateLoader
+from dynamo_ray.storage.log import LogEnd, list_segments, segment_path
 from dynamo_ray.storage.recovered import Recovery
 from dynamo_ray.storage.snapshot import (
     MANIFEST,
-    Generation,
-    columns_in,
+    SnapshotInfo,
     directory,
     file_path,
-    generations_on,
-    map_in,
+    list_snapshots,
+    parse_columns,
+    parse_map,
     read_manifest,
     read_sealed_file,
 )
 from dynamo_ray.storage.unsynced import REACHED
 
 # No valid segment is this long. The limit keeps a corrupt, oversized file from exhausting memory.
-SEGMENT_BYTES_READ = 1 << 30
+READ_BYTES_MAX = 1 << 30
 # Called with (records read, bytes read, total bytes).
-Progress = Callable[[int, int, int], None]
+ProgressCallback = Callable[[int, int, int], None]
 # Progress is reported about once per this many bytes.
-BYTES_A_WORD = 4 << 20
-FRAMES_A_RUN = 4096
+PROGRESS_BYTES = 4 << 20
+REPLAY_FRAMES = 4096
 NO_STOP = 1 << 63
 
 
@@ -56,17 +56,17 @@ class Replay:
     def __init__(
         self,
         disk: Disk,
-        owner: Owner,
+        owner: StoreId,
         partitions: int,
         *,
-        reached: Reached | None,
+        log_end: LogEnd | None,
         is_same_boot: bool,
-        on_replaced: Replaced | None = None,
-        judge: Judge | None = None,
-        on_progress: Progress | None = None,
+        on_replaced: OnReplaced | None = None,
+        validator: Validator | None = None,
+        on_progress: ProgressCallback | None = None,
     ) -> None:
-        self._filling = Filling(partitions, on_replaced)
-        self.found = Recovery(self._filling.maps, self._filling.hints)
+        self._loader = StateLoader(partitions, on_replaced)
+        self.found = Recovery(self._loader.maps, self._loader.hints)
         self.segments: list[tuple[int, int]] = []
         self.segment = 0
         self.covered = 0
@@ -75,9 +75,9 @@ class Replay:
         self.ends_unclear = False
         self._disk = disk
         self._owner = owner
-        self._reached = reached
+        self._log_end = log_end
         self._is_same_boot = is_same_boot
-        self._judge = judge
+        self._validator = validator
         self._on_progress = on_progress
         self._total_bytes = 0
         self._native = module()
@@ -85,7 +85,7 @@ class Replay:
         self._last_seen = 0  # the highest position seen in the log, even if the snapshot covers it
 
     def run(self) -> None:
-        numbers = segments_on(self._disk)
+        numbers = list_segments(self._disk)
         for number in numbers:
             with suppress(StorageError):
                 self._total_bytes += self._disk.size(segment_path(number))
@@ -99,23 +99,23 @@ class Replay:
             else:
                 self._skip_empty(number)
         self.segment = max([self.segment, *numbers])
-        self._check_end(self._reached)
-        self._filling.leave_covered()
+        self._check_end(self._log_end)
+        self._loader.flush_covered()
         self.found.quarantined = frozenset(self._quarantined)
 
-    def _check_end(self, reached: Reached | None) -> None:
-        if reached is None:
+    def _check_end(self, log_end: LogEnd | None) -> None:
+        if log_end is None:
             self._damage(REACHED, (0, 0), "the file that records the log's end is unreadable", NODE)
-        elif self.segment < reached.segment:
-            text = f"log segments {self.segment + 1} to {reached.segment} are gone from the disk"
-            self._damage(segment_path(reached.segment), (0, 0), text, NODE)
-        elif self.found.position < reached.position:
-            missing = reached.position - self.found.position
+        elif self.segment < log_end.segment:
+            text = f"log segments {self.segment + 1} to {log_end.segment} are gone from the disk"
+            self._damage(segment_path(log_end.segment), (0, 0), text, NODE)
+        elif self.found.position < log_end.position:
+            missing = log_end.position - self.found.position
             text = f"the log lacks its last {missing} frames, which existed when it was closed"
-            self._damage(segment_path(reached.segment), (0, 0), text, NODE)
+            self._damage(segment_path(log_end.segment), (0, 0), text, NODE)
 
     def _load_snapshot(self) -> None:
-        numbers = generations_on(self._disk)
+        numbers = list_snapshots(self._disk)
         for number in reversed(numbers):
             try:
                 partitions = len(self.found.maps)
@@ -126,7 +126,7 @@ class Replay:
             except StorageError as error:
                 text = f"snapshot {number} is damaged and was not used ({error})"
                 self._damage(f"{directory(number)}/{MANIFEST}", (0, 0), text, NOTHING)
-                quarantine.move_generation(self._disk, number)
+                quarantine.move_snapshot(self._disk, number)
                 continue
             self.covered = self.found.position = generation.position
             self.segment = generation.segment
@@ -136,15 +136,19 @@ class Replay:
                 self._load_partition(generation, partition)
             return
 
-    def _load_partition(self, generation: Generation, partition: int) -> None:
+    def _load_partition(self, generation: SnapshotInfo, partition: int) -> None:
         path, seal = file_path(generation.number, partition), generation.files[partition]
         try:
             content = read_sealed_file(self._disk, path, seal)
-            whole = map_in(content, partition, seal.records, path) if self._judge is None else None
-            if whole is not None and self._filling.take_map(partition, whole):
+            whole = (
+                parse_map(content, partition, seal.records, path)
+                if self._validator is None
+                else None
+            )
+            if whole is not None and self._loader.load_map(partition, whole):
                 self.found.records += len(whole)
                 return
-            columns = columns_in(content, path, partition, seal)
+            columns = parse_columns(content, path, partition, seal)
         except StorageError as error:
             text = f"partition {partition} is quarantined: {error}"
             self._damage(path, (0, 0), text, PARTITIONS, [partition])
@@ -157,8 +161,8 @@ class Replay:
             with suppress(StorageError):
                 quarantine.copy(self._disk, path, self._disk.read(path))
         self.found.records += len(valid.keys)
-        if not self._filling.take_whole(partition, valid):
-            self._filling.apply(valid)
+        if not self._loader.load_columns(partition, valid):
+            self._loader.apply(valid)
 
     def _first(self, number: int) -> int | None:
         with suppress(StorageError):
@@ -182,7 +186,7 @@ class Replay:
             self._unreadable_segment(number)
             return
         self.segments.append((number, self.found.position + 1))
-        if self._reached is None or number <= self._reached.segment:
+        if self._log_end is None or number <= self._log_end.segment:
             text = f"log segment {number} has no valid header and no valid frames"
             self._damage(path, (0, 0), text, NODE)
         elif self._length(number) > SEGMENT_BYTES:
@@ -230,15 +234,15 @@ class Replay:
                 else:
                     ends_whole = at == len(content) and stop is not None and last_seen + 1 >= stop
                     self._skip_gap(piece, content, number, ends_whole)
-            if at - reported >= BYTES_A_WORD:
+            if at - reported >= PROGRESS_BYTES:
                 self._report_progress(at - reported)
                 reported = at
         if reported < len(content):
             self._report_progress(len(content) - reported)
         self._last_seen = max(self._last_seen, last_seen)
         if first is None:
-            is_void = not frames and stop is not None and self._last_seen + 1 >= stop
-            self._damaged_header(number, is_void, len(content))
+            is_leftover = not frames and stop is not None and self._last_seen + 1 >= stop
+            self._damaged_header(number, is_leftover, len(content))
         if self._length(number) > len(content):
             text = f"log segment {number} is too long; only {len(content)} bytes of it were read"
             self._damage(path, (len(content), self._length(number)), text, NODE)
@@ -251,17 +255,17 @@ class Replay:
         self._damage(segment_path(number), (0, 0), text, NODE)
         quarantine.move(self._disk, segment_path(number))  # it could not be synced either
 
-    def _skip_gap(self, gap: Gap, content: bytes, number: int, is_void: bool) -> None:
+    def _skip_gap(self, gap: Gap, content: bytes, number: int, is_leftover: bool) -> None:
         text = f"{_bytes(gap)} of log segment {number} are not a valid frame"
-        if is_void:
+        if is_leftover:
             self._note(f"{text}; a crash or a failed write left them, and they are ignored")
         else:
             self._damage(segment_path(number), gap[:2], text, NOTHING)
         self._quarantine(number, content, gap)
 
-    def _damaged_header(self, number: int, is_void: bool, size: int) -> None:
+    def _damaged_header(self, number: int, is_leftover: bool, size: int) -> None:
         text = f"the header of log segment {number} is damaged"
-        if is_void and size <= SEGMENT_BYTES:
+        if is_leftover and size <= SEGMENT_BYTES:
             self._note_torn(number)
         else:
             self._damage(segment_path(number), (0, min(size, SEGMENT_BYTES)), text, NOTHING)
@@ -269,8 +273,8 @@ class Replay:
     def _content(self, number: int) -> bytes | None:
         path = segment_path(number)
         with suppress(StorageError):
-            content = self._disk.read(path, 0, SEGMENT_BYTES_READ)
-            whole = min(self._disk.size(path), SEGMENT_BYTES_READ)
+            content = self._disk.read(path, 0, READ_BYTES_MAX)
+            whole = min(self._disk.size(path), READ_BYTES_MAX)
             return content if len(content) == whole else None
         return None
 
@@ -298,14 +302,14 @@ class Replay:
         if valid is not columns:
             self._quarantine(number, content, frame)
         if is_covered:
-            self._filling.look_at(valid)
+            self._loader.scan_covered(valid)
             return
         if frame.partitions is None:
             text = f"a frame in log segment {number} has intact records but a bad partition list"
             self._damage(path, frame[:2], text, NOTHING)
         found.frames += 1
         found.records += len(valid.keys)
-        self._filling.apply(valid)
+        self._loader.apply(valid)
 
     def _damaged_frame(self, frame: Frame, content: bytes, number: int, is_covered: bool) -> None:
         path, affected = segment_path(number), frame.partitions
@@ -324,10 +328,10 @@ class Replay:
     ) -> tuple[int, int, int]:
         # Replays in C up to the first frame that needs Python. The result is (next offset, frames
         # read, last position read).
-        if self._judge is not None or self._native is None:
+        if self._validator is not None or self._native is None:
             return at, 0, 0
         found = self.found
-        frames, records, end, position, last = self._filling.replay(
+        frames, records, end, position, last = self._loader.replay(
             self._native.replay,
             content,
             at,
@@ -336,7 +340,7 @@ class Replay:
             found.position,
             self.covered,
             stop or NO_STOP,
-            FRAMES_A_RUN,
+            REPLAY_FRAMES,
         )
         if frames:
             self.ends_closed = False
@@ -357,26 +361,28 @@ class Replay:
     def _validated(
         self, columns: Columns, path: str, place: tuple[int, int], is_covered: bool = False
     ) -> Columns:
-        misfits = list(self._judge(columns)) if self._judge is not None else []
-        if not misfits:
+        invalid = list(self._validator(columns)) if self._validator is not None else []
+        if not invalid:
             return columns
-        for why, count in Counter(one.why for one in misfits).items():
-            affected = sorted({p for one in misfits if one.why == why for p in one.partitions})
+        for reason, count in Counter(one.reason for one in invalid).items():
+            affected = sorted(
+                {p for one in invalid if one.reason == reason for p in one.partitions}
+            )
             cost = NOTHING if is_covered else PARTITIONS
-            self._damage(path, place, f"{path} holds {count} records {why}", cost, affected)
-        return without(columns, {one.row for one in misfits})
+            self._damage(path, place, f"{path} holds {count} records {reason}", cost, affected)
+        return drop_rows(columns, {one.row for one in invalid})
 
     def _invalid_tail(self, gap: Gap, content: bytes, number: int) -> None:
         self.ends_closed = False
         # A process crash can leave only a truncated frame, so other invalid bytes are damage unless
         # the machine has rebooted. After a reboot, bytes that are neither a truncated frame nor
         # zeros could be a torn write or damage, so the end is unclear (rule proven-copies).
-        if not gap.is_cut and self._is_same_boot:
+        if not gap.is_truncated and self._is_same_boot:
             text = f"{_bytes(gap)} at the end of log segment {number} are damaged"
             self._damage(segment_path(number), gap[:2], text, NODE)
             self._quarantine(number, content, gap)
             return
-        self.ends_unclear = not gap.is_cut and any(content[gap.start : gap.end])
+        self.ends_unclear = not gap.is_truncated and any(content[gap.start : gap.end])
         self._note(f"{_bytes(gap)} of log segment {number} were torn by a crash and are ignored")
         self.found.torn_bytes += gap.end - gap.start
         # Ambiguous bytes are kept as evidence until the doubted partitions are saved. Leftover

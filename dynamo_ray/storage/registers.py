@@ -13,22 +13,22 @@ from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 
-from dynamo_ray.core.exact.ballots import register_from
-from dynamo_ray.core.exact.memory import KEY as KEY
-from dynamo_ray.core.exact.memory import memory_from
+from dynamo_ray.core.exact.ballots import decode_register
+from dynamo_ray.core.exact.metadata import META_KEY as META_KEY
+from dynamo_ray.core.exact.metadata import decode_meta
 from dynamo_ray.core.membership.ring import partitions_of
 from dynamo_ray.storage.codec import Columns
-from dynamo_ray.storage.damage import NODE, Damage, Judge, Misfit
+from dynamo_ray.storage.damage import NODE, Damage, InvalidRecord, Validator
 from dynamo_ray.storage.disk import Disk, RealDisk
 from dynamo_ray.storage.errors import DamagedIdentityError
-from dynamo_ray.storage.ownership import Opening
+from dynamo_ray.storage.ownership import OpenOptions
 from dynamo_ray.storage.store import SYNCED
 from dynamo_ray.storage.voted import FOLDER, has_voted
 
 LOST = Damage(FOLDER, 0, 0, "the folder of exact keys is gone, so the node's votes are lost", NODE)
 
 
-def void(maps: list[dict[bytes, bytes]], doubted: frozenset[int]) -> None:
+def mark_doubted(maps: list[dict[bytes, bytes]], doubted: frozenset[int]) -> None:
     """Mark the `doubted` partitions as possibly missing some of this node's votes on exact keys.
 
     `maps` has one {key: register} dict per partition, and is changed in place. Nothing is written
@@ -36,12 +36,12 @@ def void(maps: list[dict[bytes, bytes]], doubted: frozenset[int]) -> None:
     """
     for partition in doubted:
         registers = maps[partition]
-        if KEY in registers:
-            registers[KEY] = memory_from(registers[KEY])._replace(held=b"").to_bytes()
+        if META_KEY in registers:
+            registers[META_KEY] = decode_meta(registers[META_KEY])._replace(held=b"").to_bytes()
 
 
 @contextmanager
-def saying_what_to_do(disk: Disk) -> Iterator[None]:
+def recovery_advice(disk: Disk) -> Iterator[None]:
     """Add recovery advice to a DamagedIdentityError raised while opening the exact keys' store."""
     try:
         yield
@@ -52,32 +52,32 @@ def saying_what_to_do(disk: Disk) -> Iterator[None]:
         ) from error
 
 
-def opening_from(home: Disk, opening: Opening) -> Opening:
-    return replace(opening, durability=SYNCED, first_start=not has_voted(home))
+def exact_options(home: Disk, options: OpenOptions) -> OpenOptions:
+    return replace(options, durability=SYNCED, first_start=not has_voted(home))
 
 
-def folder_in(home: Disk) -> RealDisk | None:
+def open_exact_dir(home: Disk) -> RealDisk | None:
     folder = Path(home.name) / FOLDER
     return RealDisk(folder, create=False) if folder.is_dir() else None
 
 
-def judge_of(partitions: int) -> Judge:
-    def judge(columns: Columns) -> Iterator[Misfit]:
+def validator_for(partitions: int) -> Validator:
+    def validator(columns: Columns) -> Iterator[InvalidRecord]:
         hashed = partitions_of(columns.keys, partitions)
         for row, (place, key, register, _) in enumerate(zip(*columns, strict=True)):
-            if key != KEY and place != hashed[row]:
-                yield Misfit(
+            if key != META_KEY and place != hashed[row]:
+                yield InvalidRecord(
                     row, "whose exact keys belong to other partitions", (place, hashed[row])
                 )
             elif register is not None and not _is_valid(key, register):
-                yield Misfit(row, "whose registers cannot be decoded", (place,))
+                yield InvalidRecord(row, "whose registers cannot be decoded", (place,))
 
-    return judge
+    return validator
 
 
 def _is_valid(key: bytes, register: bytes) -> bool:
     try:
-        read = memory_from(register) if key == KEY else register_from(register)
+        read = decode_meta(register) if key == META_KEY else decode_register(register)
     except struct.error:
         return False
     return read.to_bytes() == register

@@ -15,7 +15,7 @@ from typing import Any
 from dynamo_ray.storage.disk import Folder
 from dynamo_ray.storage.errors import DamagedFileError, WriteFailedError
 
-ASIDE = ".new"
+TEMP_SUFFIX = ".new"
 BYTES_MAX = 16 << 20
 DIGEST_BYTES = 16
 
@@ -69,17 +69,17 @@ def write_sealed(disk: Folder, path: str, content: dict[str, Any]) -> None:
 
 def replace_file(disk: Folder, path: str, content: bytes) -> None:
     """Replace a file atomically and durably. Raises WriteFailedError, SyncFailedError."""
-    if disk.writes_whole:
+    if disk.atomic_writes:
         disk.write(path, [content])
         return
     try:
-        disk.write(path + ASIDE, [content])
+        disk.write(path + TEMP_SUFFIX, [content])
     except WriteFailedError:
         with suppress(WriteFailedError):
-            disk.remove(path + ASIDE)  # a partial file would waste space on a full disk
+            disk.remove(path + TEMP_SUFFIX)  # a partial file would waste space on a full disk
         raise
-    disk.sync(path + ASIDE)
-    disk.rename(path + ASIDE, path)
+    disk.sync(path + TEMP_SUFFIX)
+    disk.rename(path + TEMP_SUFFIX, path)
     disk.sync_dir(path.rpartition("/")[0])
 
 

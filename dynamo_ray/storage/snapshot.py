@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 import pyarrow as pa
 
 from dynamo_ray.native import module, new_map
-from dynamo_ray.storage.codec import BINARY, SCHEMA, Columns, Record, columns_of, node_lists
+from dynamo_ray.storage.codec import BINARY, SCHEMA, Columns, Record, checked_hints, columns_of
 from dynamo_ray.storage.disk import Disk, Folder
 from dynamo_ray.storage.errors import (
     DamagedFileError,
@@ -31,7 +31,7 @@ from dynamo_ray.storage.errors import (
     SyncFailedError,
     WriteFailedError,
 )
-from dynamo_ray.storage.frames import Owner
+from dynamo_ray.storage.frames import StoreId
 from dynamo_ray.storage.sealed import read_sealed, write_sealed
 
 FORMAT = 1
@@ -44,7 +44,7 @@ ARROW_MAGIC = b"ARROW1\0\0"
 UINT32 = pa.uint32()
 
 
-class Generation(NamedTuple):
+class SnapshotInfo(NamedTuple):
     """The description of a finished snapshot, as read from its manifest."""
 
     number: int
@@ -67,12 +67,12 @@ def file_path(number: int, partition: int) -> str:
     return f"{directory(number)}/{file_name(partition)}"
 
 
-def generations_on(disk: Disk) -> list[int]:
+def list_snapshots(disk: Disk) -> list[int]:
     found = map(DIRECTORY.fullmatch, disk.names(""))
     return sorted(int(match[1], 16) for match in found if match)
 
 
-class NewSnapshot:
+class SnapshotWriter:
     """Writes a new snapshot. Call `write` for each partition, then `finish` or `abandon`.
 
     The snapshot may be written in another thread while the node keeps accepting writes. Every
@@ -83,7 +83,7 @@ class NewSnapshot:
     def __init__(
         self,
         disk: Disk,
-        owner: Owner,
+        owner: StoreId,
         partitions: int,
         *,
         number: int,
@@ -92,7 +92,7 @@ class NewSnapshot:
     ) -> None:
         self.number = number
         self.position = position
-        self.is_void = False
+        self.is_aborted = False
         self.is_finished = False
         self._disk = disk
         self._owner = owner
@@ -123,7 +123,7 @@ class NewSnapshot:
 
     def finish(self) -> None:
         """Write the manifest, then remove all other snapshots. Raises SnapshotFailedError."""
-        if self.is_void:
+        if self.is_aborted:
             raise SnapshotFailedError(
                 f"the snapshot {self._disk.name}/{directory(self.number)} was abandoned because"
                 " an append failed in the log while the snapshot was being written; take another"
@@ -136,7 +136,7 @@ class NewSnapshot:
         remove_others(self._disk, self.number)
 
     def abandon(self) -> None:
-        self.is_void = True
+        self.is_aborted = True
         remove(self._disk, self.number)
 
     def _manifest(self) -> dict[str, Any]:
@@ -148,7 +148,7 @@ class NewSnapshot:
             "position": self.position,
             "segment": self._segment,
             "partitions": self._partitions,
-            "files": listed(self._files),
+            "files": format_seals(self._files),
         }
 
 
@@ -161,12 +161,12 @@ def remove(disk: Disk, number: int) -> None:
 
 
 def remove_others(disk: Disk, number: int) -> None:
-    for other in generations_on(disk):
+    for other in list_snapshots(disk):
         if other != number:
             remove(disk, other)
 
 
-def read_manifest(disk: Disk, owner: Owner, partitions: int, number: int) -> Generation:
+def read_manifest(disk: Disk, owner: StoreId, partitions: int, number: int) -> SnapshotInfo:
     """Read and validate the manifest of the snapshot with this number.
 
     Raises StorageError if the manifest is missing or corrupt, or was written by another node.
@@ -181,14 +181,14 @@ def read_manifest(disk: Disk, owner: Owner, partitions: int, number: int) -> Gen
                 f" id, node id and partition count are {stored}, but this node's are {ours};"
                 " check whether it was copied from another node"
             )
-        files = seals_in(content["files"], partitions, path)
+        files = parse_seals(content["files"], partitions, path)
         if (named := content["generation"]) != number:
             raise DamagedFileError(
                 f"the manifest {path} is misplaced or corrupt: it describes snapshot {named!r},"
                 f" but is in the folder of snapshot {number}; check whether the folder was renamed"
             )
         position, segment = _count(content["position"], path), _count(content["segment"], path)
-        return Generation(number, position, segment, files)
+        return SnapshotInfo(number, position, segment, files)
     except (KeyError, TypeError, ValueError, AttributeError) as error:
         raise DamagedFileError(
             f"the snapshot manifest {path} is corrupt: a field is missing or invalid ({error});"
@@ -200,11 +200,11 @@ def file_name(partition: int) -> str:
     return f"p{partition:05d}.arrow"
 
 
-def listed(files: dict[int, FileSeal]) -> dict[str, list[Any]]:
+def format_seals(files: dict[int, FileSeal]) -> dict[str, list[Any]]:
     return {file_name(partition): list(seal) for partition, seal in sorted(files.items())}
 
 
-def seals_in(
+def parse_seals(
     listing: dict[str, Any], partitions: int, path: str = "the manifest"
 ) -> dict[int, FileSeal]:
     """Parse a manifest's list of files into {partition: (size, checksum, record count)}.
@@ -240,7 +240,7 @@ def write_slices(disk: Folder, path: str, slices: Iterable[Columns]) -> FileSeal
 
 
 def read_sealed_arrow(disk: Folder, path: str, partition: int, seal: FileSeal) -> Columns:
-    return columns_in(read_sealed_file(disk, path, seal), path, partition, seal)
+    return parse_columns(read_sealed_file(disk, path, seal), path, partition, seal)
 
 
 def read_sealed_file(disk: Folder, path: str, seal: FileSeal) -> bytes:
@@ -260,7 +260,7 @@ def read_sealed_file(disk: Folder, path: str, seal: FileSeal) -> bytes:
     return content
 
 
-def columns_in(content: bytes, path: str, partition: int, seal: FileSeal) -> Columns:
+def parse_columns(content: bytes, path: str, partition: int, seal: FileSeal) -> Columns:
     """Decode the records in the content of a partition's Arrow file.
 
     Raises StorageError if the content is invalid, or does not match the manifest entry `seal`.
@@ -274,13 +274,13 @@ def columns_in(content: bytes, path: str, partition: int, seal: FileSeal) -> Col
     return columns
 
 
-def map_in(
+def parse_map(
     content: bytes, partition: int, records: int, path: str = "the file"
 ) -> dict[bytes, bytes] | None:
     """Decode a partition's Arrow file into a {key: state} dict, using the C extension for speed.
 
     `records` is the expected number of records. Returns None if the C extension cannot handle the
-    file; use `columns_in` then. Raises MalformedBatchError if the file is corrupt.
+    file; use `parse_columns` then. Raises MalformedBatchError if the file is corrupt.
     """
     native = module()
     if native is None:
@@ -349,7 +349,7 @@ def _lists(batch: pa.RecordBatch, path: str) -> Iterator[list[Any]]:
     if hints.null_count == batch.num_rows:  # the usual case; this shortcut is ten times as fast
         yield [b""] * batch.num_rows
     else:
-        yield node_lists(hints.to_pylist(), path)
+        yield checked_hints(hints.to_pylist(), path)
 
 
 class _ArrowFile:

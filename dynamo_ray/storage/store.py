@@ -22,9 +22,9 @@ from typing import Any
 from dynamo_ray.core.settings import Durability
 from dynamo_ray.storage import identity as identities
 from dynamo_ray.storage.codec import Record, Records, columns_of
-from dynamo_ray.storage.damage import Judge
+from dynamo_ray.storage.damage import Validator
 from dynamo_ray.storage.disk import Disk
-from dynamo_ray.storage.earlier import end_earlier, has_joined, is_earlier
+from dynamo_ray.storage.earlier import clear_legacy, is_legacy, is_legacy_joiner
 from dynamo_ray.storage.ended import has_ended
 from dynamo_ray.storage.errors import (
     AppendFailedError,
@@ -32,16 +32,16 @@ from dynamo_ray.storage.errors import (
     SyncFailedError,
     WriteFailedError,
 )
-from dynamo_ray.storage.filling import Replaced
-from dynamo_ray.storage.frames import Owner
+from dynamo_ray.storage.frames import StoreId
 from dynamo_ray.storage.identity import Identity
-from dynamo_ray.storage.log import SEGMENT_BYTES_MAX, Log, Reached
-from dynamo_ray.storage.ownership import LOCK, Opening, check, created
+from dynamo_ray.storage.loader import OnReplaced
+from dynamo_ray.storage.log import SEGMENT_BYTES_MAX, Log, LogEnd
+from dynamo_ray.storage.ownership import LOCK, OpenOptions, check, init_directory
 from dynamo_ray.storage.recovered import Recovery
-from dynamo_ray.storage.recovery import Progress, Replay
+from dynamo_ray.storage.recovery import ProgressCallback, Replay
 from dynamo_ray.storage.sealed import read_sealed, write_sealed
-from dynamo_ray.storage.snapshot import NewSnapshot, generations_on, remove_others
-from dynamo_ray.storage.unsynced import REACHED, UNSYNCED, note_unsynced
+from dynamo_ray.storage.snapshot import SnapshotWriter, list_snapshots, remove_others
+from dynamo_ray.storage.unsynced import REACHED, UNSYNCED, mark_unsynced
 
 WRITTEN, SYNCED = Durability.written.name, Durability.synced.name
 
@@ -50,35 +50,37 @@ class Store:
     """A node's persistent storage: identity, log and snapshots. Failures raise StorageError."""
 
     def __init__(
-        self, disk: Disk, opening: Opening, identity: Identity, segment_bytes: int
+        self, disk: Disk, options: OpenOptions, identity: Identity, segment_bytes: int
     ) -> None:
         self.identity = identity
-        self.owner = Owner(identity.cluster_id, identity.node_id)
+        self.owner = StoreId(identity.cluster_id, identity.node_id)
         self._disk = disk
-        self._opening = opening
+        self._options = options
         self._segment_bytes = segment_bytes
         self._log: Log | None = None
         self._is_renewed = False
         self._unsaved_incarnation = b""
         self._closed_at = -1
         self._covered = 0
-        self._snapshot: NewSnapshot | None = None
+        self._snapshot: SnapshotWriter | None = None
         self._covered_bytes = self._pending_bytes = 0
         self._failure: SyncFailedError | None = None
 
     @classmethod
-    def open(cls, disk: Disk, opening: Opening, *, segment_bytes: int = SEGMENT_BYTES_MAX) -> Store:
+    def open(
+        cls, disk: Disk, options: OpenOptions, *, segment_bytes: int = SEGMENT_BYTES_MAX
+    ) -> Store:
         """Lock a data directory and return its store. Raises DirectoryRefusedError if unusable."""
         disk.lock(LOCK)
         try:
             identity = identities.load(disk)
             if identity is None:
-                identity = created(disk, opening)
-            check(disk, opening, identity)
+                identity = init_directory(disk, options)
+            check(disk, options, identity)
         except BaseException:
             disk.close()
             raise
-        return cls(disk, opening, identity, segment_bytes)
+        return cls(disk, options, identity, segment_bytes)
 
     @property
     def position(self) -> int:
@@ -100,7 +102,7 @@ class Store:
     def has_covered(self) -> bool:
         """Whether a log segment can be deleted because the last snapshot includes its records."""
         self._update_covered()
-        return self._ready.has_until(self._covered)
+        return self._ready.can_cut(self._covered)
 
     @property
     def starts_segment(self) -> bool:
@@ -113,17 +115,17 @@ class Store:
 
     def recover(
         self,
-        on_replaced: Replaced | None = None,
-        on_progress: Progress | None = None,
-        judge: Judge | None = None,
+        on_replaced: OnReplaced | None = None,
+        on_progress: ProgressCallback | None = None,
+        validator: Validator | None = None,
     ) -> Recovery:
         """Load the snapshot, replay the log, and return the recovered data and any damage found.
 
         Call this once, right after `open`. The optional callbacks receive each overwritten state
-        (`on_replaced`), receive progress reports (`on_progress`), and validate records (`judge`).
+        (`on_replaced`), follow the progress (`on_progress`), and validate records (`validator`).
         """
         assert self._log is None
-        identity, boot_id = self.identity, self._opening.boot_id
+        identity, boot_id = self.identity, self._options.boot_id
         # No append can be lost if the machine has not rebooted, or if the watchdog synced the log.
         is_same_boot = bool(boot_id) and identity.boot_id == boot_id
         is_same_boot = is_same_boot or has_ended(self._disk)
@@ -131,10 +133,10 @@ class Store:
             self._disk,
             self.owner,
             identity.partitions,
-            reached=self._reached(),
+            log_end=self._log_end(),
             is_same_boot=is_same_boot,
             on_replaced=on_replaced,
-            judge=judge,
+            validator=validator,
             on_progress=on_progress,
         )
         replay.run()
@@ -156,7 +158,7 @@ class Store:
             found.position,
             replay.segment,
             segments=replay.segments,
-            on_segment=lambda number: self._save_reached(Reached(number)),
+            on_segment=lambda number: self._save_log_end(LogEnd(number)),
             segment_bytes=self._segment_bytes,
             size=replay.size,
         )
@@ -167,19 +169,19 @@ class Store:
 
         Also syncs the log. Raises WriteFailedError, SyncFailedError.
         """
-        opening, last = self._opening, max(self.identity.incarnation, self._unsaved_incarnation)
+        options, last = self._options, max(self.identity.incarnation, self._unsaved_incarnation)
         incarnation = identities.next_incarnation(last, now_ms, random8)
         renewed = replace(
             self.identity,
             incarnation=incarnation,
-            boot_id=opening.boot_id,
-            durability=opening.durability,
+            boot_id=options.boot_id,
+            durability=options.durability,
         )
         with self._sync_guard():
             if self._disk.exists(UNSYNCED):
                 self._ready.rewrite_tail()
             self._ready.sync()
-            if not self._is_renewed and not Durability[opening.durability].survives_process:
+            if not self._is_renewed and not Durability[options.durability].survives_process:
                 self._open_log()
             identities.save(self._disk, renewed)
             # UNSYNCED is no longer needed, because IDENTITY now lists the doubted partitions.
@@ -242,7 +244,7 @@ class Store:
             return self._ready.append(columns)
         except AppendFailedError:
             if self._snapshot is not None:
-                self._snapshot.is_void = True
+                self._snapshot.is_aborted = True
             raise
         except SyncFailedError as error:
             self._give_up(error)
@@ -257,19 +259,19 @@ class Store:
         with self._sync_guard():
             return self._ready.sync()
 
-    def begin_snapshot(self) -> NewSnapshot:
+    def begin_snapshot(self) -> SnapshotWriter:
         """Start a snapshot that covers the whole log so far, and return its writer.
 
         Invalidates any snapshot in progress. Raises SnapshotFailedError, SyncFailedError.
         """
         if self._snapshot is not None:
-            self._snapshot.is_void = True
+            self._snapshot.is_aborted = True
         self._update_covered()
         with self._sync_guard():
             position = self._ready.rotate()
         self._pending_bytes = self._ready.written
-        number = max([0, *generations_on(self._disk)]) + 1
-        self._snapshot = NewSnapshot(
+        number = max([0, *list_snapshots(self._disk)]) + 1
+        self._snapshot = SnapshotWriter(
             self._disk,
             self.owner,
             self.identity.partitions,
@@ -317,7 +319,7 @@ class Store:
     @property
     def is_held_back(self) -> bool:
         """Whether the directory must remain readable by releases before 0.3 (see earlier.py)."""
-        return not self.identity.level and is_earlier(self._disk)
+        return not self.identity.level and is_legacy(self._disk)
 
     def begin_level(self, level: int) -> None:
         """Stop keeping the data directory readable by releases before 0.3.
@@ -326,9 +328,9 @@ class Store:
         """
         # No old release has used the directory of a node that joined. It gets no level, because
         # release 0.3 could not read one.
-        if not has_joined(self._disk):
+        if not is_legacy_joiner(self._disk):
             self._update_identity(level=max(level, self.identity.level))
-        end_earlier(self._disk)
+        clear_legacy(self._disk)
 
     @property
     def granted(self) -> Mapping[int, tuple[int, int]]:
@@ -358,7 +360,7 @@ class Store:
             if log is not None and self._failure is None:
                 if not is_complete:
                     reason = "the disk was full, so the node stopped with records still unwritten"
-                    note_unsynced(self._disk, AppendFailedError(True, reason))
+                    mark_unsynced(self._disk, AppendFailedError(True, reason))
                 elif self._is_renewed:
                     self._mark_closed(log)
         finally:
@@ -371,7 +373,7 @@ class Store:
                     log.mark_closed()
             finally:  # sync even if the disk has no space for the closing frame
                 log.sync()
-            self._save_reached(Reached(log.number, log.position))
+            self._save_log_end(LogEnd(log.number, log.position))
 
     @property
     def _ready(self) -> Log:
@@ -388,17 +390,17 @@ class Store:
             identities.save(self._disk, identity)
         self.identity = identity
 
-    def _save_reached(self, reached: Reached) -> None:
+    def _save_log_end(self, log_end: LogEnd) -> None:
         # This is a separate file, because another thread may be writing IDENTITY.
-        write_sealed(self._disk, REACHED, reached._asdict())
+        write_sealed(self._disk, REACHED, log_end._asdict())
 
-    def _reached(self) -> Reached | None:
+    def _log_end(self) -> LogEnd | None:
         try:
             stored = read_sealed(self._disk, REACHED)
-            reached = Reached(stored["segment"], stored.get("position", 0))
+            log_end = LogEnd(stored["segment"], stored.get("position", 0))
         except (StorageError, KeyError):
             return None
-        return reached if all(type(one) is int and one >= 0 for one in reached) else None
+        return log_end if all(type(one) is int and one >= 0 for one in log_end) else None
 
     def _is_proved(self, replay: Replay, is_same_boot: bool) -> bool:
         if self._disk.exists(UNSYNCED):
@@ -423,4 +425,4 @@ class Store:
 
     def _give_up(self, error: SyncFailedError) -> None:
         self._failure = error
-        note_unsynced(self._disk, error)
+        mark_unsynced(self._disk, error)

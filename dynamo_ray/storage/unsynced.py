@@ -17,7 +17,7 @@ UNSYNCED = "UNSYNCED"
 REACHED = "REACHED"
 
 
-def note_unsynced(disk: Disk, error: Exception) -> None:
+def mark_unsynced(disk: Disk, error: Exception) -> None:
     """Record a failed fsync in the marker file UNSYNCED, even on a full disk. Ignores errors."""
     with suppress(StorageError):
         disk.write(UNSYNCED, [str(error).encode()])

@@ -16,7 +16,7 @@ FOLDER = "exact"
 VOTED = "VOTED"
 
 
-def note_voted(disk: Disk) -> None:
+def mark_voted(disk: Disk) -> None:
     """Durably create the marker file VOTED. Raises WriteFailedError, SyncFailedError."""
     write_sealed(disk, VOTED, {"format": 1})
 

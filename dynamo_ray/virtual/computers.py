@@ -20,9 +20,9 @@ class Computer:
         self.disk = SimulatedDisk(name, world.stream(f"disk {name}"))
         self.call_s = 20e-6
         self.sync_s = 500e-6
-        self.bytes_a_second = 500e6
+        self.bytes_per_s = 500e6
         self.boots = 1
-        self.locks: dict[str, OpenFolder] = {}
+        self.locks: dict[str, FolderHandle] = {}
         self.appending: set[str] = set()  # the files with an append in progress
 
     def boot_id(self) -> str:
@@ -37,17 +37,17 @@ class Computer:
         self.disk.lose_power()
 
 
-class OpenFolder:
+class FolderHandle:
     """A process's handle to a folder on a simulated disk. Implements `storage.disk.Disk`."""
 
-    writes_whole = False
+    atomic_writes = False
 
     def __init__(self, computer: Computer, process: Process, folder: str) -> None:
         self.name = f"/{computer.name}/{folder}".rstrip("/")
         self._computer, self._disk = computer, computer.disk
         self._process, self._threads = process, process.world.threads
         self._prefix = f"{folder}/" if folder else ""
-        self._chance = process.world.stream("disk calls")
+        self._rng = process.world.stream("disk calls")
 
     def read(self, path: str, start: int = 0, size: int | None = None) -> bytes:
         self._spend()
@@ -64,7 +64,7 @@ class OpenFolder:
         self._spend()
         return self._disk.names((self._prefix + path).rstrip("/"))
 
-    def changed_ms(self, path: str) -> int:
+    def mtime_ms(self, path: str) -> int:
         return 0
 
     def room(self) -> tuple[int, int]:
@@ -131,11 +131,11 @@ class OpenFolder:
         if self._process.is_dead:
             raise KilledError
         computer = self._computer
-        typical_s = computer.call_s + sync_s + size / computer.bytes_a_second
-        self._threads.sleep(typical_s * (0.5 + self._chance.random()))
+        typical_s = computer.call_s + sync_s + size / computer.bytes_per_s
+        self._threads.sleep(typical_s * (0.5 + self._rng.random()))
 
 
-def opened(computers: dict[str, Computer], process: Process, path: Any) -> OpenFolder:
+def open_folder(computers: dict[str, Computer], process: Process, path: Any) -> FolderHandle:
     """Open a folder on a simulated disk. `path` has the form /COMPUTER or /COMPUTER/FOLDER."""
     _, name, *folders = PurePosixPath(path).parts
-    return OpenFolder(computers[name], process, "/".join(folders))
+    return FolderHandle(computers[name], process, "/".join(folders))

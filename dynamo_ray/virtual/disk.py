@@ -57,15 +57,15 @@ class _File:
         """Evict the file from the page cache, so that bytes lost by failed fsyncs read as zeros."""
         self.content, self.dropped = bytearray(self._without_dropped()), []
 
-    def lose_power(self, chance: Random) -> None:
+    def lose_power(self, rng: Random) -> None:
         # A file that was overwritten keeps either its old content or a prefix of the new content.
         kept, durable = self._without_dropped(), self.durable
         if not self.is_new and len(kept) >= len(durable):
-            kept = durable + kept[len(durable) : chance.randint(len(durable), len(kept))]
-        elif chance.random() < 0.5:
+            kept = durable + kept[len(durable) : rng.randint(len(durable), len(kept))]
+        elif rng.random() < 0.5:
             kept = durable
         else:
-            kept = kept[: chance.randint(0, len(kept))]
+            kept = kept[: rng.randint(0, len(kept))]
         self.rewrite(kept)
         self.durable, self.is_new = kept, False
 
@@ -92,16 +92,16 @@ Change = tuple[str, str, _File | None]  # "link" or "unlink", the path, and the 
 class SimulatedDisk:
     """The in-memory disk of one simulated node. Implements `storage.disk.Disk`."""
 
-    writes_whole = False
+    atomic_writes = False
 
-    def __init__(self, name: str, chance: Random) -> None:
+    def __init__(self, name: str, rng: Random) -> None:
         self.name = name
         self.room: int | None = None
-        self.jammed = False
+        self.truncate_fails = False
         self.failing = False
         # Maps each unreadable path to True for short reads, or to False for I/O errors.
         self.unreadable: dict[str, bool] = {}
-        self._chance = chance
+        self._rng = rng
         self._names: Names = {}
         self._durable: Names = {}
         self._changes: list[list[Change]] = []
@@ -116,31 +116,31 @@ class SimulatedDisk:
         """
         self._is_locked = False
         for _, file in self._files():
-            if file.dropped and self._chance.random() < 0.5:
+            if file.dropped and self._rng.random() < 0.5:
                 file.evict()
 
     def lose_power(self) -> None:
         self._is_locked = False
         names = dict(self._durable)
-        for changes in self._changes[: self._chance.randint(0, len(self._changes))]:
+        for changes in self._changes[: self._rng.randint(0, len(self._changes))]:
             _apply(names, changes)
         self._names, self._durable, self._changes = names, dict(names), []
         for _, file in self._files():
-            file.lose_power(self._chance)
+            file.lose_power(self._rng)
 
-    def lose_all(self) -> None:
+    def wipe(self) -> None:
         self._names, self._durable, self._changes = {}, {}, []
         self.unreadable.clear()
 
     def flip(self, where: str = "") -> None:
         if damageable := self._damageable(where):
-            file = self._chance.choice(damageable)[1]
-            file.flip(self._chance.randrange(8 * len(file.content)))
+            file = self._rng.choice(damageable)[1]
+            file.flip(self._rng.randrange(8 * len(file.content)))
 
-    def spoil_reads(self, where: str = "") -> None:
+    def fail_reads(self, where: str = "") -> None:
         if damageable := self._damageable(where):
-            path = self._chance.choice(damageable)[0]
-            self.unreadable[path] = self._chance.random() < 0.5
+            path = self._rng.choice(damageable)[0]
+            self.unreadable[path] = self._rng.random() < 0.5
 
     def _damageable(self, where: str) -> list[tuple[str, _File]]:
         return [
@@ -184,7 +184,7 @@ class SimulatedDisk:
             self._use_space(path, b" ")
             file = _File()
             self._change([("link", path, file)])
-        taken = self._fitting(content)
+        taken = self._bytes_that_fit(content)
         file.rewrite(content[:taken])
         self.unreadable.pop(path, None)
         self._use_space(path, content)
@@ -192,11 +192,11 @@ class SimulatedDisk:
     def append(self, path: str, content: bytes) -> None:
         """Append to a file. If the disk fills up, store what fits and raise WriteFailedError."""
         file = self._file(path)
-        file.content += content[: self._fitting(content)]
+        file.content += content[: self._bytes_that_fit(content)]
         self._use_space(path, content)
 
     def truncate(self, path: str, size: int) -> None:
-        if self.jammed:
+        if self.truncate_fails:
             raise WriteFailedError(path, 0, "Input/output error")
         file = self._file(path)
         self._free_space(len(file.content) - size)
@@ -249,11 +249,11 @@ class SimulatedDisk:
             raise MissingFileError(f"{path} does not exist on the simulated disk {self.name}")
         return file
 
-    def _fitting(self, content: bytes) -> int:
+    def _bytes_that_fit(self, content: bytes) -> int:
         return len(content) if self.room is None else min(self.room, len(content))
 
     def _use_space(self, path: str, content: bytes) -> None:
-        taken = self._fitting(content)
+        taken = self._bytes_that_fit(content)
         if self.room is not None:
             self.room -= taken
         if taken < len(content):
@@ -269,8 +269,8 @@ class SimulatedDisk:
 
 
 def _apply(names: Names, changes: list[Change]) -> None:
-    for act, path, file in changes:
-        if act == "link":
+    for action, path, file in changes:
+        if action == "link":
             names[path] = file
         else:
             names.pop(path, None)

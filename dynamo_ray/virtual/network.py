@@ -11,7 +11,7 @@ from typing import Any
 from dynamo_ray.virtual.times import SECOND
 from dynamo_ray.virtual.world import Process, World
 
-BYTES_A_SECOND = 1e9
+BYTES_PER_S = 1e9
 KERNEL_BYTES = 256 * 1024  # total size of the socket buffers; a writer waits once they are full
 HIGH_BYTES = 64 * 1024  # asyncio's default high-water mark for a transport's write buffer
 RESEND_S = 0.2  # the maximum delay before a lost packet is retransmitted
@@ -23,7 +23,7 @@ class Weather:
     """The latency and reliability of all simulated network links.
 
     - `loss` is the probability that data is delayed by a retransmission.
-    - `kept_by_cut` is the probability that a connection survives a network partition.
+    - `cut_survival` is the probability that a connection survives a network partition.
     - `split_share` is the probability that a write arrives in two chunks.
     """
 
@@ -32,21 +32,21 @@ class Weather:
     slow_share: float = 0.0
     slow_us: int = 50_000
     loss: float = 0.0
-    kept_by_cut: float = 0.5
+    cut_survival: float = 0.5
     split_share: float = 0.02
 
 
-CALM = Weather()
+DEFAULT_LINKS = Weather()
 
 
 class Network:
-    def __init__(self, world: World, weather: Weather = CALM) -> None:
+    def __init__(self, world: World, weather: Weather = DEFAULT_LINKS) -> None:
         self.world = world
         self.weather = weather
-        self.chance = world.stream("network")
+        self.rng = world.stream("network")
         self.received = 0
         self._streams: dict[Stream, None] = {}
-        self._listeners: dict[Address, Listener] = {}
+        self._listeners: dict[Address, SimListener] = {}
         self._cuts: Counter[tuple[str, str]] = Counter()
         self._held: list[Callable[[], None]] = []
         self._ports: dict[str, int] = {}
@@ -76,11 +76,11 @@ class Network:
     def _release(self) -> None:
         for stream in list(self._streams):
             is_cut = self._cuts[stream.host, stream.other.host]
-            if stream.has_held and not is_cut and self.chance.random() >= self.weather.kept_by_cut:
+            if stream.has_held and not is_cut and self.rng.random() >= self.weather.cut_survival:
                 self._break(stream)
         held, self._held = self._held, []
-        for act in held:
-            act()
+        for action in held:
+            action()
 
     def reset(self, host: str) -> None:
         for stream in [one for one in self._streams if one.host == host]:
@@ -96,15 +96,15 @@ class Network:
         This imitates TCP, which resets a connection if its socket is closed with unread data.
         """
         for stream in [one for one in self._streams if one.process is process]:
-            if self.chance.random() < 0.5:
+            if self.rng.random() < 0.5:
                 stream.other.lose(_reset_by(process), self.delay_s())
 
-    def listen(self, process: Process, factory: Any, host: str, port: int) -> Listener:
+    def listen(self, process: Process, factory: Any, host: str, port: int) -> SimListener:
         if not port:
             port = self._ports[host] = self._ports.get(host, 7000) + 1
         if (host, port) in self._listeners:
             raise OSError(98, f"the simulated address {host}:{port} is in use; choose another port")
-        listener = self._listeners[host, port] = Listener(self, process, factory, (host, port))
+        listener = self._listeners[host, port] = SimListener(self, process, factory, (host, port))
         return listener
 
     async def connect(self, process: Process, host: str, port: int) -> Stream:
@@ -114,7 +114,7 @@ class Network:
         def arrive() -> None:
             listener = self._listeners.get((host, port))
             if listener is None:
-                self.carry(host, process.host, process, refuse)
+                self.deliver(host, process.host, process, refuse)
                 return
             source = process.host, self._ports.setdefault("clients", 40_000) + 1
             self._ports["clients"] += 1
@@ -123,7 +123,7 @@ class Network:
             near.other, far.other = far, near
             self._streams |= {near: None, far: None}
             self.world.soon(listener.process, far.attach_to_new, listener.factory)
-            self.carry(host, process.host, process, accept, near)
+            self.deliver(host, process.host, process, accept, near)
 
         def refuse() -> None:
             if not connected.done():
@@ -135,33 +135,33 @@ class Network:
             else:
                 connected.set_result(near)
 
-        self.carry(process.host, host, None, arrive)
+        self.deliver(process.host, host, None, arrive)
         return await connected
 
     def delay_s(self, size: int = 0) -> float:
-        weather, chance = self.weather, self.chance
-        delay_us = weather.delay_us + 4 * weather.tail_us * chance.random() * chance.random()
-        if weather.slow_share and chance.random() < weather.slow_share:
-            delay_us += weather.slow_us * chance.random()
-        delay_s = delay_us / SECOND + size / BYTES_A_SECOND
-        while weather.loss and chance.random() < weather.loss:
-            delay_s += RESEND_S * chance.random()
+        weather, rng = self.weather, self.rng
+        delay_us = weather.delay_us + 4 * weather.tail_us * rng.random() * rng.random()
+        if weather.slow_share and rng.random() < weather.slow_share:
+            delay_us += weather.slow_us * rng.random()
+        delay_s = delay_us / SECOND + size / BYTES_PER_S
+        while weather.loss and rng.random() < weather.loss:
+            delay_s += RESEND_S * rng.random()
         return delay_s
 
-    def carry(
-        self, source: str, to: str, process: Process | None, act: Callable[..., None], *args: Any
+    def deliver(
+        self, source: str, to: str, process: Process | None, action: Callable[..., None], *args: Any
     ) -> None:
-        if not self.hold(source, to, lambda: self.carry(source, to, process, act, *args)):
-            self.world.after(self.delay_s(), process, act, *args)
+        if not self.hold(source, to, lambda: self.deliver(source, to, process, action, *args)):
+            self.world.after(self.delay_s(), process, action, *args)
 
-    def hold(self, source: str, to: str, act: Callable[[], None]) -> bool:
-        """If the link from `source` to `to` is down, defer `act` until it is back and return True.
+    def hold(self, source: str, to: str, action: Callable[[], None]) -> bool:
+        """If the link from `source` to `to` is down, defer `action` until it is up; return True.
 
-        Otherwise return False without calling `act`.
+        Otherwise return False without calling `action`.
         """
         if not self._cuts.get((source, to)):
             return False
-        self._held.append(act)
+        self._held.append(action)
         return True
 
     def forget(self, stream: Stream) -> None:
@@ -178,7 +178,7 @@ class Network:
         self._listeners.pop(at, None)
 
 
-class Listener:
+class SimListener:
     def __init__(self, network: Network, process: Process, factory: Any, at: Address) -> None:
         self.process, self.factory = process, factory
         self.sockets = [self]
@@ -211,10 +211,10 @@ class Stream(asyncio.Transport):
     def write(self, data: Any) -> None:
         if self._is_closing or self.process.is_dead or not data:
             return
-        data, chance = bytes(data), self._network.chance
+        data, rng = bytes(data), self._network.rng
         self._in_flight += len(data)
-        if len(data) > 1 and chance.random() < self._network.weather.split_share:
-            at = chance.randrange(1, len(data))
+        if len(data) > 1 and rng.random() < self._network.weather.split_share:
+            at = rng.randrange(1, len(data))
             self._send(data[:at])
             data = data[at:]
         self._send(data)
@@ -309,7 +309,7 @@ class Stream(asyncio.Transport):
                 else:
                     self._end(what)
                 return
-            self._world.note(what)
+            self._world.add_to_digest(what)
             self._network.received += 1
             self.other._on_read(len(what))
             if not self._is_closing:

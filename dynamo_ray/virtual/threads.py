@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from greenlet import greenlet  # type: ignore[import-untyped]
 
 if TYPE_CHECKING:
-    from dynamo_ray.virtual.world import Entry, Process, World
+    from dynamo_ray.virtual.world import Process, ScheduledCall, World
 
 T = TypeVar("T")
 
@@ -28,15 +28,15 @@ class KilledError(BaseException):
 
 
 class Thread:
-    def __init__(self, process: Process, act: Callable[[], Any], queue: deque[Thread]) -> None:
+    def __init__(self, process: Process, action: Callable[[], Any], queue: deque[Thread]) -> None:
         self.process = process
         self.future = process.create_future()
         self.queue = queue
-        self.continues: Entry | None = None
+        self.wakeup: ScheduledCall | None = None
         """The callback that will resume this thread, or None while it waits with no timeout."""
         self.result: Any = None
         self.error: BaseException | None = None
-        self._act = act
+        self._action = action
         self._stack = greenlet(self._work)
 
     @property
@@ -50,7 +50,7 @@ class Thread:
     def run(self) -> None:
         self._stack.switch()
 
-    def give_way(self) -> None:
+    def suspend(self) -> None:
         """Suspend this thread until the scheduler resumes it. Must be called from the thread."""
         assert self._stack.parent is not None
         self._stack.parent.switch()
@@ -59,7 +59,7 @@ class Thread:
 
     def _work(self) -> None:
         try:
-            self.result = self._act()
+            self.result = self._action()
         except BaseException as error:
             self.error = error
 
@@ -68,7 +68,7 @@ class Threads:
     def __init__(self, world: World) -> None:
         self.current: Thread | None = None
         self._world = world
-        self._chance = world.stream("threads")
+        self._rng = world.stream("threads")
         self._running: dict[Thread, None] = {}
 
     def start(self, process: Process, executor: Executor | None, func: Any, args: Any) -> Any:
@@ -83,40 +83,40 @@ class Threads:
         """Suspend the current thread for `seconds`. Do nothing if called from an event loop."""
         thread = self.current
         if thread is not None:
-            thread.continues = self._world.after(seconds, None, self._continue, thread)
-            thread.give_way()
+            thread.wakeup = self._world.after(seconds, None, self._resume, thread)
+            thread.suspend()
 
     def wait(
-        self, is_over: Callable[[], bool], waiting: list[Thread], timeout_s: float | None = None
+        self, predicate: Callable[[], bool], waiting: list[Thread], timeout_s: float | None = None
     ) -> bool:
-        """Block until `is_over()` returns True. Return False if the timeout expires first.
+        """Block until `predicate()` returns True. Return False if the timeout expires first.
 
-        The blocked thread is added to the list `waiting`. Code that may make `is_over()` true must
+        The blocked thread is added to `waiting`. Code that may make `predicate()` true must
         call `wake(waiting)`. If called from an event loop, this blocks the whole loop.
         """
         thread, world = self.current, self._world
         if thread is None:
-            return is_over() or world.block(is_over, timeout_s)
+            return predicate() or world.block(predicate, timeout_s)
         ends_at = None if timeout_s is None else world.now + timeout_s
-        while not is_over():
+        while not predicate():
             if ends_at is not None and world.now >= ends_at:
                 return False
             if ends_at is None:
-                thread.continues = None
+                thread.wakeup = None
             else:
-                thread.continues = world.at(ends_at, None, self._continue, thread)
+                thread.wakeup = world.at(ends_at, None, self._resume, thread)
             waiting.append(thread)
             try:
-                thread.give_way()
+                thread.suspend()
             finally:
                 waiting.remove(thread)
         return True
 
     def wake(self, waiting: list[Thread]) -> None:
         for thread in waiting:
-            if thread.continues is not None:
-                thread.continues.cancel()
-            self._continue_soon(thread)
+            if thread.wakeup is not None:
+                thread.wakeup.cancel()
+            self._resume_soon(thread)
 
     def kill(self, process: Process) -> None:
         """Terminate the threads of a killed process by raising KilledError in each of them."""
@@ -128,18 +128,18 @@ class Threads:
 
     def _begin(self, thread: Thread) -> None:
         self._running[thread] = None
-        self._continue_soon(thread)
+        self._resume_soon(thread)
 
-    def _continue_soon(self, thread: Thread) -> None:
-        delay_s = START_S * self._chance.random()
-        thread.continues = self._world.after(delay_s, None, self._continue, thread)
+    def _resume_soon(self, thread: Thread) -> None:
+        delay_s = START_S * self._rng.random()
+        thread.wakeup = self._world.after(delay_s, None, self._resume, thread)
 
-    def _continue(self, thread: Thread) -> None:
+    def _resume(self, thread: Thread) -> None:
         process = thread.process
         if process.is_dead:
             return
         if process.is_paused:
-            process.due.append(self._world.entry(None, self._continue, thread))
+            process.due.append(self._world.entry(None, self._resume, thread))
             return
         self._world.enter(process)
         if thread.has_begun or not thread.future.cancelled():

@@ -28,11 +28,11 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 EPOCH_S = EPOCH_MS / MILLISECOND
 BOOTED_S = 1000  # the minimum monotonic time, so that subtracting an interval stays above zero
-LONGEST_BLOCK_S = 3600.0
+BLOCK_S_MAX = 3600.0
 _TIME = Struct("d")
 
 
-class Entry:
+class ScheduledCall:
     """A scheduled callback. It also serves as the cancellable handle that asyncio expects."""
 
     __slots__ = ("_when", "args", "callback", "context", "process")
@@ -65,8 +65,8 @@ class World:
         self.current: Process | None = None
         self.processes: list[Process] = []
         self.problems: list[str] = []
-        self._ready: deque[Entry] = deque()
-        self._timers: list[tuple[float, int, Entry]] = []
+        self._ready: deque[ScheduledCall] = deque()
+        self._timers: list[tuple[float, int, ScheduledCall]] = []
         self._count = 0
         self._streams: dict[str, Random] = {}
         self._tasks: list[tuple[Process, asyncio.Task[Any]]] = []
@@ -78,34 +78,36 @@ class World:
             self._streams[purpose] = Random(f"{self.seed}/{purpose}")
         return self._streams[purpose]
 
-    def note(self, content: bytes) -> None:
+    def add_to_digest(self, content: bytes) -> None:
         """Mix `content` and the current virtual time into the digest that identifies this run."""
         self.digest = crc32(content, crc32(_TIME.pack(self.now), self.digest))
 
-    def entry(self, process: Process | None, callback: Any, *args: Any) -> Entry:
-        return Entry(process, callback, args, None, self.now)
+    def entry(self, process: Process | None, callback: Any, *args: Any) -> ScheduledCall:
+        return ScheduledCall(process, callback, args, None, self.now)
 
     def soon(
         self, process: Process | None, callback: Any, *args: Any, context: Any = None
-    ) -> Entry:
+    ) -> ScheduledCall:
         """Schedule a callback to run after all callbacks that are already ready."""
-        entry = Entry(process, callback, args, context, self.now)
+        entry = ScheduledCall(process, callback, args, context, self.now)
         self._ready.append(entry)
         return entry
 
     def next(self, callback: Any, *args: Any) -> None:
         """Schedule a callback to run immediately after the current one, ahead of all others."""
-        self._ready.appendleft(Entry(None, callback, args, None, self.now))
+        self._ready.appendleft(ScheduledCall(None, callback, args, None, self.now))
 
     def at(
         self, when: float, process: Process | None, callback: Any, *args: Any, context: Any = None
-    ) -> Entry:
-        entry = Entry(process, callback, args, context, when)
+    ) -> ScheduledCall:
+        entry = ScheduledCall(process, callback, args, context, when)
         self._count += 1
         heapq.heappush(self._timers, (when, self._count, entry))
         return entry
 
-    def after(self, delay_s: float, process: Process | None, callback: Any, *args: Any) -> Entry:
+    def after(
+        self, delay_s: float, process: Process | None, callback: Any, *args: Any
+    ) -> ScheduledCall:
         return self.at(self.now + delay_s, process, callback, *args)
 
     def run(self, for_s: float, until: Callable[[], bool] | None = None) -> bool:
@@ -127,14 +129,14 @@ class World:
         finally:
             self.enter(before)  # do not leave a simulated event loop set as the running loop
 
-    def _run(self, entry: Entry) -> None:
+    def _run(self, entry: ScheduledCall) -> None:
         process = entry.process
-        if process is None or not (process.is_held or process.due):
+        if process is None or not (process.is_suspended or process.due):
             self.execute(entry)
         elif not process.is_dead:
             process.due.append(entry)
 
-    def execute(self, entry: Entry) -> None:
+    def execute(self, entry: ScheduledCall) -> None:
         callback, process = entry.callback, entry.process
         if callback is None:
             return
@@ -154,8 +156,8 @@ class World:
         if process is not None and process.callback_s:
             process.work()
 
-    def block(self, is_over: Callable[[], bool], timeout_s: float | None = None) -> bool:
-        """Block the caller until `is_over()` returns True. Return False if the timeout expires.
+    def block(self, predicate: Callable[[], bool], timeout_s: float | None = None) -> bool:
+        """Block the caller until `predicate()` returns True. Return False if the timeout expires.
 
         The rest of the simulation keeps running. If the caller is a callback of a simulated
         process, the event loop of that process is blocked, but its threads are not.
@@ -164,17 +166,17 @@ class World:
         if process is not None:
             process.hold("blocked")
         is_in_time = self.run(
-            LONGEST_BLOCK_S if timeout_s is None else timeout_s,
-            lambda: is_over() or (process is not None and process.is_dead),
+            BLOCK_S_MAX if timeout_s is None else timeout_s,
+            lambda: predicate() or (process is not None and process.is_dead),
         )
         if process is not None:
             if process.is_dead:
                 raise KilledError
-            process.let_go("blocked")
+            process.release("blocked")
         if not is_in_time and timeout_s is None:
             raise TimeoutError(
                 "possible deadlock in the simulation: a blocking call without a timeout was still"
-                f" waiting after {LONGEST_BLOCK_S:g} virtual seconds; the traceback shows the call"
+                f" waiting after {BLOCK_S_MAX:g} virtual seconds; the traceback shows the call"
             )
         return is_in_time
 
@@ -236,16 +238,16 @@ class Process(asyncio.AbstractEventLoop):
         self.world = world
         self.name = name
         self.host = host
-        self.chance = world.stream(f"process {name}")
+        self.rng = world.stream(f"process {name}")
         self.pid = 1000 + len(world.processes)
-        self.monotonic_offset_s: float = BOOTED_S + self.chance.randrange(1000)
+        self.monotonic_offset_s: float = BOOTED_S + self.rng.randrange(1000)
         self.wall_offset_s = 0.0
         self.is_dead = False
         self.callback_s = 0.0
         """The mean virtual time that each callback takes, with an exponential distribution."""
-        self.due: deque[Entry] = deque()
+        self.due: deque[ScheduledCall] = deque()
         """Callbacks that are ready to run, but wait because the event loop is suspended."""
-        self.is_held = False
+        self.is_suspended = False
         """True while the event loop cannot run callbacks: it is paused, blocked, busy or killed."""
         self._holds: set[str] = set()
         self.on_end: list[Callable[[], None]] = []
@@ -253,12 +255,12 @@ class Process(asyncio.AbstractEventLoop):
     def kill(self) -> None:
         if self.is_dead:
             return
-        self.is_dead = self.is_held = True
+        self.is_dead = self.is_suspended = True
         self.due.clear()
         self.world.keep_tasks(self)
         self.world.threads.kill(self)
-        for act in self.on_end:
-            act()
+        for action in self.on_end:
+            action()
 
     @property
     def is_paused(self) -> bool:
@@ -268,26 +270,26 @@ class Process(asyncio.AbstractEventLoop):
         self.hold("paused")
 
     def resume(self) -> None:
-        self.let_go("paused")
+        self.release("paused")
 
     def hold(self, reason: str) -> None:
-        """Suspend the event loop until `let_go` is called with the same `reason`."""
+        """Suspend the event loop until `release` is called with the same `reason`."""
         self._holds.add(reason)
-        self.is_held = True
+        self.is_suspended = True
 
-    def let_go(self, reason: str) -> None:
+    def release(self, reason: str) -> None:
         self._holds.discard(reason)
-        self.is_held = self.is_dead or bool(self._holds)
+        self.is_suspended = self.is_dead or bool(self._holds)
         self.world.soon(None, self._run_due)
 
     def work(self) -> None:
         """Suspend the event loop for a random time, to simulate the CPU time of a callback."""
         self.hold("busy")
         took_s = self.world.stream("processors").expovariate(1 / self.callback_s)
-        self.world.after(took_s, None, self.let_go, "busy")
+        self.world.after(took_s, None, self.release, "busy")
 
     def _run_due(self) -> None:
-        while self.due and not self.is_held:
+        while self.due and not self.is_suspended:
             self.world.execute(self.due.popleft())
 
     # ---- the part of the event loop interface that dynamo_ray uses

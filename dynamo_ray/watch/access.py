@@ -12,7 +12,7 @@ from http import HTTPStatus
 from ipaddress import ip_address
 from urllib.parse import quote, urlencode
 
-from dynamo_ray.watch.serving import Answer, Request, sentence
+from dynamo_ray.watch.http_server import HttpReply, Request, text_reply
 
 COOKIE = "dynamo_ray_"  # followed by a hash of the token, as browsers share cookies across ports
 PURPOSE = b"dynamo_ray: look at the cluster"
@@ -37,7 +37,7 @@ class Access:
         self.token = token
         self.is_open = is_local  # True if no token is required
 
-    def refusal(self, request: Request) -> Answer | None:
+    def refusal(self, request: Request) -> HttpReply | None:
         """Return the error response or sign-in redirect for a request, or None if it is allowed."""
         if self._is_token(request.query.get("token", "")):
             return self._sign_in(request)
@@ -48,21 +48,21 @@ class Access:
                 "a token is required: open the link that the server printed at startup, or send"
                 " the header `Authorization: Bearer TOKEN`"
             )
-            return sentence(HTTPStatus.UNAUTHORIZED, text, WWW_Authenticate="Bearer")
+            return text_reply(HTTPStatus.UNAUTHORIZED, text, WWW_Authenticate="Bearer")
         host = request.headers.get("host", "localhost")
         if not _is_localhost_or_ip(host):
             text = f"the host name {host[:80]!r} is not allowed; use localhost or an IP address"
-            return sentence(HTTPStatus.MISDIRECTED_REQUEST, text)
+            return text_reply(HTTPStatus.MISDIRECTED_REQUEST, text)
         return None
 
-    def _sign_in(self, request: Request) -> Answer:
+    def _sign_in(self, request: Request) -> HttpReply:
         """Store the token in a cookie, and redirect so that it disappears from the address bar."""
         rest = urlencode({name: value for name, value in request.query.items() if name != "token"})
         # Strip leading slashes, because a browser would treat "//..." as another host.
         location = "/" + quote(request.path.lstrip("/")) + ("?" + rest if rest else "")
         name = COOKIE + sha256(self.token.encode()).hexdigest()[:8]
         cookie = f"{name}={self.token}; Path=/; Max-Age=2592000; HttpOnly; SameSite=Lax"
-        return sentence(HTTPStatus.SEE_OTHER, "signed in", Location=location, Set_Cookie=cookie)
+        return text_reply(HTTPStatus.SEE_OTHER, "signed in", Location=location, Set_Cookie=cookie)
 
     def _has_token(self, request: Request) -> bool:
         scheme, _, candidate = request.headers.get("authorization", "").partition(" ")

@@ -1,7 +1,7 @@
 """Collects the status of all members repeatedly, over persistent connections.
 
 Each poll has a deadline, and each member has at most one request in flight. A member that misses
-the deadline is reported as `silent`, or as `down` if its port accepts no connections.
+the deadline is reported as `silent_status`, or as `down` if its port accepts no connections.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import time
 from dataclasses import replace
 from typing import Any
 
-from dynamo_ray.admin.status import ASK_S, listens, members_in, silent, status_from
+from dynamo_ray.admin.status import REQUEST_S, is_listening, members_in, silent_status, status_from
 from dynamo_ray.client.session import Session
 from dynamo_ray.core.membership.membership import MemberRecord
 from dynamo_ray.core.membership.slots import Placement
@@ -20,12 +20,12 @@ from dynamo_ray.core.messages.kinds import STATUS, STATUSED, VIEW, VIEWED
 from dynamo_ray.watch.reading import Owners, Reading
 from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.errors import CallError, WireError
-from dynamo_ray.wire.greeting import connect
+from dynamo_ray.wire.handshake_protocol import connect
 from dynamo_ray.wire.keys import Credentials
 from dynamo_ray.wire.options import Options
 
-LOOK_S = 0.8
-Answer = dict[str, Any] | None
+TIMEOUT_S = 0.8
+StatusReply = dict[str, Any] | None
 
 
 class Collector:
@@ -34,14 +34,14 @@ class Collector:
     def __init__(self, session: Session, credentials: Credentials) -> None:
         self._session = session
         self._credentials = credentials
-        self._options = replace(session.options, connect_s=ASK_S)
+        self._options = replace(session.options, connect_s=REQUEST_S)
         self._connections: dict[str, _MemberConnection] = {}
         self._placement: Placement | None = None
         self._owners: Owners = ()
         self._turn = 0
         self._at = 0.0
 
-    async def look(self, within_s: float = LOOK_S) -> Reading:
+    async def poll(self, within_s: float = TIMEOUT_S) -> Reading:
         """Request every member's status, and return the replies that arrive within `within_s`.
 
         Raises CharterError if the cluster's charter was written by a newer release.
@@ -94,7 +94,7 @@ class Collector:
         self._turn += 1
         connection = members[self._turn % len(members)].connection
         if connection is not None:
-            connection.call(VIEW, (), self._on_view, lambda failure: None, ASK_S)
+            connection.call(VIEW, (), self._on_view, lambda failure: None, REQUEST_S)
 
     def _on_view(self, kind: int, fields: list[Any]) -> None:
         if kind == VIEWED:
@@ -108,37 +108,37 @@ class _MemberConnection:
         self._record = record
         self._credentials = credentials
         self._options = options
-        self._querying: asyncio.Task[Answer] | None = None
+        self._querying: asyncio.Task[StatusReply] | None = None
         self._is_listening = True  # whether the member's port is believed to accept connections
         self._hangs = False
 
-    def query(self) -> asyncio.Task[Answer]:
+    def query(self) -> asyncio.Task[StatusReply]:
         if self._querying is None or self._querying.done():
             self._querying = asyncio.get_running_loop().create_task(self._query())
         return self._querying
 
-    def answer(self) -> Answer:
+    def answer(self) -> StatusReply:
         if self._querying is not None and self._querying.done():
             return self._querying.result()
-        return silent(self._record) if self._is_listening else None
+        return silent_status(self._record) if self._is_listening else None
 
     def close(self) -> None:
         if self._querying is not None:
             self._querying.cancel()
         self._disconnect()
 
-    async def _query(self) -> Answer:
+    async def _query(self) -> StatusReply:
         answer = await self._request()
         if answer is None and await self._reach():  # the member may have restarted
             answer = await self._request()
-        return answer or (silent(self._record) if self._is_listening else None)
+        return answer or (silent_status(self._record) if self._is_listening else None)
 
-    async def _request(self) -> Answer:
+    async def _request(self) -> StatusReply:
         connection = self.connection
         if connection is None:
             return None
         try:
-            kind, fields = await connection.request(STATUS, (), ASK_S)
+            kind, fields = await connection.request(STATUS, (), REQUEST_S)
             if kind == STATUSED:
                 return dict(json.loads(fields[0]))
         except (CallError, ValueError, TypeError, IndexError):
@@ -154,9 +154,9 @@ class _MemberConnection:
         try:
             self.connection = await connect(*self.address, self._credentials, options=self._options)
         except WireError:
-            is_late = loop.time() - began > 0.9 * ASK_S
+            is_late = loop.time() - began > 0.9 * REQUEST_S
             # Once its backlog is full, a hung process neither accepts nor refuses connections.
-            self._hangs = is_late and (self._hangs or await listens(self._record))
+            self._hangs = is_late and (self._hangs or await is_listening(self._record))
             self._is_listening = self._hangs
             return False
         self._is_listening, self._hangs = True, False

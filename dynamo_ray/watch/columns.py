@@ -13,12 +13,12 @@ from typing import Any, TypeAlias
 
 SUM = -1  # the place of a histogram's sum, and of a plain number
 Series = tuple[str, str]  # family, member
-Place = tuple[tuple[str, ...], int]  # (label values, histogram bucket or SUM)
+ColumnKey = tuple[tuple[str, ...], int]  # (label values, histogram bucket or SUM)
 Column: TypeAlias = "array[Any] | float"
 _INTEGER_TYPES = {"B": 1 << 8, "H": 1 << 16, "I": 1 << 32}  # unsigned array types and their limits
 
 
-class Part:
+class Block:
     """A block of the metrics history: the values of all metrics from several consecutive polls."""
 
     __slots__ = ("_columns", "_known", "before", "times")
@@ -26,13 +26,13 @@ class Part:
     def __init__(self, before: float) -> None:
         self.before = before  # time of the previous block's last sample
         self.times = array("d")
-        self._columns: dict[Series, dict[Place, Column]] = {}
+        self._columns: dict[Series, dict[ColumnKey, Column]] = {}
         self._known: dict[Series, bytes | bytearray] = {}
 
     def begin(self, at: float) -> None:
         self.times.append(at)
 
-    def put(self, series: Series, numbers: Mapping[Place, float]) -> None:
+    def put(self, series: Series, numbers: Mapping[ColumnKey, float]) -> None:
         """Add values to one metric of one member (`series`) in the current sample."""
         count = len(self.times)
         known = self._known.setdefault(series, bytearray())

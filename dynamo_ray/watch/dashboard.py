@@ -6,10 +6,10 @@ from dataclasses import dataclass
 from typing import Any
 
 WIDTH = 24  # width of a Grafana page, in grid units
-OF = 'cluster="$cluster"'
+SELECTOR = 'cluster="$cluster"'
 SOURCE = {"type": "prometheus", "uid": "${datasource}"}
 FAILED = 'outcome=~"failed|unknown"'
-NONE = f"0 * sum(dynamo_member_up{{{OF}}})"  # default of 0, as long as metrics arrive
+NONE = f"0 * sum(dynamo_member_up{{{SELECTOR}}})"  # default of 0, as long as metrics arrive
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,11 +29,11 @@ def _number(title: str, query: str, red_from: float, about: str, unit: str = "sh
 
 
 def _gauge(name: str, legend: str = "{{member}}") -> dict[str, str]:
-    return {legend: f"{name}{{{OF}}}"}
+    return {legend: f"{name}{{{SELECTOR}}}"}
 
 
 def _rate(name: str, by: str, more: str = "") -> str:
-    inside = f"{OF},{more}" if more else OF
+    inside = f"{SELECTOR},{more}" if more else SELECTOR
     return f"sum by ({by}) (rate({name}{{{inside}}}[$__rate_interval]))"
 
 
@@ -44,27 +44,27 @@ def _quantile(share: float, name: str, by: str) -> str:
 _HEALTH = (
     _number(
         "Members down",
-        f"sum(1 - dynamo_member_up{{{OF}}})",
+        f"sum(1 - dynamo_member_up{{{SELECTOR}}})",
         1,
         "Ray restarts a killed member within seconds.",
     ),
     _number(
         "Partitions without quorum",
-        f"dynamo_partitions_without_quorum{{{OF}}}",
+        f"dynamo_partitions_without_quorum{{{SELECTOR}}}",
         1,
         "Fewer than R of their owners are up, so reads may fail or miss writes.",
     ),
     _number(
         "Failed operations",
-        f"sum(rate(dynamo_operations_total{{{OF},{FAILED}}}[$__rate_interval]))"
-        f" / (sum(rate(dynamo_operations_total{{{OF}}}[$__rate_interval])) > 0) or {NONE}",
+        f"sum(rate(dynamo_operations_total{{{SELECTOR},{FAILED}}}[$__rate_interval]))"
+        f" / (sum(rate(dynamo_operations_total{{{SELECTOR}}}[$__rate_interval])) > 0) or {NONE}",
         0.001,
         "The share of operations that failed or have an unknown outcome.",
         "percentunit",
     ),
     _number(
         "Pending hints",
-        f"sum(dynamo_hints{{{OF}}}) or {NONE}",
+        f"sum(dynamo_hints{{{SELECTOR}}}) or {NONE}",
         1_000_000,
         "Copies on stand-ins. They are delivered automatically when their owner is back.",
     ),
@@ -104,12 +104,12 @@ _COPIES = (
         "Partitions by how many of their owners are up",
         _gauge("dynamo_partitions", "{{copies_up}} up"),
     ),
-    Panel("Pending hints by owner", {"{{owner}}": f"sum by (owner) (dynamo_hints{{{OF}}})"}),
+    Panel("Pending hints by owner", {"{{owner}}": f"sum by (owner) (dynamo_hints{{{SELECTOR}}})"}),
     Panel(
         "Partitions left to copy",
         {
-            "moves to other nodes": f"sum(dynamo_moves_left{{{OF}}})",
-            "doubted (may be incomplete)": f"sum(dynamo_doubted_partitions{{{OF}}})",
+            "moves to other nodes": f"sum(dynamo_moves_left{{{SELECTOR}}})",
+            "doubted (may be incomplete)": f"sum(dynamo_doubted_partitions{{{SELECTOR}}})",
         },
         about="Both counts return to 0 without intervention.",
     ),
@@ -134,7 +134,10 @@ _MEMBERS = (
     Panel("Fsync (p99)", {"{{member}}": _quantile(0.99, "dynamo_fsync_seconds", "member")}, "s"),
     Panel(
         "Memory used, as a share of the limit",
-        {"{{member}}": f"dynamo_memory_used_bytes{{{OF}}} / dynamo_memory_bound_bytes{{{OF}}}"},
+        {
+            "{{member}}": f"dynamo_memory_used_bytes{{{SELECTOR}}}"
+            f" / dynamo_memory_bound_bytes{{{SELECTOR}}}"
+        },
         "percentunit",
     ),
     Panel("Free disk", _gauge("dynamo_disk_free_bytes"), "decbytes"),
@@ -250,7 +253,7 @@ def _variables() -> list[dict[str, Any]]:
 
 
 def _down_annotation() -> dict[str, Any]:
-    down = f"dynamo_member_up{{{OF}}} == bool 0"  # Grafana annotates values above 0
+    down = f"dynamo_member_up{{{SELECTOR}}} == bool 0"  # Grafana annotates values above 0
     return {
         "name": "A member is down",
         "enable": True,

@@ -12,7 +12,7 @@ from itertools import pairwise
 from math import inf
 from typing import NamedTuple
 
-from dynamo_ray.watch.formatting import counted, duration, listed
+from dynamo_ray.watch.formatting import duration, join_names, pluralize
 from dynamo_ray.watch.history import History, Run
 
 AWAY = ("down", "recovering", "silent")
@@ -20,10 +20,10 @@ GONE = ("left", "removed")
 # Members on a busy machine are often briefly late, so these states count only after LATE_S.
 LATE, LATE_S = ("silent", "suspected"), 2.5
 # Events of several members within this time are merged into one.
-TOGETHER_S = 2.5
+MERGE_WINDOW_S = 2.5
 
 
-class Kind(NamedTuple):
+class EventKind(NamedTuple):
     level: str  # bad, good, or "" for neither
     label: str
     one: str  # `{}` stands for the member names, and `{much}` for a duration or a count
@@ -31,52 +31,52 @@ class Kind(NamedTuple):
 
 
 KINDS = {
-    "joined": Kind("good", "joined", "{} has joined", "{} have joined"),
-    "left": Kind("", "left", "{} has left the cluster", "{} have left the cluster"),
-    "down": Kind("bad", "down", "{} does not answer any more", "{} do not answer any more"),
-    "ended": Kind("bad", "down", "{}'s process ended", "the processes of {} ended"),
-    "cut off": Kind("bad", "cut off", "{} could not be reached", "{} could not be reached"),
-    "hangs": Kind(
+    "joined": EventKind("good", "joined", "{} has joined", "{} have joined"),
+    "left": EventKind("", "left", "{} has left the cluster", "{} have left the cluster"),
+    "down": EventKind("bad", "down", "{} does not answer any more", "{} do not answer any more"),
+    "ended": EventKind("bad", "down", "{}'s process ended", "the processes of {} ended"),
+    "cut off": EventKind("bad", "cut off", "{} could not be reached", "{} could not be reached"),
+    "hangs": EventKind(
         "bad",
         "hung",
         "{} hangs: it takes connections and says nothing",
         "{} hang: they take connections and say nothing",
     ),
-    "started": Kind(
+    "started": EventKind(
         "",
         "started",
         "{} was started again and reads its data back",
         "{} were started again and read their data back",
     ),
-    "back": Kind("good", "back", "{} is back after {much}", "{} are back after {much}"),
-    "restarted": Kind(
+    "back": EventKind("good", "back", "{} is back after {much}", "{} are back after {much}"),
+    "restarted": EventKind(
         "good",
         "restarted",
         "{}'s process ended, and another one took over at once",
         "the processes of {} ended, and others took over at once",
     ),
-    "read-only": Kind(
+    "read-only": EventKind(
         "bad",
         "disk full",
         "{}'s disk is full, or fails: it takes no new data",
         "the disks of {} are full, or fail: they take no new data",
     ),
-    "full": Kind(
+    "full": EventKind(
         "bad",
         "memory full",
         "{} has no memory left for new data",
         "{} have no memory left for new data",
     ),
-    "room": Kind("good", "got room", "{} takes new data again", "{} take new data again"),
-    "caught up": Kind(
+    "room": EventKind("good", "got room", "{} takes new data again", "{} take new data again"),
+    "caught up": EventKind(
         "good",
         "caught up",
         "{} has caught up: it got {much} that others kept for it",
         "{} have caught up: they got {much} that others kept for them",
     ),
-    "note": Kind("", "", "", ""),
-    "moving": Kind("", "moving", "", "partitions begin to move to other owners"),
-    "moved": Kind("good", "moved", "", "all partitions are with their new owners"),
+    "note": EventKind("", "", "", ""),
+    "moving": EventKind("", "moving", "", "partitions begin to move to other owners"),
+    "moved": EventKind("good", "moved", "", "all partitions are with their new owners"),
 }
 
 
@@ -93,7 +93,7 @@ class Event(NamedTuple):
 
     @property
     def label(self) -> str:
-        return f"{listed(self.members, 2)} {KINDS[self.kind].label}".strip()
+        return f"{join_names(self.members, 2)} {KINDS[self.kind].label}".strip()
 
     @property
     def text(self) -> str:
@@ -102,11 +102,11 @@ class Event(NamedTuple):
         kind = KINDS[self.kind]
         form = kind.one if len(self.members) == 1 else kind.many
         much = (
-            counted(int(self.much), "copy", "copies")
+            pluralize(int(self.much), "copy", "copies")
             if self.kind == "caught up"
             else duration(max(1.0, self.much))
         )
-        text = form.format(listed(self.members, 4), much=much)
+        text = form.format(join_names(self.members, 4), much=much)
         return text[0].upper() + text[1:] if form[0] != "{" else text
 
 
@@ -147,7 +147,7 @@ def _debounced(history: History, runs: Iterable[Run]) -> list[Run]:
 
 def _of_member(member: str, runs: Sequence[Run], began_at: float) -> Iterator[Event]:
     who = (member,)
-    if runs[0].at > began_at + TOGETHER_S:
+    if runs[0].at > began_at + MERGE_WINDOW_S:
         yield Event(runs[0].at, "joined", who)
     away_since = runs[0].at if runs[0].state in AWAY else None
     is_down = runs[0].state == "down"  # avoids a second event for the same exit
@@ -229,7 +229,7 @@ def _merged(events: Sequence[Event], order: Sequence[str]) -> list[Event]:
     latest: dict[str, int] = {}
     for event in events:
         place = latest.get(event.kind)
-        if place is None or event.at - found[place].at > TOGETHER_S:
+        if place is None or event.at - found[place].at > MERGE_WINDOW_S:
             latest[event.kind] = len(found)
             found.append(event)
             continue

@@ -12,15 +12,15 @@ from typing import Any
 
 from dynamo_ray.core.metrics.families import HISTOGRAM, Family
 from dynamo_ray.core.metrics.histogram import BOUNDS, histogram_from
-from dynamo_ray.watch.reading import CLUSTER, KNOWN, Reading
+from dynamo_ray.watch.reading import CLUSTER, KNOWN_FAMILIES, Reading
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 _LE = [f'le="{bound!r}"' for bound in BOUNDS] + ['le="+Inf"']
-_IN_VALUES = str.maketrans({"\\": r"\\", "\n": r"\n", '"': r"\""})
-_IN_HELP = str.maketrans({"\\": r"\\", "\n": r"\n"})
+_VALUE_ESCAPES = str.maketrans({"\\": r"\\", "\n": r"\n", '"': r"\""})
+_HELP_ESCAPES = str.maketrans({"\\": r"\\", "\n": r"\n"})
 
 
-def exposed(reading: Reading) -> str:
+def render_metrics(reading: Reading) -> str:
     return "\n".join(_lines(reading)) + "\n"
 
 
@@ -29,14 +29,14 @@ def _lines(reading: Reading) -> Iterator[str]:
     for member, role in reading.roles.items():
         common[member] = ",".join((common[CLUSTER], _label("member", member), _label("role", role)))
     numbers = reading.numbers()
-    for family in KNOWN.values():
+    for family in KNOWN_FAMILIES.values():
         series = [
             (common[member], rows)
             for member, of in numbers.items()
             if (rows := of.get(family.name))
         ]
         if series:
-            yield f"# HELP {family.name} {family.about.translate(_IN_HELP)}"
+            yield f"# HELP {family.name} {family.about.translate(_HELP_ESCAPES)}"
             yield f"# TYPE {family.name} {family.kind}"
         for labels, rows in series:
             for *values, number in rows:
@@ -56,4 +56,4 @@ def _samples(family: Family, labels: str, number: Any) -> Iterator[str]:
 
 
 def _label(name: str, value: object) -> str:
-    return f'{name}="{str(value).translate(_IN_VALUES)}"'
+    return f'{name}="{str(value).translate(_VALUE_ESCAPES)}"'

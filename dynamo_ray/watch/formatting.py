@@ -25,17 +25,17 @@ def duration(seconds: float) -> str:
     return f"{hours} h" if hours < 100 else f"{round(hours / 24)} days"
 
 
-def listed(names: Sequence[str], most: int = 3) -> str:
+def join_names(names: Sequence[str], most: int = 3) -> str:
     """Join names as `n1, n2 and n3`, or as `n1, n2 and 5 more` if there are more than `most`."""
     if len(names) > most:
         names = [*names[: most - 1], f"{len(names) - most + 1} more"]
     return " and ".join(filter(None, [", ".join(names[:-1]), *names[-1:]]))
 
 
-def counted(count: int, one: str, many: str = "") -> str:
+def pluralize(count: int, one: str, many: str = "") -> str:
     return f"{count:,} {one if count == 1 else many or one + 's'}"
 
 
-def in_order(names: Iterable[str]) -> list[str]:
+def natural_sort(names: Iterable[str]) -> list[str]:
     """Sort names in natural order, so that n10 comes after n9."""
     return sorted(names, key=lambda name: (name.rstrip("0123456789"), len(name), name))

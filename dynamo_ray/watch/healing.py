@@ -7,13 +7,13 @@ from typing import NamedTuple
 
 from dynamo_ray.admin.status import NodeStatus
 from dynamo_ray.watch.events import AWAY, states_in
-from dynamo_ray.watch.formatting import counted, duration, in_order, listed, size
+from dynamo_ray.watch.formatting import duration, join_names, natural_sort, pluralize, size
 from dynamo_ray.watch.history import History
 from dynamo_ray.watch.reading import CLUSTER
 
-PACE_S = 20.0
+RATE_WINDOW_S = 20.0
 # Minimum observation time for an estimate.
-SHORTEST_S = 3.0
+MIN_WINDOW_S = 3.0
 # Hints for a member that was merely slow are delivered within this time, and are not reported.
 LATE_S = 4.5
 DOUBTED = "dynamo_doubted_partitions"
@@ -31,7 +31,7 @@ class Heal(NamedTuple):
     share: float | None = None  # the fraction that is done, if known
 
 
-class Pace(NamedTuple):
+class Estimate(NamedTuple):
     share: float
     left_s: float | None
 
@@ -68,7 +68,7 @@ def compared(history: History) -> str:
     return f"all within the last {duration(max(known))}"
 
 
-def pace_of(times: Sequence[float], numbers: Numbers) -> Pace:
+def estimate_of(times: Sequence[float], numbers: Numbers) -> Estimate:
     """Return the fraction of a repair that is done, and an estimate of the seconds that remain.
 
     `numbers[i]` is the amount of work that was left at `times[i]`.
@@ -79,18 +79,18 @@ def pace_of(times: Sequence[float], numbers: Numbers) -> Pace:
             known = known[place + 1 :]
             break
     if not known:
-        return Pace(1.0, 0.0)
+        return Estimate(1.0, 0.0)
     top = max(range(len(known)), key=lambda place: (known[place][1], place))
     now, left = known[-1]
     share = 1 - left / known[top][1]
-    recent = [one for one in known[top:] if one[0] >= now - PACE_S]
+    recent = [one for one in known[top:] if one[0] >= now - RATE_WINDOW_S]
     began, most = recent[0]
-    if now - began < SHORTEST_S or left >= most:
-        return Pace(share, None)
-    return Pace(share, left * (now - began) / (most - left))
+    if now - began < MIN_WINDOW_S or left >= most:
+        return Estimate(share, None)
+    return Estimate(share, left * (now - began) / (most - left))
 
 
-def missed(history: History) -> dict[str, int]:
+def hints_by_owner(history: History) -> dict[str, int]:
     """Return {owner: number of hints that other nodes hold for it}."""
     kept: dict[str, int] = {}
     for node in history.now.status.nodes:
@@ -118,16 +118,16 @@ def _outages(history: History) -> Iterator[Heal]:
             more = f"or kill it (pid {pid}): Ray starts it again" if pid else ""
             yield Heal(f"{name} hangs", away, "until its process goes on", more)
         else:
-            more = f"it has {counted(int(keys[-1]), 'key')} to read back" if keys else ""
+            more = f"it has {pluralize(int(keys[-1]), 'key')} to read back" if keys else ""
             yield Heal(f"{name} is away", away, "until it is started again", more)
 
 
 def _shortages(nodes: Sequence[NodeStatus]) -> Iterator[Heal]:
     if full := [node.name for node in nodes if node.state == "full"]:
         until = "until keys are deleted, or more memory is allowed"
-        yield Heal(f"Memory of {listed(full, 4)}", "full", until, "")
+        yield Heal(f"Memory of {join_names(full, 4)}", "full", until, "")
     if read_only := [node for node in nodes if node.state == "read-only"]:
-        what = f"Disk of {listed([node.name for node in read_only], 4)}"
+        what = f"Disk of {join_names([node.name for node in read_only], 4)}"
         # `missing` is 0 if the disk is failing rather than full, or if the amount is unknown.
         missing = max(node.disk.get("missing", 0) for node in read_only)
         much = f"{size(missing)} to free" if missing else "to be checked"
@@ -136,15 +136,15 @@ def _shortages(nodes: Sequence[NodeStatus]) -> Iterator[Heal]:
 
 def _hints(history: History) -> Iterator[Heal]:
     nodes, states = history.now.status.nodes, states_in(history)
-    kept = missed(history)
-    for owner in in_order(kept):
+    kept = hints_by_owner(history)
+    for owner in natural_sort(kept):
         keepers = [node.name for node in nodes if owner in node.hints]
-        more = f"kept by {listed(keepers, 4)}"
+        more = f"kept by {join_names(keepers, 4)}"
         if states.get(owner) in AWAY:
             until = f"until {owner} is back"
             yield Heal(f"Writes for {owner}", f"{kept[owner]:,}", until, more)
             continue
-        pace = _pace(history, "dynamo_hints", owner=owner)
+        pace = _estimate(history, "dynamo_hints", owner=owner)
         much, more = f"{kept[owner]:,} left", f"{more}, on their way home"
         yield Heal(f"Writes for {owner}", much, pace.text, more, pace.share)
 
@@ -154,10 +154,10 @@ def _copying(
 ) -> Iterator[Heal]:
     for node in history.now.status.nodes:
         if partitions := count(node):
-            pace = _pace(history, family, member=node.name)
+            pace = _estimate(history, family, member=node.name)
             yield Heal(
                 f"{node.name} copies {what}",
-                f"{counted(partitions, 'partition')} left",
+                f"{pluralize(partitions, 'partition')} left",
                 pace.text,
                 "from their other owners",
                 pace.share,
@@ -172,10 +172,10 @@ def _moves(history: History) -> Iterator[Heal]:
     givers = [node for node in history.now.status.nodes if node.handover.get("left")]
     if givers:
         left = sum(node.handover["left"] for node in givers)
-        pace = _pace(history, "dynamo_moves_left")
-        more = f"from {listed([node.name for node in givers], 4)}"
+        pace = _estimate(history, "dynamo_moves_left")
+        more = f"from {join_names([node.name for node in givers], 4)}"
         yield Heal("Partitions on the move", f"{left:,} left", pace.text, more, pace.share)
 
 
-def _pace(history: History, family: str, member: str = CLUSTER, **labels: str) -> Pace:
-    return pace_of(history.times(), history.gauge(family, 0.0, member, **labels))
+def _estimate(history: History, family: str, member: str = CLUSTER, **labels: str) -> Estimate:
+    return estimate_of(history.times(), history.gauge(family, 0.0, member, **labels))

@@ -18,14 +18,14 @@ from typing import NamedTuple
 from dynamo_ray.admin.status import NodeStatus
 from dynamo_ray.core.metrics.families import GAUGE, HISTOGRAM, Rows
 from dynamo_ray.core.metrics.histogram import Histogram
-from dynamo_ray.watch.columns import SUM, Part, Place
-from dynamo_ray.watch.reading import CLUSTER, KNOWN, Reading
+from dynamo_ray.watch.columns import SUM, Block, ColumnKey
+from dynamo_ray.watch.reading import CLUSTER, KNOWN_FAMILIES, Reading
 
 RECOVERING, LEFT = "recovering", "left"
 HOUR_S = 3600.0
-PART = 300  # readings per block; a block is compressed and discarded as a whole
+BLOCK_SAMPLES = 300  # readings per block; a block is compressed and discarded as a whole
 LONG_RECOVERY_S = 1.0
-Life = tuple[int, str, float]  # identifies a process: (pid, incarnation, uptime if known)
+ProcessId = tuple[int, str, float]  # identifies a process: (pid, incarnation, uptime if known)
 
 
 class Run(NamedTuple):
@@ -52,9 +52,9 @@ class History:
         self.latest: Reading | None = None
         self.runs: dict[str, deque[Run]] = {}
         self.copies_up: deque[tuple[float, dict[int, int]]] = deque()
-        self._parts: deque[Part] = deque()
-        self._processes: dict[str, Life] = {}  # the processes that answered the last poll
-        self._counters: dict[tuple[str, str], dict[Place, float]] = {}
+        self._parts: deque[Block] = deque()
+        self._processes: dict[str, ProcessId] = {}  # the processes that answered the last poll
+        self._counters: dict[tuple[str, str], dict[ColumnKey, float]] = {}
 
     def add(self, reading: Reading) -> None:
         """Append a reading. Start over if the cluster id has changed or time went backwards."""
@@ -69,9 +69,9 @@ class History:
         for member, families in reading.numbers().items():
             for name, rows in families.items():
                 numbers = _flat(name, rows)
-                if KNOWN[name].kind != GAUGE:
+                if KNOWN_FAMILIES[name].kind != GAUGE:
                     self._counters[name, member] = numbers
-                    added = _added(numbers, counters.get((name, member)))
+                    added = _deltas(numbers, counters.get((name, member)))
                     if added is None or member not in same:
                         continue
                     numbers = added
@@ -153,7 +153,7 @@ class History:
             found += [moment.quantile(share) for moment in moments]
         return found
 
-    def _from(self, since: float) -> Iterator[tuple[Part, int]]:
+    def _from(self, since: float) -> Iterator[tuple[Block, int]]:
         for part in self._parts:
             if part.times[-1] >= since:
                 yield part, bisect_left(part.times, since)
@@ -162,7 +162,7 @@ class History:
         self, family: str, since: float, member: str, labels: Mapping[str, str]
     ) -> Iterator[float | None]:
         fits = _positions(family, labels)
-        is_histogram = KNOWN[family].kind == HISTOGRAM
+        is_histogram = KNOWN_FAMILIES[family].kind == HISTOGRAM
         for part, first in self._from(since):
             sums = [0.0] * len(part.times)
             for place, column in part.columns((family, member), fits):
@@ -171,11 +171,11 @@ class History:
             known = part.known((family, member))
             yield from (sums[at] if known[at] else None for at in range(first, len(sums)))
 
-    def _part_at(self, at: float) -> Part:
-        if not self._parts or len(self._parts[-1].times) >= PART:
+    def _part_at(self, at: float) -> Block:
+        if not self._parts or len(self._parts[-1].times) >= BLOCK_SAMPLES:
             if self._parts:
                 self._parts[-1].pack()
-            self._parts.append(Part(self.latest.at if self.latest is not None else at))
+            self._parts.append(Block(self.latest.at if self.latest is not None else at))
         self._parts[-1].begin(at)
         return self._parts[-1]
 
@@ -225,8 +225,8 @@ class History:
             self.copies_up.popleft()
 
 
-def _flat(family: str, rows: Rows) -> dict[Place, float]:
-    if KNOWN[family].kind != HISTOGRAM:
+def _flat(family: str, rows: Rows) -> dict[ColumnKey, float]:
+    if KNOWN_FAMILIES[family].kind != HISTOGRAM:
         return {(tuple(labels), SUM): number for *labels, number in rows}
     return {
         (tuple(labels), place): number
@@ -236,7 +236,9 @@ def _flat(family: str, rows: Rows) -> dict[Place, float]:
     }
 
 
-def _added(now: dict[Place, float], before: dict[Place, float] | None) -> dict[Place, float] | None:
+def _deltas(
+    now: dict[ColumnKey, float], before: dict[ColumnKey, float] | None
+) -> dict[ColumnKey, float] | None:
     if before is None or any(now.get(place, 0) < number for place, number in before.items()):
         return None
     return {place: number - before.get(place, 0) for place, number in now.items()}
@@ -250,4 +252,4 @@ def _count(histogram: Histogram, place: int, number: float) -> None:
 
 
 def _positions(family: str, labels: Mapping[str, str]) -> dict[int, str]:
-    return {KNOWN[family].labels.index(label): value for label, value in labels.items()}
+    return {KNOWN_FAMILIES[family].labels.index(label): value for label, value in labels.items()}

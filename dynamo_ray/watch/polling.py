@@ -11,17 +11,17 @@ from dynamo_ray.watch.collecting import Collector
 from dynamo_ray.watch.history import History
 from dynamo_ray.wire.keys import client_credentials
 
-EVERY_S = 1.0
-SHARE = 0.8  # a poll may take this share of the interval
-AGAIN_S, AGAIN_MOST_S = 1.0, 15.0  # search backoff; a search may spawn a process to query Ray
+INTERVAL_S = 1.0
+TIMEOUT_SHARE = 0.8  # a poll may take this share of the interval
+RETRY_S, MAX_RETRY_S = 1.0, 15.0  # search backoff; a search may spawn a process to query Ray
 UNANSWERED_POLLS = 5  # search for the cluster again after this many unanswered polls
 # Finds the cluster; returns an open session, and the token that opened it.
-Opens = Callable[[], Awaitable[tuple[Session, str]]]
+Connector = Callable[[], Awaitable[tuple[Session, str]]]
 
 _log = logging.getLogger("dynamo_ray.watch")
 
 
-class Watch:
+class Poller:
     """Polls a cluster every second, and records the results.
 
     - `problem` is the current polling error, or "" if there is none.
@@ -29,7 +29,9 @@ class Watch:
     - `ended` can be set to a final message for viewers, which also stops the recording.
     """
 
-    def __init__(self, opens: Opens, on_open: Callable[[str], None] = lambda token: None) -> None:
+    def __init__(
+        self, opens: Connector, on_open: Callable[[str], None] = lambda token: None
+    ) -> None:
         # `on_open` gets the cluster's token each time that the cluster is found.
         self.history = History()
         self.problem = ""
@@ -41,10 +43,10 @@ class Watch:
         self._collector: Collector | None = None
         self._opening: asyncio.Task[None] | None = None
         self._unanswered = 0
-        self._backoff_s = AGAIN_S
+        self._backoff_s = RETRY_S
 
     @property
-    def in_words(self) -> str:
+    def status_text(self) -> str:
         latest = self.history.latest
         if self.problem or latest is None:
             return f"waiting for the cluster: {self.problem or 'still searching'}"
@@ -60,7 +62,7 @@ class Watch:
                         self._opening = loop.create_task(self._open())
                 if self._collector is not None:
                     await self._poll(self._collector)
-                due = max(due + EVERY_S, loop.time())
+                due = max(due + INTERVAL_S, loop.time())
                 await asyncio.sleep(due - loop.time())
         finally:
             if self._opening is not None:
@@ -69,7 +71,7 @@ class Watch:
 
     async def _poll(self, collector: Collector) -> None:
         try:
-            reading = await collector.look(SHARE * EVERY_S)
+            reading = await collector.poll(TIMEOUT_SHARE * INTERVAL_S)
             if self.ended:
                 return
             self.history.add(reading)
@@ -90,9 +92,9 @@ class Watch:
                 self.problem = str(error)
             _log.debug("cannot find the cluster, will retry: %s", error)
             await asyncio.sleep(self._backoff_s)
-            self._backoff_s = min(AGAIN_MOST_S, 2 * self._backoff_s)
+            self._backoff_s = min(MAX_RETRY_S, 2 * self._backoff_s)
             return
-        self._backoff_s = AGAIN_S
+        self._backoff_s = RETRY_S
         self._close()
         self._session, self._unanswered = session, 0
         self._collector = Collector(session, client_credentials(token.strip()))

@@ -78,10 +78,10 @@ class Reading:
 UP = frozenset({"up", "full", "read-only"})
 
 # Metrics derived from the status: family -> function that returns a number, rows, or None.
-_Of = dict[Family, Callable[[Any], Any]]
+_Getters = dict[Family, Callable[[Any], Any]]
 
 
-def _plain(name: str, about: str, *path: str) -> _Of:
+def _plain(name: str, about: str, *path: str) -> _Getters:
     kind = COUNTER if name.endswith("_total") else GAUGE
 
     def of(status: Any) -> Any:
@@ -92,7 +92,7 @@ def _plain(name: str, about: str, *path: str) -> _Of:
     return {Family(name, kind, about): of}
 
 
-_OF_NODES: _Of = {
+_OF_NODES: _Getters = {
     **_plain("dynamo_keys", "Keys stored, including tombstones and hinted copies", "keys"),
     **_plain("dynamo_data_bytes", "Bytes of keys and values stored", "bytes"),
     **_plain("dynamo_log_bytes", "Bytes of log that a restart would replay", "log_bytes"),
@@ -158,7 +158,7 @@ _OF_NODES: _Of = {
         "without_votes",
     ),
 }
-_OF_COORDINATORS: _Of = {
+_OF_COORDINATORS: _Getters = {
     **_plain("dynamo_in_flight", "Client requests in progress", "in_flight"),
     **_plain(
         "dynamo_late_replies_total",
@@ -166,7 +166,7 @@ _OF_COORDINATORS: _Of = {
         "late_replies",
     ),
 }
-_OF_MEMBERS: _Of = {
+_OF_MEMBERS: _Getters = {
     **_plain(
         "dynamo_certificate_expiry_timestamp_seconds",
         "Expiry of the member's certificate, in seconds since 1970",
@@ -174,7 +174,7 @@ _OF_MEMBERS: _Of = {
         "expires",
     ),
 }
-_OF_CLUSTER: _Of = {
+_OF_CLUSTER: _Getters = {
     Family(
         "dynamo_partitions", GAUGE, "Partitions by how many of their owners are up", ("copies_up",)
     ): lambda reading: [
@@ -194,20 +194,20 @@ _OF_CLUSTER: _Of = {
 _MEMBER_UP = Family(
     "dynamo_member_up", GAUGE, "1 if the member answers and no other member suspects it, else 0"
 )
-KNOWN = {
+KNOWN_FAMILIES = {
     family.name: family
     for family in (*_OF_CLUSTER, _MEMBER_UP, *_OF_MEMBERS, *_OF_NODES, *_OF_COORDINATORS)
 } | FAMILIES
 
 
-def _computed(families: _Of, one: Any) -> Iterator[tuple[str, Rows]]:
+def _computed(families: _Getters, one: Any) -> Iterator[tuple[str, Rows]]:
     for family, of in families.items():
         if (number := of(one)) is not None:
             yield family.name, number if isinstance(number, list) else [[number]]
 
 
 def _is_known(name: str, rows: Rows) -> bool:
-    family = KNOWN.get(name)
+    family = KNOWN_FAMILIES.get(name)
     if family is None or any(len(row) != len(family.labels) + 1 for row in rows):
         return False
     if family.kind == HISTOGRAM:

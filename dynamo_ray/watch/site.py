@@ -15,21 +15,21 @@ from http import HTTPStatus
 from pathlib import Path
 
 from dynamo_ray.watch.access import Access, is_loopback, token_for
-from dynamo_ray.watch.exposition import CONTENT_TYPE, exposed
-from dynamo_ray.watch.polling import Opens, Watch
+from dynamo_ray.watch.exposition import CONTENT_TYPE, render_metrics
+from dynamo_ray.watch.http_server import HttpReply, Request, Server, text_reply
+from dynamo_ray.watch.polling import Connector, Poller
 from dynamo_ray.watch.reading import Reading
-from dynamo_ray.watch.serving import Answer, Request, Server, sentence
 from dynamo_ray.watch.story import story_json
 
 STALE_S = 10.0
 PAGE = Path(__file__).with_name("page")
-KINDS = {
+CONTENT_TYPES = {
     ".html": "text/html; charset=utf-8",
     ".css": "text/css; charset=utf-8",
     ".js": "text/javascript; charset=utf-8",
     ".svg": "image/svg+xml",
 }
-ABOUT = {
+PATH_HELP = {
     "/": "live view of the cluster, for a browser",
     "/metrics": "all metrics of the cluster, for Prometheus",
     "/status.json": "the output of `dynamo-ray status --json`",
@@ -41,11 +41,11 @@ ABOUT = {
 class Site:
     """Serves the monitoring pages from polled data, so viewers add no load to the cluster."""
 
-    def __init__(self, watch: Watch, access: Access) -> None:
+    def __init__(self, watch: Poller, access: Access) -> None:
         self._watch = watch
         self._access = access
         self._metrics_cache: tuple[Reading, bytes] | None = None
-        self._pages: dict[str, Callable[[Request], Answer]] = {
+        self._pages: dict[str, Callable[[Request], HttpReply]] = {
             "/": self._front,
             "/metrics": self._metrics,
             "/status.json": self._status,
@@ -53,70 +53,72 @@ class Site:
         }
         self._files = _files()
 
-    def __call__(self, request: Request) -> Answer:
+    def __call__(self, request: Request) -> HttpReply:
         if request.path == "/healthz":
-            return sentence(HTTPStatus.OK, "ok")
+            return text_reply(HTTPStatus.OK, "ok")
         refusal = self._access.refusal(request)
         if refusal is not None:
             return refusal
         if request.path in self._files:
             return self._files[request.path]
         page = self._pages.get(request.path)
-        return page(request) if page else sentence(HTTPStatus.NOT_FOUND, "not here; " + _contents())
+        return (
+            page(request) if page else text_reply(HTTPStatus.NOT_FOUND, "not here; " + _contents())
+        )
 
-    def _front(self, request: Request) -> Answer:
-        return self._files.get("/page/index.html") or sentence(HTTPStatus.OK, _contents())
+    def _front(self, request: Request) -> HttpReply:
+        return self._files.get("/page/index.html") or text_reply(HTTPStatus.OK, _contents())
 
-    def _metrics(self, request: Request) -> Answer:
+    def _metrics(self, request: Request) -> HttpReply:
         reading = self._reading()
         if reading is None:
             return self._unavailable()
         if self._metrics_cache is None or self._metrics_cache[0] is not reading:
-            self._metrics_cache = reading, exposed(reading).encode()
-        return Answer(self._metrics_cache[1], CONTENT_TYPE)
+            self._metrics_cache = reading, render_metrics(reading).encode()
+        return HttpReply(self._metrics_cache[1], CONTENT_TYPE)
 
-    def _status(self, request: Request) -> Answer:
+    def _status(self, request: Request) -> HttpReply:
         reading = self._reading()
         if reading is None:
             return self._unavailable()
         status = {**reading.status.to_dict(), "partitions_by_copies_up": reading.copies_up}
-        return Answer(json.dumps(status).encode(), "application/json")
+        return HttpReply(json.dumps(status).encode(), "application/json")
 
-    def _story(self, request: Request) -> Answer:
+    def _story(self, request: Request) -> HttpReply:
         try:
             since = float(request.query.get("since") or 0)
         except ValueError:
-            return sentence(HTTPStatus.BAD_REQUEST, "`since` must be a Unix time in seconds")
+            return text_reply(HTTPStatus.BAD_REQUEST, "`since` must be a Unix time in seconds")
         watch = self._watch
         found = story_json(watch.history, since, request.query.get("ring", ""), watch.notes)
         found |= {"problem": watch.problem, "ended": watch.ended}
-        return Answer(json.dumps(found).encode(), "application/json")
+        return HttpReply(json.dumps(found).encode(), "application/json")
 
     def _reading(self) -> Reading | None:
         latest = self._watch.history.latest
         return latest if latest and time.time() - latest.at < STALE_S else None
 
-    def _unavailable(self) -> Answer:
-        return sentence(HTTPStatus.SERVICE_UNAVAILABLE, self._watch.in_words)
+    def _unavailable(self) -> HttpReply:
+        return text_reply(HTTPStatus.SERVICE_UNAVAILABLE, self._watch.status_text)
 
 
-def _files() -> dict[str, Answer]:
+def _files() -> dict[str, HttpReply]:
     """Load the live page's static files, by URL path. No other files are ever served."""
     return {
-        f"/page/{file.name}": Answer(file.read_bytes(), KINDS[file.suffix])
+        f"/page/{file.name}": HttpReply(file.read_bytes(), CONTENT_TYPES[file.suffix])
         for file in (PAGE.iterdir() if PAGE.is_dir() else ())
-        if file.suffix in KINDS
+        if file.suffix in CONTENT_TYPES
     }
 
 
 def _contents() -> str:
-    lines = [f"{path:<14}{about}" for path, about in ABOUT.items()]
+    lines = [f"{path:<14}{about}" for path, about in PATH_HELP.items()]
     return "\n".join(["available paths:", *lines])
 
 
 @dataclass(frozen=True, slots=True)
 class Service:
-    watch: Watch
+    watch: Poller
     host: str
     port: int
     access: Access
@@ -132,7 +134,9 @@ class Service:
 
 
 @asynccontextmanager
-async def serving(opens: Opens, host: str, port: int, token: str = "") -> AsyncIterator[Service]:
+async def serve_site(
+    opens: Connector, host: str, port: int, token: str = ""
+) -> AsyncIterator[Service]:
     """Poll a cluster and serve its monitoring pages over HTTP while the context is open.
 
     `opens` connects to the cluster. Viewers authenticate with `token`, which by default is derived
@@ -143,7 +147,7 @@ async def serving(opens: Opens, host: str, port: int, token: str = "") -> AsyncI
     def on_open(cluster_token: str) -> None:
         access.token = token or token_for(cluster_token)
 
-    watch = Watch(opens, on_open)
+    watch = Poller(opens, on_open)
     server = Server(Site(watch, access))
     found = await server.open(host, port)
     running = asyncio.get_running_loop().create_task(watch.run())

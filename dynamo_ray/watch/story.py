@@ -14,38 +14,38 @@ from dynamo_ray.watch.events import AWAY, Event, events_in, runs_in, states_in
 from dynamo_ray.watch.healing import Heal, compared, healing
 from dynamo_ray.watch.history import History
 from dynamo_ray.watch.verdict import (
-    ASKED,
     BUSY,
     FAILED,
     MINUTE_S,
+    NODE_REQUESTS,
     OPERATIONS,
     RECENT_S,
     SERVING,
     ClusterHealth,
     outcomes,
+    starved_share,
     verdict,
-    waited,
 )
 
 SCHEMA = "dynamo_ray.story/1"
 READS = ("get", "keys", "exact_get")
 REQUESTS = "dynamo_request_seconds"
 FSYNCS = "dynamo_fsync_seconds"
-MOST_EVENTS = 200
+MAX_EVENTS = 200
 # Minimum number of requests for a meaningful p99 or a comparison of members.
-ENOUGH = 100
+MIN_SAMPLES = 100
 Notes = Sequence[tuple[float, str]]
 # Metric -> the smallest deviation that makes a member an outlier (seconds, or share of a core).
-MATTERS = {"p99_s": 0.005, "fsync_s": 0.02, "busy": 0.3}
+OUTLIER_MINIMUMS = {"p99_s": 0.005, "fsync_s": 0.02, "busy": 0.3}
 # Members are compared by their p90 over a minute, because higher quantiles are mostly noise.
-COMPARED = 0.9
-# Outlier detection needs FEWEST members. An outlier exceeds TIMES the median, and is more than
-# SPREADS median absolute deviations above it.
-FEWEST, TIMES, SPREADS = 3, 3.0, 5.0
+OUTLIER_QUANTILE = 0.9
+# Outlier detection needs MIN_PEERS members. An outlier exceeds MIN_RATIO times the median, and is
+# more than MIN_SPREADS median absolute deviations above it.
+MIN_PEERS, MIN_RATIO, MIN_SPREADS = 3, 3.0, 5.0
 
 
 @dataclass(frozen=True, slots=True)
-class Row:
+class MemberRow:
     """A row of the members table, measured over the last ten seconds. None means unknown.
 
     rate      keys per second at a coordinator, or requests per second at a node
@@ -70,7 +70,7 @@ class Row:
     odd: dict[str, float] = field(default_factory=dict)
 
 
-class Now(NamedTuple):
+class RecentLoad(NamedTuple):
     """The cluster's recent traffic: rates and latencies over 10 s, and failures over a minute."""
 
     reads: float | None
@@ -89,8 +89,8 @@ class Story:
     cluster_id: str
     settings: dict[str, Any]
     verdict: ClusterHealth
-    now: Now
-    members: list[Row]
+    now: RecentLoad
+    members: list[MemberRow]
     events: list[Event]
     healing: list[Heal]
     compared: str
@@ -111,9 +111,9 @@ def story_of(history: History, notes: Notes = ()) -> Story | None:
         cluster_id=status.cluster_id,
         settings={name: getattr(status, name) for name in names},
         verdict=verdict(history),
-        now=_now(history, reading.at),
+        now=_recent_load(history, reading.at),
         members=_with_outliers(history, [*_rows(history)]),
-        events=events[-MOST_EVENTS:],
+        events=events[-MAX_EVENTS:],
         healing=healing(history),
         compared=compared(history),
     )
@@ -142,7 +142,7 @@ def story_json(
         "healing": [heal._asdict() for heal in story.healing],
         "runs": {name: [run[:2] for run in runs] for name, runs in runs_in(history).items()},
         "copies_up": [*history.copies_up],
-        "seconds": seconds(history, since),
+        "seconds": chart_series(history, since),
         "ring": f"{hash(reading.owners) & 0xFFFFFFFF:x}",
     }
     if found["ring"] != ring:
@@ -152,7 +152,7 @@ def story_json(
     return found
 
 
-def seconds(history: History, since: float = 0.0) -> dict[str, list[float | None]]:
+def chart_series(history: History, since: float = 0.0) -> dict[str, list[float | None]]:
     """Return the time series for the live page's charts, with the samples after time `since`."""
     after = nextafter(since, inf)
     reads, writes = _reads_and_writes(history, after)
@@ -179,15 +179,15 @@ def _reads_and_writes(
     return reads, writes
 
 
-def _now(history: History, at: float) -> Now:
+def _recent_load(history: History, at: float) -> RecentLoad:
     since = at - RECENT_S
     reads, writes = _reads_and_writes(history, since)
     took = history.durations(REQUESTS, since)
     minute = outcomes(history, at - MINUTE_S)
-    return Now(_mean(reads), _mean(writes), took.quantile(0.5), took.quantile(0.99), *minute)
+    return RecentLoad(_mean(reads), _mean(writes), took.quantile(0.5), took.quantile(0.99), *minute)
 
 
-def _rows(history: History) -> Iterator[Row]:
+def _rows(history: History) -> Iterator[MemberRow]:
     since = history.now.at - RECENT_S
     status, debounced = history.now.status, states_in(history)
     # Prefer the full state text, such as `suspected by 2`, unless the state is only transient.
@@ -198,27 +198,29 @@ def _rows(history: History) -> Iterator[Row]:
     for node in status.nodes:
         state = states[node.name]
         measured = {} if state in AWAY else _measured(history, node.name, "node", since)
-        yield Row(node.name, "node", state, **measured, **_held(node))
+        yield MemberRow(node.name, "node", state, **measured, **_storage_fields(node))
     for one in status.coordinators:
         measured = _measured(history, one["name"], "coordinator", since)
-        yield Row(one["name"], "coordinator", states[one["name"]], **measured)
+        yield MemberRow(one["name"], "coordinator", states[one["name"]], **measured)
 
 
 def _measured(history: History, member: str, role: str, since: float) -> dict[str, Any]:
-    took = _served(history, member, role, since)
+    took = _latencies(history, member, role, since)
     if role == "coordinator":
         rates = history.rate(OPERATIONS, since, member=member)
     else:
-        rates = _sum(history.rate(ASKED, since, member=member, kind=kind) for kind in SERVING)
+        rates = _sum(
+            history.rate(NODE_REQUESTS, since, member=member, kind=kind) for kind in SERVING
+        )
     return {
         "rate": _mean(rates),
-        "p99_s": took.quantile(0.99) if took.count >= ENOUGH else None,
+        "p99_s": took.quantile(0.99) if took.count >= MIN_SAMPLES else None,
         "fsync_s": history.durations(FSYNCS, since, member=member).quantile(0.99),
         "busy": _busy(history, member, since),
     }
 
 
-def _held(node: NodeStatus) -> dict[str, Any]:
+def _storage_fields(node: NodeStatus) -> dict[str, Any]:
     place = {"zone": node.zone, "machine": node.machine}
     if not node.pid:
         return place
@@ -232,22 +234,26 @@ def _held(node: NodeStatus) -> dict[str, Any]:
     }
 
 
-def _with_outliers(history: History, rows: Sequence[Row]) -> list[Row]:
+def _with_outliers(history: History, rows: Sequence[MemberRow]) -> list[MemberRow]:
     odd: dict[str, dict[str, float]] = {row.name: {} for row in rows}
     for role in ("node", "coordinator"):
-        compared = {row.name: _compared(history, row) for row in rows if row.role == role}
-        for what, least in MATTERS.items():
+        compared = {row.name: _outlier_inputs(history, row) for row in rows if row.role == role}
+        for what, least in OUTLIER_MINIMUMS.items():
             numbers = {name: its[what] for name, its in compared.items() if what in its}
             for name, times in outliers(numbers, least).items():
                 odd[name][what] = round(times, 1)
     return [replace(row, odd=odd[row.name]) for row in rows]
 
 
-def _compared(history: History, row: Row) -> dict[str, float]:
+def _outlier_inputs(history: History, row: MemberRow) -> dict[str, float]:
     since = history.now.at - MINUTE_S
-    took = {"p99_s": _served(history, row.name, row.role, since)}
+    took = {"p99_s": _latencies(history, row.name, row.role, since)}
     took["fsync_s"] = history.durations(FSYNCS, since, member=row.name)
-    found = {what: its.quantile(COMPARED) for what, its in took.items() if its.count >= ENOUGH}
+    found = {
+        what: its.quantile(OUTLIER_QUANTILE)
+        for what, its in took.items()
+        if its.count >= MIN_SAMPLES
+    }
     found["busy"] = _busy(history, row.name, since)
     return {what: number for what, number in found.items() if number is not None}
 
@@ -257,14 +263,14 @@ def _busy(history: History, member: str, since: float) -> float | None:
     busy = _mean(history.rate(BUSY, since, member=member))
     if busy is None:
         return None
-    return min(1.0, max(0.0, busy - (waited(history, member, since) or 0.0)))
+    return min(1.0, max(0.0, busy - (starved_share(history, member, since) or 0.0)))
 
 
-def _served(history: History, member: str, role: str, since: float) -> Histogram:
+def _latencies(history: History, member: str, role: str, since: float) -> Histogram:
     if role == "coordinator":
         return history.durations(REQUESTS, since, member=member)
     # Exclude background requests such as repair, which may legitimately take long.
-    each = (history.durations(ASKED, since, member=member, kind=kind) for kind in SERVING)
+    each = (history.durations(NODE_REQUESTS, since, member=member, kind=kind) for kind in SERVING)
     return sum(each, Histogram())
 
 
@@ -289,11 +295,11 @@ def outliers(numbers: Mapping[str, float], least: float) -> dict[str, float]:
 
     An outlier is more than three times the median, and exceeds it by more than `least`.
     """
-    if len(numbers) < FEWEST:
+    if len(numbers) < MIN_PEERS:
         return {}
     typical = median(numbers.values())
     spread = median(abs(number - typical) for number in numbers.values())
-    bound = typical + max(least, (TIMES - 1) * typical, SPREADS * spread)
+    bound = typical + max(least, (MIN_RATIO - 1) * typical, MIN_SPREADS * spread)
     return {
         name: number / typical if typical else 0.0
         for name, number in numbers.items()

@@ -10,23 +10,23 @@ from typing import NamedTuple
 
 from dynamo_ray.admin.status import Status
 from dynamo_ray.watch.events import AWAY, states_in
-from dynamo_ray.watch.formatting import counted, in_order, listed
-from dynamo_ray.watch.healing import missed
+from dynamo_ray.watch.formatting import join_names, natural_sort, pluralize
+from dynamo_ray.watch.healing import hints_by_owner
 from dynamo_ray.watch.history import History
 from dynamo_ray.watch.reading import Reading
 
 RECENT_S = 10.0
 MINUTE_S = 60.0
-OPERATIONS, ASKED = "dynamo_operations_total", "dynamo_node_request_seconds"
+OPERATIONS, NODE_REQUESTS = "dynamo_operations_total", "dynamo_node_request_seconds"
 SERVING = ("mint", "merge", "fetch", "operate")  # node requests made on behalf of clients
 # Outcomes that count as failures. Refusals are retried, and invalid requests are client errors.
 FAILED = ("failed", "unknown")
 BUSY, STARVED = "dynamo_loop_busy_seconds_total", "dynamo_loop_starved_seconds_total"
 # Report CPU starvation if members wait for a CPU for more than this fraction of the time.
-MUCH = 1 / 3
+STARVED_SHARE = 1 / 3
 # Failure rates up to this fraction do not affect the verdict.
-FEW = 0.01
-WRONG = {
+FEW_FAILURES = 0.01
+STATE_PHRASES = {
     "down": ("is down", "are down"),
     "recovering": ("reads its data back", "read their data back"),
     "silent": ("hangs", "hang"),
@@ -77,9 +77,9 @@ def verdict(history: History) -> ClusterHealth:
         )
     recent = outcomes(history, reading.at - RECENT_S)
     wrong, refused = ", ".join(_problems(history, states)), _refused(history, states)
-    if not refused and recent.failed > FEW * recent.ended:
+    if not refused and recent.failed > FEW_FAILURES * recent.ended:
         refused = f"{100 * recent.failed / recent.ended:.0f} % of all requests fail"
-    heals = "" if wrong else _heals(history, reading.status)
+    heals = "" if wrong else _repair_phrase(history, reading.status)
     level = "bad" if refused else "warn" if wrong else "heals" if heals else "good"
     what, goes_on = wrong or heals, refused or "reads and writes go on"
     if level == "good":
@@ -89,13 +89,15 @@ def verdict(history: History) -> ClusterHealth:
     sentence = "; ".join(filter(None, [what, goes_on]))
     if sentence.split()[0].rstrip(",") not in states:  # do not capitalise a member's name
         sentence = sentence[0].upper() + sentence[1:]
-    return ClusterHealth(level, f"{sentence}.", " ".join(_more(history, reading)))
+    return ClusterHealth(level, f"{sentence}.", " ".join(_details(history, reading)))
 
 
 def _is_idle(history: History, since: float) -> bool:
     # Check the nodes' counters too, because coordinators embedded in clients report no metrics.
     is_counted = {0.0} == {*history.rate(OPERATIONS, since)} - {None}
-    return is_counted and not any(history.total(ASKED, since, kind=kind) for kind in SERVING)
+    return is_counted and not any(
+        history.total(NODE_REQUESTS, since, kind=kind) for kind in SERVING
+    )
 
 
 def _problems(history: History, states: Mapping[str, str]) -> Iterator[str]:
@@ -104,9 +106,9 @@ def _problems(history: History, states: Mapping[str, str]) -> Iterator[str]:
         back = max((run.at for before, run in pairwise(runs) if before.state in AWAY), default=0.0)
         if states.get(name) == "suspected" and back > history.now.at - RECENT_S:
             states[name] = "back"
-    for state, (one, many) in WRONG.items():
+    for state, (one, many) in STATE_PHRASES.items():
         if names := [name for name, its in states.items() if its == state]:
-            yield f"{listed(names)} {one if len(names) == 1 else many}"
+            yield f"{join_names(names)} {one if len(names) == 1 else many}"
 
 
 def _refused(history: History, states: Mapping[str, str]) -> str:
@@ -141,41 +143,41 @@ def _no_coordinator_up(history: History, states: Mapping[str, str]) -> bool:
     return all(states[one["name"]] in AWAY for one in history.now.status.coordinators)
 
 
-def _heals(history: History, status: Status) -> str:
-    if owners := in_order(missed(history)):
+def _repair_phrase(history: History, status: Status) -> str:
+    if owners := natural_sort(hints_by_owner(history)):
         verb = "gets what it" if len(owners) == 1 else "get what they"
-        return f"{listed(owners)} {verb} missed"
+        return f"{join_names(owners)} {verb} missed"
     if lacking := [node.name for node in status.nodes if node.doubted]:
         verb = "copies what it" if len(lacking) == 1 else "copy what they"
-        return f"{listed(lacking)} {verb} may lack"
+        return f"{join_names(lacking)} {verb} may lack"
     if any(node.handover.get("left") for node in status.nodes):
         return "partitions move to their new owners"
     return ""
 
 
-def waited(history: History, member: str, since: float) -> float | None:
+def starved_share(history: History, member: str, since: float) -> float | None:
     known = [one for one in history.rate(STARVED, since, member=member) if one is not None]
     return sum(known) / len(known) if known else None
 
 
-def _more(history: History, reading: Reading) -> Iterator[str]:
+def _details(history: History, reading: Reading) -> Iterator[str]:
     status = reading.status
     copies = copies_up(history)
     lacking = [f"{count:,} have {up}" for up, count in copies.items() if up < status.n]
     if lacking and len(copies) == 1:
         yield f"All {status.partitions:,} partitions have {min(copies)} of {status.n} copies up."
     elif lacking:
-        yield f"Of {status.partitions:,} partitions {listed(lacking)} of {status.n} copies up."
-    elif not missed(history):
-        yield f"Every key has its {counted(status.n, 'copy', 'copies')}."
+        yield f"Of {status.partitions:,} partitions {join_names(lacking)} of {status.n} copies up."
+    elif not hints_by_owner(history):
+        yield f"Every key has its {pluralize(status.n, 'copy', 'copies')}."
     minute = outcomes(history, reading.at - MINUTE_S)
     # The count comes from the coordinators, so it is misleading if all of them are down.
     if minute.ended and not _no_coordinator_up(history, states_in(history)):
         failed = f"{minute.failed:,}" if minute.failed else "none"
-        yield f"{counted(minute.ended, 'request')} in the last minute, {failed} failed."
-    each = (waited(history, name, reading.at - MINUTE_S) for name in reading.states)
+        yield f"{pluralize(minute.ended, 'request')} in the last minute, {failed} failed."
+    each = (starved_share(history, name, reading.at - MINUTE_S) for name in reading.states)
     shares = [share for share in each if share is not None]
-    if shares and median(shares) > MUCH:
+    if shares and median(shares) > STARVED_SHARE:
         share = f"{100 * min(1.0, median(shares)):.0f} %"
         yield (
             f"Members waited for a processor for {share} of the last minute, as other programs used"

@@ -15,8 +15,8 @@ from dynamo_ray.wire.errors import (
     WireError,
 )
 from dynamo_ray.wire.frames import MAX_FRAME_BYTES, PING, FrameReader, pack
-from dynamo_ray.wire.greeting import connect
 from dynamo_ray.wire.handshake import Identity, Welcome
+from dynamo_ray.wire.handshake_protocol import connect
 from dynamo_ray.wire.keys import (
     CLIENT,
     PEER,

@@ -15,7 +15,7 @@ from dynamo_ray.wire.errors import Failure
 
 OnReply = Callable[[int, list[Any]], None]
 OnFailure = Callable[[Failure], None]
-Waiting = tuple[OnReply, OnFailure]
+Callbacks = tuple[OnReply, OnFailure]
 
 _STALE_MIN = 64
 
@@ -58,7 +58,7 @@ class Channel(Protocol):
         raise NotImplementedError
 
 
-class Calls:
+class PendingCalls:
     """The calls of one connection that are waiting for a reply, with their deadlines."""
 
     __slots__ = ("_deadlines", "last", "sent", "waiting")
@@ -66,7 +66,7 @@ class Calls:
     def __init__(self, last: int) -> None:
         self.last = last
         self.sent = last
-        self.waiting: dict[int, Waiting] = {}
+        self.waiting: dict[int, Callbacks] = {}
         # A heap of (deadline, call id). Entries of completed calls are removed lazily.
         self._deadlines: list[tuple[float, int]] = []
 
@@ -78,7 +78,7 @@ class Calls:
             self._sweep()
         return deadlines[0][1] == call
 
-    def expired(self, now: float) -> list[Waiting]:
+    def expired(self, now: float) -> list[Callbacks]:
         ended = []
         while self._deadlines and self._deadlines[0][0] <= now:
             waiting = self.waiting.pop(heapq.heappop(self._deadlines)[1], None)
@@ -91,7 +91,7 @@ class Calls:
             heapq.heappop(self._deadlines)
         return self._deadlines[0][0] if self._deadlines else None
 
-    def take_all(self) -> list[tuple[Waiting, Failure]]:
+    def take_all(self) -> list[tuple[Callbacks, Failure]]:
         """Remove all pending calls, and return a (callbacks, failure code) pair for each."""
         ended = [
             (waiting, Failure.LOST if call <= self.sent else Failure.UNSENT)

@@ -20,16 +20,16 @@ from dynamo_ray.wire.errors import CertificateError
 RAY = "ray"
 RAY_FILES = ("RAY_TLS_SERVER_CERT", "RAY_TLS_SERVER_KEY", "RAY_TLS_CA_CERT")
 FILES = ("tls.crt", "tls.key", "ca.crt")
-ANYWHERE = ("0.0.0.0", "::")
+WILDCARD_HOSTS = ("0.0.0.0", "::")
 # This limit admits a private CA file (a few KB), but not a system CA bundle (over 200 KB).
-AUTHORITY_BYTES = 64 << 10
-TOLD = "the certificate authority that the cluster sent"
+MAX_CA_BYTES = 64 << 10
+SENT_CA = "the certificate authority that the cluster sent"
 # Renewal is due this long before expiry, but not before the last quarter of the lifetime.
-DUE_S = 14 * 86_400
+RENEW_BEFORE_S = 14 * 86_400
 # Rejected files are retried after this delay, in case the certificate was only not valid yet.
-AGAIN_S = 10.0
+RETRY_S = 10.0
 # OpenSSL's X509_V_ERR_* codes, as found in SSLCertVerificationError.verify_code.
-NOT_YET, ENDED, PURPOSE, OTHER_NAME, OTHER_ADDRESS = 9, 10, 26, 62, 64
+NOT_YET_VALID, EXPIRED, PURPOSE, OTHER_NAME, OTHER_ADDRESS = 9, 10, 26, 62, 64
 OTHER_AUTHORITY = (2, 7, 18, 19, 20, 21, 30)
 
 _log = logging.getLogger("dynamo_ray.wire")
@@ -37,7 +37,7 @@ _Stamp = tuple[tuple[int, int, int], ...]
 
 
 @dataclass(frozen=True, slots=True)
-class Files:
+class CertPaths:
     certificate: str
     key: str
     authority: str
@@ -51,7 +51,7 @@ class Files:
 
 
 @dataclass(frozen=True, slots=True)
-class Loaded:
+class LoadedCerts:
     """A loaded certificate, with TLS contexts for accepting and for making connections."""
 
     accepting: ssl.SSLContext
@@ -64,13 +64,13 @@ class Loaded:
 
 class Certificates:
     def __init__(self, place: str) -> None:
-        self.files = files_in(place)
+        self.files = cert_paths(place)
         self.problem = ""  # why the last reload failed, if it did
         self._stamp = self.files.stamp()
         self._loaded = load(self.files)
         self._retry_at = inf
 
-    def now(self) -> Loaded:
+    def now(self) -> LoadedCerts:
         before, self._stamp = self._stamp, ()  # stays empty if a file is missing now
         try:
             self._stamp = self.files.stamp()
@@ -79,14 +79,14 @@ class Certificates:
             self._loaded, self.problem, self._retry_at = load(self.files), "", inf
             _log.info("the certificate in %s was renewed", self.files.certificate)
         except CertificateError as error:
-            self._retry_at = runtime.monotonic() + AGAIN_S
+            self._retry_at = runtime.monotonic() + RETRY_S
             if str(error) != self.problem:
                 self.problem = str(error)
                 _log.warning("the previous certificate stays in use: %s", error)
         return self._loaded
 
     def advice(self, wall_s: float) -> list[str]:
-        return [*self._renewal_warnings(wall_s), *open_key(self.files.key)]
+        return [*self._renewal_warnings(wall_s), *key_warnings(self.files.key)]
 
     def _renewal_warnings(self, wall_s: float) -> Iterator[str]:
         loaded = self.now()
@@ -98,7 +98,7 @@ class Certificates:
             yield f"the certificate in {path} expires {until}; replace the file with a new one"
 
     def check_address(self, host: str) -> None:
-        if host in ANYWHERE:
+        if host in WILDCARD_HOSTS:
             raise CertificateError(
                 f"no certificate can match the wildcard address {host};"
                 " configure each member to listen on the specific address that others connect to"
@@ -113,7 +113,7 @@ class Certificates:
 
 
 @lru_cache(maxsize=64)
-def certificates_in(place: str) -> Certificates:
+def load_certificates(place: str) -> Certificates:
     """Load the TLS certificate, key and CA files in the folder `place`. The result is cached.
 
     If `place` is "ray", Ray's own TLS files are used. Raises CertificateError.
@@ -121,14 +121,14 @@ def certificates_in(place: str) -> Certificates:
     return Certificates(place)
 
 
-def files_in(place: str) -> Files:
+def cert_paths(place: str) -> CertPaths:
     """Return the paths of the TLS certificate, key and CA files in the folder `place`.
 
     If `place` is "ray", the paths come from Ray's TLS environment variables, and CertificateError
     is raised if one of those is not set.
     """
     if place != RAY:
-        return Files(*(str(Path(place) / name) for name in FILES))
+        return CertPaths(*(str(Path(place) / name) for name in FILES))
     missing = [name for name in RAY_FILES if not os.environ.get(name)]
     if missing:
         raise CertificateError(
@@ -136,13 +136,13 @@ def files_in(place: str) -> Files:
             f" {' and '.join(missing)}; set Ray's TLS variables in every Ray process, or use a"
             " folder of certificates instead"
         )
-    return Files(*(os.environ[name] for name in RAY_FILES))
+    return CertPaths(*(os.environ[name] for name in RAY_FILES))
 
 
-def load(files: Files) -> Loaded:
+def load(files: CertPaths) -> LoadedCerts:
     """Load the certificate files and test them with a handshake. Raises CertificateError."""
     authority = _read(files.authority)
-    if len(authority) > AUTHORITY_BYTES:
+    if len(authority) > MAX_CA_BYTES:
         raise CertificateError(
             f"{files.authority} ({len(authority):,} bytes) looks like a bundle of many CAs, so"
             " anyone with a certificate from one of them could join; keep only the cluster's CA"
@@ -161,17 +161,17 @@ def load(files: Files) -> Loaded:
     except ssl.SSLError as error:
         raise CertificateError(
             f"the certificate in {files.certificate} failed a test TLS handshake"
-            f" ({in_short(error)}); replace it with one that is valid for TLS 1.3"
+            f" ({ssl_reason(error)}); replace it with one that is valid for TLS 1.3"
         ) from error
     connecting.check_hostname = True
     parsed, content = session.getpeercert(), session.getpeercert(binary_form=True)
     assert parsed is not None and content is not None
     begins, ends = (ssl.cert_time_to_seconds(str(parsed[at])) for at in ("notBefore", "notAfter"))
-    due = ends - min(DUE_S, (ends - begins) / 4)
-    return Loaded(accepting, connecting, authority, sha256(content).digest(), ends, due)
+    due = ends - min(RENEW_BEFORE_S, (ends - begins) / 4)
+    return LoadedCerts(accepting, connecting, authority, sha256(content).digest(), ends, due)
 
 
-def open_key(path: str) -> Iterator[str]:
+def key_warnings(path: str) -> Iterator[str]:
     """Yield a warning if every user of this machine can access the private key file at `path`.
 
     Files in a Kubernetes secret mount are exempt, because they are world-readable by default.
@@ -184,12 +184,12 @@ def open_key(path: str) -> Iterator[str]:
             yield f"every user of this machine can use the key {path} (mode {mode:o}); chmod 600 it"
 
 
-def authority_in(path: str) -> bytes:
+def read_authority(path: str) -> bytes:
     """Return the current content of a CA certificate file. Raises CertificateError."""
     return _read(path)
 
 
-def trusting(authority: bytes, where: str = TOLD) -> ssl.SSLContext:
+def trust_context(authority: bytes, where: str = SENT_CA) -> ssl.SSLContext:
     """Return a client TLS context that trusts the CA certificate `authority`, given as PEM.
 
     Raises CertificateError if it is invalid. `where` names the certificate's source in that error.
@@ -210,7 +210,7 @@ def _context(protocol: int, authority: bytes, where: str) -> ssl.SSLContext:
     return context
 
 
-def _load_pair(context: ssl.SSLContext, files: Files) -> None:
+def _load_pair(context: ssl.SSLContext, files: CertPaths) -> None:
     for path in (files.certificate, files.key):
         _read(path)
     try:
@@ -244,11 +244,11 @@ def _test_handshake(
     return client
 
 
-def _rejection_message(error: ssl.SSLCertVerificationError, files: Files) -> str:
+def _rejection_message(error: ssl.SSLCertVerificationError, files: CertPaths) -> str:
     code, certificate = error.verify_code, files.certificate
-    if code == ENDED:
+    if code == EXPIRED:
         return f"the certificate in {certificate} or its CA certificate has expired; renew it"
-    if code == NOT_YET:
+    if code == NOT_YET_VALID:
         return f"the certificate in {certificate} is not valid yet; check the system clock"
     if code in OTHER_AUTHORITY:
         return f"the certificate in {certificate} is not from the authority in {files.authority}"
@@ -257,7 +257,7 @@ def _rejection_message(error: ssl.SSLCertVerificationError, files: Files) -> str
     return f"the certificate in {certificate} cannot be used ({error.verify_message})"
 
 
-def in_short(error: ssl.SSLError) -> str:
+def ssl_reason(error: ssl.SSLError) -> str:
     return (error.reason or str(error)).replace("_", " ").lower()
 
 

@@ -19,11 +19,11 @@ from collections.abc import Callable, Sequence
 from typing import Any, Protocol, cast
 
 from dynamo_ray import runtime
-from dynamo_ray.wire.calls import Calls, OnFailure, OnReply
+from dynamo_ray.wire.calls import OnFailure, OnReply, PendingCalls
 from dynamo_ray.wire.errors import CallError, Failure, FrameError, FrameFault
-from dynamo_ray.wire.flush_scheduler import turn_of
+from dynamo_ray.wire.flush_scheduler import scheduler_for
 from dynamo_ray.wire.frames import HEADER_BYTES, PING, FrameReader, pack
-from dynamo_ray.wire.handshake import Admitted, Welcome
+from dynamo_ray.wire.handshake import ClientInfo, Welcome
 from dynamo_ray.wire.options import Handler, Options, ignore
 
 CLOSED_HERE = "closed by this side"
@@ -56,7 +56,7 @@ class Connection(asyncio.Protocol):
 
     def __init__(
         self,
-        met: Welcome | Admitted,
+        remote: Welcome | ClientInfo,
         role: str,
         handler: Handler,
         *,
@@ -66,12 +66,12 @@ class Connection(asyncio.Protocol):
     ) -> None:
         self._clock = clock = clock or runtime.monotonic
         self.role = role
-        self.welcome = met if isinstance(met, Welcome) else None  # None on the server's side
-        self.knows_tls = isinstance(met, Welcome) or met.knows_tls
+        self.welcome = remote if isinstance(remote, Welcome) else None  # None on the server's side
+        self.knows_tls = isinstance(remote, Welcome) or remote.knows_tls
         # Whether the other side accepts get replies that say, for each key separately, whether
         # fewer than R owners answered.
-        self.knows_rows = isinstance(met, Welcome) or met.knows_rows
-        self.reading_ms = met.reading_ms  # the other side's last reported monotonic time
+        self.supports_rows = isinstance(remote, Welcome) or remote.supports_rows
+        self.remote_ms = remote.remote_ms  # the other side's last reported monotonic time
         self.heard_at = clock()  # the local monotonic time at which that report arrived
         self.round_trip_s: float | None = None
         self.closed_by: str | None = None  # why it was closed; None while it is open
@@ -85,7 +85,7 @@ class Connection(asyncio.Protocol):
         self.interceptor: FrameInterceptor | None = None
         self._accepting = self.welcome is None
         self._parity = 0 if self._accepting else 1
-        self._calls = Calls(last=-self._parity)
+        self._calls = PendingCalls(last=-self._parity)
         self._waiting = self._calls.waiting
         self._pings: dict[int, tuple[float, Callable[[float], None]]] = {}
         self._handler = handler
@@ -94,7 +94,7 @@ class Connection(asyncio.Protocol):
         self._max_out_bytes = options.max_out_bytes
         # With at most this many bytes queued, `open_calls` does not consider the connection busy.
         self._busy_bytes = min(options.high_water_bytes, options.max_out_bytes // 16)
-        self._longest = met.max_frame_bytes + HEADER_BYTES
+        self._max_frame = remote.max_frame_bytes + HEADER_BYTES
         self._reader = FrameReader(options.max_frame_bytes)
         self._out: list[bytes] = []
         self._out_bytes = 0
@@ -105,7 +105,7 @@ class Connection(asyncio.Protocol):
         # Reading is paused while the other side is not consuming our replies.
         self._reading_paused = False
         self._unhandled: list[list[Any]] = []  # messages received but deferred by that pause
-        self._alarm: asyncio.TimerHandle | None = None
+        self._timer: asyncio.TimerHandle | None = None
         self._stall: asyncio.TimerHandle | None = None
 
     @property
@@ -145,14 +145,14 @@ class Connection(asyncio.Protocol):
         call = calls.last + 2
         frame = pack((call, kind, *fields))
         size = len(frame)
-        if size > self._longest or self._paused or self._out_bytes + size > self._max_out_bytes:
+        if size > self._max_frame or self._paused or self._out_bytes + size > self._max_out_bytes:
             refusal = self._refusal(size)
             if refusal is not None:
                 return _refused(on_failure, refusal)
         calls.last = call
         self._waiting[call] = (on_reply, on_failure)
         if timeout_s is not None and calls.limit(call, self._clock() + timeout_s):
-            self._set_alarm(timeout_s)
+            self._set_timer(timeout_s)
         self._queue(frame)
         return call
 
@@ -173,8 +173,8 @@ class Connection(asyncio.Protocol):
         self.reply_frame(pack((call, kind, *fields)))
 
     def reply_frame(self, frame: bytes) -> None:
-        if len(frame) > self._longest:
-            detail = f"the reply has {len(frame)} bytes, but the receiver allows {self._longest}"
+        if len(frame) > self._max_frame:
+            detail = f"the reply has {len(frame)} bytes, but the receiver allows {self._max_frame}"
             raise FrameError(FrameFault.TOO_LONG, detail)
         self.reply_frames(frame)
 
@@ -203,7 +203,7 @@ class Connection(asyncio.Protocol):
         is_busy = self._paused or self._out_bytes > self._busy_bytes
         if self.closed_by is not None or is_busy or len(self._waiting) >= self._max_in_flight:
             return None
-        clock_ms = self.reading_ms + int((self._clock() - self.heard_at) * 1000)
+        clock_ms = self.remote_ms + int((self._clock() - self.heard_at) * 1000)
         return self._calls.last, clock_ms
 
     def open_now(self) -> tuple[int, int] | None:
@@ -212,7 +212,7 @@ class Connection(asyncio.Protocol):
         They are the last call id used, and the current time on the other side's monotonic clock in
         ms. Returns None if the call would have to be queued, or if the connection is closed.
         """
-        return None if self._turn.receiving or self._out else self.open_calls()
+        return None if self._flusher.receiving or self._out else self.open_calls()
 
     def send_now(self, frames: bytes, last: int) -> None:
         """Send calls that the caller has already encoded. `last` is the highest call id in them.
@@ -236,10 +236,10 @@ class Connection(asyncio.Protocol):
             return
         self._waiting[call] = (on_reply, on_failure)
         if calls.limit(call, self._clock() + timeout_s):
-            self._set_alarm(timeout_s)
+            self._set_timer(timeout_s)
 
     def copy_clock_reading(self, other: Connection) -> None:
-        self.reading_ms, self.heard_at = other.reading_ms, other.heard_at
+        self.remote_ms, self.heard_at = other.remote_ms, other.heard_at
 
     def ping(self, on_pong: Callable[[float], None] = ignore) -> bool:
         """Send a ping, and call `on_pong` with the local monotonic time when the reply arrives.
@@ -278,7 +278,7 @@ class Connection(asyncio.Protocol):
         delay, so it tends to be slightly early.
         """
         # The result is late only if the other machine was suspended after it reported its time.
-        return self.reading_ms + int((self._clock() - self.heard_at) * 1000) + timeout_ms
+        return self.remote_ms + int((self._clock() - self.heard_at) * 1000) + timeout_ms
 
     def close(self, reason: str = CLOSED_HERE) -> None:
         """Fail all pending calls and close the connection."""
@@ -304,11 +304,11 @@ class Connection(asyncio.Protocol):
         if transport.get_extra_info("ssl_object") is not None:
             self._write = self._write_pieces
         self._loop = asyncio.get_running_loop()
-        self._turn = turn_of(self._loop)
+        self._flusher = scheduler_for(self._loop)
 
     def data_received(self, chunk: bytes) -> None:
-        turn = self._turn
-        turn.receiving = True
+        flusher = self._flusher
+        flusher.receiving = True
         self.chunks += 1
         self.arrived_at = self._clock()
         try:
@@ -326,8 +326,8 @@ class Connection(asyncio.Protocol):
             self.fault = error
             self.abort(f"invalid data received: {error}")
         finally:
-            turn.receiving = False
-            turn.flush()
+            flusher.receiving = False
+            flusher.flush()
 
     def pause_writing(self) -> None:
         self._paused = True
@@ -367,7 +367,7 @@ class Connection(asyncio.Protocol):
             self._transport.write(chunk)
 
     def _intercept(self, interceptor: FrameInterceptor, chunk: bytes) -> list[list[Any]]:
-        if self._reader.is_between:
+        if self._reader.at_boundary:
             taken = interceptor.take_frames(chunk)
             if taken == len(chunk):
                 return []
@@ -419,7 +419,7 @@ class Connection(asyncio.Protocol):
     def _take_clock_reading(self, fields: list[Any]) -> bool:
         if not fields or type(fields[0]) is not int:
             return False
-        self.reading_ms = fields[0]
+        self.remote_ms = fields[0]
         self.heard_at = self._clock()
         return True
 
@@ -448,12 +448,12 @@ class Connection(asyncio.Protocol):
 
     def _queue(self, frame: bytes) -> None:
         if not self._out and not self._paused:
-            self._turn.add(self, self._loop)
+            self._flusher.add(self, self._loop)
         self._out.append(frame)
         self._out_bytes += len(frame)
 
     def _refusal(self, size: int) -> Failure | None:
-        if size > self._longest:
+        if size > self._max_frame:
             return Failure.TOO_LONG
         unsent = self.unsent_bytes
         too_much = unsent + size > self._max_out_bytes
@@ -462,28 +462,28 @@ class Connection(asyncio.Protocol):
     def _now_ms(self) -> int:
         return int(self._clock() * 1000)
 
-    def _set_alarm(self, delay_s: float) -> None:
-        if self._alarm is not None:
-            self._alarm.cancel()
-        self._alarm = self._loop.call_later(delay_s, self._on_alarm)
+    def _set_timer(self, delay_s: float) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = self._loop.call_later(delay_s, self._expire_calls)
 
-    def _on_alarm(self) -> None:
-        self._alarm = None
+    def _expire_calls(self) -> None:
+        self._timer = None
         for _, on_failure in self._calls.expired(self._clock()):
             self._fail(on_failure, Failure.TIMED_OUT)
         following = self._calls.next_deadline()
-        if following is not None and self._alarm is None:
-            self._set_alarm(max(0.001, following - self._clock()))
+        if following is not None and self._timer is None:
+            self._set_timer(max(0.001, following - self._clock()))
 
     def _watch_stall(self) -> None:
-        unsent, acked = self._transport.get_write_buffer_size(), bytes_taken(self._transport)
+        unsent, acked = self._transport.get_write_buffer_size(), bytes_acked(self._transport)
         self._stall = self._loop.call_later(self._options.stall_s, self._on_stall, unsent, acked)
 
     def _on_stall(self, unsent: int, acked: int) -> None:
         self._stall = None
         if self.closed_by is None and self._paused:
             has_shrunk = self._transport.get_write_buffer_size() < unsent
-            if has_shrunk or bytes_taken(self._transport) != acked:
+            if has_shrunk or bytes_acked(self._transport) != acked:
                 self._watch_stall()
             else:
                 self.abort(f"the other side accepted no data for {self._options.stall_s:g} s")
@@ -494,7 +494,7 @@ class Connection(asyncio.Protocol):
         self.closed_by = reason
         self._out, self._out_bytes = [], 0
         self._pings.clear()
-        for timer in (self._alarm, self._stall):
+        for timer in (self._timer, self._stall):
             if timer is not None:
                 timer.cancel()
         for (_, on_failure), failure in self._calls.take_all():
@@ -523,7 +523,7 @@ def _refused(on_failure: OnFailure, failure: Failure) -> int:
     return 0
 
 
-def bytes_taken(transport: asyncio.Transport) -> int:
+def bytes_acked(transport: asyncio.Transport) -> int:
     """Return the number of bytes that the other side has acknowledged over TCP, or 0 if unknown.
 
     On a slow network this shows progress even while a TLS transport's buffer does not shrink.

@@ -14,15 +14,15 @@ from hashlib import sha256
 from typing import Any
 
 from dynamo_ray.wire.certificates import (
-    ENDED,
-    NOT_YET,
+    EXPIRED,
+    NOT_YET_VALID,
     OTHER_ADDRESS,
     OTHER_AUTHORITY,
     OTHER_NAME,
-    authority_in,
-    certificates_in,
-    in_short,
-    trusting,
+    load_certificates,
+    read_authority,
+    ssl_reason,
+    trust_context,
 )
 from dynamo_ray.wire.errors import (
     CertificateError,
@@ -31,7 +31,7 @@ from dynamo_ray.wire.errors import (
     UnacceptedError,
     UnreachableError,
 )
-from dynamo_ray.wire.handshake import IN_THE_CLEAR, EncryptionInfo, Secured
+from dynamo_ray.wire.handshake import PLAINTEXT, EncryptionInfo, TlsState
 from dynamo_ray.wire.keys import CLIENT, PEER, Credentials, key_id, tls_key
 
 SECRET = "secret"
@@ -40,12 +40,12 @@ ENVIRONMENT = "DYNAMO_RAY_ENCRYPT"
 # The environment variable that gives a client the path of the cluster's CA certificate.
 AUTHORITY = "DYNAMO_RAY_AUTHORITY"
 # Python 3.15 has a separate flag for TLS 1.3.
-HAS_SECRET_WAY = getattr(ssl, "HAS_PSK_TLS13", getattr(ssl, "HAS_PSK", False))
-NEEDS = "needs Python 3.13 or newer with OpenSSL support for pre-shared keys"
+HAS_TLS_PSK = getattr(ssl, "HAS_PSK_TLS13", getattr(ssl, "HAS_PSK", False))
+PSK_NEEDS = "needs Python 3.13 or newer with OpenSSL support for pre-shared keys"
 # The first byte of every TLS connection, and the reply to it from a server without TLS.
 TLS_BYTE = 0x16
 NO_TLS = bytes((21, 3, 3, 0, 2, 2, 70))  # a fatal TLS alert, "protocol version"
-BY_SECRET = b"by the secret"
+PSK_BINDING = b"by the secret"
 
 # The discovered encryption method of each cluster, indexed by the key used to connect to it.
 _known: dict[bytes, EncryptionInfo] = {}
@@ -64,45 +64,45 @@ def remember(credentials: Credentials, encryption: EncryptionInfo | None) -> Non
         _known[credentials.key] = encryption
 
 
-def check_way(how: str, host: str = "") -> None:
+def check_method(how: str, host: str = "") -> None:
     """Raise CertificateError unless a member at `host` can use the encryption method `how`.
 
     `how` is "" (no TLS), "secret", "ray", or the path of a folder of certificates.
     """
-    if how == SECRET and not HAS_SECRET_WAY:
-        raise CertificateError(f"encrypt='secret' {NEEDS}; upgrade Python or use certificates")
+    if how == SECRET and not HAS_TLS_PSK:
+        raise CertificateError(f"encrypt='secret' {PSK_NEEDS}; upgrade Python or use certificates")
     if how and how != SECRET:
-        certificates = certificates_in(how)
+        certificates = load_certificates(how)
         certificates.now()
         if host:
             certificates.check_address(host)
 
 
-def connecting_by(encryption: EncryptionInfo, credentials: Credentials) -> ssl.SSLContext:
+def client_context(encryption: EncryptionInfo, credentials: Credentials) -> ssl.SSLContext:
     """Return the TLS context for connecting to a member. Raises CertificateError."""
     if encryption.how == SECRET:
-        if not HAS_SECRET_WAY:
+        if not HAS_TLS_PSK:
             raise CertificateError(
-                f"the cluster uses encrypt='secret', which {NEEDS}; upgrade this program's Python,"
+                f"the cluster uses encrypt='secret', which {PSK_NEEDS}; upgrade Python here,"
                 " or start the cluster with certificates"
             )
-        return _with_key(credentials.key)
+        return _psk_client_context(credentials.key)
     if credentials.role == PEER:
-        return certificates_in(encryption.how).now().connecting
+        return load_certificates(encryption.how).now().connecting
     if encryption.is_fixed:
-        return _trusting_file(encryption.how)
-    return _trusting(encryption.authority)
+        return _trust_file(encryption.how)
+    return _trust_context(encryption.authority)
 
 
-def _trusting_file(path: str) -> ssl.SSLContext:
+def _trust_file(path: str) -> ssl.SSLContext:
     try:
-        return _trusting(authority_in(path), path)
+        return _trust_context(read_authority(path), path)
     except CertificateError as error:
         raise CertificateError(f"{AUTHORITY}: {error}") from error
 
 
 @lru_cache(maxsize=64)
-def _with_key(key: bytes) -> ssl.SSLContext:
+def _psk_client_context(key: bytes) -> ssl.SSLContext:
     """Return a client TLS context that accepts only servers with the same pre-shared key."""
     context: Any = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
@@ -112,10 +112,10 @@ def _with_key(key: bytes) -> ssl.SSLContext:
     return context  # type: ignore[no-any-return]
 
 
-_trusting = lru_cache(maxsize=64)(trusting)
+_trust_context = lru_cache(maxsize=64)(trust_context)
 
 
-class Lock:
+class ServerTls:
     """A listener's TLS configuration.
 
     `how` is "" for no TLS, "secret" for keys derived from the cluster's secret, "ray" for Ray's
@@ -123,37 +123,37 @@ class Lock:
     """
 
     def __init__(self, how: str) -> None:
-        check_way(how)
+        check_method(how)
         self.how = how
         self._keys: dict[str, bytes] = {}
-        self._by_secret = self._accepting_by_keys() if how == SECRET else None
-        self._certificates = certificates_in(how) if how not in ("", SECRET) else None
+        self._psk_context = self._psk_server_context() if how == SECRET else None
+        self._certificates = load_certificates(how) if how not in ("", SECRET) else None
 
     @property
-    def speaks_tls(self) -> bool:
+    def uses_tls(self) -> bool:
         return bool(self.how)
 
-    def honour(self, keys: Iterable[bytes]) -> None:
+    def set_keys(self, keys: Iterable[bytes]) -> None:
         self._keys = {key_id(key).hex(): tls_key(key) for key in keys}
 
     def next(self) -> tuple[ssl.SSLContext, bytes]:
         """Return the TLS context and the channel binding for a new incoming connection."""
-        if self._by_secret is not None:
-            return self._by_secret, BY_SECRET
+        if self._psk_context is not None:
+            return self._psk_context, PSK_BINDING
         assert self._certificates is not None
         loaded = self._certificates.now()
         return loaded.accepting, loaded.digest
 
-    def secured(self, transport: Any, channel: bytes) -> Secured:
+    def secured(self, transport: Any, channel: bytes) -> TlsState:
         """Return how an incoming connection is encrypted, and which roles may log in over it."""
         if not self.how:
-            return IN_THE_CLEAR
+            return PLAINTEXT
         if not channel:
-            return Secured(wants=self._wants())
+            return TlsState(wants=self._wants())
         if self._certificates is None:
-            return Secured(channel)
+            return TlsState(channel)
         certificate = transport.get_extra_info("ssl_object").getpeercert(binary_form=True)
-        return Secured(channel, (CLIENT,) if certificate is None else (PEER, CLIENT))
+        return TlsState(channel, (CLIENT,) if certificate is None else (PEER, CLIENT))
 
     def check_address(self, host: str) -> None:
         if self._certificates is not None:
@@ -175,7 +175,7 @@ class Lock:
         authority = self._certificates.now().authority
         return EncryptionInfo(self.how, authority), EncryptionInfo("certificates", authority)
 
-    def _accepting_by_keys(self) -> ssl.SSLContext:
+    def _psk_server_context(self) -> ssl.SSLContext:
         context: Any = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.minimum_version = ssl.TLSVersion.TLSv1_3  # for per-connection session keys
         context.num_tickets = 0
@@ -183,28 +183,28 @@ class Lock:
         return context  # type: ignore[no-any-return]
 
 
-def channel_of(transport: Any) -> bytes:
+def channel_binding(transport: Any) -> bytes:
     """Return the channel binding of an outgoing connection, which ties authentication to TLS."""
     tls = transport.get_extra_info("ssl_object")
     if tls is None:
         return b""
     certificate = tls.getpeercert(binary_form=True)
-    return BY_SECRET if certificate is None else sha256(certificate).digest()
+    return PSK_BINDING if certificate is None else sha256(certificate).digest()
 
 
-DOUBTED = "; if this repeats, the other side rejects this side's certificate: see its log"
-TLS_ENDS = (ssl.SSLError, ConnectionResetError, ConnectionAbortedError)
+REJECTED_HINT = "; if this repeats, the other side rejects this side's certificate: see its log"
+TLS_ERRORS = (ssl.SSLError, ConnectionResetError, ConnectionAbortedError)
 
 
-def shows_certificate(encryption: EncryptionInfo, credentials: Credentials) -> bool:
+def sends_certificate(encryption: EncryptionInfo, credentials: Credentials) -> bool:
     return encryption.how != SECRET and credentials.role == PEER
 
 
-def is_of_tls(error: Exception) -> bool:
-    return isinstance(error.__cause__, TLS_ENDS) or isinstance(error, UnacceptedError)
+def is_tls_error(error: Exception) -> bool:
+    return isinstance(error.__cause__, TLS_ERRORS) or isinstance(error, UnacceptedError)
 
 
-def in_words(
+def tls_error(
     error: Exception, where: str, encryption: EncryptionInfo
 ) -> RefusedError | UnreachableError:
     advice = f"; {AUTHORITY}={encryption.how} requires TLS with that CA, so correct or unset it"
@@ -218,15 +218,15 @@ def _explain(error: Exception, where: str, advice: str) -> RefusedError | Unreac
         return RefusedError(RefusalCode.CERTIFICATE, _rejection_message(error, where, advice))
     message = f"{where} closed the connection during the TLS handshake{advice}"
     if isinstance(error, ssl.SSLError):
-        message = f"the TLS handshake with {where} failed ({in_short(error)}){advice}"
+        message = f"the TLS handshake with {where} failed ({ssl_reason(error)}){advice}"
     return RefusedError(RefusalCode.CERTIFICATE, message) if advice else UnreachableError(message)
 
 
 def _rejection_message(error: ssl.SSLCertVerificationError, where: str, advice: str) -> str:
     code = error.verify_code
-    if code == ENDED:
+    if code == EXPIRED:
         return f"the certificate of {where} has expired; renew it there (no restart is needed)"
-    if code == NOT_YET:
+    if code == NOT_YET_VALID:
         return f"the certificate of {where} is not valid yet; check this machine's system clock"
     if code in (OTHER_NAME, OTHER_ADDRESS):
         return (

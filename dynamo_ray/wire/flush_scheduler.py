@@ -14,29 +14,29 @@ from weakref import WeakKeyDictionary
 from dynamo_ray.wire.handshake_queue import HandshakeQueue
 
 
-class Speaker(Protocol):
+class Flushable(Protocol):
     def flush(self) -> None: ...
 
 
 class FlushScheduler:
     """Writes the queued messages of all connections on one event loop in batches."""
 
-    __slots__ = ("_acts", "_scheduled", "accepting", "connecting", "dirty", "receiving")
+    __slots__ = ("_callbacks", "_scheduled", "accepting", "connecting", "dirty", "receiving")
 
     def __init__(self) -> None:
-        self._acts: list[Callable[[], None]] = []
+        self._callbacks: list[Callable[[], None]] = []
         self._scheduled = False
-        self.dirty: list[Speaker] = []
+        self.dirty: list[Flushable] = []
         self.receiving = False  # True while a received chunk is handled; a flush follows it
         self.accepting, self.connecting = HandshakeQueue(), HandshakeQueue()
 
-    def add(self, speaker: Speaker, loop: asyncio.AbstractEventLoop) -> None:
-        self.dirty.append(speaker)
+    def add(self, flushable: Flushable, loop: asyncio.AbstractEventLoop) -> None:
+        self.dirty.append(flushable)
         if not self.receiving and not self._scheduled:
             self._schedule(loop)
 
     def before_flush(self, act: Callable[[], None], loop: asyncio.AbstractEventLoop) -> None:
-        self._acts.append(act)
+        self._callbacks.append(act)
         if not self.receiving and not self._scheduled:
             self._schedule(loop)
 
@@ -49,16 +49,16 @@ class FlushScheduler:
             self.flush()
 
     def flush(self) -> None:
-        while self._acts:
-            self._act()
+        while self._callbacks:
+            self._run_callbacks()
         dirty = self.dirty
         if dirty:
             self.dirty = []
-            for speaker in dirty:
-                speaker.flush()
+            for flushable in dirty:
+                flushable.flush()
 
-    def _act(self) -> None:
-        acts, self._acts = self._acts, []
+    def _run_callbacks(self) -> None:
+        acts, self._callbacks = self._callbacks, []
         self.receiving = True
         for act in acts:
             try:
@@ -70,19 +70,19 @@ class FlushScheduler:
 
     def _schedule(self, loop: asyncio.AbstractEventLoop) -> None:
         self._scheduled = True
-        loop.call_soon(self._on_next_turn)
+        loop.call_soon(self._on_scheduled)
 
-    def _on_next_turn(self) -> None:
+    def _on_scheduled(self) -> None:
         self._scheduled = False
         self.flush()
 
 
 # A scheduler must not reference its loop, or the loop could never be freed.
-_turns: WeakKeyDictionary[asyncio.AbstractEventLoop, FlushScheduler] = WeakKeyDictionary()
+_schedulers: WeakKeyDictionary[asyncio.AbstractEventLoop, FlushScheduler] = WeakKeyDictionary()
 
 
-def turn_of(loop: asyncio.AbstractEventLoop) -> FlushScheduler:
-    turn = _turns.get(loop)
-    if turn is None:
-        turn = _turns[loop] = FlushScheduler()
-    return turn
+def scheduler_for(loop: asyncio.AbstractEventLoop) -> FlushScheduler:
+    flusher = _schedulers.get(loop)
+    if flusher is None:
+        flusher = _schedulers[loop] = FlushScheduler()
+    return flusher

@@ -28,10 +28,10 @@ HEADER_BYTES = HEADER.size
 # Magic, version and flags as one integer, so that a single comparison checks all three.
 PREFIX = int.from_bytes(b"DR" + bytes((VERSION, 0)), "big")
 MAX_FRAME_BYTES = 64 << 20
-STRANGER_FRAME_BYTES = 4096  # the limit before authentication; a handshake needs only 300 bytes
+PREAUTH_FRAME_BYTES = 4096  # the limit before authentication; a handshake needs only 300 bytes
 # The list length limit before authentication. msgpack allocates a list before it reads the items,
 # so 4 KiB of nested lists could take 32 MiB. For authenticated senders, up to 80 MiB is tolerated.
-STRANGER_LIST_ITEMS = 16
+PREAUTH_LIST_ITEMS = 16
 PING = 0  # the only message kind handled in this package: [call, 0, sender's time in ms]
 # A msgpack Packer's buffer never shrinks, so the Packer is replaced after a message this large.
 _KEEP_PACKER_BYTES = 1 << 20
@@ -60,12 +60,12 @@ def _renew_packer() -> None:
 class FrameReader:
     """Decodes a byte stream, fed in chunks of any size, into messages."""
 
-    __slots__ = ("_fault", "_held", "_max_bytes", "_max_list_items", "_need")
+    __slots__ = ("_buffer", "_fault", "_max_bytes", "_max_list_items", "_need")
 
     def __init__(self, max_bytes: int = MAX_FRAME_BYTES, max_list_items: int = -1) -> None:
         self._max_bytes = max_bytes
         self._max_list_items = max_list_items  # -1 means limited only by the payload's size
-        self._held = bytearray()  # the start of an incomplete frame
+        self._buffer = bytearray()  # the start of an incomplete frame
         self._need = HEADER_BYTES  # how many bytes must be held before decoding can continue
         self._fault: FrameError | None = None
 
@@ -84,11 +84,11 @@ class FrameReader:
         """
         if self._fault:
             raise self._fault
-        if self._held:
-            self._held += chunk
-            if len(self._held) < self._need:
+        if self._buffer:
+            self._buffer += chunk
+            if len(self._buffer) < self._need:
                 return []
-            chunk, self._held = self._held, bytearray()
+            chunk, self._buffer = self._buffer, bytearray()
         messages: list[Message] = []
         has_declined = False
         view = memoryview(chunk)
@@ -115,17 +115,17 @@ class FrameReader:
                 has_declined = has_declined or (in_order and message[1] != PING)
             start = end
         if start < size:
-            self._held += view[start:]
+            self._buffer += view[start:]
         self._need = need
         return messages
 
     @property
-    def is_between(self) -> bool:
-        return not self._held and self._fault is None
+    def at_boundary(self) -> bool:
+        return not self._buffer and self._fault is None
 
     def rest(self) -> bytes:
         """Remove and return the buffered bytes that have not been decoded yet."""
-        rest, self._held = bytes(self._held), bytearray()
+        rest, self._buffer = bytes(self._buffer), bytearray()
         return rest
 
     def _decode(self, payload: memoryview) -> Message:
@@ -183,7 +183,7 @@ class FrameReader:
 
     def _refuse(self, fault: FrameFault, detail: str) -> NoReturn:
         self._fault = FrameError(fault, detail)
-        self._held = bytearray()
+        self._buffer = bytearray()
         raise self._fault
 
 

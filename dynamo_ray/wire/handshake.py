@@ -27,7 +27,7 @@ from dynamo_ray.wire.errors import EncryptedError, RefusalCode, RefusedError
 from dynamo_ray.wire.frames import (
     HEADER_BYTES,
     MAX_FRAME_BYTES,
-    STRANGER_FRAME_BYTES,
+    PREAUTH_FRAME_BYTES,
     Message,
     pack,
 )
@@ -53,21 +53,21 @@ class Identity:
 @dataclass(frozen=True)
 class Welcome:
     identity: Identity
-    reading_ms: int  # the other side's monotonic clock when it sent this
+    remote_ms: int  # the other side's monotonic clock when it sent this
     version: int
     max_frame_bytes: int  # the longest payload that the other side accepts
 
 
 @dataclass(frozen=True)
-class Admitted:
+class ClientInfo:
     """What the server learns about the connecting side from a successful handshake."""
 
     role: str
-    reading_ms: int
+    remote_ms: int
     version: int
     max_frame_bytes: int
     knows_tls: bool = True
-    knows_rows: bool = True
+    supports_rows: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,7 +83,7 @@ class EncryptionInfo:
 
 
 @dataclass(frozen=True)
-class Secured:
+class TlsState:
     """The TLS properties of an incoming connection, which the server needs to authenticate it."""
 
     channel: bytes = b""  # the TLS channel binding, which the MACs cover; empty in plaintext
@@ -93,7 +93,7 @@ class Secured:
     wants: tuple[EncryptionInfo, EncryptionInfo] | None = None
 
 
-IN_THE_CLEAR = Secured()
+PLAINTEXT = TlsState()
 
 
 class ConnectingHandshake:
@@ -135,13 +135,13 @@ class ConnectingHandshake:
         if kind == CHALLENGE and self._challenge is None:
             return self._prove(message, now_ms)
         if kind == WELCOME and self._challenge is not None:
-            self.outcome = self._welcomed(message)
+            self.outcome = self._on_welcome(message)
             return None
         raise _malformed(f"the server sent an unexpected handshake message of kind {kind}")
 
     def _refused(self, message: Message) -> RefusedError:
         """Convert the server's refusal message to an exception."""
-        refused, more = _refusal_in(message), message[4:]
+        refused, more = _parse_refusal(message), message[4:]
         if refused.code is not RefusalCode.ENCRYPTED or len(more) < 3:
             return refused
         how, authority, mac = _fields([0, REFUSAL, *more], str, bytes, bytes)
@@ -164,8 +164,8 @@ class ConnectingHandshake:
         self._proof = [0, PROOF, mac, *fields]
         return self._proof
 
-    def _welcomed(self, message: Message) -> Welcome:
-        mac, cluster_id, server_id, incarnation, reading_ms, max_frame_bytes = _fields(
+    def _on_welcome(self, message: Message) -> Welcome:
+        mac, cluster_id, server_id, incarnation, remote_ms, max_frame_bytes = _fields(
             message, bytes, bytes, bytes, bytes, int, int
         )
         assert self._challenge is not None
@@ -176,33 +176,33 @@ class ConnectingHandshake:
         if self._credentials.cluster_id not in (None, cluster_id):
             raise _other_cluster()
         identity = Identity(cluster_id, server_id, incarnation)
-        max_frame_bytes = max(max_frame_bytes, STRANGER_FRAME_BYTES)
-        return Welcome(identity, reading_ms, self._challenge[2], max_frame_bytes)
+        max_frame_bytes = max(max_frame_bytes, PREAUTH_FRAME_BYTES)
+        return Welcome(identity, remote_ms, self._challenge[2], max_frame_bytes)
 
 
 class AcceptingHandshake:
     """The server side of the authentication handshake.
 
-    `honoured` holds the keys that clients and members may log in with, as {key id: (role, key)}.
+    `valid_keys` holds the keys that clients and members may log in with, as {key id: (role, key)}.
     """
 
     def __init__(
         self,
         identity: Identity,
-        honoured: Mapping[bytes, tuple[str, bytes]],
+        valid_keys: Mapping[bytes, tuple[str, bytes]],
         nonce: bytes,
         *,
         max_frame_bytes: int = MAX_FRAME_BYTES,
         versions: tuple[int, int] = VERSIONS,
     ) -> None:
         assert len(nonce) == NONCE_BYTES
-        self.outcome: Admitted | RefusedError | None = None
+        self.outcome: ClientInfo | RefusedError | None = None
         self._identity = identity
-        self._honoured = honoured
+        self._valid_keys = valid_keys
         self._nonce = nonce
         self._max_frame_bytes = max_frame_bytes
         self._versions = versions
-        self.secured = IN_THE_CLEAR  # must be set before the first message arrives
+        self.secured = PLAINTEXT  # must be set before the first message arrives
         self._role, self._key = "", b""
         self._hello: Message | None = None
         self._challenge: Message = []
@@ -222,19 +222,19 @@ class AcceptingHandshake:
 
     def _answer(self, message: Message, now_ms: int) -> Message:
         if message[1] == HELLO and self._hello is None:
-            return self._challenged(message)
+            return self._on_hello(message)
         if message[1] == PROOF and self._hello is not None:
-            return self._welcome(message, now_ms)
+            return self._on_proof(message, now_ms)
         raise _malformed(f"the client sent an unexpected handshake message of kind {message[1]}")
 
-    def _challenged(self, hello: Message) -> Message:
+    def _on_hello(self, hello: Message) -> Message:
         oldest, newest, role, identifier, nonce, cluster_id = _fields(
             hello, int, int, str, bytes, bytes, (bytes, type(None))
         )
         version = self._chosen_version(oldest, newest)
         if cluster_id not in (None, self._identity.cluster_id):
             raise _other_cluster()
-        self._role, self._key = self._honoured.get(identifier, ("", b""))
+        self._role, self._key = self._valid_keys.get(identifier, ("", b""))
         if not self._key:
             reason = (
                 "the token or secret belongs to another cluster or is no longer valid; use this"
@@ -270,18 +270,18 @@ class AcceptingHandshake:
             raise RefusedError(RefusalCode.OLDER_PROTOCOL, reason)
         return min(newest, our_newest)
 
-    def _welcome(self, proof: Message, now_ms: int) -> Message:
-        mac, reading_ms, max_frame_bytes = _fields(proof, bytes, int, int)
+    def _on_proof(self, proof: Message, now_ms: int) -> Message:
+        mac, remote_ms, max_frame_bytes = _fields(proof, bytes, int, int)
         assert self._hello is not None
         channel = _channel_binding(self.secured.channel)
         expected = _mac(self._key, b"connecting", self._hello, self._challenge, proof[3:], *channel)
         if not hmac.compare_digest(mac, expected):
             reason = "authentication failed: the key is wrong, or the message was altered"
             raise RefusedError(RefusalCode.WRONG_TOKEN, reason)
-        max_frame_bytes = max(max_frame_bytes, STRANGER_FRAME_BYTES)
-        self.outcome = Admitted(
+        max_frame_bytes = max(max_frame_bytes, PREAUTH_FRAME_BYTES)
+        self.outcome = ClientInfo(
             self._role,
-            reading_ms,
+            remote_ms,
             self._challenge[2],
             max_frame_bytes,
             self._hello[8:9] == [1],
@@ -322,7 +322,7 @@ def _check_flat(message: Message) -> None:
         raise _malformed("a handshake message contains a list, but only scalar fields are allowed")
 
 
-def _refusal_in(message: Message) -> RefusedError:
+def _parse_refusal(message: Message) -> RefusedError:
     code, reason = _fields(message, str, str)
     known = RefusalCode(code) if code in tuple(RefusalCode) else RefusalCode.OTHER
     printable = "".join(char if char.isprintable() else "?" for char in reason[:_REFUSAL_CHARS])

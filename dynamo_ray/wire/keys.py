@@ -44,13 +44,13 @@ def client_credentials(token: str, cluster_id: bytes | None = None) -> Credentia
 
 
 def peer_key(secret: bytes) -> bytes:
-    return _derived(_checked(secret), b"peer")
+    return _derive(_valid_secret(secret), b"peer")
 
 
 def client_token(secret: bytes) -> str:
     """Return the token with which clients authenticate. Treat it like a password."""
-    key = _derived(_checked(secret), b"client")
-    return _TOKEN_PREFIX + base64.urlsafe_b64encode(key + _check(key)).decode()
+    key = _derive(_valid_secret(secret), b"client")
+    return _TOKEN_PREFIX + base64.urlsafe_b64encode(key + _checksum(key)).decode()
 
 
 def client_key(token: str) -> bytes:
@@ -67,36 +67,36 @@ def client_key(token: str) -> bytes:
             "the client token is incomplete or has invalid characters; copy it again in full"
         ) from None
     key, check = content[:-_TOKEN_CHECK_BYTES], content[-_TOKEN_CHECK_BYTES:]
-    if len(key) != SECRET_BYTES or check != _check(key):
+    if len(key) != SECRET_BYTES or check != _checksum(key):
         raise TokenError("the client token is damaged (wrong checksum); copy it again in full")
     return key
 
 
 def key_id(key: bytes) -> bytes:
-    return _derived(key, b"id")[:KEY_ID_BYTES]
+    return _derive(key, b"id")[:KEY_ID_BYTES]
 
 
 def tls_key(key: bytes) -> bytes:
-    return _derived(key, b"tls")
+    return _derive(key, b"tls")
 
 
-def honoured_keys(secrets: Sequence[bytes]) -> dict[bytes, tuple[str, bytes]]:
-    honoured = {}
+def keys_by_id(secrets: Sequence[bytes]) -> dict[bytes, tuple[str, bytes]]:
+    valid_keys = {}
     for secret in secrets:
         for role, key in ((PEER, peer_key(secret)), (CLIENT, client_key(client_token(secret)))):
-            honoured[key_id(key)] = (role, key)
-    return honoured
+            valid_keys[key_id(key)] = (role, key)
+    return valid_keys
 
 
-def _derived(key: bytes, purpose: bytes) -> bytes:
+def _derive(key: bytes, purpose: bytes) -> bytes:
     return hmac.digest(key, b"dynamo_ray/1 " + purpose, "sha256")
 
 
-def _check(key: bytes) -> bytes:
+def _checksum(key: bytes) -> bytes:
     return hashlib.sha256(b"dynamo_ray token" + key).digest()[:_TOKEN_CHECK_BYTES]
 
 
-def _checked(secret: bytes) -> bytes:
+def _valid_secret(secret: bytes) -> bytes:
     if len(secret) != SECRET_BYTES:
         raise ValueError(
             f"the cluster's secret must be {SECRET_BYTES} bytes, not {len(secret)}; pass the whole"

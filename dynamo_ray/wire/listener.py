@@ -19,9 +19,8 @@ from typing import Any
 
 from dynamo_ray import runtime
 from dynamo_ray.core.ordered import OrderedSet
-from dynamo_ray.wire.arrivals import BACKLOG, Arrival, Entrance, hang_up
 from dynamo_ray.wire.connections import Connection
-from dynamo_ray.wire.encryption import NO_TLS, TLS_BYTE, Lock
+from dynamo_ray.wire.encryption import NO_TLS, TLS_BYTE, ServerTls
 from dynamo_ray.wire.errors import (
     EncryptedError,
     FrameError,
@@ -32,19 +31,20 @@ from dynamo_ray.wire.errors import (
     UnreachableError,
     WireError,
 )
-from dynamo_ray.wire.flush_scheduler import turn_of
+from dynamo_ray.wire.flush_scheduler import scheduler_for
 from dynamo_ray.wire.frames import pack
-from dynamo_ray.wire.greeting import Greeting
 from dynamo_ray.wire.handshake import (
     NONCE_BYTES,
     AcceptingHandshake,
-    Admitted,
+    ClientInfo,
     Identity,
     Welcome,
     refusal,
 )
-from dynamo_ray.wire.keys import honoured_keys
+from dynamo_ray.wire.handshake_protocol import HandshakeProtocol
+from dynamo_ray.wire.keys import keys_by_id
 from dynamo_ray.wire.options import DEFAULTS, Handler, Options, ignore
+from dynamo_ray.wire.socket_acceptor import BACKLOG, PendingSocket, SocketAcceptor, send_and_close
 
 _log = logging.getLogger("dynamo_ray.wire")
 _CLOSE_S = 1.0
@@ -62,31 +62,31 @@ class Door:
 class Listener:
     """A server that accepts and authenticates connections. Created by serve()."""
 
-    def __init__(self, handler: Handler, door: Door, options: Options) -> None:
-        self.identity = door.identity
+    def __init__(self, handler: Handler, config: Door, options: Options) -> None:
+        self.identity = config.identity
         self.connections = OrderedSet[Connection]()
         self.counts: Counter[str] = Counter()
-        self.strangers = OrderedSet[Arrival | Greeting]()
+        self.strangers = OrderedSet[PendingSocket | HandshakeProtocol]()
         self.options = options
-        self.lock = Lock(options.encrypt)
+        self.lock = ServerTls(options.encrypt)
         self.host, self.port = "", 0
         self._handler = handler
-        self._door = door
-        self._entrance = Entrance(self._on_socket)
+        self._config = config
+        self._acceptor = SocketAcceptor(self._on_socket)
         self._last_warning = ""
         self._server: asyncio.Server | None = None
-        self._greeting = OrderedSet[asyncio.Task[None]]()
-        self.honour(door.secrets)
+        self._handshakes = OrderedSet[asyncio.Task[None]]()
+        self.set_keys(config.secrets)
 
-    def honour(self, secrets: Sequence[bytes]) -> None:
-        self._honoured = honoured_keys(secrets)
-        self.lock.honour(key for _, key in self._honoured.values())
+    def set_keys(self, secrets: Sequence[bytes]) -> None:
+        self._valid_keys = keys_by_id(secrets)
+        self.lock.set_keys(key for _, key in self._valid_keys.values())
 
     async def open(self, host: str, port: int) -> None:
         self.lock.check_address(host)
         try:
-            if self.lock.speaks_tls:
-                self.port = await self._entrance.open(host, port)
+            if self.lock.uses_tls:
+                self.port = await self._acceptor.open(host, port)
             else:
                 self.port = await self._open_plaintext(host, port)
             self.host = host
@@ -99,23 +99,23 @@ class Listener:
         """Listen without TLS, using the event loop's faster built-in server. Return the port."""
         loop = asyncio.get_running_loop()
         self._server = await loop.create_server(
-            lambda: _Stranger(self), host, port, backlog=BACKLOG
+            lambda: _ServerHandshake(self), host, port, backlog=BACKLOG
         )
         return int(self._server.sockets[0].getsockname()[1])
 
     async def close(self, reason: str = "the server is shutting down") -> None:
-        self._entrance.close()
+        self._acceptor.close()
         if self._server is not None:
             self._server.close()
         for stranger in tuple(self.strangers):
             stranger.refuse(RefusalCode.BUSY, reason)
         self.strangers.clear()
-        for task in self._greeting:
+        for task in self._handshakes:
             task.cancel()
         for connection in tuple(self.connections):
             connection.close(reason)
-        if self._greeting:
-            await asyncio.wait(self._greeting, timeout=_CLOSE_S)
+        if self._handshakes:
+            await asyncio.wait(self._handshakes, timeout=_CLOSE_S)
 
     def _is_full(self) -> bool:
         is_full = len(self.connections) >= self.options.max_connections
@@ -124,7 +124,7 @@ class Listener:
             return True
         return False
 
-    def bear(self, stranger: Greeting) -> None:
+    def track(self, stranger: HandshakeProtocol) -> None:
         if self._is_full():
             stranger.refuse(RefusalCode.BUSY, TOO_MANY)
         else:
@@ -132,25 +132,27 @@ class Listener:
 
     def _on_socket(self, accepted: socket.socket) -> None:
         if self._is_full():
-            hang_up(accepted, pack(refusal(RefusalCode.BUSY, TOO_MANY)))
+            send_and_close(accepted, pack(refusal(RefusalCode.BUSY, TOO_MANY)))
         else:
             limit_s = self.options.handshake_s
-            self.strangers.add(Arrival(accepted, limit_s, self.meet, self._on_gone))
+            self.strangers.add(PendingSocket(accepted, limit_s, self.on_first_byte, self._on_gone))
 
-    def _on_gone(self, arrival: Arrival, cause: str) -> None:
+    def _on_gone(self, arrival: PendingSocket, cause: str) -> None:
         self.strangers.discard(arrival)
         self._count(UnreachableError(cause), arrival.address)
 
-    def meet(self, arrival: Arrival, first: int) -> None:
-        task = asyncio.get_running_loop().create_task(self._greet(arrival, first == TLS_BYTE))
-        self._greeting.add(task)
-        task.add_done_callback(self._greeting.discard)
+    def on_first_byte(self, arrival: PendingSocket, first: int) -> None:
+        task = asyncio.get_running_loop().create_task(
+            self._run_handshake(arrival, first == TLS_BYTE)
+        )
+        self._handshakes.add(task)
+        task.add_done_callback(self._handshakes.discard)
 
-    async def _greet(self, arrival: Arrival, is_tls: bool) -> None:
+    async def _run_handshake(self, arrival: PendingSocket, is_tls: bool) -> None:
         try:
             if is_tls:
-                await turn_of(asyncio.get_running_loop()).accepting.turn()
-                if arrival.has_hung_up:
+                await scheduler_for(asyncio.get_running_loop()).accepting.turn()
+                if arrival.is_disconnected:
                     raise ConnectionResetError(
                         f"the client at {arrival.address} disconnected while it was waiting for its"
                         " TLS handshake; if this repeats, check whether this server is overloaded"
@@ -164,8 +166,8 @@ class Listener:
             self.strangers.discard(arrival)
             arrival.leave()
 
-    async def _start_handshake(self, arrival: Arrival, is_tls: bool) -> None:
-        stranger = _Stranger(self, arrival)
+    async def _start_handshake(self, arrival: PendingSocket, is_tls: bool) -> None:
+        stranger = _ServerHandshake(self, arrival)
         tls: dict[str, Any] = {}
         if is_tls:
             context, stranger.channel = self.lock.next()
@@ -181,20 +183,22 @@ class Listener:
     def handshake(self) -> AcceptingHandshake:
         nonce = runtime.random_bytes(NONCE_BYTES)
         return AcceptingHandshake(
-            self.identity, self._honoured, nonce, max_frame_bytes=self.options.max_frame_bytes
+            self.identity, self._valid_keys, nonce, max_frame_bytes=self.options.max_frame_bytes
         )
 
-    def build(self, met: Welcome | Admitted) -> Connection:
-        assert isinstance(met, Admitted)
-        return Connection(met, met.role, self._handler, options=self.options, on_close=self._closed)
+    def build(self, remote: Welcome | ClientInfo) -> Connection:
+        assert isinstance(remote, ClientInfo)
+        return Connection(
+            remote, remote.role, self._handler, options=self.options, on_close=self._closed
+        )
 
-    def ended(self, stranger: Greeting, result: Connection | WireError) -> None:
+    def ended(self, stranger: HandshakeProtocol, result: Connection | WireError) -> None:
         was_tracked = stranger in self.strangers
         self.strangers.discard(stranger)
         if isinstance(result, Connection):
             self.counts["admitted"] += 1
             self.connections.add(result)
-            self._door.on_open(result)
+            self._config.on_open(result)
         elif was_tracked:
             self._count(result, stranger.address)
 
@@ -202,7 +206,7 @@ class Listener:
         self.connections.discard(connection)
         if connection.fault is not None:
             self._count(connection.fault, connection.address)
-        self._door.on_close(connection, reason)
+        self._config.on_close(connection, reason)
 
     def _count(self, error: WireError, address: object) -> None:
         kinds = {FrameError: "garbage", RefusedError: "refused", EncryptedError: "redirected"}
@@ -211,8 +215,8 @@ class Listener:
         _log.debug("%s %s: %s", kind, address, error)
 
 
-class _Stranger(Greeting):
-    def __init__(self, listener: Listener, arrival: Arrival | None = None) -> None:
+class _ServerHandshake(HandshakeProtocol):
+    def __init__(self, listener: Listener, arrival: PendingSocket | None = None) -> None:
         limit_s = listener.options.handshake_s
         handshake = listener.handshake()
         super().__init__(handshake, listener.build, listener.ended, limit_s)
@@ -220,20 +224,20 @@ class _Stranger(Greeting):
         self._has_received = False
         self._accepting = handshake
         self._listener = listener
-        self._arrival = arrival
+        self._pending = arrival
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
-        if self._arrival is None:
-            self._listener.bear(self)
+        if self._pending is None:
+            self._listener.track(self)
             return
         self._accepting.secured = self._listener.lock.secured(transport, self.channel)
-        self._listener.strangers.discard(self._arrival)
+        self._listener.strangers.discard(self._pending)
         self._listener.strangers.add(self)
 
     def data_received(self, chunk: bytes) -> None:
         is_first, self._has_received = not self._has_received, True
-        if is_first and chunk[0] == TLS_BYTE and not self._listener.lock.speaks_tls:
+        if is_first and chunk[0] == TLS_BYTE and not self._listener.lock.uses_tls:
             detail = "a client tried to connect with TLS, but this server has encryption turned off"
             self._end(FrameError(FrameFault.BAD_MAGIC, detail))
             self.transport.write(NO_TLS)
@@ -243,13 +247,13 @@ class _Stranger(Greeting):
 
 
 async def serve(
-    host: str, port: int, handler: Handler, *, door: Door, options: Options = DEFAULTS
+    host: str, port: int, handler: Handler, *, config: Door, options: Options = DEFAULTS
 ) -> Listener:
     """Listen for connections, and pass the requests of authenticated clients to `handler`.
 
-    `door` holds the server's identity and the secrets that it accepts. Port 0 picks a free port.
+    `config` holds the server's identity and the secrets that it accepts. Port 0 picks a free port.
     Raises PortInUseError, CertificateError.
     """
-    listener = Listener(handler, door, options)
+    listener = Listener(handler, config, options)
     await listener.open(host, port)
     return listener

@@ -34,7 +34,7 @@ class Options:
     interval_s: float = 1.0  # the time between a Peer's pings
     missed_pings: int = 5  # a Peer reconnects after this many ping intervals without a reply
     backoff_first_s: float = 0.05
-    backoff_most_s: float = 1.0
+    backoff_max_s: float = 1.0
     encrypt: str = ""  # the listener's TLS method (see encryption.py), or "" for plaintext
 
     def __post_init__(self) -> None:

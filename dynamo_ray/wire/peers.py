@@ -23,17 +23,19 @@ from dynamo_ray.wire.errors import (
     UnreachableError,
     WireError,
 )
-from dynamo_ray.wire.greeting import connect
+from dynamo_ray.wire.handshake_protocol import connect
 from dynamo_ray.wire.keys import PEER, Credentials
 from dynamo_ray.wire.options import DEFAULTS, Handler, Options, ignore
-from dynamo_ray.wire.tick_alignment import until_next_beat
+from dynamo_ray.wire.tick_alignment import until_next_tick
 
 _log = logging.getLogger("dynamo_ray.wire")
 Address = tuple[str, int]
-LEAST_MISSED = 3  # tolerate at least this many missed pings, however long the interval
-SPARED = 2  # resume pinging if the other side has not pinged for this many intervals
-MOST_PATIENCE_S = 30.0  # the upper limit of the handshake timeout, which doubles on overload
-UNTRIED = 5  # skip at most this many pings in a row, so that our own connection is tested too
+MIN_MISSED_PINGS = 3  # tolerate at least this many missed pings, however long the interval
+PASSIVE_INTERVALS = 2  # resume pinging if the other side has not pinged for this many intervals
+MAX_HANDSHAKE_S = 30.0  # the upper limit of the handshake timeout, which doubles on overload
+MAX_SKIPPED_PINGS = (
+    5  # skip at most this many pings in a row, so that our own connection is tested too
+)
 
 
 @dataclass(frozen=True)
@@ -48,15 +50,15 @@ NO_HOOKS = Hooks()
 
 
 class Backoff:
-    def __init__(self, first_s: float, most_s: float, rng: Random) -> None:
+    def __init__(self, first_s: float, max_s: float, rng: Random) -> None:
         self._first_s = first_s
-        self._most_s = most_s
+        self._max_s = max_s
         self._rng = rng
         self._next_s = first_s
 
     def next_s(self) -> float:
         delay_s = self._next_s
-        self._next_s = min(self._most_s, 2 * delay_s)
+        self._next_s = min(self._max_s, 2 * delay_s)
         return delay_s * (0.5 + 0.5 * self._rng.random())
 
     def reset(self) -> None:
@@ -85,8 +87,8 @@ class Peer(Channel):
         self._options = options
         self._server_id = server_id
         self._interval_s = options.interval_s
-        self._most_missed = options.missed_pings
-        self._backoff = Backoff(options.backoff_first_s, options.backoff_most_s, rng)
+        self._max_missed = options.missed_pings
+        self._backoff = Backoff(options.backoff_first_s, options.backoff_max_s, rng)
         self._patience_s = options.handshake_s
         self._closed = False
         self._attempt: asyncio.Task[None] | None = None
@@ -94,7 +96,7 @@ class Peer(Channel):
         self._missed = 0
         self._arrived = 0
         self._is_pinged, self._skipped_pings = False, 0
-        self._came_up = asyncio.Event()
+        self._up_event = asyncio.Event()
 
     @property
     def connected(self) -> bool:
@@ -113,14 +115,14 @@ class Peer(Channel):
         options = self._options
         self._interval_s = interval_s
         most = round(options.missed_pings * options.interval_s / interval_s)
-        self._most_missed = max(most, min(LEAST_MISSED, options.missed_pings))
+        self._max_missed = max(most, min(MIN_MISSED_PINGS, options.missed_pings))
 
-    def leave_pinging(self, incoming: Connection) -> None:
+    def delegate_pings(self, incoming: Connection) -> None:
         """Send fewer pings to a member for as long as it pings us on its connection `incoming`."""
         incoming.on_pinged = self._on_pinged
 
     def start(self) -> None:
-        if not self._closed and not self._under_way():
+        if not self._closed and not self._is_active():
             self._loop = asyncio.get_running_loop()
             self._begin()
 
@@ -149,7 +151,7 @@ class Peer(Channel):
         if address == self.address or self._closed:
             return
         self.address = address
-        under_way = self._under_way()
+        under_way = self._is_active()
         self._stop("the member moved to another address")
         self._backoff.reset()
         if under_way:
@@ -172,7 +174,7 @@ class Peer(Channel):
     async def wait_connected(self, timeout_s: float) -> bool:
         self.start()
         try:
-            await asyncio.wait_for(self._came_up.wait(), timeout_s)
+            await asyncio.wait_for(self._up_event.wait(), timeout_s)
         except TimeoutError:
             return False
         return True
@@ -181,7 +183,7 @@ class Peer(Channel):
         self._closed = True
         self._stop(CLOSED_HERE)
 
-    def _under_way(self) -> bool:
+    def _is_active(self) -> bool:
         return self.connection is not None or self._attempt is not None or self._timer is not None
 
     def _begin(self) -> None:
@@ -202,10 +204,10 @@ class Peer(Channel):
             self._check(connection)
         except WireError as error:
             if isinstance(error, BusyError):  # allow more time, so the next try is not wasted too
-                self._patience_s = min(MOST_PATIENCE_S, 2 * self._patience_s)
+                self._patience_s = min(MAX_HANDSHAKE_S, 2 * self._patience_s)
             self._warn_of(error)
             self._attempt, self.problem = None, error
-            self._wait()
+            self._retry_later()
         else:
             self._attempt, self.problem = None, None
             self._up(connection)
@@ -230,29 +232,29 @@ class Peer(Channel):
             if self.credentials.role == PEER and not is_repeat:
                 _log.warning("%s", error)
 
-    def _wait(self) -> None:
+    def _retry_later(self) -> None:
         self._timer = self._loop.call_later(self._backoff.next_s(), self._begin)
 
     def _up(self, connection: Connection) -> None:
         if not connection.connected:  # it was closed right after the handshake
-            self._wait()
+            self._retry_later()
             return
         connection.on_close = self._on_close
         self.connection = connection
         self._up_at = self._loop.time()
         self._patience_s = self._options.handshake_s
         self._missed = 0
-        self._came_up.set()
-        self._beat()
+        self._up_event.set()
+        self._heartbeat()
         self._hooks.on_up(connection)
 
     def _on_close(self, connection: Connection, reason: str) -> None:
         if connection is self.connection:
-            if self._loop.time() - self._up_at > self._options.backoff_most_s:
+            if self._loop.time() - self._up_at > self._options.backoff_max_s:
                 # Only a lasting connection resets the backoff, to avoid flooding a failing server.
                 self._backoff.reset()
             self._forget()
-            self._wait()
+            self._retry_later()
             self._hooks.on_down(reason)
 
     def _stop(self, reason: str) -> None:
@@ -268,7 +270,7 @@ class Peer(Channel):
 
     def _forget(self) -> None:
         self.connection = None
-        self._came_up.clear()
+        self._up_event.clear()
         self._cancel_timer()
 
     def _cancel_timer(self) -> None:
@@ -276,13 +278,13 @@ class Peer(Channel):
             self._timer.cancel()
             self._timer = None
 
-    def _beat(self) -> None:
+    def _heartbeat(self) -> None:
         connection = self.connection
         if connection is None:
             return
         can_skip = self._can_skip_ping(connection)
-        due_s = until_next_beat(self._interval_s * (SPARED if can_skip else 1))
-        self._timer = self._loop.call_later(due_s, self._beat)
+        due_s = until_next_tick(self._interval_s * (PASSIVE_INTERVALS if can_skip else 1))
+        self._timer = self._loop.call_later(due_s, self._heartbeat)
         arrived, self._arrived = connection.chunks != self._arrived, connection.chunks
         if connection.arrived_at > connection.heard_at:  # data that was not an answer to a ping
             self._hooks.on_heard(connection.arrived_at)
@@ -292,7 +294,7 @@ class Peer(Channel):
         # Count missed pings instead of timing them, so that a suspension of this process is not
         # blamed on the other side.
         self._missed += 1  # a ping is in flight, and nothing has arrived since the last one
-        if self._missed >= self._most_missed:
+        if self._missed >= self._max_missed:
             connection.abort(f"no response for {self._missed} ping intervals")
 
     def _on_pinged(self, incoming: Connection) -> None:
@@ -308,7 +310,9 @@ class Peer(Channel):
 
     def _can_skip_ping(self, connection: Connection) -> bool:
         self._skipped_pings += 1
-        can_skip = self._is_pinged and self._skipped_pings <= UNTRIED and connection.is_idle
+        can_skip = (
+            self._is_pinged and self._skipped_pings <= MAX_SKIPPED_PINGS and connection.is_idle
+        )
         self._is_pinged = False
         if not can_skip:
             self._skipped_pings = 0

@@ -12,7 +12,7 @@ from math import floor
 from dynamo_ray import runtime
 
 
-def until_next_beat(interval_s: float) -> float:
+def until_next_tick(interval_s: float) -> float:
     """Return the seconds until the monotonic clock next reaches a multiple of `interval_s`.
 
     If that is less than half an interval away, the multiple after it is used.

@@ -126,7 +126,7 @@ def test_http_url_is_refused_as_ray_address() -> None:
 )
 def test_token_errors_of_ray_are_distinguished(told: str, advice: str) -> None:
     """Ray's authentication errors, as worded in Ray 2.61, each map to specific advice."""
-    error = attaching._explained(ray.exceptions.AuthenticationError(told), "192.0.2.10:6379")
+    error = attaching._connect_error(ray.exceptions.AuthenticationError(told), "192.0.2.10:6379")
     assert isinstance(error, AuthenticationError) and advice in str(error)
 
 
@@ -220,10 +220,10 @@ ray.init(log_to_driver=False)
 @ray.remote(num_cpus=0, max_restarts=-1)
 class Member:
     def look(self):
-        from dynamo_ray.server import surroundings
-        before = surroundings.advice()
-        surroundings.settle_in()
-        return os.getpid(), before, surroundings.advice()
+        from dynamo_ray.server import ray_worker
+        before = ray_worker.advice()
+        ray_worker.lower_oom_score()
+        return os.getpid(), before, ray_worker.advice()
 
 member = Member.remote()
 pid, before, after = ray.get(member.look.remote(), timeout=30)

@@ -13,7 +13,7 @@ import trustme
 
 from dynamo_ray.actors import installed
 from dynamo_ray.actors.tls_preflight import tried
-from dynamo_ray.wire.encryption import HAS_SECRET_WAY, SECRET
+from dynamo_ray.wire.encryption import HAS_TLS_PSK, SECRET
 from tests.tls.conftest import HERE, write
 
 
@@ -44,7 +44,7 @@ def test_certificate_check_in_new_process_reports_problem(
 
 def test_encryption_by_secret_needs_no_files() -> None:
     problem = tried(SECRET, HERE, {"east": ""})["problem"]
-    assert problem == "" if HAS_SECRET_WAY else "needs Python 3.13" in problem
+    assert problem == "" if HAS_TLS_PSK else "needs Python 3.13" in problem
 
 
 def test_certificate_check_does_not_import_ray() -> None:

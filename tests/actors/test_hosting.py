@@ -15,7 +15,7 @@ import msgpack
 import pytest
 
 from dynamo_ray.actors import hosting
-from dynamo_ray.actors.hosting import Hosted
+from dynamo_ray.actors.hosting import HostedServer
 from dynamo_ray.core.membership.charter import Charter
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Member
@@ -28,12 +28,12 @@ REQUEST = msgpack.packb((1, STATUS))
 
 
 @pytest.fixture
-def host(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Hosted]]:
-    monkeypatch.setattr(hosting, "AGAIN_S", 0.02)
-    instances: list[Hosted] = []
+def host(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., HostedServer]]:
+    monkeypatch.setattr(hosting, "RETRY_S", 0.02)
+    instances: list[HostedServer] = []
 
-    def make(opener: Any) -> Hosted:
-        instances.append(Hosted(opener))
+    def make(opener: Any) -> HostedServer:
+        instances.append(HostedServer(opener))
         return instances[-1]
 
     yield make
@@ -54,7 +54,7 @@ def opener_of(folder: Path, obstacles: list[Exception]) -> Any:
     return opener
 
 
-def wait_up(hosted: Hosted) -> dict[str, Any]:
+def wait_up(hosted: HostedServer) -> dict[str, Any]:
     deadline = time.monotonic() + 10
     while (description := hosted.describe(0.1))["state"] != "up":
         assert time.monotonic() < deadline, description
@@ -62,7 +62,9 @@ def wait_up(hosted: Hosted) -> dict[str, Any]:
     return description
 
 
-def test_hosted_server_starts_and_answers(host: Callable[..., Hosted], tmp_path: Path) -> None:
+def test_hosted_server_starts_and_answers(
+    host: Callable[..., HostedServer], tmp_path: Path
+) -> None:
     hosted = host(opener_of(tmp_path, []))
     description = wait_up(hosted)
     assert description["name"] == "n1" and len(description["view"][0]) == 1
@@ -71,7 +73,7 @@ def test_hosted_server_starts_and_answers(host: Callable[..., Hosted], tmp_path:
 
 
 def test_failed_start_is_reported_and_retried(
-    host: Callable[..., Hosted], tmp_path: Path, capfd: pytest.CaptureFixture[str]
+    host: Callable[..., HostedServer], tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     full = [OSError("the disk takes no writes") for _ in range(5)]
     hosted = host(opener_of(tmp_path, full))
@@ -84,14 +86,14 @@ def test_failed_start_is_reported_and_retried(
 
 
 def test_server_that_never_starts_can_be_closed(
-    host: Callable[..., Hosted], tmp_path: Path
+    host: Callable[..., HostedServer], tmp_path: Path
 ) -> None:
     hosted = host(opener_of(tmp_path, [OSError("no")] * 10_000))
     assert hosted.describe(10)["state"] == "failed"
 
 
 def test_error_while_handling_message_is_raised(
-    host: Callable[..., Hosted], tmp_path: Path
+    host: Callable[..., HostedServer], tmp_path: Path
 ) -> None:
     hosted = host(opener_of(tmp_path, []))
     wait_up(hosted)
@@ -101,7 +103,7 @@ def test_error_while_handling_message_is_raised(
 
 
 def test_closed_server_refuses_requests_at_once(
-    host: Callable[..., Hosted], tmp_path: Path
+    host: Callable[..., HostedServer], tmp_path: Path
 ) -> None:
     """A request to a closed server is refused at once instead of waiting for the stopped loop."""
     hosted = host(opener_of(tmp_path, []))
@@ -115,7 +117,7 @@ def test_closed_server_refuses_requests_at_once(
 
 
 def test_concurrent_close_waits_for_first_close(
-    host: Callable[..., Hosted], tmp_path: Path
+    host: Callable[..., HostedServer], tmp_path: Path
 ) -> None:
     """A second close waits for the first, because the SIGTERM handler exits right after it."""
     hosted = host(opener_of(tmp_path, []))
@@ -138,7 +140,9 @@ def test_concurrent_close_waits_for_first_close(
         assert [end.result(30) for end in ends] == [None, None]
 
 
-def test_closing_server_reports_state_ending(host: Callable[..., Hosted], tmp_path: Path) -> None:
+def test_closing_server_reports_state_ending(
+    host: Callable[..., HostedServer], tmp_path: Path
+) -> None:
     """A closing server reports the state "ending" without reading its closed log."""
     hosted = host(opener_of(tmp_path / "n1", []))
     wait_up(hosted)

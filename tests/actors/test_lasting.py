@@ -14,7 +14,7 @@ import pytest
 from ray import cloudpickle
 
 from dynamo_ray.actors import members
-from dynamo_ray.actors.lasting import Lasting, lasting
+from dynamo_ray.actors.lasting import Restartable, restartable
 from dynamo_ray.actors.members import CoordinatorActor, NodeActor
 from tests.upgrade.releases import FIRST_RELEASE
 
@@ -47,7 +47,7 @@ class Tried:
 
 def test_wrapped_actor_keeps_class_name_and_public_methods() -> None:
     for member in (NodeActor, CoordinatorActor):
-        kept = lasting(member)
+        kept = restartable(member)
         assert kept.__name__ == member.__name__
         public = {name for name in dir(member) if not name.startswith("_")}
         assert {name for name in dir(kept) if not name.startswith("_")} == public
@@ -69,7 +69,7 @@ def test_actor_classes_have_all_methods_of_first_release() -> None:
 def test_wrapped_actor_loads_without_installed_package() -> None:
     done = subprocess.run(
         [sys.executable, "-c", LOADED],
-        input=cloudpickle.dumps(lasting(NodeActor)),
+        input=cloudpickle.dumps(restartable(NodeActor)),
         capture_output=True,
         timeout=60,
         check=True,
@@ -87,14 +87,14 @@ def test_actor_recovers_once_broken_installation_is_completed(
     import ray
 
     # Use the method's globals, not the module's: loading the class from Ray replaces them.
-    names = Lasting.__init__.__globals__
-    monkeypatch.setitem(names["_end_later"].__globals__, "PAUSE_S", PAUSE_S)
+    names = Restartable.__init__.__globals__
+    monkeypatch.setitem(names["_exit_later"].__globals__, "PAUSE_S", PAUSE_S)
     monkeypatch.setitem(names, "MEMBERS", "installed_just_now")
     installed = tmp_path / "installed_just_now.py"
     installed.write_text(HALF)
     found = {"PYTHONPATH": str(tmp_path)}
     options: dict[str, Any] = {"num_cpus": 0, "max_restarts": -1, "max_task_retries": 0}
-    kept = ray.remote(lasting(Tried)).options(runtime_env={"env_vars": found}, **options)
+    kept = ray.remote(restartable(Tried)).options(runtime_env={"env_vars": found}, **options)
     actor = kept.remote("one", 2)
     pids = set()
 

@@ -63,11 +63,11 @@ def stubborn(tmp_path: Path) -> Iterator[subprocess.Popen[str]]:
 def test_a_process_that_hangs_when_ray_shuts_down_is_killed(
     stubborn: subprocess.Popen[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(local_ray, "END_S", 0.2)
+    monkeypatch.setattr(local_ray, "STOP_S", 0.2)
     monkeypatch.setattr(ray, "shutdown", lambda: None)
-    local_ray._end_here(str(tmp_path), os.getpid() + 1)  # as if called in a forked child
+    local_ray._stop_local(str(tmp_path), os.getpid() + 1)  # as if called in a forked child
     assert stubborn.poll() is None and tmp_path.exists()
-    local_ray._end_here(str(tmp_path), os.getpid())
+    local_ray._stop_local(str(tmp_path), os.getpid())
     assert stubborn.wait(5) == -9 and not tmp_path.exists()
 
 

@@ -59,8 +59,8 @@ def actors(monkeypatch: pytest.MonkeyPatch) -> Actors:
     monkeypatch.setattr(fleet, "clusters", lambda: ["carts"])
     monkeypatch.setattr(fleet, "is_attached", lambda: True)
     monkeypatch.setattr(fleet, "ray_address", lambda: "192.0.2.1:6379")
-    monkeypatch.setattr(fleet, "ASK_S", 0.5)
-    monkeypatch.setattr(fleet, "ASK_NEXT_S", 0.01)
+    monkeypatch.setattr(fleet, "CALL_S", 0.5)
+    monkeypatch.setattr(fleet, "HEDGE_S", 0.01)
     return fake
 
 

@@ -102,7 +102,7 @@ def test_returned_machine_is_found_by_later_probe(
     fake = play(set(), lost={OLD, OTHER})
     assert [one.name for one in machines()] == ["m1"]
     fake.lost = {OLD}
-    monkeypatch.setattr(placement, "PROBE_AGAIN_S", 0.0)
+    monkeypatch.setattr(placement, "REPROBE_S", 0.0)
     assert [one.name for one in machines()] == ["m1", "m2"]
 
 

@@ -6,7 +6,7 @@ import socket
 
 from dynamo_ray.actors.members import old_port
 from dynamo_ray.core.membership.membership import COORDINATOR_ROLE, MemberRecord, View
-from dynamo_ray.core.membership.pool import last_word
+from dynamo_ray.core.membership.pool import leave_record
 
 HOST = "127.0.0.1"
 
@@ -15,7 +15,7 @@ def test_restarted_coordinator_reuses_old_port_if_free() -> None:
     with socket.create_server((HOST, 0)) as taken:
         port = taken.getsockname()[1]
         record = MemberRecord(b"1" * 14, 0, b"c" * 8, COORDINATOR_ROLE, "c1", HOST, port)
-        view = View().with_records([last_word(record, 1)])
+        view = View().with_records([leave_record(record, 1)])
         assert old_port(view, "c1", HOST) == 0
     assert old_port(view, "c1", HOST) == port
     assert old_port(view, "c2", HOST) == old_port(View(), "c1", HOST) == 0

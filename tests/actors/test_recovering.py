@@ -19,7 +19,7 @@ from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.errors import UnavailableError
 from dynamo_ray.server import node
-from dynamo_ray.server.recovery_progress import RecoveryProgress, in_words
+from dynamo_ray.server.recovery_progress import RecoveryProgress, describe_recovery
 
 UP = {"state": "up"}
 
@@ -135,7 +135,7 @@ def test_recovering_actor_reports_its_progress(
     assert started.wait(5)
     reported = actor.describe()
     assert reported["state"] == "recovering" and reported["recovery"]["records"] == 30
-    assert in_words("n1", reported["recovery"]).startswith(
+    assert describe_recovery("n1", reported["recovery"]).startswith(
         "n1 is recovering its data: 1 of 3 MB, 30"
     )
     assert actor.snapshot(0.1) == {"problem": "it has not started yet"}

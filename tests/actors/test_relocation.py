@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from dynamo_ray.actors import relocation
-from dynamo_ray.actors.fleet import COORDINATOR, NODE, Place
+from dynamo_ray.actors.fleet import COORDINATOR, NODE, ClusterInfo
 from dynamo_ray.core.membership.charter import Charter
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Member
@@ -38,8 +38,8 @@ class FakeRay:
         prefix = f"{cluster}/{role}/"
         return sorted(name.removeprefix(prefix) for name in self.where if name.startswith(prefix))
 
-    def survey(self, cluster: str) -> tuple[Place, dict[str, dict[str, Any]]]:
-        place = Place(Charter(bytes(16), cluster, Settings(), MEMBERS), View(), [b"s"], "2GB")
+    def survey(self, cluster: str) -> tuple[ClusterInfo, dict[str, dict[str, Any]]]:
+        place = ClusterInfo(Charter(bytes(16), cluster, Settings(), MEMBERS), View(), [b"s"], "2GB")
         return place, {"n1": {"data_dir": "/data/carts/n1"}, "n3": {"state": "down"}}
 
     def kill(self, name: str, *, no_restart: bool) -> None:
@@ -75,7 +75,7 @@ def fake(monkeypatch: pytest.MonkeyPatch) -> FakeRay:
 
 
 def test_members_of_replaced_machine_restart_on_new_machine(fake: FakeRay) -> None:
-    relocation.follow("carts", "c2", [LOST])
+    relocation.relocate("carts", "c2", [LOST])
     assert fake.ended == ["carts/node/n3", "carts/coordinator/c1"]
     (node, where, (founding, row, folder, host)), (coordinator, _, (_, name, _)) = fake.begun
     assert (node, where, folder, host) == ("carts/node/n3", {"on": "m3"}, "/data/carts/n3", "")
@@ -88,7 +88,7 @@ def test_members_of_replaced_machine_restart_on_new_machine(fake: FakeRay) -> No
 def test_only_one_coordinator_moves_members_of_lost_machine(
     fake: FakeRay, me: str, lost: list[str]
 ) -> None:
-    relocation.follow("carts", me, lost)
+    relocation.relocate("carts", me, lost)
     assert (fake.ended, fake.begun) == ([], [])
 
 
@@ -110,9 +110,9 @@ def test_members_move_only_after_long_silence_of_machine(
     monkeypatch.setattr(relocation.time, "monotonic", lambda: clock[0])
     monkeypatch.setattr(relocation.time, "sleep", lambda s: clock.__setitem__(0, clock[0] + s))
     monkeypatch.setattr(relocation.placement, "replaced", look)
-    monkeypatch.setattr(relocation, "follow", lambda *about: followed.append((clock[0], *about)))
+    monkeypatch.setattr(relocation, "relocate", lambda *about: followed.append((clock[0], *about)))
     with pytest.raises(KeyboardInterrupt):
-        relocation.keep_looking("carts", "c1")
+        relocation.watch_machines("carts", "c1")
     assert followed[0] == (45 + relocation.SILENT_S, "carts", "c1", [LOST])
 
 
@@ -125,5 +125,5 @@ def test_no_actor_is_killed_while_no_node_reports_its_directory(
 ) -> None:
     place, _ = fake.survey("carts")
     monkeypatch.setattr(relocation.fleet, "survey", lambda _: (place, {"n1": {"state": "down"}}))
-    relocation.follow("carts", "c2", [LOST])
+    relocation.relocate("carts", "c2", [LOST])
     assert (fake.ended, fake.begun) == ([], [])

@@ -27,13 +27,13 @@ from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.session import Session
 from dynamo_ray.cluster import lifecycle as clusters
 from dynamo_ray.cluster.connecting import Way, credentials_of, open_async
-from dynamo_ray.cluster.directory import stored_in
+from dynamo_ray.cluster.directory import read_stored
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.messages.kinds import COPY
 from dynamo_ray.errors import ClusterNotFoundError
 from dynamo_ray.server.embedded import embedded_channel
 from dynamo_ray.wire.errors import CallError, WireError
-from dynamo_ray.wire.greeting import connect
+from dynamo_ray.wire.handshake_protocol import connect
 
 ROOT = Path(__file__).resolve().parents[2]
 # Lets the members import the package if it is not installed.
@@ -60,7 +60,7 @@ class Hurt:
         self.ray = ray
         self.addresses: list[str] = reply["addresses"]
         self.token: str = reply["token"]
-        founded = stored_in(folder)
+        founded = read_stored(folder)
         self.charter, self.secrets = founded.charter, founded.secrets
         self._ring = self.charter.ring()
 

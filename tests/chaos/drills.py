@@ -250,7 +250,7 @@ async def settle(hurt: Hurt, history: History) -> int:
             await asyncio.sleep(0.1)
     finally:
         await client.close()
-    history.calm = False
+    history.has_settled = False
     return 0
 
 

@@ -20,7 +20,7 @@ from dynamo_ray.errors import (
     NotANumberError,
     OperationTimeoutError,
 )
-from dynamo_ray.sim.linearizable import Finding, NoEnd, Operation, judge_all
+from dynamo_ray.sim.linearizable import Finding, NoResult, Operation, check_histories
 from tests.chaos.recording import now_us
 
 KEYS = 6
@@ -46,7 +46,7 @@ class ExactRecorder:
 
     def judged(self) -> list[str]:
         """Check the recorded history; return a message for each key that is not linearizable."""
-        found = judge_all(self.history, WORK)
+        found = check_histories(self.history, WORK)
         self.undecided = sum(one.finding is Finding.UNDECIDED for one in found.values())
         wrong = {key: one for key, one in found.items() if one.finding is Finding.WRONG}
         return [f"{key.decode()}: {one.text}" for key, one in wrong.items()]
@@ -106,8 +106,8 @@ class ExactRecorder:
         except DynamoError as error:
             is_open = isinstance(error, OperationTimeoutError) and error.maybe_applied
             is_open = is_open or isinstance(error, ClosedError)
-            result = {"end": NoEnd.UNKNOWN if is_open else NoEnd.NOT_DONE}
-        if result["end"] is not NoEnd.UNKNOWN:
+            result = {"end": NoResult.UNKNOWN if is_open else NoResult.NOT_DONE}
+        if result["end"] is not NoResult.UNKNOWN:
             result["answered"] = now_us() / 1e6
         if result.get("version") is not None:
             seen[key] = result["version"]

@@ -20,8 +20,8 @@ from dynamo_ray.core.versions.mint import CONCURRENT
 from dynamo_ray.core.versions.repeats import is_mark
 from dynamo_ray.core.versions.version import Version
 from dynamo_ray.sim import checkers
-from dynamo_ray.sim.checkers import Truth, Verdict
-from dynamo_ray.sim.history import OK, History, Minted, Write, decode
+from dynamo_ray.sim.checkers import Oracle, Verdict
+from dynamo_ray.sim.history import OK, History, MintEvent, Write, decode
 
 APPLY = (
     checkers.nothing_lost,
@@ -39,8 +39,8 @@ APPLY = (
 def judged(history: History) -> dict[str, Verdict]:
     """Infer the history's mints, run the checkers and return their verdicts by name."""
     work_out_mints(history)
-    truth = Truth(history)
-    return {one.__name__: Verdict(one.__name__, tuple(one(truth))) for one in APPLY}
+    oracle = Oracle(history)
+    return {one.__name__: Verdict(one.__name__, tuple(one(oracle))) for one in APPLY}
 
 
 def joined(histories: Sequence[History]) -> History:
@@ -55,24 +55,24 @@ def joined(histories: Sequence[History]) -> History:
 
 def work_out_mints(history: History) -> None:
     """Infer `history.mints` from contexts and observed versions, in order of invocation."""
-    of_dot: dict[tuple[bytes, Dot], int] = {}
+    by_dot: dict[tuple[bytes, Dot], int] = {}
     for write in history.writes:
         for dot in _own_dots(history, write):
-            first = of_dot.setdefault((write.key, dot), write.number)
+            first = by_dot.setdefault((write.key, dot), write.number)
             if first != write.number:
                 text = f"writes {first} and {write.number} of {write.key!r} were both told {dot}"
-                history.breach("dots", write.ended, text)
+                history.violation("dots", write.ended, text)
     of_value = {(write.key, write.value): write.number for write in history.writes}
     for key, version in _shown(history):
         number = of_value.get((key, version.payload))
         if number is not None:
-            of_dot.setdefault((key, version.dot), number)
+            by_dot.setdefault((key, version.dot), number)
     writes = {write.number: write for write in history.writes}
-    for (key, dot), number in sorted(of_dot.items(), key=lambda one: writes[one[1]].invoked):
+    for (key, dot), number in sorted(by_dot.items(), key=lambda one: writes[one[1]].invoked):
         write = writes[number]
         context = write.context[CLOCK_AT:] if write.context else CONCURRENT
         node = dot.writer.hex()
-        history.mints.append(Minted(dot, number, key, node, write.invoked, context, None, b""))
+        history.mints.append(MintEvent(dot, number, key, node, write.invoked, context, None, b""))
 
 
 def _own_dots(history: History, write: Write) -> list[Dot]:
@@ -83,7 +83,7 @@ def _own_dots(history: History, write: Write) -> list[Dot]:
     own = list(_beyond(decode(write.token[CLOCK_AT:]).clock, given))
     if len({dot.writer for dot in own}) != len(own) or not 1 <= len(own) <= 2:
         text = f"write {write.number} was told {len(own)} dots beyond the context it gave"
-        history.breach("contexts", write.ended, text)
+        history.violation("contexts", write.ended, text)
     return own
 
 

@@ -10,7 +10,7 @@ import pytest
 import cli.backup
 from dynamo_ray import Cluster
 from dynamo_ray.actors.local_ray import _pids_of
-from dynamo_ray.admin.restore import Inside
+from dynamo_ray.admin.restore import ClusterInternals
 from dynamo_ray.profiles import load_profile
 from tests.cli.conftest import Command
 from tests.server.loopback import Threaded
@@ -22,8 +22,8 @@ def inside(monkeypatch: pytest.MonkeyPatch) -> Any:
 
     def give(name: str, threaded: Threaded) -> None:
         cluster = threaded.cluster
-        found = Inside(cluster.charter, cluster.view(), cluster.secrets)
-        monkeypatch.setattr(cli.backup, "inside_of", {name: found}.__getitem__)
+        found = ClusterInternals(cluster.charter, cluster.view(), cluster.secrets)
+        monkeypatch.setattr(cli.backup, "internals_of", {name: found}.__getitem__)
 
     return give
 

@@ -16,7 +16,7 @@ import pytest
 from cli import changes
 from dynamo_ray.cluster import node_changes as changing
 from dynamo_ray.cluster.directory import StartArguments
-from dynamo_ray.cluster.node_changes import Site, Transfers
+from dynamo_ray.cluster.node_changes import NodeSite, Transfers
 from dynamo_ray.cluster.node_plans import new_member
 from tests.cli.conftest import Command
 from tests.server.loopback import Threaded, until
@@ -45,7 +45,7 @@ class FakeCluster:
             raise self.failure
         return str(what[1])
 
-    def join(self, name: str, site: Site, force: bool, wait: float, moved: Any) -> str:
+    def join(self, name: str, site: NodeSite, force: bool, wait: float, moved: Any) -> str:
         self.joined = site.member
         return self._do("add", site.member.name, site.member.zone, site.member.weight, moved=moved)
 
@@ -55,7 +55,7 @@ class FakeCluster:
     def remove_node(self, name: str, *, force: bool, **rest: Any) -> None:
         self._do("remove", name, force, **rest)
 
-    def replace(self, name: str, old: str, site: Site, force: bool, *rest: Any) -> str:
+    def replace(self, name: str, old: str, site: NodeSite, force: bool, *rest: Any) -> str:
         return self._do("replace", site.member.name, old, force, moved=rest[-1])
 
     def rebalance(self, *, force: bool, **rest: Any) -> None:
@@ -68,8 +68,8 @@ def fake(monkeypatch: pytest.MonkeyPatch) -> FakeCluster:
 
     def site_for(
         name: str, node: str | None, zone: str = "", weight: float = 1.0, old: str | None = None
-    ) -> Site:
-        return Site(new_member(node or "n6", zone, weight), f"/nowhere/{node}")
+    ) -> NodeSite:
+        return NodeSite(new_member(node or "n6", zone, weight), f"/nowhere/{node}")
 
     monkeypatch.setattr(changes, "attached", lambda target: cluster)
     monkeypatch.setattr(changing, "site_for", site_for)

@@ -419,7 +419,7 @@ def test_stop_never_ends_ray_used_by_other_clusters(
     """Ray keeps running while another cluster uses it, even if it was launched for this one."""
     dr("start", "first")
     shared = {what: one for what, one in BEGUN.items() if what != "pids"}
-    monkeypatch.setattr(running, "is_over", lambda profile: False)
+    monkeypatch.setattr(running, "has_exited", lambda profile: False)
     save_profile(Profile("second", "", ["127.0.0.1:1"], "SECRET", ray=shared))
     fake.neighbours = ["second", "third"]
     done = dr("stop", "first", "--yes")

@@ -18,13 +18,13 @@ from typing import Any
 import pytest
 
 from cli import demo as stage
-from cli.story import Measures, Narrator, Story
+from cli.story import DemoScript, Measurements, Narrator
 from dynamo_ray.errors import BatchError, UnavailableError
 from tests.cli.conftest import IN_A_PROCESS, ROOT, Command
 
 TREE = ROOT / "dynamo_ray"
 MARK = "DYNAMO_RAY_DEMO_TEST"
-GOOD = Measures(
+GOOD = Measurements(
     objects=3, siblings=2, merged_items=3, recovery_s=1.0, hints_home_s=1.5, killed="n2"
 )
 
@@ -145,16 +145,18 @@ def test_signal_ends_demo_with_130_and_cannot_interrupt_cleanup(
     ],
 )
 def test_demo_succeeds_only_if_every_measure_is_good(wrong: dict[str, Any]) -> None:
-    fields = {name: getattr(GOOD, name) for name in Measures.__slots__}
-    assert GOOD.ok and not Measures(**{**fields, **wrong}).ok
+    fields = {name: getattr(GOOD, name) for name in Measurements.__slots__}
+    assert GOOD.ok and not Measurements(**{**fields, **wrong}).ok
 
 
 @pytest.mark.parametrize("lost, code", [(0, 0), (1, 1)])
 def test_demo_with_lost_write_exits_1_and_counts_it(
     dr: Command, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, lost: int, code: int
 ) -> None:
-    fields = {name: getattr(GOOD, name) for name in Measures.__slots__}
-    monkeypatch.setattr(stage, "_play", lambda *given, **more: Measures(**{**fields, "lost": lost}))
+    fields = {name: getattr(GOOD, name) for name in Measurements.__slots__}
+    monkeypatch.setattr(
+        stage, "_run_demo", lambda *given, **more: Measurements(**{**fields, "lost": lost})
+    )
     done = dr("demo", "--tree", str(tmp_path))
     assert done.code == code
     assert f"lost writes      {lost}" in done.out.decode()
@@ -177,7 +179,7 @@ def test_demo_comparison_detects_lost_and_altered_writes() -> None:
             found = {key: SimpleNamespace(values=values[key]) for key in keys if key in values}
             raise BatchError({b"mute": UnavailableError(2, 1)}, found)
 
-    story = Story([], "", TREE, 1, Narrator(0.0))
+    story = DemoScript([], "", TREE, 1, Narrator(0.0))
     keys = [b"good", b"bent", b"gone", b"two", b"mute"]
     story._sums.update((key, sha256(b"v").digest()) for key in keys)
     asyncio.run(story._compare_some(Liar(), keys))  # type: ignore[arg-type]

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from dynamo_ray.cluster.directory import StartArguments, create_or_read, stored_in
-from dynamo_ray.core.exact.ballots import Register, first_lines
-from dynamo_ray.core.exact.memory import KEY, Memory
+from dynamo_ray.cluster.directory import StartArguments, create_or_read, read_stored
+from dynamo_ray.core.exact.ballots import Register, initial_lines
+from dynamo_ray.core.exact.metadata import META_KEY, PartitionMeta
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.membership.slots import placed
@@ -22,10 +22,10 @@ from dynamo_ray.core.versions.version import Kind, State, Version, encode
 from dynamo_ray.storage import identity, registers
 from dynamo_ray.storage.codec import Record
 from dynamo_ray.storage.disk import RealDisk, boot_id
-from dynamo_ray.storage.examine import opening_of
-from dynamo_ray.storage.ownership import LOCK, Opening
+from dynamo_ray.storage.examine import options_for
+from dynamo_ray.storage.ownership import LOCK, OpenOptions
 from dynamo_ray.storage.store import Store
-from dynamo_ray.storage.voted import note_voted
+from dynamo_ray.storage.voted import mark_voted
 from tests.cli.conftest import Command
 
 PARTITIONS = 8
@@ -47,7 +47,7 @@ def cluster(tmp_path: Path) -> Path:
     founded = create_or_read(folder, "carts", StartArguments(settings, 3, (), ()))
     owner = founded.charter.members[1].node
     for member in founded.charter.members:
-        opening = Opening(
+        opening = OpenOptions(
             founded.charter.cluster_id,
             member.node,
             b"",
@@ -164,7 +164,7 @@ def _opened(node: Path) -> Store:
     disk = RealDisk(node)
     known = identity.load(disk)
     assert known is not None
-    store = Store.open(disk, opening_of(known, boot_id(), 0))
+    store = Store.open(disk, options_for(known, boot_id(), 0))
     store.recover()
     store.new_incarnation(0, bytes(8))
     return store
@@ -182,7 +182,7 @@ def test_repair_requires_confirmation_and_removes_damage(dr: Command, cluster: P
     assert [Path(one["directory"]).name for one in done.json["nodes"]] == ["n1", "n3"]
     assert all(one["clean"] for one in done.json["verified"])
     shown = dr("data", "inspect", str(cluster), "--json").json["nodes"]
-    charter = stored_in(cluster).charter
+    charter = read_stored(cluster).charter
     assert charter is not None
     for one, seen in zip(done.json["verified"], (shown[0], shown[2]), strict=True):
         owned = placed(charter, View()).owned(bytes.fromhex(seen["node_id"]))
@@ -207,7 +207,7 @@ def test_verify_counts_only_owned_partitions_as_awaiting_comparison(
     assert known is not None
     identity.save(disk, replace(known, doubted=frozenset(range(PARTITIONS))))
     disk.close()
-    charter = stored_in(cluster).charter
+    charter = read_stored(cluster).charter
     assert charter is not None
     owned = len(placed(charter, View()).owned(known.node_id))
     assert 0 < owned < PARTITIONS
@@ -224,19 +224,19 @@ def voter(cluster: Path) -> Path:
     home = RealDisk(cluster / "n1")
     known = identity.load(home)
     assert known is not None
-    opening = registers.opening_from(home, opening_of(known, boot_id(), 0))
+    opening = registers.exact_options(home, options_for(known, boot_id(), 0))
     disk = RealDisk(cluster / "n1" / "exact")
     store = Store.open(disk, opening)
     store.recover()
     store.new_incarnation(1, bytes(8))
-    memory = Memory(first_lines(2), b"held").to_bytes()
-    store.append([Record(partition, KEY, memory, b"") for partition in range(PARTITIONS)])
+    memory = PartitionMeta(initial_lines(2), b"held").to_bytes()
+    store.append([Record(partition, META_KEY, memory, b"") for partition in range(PARTITIONS)])
     for n in range(10):
         key, vote = b"key %d" % n, Register(b"a ballot", b"a ballot", b"a vote %d" % n)
         store.append([Record(partition_of(key, PARTITIONS), key, vote.to_bytes(), b"")])
     store.close()
-    note_voted(disk)
-    note_voted(home)
+    mark_voted(disk)
+    mark_voted(home)
     return cluster / "n1"
 
 
@@ -245,10 +245,10 @@ def _votes(voter: Path) -> tuple[set[bytes], frozenset[int]]:
     home, disk = RealDisk(voter), RealDisk(voter / "exact")
     known = identity.load(home)
     assert known is not None
-    store = Store.open(disk, registers.opening_from(home, opening_of(known, boot_id(), 0)))
+    store = Store.open(disk, registers.exact_options(home, options_for(known, boot_id(), 0)))
     recovered = store.recover()
     disk.close()
-    return {key for of in recovered.maps for key in of if key != KEY}, recovered.doubted
+    return {key for of in recovered.maps for key in of if key != META_KEY}, recovered.doubted
 
 
 def test_damaged_register_is_found_and_marked_doubted_after_repair(

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import cli.backup
-from dynamo_ray.admin.restore import Inside
+from dynamo_ray.admin.restore import ClusterInternals
 from tests.cli.conftest import Command, Ran, soon
 from tests.server.loopback import Threaded
 
@@ -269,8 +269,8 @@ def test_backup_commands_count_exact_keys(
     dr: Command, fragile: Threaded, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster = fragile.cluster
-    inside = Inside(cluster.charter, cluster.view(), cluster.secrets)
-    monkeypatch.setattr(cli.backup, "inside_of", lambda name: inside)
+    inside = ClusterInternals(cluster.charter, cluster.view(), cluster.secrets)
+    monkeypatch.setattr(cli.backup, "internals_of", lambda name: inside)
     dr("put", "k", "v", "--exact")
     assert b"exact" not in dr("backup", "list", str(tmp_path)).out
     created = dr("backup", "create", str(tmp_path / "backups"))

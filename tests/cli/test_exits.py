@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from cli import keys
-from cli.exits import CommandError, Exit, ending_of
+from cli.exits import CommandError, Exit, exit_status_of
 from dynamo_ray import errors
 from dynamo_ray.core.settings import SettingsError
 from tests.cli.conftest import Command
@@ -74,7 +74,7 @@ def test_internal_error_exits_1_and_says_how_to_get_traceback(
 
 def test_ray_error_is_reported_in_one_line() -> None:
     kind = type("RayError", (Exception,), {"__module__": "ray.exceptions"})
-    ending = ending_of(kind("no raylet\nand forty lines more"))
+    ending = exit_status_of(kind("no raylet\nand forty lines more"))
     assert ending is not None
     assert (ending.code, ending.sentence) == (7, "Ray: no raylet")
 
@@ -93,4 +93,4 @@ def test_deleted_working_directory_is_reported(
 def test_wrapped_keyboard_interrupt_is_treated_as_interrupt() -> None:
     wrapped = RuntimeError("Error calling __set_name__")
     wrapped.__cause__ = KeyboardInterrupt()
-    assert ending_of(wrapped) == ending_of(KeyboardInterrupt())
+    assert exit_status_of(wrapped) == exit_status_of(KeyboardInterrupt())

@@ -25,23 +25,23 @@ from hypothesis import strategies as st
 
 from cli.csv_rows import SECOND_HEADER, Dialect, RowReader
 from cli.exits import CommandError, Exit
-from cli.inputs import WHOLE, Form, Source, open_source
-from cli.items import DECOMPOSED, DUMP_SCHEMA, NAMELESS, NESTED, PADDED, Bounds, Columns
+from cli.inputs import STORED_WHOLE, InputFormat, Source, open_source
+from cli.items import DECOMPOSED, DUMP_SCHEMA, NAMELESS, NESTED, PADDED, Columns, SizeLimits
 from cli.parquet_rows import ParquetSink
-from cli.text_files import Opened, Text
+from cli.text_files import InputFile, TextReader
 from dynamo_ray.client.bulk_write import Item, Refusal
 
-SMALL = Bounds(key_bytes=20, value_bytes=50)
+SMALL = SizeLimits(key_bytes=20, value_bytes=50)
 
 
 def read(
     path: Path,
     key: str | None = None,
     value: str | None = None,
-    bounds: Bounds = SMALL,
+    bounds: SizeLimits = SMALL,
     **form: str,
 ) -> tuple[dict[bytes, bytes], dict[str, str]]:
-    source = open_source(path, Form(**form), Columns(key, value), bounds)
+    source = open_source(path, InputFormat(**form), Columns(key, value), bounds)
     items, refusals = split(source)
     assert not source.total or source.done == source.total
     return {item.key: item.value for item in items}, {r.where: r.why for r in refusals}
@@ -146,7 +146,7 @@ def test_endless_input_without_any_row_is_refused(
 
 
 def test_prefix_is_prepended_to_each_key(tmp_path: Path) -> None:
-    bounds = Bounds(key_bytes=5, value_bytes=50, prefix=b"p:")
+    bounds = SizeLimits(key_bytes=5, value_bytes=50, prefix=b"p:")
     file = tmp_path / "rows.csv"
     file.write_text("key,v\na,1\n,2\nlong,3\n")
     refused = {"line 3": "the key is empty", "line 4": "the key has 6 bytes; the limit is 5"}
@@ -168,7 +168,7 @@ def test_folder_with_table_files_is_loaded_with_note(tmp_path: Path) -> None:
     (tmp_path / "_SUCCESS").touch()
     (tmp_path / "part-0.parquet").write_bytes(b"PAR1")
     source = open_source(tmp_path, None, Columns(), SMALL)
-    assert len(split(source)[0]) == 2 and source.notes == {WHOLE: 1}
+    assert len(split(source)[0]) == 2 and source.notes == {STORED_WHOLE: 1}
 
 
 @pytest.mark.parametrize(
@@ -272,7 +272,7 @@ def test_nan_becomes_null_and_duplicate_fields_are_refused(tmp_path: Path, endin
     ]
     file = tmp_path / f"rows.{ending}"
     file.write_text("\n".join(rows) if ending == "ndjson" else "[" + ",\n".join(rows) + "]")
-    source = open_source(file, None, Columns(), Bounds())
+    source = open_source(file, None, Columns(), SizeLimits())
     items, refused = split(source)
     assert items == [
         Item(b"a", b'{"key": "a", "v": [null, null, "NaN", 1.50e2]}'),
@@ -377,7 +377,7 @@ def test_csv_written_by_python_is_read_back(
         writer = csv.writer(opened)
         writer.writerow(["key", "v"])
         writer.writerows(rows.items())
-    found, refused = read(file, None, "v", Bounds())
+    found, refused = read(file, None, "v", SizeLimits())
     assert not refused
     assert found == {key.encode(): value.encode() for key, value in rows.items()}
 
@@ -430,7 +430,7 @@ def test_table_is_read_from_every_csv_dialect_and_encoding(
 ) -> None:
     file = tmp_path / "rows.csv"
     file.write_bytes(data)
-    assert read(file, bounds=Bounds()) == (WANTED, {})
+    assert read(file, bounds=SizeLimits()) == (WANTED, {})
 
 
 @pytest.mark.parametrize(
@@ -448,14 +448,14 @@ def test_whole_csv_row_is_stored_unchanged(
 ) -> None:
     file = tmp_path / "rows.csv"
     file.write_text(text, newline="")
-    assert read(file, bounds=Bounds()) == ({b"a": json.dumps(stored).encode()}, {})
+    assert read(file, bounds=SizeLimits()) == ({b"a": json.dumps(stored).encode()}, {})
 
 
 def test_unnamed_columns_are_omitted_with_note(tmp_path: Path) -> None:
     """Unnamed columns, such as a pandas index or remarks in a margin, are dropped with a note."""
     file = tmp_path / "rows.csv"
     file.write_text(",key,v,, \n0,a,1,,\n1,b,2,so,what\n,c,3,,\n")
-    source = open_source(file, None, Columns(), Bounds())
+    source = open_source(file, None, Columns(), SizeLimits())
     assert split(source) == (
         [
             Item(b"a", b'{"key": "a", "v": "1"}'),
@@ -468,7 +468,7 @@ def test_unnamed_columns_are_omitted_with_note(tmp_path: Path) -> None:
     with pytest.raises(CommandError, match=r"the columns are key, v$"):
         read(file, "id")
     table = parquet(tmp_path, {"key": ["a"], "__index_level_0__": [7]})
-    source = open_source(table, None, Columns(), Bounds())
+    source = open_source(table, None, Columns(), SizeLimits())
     assert list(source) == [Item(b"a", b'{"key": "a"}')] and NAMELESS in source.notes
     assert set(read(table, "__index_level_0__")[0]) == {b"7"}
 
@@ -476,11 +476,11 @@ def test_unnamed_columns_are_omitted_with_note(tmp_path: Path) -> None:
 def test_space_after_delimiter_is_removed_only_when_needed(tmp_path: Path) -> None:
     file = tmp_path / "rows.csv"
     file.write_text(SPACED)
-    assert read(file, bounds=Bounds(), delimiter=", ") == (WANTED, {})
-    assert read(file, None, "name", Bounds())[0][b"007"] == "Crème, brûlée".encode()
-    assert read(file, None, " price", Bounds())[0][b"p1"] == b" 3.50"
+    assert read(file, bounds=SizeLimits(), delimiter=", ") == (WANTED, {})
+    assert read(file, None, "name", SizeLimits())[0][b"007"] == "Crème, brûlée".encode()
+    assert read(file, None, " price", SizeLimits())[0][b"p1"] == b" 3.50"
     file.write_text("name, key\nbob, a\n")
-    assert read(file, bounds=Bounds())[0] == {b"a": b'{"name": "bob", "key": "a"}'}
+    assert read(file, bounds=SizeLimits())[0] == {b"a": b'{"name": "bob", "key": "a"}'}
 
 
 @pytest.mark.parametrize(
@@ -496,7 +496,7 @@ def test_trailing_spaces_are_kept_and_noted_for_keys(
 ) -> None:
     file = tmp_path / "rows.csv"
     file.write_text(text)
-    source = open_source(file, None, Columns(None, "note"), Bounds())
+    source = open_source(file, None, Columns(None, "note"), SizeLimits())
     assert list(source) == [Item(key, value)]
     assert source.notes == ({PADDED: 1} if key.endswith(b" ") else {})
 
@@ -521,7 +521,7 @@ def test_keys_altered_by_spreadsheet_or_pandas_are_noted(
 ) -> None:
     file = tmp_path / "rows.csv"
     file.write_text(f"key,v\n{key},1\n", "utf-8")
-    source = open_source(file, None, Columns(), Bounds())
+    source = open_source(file, None, Columns(), SizeLimits())
     assert [item.key for item in split(source)[0]] == [key.encode()]
     assert [rows for text, rows in source.notes.items() if note and note in text] == [1] * bool(
         note
@@ -533,16 +533,16 @@ def test_decomposed_unicode_is_kept_and_noted(tmp_path: Path) -> None:
     text = normalize("NFD", "Schlüssel,v\nKäse,1\n")
     file = tmp_path / normalize("NFD", "Küche.csv")
     file.write_text(text, "utf-8")
-    source = open_source(file, None, Columns("Schlüssel", "v"), Bounds())
+    source = open_source(file, None, Columns("Schlüssel", "v"), SizeLimits())
     assert list(source) == [Item(normalize("NFD", "Käse").encode(), b"1")]
     assert source.notes == {DECOMPOSED: 1}
-    folder = open_source(tmp_path, None, Columns(), Bounds())
+    folder = open_source(tmp_path, None, Columns(), SizeLimits())
     assert len(list(folder)) == 1 and folder.notes[DECOMPOSED] == 1
 
 
 def test_number_and_object_keys_are_noted(tmp_path: Path) -> None:
     rows = '{"key": 7.0}', '{"key": 1.5}', '{"key": {"S": "a"}}'  # the last is DynamoDB's format
-    source = open_source(ndjson(tmp_path, *rows), None, Columns(), Bounds())
+    source = open_source(ndjson(tmp_path, *rows), None, Columns(), SizeLimits())
     assert len(split(source)[0]) == 3 and sorted(source.notes.values()) == [1, 1]
     assert source.notes[NESTED] == 1
 
@@ -551,13 +551,13 @@ def test_complete_rows_of_truncated_gzip_are_read(tmp_path: Path) -> None:
     file = tmp_path / "rows.csv.gz"
     rows = [f"{i},{os.urandom(20_000).hex()} \n" for i in range(10)]
     file.write_bytes(gzip.compress("".join(["key ,v\n", *rows]).encode())[:150_000])
-    items, refusals = split(open_source(file, None, Columns(None, "v"), Bounds()))
+    items, refusals = split(open_source(file, None, Columns(None, "v"), SizeLimits()))
     assert 2 < len(items) < 10 and all(item.value.endswith(b" ") for item in items)
     assert [one.where for one in refusals] == [f"lines from {len(items) + 2} on"]
     # The same holds if the damage is in an oversized row that is being skipped.
     rows[2:] = ['x,"', *rows[2:]]
     file.write_bytes(gzip.compress("".join(["key ,v\n", *rows]).encode())[:150_000])
-    items, refusals = split(open_source(file, None, Columns(None, "v"), Bounds(20, 50_000)))
+    items, refusals = split(open_source(file, None, Columns(None, "v"), SizeLimits(20, 50_000)))
     assert len(items) == 2 and len(refusals) == 1
 
 
@@ -565,7 +565,7 @@ def test_complete_rows_of_truncated_gzip_are_read(tmp_path: Path) -> None:
 def test_concatenated_files_are_read_as_one(tmp_path: Path, mark: str) -> None:
     file = tmp_path / "rows.csv"
     file.write_text(f"{mark}key,a\nx,1\n{mark}key,a\ny,2\n", "utf-8")
-    source = open_source(file, None, Columns(None, "a"), Bounds())
+    source = open_source(file, None, Columns(None, "a"), SizeLimits())
     assert list(source) == [Item(b"x", b"1"), Item(b"key", b"a"), Item(b"y", b"2")]
     assert source.notes == {SECOND_HEADER: 1}, "a repeated header is kept as a row, with a note"
     file.write_text("key\nkey\n")
@@ -616,8 +616,8 @@ def test_unpaired_surrogate_is_refused(tmp_path: Path) -> None:
 def test_csv_column_names_match_in_any_case(tmp_path: Path) -> None:
     file = tmp_path / "rows.csv"
     file.write_text(table([head.upper() for head in COLUMNS]))
-    assert read(file, None, "Note", Bounds())[0][b"p3"] == b"fresh"
-    assert json.loads(read(file, bounds=Bounds())[0][b"p1"])["NAME"] == "Käse"
+    assert read(file, None, "Note", SizeLimits())[0][b"p3"] == b"fresh"
+    assert json.loads(read(file, bounds=SizeLimits())[0][b"p1"])["NAME"] == "Käse"
     file.write_text("Key,KEY,v\n1,2,3\n")
     with pytest.raises(CommandError, match="several columns match 'key'"):
         read(file)
@@ -627,14 +627,14 @@ def test_csv_column_names_match_in_any_case(tmp_path: Path) -> None:
 def test_non_utf8_csv_hints_at_encoding_option(tmp_path: Path) -> None:
     file = tmp_path / "rows.csv"
     file.write_bytes(CSV.encode("cp1252"))
-    items, refused = read(file, bounds=Bounds())
+    items, refused = read(file, bounds=SizeLimits())
     assert set(items) == {b"p3"} and len(refused) == 2
     assert all("--encoding" in why for why in refused.values())
-    assert read(file, bounds=Bounds(), encoding="cp1252") == (WANTED, {})
-    source = open_source(file, None, Columns(None, "name"), Bounds())
+    assert read(file, bounds=SizeLimits(), encoding="cp1252") == (WANTED, {})
+    source = open_source(file, None, Columns(None, "name"), SizeLimits())
     assert Item(b"p1", b"K\xe4se") in list(source)
     assert [(rows, "--encoding" in note) for note, rows in source.notes.items()] == [(2, True)]
-    refused = open_source(file, None, Columns(), Bounds())
+    refused = open_source(file, None, Columns(), SizeLimits())
     assert len(split(refused)[1]) == 2 and not refused.notes, "refused rows must produce no note"
 
 
@@ -650,7 +650,7 @@ def test_data_not_matching_given_encoding_is_refused(tmp_path: Path) -> None:
     file.write_bytes(CSV.encode("utf-8-sig"))
     with pytest.raises(CommandError, match="omit --encoding"):
         read(file, encoding="cp1252")
-    assert read(file, bounds=Bounds(), encoding="utf-8") == (WANTED, {})
+    assert read(file, bounds=SizeLimits(), encoding="utf-8") == (WANTED, {})
 
 
 @pytest.mark.parametrize(
@@ -732,7 +732,7 @@ def test_valid_quotes_and_backslashes_are_kept(tmp_path: Path) -> None:
 
 
 def reader_of(lines: list[str], dialect: Dialect) -> RowReader:
-    text = Text(Opened(Path(__file__)), None, Bounds())  # used only for counting
+    text = TextReader(InputFile(Path(__file__)), None, SizeLimits())  # used only for counting
     text.close()
     return RowReader(iter(lines), text, dialect)
 
@@ -827,7 +827,7 @@ def test_json_objects_are_read_from_every_layout_and_encoding(
 ) -> None:
     file = tmp_path / "rows.json"
     file.write_bytes(data)
-    items, refused = read(file, bounds=Bounds())
+    items, refused = read(file, bounds=SizeLimits())
     assert not refused
     if name == "objects one after the other":  # this layout keeps non-ASCII escaped
         items = {
@@ -852,14 +852,14 @@ def test_deeply_nested_json_is_refused(tmp_path: Path) -> None:
     file = tmp_path / "rows.json"
     for text in (deep, f"[{deep}]"):
         file.write_text(text)
-        assert "nested more deeply" in read(file, bounds=Bounds())[1]["line 1"]
+        assert "nested more deeply" in read(file, bounds=SizeLimits())[1]["line 1"]
 
 
 def test_large_json_array_is_read_completely(tmp_path: Path) -> None:
     file = tmp_path / "rows.json"
     rows = [{"key": str(i), "v": "x" * (i % 700)} for i in range(3000)]
     file.write_text(json.dumps(rows, indent=1))
-    items, refused = read(file, None, "v", Bounds())
+    items, refused = read(file, None, "v", SizeLimits())
     assert not refused and items == {r["key"].encode(): r["v"].encode() for r in rows}
 
 
@@ -881,7 +881,7 @@ def test_malformed_end_of_json_array_is_reported(tmp_path: Path, text: str, line
 def test_column_oriented_json_is_refused_with_advice(tmp_path: Path) -> None:
     file = tmp_path / "rows.json"
     file.write_text('{"key":{"0":"a","1":"b"},"v":{"0":1,"1":2}}')  # as pandas' to_json writes it
-    items, refused = read(file, bounds=Bounds())
+    items, refused = read(file, bounds=SizeLimits())
     assert not items and "orient" in refused["line 1"]
 
 
@@ -905,7 +905,7 @@ def test_object_without_key_is_refused_with_advice(
     file = tmp_path / "rows.json"
     for indent in (None, 1):
         file.write_text(json.dumps(document, indent=indent))
-        items, refused = read(file, bounds=Bounds())
+        items, refused = read(file, bounds=SizeLimits())
         assert not items and re.search(advice, refused["line 1"])
 
 
@@ -940,9 +940,9 @@ def test_advice_matches_encoding_and_compression_of_file(
 
 def test_value_enlarged_by_json_escapes_is_accepted(tmp_path: Path) -> None:
     """The size limit applies to the decoded value, since JSON may use six characters per byte."""
-    value = "\x01" * Bounds().value_bytes
+    value = "\x01" * SizeLimits().value_bytes
     file = ndjson(tmp_path, json.dumps({"key": "a", "value": value}))
-    assert read(file, None, "value", Bounds())[0] == {b"a": value.encode()}
+    assert read(file, None, "value", SizeLimits())[0] == {b"a": value.encode()}
 
 
 def test_stdin_format_is_detected_from_first_bytes(
@@ -950,7 +950,7 @@ def test_stdin_format_is_detected_from_first_bytes(
 ) -> None:
     def piped(data: bytes, **form: str) -> dict[bytes, bytes]:
         monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(data)))
-        return read(Path("-"), bounds=Bounds(), **form)[0]
+        return read(Path("-"), bounds=SizeLimits(), **form)[0]
 
     assert piped(b"\n".join(WANTED.values())) == WANTED
     assert piped(document(indent=1).encode("utf-16")) == WANTED
@@ -982,7 +982,7 @@ def test_file_with_unknown_extension_is_detected_by_content(
     with pytest.raises(CommandError, match=advice):
         read(file)
     file.write_bytes(b"\n".join(WANTED.values()))
-    assert read(file, bounds=Bounds()) == (WANTED, {})
+    assert read(file, bounds=SizeLimits()) == (WANTED, {})
 
 
 # ---- the same column in every format
@@ -1024,11 +1024,11 @@ def test_column_value_is_same_from_parquet_csv_and_json(tmp_path: Path) -> None:
     )
     for name, (_, text, _) in columns.items():
         for file in (as_parquet, as_csv, as_json):
-            found = read(file, name, name, Bounds())
+            found = read(file, name, name, SizeLimits())
             assert found == ({text.encode(): text.encode()}, {}), file.name
     # The same holds when the whole row is stored, even inside lists.
     key, row = "text", "{" + ", ".join(f'"{n}": {_json(t, j)}' for n, (_, t, j) in columns.items())
-    assert read(as_parquet, key, None, Bounds())[0] == {"ä".encode(): (row + "}").encode()}
+    assert read(as_parquet, key, None, SizeLimits())[0] == {"ä".encode(): (row + "}").encode()}
     free = pa.array([[Decimal("0E-8")]], pa.list_(pa.decimal128(18, 8)))
     within = parquet(tmp_path, {"key": ["a"], "v": free})
     assert read(within, None, "v") == ({b"a": b'["0.00000000"]'}, {})
@@ -1041,7 +1041,7 @@ def _json(text: str, as_json: object) -> str:
 def test_numeric_json_key_is_normalized(tmp_path: Path) -> None:
     """Numeric keys keep their normalized form, or reloading a file would duplicate them."""
     file = ndjson(tmp_path, '{"key": 1.50, "v": 2.50}', '{"key": 1e2, "v": 1}')
-    items, _ = split(open_source(file, None, Columns(None, "v"), Bounds()))
+    items, _ = split(open_source(file, None, Columns(None, "v"), SizeLimits()))
     assert items == [Item(b"1.5", b"2.50"), Item(b"100.0", b"1")]
 
 
@@ -1053,7 +1053,7 @@ def test_json_numbers_keep_their_digits(tmp_path: Path) -> None:
         f'{{"key": "a", "v": {{"n": [{number}, 1e400, NaN, 0.5, "ä"]}}}}',
         f'{{"key": "b", "v": {number}}}',
     )
-    source = open_source(file, None, Columns(None, "v"), Bounds())
+    source = open_source(file, None, Columns(None, "v"), SizeLimits())
     assert split(source) == (
         [
             Item(number.encode(), b"1.50"),
@@ -1077,7 +1077,7 @@ def test_float32_is_written_with_shortest_digits(tmp_path: Path) -> None:
     }
     file = parquet(tmp_path, columns)
     assert set(read(file, None, "key")[0]) == {b"0.1", b"1e+20", b"16777216.0"}
-    row = read(file, bounds=Bounds())[0][b"0.1"]
+    row = read(file, bounds=SizeLimits())[0][b"0.1"]
     assert row == (
         b'{"key": 0.1, "deep": {"many": [0.3, null], "two": [1.1, 2.0], "n": 1},'
         b' "map": [["x", 0.7]]}'
@@ -1097,7 +1097,7 @@ def test_nan_key_is_refused(tmp_path: Path) -> None:
 
 def test_parquet_nan_becomes_null_with_note(tmp_path: Path) -> None:
     file = parquet(tmp_path, {"key": ["a", "b"], "v": [float("nan"), 1.5]})
-    source = open_source(file, None, Columns(), Bounds())
+    source = open_source(file, None, Columns(), SizeLimits())
     assert split(source)[0] == [
         Item(b"a", b'{"key": "a", "v": null}'),
         Item(b"b", b'{"key": "b", "v": 1.5}'),
@@ -1134,7 +1134,7 @@ def test_parquet_rows_are_read(tmp_path: Path) -> None:
 
 def test_whole_parquet_row_can_be_value(tmp_path: Path) -> None:
     file = parquet(tmp_path, {"key": ["a"], "day": [date(2026, 1, 2)], "raw": [b"\xff"]})
-    [value] = read(file, bounds=Bounds())[0].values()
+    [value] = read(file, bounds=SizeLimits())[0].values()
     assert json.loads(value) == {"key": "a", "day": "2026-01-02", "raw": "/w=="}
 
 
@@ -1188,7 +1188,7 @@ def test_damaged_parquet_yields_rows_before_damage(tmp_path: Path) -> None:
     middle = len(raw) * 6 // 10
     raw[middle : middle + len(raw) // 5] = bytes(len(raw) // 5)  # this range includes a page header
     file.write_bytes(raw)
-    items, refusals = split(open_source(file, None, Columns(None, "v"), Bounds()))
+    items, refusals = split(open_source(file, None, Columns(None, "v"), SizeLimits()))
     assert 1000 <= len(items) < 4000 and len(refusals) >= 1
 
 

@@ -12,7 +12,7 @@ import pytest
 import trustme
 
 from dynamo_ray.profiles import load_profile, save_profile
-from dynamo_ray.restarts import Run
+from dynamo_ray.restarts import CrashHistory
 from dynamo_ray.wire.encryption import ENVIRONMENT
 from tests.cli.conftest import Command, known_as, soon
 from tests.server.loopback import Threaded
@@ -76,7 +76,9 @@ def test_status_exits_9_and_names_dead_node(dr: Command, fragile: Threaded) -> N
     assert "DEGRADED" in text and "n2 is down" in text and "2 of 3 owners up" in text
     copies = dr("status", "--json").json["partitions_by_copies_up"]
     assert copies["2"] > 0 and sum(copies.values()) == 256
-    Run(fragile.cluster.charter.name, "n2", "life").note("OSError: the disk takes no writes")
+    CrashHistory(fragile.cluster.charter.name, "n2", "life").note(
+        "OSError: the disk takes no writes"
+    )
     assert "! n2 is down: OSError: the disk takes no writes\n" in dr("status").out.decode()
     assert dr("status", "--json").json["trouble"] == {"n2": "OSError: the disk takes no writes"}
 

@@ -18,10 +18,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from cli.screen import SHOWN_S, picture
+from cli.screen import SHOWN_S, render_screen
 from dynamo_ray.admin.status import NodeStatus
 from dynamo_ray.watch.history import History
-from dynamo_ray.watch.story import seconds, story_of
+from dynamo_ray.watch.story import chart_series, story_of
 from tests.cli.conftest import IN_A_PROCESS, ROOT, Command
 from tests.server.loopback import Threaded
 from tests.watch.readings import counts, node, reading
@@ -42,8 +42,8 @@ def history_of(nodes: int, killed: str = "n2") -> History:
 def lines_of(history: History, width: int, height: float, ascii_only: bool = False) -> list[str]:
     story = story_of(history)
     assert story is not None
-    columns = seconds(history, story.at - SHOWN_S)
-    shown = picture(story, columns, history.runs, width, height, ascii_only)
+    columns = chart_series(history, story.at - SHOWN_S)
+    shown = render_screen(story, columns, history.runs, width, height, ascii_only)
     return [line.plain for line in shown]
 
 

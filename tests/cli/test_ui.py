@@ -17,7 +17,7 @@ from urllib.error import HTTPError
 
 import pytest
 
-from cli.broadcast import broadcast
+from cli.broadcast import demo_page
 from cli.metrics import PORT as METRICS_PORT
 from tests.cli.conftest import IN_A_PROCESS, ROOT, Command
 from tests.server.loopback import Threaded
@@ -86,7 +86,7 @@ def test_ui_without_cluster_exits_7(dr: Command) -> None:
 
 
 def test_demo_page_shows_events_and_end(carts: Threaded) -> None:
-    with broadcast("carts", wanted=True) as page:
+    with demo_page("carts", wanted=True) as page:
         assert f":{METRICS_PORT}/" not in page.link, "this port is for `metrics --listen`"
         page.note("kill -9 1234")
         data = story(page.link)
@@ -102,7 +102,7 @@ def test_demo_page_shows_events_and_end(carts: Threaded) -> None:
 
 
 def test_broadcast_without_page_has_no_link() -> None:
-    with broadcast("carts", wanted=False) as page:
+    with demo_page("carts", wanted=False) as page:
         page.note("unheard")
         page.end("unheard")
         assert page.link == ""

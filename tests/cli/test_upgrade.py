@@ -12,13 +12,13 @@ from cli import upgrade
 from dynamo_ray.cluster import upgrading
 from dynamo_ray.cluster.upgrading import Upgrade
 from dynamo_ray.core.membership.membership import COORDINATOR_ROLE, NODE_ROLE
-from dynamo_ray.core.membership.rolling import Found
+from dynamo_ray.core.membership.rolling import MemberState
 from dynamo_ray.errors import BadRequestError, UnavailableError
 from tests.cli.conftest import Command
 
 FOUND = (
-    Found("n1", NODE_ROLE, "up", "0.2", "0.9", "", "east"),
-    Found("c1", COORDINATOR_ROLE, "up", "0.9", "0.9", "", "west"),
+    MemberState("n1", NODE_ROLE, "up", "0.2", "0.9", "", "east"),
+    MemberState("c1", COORDINATOR_ROLE, "up", "0.9", "0.9", "", "west"),
 )
 
 
@@ -37,7 +37,7 @@ class FakeCluster:
             raise self.failure
         return replace(self.plan, encrypt=encrypt)
 
-    def carry_out(self, name: str, timeout_s: float, everybody: bool, encrypt: str | None) -> None:
+    def execute(self, name: str, timeout_s: float, everybody: bool, encrypt: str | None) -> None:
         self.waited, self.everybody, self.encrypt = timeout_s, everybody, encrypt
         logging.getLogger("dynamo_ray.upgrade").info("n1 runs 0.9, 1 of 1")
         if self.failure is not None:
@@ -49,7 +49,7 @@ def fake(monkeypatch: pytest.MonkeyPatch) -> FakeCluster:
     cluster = FakeCluster()
     monkeypatch.setattr(upgrade, "attached", lambda target: cluster)
     monkeypatch.setattr(upgrading, "plan", cluster.planned)
-    monkeypatch.setattr(upgrading, "carry_out", cluster.carry_out)
+    monkeypatch.setattr(upgrading, "execute", cluster.execute)
     monkeypatch.setenv("DYNAMO_RAY_CLUSTER", "carts")
     return cluster
 

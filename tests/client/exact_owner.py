@@ -9,7 +9,7 @@ import asyncio
 from typing import Any
 
 from dynamo_ray import runtime
-from dynamo_ray.core.exact.content import TIME, Content, Operation, apply, expired
+from dynamo_ray.core.exact.content import TIME, Content, ExactOperation, apply, expired
 from dynamo_ray.core.messages.encoding import from_fields, to_fields
 from dynamo_ray.core.messages.exact import ExactDone, Operate
 from dynamo_ray.core.messages.messages import Code, Failure
@@ -33,7 +33,7 @@ class Registers:
         columns = message.kinds, message.values, message.conditions, message.ttls_ms, message.ids
         for row, (key, *fields) in enumerate(zip(message.keys, *columns, strict=True)):
             before = self._current(key)
-            after, answer = apply(before, Operation(*fields, again=message.again))
+            after, answer = apply(before, ExactOperation(*fields, again=message.again))
             if after.since != before.since:
                 self._began[key] = runtime.monotonic()
             self._held[key] = after

@@ -19,11 +19,11 @@ from dynamo_ray.client import requesting, single_requests
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.batching import BatchOptions
 from dynamo_ray.client.channels import Channels
-from dynamo_ray.client.requesting import PATIENCE_S
+from dynamo_ray.client.requesting import HEDGE_S
 from dynamo_ray.client.session import Session
-from dynamo_ray.client.single_requests import LOOK_S
+from dynamo_ray.client.single_requests import POLL_S
 from dynamo_ray.cluster import embedding
-from dynamo_ray.cluster.embedding import Embedding
+from dynamo_ray.cluster.embedding import EmbeddedCoordinator
 from dynamo_ray.core.membership.charter import Charter
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Member
@@ -84,7 +84,7 @@ async def connected(by_courier: bool) -> AsyncIterator[tuple[Coordinator, AsyncC
     """Yield a fake coordinator and a client, which uses the fast path if `by_courier`."""
     one = Coordinator()
     identity = Identity(CHARTER.cluster_id, b"c" * 8, bytes(14))
-    listener = await serve("127.0.0.1", 0, one.handle, door=Door(identity, [SECRET]))
+    listener = await serve("127.0.0.1", 0, one.handle, config=Door(identity, [SECRET]))
     session: Session
     peer = Peer(
         ("127.0.0.1", listener.port),
@@ -169,7 +169,7 @@ def test_put_is_retried_with_same_id_after_connection_loss(
     by_courier: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The retry happens at once, without waiting for the periodic check for late replies."""
-    monkeypatch.setattr(single_requests, "LOOK_S", 1000)
+    monkeypatch.setattr(single_requests, "POLL_S", 1000)
 
     async def scenario() -> None:
         async with connected(by_courier) as (one, client):
@@ -197,7 +197,7 @@ def test_late_reply_is_accepted_and_missing_reply_times_out(by_courier: bool) ->
         async with connected(by_courier) as (one, client):
             one.answer = lambda message: None
             slow = asyncio.create_task(client.put("key", b"value"))
-            await asyncio.sleep(PATIENCE_S + 4 * LOOK_S)
+            await asyncio.sleep(HEDGE_S + 4 * POLL_S)
             assert not slow.done() and len(one.asked) == 1
             one.connection.reply(one.call, PUT_DONE.KIND, to_fields(PUT_DONE))
             assert (await slow).context == b"context"
@@ -213,14 +213,14 @@ def test_timeout_is_extended_while_replies_are_slow(
     by_courier: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for module_of in (single_requests, requesting):
-        monkeypatch.setattr(module_of, "STRAGGLER_S", 0.0)
+        monkeypatch.setattr(module_of, "LATE_REPLY_S", 0.0)
 
     async def scenario() -> None:
         async with connected(by_courier) as (one, client):
             client._shared.traffic._window._patience_s = 3 * client.timeout_s
             one.answer = lambda message: None
             put = asyncio.create_task(client.put("key", b"value"))
-            await asyncio.sleep(client.timeout_s + PATIENCE_S + 4 * LOOK_S)
+            await asyncio.sleep(client.timeout_s + HEDGE_S + 4 * POLL_S)
             assert len(one.asked) == 1
             one.connection.reply(one.call, PUT_DONE.KIND, to_fields(PUT_DONE))
             assert (await put).context == b"context"
@@ -264,8 +264,8 @@ def test_idle_fast_path_discards_its_latency_estimate() -> None:
 @lane
 def test_operation_with_short_timeout_avoids_fast_path(monkeypatch: pytest.MonkeyPatch) -> None:
     """The fast path detects a lost reply late, which would leave no time for a retry."""
-    monkeypatch.setattr(single_requests, "LEAST_S", 5.0)
-    monkeypatch.setattr(single_requests, "LOOK_S", 1000)
+    monkeypatch.setattr(single_requests, "MIN_TIMEOUT_S", 5.0)
+    monkeypatch.setattr(single_requests, "POLL_S", 1000)
 
     async def scenario() -> None:
         async with connected(by_courier=True) as (_, client):
@@ -428,7 +428,7 @@ def test_embedded_coordinator_uses_fast_path(tmp_path: Path) -> None:
 def test_embedded_coordinator_reconnects_after_cluster_restart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(embedding, "LOOK_S", 0.05)
+    monkeypatch.setattr(embedding, "POLL_S", 0.05)
 
     async def scenario() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=0) as cluster:
@@ -442,7 +442,7 @@ def test_embedded_coordinator_reconnects_after_cluster_restart(
                 await is_back.wait()
                 return await here()
 
-            place = Embedding(await here(), found)
+            place = EmbeddedCoordinator(await here(), found)
             client = AsyncClient(Session([], None, {"here": place}))
             await client.session.open(5.0)
             await client.put("key", b"value")
@@ -475,7 +475,7 @@ def test_connected_coordinators_take_turns_as_first_choice() -> None:
         firsts.append(channels.first())
         assert channels.ordered()[0] is firsts[-1], "the slow path should choose the same one"
     assert firsts == [ways["c2"], ways["c1"]] * 2
-    channels.ask_last(ways["c1"], lambda: False)
+    channels.deprioritize(ways["c1"], lambda: False)
     assert channels.first() is None, "the slow path should check the coordinators' health"
 
 

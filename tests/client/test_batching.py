@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from dynamo_ray.client.batching import MOST_IN_FLIGHT, Batch, BatchOptions
+from dynamo_ray.client.batching import MAX_IN_FLIGHT, Batch, BatchOptions
 from dynamo_ray.core.messages.messages import Code, Refused
 
 
@@ -57,7 +57,7 @@ class Line:
     def hold(self, rows: Any) -> None:
         self.waiting += rows
 
-    def let_go(self, rows: Any) -> None:
+    def release(self, rows: Any) -> None:
         for row in rows:
             self.waiting.remove(row)
 
@@ -71,7 +71,7 @@ class Line:
 
     async def fill(self) -> None:
         """Send single operations until the maximum number of requests is in flight."""
-        for number in range(MOST_IN_FLIGHT):
+        for number in range(MAX_IN_FLIGHT):
             self.batch.add((number,))
             await asyncio.sleep(0)
             await asyncio.sleep(0)
@@ -115,10 +115,10 @@ def test_operations_wait_for_reply_if_too_many_are_in_flight() -> None:
         for number in range(20):
             futures.append(line.batch.add((number,)))
             await asyncio.sleep(0.001)
-        assert line.sizes == [1] * MOST_IN_FLIGHT
+        assert line.sizes == [1] * MAX_IN_FLIGHT
         line.sent[1][2]("answer")
         await asyncio.sleep(0.001)
-        assert line.sizes == [1] * MOST_IN_FLIGHT + [20 - MOST_IN_FLIGHT]
+        assert line.sizes == [1] * MAX_IN_FLIGHT + [20 - MAX_IN_FLIGHT]
         assert [future.done() for future in futures] == [False, True] + [False] * 18
 
     story(scenario)
@@ -173,7 +173,7 @@ def test_operation_that_cannot_be_sent_in_time_is_refused(later: bool) -> None:
         reply = await waiting
         assert isinstance(reply, Refused) and reply.code == Code.OVERLOADED
         assert asyncio.get_running_loop().time() - begun < 5.0
-        assert len(line.sent) == MOST_IN_FLIGHT
+        assert len(line.sent) == MAX_IN_FLIGHT
         if later:
             assert not after.done()
             line.sent[0][2]("answer")

@@ -17,7 +17,7 @@ from dynamo_ray.client.bulk_write import (
     Refusal,
     Tally,
     WriteOptions,
-    read_aside,
+    read_in_thread,
     write_all,
 )
 from dynamo_ray.errors import (
@@ -112,7 +112,7 @@ def test_permanent_failures_are_refused_without_retry(monkeypatch: pytest.Monkey
 
 
 def test_all_refusals_are_counted_but_only_some_are_kept(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pouring, "REFUSALS_KEPT", 3)
+    monkeypatch.setattr(pouring, "MAX_REFUSALS", 3)
     tally = write_items(Recording(), *(Refusal(str(i), "no") for i in range(10)))
     assert (tally.refused, len(tally.refusals)) == (10, 3)
 
@@ -195,7 +195,7 @@ def test_items_refused_by_full_cluster_do_not_block_others(
     """One key per batch is refused. Only some of these are retried, alongside new batches."""
     monkeypatch.setattr(pouring, "BATCH_KEYS", 10)
     monkeypatch.setattr(pouring, "RETRY_FOR_S", 0.5)
-    client, count = Recording(), 100 * pouring.RETRIES_AT_ONCE
+    client, count = Recording(), 100 * pouring.MAX_RETRY_TASKS
     new = [b"%d" % i for i in range(5, count, 10)]
     client.failures = {key: [ClusterFullError(2, 0)] * 99 for key in new}
     tally = write_items(client, *(Item(b"%d" % i, b"v") for i in range(count)))
@@ -220,7 +220,9 @@ def test_slow_source_does_not_block_event_loop() -> None:
 
     async def both() -> Tally:
         asyncio.get_running_loop().call_later(0.01, awake.set)
-        return await write_all(Recording(), read_aside(slow()), WriteOptions(), lambda tally: None)  # type: ignore[arg-type]
+        return await write_all(
+            Recording(), read_in_thread(slow()), WriteOptions(), lambda tally: None
+        )  # type: ignore[arg-type]
 
     assert asyncio.run(both()).objects == 1
 
@@ -231,7 +233,7 @@ def test_error_while_reading_source_is_raised() -> None:
         raise OSError("gone")
 
     async def read() -> None:
-        await write_all(Recording(), read_aside(broken()), WriteOptions(), lambda tally: None)  # type: ignore[arg-type]
+        await write_all(Recording(), read_in_thread(broken()), WriteOptions(), lambda tally: None)  # type: ignore[arg-type]
 
     with pytest.raises(OSError, match="gone"):
         asyncio.run(read())

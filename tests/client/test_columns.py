@@ -88,7 +88,7 @@ def test_native_and_python_column_checks_agree(monkeypatch: pytest.MonkeyPatch) 
 def test_put_ids_are_unique(monkeypatch: pytest.MonkeyPatch, is_native: bool) -> None:
     if not is_native:
         monkeypatch.setattr(rows, "_native", None)
-    ids = [put_id for count in (0, 1, 64, 3000, 3000) for put_id in rows._drawn(count)]
+    ids = [put_id for count in (0, 1, 64, 3000, 3000) for put_id in rows._new_put_ids(count)]
     assert len(set(ids)) == len(ids) == 6065 and set(map(len, ids)) == {16}
 
 

@@ -317,7 +317,7 @@ class RayElsewhere:
 def ray_elsewhere(monkeypatch: pytest.MonkeyPatch) -> RayElsewhere:
     ray = RayElsewhere()
     monkeypatch.setattr(inquiry, "ask", ray.ask)
-    monkeypatch.setattr(connecting, "LIKELY_S", SOON_S)
+    monkeypatch.setattr(connecting, "CACHED_ADDRESS_S", SOON_S)
     monkeypatch.setenv("RAY_ADDRESS", "192.0.2.1:6379")
     return ray
 
@@ -429,9 +429,9 @@ def test_embedded_coordinator_finds_cluster_restarted_on_new_ports(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ray_elsewhere: RayElsewhere
 ) -> None:
     """The client gets the new addresses from Ray, and ignores another cluster of the same name."""
-    monkeypatch.setattr(embedding, "LOOK_S", 0.05)
+    monkeypatch.setattr(embedding, "POLL_S", 0.05)
     monkeypatch.setattr(embedding, "DRAIN_S", 0.05)
-    monkeypatch.setattr(connecting, "ASK_RAY_AGAIN_S", 0.1)
+    monkeypatch.setattr(connecting, "RAY_REQUERY_S", 0.1)
 
     async def story() -> None:
         before, after = Loopback(tmp_path / "a", nodes=3), Loopback(tmp_path / "b", nodes=3)

@@ -14,7 +14,7 @@ from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.exact import FORGOTTEN_TRIES, UNKNOWN_TRIES, UPDATE_TRIES, AsyncExactKeys
 from dynamo_ray.client.results import ExactFound, ExactWritten
 from dynamo_ray.client.time_budget import TimeBudget
-from dynamo_ray.core.client.ids import CLIENT_BYTES, IdClock
+from dynamo_ray.core.client.ids import CLIENT_BYTES, IdGenerator
 from dynamo_ray.core.messages.encoding import TOO_OLD
 from dynamo_ray.core.messages.exact import ClientExact, ExactDone, Kind, Operate
 from dynamo_ray.core.messages.messages import Code, Failure, Refused
@@ -53,7 +53,7 @@ class Owned(Told):
 
     def overtake(self, key: bytes, value: bytes) -> None:
         """Write the key directly, as a concurrent client would."""
-        (id_,) = IdClock(os.urandom(CLIENT_BYTES)).begin(time.time_ns() // 1_000_000, 1)
+        (id_,) = IdGenerator(os.urandom(CLIENT_BYTES)).begin(time.time_ns() // 1_000_000, 1)
         self.do(ClientExact([key], [Kind.PUT], [value], [None], [0], [id_]))
 
     @property

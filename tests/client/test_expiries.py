@@ -15,7 +15,7 @@ from dynamo_ray.core.membership.levels import REVISIONS, Level
 from dynamo_ray.core.messages import encoding
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions.clock import Clock, Dot
-from dynamo_ray.core.versions.expiry import TTL_MAX_MS, expiry_of, keeping
+from dynamo_ray.core.versions.expiry import TTL_MAX_MS, absolute_ttl, expiry_of
 from dynamo_ray.core.versions.version import Kind, State, Version, encode
 from dynamo_ray.server import coordinator, node
 from tests.server.loopback import Loopback
@@ -33,8 +33,8 @@ def test_expiry_is_computed_from_duration_or_kept_end() -> None:
     assert expiry_of(0, 5000) == 0
     assert expiry_of(1000, 5000) == 6000
     assert expiry_of(TTL_MAX_MS, 5000) == TTL_MAX_MS + 5000
-    assert expiry_of(keeping(7000), 5000) == 7000
-    assert expiry_of(keeping(1000), 5000) == 1000, "a past expiry should be kept too"
+    assert expiry_of(absolute_ttl(7000), 5000) == 7000
+    assert expiry_of(absolute_ttl(1000), 5000) == 1000, "a past expiry should be kept too"
 
 
 @pytest.mark.parametrize("off_ms", [-HOUR_MS, HOUR_MS])
@@ -60,8 +60,8 @@ def test_update_keeps_expiry_despite_wrong_client_clock(
 def of_an_earlier_release(monkeypatch: pytest.MonkeyPatch, members: str) -> None:
     """Make the `nodes` or `coordinators` accept only TTLs, and no absolute expiry times."""
     if members == "coordinators":
-        monkeypatch.setattr(encoding, "LONGEST_MS", TTL_MAX_MS)
-        monkeypatch.setattr(encoding, "KEPT_MS", 0)
+        monkeypatch.setattr(encoding, "MAX_ENCODED_TTL", TTL_MAX_MS)
+        monkeypatch.setattr(encoding, "KEEP_TTL", 0)
     member = {"nodes": node, "coordinators": coordinator}[members]
     monkeypatch.setattr(member, "FIRST_REVISION", Level.PUBLISHED * REVISIONS)
 

@@ -13,7 +13,7 @@ import pytest
 from dynamo_ray.client.async_client import UPDATE_TRIES, AsyncClient
 from dynamo_ray.client.batching import BatchOptions
 from dynamo_ray.client.results import Found
-from dynamo_ray.client.rows import BYTES_A_REQUEST, KEYS_A_REQUEST, put_row
+from dynamo_ray.client.rows import BYTES_PER_REQUEST, KEYS_PER_REQUEST, put_row
 from dynamo_ray.client.time_budget import TimeBudget
 from dynamo_ray.core.messages.exact import ClientExact, ExactDone
 from dynamo_ray.core.messages.messages import ClientGet, Code, Failure, GetDone, PutDone, Refused
@@ -27,7 +27,7 @@ from dynamo_ray.errors import (
     UnavailableError,
     ValueTooLargeError,
 )
-from dynamo_ray.wire.flush_scheduler import turn_of
+from dynamo_ray.wire.flush_scheduler import scheduler_for
 
 UNKNOWN, BUSY = Refused(Code.UNKNOWN, "?"), Refused(Code.OVERLOADED, "busy")
 
@@ -68,7 +68,7 @@ def states_of(size: int) -> Callable[[Any], Any]:
 
     def answer(message: ClientGet) -> Any:
         count = len(message.keys)
-        if count > 1 and count * size > 2 * BYTES_A_REQUEST:
+        if count > 1 and count * size > 2 * BYTES_PER_REQUEST:
             failures = [Failure(i, Code.TOO_LONG, 2, 0) for i in range(count)]
             return GetDone([None] * count, [b""] * count, False, failures)
         return GetDone([bytes(size)] * count, [b"seal"] * count)
@@ -131,7 +131,7 @@ def test_concurrent_gets_of_same_key_are_merged() -> None:
 
 def test_concurrent_gets_of_large_value_are_merged() -> None:
     async def scenario() -> None:
-        session = Slow(states_of(3 * BYTES_A_REQUEST))
+        session = Slow(states_of(3 * BYTES_PER_REQUEST))
         client = AsyncClient(session)  # type: ignore[arg-type]
         await client.get("large")
         session.asked.clear()
@@ -150,7 +150,7 @@ def test_batch_get_size_adapts_to_value_size() -> None:
         assert session.sizes[0] == 400
         await client.get_many(keys)
         sizes = session.sizes
-        assert max(sizes) * 40_000 <= BYTES_A_REQUEST and len(sizes) < 20, sizes
+        assert max(sizes) * 40_000 <= BYTES_PER_REQUEST and len(sizes) < 20, sizes
         # The batch size grows again when values get small, even after very large ones.
         session._answer = states_of(600_000)
         for _ in range(8):
@@ -159,8 +159,8 @@ def test_batch_get_size_adapts_to_value_size() -> None:
         for _ in range(20):
             await client.get_many(keys[:8])
         session.asked.clear()
-        await client.get_many([b"%d" % i for i in range(2 * KEYS_A_REQUEST)])
-        assert session.sizes == [KEYS_A_REQUEST] * 2
+        await client.get_many([b"%d" % i for i in range(2 * KEYS_PER_REQUEST)])
+        assert session.sizes == [KEYS_PER_REQUEST] * 2
 
     story(scenario)
 
@@ -176,7 +176,7 @@ def test_batch_put_sends_each_part_before_preparing_next() -> None:
 
         def ask(self, message: Any, *rest: Any) -> None:
             assert self.left == len(self.asked)
-            turn_of(loop := asyncio.get_running_loop()).add(self, loop)
+            scheduler_for(loop := asyncio.get_running_loop()).add(self, loop)
             super().ask(message, *rest)
 
     async def scenario() -> None:
@@ -193,10 +193,10 @@ def test_failed_replies_do_not_change_size_estimate() -> None:
         session = Told(states_of(100_000))
         client = AsyncClient(session)  # type: ignore[arg-type]
         await client.get_many([b"a", b"b"])
-        before = client._shared.gets._bytes_a_key
+        before = client._shared.gets._bytes_per_key
         failed = [Failure(i, Code.UNAVAILABLE, 2, 1) for i in range(2)]
         client._shared.gets.settled(GetDone([None, None], [b"", b""], False, failed), 2)
-        assert client._shared.gets._bytes_a_key == before
+        assert client._shared.gets._bytes_per_key == before
 
     story(scenario)
 

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from dynamo_ray.client.exact import amount_bytes, condition_of
-from dynamo_ray.client.ranges import Position
+from dynamo_ray.client.ranges import ScanCursor
 from dynamo_ray.client.rows import quorum_of, timeout_of, ttl_ms_of
 from dynamo_ray.errors import BadRequestError, WrongTypeError
 
@@ -20,7 +20,7 @@ DAY_S = 86_400
 
 
 def limit_of(limit: Any) -> int | None:
-    return Position("", None, limit, False, None, None)._left
+    return ScanCursor("", None, limit, False, None, None)._left
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from dynamo_ray.client import update_queue
-from dynamo_ray.client.update_queue import ThreadTurn, UpdateQueue, UpdateTurn
+from dynamo_ray.client.update_queue import SyncUpdateLock, UpdateLock, UpdateQueue
 from tests.client.test_many import story
 
 
@@ -85,13 +85,13 @@ def test_turn_granted_to_interrupted_thread_is_released() -> None:
     async def scenario() -> None:
         turns = UpdateQueue(asyncio.get_running_loop())
 
-        async def begin() -> tuple[UpdateTurn, str]:
+        async def begin() -> tuple[UpdateLock, str]:
             return await turns.take(b"hot"), "found"
 
-        with ThreadTurn() as interrupted:
+        with SyncUpdateLock() as interrupted:
             pass
         assert await interrupted.begin(begin) == "found"
-        with ThreadTurn() as turn:
+        with SyncUpdateLock() as turn:
             await turn.begin(begin)
             assert turns._waiting
         await asyncio.sleep(0.01)

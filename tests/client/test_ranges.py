@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from dynamo_ray.client import ranges
-from dynamo_ray.client.ranges import AsyncRange, Position, Range, Rows
+from dynamo_ray.client.ranges import AsyncRange, Range, RowBuffer, ScanCursor
 from dynamo_ray.core.messages.ranges import ClientRange, RangeDone
 from dynamo_ray.errors import UnavailableError
 
@@ -47,17 +47,17 @@ def test_live_keys_behind_many_deleted_ones_need_few_pages(
     monkeypatch.setattr(ranges, "_page", held.page)
     alive = [b"%04d" % number for number in range(DEAD, ALIVE)]
 
-    async def keys(position: Position) -> list[bytes]:
+    async def keys(position: ScanCursor) -> list[bytes]:
         return await position.keys(SimpleNamespace(), 0, 1.0, False)  # type: ignore[arg-type]
 
-    async def rows(position: Position) -> list[tuple[bytes, Any]]:
+    async def rows(position: ScanCursor) -> list[tuple[bytes, Any]]:
         return await position.rows(lambda: keys(position), held.get_many)
 
     async def read() -> None:
         terms = b"", None, limit, False, None, None
-        assert [key async for key in AsyncRange(Position(*terms), keys)] == alive[:limit]
-        assert held.asked <= DEAD / ranges.KEYS_A_PAGE + 2
-        found = [key async for key, _ in AsyncRange(Position(*terms), rows)]
+        assert [key async for key in AsyncRange(ScanCursor(*terms), keys)] == alive[:limit]
+        assert held.asked <= DEAD / ranges.KEYS_PER_PAGE + 2
+        found = [key async for key, _ in AsyncRange(ScanCursor(*terms), rows)]
         assert found == [key for key in alive if int(key) % 3][:limit]
 
     asyncio.run(read())
@@ -69,7 +69,7 @@ class Pages:
     def __init__(self) -> None:
         self.asked = self.failed = 0
 
-    async def more(self, position: Position) -> list[int]:
+    async def more(self, position: ScanCursor) -> list[int]:
         await asyncio.sleep(0.01)
         if self.asked == 3 and not self.failed:
             self.failed += 1
@@ -82,7 +82,7 @@ class Pages:
 def test_tasks_that_share_a_range_get_each_key_once() -> None:
     async def read() -> None:
         pages = Pages()
-        rows = AsyncRange(Position(b"", None, None, False, None, None), pages.more)
+        rows = AsyncRange(ScanCursor(b"", None, None, False, None, None), pages.more)
         received: list[int] = []
         errors: list[UnavailableError] = []
 
@@ -140,22 +140,22 @@ def test_interrupted_range_read_can_continue(
     held, waited = Held(), 0
     monkeypatch.setattr(ranges, "_page", held.page)
 
-    async def more(position: Position) -> list[Any]:
+    async def more(position: ScanCursor) -> list[Any]:
         keys = partial(position.keys, SimpleNamespace(), 0, 1.0, False)  # type: ignore[arg-type]
         if not with_values:
             return await keys()
         return [key for key, _ in await position.rows(keys, held.get_many)]
 
-    def read_on(rows: Rows[bytes]) -> bool:
+    def fetch_more(rows: RowBuffer[bytes]) -> bool:
         nonlocal waited
-        goes_on = asyncio.run(rows.read_on(more))
+        goes_on = asyncio.run(rows.fetch_more(more))
         waited += 1
         if waited % 2:
             raise KeyboardInterrupt
         return goes_on
 
     reading, found = (
-        Range[bytes](Position(b"", None, None, False, None, None), read_on),
+        Range[bytes](ScanCursor(b"", None, None, False, None, None), fetch_more),
         list[bytes](),
     )
     while True:

@@ -9,14 +9,14 @@ from typing import Any
 import pytest
 
 from dynamo_ray.client import results as found_module
-from dynamo_ray.client.results import Found, InPython, Written, written_of
+from dynamo_ray.client.results import Found, PyFoundBase, Written, written_of
 from dynamo_ray.core.versions.clock import Clock, Dot
 from dynamo_ray.core.versions.version import Kind, State, Version, encode
 from dynamo_ray.errors import ConflictError
 from dynamo_ray.native import module
 
 WRITERS = [bytes([number]) * 30 for number in (1, 2)]
-FoundInPython: Any = type("Found", (InPython,), dict(vars(Found)))
+FoundInPython: Any = type("Found", (PyFoundBase,), dict(vars(Found)))
 KINDS = [FoundInPython, Found] if module() is not None else [FoundInPython]
 
 

@@ -17,7 +17,7 @@ from opentelemetry.trace import ProxyTracerProvider, SpanKind, StatusCode
 
 import dynamo_ray
 from dynamo_ray import UnavailableError
-from dynamo_ray.client.spans import SpannedSession, as_spans, spanned
+from dynamo_ray.client.spans import SpannedSession, as_spans, with_spans
 from tests.server.loopback import Loopback, Threaded
 from tests.server.loopback import run_for_real as run
 
@@ -105,7 +105,7 @@ def test_spans_show_error_type_and_steps_of_replicas(
 def test_operations_are_not_traced_without_provider() -> None:
     line: Any = object()
     assert isinstance(trace.get_tracer_provider(), ProxyTracerProvider)
-    assert spanned(line) is line and not isinstance(line, SpannedSession)
+    assert with_spans(line) is line and not isinstance(line, SpannedSession)
     as_spans(None)  # type: ignore[arg-type]  # ignored without a provider
 
 

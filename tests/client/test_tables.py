@@ -22,8 +22,8 @@ from dynamo_ray.cluster.datasets import (
     Reading,
     Writing,
     check_dataset,
-    counted,
     read_dataset,
+    sum_counts,
     tables,
     write_dataset,
     write_tables,
@@ -173,7 +173,7 @@ def test_a_block_that_cannot_be_written_fails_alone(
     assert (tally.objects, tally.refused, set(tally.failures)) == (2, 2, failed)
     assert all(why in str(error) for error in tally.failures.values())
     with pytest.raises(BatchError, match=f"2 of 4 keys failed; first error: {why}"):
-        counted([tally])
+        sum_counts([tally])
 
 
 def test_write_ends_with_error_if_no_node_is_reachable(tmp_path: Path, monkeypatch: Any) -> None:
@@ -260,9 +260,9 @@ def test_dataset_with_plausible_columns_is_accepted(dataset: Any) -> None:
 
 
 def test_batch_error_counts_all_failures_but_keeps_only_some(monkeypatch: Any) -> None:
-    monkeypatch.setattr(module, "REFUSALS_KEPT", 3)
+    monkeypatch.setattr(module, "MAX_REFUSALS", 3)
     wrong = BadRequestError("wrong")
     parts = [Tally(500, refused=2, failures={i: wrong, i + 1: wrong}) for i in (0, 2)]
     with pytest.raises(BatchError, match=r"^4 of 1,004 keys failed; first error: wrong") as caught:
-        counted(parts)
+        sum_counts(parts)
     assert len(caught.value.failures) == 3 and caught.value.results == {"objects": 1000}

@@ -168,7 +168,7 @@ def test_unanswered_puts_all_fail_soon() -> None:
 
 
 def test_waiting_time_under_load_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(traffic, "MOST_WAIT_S", 0.4)
+    monkeypatch.setattr(traffic, "MAX_WAIT_S", 0.4)
 
     async def scenario() -> None:
         client = AsyncClient(Slow(pace=5e6))  # type: ignore[arg-type]
@@ -344,7 +344,7 @@ def test_error_of_resent_key_does_not_affect_other_keys(then: Any, kind: type[Ex
 def test_overloaded_cluster_is_retried_beyond_default_timeout(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(traffic, "LOAD_S", 1.6)
+    monkeypatch.setattr(traffic, "OVERLOAD_GRACE_S", 1.6)
 
     async def scenario() -> None:
         loop = asyncio.get_running_loop()
@@ -386,7 +386,7 @@ class Deferred(Slow):
 def test_operations_over_memory_limit_of_client_are_refused(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(traffic, "MOST_HELD", 5_000_000)
+    monkeypatch.setattr(traffic, "MAX_QUEUED_BYTES", 5_000_000)
 
     async def scenario() -> None:
         session = Deferred()
@@ -433,8 +433,8 @@ def test_few_concurrent_batch_calls_are_exempt_from_memory_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A batch call only references its caller's data, so it counts only if there are many."""
-    monkeypatch.setattr(traffic, "MOST_HELD", 1_000_000)
-    monkeypatch.setattr(operations, "FREE_CALLS", 8)
+    monkeypatch.setattr(traffic, "MAX_QUEUED_BYTES", 1_000_000)
+    monkeypatch.setattr(operations, "EXEMPT_CALLS", 8)
 
     async def scenario() -> None:
         client = AsyncClient(Slow(pace=50e6, timeout_s=5.0))  # type: ignore[arg-type]

@@ -21,7 +21,7 @@ from dynamo_ray.core.messages.kinds import STATUS
 from dynamo_ray.profiles import load_profile
 from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.errors import CallError, WireError
-from dynamo_ray.wire.greeting import connect
+from dynamo_ray.wire.handshake_protocol import connect
 from dynamo_ray.wire.keys import Credentials
 from dynamo_ray.wire.options import Options
 

@@ -18,11 +18,11 @@ from dynamo_ray.core.membership.charter import Charter
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.membership.slots import Placement
-from dynamo_ray.core.replica.lives import Lives
+from dynamo_ray.core.replica.lives import DotAllocator
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions.clock import Clock, Dot, writer_id
 from dynamo_ray.core.versions.merge import merge
-from dynamo_ray.core.versions.mint import CONCURRENT, Body, mint
+from dynamo_ray.core.versions.mint import CONCURRENT, VersionBody, mint
 from dynamo_ray.core.versions.version import (
     Kind,
     State,
@@ -76,10 +76,10 @@ def seen(*dots: Dot) -> bytes:
     return encode_clock(found)
 
 
-def body(payload: bytes | None, put_id: bytes = b"", expiry_ms: int = 0) -> Body:
+def body(payload: bytes | None, put_id: bytes = b"", expiry_ms: int = 0) -> VersionBody:
     """Return the body of a put, or of a delete if `payload` is None."""
     kind = Kind.TOMBSTONE if payload is None else Kind.VALUE
-    return Body(
+    return VersionBody(
         int(kind), 1_000, expiry_ms, (put_id or payload or b"").ljust(16, b"."), payload or b""
     )
 
@@ -119,18 +119,18 @@ class History:
     """One key on a few nodes, with a record of every state, context and mint so far."""
 
     held: dict[str, bytes | None] = field(default_factory=lambda: dict.fromkeys(NODES))
-    lives: dict[str, Lives] = field(default_factory=dict)
+    lives: dict[str, DotAllocator] = field(default_factory=dict)
     past: dict[Dot, Seen] = field(default_factory=dict)
     twins: dict[str, TwinNode] = field(default_factory=dict)
     contexts: list[tuple[bytes, Seen]] = field(default_factory=list)
     states: list[tuple[bytes, TwinNode]] = field(default_factory=list)
-    mints: list[tuple[bytes | None, Dot, bytes | None, Body]] = field(default_factory=list)
+    mints: list[tuple[bytes | None, Dot, bytes | None, VersionBody]] = field(default_factory=list)
     runs: int = 0
 
     def __post_init__(self) -> None:
         for name in NODES:
             self.twins[name] = TwinNode(self.past)
-            self.lives[name] = Lives(node_id(name))
+            self.lives[name] = DotAllocator(node_id(name))
             self.restart(name)
         self.contexts.append((CONCURRENT, frozenset()))
 

@@ -14,9 +14,9 @@ from typing import Any
 from dynamo_ray.core.membership.membership import Slot, TransferRequest, View
 from dynamo_ray.core.membership.ring import Member, Ring
 from dynamo_ray.core.membership.slots import Placement
-from dynamo_ray.core.messages.agreeing import Exchange
+from dynamo_ray.core.messages.epochs import ExchangeViews
 from dynamo_ray.core.messages.messages import Merge, Mint, Persist, Wake
-from dynamo_ray.core.node.node import Answer, Node, ToPeer
+from dynamo_ray.core.node.node import Node, SendReply, SendToPeer
 from dynamo_ray.core.repair.handover import Publish
 from dynamo_ray.core.repair.receive import Grant
 from dynamo_ray.core.replica.replica import Replica
@@ -173,9 +173,9 @@ class World:
             return [(at, node.on_appended(effect.position))] if is_appended else []
         if isinstance(effect, Persist):
             return [(at, self._log(at, effect))]
-        if isinstance(effect, ToPeer):
+        if isinstance(effect, SendToPeer):
             return self._send(at, effect)
-        if isinstance(effect, Exchange):
+        if isinstance(effect, ExchangeViews):
             self.tell(at, effect.node)
         elif isinstance(effect, Wake):
             self._wakes.append((self.now_ms + effect.after_ms, at))
@@ -186,11 +186,11 @@ class World:
             if is_durable:
                 self.granted[at][effect.partition] = effect.slot, effect.generation
             return [(at, node.on_granted(effect, is_durable))]
-        elif isinstance(effect, Answer):
+        elif isinstance(effect, SendReply):
             return self._answer(at, effect)
         return []
 
-    def _send(self, at: bytes, effect: ToPeer) -> list[tuple[bytes, list[Any]]]:
+    def _send(self, at: bytes, effect: SendToPeer) -> list[tuple[bytes, list[Any]]]:
         self.sent.append((effect.node, effect.message))
         self.on_sent(effect.message)
         if isinstance(effect.message, self.lost):
@@ -200,7 +200,7 @@ class World:
         out = other.on_request(to, effect.message, 0, self.now_ms, 0, effect.epoch)
         return [(effect.node, out)]
 
-    def _answer(self, at: bytes, effect: Answer) -> list[tuple[bytes, list[Any]]]:
+    def _answer(self, at: bytes, effect: SendReply) -> list[tuple[bytes, list[Any]]]:
         if effect.to == CLIENT:
             self.answers.append(effect.message)
             return []

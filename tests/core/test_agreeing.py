@@ -8,7 +8,7 @@ import pytest
 
 from dynamo_ray.core.membership.membership import Slot, View
 from dynamo_ray.core.membership.ring import Member, Ring
-from dynamo_ray.core.messages.agreeing import CLOSED, OTHER_EPOCH, OWNERS, epoch_for, judge
+from dynamo_ray.core.messages.epochs import ANY_EPOCH, CLOSED, OTHER_EPOCH, check_epoch, epoch_for
 from dynamo_ray.core.messages.messages import Code, Fetch, Merge, Mint, Refused
 from dynamo_ray.core.messages.upkeep import Compare, Confirm, Copy, Offer, Reap, Scan, Seal
 from tests.core.histories import node_id
@@ -59,67 +59,67 @@ ABOUT_1: list[Any] = [
 
 @pytest.mark.parametrize("message", [*ABOUT_0, *ABOUT_1, fetch(0, 1), CONFIRM, REAP])
 def test_request_under_the_same_ring_is_accepted(message: Any) -> None:
-    assert judge(RING, ALL, NONE, message, epoch_for(RING, message)) is None
+    assert check_epoch(RING, ALL, NONE, message, epoch_for(RING, message)) is None
 
 
 @pytest.mark.parametrize("message", ABOUT_0, ids=lambda m: type(m).__name__)
 def test_request_is_accepted_if_only_other_partitions_moved(message: Any) -> None:
     assert RING.epoch != MOVED.epoch
-    assert judge(RING, ALL, NONE, message, epoch_for(MOVED, message)) is None
+    assert check_epoch(RING, ALL, NONE, message, epoch_for(MOVED, message)) is None
 
 
 @pytest.mark.parametrize("message", ABOUT_1, ids=lambda m: type(m).__name__)
 def test_request_is_refused_if_partition_owners_differ(message: Any) -> None:
-    assert judge(RING, ALL, NONE, message, epoch_for(MOVED, message)) == OTHER_EPOCH
-    assert judge(MOVED, ALL, NONE, message, epoch_for(RING, message)) == OTHER_EPOCH
+    assert check_epoch(RING, ALL, NONE, message, epoch_for(MOVED, message)) == OTHER_EPOCH
+    assert check_epoch(MOVED, ALL, NONE, message, epoch_for(RING, message)) == OTHER_EPOCH
 
 
 def test_batch_is_refused_if_owners_of_any_partition_differ() -> None:
     epoch = RING.epoch_of(0)
-    assert judge(RING, ALL, NONE, fetch(0, 1, 0), epoch) is None
-    assert judge(MOVED, ALL, NONE, fetch(0, 1, 0), epoch) == OTHER_EPOCH
+    assert check_epoch(RING, ALL, NONE, fetch(0, 1, 0), epoch) is None
+    assert check_epoch(MOVED, ALL, NONE, fetch(0, 1, 0), epoch) == OTHER_EPOCH
 
 
 def test_request_is_refused_if_owners_are_in_another_order() -> None:
     """The order matters because the first owner mints."""
     one, other = Ring(1, 2, MEMBERS, (A, B)), Ring(1, 2, MEMBERS, (B, A))
-    assert judge(one, ALL, NONE, mint(0), epoch_for(other, mint(0))) == OTHER_EPOCH
+    assert check_epoch(one, ALL, NONE, mint(0), epoch_for(other, mint(0))) == OTHER_EPOCH
 
 
 @pytest.mark.parametrize("message", [CONFIRM, REAP])
 def test_confirm_and_reap_require_the_same_whole_ring(message: Any) -> None:
     """A node that the sender does not know may still hold the key that is being reaped."""
-    assert judge(RING, ALL, NONE, message, epoch_for(MOVED, message)) == OTHER_EPOCH
+    assert check_epoch(RING, ALL, NONE, message, epoch_for(MOVED, message)) == OTHER_EPOCH
     newcomer = Ring(3, 1, (*MEMBERS, Member(node_id("d"), "d")), RING.slots)
-    assert judge(RING, ALL, NONE, message, epoch_for(newcomer, message)) == OTHER_EPOCH
+    assert check_epoch(RING, ALL, NONE, message, epoch_for(newcomer, message)) == OTHER_EPOCH
 
 
 def test_hint_delivery_is_accepted_only_by_owner_of_all_partitions() -> None:
     home = merge(1, durable=True)
-    assert epoch_for(RING, home) == OWNERS == epoch_for(MOVED, home)
-    assert judge(RING, frozenset({0, 1}), NONE, home, OWNERS) is None
-    assert judge(MOVED, frozenset({0}), NONE, home, OWNERS) == OTHER_EPOCH
+    assert epoch_for(RING, home) == ANY_EPOCH == epoch_for(MOVED, home)
+    assert check_epoch(RING, frozenset({0, 1}), NONE, home, ANY_EPOCH) is None
+    assert check_epoch(MOVED, frozenset({0}), NONE, home, ANY_EPOCH) == OTHER_EPOCH
     both = merge(0, 1, durable=True)
-    assert judge(MOVED, frozenset({0}), NONE, both, OWNERS) == OTHER_EPOCH
+    assert check_epoch(MOVED, frozenset({0}), NONE, both, ANY_EPOCH) == OTHER_EPOCH
 
 
 @pytest.mark.parametrize("message", [*ABOUT_0, *ABOUT_1, CONFIRM, REAP])
 def test_request_of_node_to_itself_is_accepted_without_epoch(message: Any) -> None:
-    assert judge(RING, NONE, ALL, message, None) is None
+    assert check_epoch(RING, NONE, ALL, message, None) is None
 
 
 def test_a_closed_partition_takes_no_writes() -> None:
     closed = frozenset({1})
     for message in (mint(1), merge(1), mint(0, 1)):
-        assert judge(RING, ALL, closed, message, RING.epoch_of(1)) == CLOSED
+        assert check_epoch(RING, ALL, closed, message, RING.epoch_of(1)) == CLOSED
     for message in (mint(0), merge(0), fetch(1), Compare(1, b""), Copy(1, b"")):
-        assert judge(RING, ALL, closed, message, RING.epoch_of(1)) is None
-    assert judge(RING, ALL, closed, merge(1, durable=True), OWNERS) == CLOSED
+        assert check_epoch(RING, ALL, closed, message, RING.epoch_of(1)) is None
+    assert check_epoch(RING, ALL, closed, merge(1, durable=True), ANY_EPOCH) == CLOSED
 
 
 @pytest.mark.parametrize("partition", [-1, 3, True, "0", None, [0]])
 def test_invalid_partition_number_passes_the_epoch_check(partition: Any) -> None:
-    assert judge(RING, ALL, NONE, Compare(partition, b""), b"anything") is None
+    assert check_epoch(RING, ALL, NONE, Compare(partition, b""), b"anything") is None
 
 
 # The epoch check in a complete node.

@@ -311,14 +311,18 @@ _steps = st.lists(
 @given(
     _steps,
     st.sampled_from(
-        [concurrency_limit.KEY_COST, 3 * concurrency_limit.KEY_COST, concurrency_limit.QUEUED]
+        [
+            concurrency_limit.KEY_COST,
+            3 * concurrency_limit.KEY_COST,
+            concurrency_limit.TARGET_QUEUED,
+        ]
     ),
 )
 def test_request_is_answered_once_and_correctly_in_any_event_order(
     steps: list[tuple[str, int]], room: int
 ) -> None:
     """`room` sets the concurrency limit. If it is small, most requests have to queue."""
-    with patch.multiple(concurrency_limit, QUEUED=room, ALONE=1):
+    with patch.multiple(concurrency_limit, TARGET_QUEUED=room, SOLO_FACTOR=1):
         _play(Driver(), steps)
 
 

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dynamo_ray.core.client.attempts import ROUNDS, Answered, Attempt, Attempts, better
+from dynamo_ray.core.client.attempts import ROUNDS, Answered, Attempt, Attempts, merge_replies
 from dynamo_ray.core.messages.encoding import TOO_OLD
 from dynamo_ray.core.messages.exact import ClientExact, End, ExactDone, Kind
 from dynamo_ray.core.messages.messages import (
@@ -489,7 +489,7 @@ def test_combined_exact_answers_have_the_later_clock() -> None:
         assert attempts.on_reply(away, EXACT) == [Attempt("c2", EXACT)]
         done = replace(WRITTEN, clock=clock)
         assert attempts.on_reply(done, EXACT) == [Answered(replace(done, clock=latest))]
-    assert better(away, replace(WRITTEN, clock=5)).clock == 7
+    assert merge_replies(away, replace(WRITTEN, clock=5)).clock == 7
 
 
 def test_coordinator_without_exact_keys_is_skipped() -> None:

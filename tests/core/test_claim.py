@@ -9,7 +9,7 @@ from itertools import combinations_with_replacement, groupby, product
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dynamo_ray.core.membership.claim import Path, deal, lay_out, shares
+from dynamo_ray.core.membership.claim import Path, distribute, initial_layout, shares
 from tests.core.costly import costly
 
 ONE = Fraction(1)
@@ -46,13 +46,13 @@ def test_copies_are_on_distinct_machines_if_zones_are_few() -> None:
 
 
 def test_layout_of_three_equal_zones_has_three_owner_sets() -> None:
-    rows = lay_out(nodes_in(*"aaabbbccc"), [ONE] * 9, 9, 3)
+    rows = initial_layout(nodes_in(*"aaabbbccc"), [ONE] * 9, 9, 3)
     assert [set(row) for row in rows] == 3 * [{0, 3, 6}, {1, 4, 7}, {2, 5, 8}]
     assert [row[0] for row in rows] == list(range(9))
 
 
 def test_node_is_first_owner_of_one_contiguous_partition_block() -> None:
-    rows = lay_out(nodes_in(*"aaaaa"), [ONE] * 5, 25, 3)
+    rows = initial_layout(nodes_in(*"aaaaa"), [ONE] * 5, 25, 3)
     assert list(dict.fromkeys(rows)) == [(0, 1, 3), (1, 2, 4), (2, 3, 0), (3, 4, 1), (4, 0, 2)]
     assert [row[0] for row in rows] == [node for node in range(5) for _ in range(5)]
 
@@ -110,7 +110,7 @@ def test_layout_is_balanced_and_spread_over_zones_and_machines(
     drawn: tuple[list[Path], list[Fraction], int, int],
 ) -> None:
     paths, weights, q, n = drawn
-    rows = lay_out(paths, weights, q, n)
+    rows = initial_layout(paths, weights, q, n)
     due = shares(paths, weights, q, n)
     held = Counter(member for row in rows for member in row)
     assert len(rows) == q
@@ -126,7 +126,7 @@ def test_layout_has_at_most_one_owner_set_per_node(
     drawn: tuple[list[Path], list[Fraction], int, int],
 ) -> None:
     paths, weights, q, n = drawn
-    rows = lay_out(paths, weights, q, n)
+    rows = initial_layout(paths, weights, q, n)
     assert len({frozenset(row) for row in rows}) <= len(paths)
     # Routes with the same owners differ in their first owner, and each route is contiguous.
     assert len(set(rows)) == len({(row[0], frozenset(row)) for row in rows})
@@ -152,7 +152,7 @@ def test_deal_has_the_lowest_cost_of_all_possible_deals(
 
     ways = [combinations_with_replacement(candidates, units) for units, candidates in given_arcs]
     best = min(cost(deals) for deals in product(*ways))
-    dealt = deal(given_arcs, due)
+    dealt = distribute(given_arcs, due)
     for (units, candidates), takers in zip(given_arcs, dealt, strict=True):
         assert sum(takers.values()) == units
         assert set(takers) <= set(candidates)

@@ -10,15 +10,15 @@ import pytest
 from dynamo_ray.core.coordination.coordinator import Coordinator, ToClient, ToNode
 from dynamo_ray.core.coordination.rerouting import TRIES
 from dynamo_ray.core.coordination.speculation import (
-    ANSWER_S,
+    BUDGET_RATIO,
     BURST,
-    LEAST_S,
-    MOST_KEYS,
-    SHARE,
-    UNKNOWN_S,
+    DEFAULT_P99_S,
+    MAX_KEYS,
+    MIN_REPLY_S,
+    MIN_WAIT_S,
 )
 from dynamo_ray.core.membership.ring import Ring, claim, partition_of
-from dynamo_ray.core.messages.agreeing import Exchange
+from dynamo_ray.core.messages.epochs import ExchangeViews
 from dynamo_ray.core.messages.messages import (
     ClientGet,
     Code,
@@ -275,8 +275,8 @@ def test_put_moves_to_the_next_owner_if_the_first_is_suspected() -> None:
     assert len(merges) == 3, "the minter also learns of the possible second mint"
 
 
-BEGIN_S = 2 * UNKNOWN_S
-LATE_S = BEGIN_S + ANSWER_S + 0.001
+BEGIN_S = 2 * DEFAULT_P99_S
+LATE_S = BEGIN_S + MIN_REPLY_S + 0.001
 
 
 def test_mint_has_a_short_start_timeout_if_another_owner_is_left() -> None:
@@ -313,21 +313,21 @@ def test_late_mint_is_not_retried_if_its_node_was_heard_since() -> None:
     """The node has already started or dropped the mint, and a retry could add a second version."""
     at = coordinator()
     ask(at, put_of(keys=[b"k"]))
-    assert at.on_wake(LATE_S, WALL, lambda node: LATE_S - LEAST_S - 0.01) == []
-    assert at.on_wake(LATE_S + LEAST_S + 0.001, WALL, never_heard)
+    assert at.on_wake(LATE_S, WALL, lambda node: LATE_S - MIN_WAIT_S - 0.01) == []
+    assert at.on_wake(LATE_S + MIN_WAIT_S + 0.001, WALL, never_heard)
 
 
 def test_number_of_speculative_mints_is_limited() -> None:
     at = coordinator()
     for _ in range(200):
         ask(at, put_of(keys=[b"k"]))
-    assert BURST <= len(at.on_wake(LATE_S, WALL, never_heard)) < BURST * (1 + 2 * SHARE)
-    assert at.on_wake(LATE_S + LEAST_S + 0.001, WALL, never_heard) == []
+    assert BURST <= len(at.on_wake(LATE_S, WALL, never_heard)) < BURST * (1 + 2 * BUDGET_RATIO)
+    assert at.on_wake(LATE_S + MIN_WAIT_S + 0.001, WALL, never_heard) == []
 
 
 def test_large_batch_is_not_minted_speculatively() -> None:
     at = coordinator()
-    calls = ask(at, put_of(keys=[b"k"] * (MOST_KEYS + 1)))
+    calls = ask(at, put_of(keys=[b"k"] * (MAX_KEYS + 1)))
     assert [call.timeout_s for call in calls] == [1.0]
     assert at.wakes_at() is None
 
@@ -402,7 +402,7 @@ def test_request_carries_the_epoch_of_its_keys_owners() -> None:
 def test_mint_refused_for_another_ring_is_retried_at_present_owner() -> None:
     at = coordinator()
     (mint,) = ask(at, put_of(keys=[b"k"]))
-    assert reply(at, mint, OTHER) == [Exchange(OWNERS[0])]
+    assert reply(at, mint, OTHER) == [ExchangeViews(OWNERS[0])]
     (again,) = exchanged(at, OWNERS[0])
     assert (again.node, again.epoch) == (SPARES[0], GIVEN.epoch_of(PARTITION))
     assert again.message == mint.message and again.call != mint.call
@@ -415,7 +415,7 @@ def test_mint_refused_for_another_ring_is_retried_at_present_owner() -> None:
 def test_get_counts_the_present_owner_in_place_of_the_previous_owner() -> None:
     at = coordinator()
     first, second, _ = ask(at, replace(GET, options=STRICT))
-    assert reply(at, second, OTHER) == [Exchange(OWNERS[1])]
+    assert reply(at, second, OTHER) == [ExchangeViews(OWNERS[1])]
     (again,) = exchanged(at, OWNERS[1], ring_with(OWNERS[0], SPARES[0], OWNERS[2]))
     assert again.node == SPARES[0]
     assert to_client(reply(at, again, Fetched([HELD], True))) == []
@@ -450,7 +450,7 @@ def test_get_asks_replacement_instead_of_counting_replaced_owner() -> None:
         out = reply(at, first, held)
         assert len(out) == heirs and to_client(out) == []
         if heirs:
-            assert out == [Exchange(OWNERS[0])]
+            assert out == [ExchangeViews(OWNERS[0])]
             (again,) = at.on_exchanged(OWNERS[0], 0.1, WALL)
             assert again.node == SPARES[0]
 
@@ -465,10 +465,12 @@ def test_batch_get_follows_keys_whose_owners_change_one_by_one() -> None:
     of_twin, of_k = exchanged(at, OWNERS[0])
     assert (of_twin.node, of_twin.message.keys) == (OWNERS[0], [TWIN])
     assert (of_k.node, of_k.message.keys) == (SPARES[0], [b"k"])
-    assert reply(at, of_twin, OTHER) == [Exchange(OWNERS[0])]
+    assert reply(at, of_twin, OTHER) == [ExchangeViews(OWNERS[0])]
     (of_twin,) = exchanged(at, OWNERS[0], both)
     assert (of_twin.node, of_twin.message.keys) == (SPARES[0], [TWIN])
-    assert reply(at, of_k, OTHER) == [Exchange(SPARES[0])], "the new owner has an outdated view"
+    assert reply(at, of_k, OTHER) == [ExchangeViews(SPARES[0])], (
+        "the new owner has an outdated view"
+    )
     (of_k,) = exchanged(at, SPARES[0], both)
     assert (of_k.node, of_k.epoch) == (SPARES[0], both.epoch_of(PARTITION))
     reply(at, of_k, Fetched([HELD]))
@@ -481,7 +483,7 @@ def fork(at: Coordinator, **columns: Any) -> list[Any]:
     """Start a two-key put, move one key away from its minter, and return the resulting calls."""
     (mint,) = ask(at, put_of(keys=[TWIN, b"k"], **columns))
     assert (mint.node, mint.message.keys) == (OWNERS[0], [TWIN, b"k"])
-    assert reply(at, mint, OTHER) == [Exchange(OWNERS[0])]
+    assert reply(at, mint, OTHER) == [ExchangeViews(OWNERS[0])]
     return exchanged(at, OWNERS[0])
 
 
@@ -619,7 +621,7 @@ def test_speculative_mint_is_not_retried_once_the_first_succeeded() -> None:
     at = coordinator()
     (first,) = ask(at, put_of(keys=[b"k"]))
     (second,) = at.on_wake(LATE_S, WALL, never_heard)
-    assert reply(at, second, OTHER) == [Exchange(OWNERS[1])]
+    assert reply(at, second, OTHER) == [ExchangeViews(OWNERS[1])]
     reply(at, first, MINTED)
     assert exchanged(at, OWNERS[1], ring_with(OWNERS[0], SPARES[0], OWNERS[2])) == []
 
@@ -628,7 +630,7 @@ def test_minted_batch_is_not_split_by_refusal_of_speculative_mint() -> None:
     at = coordinator()
     (first,) = ask(at, put_of(keys=[TWIN, b"k"]))
     (second,) = at.on_wake(LATE_S, WALL, never_heard)
-    assert reply(at, second, OTHER) == [Exchange(OWNERS[1])]
+    assert reply(at, second, OTHER) == [ExchangeViews(OWNERS[1])]
     assert reply(at, first, Minted([HELD] * 2, [clock_of(HELD)] * 2))
     assert exchanged(at, OWNERS[1], ring_with(OWNERS[0], SPARES[0], OWNERS[2])) == []
     assert at.in_flight == 1
@@ -642,7 +644,7 @@ def test_mint_is_not_resent_for_an_owner_that_was_given_up() -> None:
     (second,) = at.on_suspected(gone, gone, 0.1, WALL)
     at.on_suspected(frozenset(), frozenset(), 0.1, WALL)
     assert second.node == OWNERS[1]
-    assert reply(at, first, OTHER) == [Exchange(OWNERS[0])]
+    assert reply(at, first, OTHER) == [ExchangeViews(OWNERS[0])]
     assert exchanged(at, OWNERS[0]) == []
 
 
@@ -669,7 +671,7 @@ def test_strict_put_sends_a_copy_to_owner_suspected_at_its_start() -> None:
 def test_view_exchange_is_shared_by_all_requests_a_node_refused() -> None:
     at = coordinator()
     (one,), (other,) = ask(at, put_of(keys=[b"k"])), ask(at, put_of(keys=[b"k"]), to="other")
-    assert reply(at, one, OTHER) == [Exchange(OWNERS[0])]
+    assert reply(at, one, OTHER) == [ExchangeViews(OWNERS[0])]
     assert reply(at, other, OTHER) == []
     assert [call.node for call in exchanged(at, OWNERS[0])] == [SPARES[0]] * 2
     assert at.on_exchanged(OWNERS[0], 0.1, WALL) == []
@@ -678,7 +680,7 @@ def test_view_exchange_is_shared_by_all_requests_a_node_refused() -> None:
 def test_get_sends_nothing_after_a_view_exchange_that_outlasts_it() -> None:
     at = coordinator()
     first, *others = ask(at, GET)
-    assert reply(at, first, OTHER) == [Exchange(OWNERS[0])]
+    assert reply(at, first, OTHER) == [ExchangeViews(OWNERS[0])]
     for call in others:
         reply(at, call, Fetched([HELD]))
     at.on_tick(2.2, WALL)
@@ -690,7 +692,7 @@ def test_retries_at_a_node_with_another_ring_are_limited() -> None:
     at = coordinator()
     (call,) = ask(at, put_of(keys=[b"k"]))
     for _ in range(TRIES - 1):
-        assert reply(at, call, OTHER) == [Exchange(OWNERS[0])]
+        assert reply(at, call, OTHER) == [ExchangeViews(OWNERS[0])]
         (call,) = at.on_exchanged(OWNERS[0], 0.1, WALL)
         assert call.node == OWNERS[0]
     reply(at, call, OTHER)
@@ -719,7 +721,7 @@ def test_new_owner_that_took_a_hint_first_is_counted_once() -> None:
     second, _ = reply(at, mint, MINTED)
     reply(at, second, OTHER)
     (other,) = exchanged(at, OWNERS[1], new_ring)
-    assert reply(at, other, OTHER) == [Exchange(SPARES[0])]
+    assert reply(at, other, OTHER) == [ExchangeViews(SPARES[0])]
     gone = frozenset({OWNERS[2]})
     (stand_in,) = at.on_suspected(gone, gone, 0.1, WALL)
     assert (stand_in.node, stand_in.epoch) == (SPARES[0], mint.epoch)
@@ -783,7 +785,7 @@ def test_copy_goes_to_next_stand_in_if_the_first_became_an_owner() -> None:
     second, third = reply(at, again, MINTED)
     (stand_in,) = reply(at, second, Refused(Code.NOT_READY))
     assert (stand_in.node, stand_in.epoch) == (SPARES[0], mint.epoch)
-    assert reply(at, stand_in, OTHER) == [Exchange(SPARES[0])]
+    assert reply(at, stand_in, OTHER) == [ExchangeViews(SPARES[0])]
     (other,) = exchanged(at, SPARES[0])
     assert other.node == SPARES[1] and other.message.hint_for == OWNERS[1]
     assert to_client(reply(at, third, Merged()))

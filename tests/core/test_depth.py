@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 from dynamo_ray.core.coordination.concurrency_limit import (
-    ALONE,
+    DRAIN_S,
     KEY_COST,
-    MOST,
-    QUEUED,
-    SOON_S,
+    MAX_LIMIT,
+    SOLO_FACTOR,
+    TARGET_QUEUED,
     ConcurrencyLimit,
 )
 
@@ -44,30 +44,30 @@ def test_nodes_nearby_are_kept_busy_with_a_short_queue() -> None:
     for pace in (10 * MIB, 100 * MIB):
         depth = ConcurrencyLimit()
         assert run(depth, pace, 0.0005) > 0.95 * 20 * pace
-        assert depth.size < 1.3 * QUEUED
+        assert depth.size < 1.3 * TARGET_QUEUED
 
 
 def test_concurrency_limit_allows_for_network_latency() -> None:
     depth, pace, way_s = ConcurrencyLimit(), 100 * MIB, 0.1
     assert run(depth, pace, way_s) > 0.75 * 20 * pace
-    assert depth.size < pace * way_s + 2 * QUEUED
+    assert depth.size < pace * way_s + 2 * TARGET_QUEUED
 
 
 def test_concurrency_limit_stops_growing_at_its_maximum() -> None:
     depth = ConcurrencyLimit()
     run(depth, 1000 * MIB, 1.0, seconds=300.0)
-    assert depth.size == MOST
+    assert depth.size == MAX_LIMIT
 
 
 def test_single_group_may_exceed_the_concurrency_limit() -> None:
     depth = ConcurrencyLimit()
     assert depth.has_room
-    depth.begin(10 * QUEUED)
+    depth.begin(10 * TARGET_QUEUED)
     assert not depth.has_room
     depth.begin(0)
     depth.on_answer(0, "way", 1.0)
     assert not depth.has_room, "work of weight 0 does not affect the capacity"
-    depth.on_answer(10 * QUEUED, "way", 1.0)
+    depth.on_answer(10 * TARGET_QUEUED, "way", 1.0)
     assert depth.has_room
 
 
@@ -77,7 +77,7 @@ def test_limit_for_a_single_client_follows_the_pace_of_the_nodes(pace: int) -> N
     depth = ConcurrencyLimit()
     depth.is_shared = False
     assert run(depth, pace, 0.0005) > 0.95 * 20 * pace
-    soon = min(ALONE * depth.size, max(depth.size, SOON_S * pace))
+    soon = min(SOLO_FACTOR * depth.size, max(depth.size, DRAIN_S * pace))
     assert 0.75 * soon < depth.in_progress < 1.2 * soon + GROUP
     depth.is_shared = True
     assert depth.has_room == (depth.in_progress < depth.size)
@@ -98,4 +98,4 @@ def test_sequential_requests_do_not_change_the_limit(took_s: float) -> None:
     for _ in range(1000):
         depth.begin(GROUP)
         depth.on_answer(GROUP, "way", took_s)
-    assert (depth.size, depth.in_progress) == (QUEUED, 0)
+    assert (depth.size, depth.in_progress) == (TARGET_QUEUED, 0)

@@ -11,14 +11,14 @@ from hypothesis import strategies as st
 
 from dynamo_ray.core.membership.detector import (
     DEVIATIONS,
-    FEW,
-    MOST,
+    MAX_TIMEOUT_FACTOR,
     PHI,
+    PINGS_PER_BEAT,
     WINDOW,
-    Detector,
+    FailureDetector,
     _phi,
     beat_s,
-    leads,
+    is_pinger,
 )
 from dynamo_ray.core.settings import Times
 
@@ -26,14 +26,14 @@ A, B = b"a", b"b"
 TIMES = Times(heartbeat_s=0.1, suspect_s=0.6, tick_s=0.1)
 
 
-def watching(*nodes: bytes, now: float = 0.0) -> Detector:
-    detector = Detector(TIMES)
+def watching(*nodes: bytes, now: float = 0.0) -> FailureDetector:
+    detector = FailureDetector(TIMES)
     detector.watch(nodes, now)
     detector.on_tick(now)
     return detector
 
 
-def ticks(detector: Detector, start: int, end: int, heard: bytes = b"") -> frozenset[bytes]:
+def ticks(detector: FailureDetector, start: int, end: int, heard: bytes = b"") -> frozenset[bytes]:
     """Tick from `start` to `end` (in tenths of a second) and return the newly suspected nodes."""
     new: frozenset[bytes] = frozenset()
     for tenth in range(start, end):
@@ -163,7 +163,7 @@ class FixedSilence:
         return new
 
 
-def suspicions(detector: Detector | FixedSilence, arrivals: list[float]) -> list[float]:
+def suspicions(detector: FailureDetector | FixedSilence, arrivals: list[float]) -> list[float]:
     """Feed heartbeats at the `arrivals` times, and return the times of new suspicions."""
     at, tick = [], 0
     for arrival in [*arrivals, arrivals[-1] + 5]:
@@ -270,9 +270,14 @@ def test_suspect_timeout_stays_within_bounds_and_agrees_with_phi(
     silence = detector.silence_of(A, now + silence_s)
     learnt = detector._histories[A].intervals
     assert silence.silence_s == pytest.approx(silence_s)
-    assert TIMES.suspect_s - 1e-9 <= silence.suspect_s <= MOST * TIMES.suspect_s + 1e-9
-    assert silence.suspect_s >= min(max(learnt, default=0.0), MOST * TIMES.suspect_s) - 1e-9
-    if silence.suspect_s < MOST * TIMES.suspect_s:
+    assert (
+        TIMES.suspect_s - 1e-9 <= silence.suspect_s <= MAX_TIMEOUT_FACTOR * TIMES.suspect_s + 1e-9
+    )
+    assert (
+        silence.suspect_s
+        >= min(max(learnt, default=0.0), MAX_TIMEOUT_FACTOR * TIMES.suspect_s) - 1e-9
+    )
+    if silence.suspect_s < MAX_TIMEOUT_FACTOR * TIMES.suspect_s:
         assert (silence.phi > PHI + 1e-3) <= (silence_s >= silence.suspect_s - 1e-3)
         assert (silence.phi < PHI - 1e-3) <= (silence_s <= silence.suspect_s + 1e-3)
     assert len(learnt) <= WINDOW
@@ -290,9 +295,9 @@ def test_phi_is_the_tail_of_the_normal_distribution() -> None:
 
 
 def test_heartbeat_rate_of_a_member_is_capped_in_large_clusters() -> None:
-    assert [beat_s(TIMES, nodes) for nodes in (0, 4, FEW)] == [0.1, 0.1, 0.1]
-    for nodes in range(FEW, 51):
-        assert nodes / beat_s(TIMES, nodes) <= FEW / TIMES.heartbeat_s * 1.001
+    assert [beat_s(TIMES, nodes) for nodes in (0, 4, PINGS_PER_BEAT)] == [0.1, 0.1, 0.1]
+    for nodes in range(PINGS_PER_BEAT, 51):
+        assert nodes / beat_s(TIMES, nodes) <= PINGS_PER_BEAT / TIMES.heartbeat_s * 1.001
     slow = Times(heartbeat_s=0.3, suspect_s=0.6)
     assert (beat_s(TIMES, 1000), beat_s(slow, 1000)) == (pytest.approx(0.5), 0.3)
 
@@ -300,7 +305,7 @@ def test_heartbeat_rate_of_a_member_is_capped_in_large_clusters() -> None:
 @pytest.mark.parametrize("count", [4, 30, 200])
 @pytest.mark.parametrize("times", [TIMES, Times(heartbeat_s=0.3, suspect_s=0.6)])
 def test_only_the_node_that_stops_answering_is_suspected(count: int, times: Times) -> None:
-    nodes, detector = [bytes([node]) for node in range(count)], Detector(times)
+    nodes, detector = [bytes([node]) for node in range(count)], FailureDetector(times)
     detector.watch(nodes, 0.0)
     heard = [1.5 * detector.beat_s] * count  # worst case of wire/tick_alignment.py
     for tick in range(1, 200):
@@ -313,7 +318,7 @@ def test_only_the_node_that_stops_answering_is_suspected(count: int, times: Time
         if now < 10:
             assert not detector.suspected
     assert detector.suspected == {nodes[0]}
-    assert detector.silence_of(nodes[0], now).suspect_s <= MOST * times.suspect_s
+    assert detector.silence_of(nodes[0], now).suspect_s <= MAX_TIMEOUT_FACTOR * times.suspect_s
 
 
 def test_heartbeats_of_each_pair_are_sent_by_exactly_one_member() -> None:
@@ -321,5 +326,5 @@ def test_heartbeats_of_each_pair_are_sent_by_exactly_one_member() -> None:
     nodes = [rng.randbytes(8) for _ in range(40)]
     for node in nodes:
         others = [other for other in nodes if other != node]
-        assert all(leads(node, other) != leads(other, node) for other in others)
-        assert 10 <= sum(leads(node, other) for other in others) <= 30
+        assert all(is_pinger(node, other) != is_pinger(other, node) for other in others)
+        assert 10 <= sum(is_pinger(node, other) for other in others) <= 30

@@ -63,7 +63,7 @@ from dynamo_ray.core.messages.upkeep import (
     Seal,
     Sealed,
 )
-from dynamo_ray.core.versions.expiry import KEPT_MS, LONGEST_MS
+from dynamo_ray.core.versions.expiry import KEEP_TTL, MAX_ENCODED_TTL
 
 ID = b"i" * 16
 PUT = ClientPut([b"k"], [b"v"], [None], [ID], [0])
@@ -208,7 +208,7 @@ BAD_PUTS: list[dict[str, Any]] = [
     {"put_ids": [None]},
     {"put_ids": 5},
     {"ttls_ms": [-1]},
-    {"ttls_ms": [LONGEST_MS + 1]},
+    {"ttls_ms": [MAX_ENCODED_TTL + 1]},
     {"ttls_ms": [1.5]},
     {"ttls_ms": [True]},
     {"ttls_ms": [None]},
@@ -293,8 +293,8 @@ def test_malformed_message_raises_only_bad_message_error(kind: Any, given: list[
         {"conditions": [-1, None, 0, None]},
         {"conditions": [b"", None, 0, None]},
         {"ttls_ms": [-1, 0, 0, 0]},
-        {"ttls_ms": [KEPT_MS + 1, 0, 0, 0]},
-        {"ttls_ms": [KEPT_MS, -1, 0, 0]},
+        {"ttls_ms": [KEEP_TTL + 1, 0, 0, 0]},
+        {"ttls_ms": [KEEP_TTL, -1, 0, 0]},
         {"ids": [ID, ID, ID, ID]},
         {"ids": [b"", b"", ID, ID]},
         {"ids": [ID[1:], b"", ID, ID]},

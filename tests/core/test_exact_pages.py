@@ -6,12 +6,12 @@ from typing import Any
 
 import pytest
 
-from dynamo_ray.core.exact.ballots import Register, ballot_of, first_lines
+from dynamo_ray.core.exact.ballots import Register, initial_lines, make_ballot
 from dynamo_ray.core.exact.content import Content
-from dynamo_ray.core.exact.owner import Owner
+from dynamo_ray.core.exact.owner import ExactOwner
 from dynamo_ray.core.membership.ring import Member, Ring
-from dynamo_ray.core.messages.marks import Mark, mark_from
 from dynamo_ray.core.messages.messages import Reply
+from dynamo_ray.core.messages.summaries import KeySummary, summary_from
 from dynamo_ray.core.messages.upkeep import Copied, Copy
 from dynamo_ray.core.node import exact_pages
 from dynamo_ray.core.node.exact_pages import page
@@ -21,18 +21,18 @@ from tests.core.histories import node_id, placement
 A = node_id("a")
 SETTINGS = Settings(n=1, r=1, w=1, partitions=1)
 RING = Ring(1, 1, (Member(A, "a"),), (A,))
-BALLOT = ballot_of(first_lines(1), 1, A)
+BALLOT = make_ballot(initial_lines(1), 1, A)
 HELD = Register(BALLOT, BALLOT, Content(b"value", 7).to_bytes()).to_bytes()
 DELETED = Register(BALLOT, BALLOT, Content(None, 8).to_bytes()).to_bytes()
 PROMISED = Register(BALLOT).to_bytes()
 
 
-def owner(unsure: tuple[int, ...] = ()) -> Owner:
+def owner(unsure: tuple[int, ...] = ()) -> ExactOwner:
     """Return an owner after its first restart, with the partitions in `unsure` doubted."""
     maps: list[dict[bytes, bytes]] = [{}]
-    first = Owner(A, SETTINGS, placement(RING, SETTINGS), maps)
+    first = ExactOwner(A, SETTINGS, placement(RING, SETTINGS), maps)
     first.begin(placement(RING, SETTINGS), is_new=True)
-    again = Owner(A, SETTINGS, placement(RING, SETTINGS), maps)
+    again = ExactOwner(A, SETTINGS, placement(RING, SETTINGS), maps)
     for record in again.begin(placement(RING, SETTINGS), unsure):
         again.on_synced(record.position)
     return again
@@ -60,10 +60,10 @@ def test_page_has_version_and_size_of_registers_but_no_values() -> None:
     one.on_synced(one.registers.put(rows).position)
     shown = reply_of(page(one, None, Copy(0, b"")))
     assert shown.complete
-    assert [mark_from(mark) for mark in shown.states] == [
-        Mark(BALLOT, 7, 5),
-        Mark(BALLOT, 0, 0),
-        Mark(b"", 0, 0),
+    assert [summary_from(mark) for mark in shown.states] == [
+        KeySummary(BALLOT, 7, 5),
+        KeySummary(BALLOT, 0, 0),
+        KeySummary(b"", 0, 0),
     ]
 
 

@@ -10,8 +10,8 @@ import pytest
 from dynamo_ray.core.coordination.coordinator import ToClient, ToNode
 from dynamo_ray.core.coordination.exact_requests import PAUSE_S, ExactRequests
 from dynamo_ray.core.membership.ring import claim, partition_of
-from dynamo_ray.core.messages.agreeing import Exchange
 from dynamo_ray.core.messages.encoding import TOO_OLD
+from dynamo_ray.core.messages.epochs import ExchangeViews
 from dynamo_ray.core.messages.exact import ClientExact, End, ExactDone, Kind, Operate
 from dynamo_ray.core.messages.messages import Code, Failure, Refused
 from tests.core.test_coordinator import never_heard
@@ -139,7 +139,7 @@ def test_again_flag_of_the_client_is_passed_on_to_the_owner() -> None:
 
 def test_exact_write_goes_to_the_new_owner_after_view_exchange() -> None:
     at = Coordinating()
-    assert at.reply(1, ELSEWHERE) == [Exchange(A)]
+    assert at.reply(1, ELSEWHERE) == [ExchangeViews(A)]
     left = claim([member for member in MEMBERS if member.node != A], 16)
     at.requests.on_ring(left, 0.1, WALL)
     (asked,) = at.requests.on_exchanged(A, 0.1, WALL)

@@ -26,7 +26,7 @@ MANY = 20  # a batch of this many keys is not a light request
 @pytest.fixture(autouse=True)
 def _little_room() -> Iterator[None]:
     """Lower the concurrency limit to two keys, or one heavier group."""
-    with patch.multiple(concurrency_limit, QUEUED=2 * KEY_COST, ALONE=1):
+    with patch.multiple(concurrency_limit, TARGET_QUEUED=2 * KEY_COST, SOLO_FACTOR=1):
         yield
 
 
@@ -124,7 +124,7 @@ def test_unstarted_keys_of_retried_request_end_unknown_at_deadline() -> None:
 
 def test_weight_of_a_get_includes_the_size_of_recent_results() -> None:
     at, get = coordinator(), put_of(KEYS[0], kind=Kind.GET)
-    with patch.object(concurrency_limit, "QUEUED", 1):
+    with patch.object(concurrency_limit, "TARGET_QUEUED", 1):
         first, second = (at.on_request("a", get, 1.0, 0.0, WALL, "a") for _ in range(2))
         long = ExactDone([End.DONE], [7], [b"v" * 100_000], [0])
         at.on_reply(first[0].call, long, 0.0, WALL)

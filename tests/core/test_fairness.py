@@ -9,20 +9,26 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dynamo_ray.core.coordination.concurrency_limit import KEY_COST
-from dynamo_ray.core.coordination.fairness import LATELY_S, LIGHT, QUANTUM, Fairness, QueuedRequest
+from dynamo_ray.core.coordination.fairness import (
+    LIGHT_BYTES,
+    QUANTUM,
+    SHARED_FOR_S,
+    FairQueue,
+    QueuedRequest,
+)
 from dynamo_ray.core.messages.messages import ClientGet
 from tests.core.test_requests import put_of
 
 GET = ClientGet([b"k"])
 
 
-def ask(at: Fairness, client: str, name: Any = "", deadline: float = 9.0) -> QueuedRequest:
+def ask(at: FairQueue, client: str, name: Any = "", deadline: float = 9.0) -> QueuedRequest:
     asked = QueuedRequest(client, name, GET, deadline)
     at.add(asked)
     return asked
 
 
-def turns(at: Fairness, weight: int, most: int = 10_000) -> list[Any]:
+def turns(at: FairQueue, weight: int, most: int = 10_000) -> list[Any]:
     """Drain the queue, charging `weight` per request, and return the reply addresses in order."""
     found = []
     while at.waiting and len(found) < most:
@@ -32,7 +38,7 @@ def turns(at: Fairness, weight: int, most: int = 10_000) -> list[Any]:
 
 
 def test_new_client_does_not_wait_for_the_queue_of_a_busy_client() -> None:
-    at = Fairness()
+    at = FairQueue()
     for number in range(1000):
         ask(at, "busy", number)
     for number in "xyz":
@@ -43,7 +49,7 @@ def test_new_client_does_not_wait_for_the_queue_of_a_busy_client() -> None:
 
 
 def test_clients_get_equal_shares_by_weight_not_by_request_count() -> None:
-    at, begun = Fairness(), Counter[str]()
+    at, begun = FairQueue(), Counter[str]()
     heavy = {"small": 1024, "large": 1024 * 1024}
     for client in heavy:
         for _ in range(5000):
@@ -56,7 +62,7 @@ def test_clients_get_equal_shares_by_weight_not_by_request_count() -> None:
 
 
 def test_heavy_requests_are_charged_though_queue_empties_between() -> None:
-    at, begun = Fairness(), Counter[str]()
+    at, begun = FairQueue(), Counter[str]()
     for _ in range(5000):
         ask(at, "small", "small")
     for _ in range(3000):
@@ -71,7 +77,7 @@ def test_heavy_requests_are_charged_though_queue_empties_between() -> None:
 
 
 def test_a_long_request_lets_others_in_between_its_groups() -> None:
-    at = Fairness()
+    at = FairQueue()
     long = ask(at, "long", "long")
     ask(at, "other", "other")
     order = []
@@ -82,7 +88,7 @@ def test_a_long_request_lets_others_in_between_its_groups() -> None:
 
 
 def test_charges_are_forgotten_once_no_request_waits() -> None:
-    at = Fairness()
+    at = FairQueue()
     ask(at, "busy")
     turns(at, 100 * QUANTUM)
     for client in ("busy", "other"):
@@ -91,12 +97,14 @@ def test_charges_are_forgotten_once_no_request_waits() -> None:
 
 
 def test_small_request_of_client_with_little_in_flight_is_light() -> None:
-    at = Fairness()
-    few, many = [b"k"] * (LIGHT // KEY_COST), [b"k"] * (LIGHT // KEY_COST + 1)
+    at = FairQueue()
+    few, many = [b"k"] * (LIGHT_BYTES // KEY_COST), [b"k"] * (LIGHT_BYTES // KEY_COST + 1)
     assert at.is_light(QueuedRequest("a", "", ClientGet(few), 9.0))
     assert not at.is_light(QueuedRequest("a", "", ClientGet(many), 9.0))
     assert at.is_light(QueuedRequest("a", "", put_of(keys=[b"k"], values=[None]), 9.0))
-    assert not at.is_light(QueuedRequest("a", "", put_of(keys=[b"k"], values=[b"v" * LIGHT]), 9.0))
+    assert not at.is_light(
+        QueuedRequest("a", "", put_of(keys=[b"k"], values=[b"v" * LIGHT_BYTES]), 9.0)
+    )
     for _ in few[1:]:
         at.on_begun("a")
     assert at.is_light(QueuedRequest("a", "", GET, 9.0))
@@ -107,7 +115,7 @@ def test_small_request_of_client_with_little_in_flight_is_light() -> None:
 
 
 def test_expired_requests_leave_the_queue_and_the_rest_keeps_order() -> None:
-    at = Fairness()
+    at = FairQueue()
     for number in range(6):
         ask(at, "a", number, deadline=1.0 + number % 2)
     ask(at, "b", "b", deadline=1.0)
@@ -116,7 +124,7 @@ def test_expired_requests_leave_the_queue_and_the_rest_keeps_order() -> None:
 
 
 def test_client_has_a_share_until_it_uses_its_part_of_the_limit() -> None:
-    at = Fairness()
+    at = FairQueue()
     for _ in range(60):
         at.on_begun("busy")
     for _ in range(40):
@@ -130,15 +138,15 @@ def test_client_has_a_share_until_it_uses_its_part_of_the_limit() -> None:
 
 
 def test_weight_of_a_get_includes_the_size_of_recent_results() -> None:
-    at = Fairness()
+    at = FairQueue()
     at.on_begun("a")
     assert at.weight("a", KEY_COST, 1) == KEY_COST
-    at.on_found("a", LIGHT * 2, 1)
-    assert at.weight("a", KEY_COST, 1) == KEY_COST + LIGHT * 2
+    at.on_found("a", LIGHT_BYTES * 2, 1)
+    assert at.weight("a", KEY_COST, 1) == KEY_COST + LIGHT_BYTES * 2
     assert at.weight("b", KEY_COST, 1) == KEY_COST
     at.on_found("a", 0, 2)
     assert at.weight("a", KEY_COST, 1) == KEY_COST
-    at.on_found("a", LIGHT * 2, 1)
+    at.on_found("a", LIGHT_BYTES * 2, 1)
     at.on_answer("a")
     assert at.weight("a", KEY_COST, 1) == KEY_COST, "the sizes are forgotten once a is idle"
 
@@ -147,7 +155,7 @@ def test_weight_of_a_get_includes_the_size_of_recent_results() -> None:
 def test_requests_of_each_client_all_get_a_turn_in_their_order(
     requests: list[tuple[int, int]],
 ) -> None:
-    at = Fairness()
+    at = FairQueue()
     for number, (client, _) in enumerate(requests):
         ask(at, str(client), number)
     order: list[int] = []
@@ -161,8 +169,8 @@ def test_requests_of_each_client_all_get_a_turn_in_their_order(
 
 
 def test_coordinator_counts_as_shared_for_a_while_after_new_client() -> None:
-    at = Fairness()
+    at = FairQueue()
     assert not at.is_shared(None, 1.0) and not at.is_shared(None, 2.0)
-    assert at.is_shared("b", 3.0) and at.is_shared("b", 2.9 + LATELY_S)
-    assert not at.is_shared("b", 3.0 + LATELY_S)
-    assert at.is_shared(None, 3.0 + LATELY_S)
+    assert at.is_shared("b", 3.0) and at.is_shared("b", 2.9 + SHARED_FOR_S)
+    assert not at.is_shared("b", 3.0 + SHARED_FOR_S)
+    assert at.is_shared(None, 3.0 + SHARED_FOR_S)

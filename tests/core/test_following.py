@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dynamo_ray.core.reading.following import PAUSE_S, TRIES, StaleRingRetries
+from dynamo_ray.core.reading.retries import PAUSE_S, TRIES, StaleRingRetries
 
 
 def test_retries_are_immediate_then_paused_then_given_up() -> None:

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dynamo_ray.core.coordination.get import Get
-from dynamo_ray.core.coordination.minted_keys import TOO_MUCH
+from dynamo_ray.core.coordination.minted_keys import OVERLOADED_TEXT
 from dynamo_ray.core.coordination.routing import Route
 from dynamo_ray.core.messages.messages import (
     Code,
@@ -251,7 +251,7 @@ def test_get_is_overloaded_if_busy_owners_would_complete_the_quorum(
     get.start()
     get.on_fetched(A, NOTHING)
     get.on_refused(B, code)
-    busy = Failure(0, Code.OVERLOADED, 2, 1, TOO_MUCH)
+    busy = Failure(0, Code.OVERLOADED, 2, 1, OVERLOADED_TEXT)
     assert get.on_failure(C) == [Done(GetOutcome([None], True, (busy,)))]
 
 
@@ -330,7 +330,7 @@ class Driver:
         elif self.strict or merged is None:
             (failure,) = outcome.failures
             if self.busy + len(self.counted) >= self.r:
-                code, text = Code.OVERLOADED, TOO_MUCH
+                code, text = Code.OVERLOADED, OVERLOADED_TEXT
             else:
                 code, text = Code.UNKNOWN if self.is_late else Code.UNAVAILABLE, ""
             assert failure == Failure(0, code, self.r, len(self.counted), text)

@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 from benchmarks.gossip import Talker
 from dynamo_ray.core.membership.gossip import (
     BUCKETS,
+    DIGEST_BYTES,
     FAN_OUT,
-    WIDTH,
     BucketEntries,
     Digests,
     Gossip,
@@ -106,7 +106,7 @@ def test_news_has_only_the_latest_changes_and_each_only_once() -> None:
 
 def test_malformed_digests_are_answered_with_the_whole_view() -> None:
     talker = Talker(MANY)
-    for strange in (b"", b"x", bytes(BUCKETS * WIDTH + 3)):
+    for strange in (b"", b"x", bytes(BUCKETS * DIGEST_BYTES + 3)):
         assert talker.gossip.on_digests(Digests(strange)).view == MANY
     assert talker.gossip.on_entries(BucketEntries(bytes([200, 255]), View())) is None
 

@@ -14,12 +14,25 @@ import pytest
 from dynamo_ray.core.membership.membership import LINE, NODE_ROLE, MemberRecord, Slot, View
 from dynamo_ray.core.membership.ring import Member, Ring
 from dynamo_ray.core.membership.slots import Placement
-from dynamo_ray.core.messages.agreeing import CLOSED, OTHER_EPOCH, Exchange, epoch_for, judge
+from dynamo_ray.core.messages.epochs import (
+    CLOSED,
+    OTHER_EPOCH,
+    ExchangeViews,
+    check_epoch,
+    epoch_for,
+)
 from dynamo_ray.core.messages.messages import LocalCaller, Merge, Persist, Reply, Send
 from dynamo_ray.core.messages.upkeep import Compared, Confirm, Offer, Offered, Reap, Seal, Sealed
-from dynamo_ray.core.node.node import Answer, Node
+from dynamo_ray.core.node.node import Node, SendReply
 from dynamo_ray.core.repair.handover import Handover, Publish
-from dynamo_ray.core.repair.receive import FORGOTTEN, OWNED, PROMISED, UNABLE, Grant, Receiver
+from dynamo_ray.core.repair.receive import (
+    ALREADY_OWNED,
+    ALREADY_RECEIVING,
+    GRANT_FAILED,
+    UNKNOWN_MOVE,
+    Grant,
+    Receiver,
+)
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Settings
 from tests.core.histories import dot, incarnation, node_id, placement, state, version
@@ -69,8 +82,8 @@ def test_reap_is_refused_if_its_sender_does_not_know_a_new_node(kind: Any) -> No
     assert before.epoch_of(0) == after.epoch_of(0)
     message = kind([b"k"], [0], [bytes(16)], *([[None]] if kind is Reap else []))
     nothing: frozenset[int] = frozenset()
-    assert judge(after, nothing, nothing, message, epoch_for(after, message)) is None
-    assert judge(after, nothing, nothing, message, epoch_for(before, message)) == OTHER_EPOCH
+    assert check_epoch(after, nothing, nothing, message, epoch_for(after, message)) is None
+    assert check_epoch(after, nothing, nothing, message, epoch_for(before, message)) == OTHER_EPOCH
 
 
 def test_own_repair_is_refused_for_a_closed_or_foreign_partition(
@@ -110,7 +123,7 @@ def test_inherited_slot_is_closed_until_other_owners_know_its_owner() -> None:
     end = View(ends={A: D})
     handover = Handover(replica(D, known()), SETTINGS)
     handover.on_placement(known().learn(end))
-    show = [Exchange(B)]  # repeated until B confirms; C is no owner here
+    show = [ExchangeViews(B)]  # repeated until B confirms; C is no owner here
     assert handover.closed == frozenset({0}) and handover.on_tick(1000, frozenset()) == show
     handover.on_peer_view(C, end)
     handover.on_peer_view(B, View())
@@ -143,11 +156,11 @@ def test_transfer_promise_is_void_once_the_slot_is_inherited() -> None:
     taker = receiver(requested())
     (offered,) = taker.on_offer("a", Offer(0, FIRST, 1), 0)
     (grant,) = taker.on_seal("a", Seal(0, FIRST, 1, offered.message.token))
-    assert taker.stands(grant)
+    assert taker.is_current(grant)
     taker.on_placement(requested().learn(View(ends={A: D})))
-    assert not taker.stands(grant) and taker.promised == frozenset()
+    assert not taker.is_current(grant) and taker.promised == frozenset()
     taker._replica.doubted = frozenset({0})  # as for any inherited slot
-    assert taker.on_granted(grant, True) == [Reply("a", FORGOTTEN)]
+    assert taker.on_granted(grant, True) == [Reply("a", UNKNOWN_MOVE)]
     assert taker._replica.doubted == {0}
 
 
@@ -156,7 +169,7 @@ def test_partition_is_not_doubted_once_its_promise_is_on_disk() -> None:
     taker._replica.doubted = frozenset({0, 1})
     (offered,) = taker.on_offer("a", Offer(0, FIRST, 1), 0)
     (grant,) = taker.on_seal("a", Seal(0, FIRST, 1, offered.message.token))
-    assert taker.on_granted(grant, False) == [Reply("a", UNABLE)]
+    assert taker.on_granted(grant, False) == [Reply("a", GRANT_FAILED)]
     assert taker._replica.doubted == {0, 1}
     taker.on_granted(grant, True)
     assert taker._replica.doubted == {1}
@@ -204,13 +217,15 @@ def test_second_offer_of_a_partition_is_refused_after_a_promise() -> None:
     assert isinstance(offered, Reply) and isinstance(offered.message, Offered)
     grant = taker.on_seal("a", Seal(0, FIRST, 1, offered.message.token))
     assert grant == [Grant("a", 0, FIRST, 1)]
-    assert taker.on_offer("b", Offer(0, 1, 1), 0) == [Reply("b", PROMISED)]
-    assert taker.on_offer("b", Offer(1, 2, 1), 0) != [Reply("b", PROMISED)], "another partition"
+    assert taker.on_offer("b", Offer(0, 1, 1), 0) == [Reply("b", ALREADY_RECEIVING)]
+    assert taker.on_offer("b", Offer(1, 2, 1), 0) != [Reply("b", ALREADY_RECEIVING)], (
+        "another partition"
+    )
 
 
 def test_an_owner_takes_no_second_slot_of_the_same_partition() -> None:
     taker = receiver(known(), B)
-    assert taker.on_offer("a", Offer(0, FIRST, 1), 0) == [Reply("a", OWNED)]
+    assert taker.on_offer("a", Offer(0, FIRST, 1), 0) == [Reply("a", ALREADY_OWNED)]
 
 
 def test_seal_is_refused_if_another_offer_followed() -> None:
@@ -231,7 +246,7 @@ def test_replaced_node_takes_no_copies_and_keeps_its_data(is_over: bool) -> None
     at.replica.maps[0][b"old"] = HELD
     merge = Merge([b"k"], [1], [HELD], C)
     out = at.on_request("co", merge, 0, 1000, 1000, here.ring.epoch_of(1))
-    assert (out == [Answer("co", OTHER_EPOCH)]) == is_over
+    assert (out == [SendReply("co", OTHER_EPOCH)]) == is_over
     at.receiver.on_tick(1000)
     kept_for = at.replica.hints.owners()
     assert kept_for == ([] if is_over else [B, C, D]) and b"old" in at.replica.maps[0]

@@ -21,12 +21,12 @@ from dynamo_ray.core.messages.messages import (
 )
 from dynamo_ray.core.messages.upkeep import Compare, Offer, Offered, Seal, Sealed
 from dynamo_ray.core.repair.handover import (
-    AGAIN_MS,
-    AT_ONCE,
-    CHANGED_KEYS,
-    CLOSED_MS_MAX,
-    NEAR_KEYS,
-    SEALED_MS_MAX,
+    MAX_BATCH_SLOTS,
+    MAX_CHANGED_KEYS,
+    MAX_CLOSED_MS,
+    MAX_LAG_KEYS,
+    MAX_SEALED_MS,
+    RETRY_MS,
     SILENCE_MS,
 )
 from dynamo_ray.core.repair.pace import TRANSFER_SHARE
@@ -62,7 +62,7 @@ def closed(world: World) -> World:
     world.slow = {B}
     while "Seal" not in world.kinds:
         world.tick(A)
-        assert world.now_ms < AGAIN_MS
+        assert world.now_ms < RETRY_MS
     assert world.nodes[A].handover.closed == {0}
     return world
 
@@ -125,13 +125,13 @@ def test_partition_with_many_writes_is_compared_again_before_closing() -> None:
         if isinstance(message, Compare):
             compared.append(bool(at.nodes[A].handover.closed))
         elif isinstance(message, Merge) and len(compared) == 1:
-            for number in range(3 * NEAR_KEYS):
+            for number in range(3 * MAX_LAG_KEYS):
                 assert isinstance(at.put(A, b"new%d" % number), Minted)
 
     at.on_sent = write
     at.run()
     assert at.published and compared == [False, False, False, True]
-    assert len(at.disks[B][0]) == 20 + 3 * NEAR_KEYS
+    assert len(at.disks[B][0]) == 20 + 3 * MAX_LAG_KEYS
 
 
 @pytest.mark.parametrize("is_closed", [False, True])
@@ -222,7 +222,7 @@ def test_partition_written_faster_than_sent_moves_without_pauses(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """With pauses, too many changes would remain at closing, and the move would never finish."""
-    monkeypatch.setattr("dynamo_ray.core.repair.handover.CLOSED_MS_MAX", 300)
+    monkeypatch.setattr("dynamo_ray.core.repair.handover.MAX_CLOSED_MS", 300)
     names = sorted(keys(1000))
     at = World(ALONE, {A: [keys(1000)]}, transfer_requests=TO_B)
     at.nodes[A].handover._givers = 8
@@ -295,10 +295,10 @@ def many(count: int, held: int = 3) -> World:
 
 
 def test_number_of_slots_published_together_is_limited() -> None:
-    at = many(2 * AT_ONCE + 1)
+    at = many(2 * MAX_BATCH_SLOTS + 1)
     at.run()
-    assert [len(slots) for _, slots in at.published] == [AT_ONCE, AT_ONCE, 1]
-    assert at.disks[B] == [keys(3, f"p{p}-") for p in range(2 * AT_ONCE + 1)]
+    assert [len(slots) for _, slots in at.published] == [MAX_BATCH_SLOTS, MAX_BATCH_SLOTS, 1]
+    assert at.disks[B] == [keys(3, f"p{p}-") for p in range(2 * MAX_BATCH_SLOTS + 1)]
 
 
 def while_another_is_copied() -> World:
@@ -325,11 +325,11 @@ def test_ready_partition_takes_writes_while_another_is_copied() -> None:
 def test_ready_partition_moves_alone_once_many_keys_have_changed() -> None:
     """Waiting longer would leave more keys to send while the partition is closed."""
     at = while_another_is_copied()
-    for number in range(2 * CHANGED_KEYS):
+    for number in range(2 * MAX_CHANGED_KEYS):
         at.put(A, b"new%d" % number)
     at.run(3)
     assert at.published == [(A, {0: Slot(1, B)})]
-    assert len(at.disks[B][0]) == 5 + 2 * CHANGED_KEYS
+    assert len(at.disks[B][0]) == 5 + 2 * MAX_CHANGED_KEYS
 
 
 def test_restarted_receiver_is_offered_a_ready_partition_again() -> None:
@@ -361,7 +361,7 @@ def test_sealed_slot_is_published_without_a_slow_one_after_timeout() -> None:
     at.slow = {C}
     at.tick(A)
     assert at.nodes[A].handover.closed == {0, 1} and not at.published
-    at.tick(A, passed_ms=SEALED_MS_MAX)
+    at.tick(A, passed_ms=MAX_SEALED_MS)
     assert not at.published
     at.tick(A)
     assert at.published == [(A, {0: Slot(1, B)})] and at.nodes[A].handover.closed == {1}
@@ -453,7 +453,7 @@ def test_last_comparison_waits_until_earlier_writes_are_hashed(
     at = written_late(world(0))
     at.advance(A)
     with monkeypatch.context() as patch:
-        patch.setattr(at.nodes[A].replica.forest, "is_exact", lambda partition: False)
+        patch.setattr(at.nodes[A].replica.forest, "is_up_to_date", lambda partition: False)
         at.run(5)
         assert step_of(at) == "closing" and "Seal" not in at.kinds
     at.run(3)
@@ -476,7 +476,7 @@ def test_partition_is_not_sealed_if_its_last_keys_are_lost() -> None:
 
 def test_closed_partition_reopens_if_its_seal_is_not_answered() -> None:
     at = closed(world())
-    at.tick(A, passed_ms=CLOSED_MS_MAX - 2 * 100)
+    at.tick(A, passed_ms=MAX_CLOSED_MS - 2 * 100)
     assert code_of(at.put(A, b"k")) == Code.NOT_READY
     at.tick(A, passed_ms=3 * 100)
     assert isinstance(at.put(A, b"k"), Minted)
@@ -486,7 +486,7 @@ def test_closed_partition_reopens_if_its_seal_is_not_answered() -> None:
 def test_answer_to_a_seal_is_ignored_after_the_partition_reopened() -> None:
     """The receiver lacks the writes since the reopening, so publishing would lose them."""
     at = closed(world())
-    at.tick(A, passed_ms=CLOSED_MS_MAX + 1)
+    at.tick(A, passed_ms=MAX_CLOSED_MS + 1)
     assert isinstance(at.put(A, b"new"), Minted)
     at.advance(B)
     assert not at.published
@@ -498,7 +498,7 @@ def test_answer_to_a_seal_is_ignored_after_the_partition_reopened() -> None:
 def test_lost_request_reopens_partition_and_transfer_retries_later(kind: type[Any]) -> None:
     at = world()
     at.lost = (kind,)
-    at.run(AGAIN_MS // 100)
+    at.run(RETRY_MS // 100)
     assert not at.published and not at.nodes[A].handover.closed
     assert at.kinds.count(kind.__name__) == 1, "no immediate retry"
     at.lost = ()
@@ -510,7 +510,7 @@ def test_lost_request_reopens_partition_and_transfer_retries_later(kind: type[An
 def test_lost_answer_during_a_transfer_leaves_exactly_one_owner(kind: type[Any]) -> None:
     at = world()
     at.muted = (kind,)
-    at.run(AGAIN_MS // 100)
+    at.run(RETRY_MS // 100)
     assert at.owners() == {A} and not at.published and not at.nodes[A].handover.closed
     assert isinstance(at.put(A, b"since"), Minted)
     at.muted = ()
@@ -640,7 +640,7 @@ def test_transfer_request_during_publication_has_no_effect() -> None:
     at.run(8)
     at.learn(A, View(transfer_requests={0: transfer_request(C, stamp=b"2")}))
     assert node.handover.closed == {0} and step_of(at) == "publishing"
-    at.tick(A, passed_ms=CLOSED_MS_MAX + 1)
+    at.tick(A, passed_ms=MAX_CLOSED_MS + 1)
     assert node.handover.closed == {0}
     at.advance(A)
     assert at.published == [(A, {0: Slot(1, B)})] and not node.handover.closed
@@ -687,14 +687,14 @@ def test_replacement_is_not_rebuilt_until_other_owners_know_it() -> None:
     at = World(SHARED, {B: [keys(3)]})
     at.learn(C, View(ends={A: C}))
     node = at.nodes[C]
-    assert 0 in node.replica.in_doubt and 0 not in node.to_prove
+    assert 0 in node.replica.in_doubt and 0 not in node.to_rebuild
     at.tell(B, C)
     node.on_peer_view(B, at.placements[B].view)
     at.tick(C)
-    assert at.published and 0 not in node.to_prove
+    assert at.published and 0 not in node.to_rebuild
     at.tell(B, C)
     node.on_peer_view(B, at.placements[B].view)
-    assert 0 in node.to_prove
+    assert 0 in node.to_rebuild
 
 
 def test_restarted_replacement_is_closed_only_while_it_is_doubted() -> None:

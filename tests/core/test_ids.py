@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dynamo_ray.core.client.ids import ID_BYTES, IdClock
+from dynamo_ray.core.client.ids import ID_BYTES, IdGenerator
 
 ME = b"12345"
 
@@ -15,30 +15,30 @@ def time_of(id_: bytes) -> int:
 
 
 def test_id_contains_time_client_and_number() -> None:
-    clock = IdClock(ME)
+    clock = IdGenerator(ME)
     assert clock.begin(5, 2) == [b"\0\0\0\0\0\0\0\x0512345\0\0\0", b"\0\0\0\0\0\0\0\x0512345\0\0\1"]
     assert clock.begin(5, 1) == [b"\0\0\0\0\0\0\0\x0512345\0\0\2"]
 
 
 @given(st.lists(st.tuples(st.integers(0, 2**48), st.integers(0, 2**48)), max_size=20))
 def test_new_id_is_not_older_than_any_time_seen_before(steps: list[tuple[int, int]]) -> None:
-    clock, last = IdClock(ME), 0
-    for wall_ms, met_ms in steps:
-        clock.learn(met_ms, wall_ms)
+    clock, last = IdGenerator(ME), 0
+    for wall_ms, cluster_ms in steps:
+        clock.learn(cluster_ms, wall_ms)
         (id_,) = clock.begin(wall_ms, 1)
         assert len(id_) == ID_BYTES
-        assert time_of(id_) >= max(last, met_ms, wall_ms)
+        assert time_of(id_) >= max(last, cluster_ms, wall_ms)
         last = time_of(id_)
 
 
 def test_slow_clock_catches_up_and_keeps_that_offset() -> None:
-    clock = IdClock(ME)
+    clock = IdGenerator(ME)
     clock.learn(1_000, wall_ms=400)
     assert [time_of(clock.begin(wall_ms, 1)[0]) for wall_ms in (400, 900)] == [1_001, 1_501]
 
 
 def test_clock_is_not_advanced_by_its_own_ids() -> None:
-    clock = IdClock(ME)
+    clock = IdGenerator(ME)
     for _ in range(100):
         (id_,) = clock.begin(50, 1)
         clock.learn(time_of(id_), wall_ms=50)
@@ -46,7 +46,7 @@ def test_clock_is_not_advanced_by_its_own_ids() -> None:
 
 
 def test_settled_time_is_the_start_of_the_oldest_open_operation() -> None:
-    clock = IdClock(ME)
+    clock = IdGenerator(ME)
     slow, quick, more = clock.begin(10, 1), clock.begin(20, 2), clock.begin(20, 1)
     clock.end(quick)
     assert clock.settled_ms == 10
@@ -60,7 +60,7 @@ def test_settled_time_is_the_start_of_the_oldest_open_operation() -> None:
 
 
 def test_a_clock_that_is_refused_for_being_ahead_is_set_back() -> None:
-    clock = IdClock(ME)
+    clock = IdGenerator(ME)
     (far,) = clock.begin(9_000_000, 1)
     clock.learn(1_000, wall_ms=9_000_000, is_refused=True)
     clock.end([far])

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dynamo_ray.core.coordination.speculation import EDGES, ENOUGH, GROWTH, KEEP, Latencies
+from dynamo_ray.core.coordination.speculation import DECAY_AT, EDGES, GROWTH, MIN_SAMPLES, Latencies
 
 
 def of(samples: list[float]) -> Latencies:
@@ -19,8 +19,8 @@ def of(samples: list[float]) -> Latencies:
 
 
 def test_quantile_is_unknown_with_too_few_samples() -> None:
-    assert of([0.01] * (ENOUGH - 1)).quantile(0.99) is None
-    assert of([0.01] * ENOUGH).quantile(0.99) == pytest.approx(0.01, rel=0.25)
+    assert of([0.01] * (MIN_SAMPLES - 1)).quantile(0.99) is None
+    assert of([0.01] * MIN_SAMPLES).quantile(0.99) == pytest.approx(0.01, rel=0.25)
 
 
 def test_p99_ignores_one_outlier_in_a_hundred_but_not_two() -> None:
@@ -30,13 +30,13 @@ def test_p99_ignores_one_outlier_in_a_hundred_but_not_two() -> None:
 
 def test_old_samples_have_little_weight() -> None:
     latencies = of([0.5] * 1000)
-    for _ in range(int(KEEP) * 8):
+    for _ in range(int(DECAY_AT) * 8):
         latencies.add(0.002)
     assert latencies.quantile(0.99) < 0.003  # type: ignore[operator]
 
 
 @given(
-    st.lists(st.floats(0.0, 100.0), min_size=ENOUGH, max_size=300),
+    st.lists(st.floats(0.0, 100.0), min_size=MIN_SAMPLES, max_size=300),
     st.sampled_from([0.5, 0.9, 0.99, 1.0]),
 )
 def test_quantile_covers_its_share_of_the_samples(samples: list[float], share: float) -> None:

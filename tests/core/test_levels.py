@@ -76,6 +76,6 @@ def test_node_without_a_membership_record_counts_as_lacking_a_level() -> None:
 def test_feature_level_from_status_is_unknown_again_after_a_restart() -> None:
     levels = Levels()
     levels.on_status(record(A, 0), {"lane": "", "exact": {}})
-    taken_back = view(record(A, 0, NEXT))
-    assert not levels.all_support(Level.EXACT, taken_back, [A])
-    assert levels.without_level(taken_back) == [record(A, 0, NEXT)]
+    cancellations = view(record(A, 0, NEXT))
+    assert not levels.all_support(Level.EXACT, cancellations, [A])
+    assert levels.without_level(cancellations) == [record(A, 0, NEXT)]

@@ -6,9 +6,9 @@ from itertools import combinations
 
 import pytest
 
-from dynamo_ray.core.reading.following import TRIES
-from dynamo_ray.core.reading.listing import Listed, Listing, TooFewOwners, Unsupported
-from dynamo_ray.core.reading.sweep import FetchView, OtherOwners, Page, RequestPage
+from dynamo_ray.core.reading.listing import ExactListing, Listed, TooFewOwners, Unsupported
+from dynamo_ray.core.reading.retries import TRIES
+from dynamo_ray.core.reading.sweep import EpochMismatch, FetchView, Page, RequestPage
 
 A, B, C = OWNERS = (b"a", b"b", b"c")
 
@@ -18,37 +18,37 @@ def page(*keys: bytes, last: bool = True, complete: bool = True) -> Page:
 
 
 def test_listing_requests_the_first_page_from_every_owner() -> None:
-    assert Listing(OWNERS, b"e").start() == [RequestPage(node, b"", b"e") for node in OWNERS]
+    assert ExactListing(OWNERS, b"e").start() == [RequestPage(node, b"", b"e") for node in OWNERS]
 
 
 @pytest.mark.parametrize("told", [*combinations(OWNERS, 2)])
 def test_any_majority_of_owners_lists_all_accepted_keys(told: tuple[bytes, ...]) -> None:
     accepted = {A: page(b"k"), B: page(b"k", b"l"), C: page(b"l")}
     pages = {node: accepted[node] if node in told else None for node in OWNERS}
-    (listed,) = Listing(OWNERS, b"e").on_pages(pages)
+    (listed,) = ExactListing(OWNERS, b"e").on_pages(pages)
     assert isinstance(listed, Listed)
     assert listed.keys == [b"k", b"l"]
     assert listed.incomplete == [node for node in OWNERS if node not in told]
 
 
 def test_listing_fails_with_only_one_of_three_owners() -> None:
-    assert Listing(OWNERS, b"e").on_pages({A: page(b"k"), B: None, C: None}) == [
+    assert ExactListing(OWNERS, b"e").on_pages({A: page(b"k"), B: None, C: None}) == [
         TooFewOwners([B, C])
     ]
 
 
 def test_owner_that_lacks_votes_never_counts_toward_the_majority() -> None:
     """Otherwise, a key stored only on the lost disk and the unreachable owner would be missed."""
-    listing = Listing(OWNERS, b"e")
+    listing = ExactListing(OWNERS, b"e")
     pages = {A: page(b"k"), B: page(complete=False), C: None}
     waits = [listing.on_pages(pages) for _ in range(TRIES)]
     assert all(isinstance(effects[0], FetchView) for effects in waits)
     assert listing.on_pages(pages) == [TooFewOwners([B, C])]
-    assert Listing(OWNERS, b"e", is_patient=False).on_pages(pages) == [TooFewOwners([B, C])]
+    assert ExactListing(OWNERS, b"e", may_wait=False).on_pages(pages) == [TooFewOwners([B, C])]
 
 
 def test_exact_keys_are_lost_if_a_majority_lacks_votes() -> None:
-    listing = Listing(OWNERS, b"e", is_patient=False)
+    listing = ExactListing(OWNERS, b"e", may_wait=False)
     heir = page(complete=False)
     assert listing.on_pages({A: page(b"k"), B: heir, C: heir}) == [
         TooFewOwners([B, C], is_lost=True)
@@ -59,8 +59,8 @@ def test_exact_keys_are_lost_if_a_majority_lacks_votes() -> None:
 
 
 def test_listing_window_restarts_if_the_owners_change() -> None:
-    listing = Listing(OWNERS, b"e")
-    effects = listing.on_pages({A: OtherOwners(), B: page(b"k"), C: page(b"k")})
+    listing = ExactListing(OWNERS, b"e")
+    effects = listing.on_pages({A: EpochMismatch(), B: page(b"k"), C: page(b"k")})
     assert effects == [FetchView([A], 0.0)]
     assert listing.on_ring([], (A, B), b"f") == [
         RequestPage(A, b"", b"f"),
@@ -69,7 +69,7 @@ def test_listing_window_restarts_if_the_owners_change() -> None:
 
 
 def test_listing_window_ends_at_the_lowest_last_key_of_all_pages() -> None:
-    listing = Listing(OWNERS, b"e")
+    listing = ExactListing(OWNERS, b"e")
     listed, *asks = listing.on_pages(
         {A: page(b"a", b"d", last=False), B: page(b"b", b"c", last=False), C: page(b"c", b"e")}
     )
@@ -79,6 +79,6 @@ def test_listing_window_ends_at_the_lowest_last_key_of_all_pages() -> None:
 
 def test_listing_is_empty_if_majority_does_not_support_exact_keys() -> None:
     old = Unsupported()
-    assert Listing(OWNERS, b"e").on_pages({A: old, B: old, C: page(b"k")}) == []
-    (listed,) = Listing(OWNERS, b"e").on_pages({A: old, B: page(b"k"), C: page(b"k")})
+    assert ExactListing(OWNERS, b"e").on_pages({A: old, B: old, C: page(b"k")}) == []
+    (listed,) = ExactListing(OWNERS, b"e").on_pages({A: old, B: page(b"k"), C: page(b"k")})
     assert isinstance(listed, Listed) and listed.keys == [b"k"]

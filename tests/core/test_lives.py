@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dynamo_ray.core.messages.messages import Mint, Reply
-from dynamo_ray.core.replica.lives import Lives
+from dynamo_ray.core.replica.lives import DotAllocator
 from dynamo_ray.core.replica.replica import NOT_READY, Replica
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions.merge import merge
@@ -30,8 +30,8 @@ from tests.core.histories import (
 A1, A2 = dot("a", 1), dot("a", 2)
 
 
-def lives_of_a(run: int = 1) -> Lives:
-    lives = Lives(node_id("a"))
+def lives_of_a(run: int = 1) -> DotAllocator:
+    lives = DotAllocator(node_id("a"))
     lives.begin(incarnation(run))
     return lives
 

@@ -7,11 +7,11 @@ import pytest
 from dynamo_ray.core.membership.machines import (
     CORES,
     Machine,
-    freest,
-    in_turns,
+    assign_machines,
+    interleave_zones,
+    least_loaded,
+    local_node_count,
     machines_from,
-    nodes_here,
-    nodes_on,
     partitions_for,
 )
 from dynamo_ray.core.settings import SettingsError
@@ -51,28 +51,28 @@ def test_machines_are_ordered_by_alternating_zones() -> None:
         for zone, count in zip("abc", (3, 1, 2), strict=True)
         for i in range(count)
     ]
-    assert [one.name for one in in_turns(many)] == ["a0", "b0", "c0", "a1", "c1", "a2"]
-    assert in_turns(reversed(many)) == in_turns(many)
+    assert [one.name for one in interleave_zones(many)] == ["a0", "b0", "c0", "a1", "c1", "a2"]
+    assert interleave_zones(reversed(many)) == interleave_zones(many)
 
 
 def test_each_machine_has_one_node_unless_more_are_asked_for() -> None:
     three = [Machine(name, "", "") for name in "abc"]
-    assert nodes_on(three, None, 3) == three
-    assert nodes_on(three, 5, 3) == [*three, *three[:2]]
-    assert nodes_on(three, 2, 2) == three[:2]
+    assert assign_machines(three, None, 3) == three
+    assert assign_machines(three, 5, 3) == [*three, *three[:2]]
+    assert assign_machines(three, 2, 2) == three[:2]
 
 
 def test_machine_gets_a_fixed_number_of_nodes_or_one_per_core() -> None:
     a, b, c = (Machine(name, "", "", cores) for name, cores in (("a", 1), ("b", 4), ("c", 2)))
-    assert nodes_on([a, b, c], None, 3, 2) == [a, b, c, a, b, c]
-    assert nodes_on([a, b, c], None, 3, CORES) == [a, b, c, b, c, b, b]
+    assert assign_machines([a, b, c], None, 3, 2) == [a, b, c, a, b, c]
+    assert assign_machines([a, b, c], None, 3, CORES) == [a, b, c, b, c, b, b]
     with pytest.raises(SettingsError, match=r"n=3 copies .* but only 2 machines"):
-        nodes_on([a, b], None, 3, 16)
+        assign_machines([a, b], None, 3, 16)
 
 
 def test_single_machine_has_one_node_per_core_but_at_least_n() -> None:
-    assert [nodes_here(cores, 3, CORES) for cores in (1, 2, 3, 32)] == [3, 3, 3, 32]
-    assert nodes_here(32, 3, 4) == 4
+    assert [local_node_count(cores, 3, CORES) for cores in (1, 2, 3, 32)] == [3, 3, 3, 32]
+    assert local_node_count(32, 3, 4) == 4
 
 
 def test_number_of_partitions_grows_with_the_number_of_nodes() -> None:
@@ -81,13 +81,13 @@ def test_number_of_partitions_grows_with_the_number_of_nodes() -> None:
 
 def test_new_node_goes_to_the_machine_with_the_fewest_nodes() -> None:
     three = [Machine(name, "", "") for name in "abc"]
-    assert freest(three, []) == three[0]
-    assert freest(three, ["a", "c", "a"]) == three[1]
-    assert freest(three, ["a", "b", "c", "gone"]) == three[0]
+    assert least_loaded(three, []) == three[0]
+    assert least_loaded(three, ["a", "c", "a"]) == three[1]
+    assert least_loaded(three, ["a", "b", "c", "gone"]) == three[0]
 
 
 def test_new_node_goes_to_the_machine_with_the_most_free_cores() -> None:
     small, large = Machine("a", "", "", 2), Machine("b", "", "", 8)
     used = ["a"] * 2 + ["b"] * 6
-    assert freest([small, large], used) == small
-    assert freest([small, large], used, by_cores=True) == large
+    assert least_loaded([small, large], used) == small
+    assert least_loaded([small, large], used, by_cores=True) == large

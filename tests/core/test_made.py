@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from dynamo_ray.core.coordination.minted_keys import TOO_MUCH, MintedKeys
+from dynamo_ray.core.coordination.minted_keys import OVERLOADED_TEXT, MintedKeys
 from dynamo_ray.core.messages.messages import Code, Failure, Merge, Mint, Minted, PutOutcome
 from dynamo_ray.core.versions.merge import merge
 from dynamo_ray.core.versions.mint import stored_put_id
@@ -92,4 +92,4 @@ def test_key_refused_for_load_is_unknown_only_if_maybe_applied() -> None:
         it = made(Minted([STATES[0], None, STATES[2]], CLOCKS, busy), doubtful)
         (failure,) = it.outcome(Code.OK, 2, 2, "").failures
         assert failure.code == code
-        assert doubtful or failure.text == TOO_MUCH
+        assert doubtful or failure.text == OVERLOADED_TEXT

@@ -9,11 +9,11 @@ from dynamo_ray.core.versions.clock import Clock, Dot, join
 from dynamo_ray.core.versions.merge import merge, merge_all
 from dynamo_ray.core.versions.mint import (
     CONCURRENT,
-    _merged,
-    context_again,
+    _mint_by_merge,
     mint,
     operation_id,
     own_dot,
+    retry_context,
 )
 from dynamo_ray.core.versions.version import (
     Kind,
@@ -191,11 +191,11 @@ def test_operation_id_depends_on_every_field_of_the_put() -> None:
 
 def test_context_returned_to_a_retry_covers_no_unseen_versions() -> None:
     first = mint(state(version(B1, b"x")), A1, None, body(b"v"))
-    assert context_again(first.state, A1, None) == first.context
+    assert retry_context(first.state, A1, None) == first.context
     joined = mint(first.state, C1, CONCURRENT, body(b"beside")).state
-    assert context_again(joined, A1, None) == seen(A1)
-    assert context_again(None, A1, None) == seen(A1)
-    assert context_again(joined, A1, seen(B1)) == seen(B1, A1)
+    assert retry_context(joined, A1, None) == seen(A1)
+    assert retry_context(None, A1, None) == seen(A1)
+    assert retry_context(joined, A1, seen(B1)) == seen(B1, A1)
 
 
 def test_own_dot_is_the_last_of_the_newest_life() -> None:
@@ -222,7 +222,7 @@ def test_versions_match_the_reference_model_in_random_histories(history: History
 @given(histories)
 def test_fast_path_and_general_path_give_the_same_mint(history: History) -> None:
     for held, at, context, content in history.mints:
-        assert mint(held, at, context, content) == _merged(held, at, context, content)
+        assert mint(held, at, context, content) == _mint_by_merge(held, at, context, content)
 
 
 @given(histories)

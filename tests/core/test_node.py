@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dynamo_ray.core.membership.ring import Member, Ring
-from dynamo_ray.core.messages.agreeing import OWNERS
+from dynamo_ray.core.messages.epochs import ANY_EPOCH
 from dynamo_ray.core.messages.messages import (
     Code,
     Fetch,
@@ -24,7 +24,7 @@ from dynamo_ray.core.messages.messages import (
 )
 from dynamo_ray.core.messages.upkeep import Copied, Copy
 from dynamo_ray.core.node import unlogged
-from dynamo_ray.core.node.node import Answer, Fsync, Node, ToPeer
+from dynamo_ray.core.node.node import Fsync, Node, SendReply, SendToPeer
 from dynamo_ray.core.replica.fast_path import FastResults
 from dynamo_ray.core.replica.pages import COPY_KEYS
 from dynamo_ray.core.replica.replica import Replica
@@ -53,7 +53,7 @@ def ask(at: Node, message: Any, expires_ms: int = LATER, epoch: bytes | None = N
 
 
 def answers(out: list[Any]) -> list[Any]:
-    return [effect.message for effect in out if isinstance(effect, Answer)]
+    return [effect.message for effect in out if isinstance(effect, SendReply)]
 
 
 def code_of(out: list[Any]) -> int:
@@ -103,7 +103,7 @@ def test_answer_is_sent_after_the_step_of_its_durability_level(level: Durability
 def test_answer_at_level_written_waits_for_the_append() -> None:
     at = node("written")
     assert [type(effect) for effect in ask(at, mint(b"k", b"v"))] == [Persist]
-    assert [type(effect) for effect in at.on_appended(1)] == [Answer]
+    assert [type(effect) for effect in at.on_appended(1)] == [SendReply]
     assert at.on_synced(1) == []
 
 
@@ -111,7 +111,7 @@ def test_answer_at_level_synced_waits_for_the_fsync() -> None:
     at = node("synced")
     ask(at, mint(b"k", b"v"))
     assert at.on_appended(1) == [Fsync()]
-    assert [type(effect) for effect in at.on_synced(1)] == [Answer]
+    assert [type(effect) for effect in at.on_synced(1)] == [SendReply]
 
 
 READ = FastResults(b"read ", [(1, 5, [b"l"])], b"", [], None)
@@ -132,10 +132,10 @@ def test_fast_path_result_is_the_same_if_the_log_is_written_first(durability: st
         record = next(effect for effect in out if isinstance(effect, Persist))
         out += first.on_appended(record.position)
         assert sorted(one.frames for one in answers(out)) == [b"read ", b"written"]
-        assert ahead.record_ahead(mixed(key)) == record
+        assert ahead.fast_log_record(mixed(key)) == record
         assert ahead.on_logged(mixed(key), record) == b"read written"
         for queue in (first.replica.queue, ahead.replica.queue):
-            assert queue.shown_at([key]) == 0
+            assert queue.pending_at([key]) == 0
             assert (queue.held, queue.last) == (record.position * len(key + HELD), record.position)
     assert ask(first, mint(b"m", b"v")) == ask(ahead, mint(b"m", b"v"))
     assert first.on_append_failed() == ahead.on_append_failed()
@@ -144,30 +144,30 @@ def test_fast_path_result_is_the_same_if_the_log_is_written_first(durability: st
 @pytest.mark.parametrize("durability", ["written", "synced"])
 def test_fast_reads_are_answered_at_once_if_the_log_has_everything(durability: str) -> None:
     at = node(durability)
-    assert at.reads_now(READ) == b"read "
-    assert at.reads_now(mixed()) == b"", "the results also include a write"
+    assert at.ready_replies(READ) == b"read "
+    assert at.ready_replies(mixed()) == b"", "the results also include a write"
     ask(at, mint(b"l", b"v"))
-    assert at.reads_now(READ) == b"" and answers(at.on_fast_path("co", READ)) == []
+    assert at.ready_replies(READ) == b"" and answers(at.on_fast_path("co", READ)) == []
     at.on_appended(1)
     at.on_synced(1)
-    assert at.reads_now(READ) == b"read "
+    assert at.ready_replies(READ) == b"read "
 
 
 def test_fast_path_writes_the_log_first_only_if_no_answer_waits() -> None:
-    assert node("synced").record_ahead(mixed()) is None
-    assert node().record_ahead(READ) is None
+    assert node("synced").fast_log_record(mixed()) is None
+    assert node().fast_log_record(READ) is None
     for at in (node("written"), node("memory")):
         ask(at, mint(b"l", b"v"))
-        assert at.record_ahead(mixed()) is None, "an earlier record is not appended yet"
+        assert at.fast_log_record(mixed()) is None, "an earlier record is not appended yet"
         at.on_appended(1)
-        assert at.record_ahead(mixed()) is not None
+        assert at.fast_log_record(mixed()) is not None
         ask(at, merge_of(b"m", HELD, durable=True))
         at.on_appended(2)
-        assert at.record_ahead(mixed()) is None, "an answer waits for the fsync"
+        assert at.fast_log_record(mixed()) is None, "an answer waits for the fsync"
         at.on_synced(2)
-        assert at.record_ahead(mixed()) is not None
+        assert at.fast_log_record(mixed()) is not None
         at.replica.hints.add(B, b"k", OWNED, 10)
-        assert at.record_ahead(mixed()) is None, "a record with hints needs the slow path"
+        assert at.fast_log_record(mixed()) is None, "a record with hints needs the slow path"
 
 
 @pytest.mark.parametrize(
@@ -177,8 +177,8 @@ def test_fast_path_writes_the_log_first_only_if_no_answer_waits() -> None:
         (False, lambda at: ask(at, mint(b"k", b"v"), epoch=at._ring.epoch_of(OWNED))),
         (True, lambda at: ask(at, merge_of(b"k", HELD))),
         (False, lambda at: at.on_fast_path("co", mixed())),
-        (False, lambda at: at.on_logged(mixed(), at.record_ahead(mixed()))),
-        (False, lambda at: at.reads_now(READ)),
+        (False, lambda at: at.on_logged(mixed(), at.fast_log_record(mixed()))),
+        (False, lambda at: at.ready_replies(READ)),
     ],
     ids=[
         "nobody",
@@ -208,15 +208,15 @@ def test_transfers_yield_to_requests_for_data(
 def test_answer_at_level_memory_does_not_wait_for_the_log() -> None:
     at = node("memory")
     out = ask(at, mint(b"k", b"v"))
-    assert [type(effect) for effect in out] == [Persist, Answer]
-    assert at.replica.queue.shown_at([b"k"]) == 0
+    assert [type(effect) for effect in out] == [Persist, SendReply]
+    assert at.replica.queue.pending_at([b"k"]) == 0
 
 
 def test_answer_at_level_memory_waits_if_the_log_is_far_behind(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The backlog is limited so that a graceful stop can write it to disk in time."""
-    monkeypatch.setattr(unlogged, "MOST_BYTES", 1000)
+    monkeypatch.setattr(unlogged, "MAX_BYTES", 1000)
     at = node("memory")
     assert answers(ask(at, mint(b"a", bytes(900))))
     assert not answers(ask(at, mint(b"b", bytes(900))))
@@ -268,8 +268,8 @@ def test_answers_leave_in_the_order_of_the_requests() -> None:
     for key in (b"x", b"y", b"z"):
         at.on_request(key, merge_of(key, HELD), 0, NOW, WALL)
     out = at.on_appended(2)
-    assert [effect.to for effect in out if isinstance(effect, Answer)] == [b"x", b"y"]
-    assert [effect.to for effect in at.on_appended(3) if isinstance(effect, Answer)] == [b"z"]
+    assert [effect.to for effect in out if isinstance(effect, SendReply)] == [b"x", b"y"]
+    assert [effect.to for effect in at.on_appended(3) if isinstance(effect, SendReply)] == [b"z"]
     assert at.on_appended(2) == []
 
 
@@ -283,7 +283,7 @@ def test_failed_append_refuses_its_request_and_later_requests() -> None:
     at.on_request(3, FETCH, LATER, NOW, WALL)
     at.on_appended(1)
     out = at.on_append_failed()
-    assert [effect.to for effect in out if isinstance(effect, Answer)] == [2, 3]
+    assert [effect.to for effect in out if isinstance(effect, SendReply)] == [2, 3]
     assert {message.code for message in answers(out)} == {Code.READ_ONLY}
     assert out[-1] == Renew()
     assert list(shown(at.replica.maps[OWNED][b"k"]).values()) == [b"v"]
@@ -300,8 +300,8 @@ def test_appended_write_survives_the_failure_of_the_next_append() -> None:
     at.on_request(1, mint(b"k", b"v", put_id=b"1"), LATER, NOW, WALL)
     at.on_appended(1)
     at.on_request(2, mint(b"k", b"w", put_id=b"2"), LATER, NOW, WALL)
-    assert [effect.to for effect in at.on_append_failed() if isinstance(effect, Answer)] == [2]
-    assert [effect.to for effect in at.on_synced(1) if isinstance(effect, Answer)] == [1]
+    assert [effect.to for effect in at.on_append_failed() if isinstance(effect, SendReply)] == [2]
+    assert [effect.to for effect in at.on_synced(1) if isinstance(effect, SendReply)] == [1]
     assert list(shown(at.replica.maps[OWNED][b"k"]).values()) == [b"v"]
 
 
@@ -323,7 +323,7 @@ def test_hint_is_delivered_again_until_its_owner_has_stored_it() -> None:
     ask(at, mint(b"k", b"v", hint_for=B, partition=FOREIGN))
     at.on_appended(1)
     held = at.replica.maps[FOREIGN][b"k"]
-    home = ToPeer(B, Merge([b"k"], [FOREIGN], [held], durable=True), OWNERS)
+    home = SendToPeer(B, Merge([b"k"], [FOREIGN], [held], durable=True), ANY_EPOCH)
     assert at.on_tick(WALL, WALL, frozenset({B})) == []
     assert at.on_tick(WALL, WALL, frozenset()) == [home]
     for end in (Refused(Code.NOT_READY), None):
@@ -348,7 +348,7 @@ def test_every_request_is_answered_once_and_only_after_the_log(
 
     def take(out: list[Any]) -> None:
         for effect in out:
-            if isinstance(effect, Answer):
+            if isinstance(effect, SendReply):
                 assert effect.to not in answered
                 answered.add(effect.to)
                 if isinstance(effect.message, Fetched | Minted):
@@ -443,7 +443,7 @@ def test_answer_to_an_old_repair_does_not_complete_a_hint_delivery() -> None:
     """A ring change or the end of a move can leave an unrelated merge in flight."""
     at = node("memory")
     ask(at, merge_of(b"k", HELD, hint_for=B, partition=FOREIGN))
-    (delivery,) = [out for out in at.on_tick(NOW, WALL, frozenset()) if isinstance(out, ToPeer)]
+    (delivery,) = [out for out in at.on_tick(NOW, WALL, frozenset()) if isinstance(out, SendToPeer)]
     for reply in (Merged(), None):
         assert at.on_peer(B, Merge([b"k"], [FOREIGN], [HELD]), reply) == []
     assert at.replica.hints.of(b"k") == B and delivery.message.durable

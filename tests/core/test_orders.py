@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dynamo_ray.core.replica import orders as module
-from dynamo_ray.core.replica.orders import KEPT_MS, Orders
+from dynamo_ray.core.replica import key_index as module
+from dynamo_ray.core.replica.key_index import MAX_IDLE_MS, KeyIndex
 from dynamo_ray.native import module as compiled
 from dynamo_ray.native import new_map
 
@@ -44,7 +44,7 @@ def test_range_matches_a_full_sort_after_any_changes(
     most: int,
 ) -> None:
     maps = [kind(), kind(), kind()]
-    orders = Orders(maps)
+    orders = KeyIndex(maps)
     for comes, is_settled, keys in changes:
         partitions = [len(key) % 3 for key in keys]
         for partition, key in zip(partitions, keys, strict=True):
@@ -54,7 +54,7 @@ def test_range_matches_a_full_sort_after_any_changes(
                 maps[partition].pop(key, None)
         orders.mark(partitions, keys)
         if is_settled:
-            orders.settle()
+            orders.build_step()
         assert orders.ranged(prefix, after, most) == sorted_anew(maps, prefix, after, most)
         assert orders.keys_after(1, after, most) == sorted_anew([maps[1]], b"", after, most)[0]
 
@@ -66,7 +66,7 @@ def test_range_matches_a_full_sort_while_thousands_of_keys_change(
 ) -> None:
     """Keys are either random, or appended in order and deleted oldest first, like timestamps."""
     rng, maps, created, new = random.Random(5), [kind()], 0, list[bytes]()
-    orders, held = Orders(maps), list[bytes]()
+    orders, held = KeyIndex(maps), list[bytes]()
     for share in (1.0, 0.6, 0.4, 0.0, 0.9, 0.1):  # share of inserts among the changes
         for _ in range(8):
             for _ in range(500):
@@ -126,17 +126,17 @@ def test_range_is_correct_after_a_failed_allocation_during_a_sort(new: int) -> N
 def test_many_keys_are_sorted_in_slices(
     kind: Callable[[], dict[bytes, bytes]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(module, "KEYS_A_SLICE", 40)
+    monkeypatch.setattr(module, "KEYS_PER_SLICE", 40)
     maps = [kind() for _ in range(10)]
-    orders = Orders(maps)
+    orders = KeyIndex(maps)
     for number in range(700):
         maps[number % 10][b"%d" % (number * 7919 % 1000)] = b""
     slices = 1
-    while not orders.settle():
+    while not orders.build_step():
         slices += 1
     assert slices >= 10
     assert orders.ranged(b"5", b"", 1000) == sorted_anew(maps, b"5", b"", 1000)
-    assert orders.settle()
+    assert orders.build_step()
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -144,21 +144,21 @@ def test_sorted_keys_are_dropped_if_no_range_is_requested(
     kind: Callable[[], dict[bytes, bytes]],
 ) -> None:
     maps = [kind()]
-    orders = Orders(maps)
+    orders = KeyIndex(maps)
     maps[0].update({b"%d" % number: b"" for number in range(5000)})
 
     def is_kept() -> bool:
         if isinstance(maps[0], dict):
-            return bool(orders._of)
+            return bool(orders._sorted_keys)
         table: Any = maps[0]
         return bool(table.arrange(0) == 0)
 
     orders.on_tick(0)
     orders.ranged(b"1", b"", 5)
     orders.on_tick(1000)
-    orders.on_tick(1000 + KEPT_MS - 1)
+    orders.on_tick(1000 + MAX_IDLE_MS - 1)
     assert is_kept()
-    orders.on_tick(1000 + KEPT_MS)
+    orders.on_tick(1000 + MAX_IDLE_MS)
     assert not is_kept()
     assert orders.ranged(b"1", b"", 2)[0] == [b"1", b"10"]
 
@@ -166,7 +166,7 @@ def test_sorted_keys_are_dropped_if_no_range_is_requested(
 @pytest.mark.parametrize("kind", KINDS)
 def test_keys_added_after_a_sort_are_found(kind: Callable[[], dict[bytes, bytes]]) -> None:
     maps = [kind()]
-    orders = Orders(maps)
+    orders = KeyIndex(maps)
     for part in range(3):
         new = {b"%04d" % ((part + 3 * n) * 7 % 3000): b"" for n in range(1000)}
         maps[0].update(new)

@@ -4,19 +4,19 @@ from __future__ import annotations
 
 import pytest
 
-from dynamo_ray.core.repair.pace import LONGEST_S, Allowance
+from dynamo_ray.core.repair.pace import MAX_PAUSE_S, RateLimiter
 
 
-def asked_in_ten_seconds(took_ms: int, share: float = 0.25, is_waited_for: bool = False) -> int:
+def asked_in_ten_seconds(took_ms: int, share: float = 0.25, is_urgent: bool = False) -> int:
     """Return how many requests the allowance permits in 10 s if each takes `took_ms`."""
-    allowance = Allowance(1 << 40, share)
+    limiter = RateLimiter(1 << 40, share)
     asked, free_at = 0, 0.0
     for now in range(0, 10_000, 100):
-        allowance.on_tick(now)
+        limiter.on_tick(now)
         free_at = max(free_at, now)
-        while free_at < now + 100 and allowance.is_enough(is_waited_for):
+        while free_at < now + 100 and limiter.allows(is_urgent):
             asked, free_at = asked + 1, free_at + took_ms
-            allowance.spend(1, took_ms)
+            limiter.spend(1, took_ms)
     return asked
 
 
@@ -33,47 +33,45 @@ def test_ten_times_slower_answers_allow_a_tenth_of_the_requests() -> None:
 
 
 def test_awaited_work_is_not_limited_to_its_share_of_the_time() -> None:
-    assert asked_in_ten_seconds(10, is_waited_for=True) >= 990
+    assert asked_in_ten_seconds(10, is_urgent=True) >= 990
 
 
 def test_lost_answer_pauses_background_work_for_a_bounded_time() -> None:
-    allowance = Allowance(1 << 40, 0.25)
-    allowance.on_tick(0)
-    allowance.spend(0, 60_000)
-    waits = next(
-        s for s in range(1, 60) if allowance.on_tick(s * 1000) or allowance.is_enough(False)
-    )
-    assert waits <= LONGEST_S / 0.25
+    limiter = RateLimiter(1 << 40, 0.25)
+    limiter.on_tick(0)
+    limiter.spend(0, 60_000)
+    waits = next(s for s in range(1, 60) if limiter.on_tick(s * 1000) or limiter.allows(False))
+    assert waits <= MAX_PAUSE_S / 0.25
 
 
 def test_byte_budget_limits_all_work_and_does_not_accumulate() -> None:
-    allowance = Allowance(1000, 0.25)
-    allowance.on_tick(0)
-    allowance.on_tick(60_000)
-    for is_waited_for in (False, True):
-        assert allowance.is_enough(is_waited_for)
-    allowance.spend(1000)
-    for is_waited_for in (False, True):
-        assert not allowance.is_enough(is_waited_for)
-    allowance.on_tick(60_100)
-    assert allowance.is_enough(True)
+    limiter = RateLimiter(1000, 0.25)
+    limiter.on_tick(0)
+    limiter.on_tick(60_000)
+    for is_urgent in (False, True):
+        assert limiter.allows(is_urgent)
+    limiter.spend(1000)
+    for is_urgent in (False, True):
+        assert not limiter.allows(is_urgent)
+    limiter.on_tick(60_100)
+    assert limiter.allows(True)
 
 
 def test_answer_is_followed_by_a_pause_if_no_time_is_saved() -> None:
-    allowance = Allowance(1000, 0.25, saved_ms=0)
-    allowance.on_tick(60_000)
-    allowance.on_tick(60_010)
-    allowance.spend(1, 10)
-    assert not allowance.is_enough(False) and allowance.is_enough(True)
-    assert allowance.rest_ms == 30
-    allowance.on_tick(60_020, 0.5)
-    assert allowance.rest_ms == 10, "doubling the share halves the remaining pause"
-    allowance.on_tick(60_030)
-    assert allowance.is_enough(False)
+    limiter = RateLimiter(1000, 0.25, burst_ms=0)
+    limiter.on_tick(60_000)
+    limiter.on_tick(60_010)
+    limiter.spend(1, 10)
+    assert not limiter.allows(False) and limiter.allows(True)
+    assert limiter.delay_ms == 30
+    limiter.on_tick(60_020, 0.5)
+    assert limiter.delay_ms == 10, "doubling the share halves the remaining pause"
+    limiter.on_tick(60_030)
+    assert limiter.allows(False)
 
 
 def test_allowance_reports_the_time_until_bytes_are_available() -> None:
-    allowance = Allowance(1000, 1.0, saved_ms=0)
-    allowance.on_tick(0)
-    allowance.spend(1500)
-    assert not allowance.is_enough(True) and allowance.rest_ms == 500
+    limiter = RateLimiter(1000, 1.0, burst_ms=0)
+    limiter.on_tick(0)
+    limiter.spend(1500)
+    assert not limiter.allows(True) and limiter.delay_ms == 500

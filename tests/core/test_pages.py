@@ -7,8 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dynamo_ray.core.messages.upkeep import Copy, Scan
-from dynamo_ray.core.replica import orders, pages
-from dynamo_ray.core.replica.pages import leads_on, page_of
+from dynamo_ray.core.replica import key_index, pages
+from dynamo_ray.core.replica.pages import is_ascending, page_of
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Settings
 from tests.core.histories import dot, node_id, state, version
@@ -37,7 +37,7 @@ def test_keys_present_throughout_a_paged_read_are_read_once(
         after, read, due = b"", list[bytes](), set[bytes]()
         while True:
             page = page_of(reading, "co", (Scan if is_scan else Copy)(0, after), 1 << 20).message
-            assert leads_on(after, page.keys) and page.complete
+            assert is_ascending(after, page.keys) and page.complete
             read += page.keys
             if len(page.keys) < page.size:
                 break
@@ -45,7 +45,7 @@ def test_keys_present_throughout_a_paged_read_are_read_once(
             of_partition.update(dict.fromkeys(come, HELD))
             for key in go:
                 of_partition.pop(key, None)
-            reading.orders.mark([0] * (len(come) + len(go)), [*come, *go])
+            reading.key_index.mark([0] * (len(come) + len(go)), [*come, *go])
             # Keys added after this page must appear on a later one, as this may be their only copy.
             due |= {key for key in come - go if key > after}
     assert len(set(read)) == len(read)
@@ -56,7 +56,7 @@ def test_partition_is_sorted_once_per_paged_read(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(pages, "COPY_KEYS", 10)
     sorts = []
     monkeypatch.setattr(
-        orders, "sorted", lambda keys: sorts.append(1) or sorted(keys), raising=False
+        key_index, "sorted", lambda keys: sorts.append(1) or sorted(keys), raising=False
     )
     reading = of(*(b"%03d" % i for i in range(100)))
     after = b""
@@ -67,7 +67,7 @@ def test_partition_is_sorted_once_per_paged_read(monkeypatch: pytest.MonkeyPatch
 
 def test_abandoned_paged_read_hides_no_key_from_the_next_read() -> None:
     reading = of(*(b"%03d" % i for i in range(300)))
-    held, orders = reading.maps[0], reading.orders
+    held, orders = reading.maps[0], reading.key_index
     page_of(reading, "co", Copy(0, b""), 1 << 20)
     held.clear()
     held[b"after"] = HELD

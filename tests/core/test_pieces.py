@@ -13,7 +13,13 @@ from hypothesis import given
 
 from dynamo_ray.core.versions.merge import _merge_pieces, merge_into
 from dynamo_ray.core.versions.mint import CONCURRENT, mint
-from dynamo_ray.core.versions.pieces import assemble, by_dot, cut, table_of, with_sibling
+from dynamo_ray.core.versions.pieces import (
+    assemble,
+    by_dot,
+    split_state,
+    with_sibling,
+    writer_table,
+)
 from dynamo_ray.core.versions.version import MalformedStateError, decode, hide_expired
 from tests.core.histories import History, body, dot, histories, state, version
 
@@ -21,16 +27,16 @@ from tests.core.histories import History, body, dot, histories, state, version
 @given(histories)
 def test_state_cut_into_pieces_is_reassembled_unchanged(history: History) -> None:
     for held, _ in history.states:
-        pieces = cut(held)
+        pieces = split_state(held)
         assert pieces.clock == decode(held).clock
-        assert assemble(pieces.clock, by_dot(pieces, table_of(pieces.clock))) == held
+        assert assemble(pieces.clock, by_dot(pieces, writer_table(pieces.clock))) == held
 
 
 def test_truncated_or_overlong_state_is_refused() -> None:
     held = state(version(dot("a", 1), b"v"), version(dot("b", 1), b"w"))
     for nonsense in (held[:-1], held[:-40], held + b"x"):
         with pytest.raises(MalformedStateError):
-            cut(nonsense)
+            split_state(nonsense)
 
 
 @given(histories)

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dynamo_ray.core.membership.plan import Plan, PlanError, plan, rebalanced
+from dynamo_ray.core.membership.plan import Plan, PlanError, plan, plan_rebalance
 from dynamo_ray.core.membership.ring import Member, Ring, claim
 from tests.core.costly import costly
 
@@ -71,7 +71,7 @@ def test_rebalancing_after_a_join_makes_exactly_the_planned_moves(n: int, zones:
     before, new = ring(n, zones), member(99, "z0" if zones > 1 else "")
     shown = plan(before, add=[new])
     joined = replace(before, members=(*before.members, new))
-    assert shown.moves and rebalanced(joined).moves == shown.moves
+    assert shown.moves and plan_rebalance(joined).moves == shown.moves
 
 
 @pytest.mark.parametrize("nodes", [4, 5, 8])
@@ -103,11 +103,13 @@ def test_plan_reports_partitions_with_too_few_live_copies() -> None:
     before = ring(5)
     made = plan(before, replaced={"n3": member(9)})
     all_nodes = {m.node for m in before.members}
-    assert made.weak(all_nodes, 2) == ()  # two of three copies are live, which equals W
-    weak = made.weak(all_nodes - {member(1).node}, 2)
+    assert made.under_replicated(all_nodes, 2) == ()  # two of three copies are live, which equals W
+    under_replicated = made.under_replicated(all_nodes - {member(1).node}, 2)
     both = {member(1).node, member(3).node}
-    assert weak and all(both <= set(before.owners(p)) for p in weak)
-    assert made.weak(all_nodes, 3) == tuple(dict.fromkeys(m.partition for m in made.moves))
+    assert under_replicated and all(both <= set(before.owners(p)) for p in under_replicated)
+    assert made.under_replicated(all_nodes, 3) == tuple(
+        dict.fromkeys(m.partition for m in made.moves)
+    )
 
 
 @pytest.mark.parametrize(

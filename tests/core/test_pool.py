@@ -11,17 +11,17 @@ from hypothesis import strategies as st
 
 from dynamo_ray.core.membership.membership import COORDINATOR_ROLE, MemberRecord, View
 from dynamo_ray.core.membership.pool import (
-    MOST,
+    MAX_POOL,
     PoolError,
-    asking_order,
-    contradiction,
-    last_word,
-    last_word_on,
-    last_words,
-    pool_of,
+    find_leave_record,
+    leave_record,
+    pool_names,
     pool_size,
+    refutation,
     scaling,
     serving,
+    try_order,
+    with_leave_records,
 )
 
 NOW_MS = 1_800_000_000_000
@@ -48,10 +48,10 @@ def names(view: View) -> list[str]:
 # ---- pool size
 
 
-@pytest.mark.parametrize("count", [0, -1, MOST + 1, True, "2", 2.0])
+@pytest.mark.parametrize("count", [0, -1, MAX_POOL + 1, True, "2", 2.0])
 def test_invalid_pool_size_is_refused(count: Any) -> None:
-    with pytest.raises(PoolError, match=f"1 to {MOST} coordinators"):
-        pool_of(count)
+    with pytest.raises(PoolError, match=f"1 to {MAX_POOL} coordinators"):
+        pool_names(count)
 
 
 @pytest.mark.parametrize(
@@ -71,7 +71,7 @@ def test_scaling_names_the_coordinators_to_start_and_to_end(
 ) -> None:
     made = scaling(count, present)
     assert (made.starts, made.ends) == (starts, ends)
-    assert made.wanted == pool_of(count)
+    assert made.wanted == pool_names(count)
 
 
 # ---- departures
@@ -80,13 +80,13 @@ def test_scaling_names_the_coordinators_to_start_and_to_end(
 @given(st.integers(NOW_MS - 9, NOW_MS + 9), st.binary(min_size=8, max_size=8))
 def test_departure_record_wins_whatever_the_clock_shows(clock_ms: int, chance: bytes) -> None:
     own = record("c1", NOW_MS, chance)
-    word = last_word(own, clock_ms)
+    word = leave_record(own, clock_ms)
     for view in (View().with_records([own, word]), View().with_records([word]).with_records([own])):
         assert names(view) == [] and len(view.records) == 1
 
 
 def test_coordinator_that_starts_after_its_departure_serves_again() -> None:
-    word = last_word(record("c1"), NOW_MS + 5)
+    word = leave_record(record("c1"), NOW_MS + 5)
     assert names(View().with_records([word, record("c1", NOW_MS + 6)])) == ["c1"]
 
 
@@ -95,18 +95,20 @@ def test_coordinator_overrides_the_departure_of_an_earlier_run(
     clock_ms: int, chance: bytes
 ) -> None:
     own = record("c1", NOW_MS - 3)
-    view = View().with_records([own, last_word(record("c1"), NOW_MS + 5), record("c2")])
-    word = last_word_on("c1", view)
-    assert word is not None and last_word_on("c2", view) is None
-    said = view.with_records([contradiction(own, word, clock_ms, chance)])
-    assert names(said) == ["c1", "c2"] and last_word_on("c1", said) is None
+    view = View().with_records([own, leave_record(record("c1"), NOW_MS + 5), record("c2")])
+    word = find_leave_record("c1", view)
+    assert word is not None and find_leave_record("c2", view) is None
+    said = view.with_records([refutation(own, word, clock_ms, chance)])
+    assert names(said) == ["c1", "c2"] and find_leave_record("c1", said) is None
 
 
 def test_coordinators_that_do_not_stay_are_marked_as_departed() -> None:
     view = View().with_records(map(record, ("c1", "c2", "c3")))
-    left = last_words(view, ("c1", "c9"), NOW_MS)
+    left = with_leave_records(view, ("c1", "c9"), NOW_MS)
     assert names(left) == ["c1"]
-    assert last_words(left, ("c1",), NOW_MS + 9) is left, "a departure is recorded only once"
+    assert with_leave_records(left, ("c1",), NOW_MS + 9) is left, (
+        "a departure is recorded only once"
+    )
     assert names(left.with_records(view.records.values())) == ["c1"], (
         "an older view does not undo a departure"
     )
@@ -117,26 +119,26 @@ def test_coordinators_that_do_not_stay_are_marked_as_departed() -> None:
 
 @given(st.lists(st.integers(0, 9), max_size=7), st.integers(0, 10_000))
 def test_asking_order_contains_each_coordinator_once(outstanding: list[int], turn: int) -> None:
-    assert sorted(asking_order(outstanding, turn)) == list(range(len(outstanding)))
+    assert sorted(try_order(outstanding, turn)) == list(range(len(outstanding)))
 
 
 @pytest.mark.parametrize("count", [2, 3, 5])
 def test_less_loaded_of_two_coordinators_is_first_and_pairs_rotate(count: int) -> None:
     turns = range(7, 7 + count * (count - 1))
-    firsts = Counter(asking_order([0] * count, turn)[0] for turn in turns)
+    firsts = Counter(try_order([0] * count, turn)[0] for turn in turns)
     assert firsts == dict.fromkeys(range(count), count - 1), "idle coordinators take turns"
-    pairs = Counter(frozenset(asking_order([0] * count, turn)[:2]) for turn in turns)
+    pairs = Counter(frozenset(try_order([0] * count, turn)[:2]) for turn in turns)
     assert set(pairs.values()) == {2} and len(pairs) == count * (count - 1) // 2
     loads = list(range(count))
     for turn in turns:
-        one, other = asking_order(loads, turn)[:2]
+        one, other = try_order(loads, turn)[:2]
         assert loads[one] < loads[other]
 
 
 def test_coordinator_with_most_outstanding_work_is_never_first() -> None:
     turns = range(100)
-    assert all(asking_order([0, 0, 9, 0], turn)[0] != 2 for turn in turns)
+    assert all(try_order([0, 0, 9, 0], turn)[0] != 2 for turn in turns)
 
 
 def test_pool_size_is_half_the_node_count_within_bounds() -> None:
-    assert [pool_size(nodes) for nodes in (1, 3, 5, 16, 32, 1000)] == [2, 2, 2, 8, 16, MOST]
+    assert [pool_size(nodes) for nodes in (1, 3, 5, 16, 32, 1000)] == [2, 2, 2, 8, 16, MAX_POOL]

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dynamo_ray.core.coordination.minted_keys import NO_WRITES, TOO_MUCH
+from dynamo_ray.core.coordination.minted_keys import OVERLOADED_TEXT, READ_ONLY_TEXT
 from dynamo_ray.core.coordination.put import Put
 from dynamo_ray.core.coordination.routing import Route
 from dynamo_ray.core.messages.messages import (
@@ -145,11 +145,11 @@ def test_late_mint_reaches_the_stand_in_and_the_returned_context() -> None:
 def test_late_mint_is_also_sent_to_the_next_owner_and_still_counts() -> None:
     put = new_put()
     put.start()
-    assert put.has_another
+    assert put.has_next_owner
     assert put.on_late(A) == [Send(B, AGAIN)]
     assert put.on_late(A) == [], "B is already minting"
     assert put.on_late(B) == [Send(C, AGAIN)]
-    assert not put.has_another
+    assert not put.has_next_owner
     assert put.on_late(C) == [], "a stand-in is no better than a slow owner"
     spread = [Send(node, MARKED_MERGE) for node in (A, B, C)]
     assert put.on_minted(A, MINTED) == spread, "A needs the mark too"
@@ -170,7 +170,7 @@ def test_put_waits_for_late_minters_if_no_other_node_is_left() -> None:
     put.on_late(A)
     assert put.on_refused(B, Code.NOT_READY, MINT) == [Send(C, AGAIN)]
     assert put.on_refused(C, Code.NOT_READY, MINT) == []
-    assert put.on_refused(A, Code.EXPIRED, MINT) == [ended(Code.OVERLOADED, text=TOO_MUCH)]
+    assert put.on_refused(A, Code.EXPIRED, MINT) == [ended(Code.OVERLOADED, text=OVERLOADED_TEXT)]
 
 
 def test_refusal_by_second_minter_is_unknown_while_first_is_late() -> None:
@@ -250,7 +250,7 @@ def test_put_that_no_owner_applied_is_unavailable() -> None:
     put.start()
     put.on_refused(A, Code.READ_ONLY)
     put.on_failure(B, maybe_applied=False)
-    assert put.on_refused(C, Code.NOT_READY) == [ended(Code.UNAVAILABLE, text=NO_WRITES)]
+    assert put.on_refused(C, Code.NOT_READY) == [ended(Code.UNAVAILABLE, text=READ_ONLY_TEXT)]
     assert put.closed
     assert put.on_minted(A, MINTED) == []
 
@@ -279,8 +279,8 @@ def test_stand_in_takes_a_put_that_owners_refuse_for_memory() -> None:
     ("code", "text", "told"),
     [
         (Code.OVERLOADED, "a snapshot frees room", "a snapshot frees room"),
-        (Code.OVERLOADED, "", TOO_MUCH),
-        (Code.EXPIRED, "came too late", TOO_MUCH),
+        (Code.OVERLOADED, "", OVERLOADED_TEXT),
+        (Code.EXPIRED, "came too late", OVERLOADED_TEXT),
     ],
 )
 def test_put_refused_for_load_by_any_owner_ends_as_overloaded(
@@ -311,7 +311,7 @@ def test_overload_refusals_after_a_lost_mint_end_as_unknown() -> None:
     put.start()
     put.on_refused(A, Code.OVERLOADED, MINT)
     put.on_failure(B, maybe_applied=True)
-    assert put.on_refused(C, Code.OVERLOADED, MINT) == [ended(Code.UNKNOWN, text=TOO_MUCH)]
+    assert put.on_refused(C, Code.OVERLOADED, MINT) == [ended(Code.UNKNOWN, text=OVERLOADED_TEXT)]
 
 
 def test_lost_mint_among_refusals_ends_as_unknown() -> None:
@@ -351,7 +351,7 @@ def test_quorum_lost_after_a_mint_ends_as_unknown_at_once() -> None:
     put.on_minted(A, MINTED)
     assert put.on_refused(B, Code.READ_ONLY) == [
         Send(D, hinted(MERGE, B)),
-        ended(Code.UNKNOWN, 1, w=3, text=NO_WRITES),
+        ended(Code.UNKNOWN, 1, w=3, text=READ_ONLY_TEXT),
     ]
 
 
@@ -391,7 +391,7 @@ def test_put_that_no_silent_minter_began_ends_as_overloaded() -> None:
     assert put.on_refused(B, Code.OVERLOADED, AGAIN) == [Send(C, AGAIN)]
     assert put.on_suspected(C) == []
     assert put.on_refused(A, Code.EXPIRED, MINT) == []
-    assert put.on_refused(C, Code.EXPIRED, MINT) == [ended(Code.OVERLOADED, text=TOO_MUCH)]
+    assert put.on_refused(C, Code.EXPIRED, MINT) == [ended(Code.OVERLOADED, text=OVERLOADED_TEXT)]
 
 
 @pytest.mark.parametrize("code", [Code.OVERLOADED, Code.EXPIRED])

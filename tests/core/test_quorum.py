@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from dynamo_ray.core.coordination.put import QuorumState, verdict
+from dynamo_ray.core.coordination.put import QuorumState, quorum_state
 
 PENDING, MET, LOST = QuorumState.PENDING, QuorumState.MET, QuorumState.LOST
 
@@ -25,4 +25,4 @@ PENDING, MET, LOST = QuorumState.PENDING, QuorumState.MET, QuorumState.LOST
 def test_quorum_verdict_follows_from_received_and_possible_answers(
     required: int, received: int, possible: int, expected: QuorumState
 ) -> None:
-    assert verdict(required, received, possible) is expected
+    assert quorum_state(required, received, possible) is expected

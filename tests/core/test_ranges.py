@@ -8,13 +8,13 @@ from typing import Any
 import pytest
 
 from dynamo_ray.core.membership.ring import Ring
-from dynamo_ray.core.messages.marks import mark_from
 from dynamo_ray.core.messages.messages import Code, Persist, Wake
 from dynamo_ray.core.messages.ranges import Range, Ranged, has_value
+from dynamo_ray.core.messages.summaries import summary_from
 from dynamo_ray.core.node import ranges
 from dynamo_ray.core.node.node import Node
-from dynamo_ray.core.node.ranges import Ranges
-from dynamo_ray.core.replica import orders
+from dynamo_ray.core.node.ranges import RangeQueries
+from dynamo_ray.core.replica import key_index
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.native import new_map
 from tests.core.histories import placement
@@ -48,7 +48,7 @@ def test_page_is_bounded_in_bytes_but_has_at_least_one_key(monkeypatch: pytest.M
     at = node()
     at.replica.maps[0].update(dict.fromkeys((b"a", b"b", b"c"), STATE))
     for size, keys in ((250, [b"a", b"b"]), (1, [b"a"]), (300, [b"a", b"b", b"c"])):
-        monkeypatch.setattr(ranges, "BYTES_A_PAGE", size)
+        monkeypatch.setattr(ranges, "PAGE_BYTES", size)
         page = reply_of(ask(at, Range(b"", b"", 9)))
         assert (page.keys, page.last) == (keys, len(keys) == 3)
 
@@ -82,8 +82,8 @@ def holding(kind: Any, partitions: int, count: int) -> Node:
     at.replica.maps[:] = [kind() for _ in range(partitions)]
     for number in range(count):
         at.replica.maps[number % partitions][b"%03d" % number] = STATE
-    at.replica.orders = orders.Orders(at.replica.maps)
-    at._ranges = Ranges(at.replica)
+    at.replica.key_index = key_index.KeyIndex(at.replica.maps)
+    at._ranges = RangeQueries(at.replica)
     return at
 
 
@@ -96,7 +96,7 @@ def woken(at: Node, now_ms: int) -> Iterator[list[Any]]:
 
 def test_concurrent_range_requests_read_each_key_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """Concurrent and later requests all reuse the result of a single sort."""
-    monkeypatch.setattr(orders, "KEYS_A_SLICE", 20)
+    monkeypatch.setattr(key_index, "KEYS_PER_SLICE", 20)
     at = holding(Counted, 20, 400)
     Counted.seen = 0
     prefixes = [b"%02d" % number for number in range(10)]
@@ -113,7 +113,7 @@ def test_concurrent_range_requests_read_each_key_once(monkeypatch: pytest.Monkey
 def test_native_table_is_sorted_in_slices_without_starting_over(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(orders, "KEYS_A_SLICE", 40)
+    monkeypatch.setattr(key_index, "KEYS_PER_SLICE", 40)
     at = holding(new_map, 20, 400)
     left = [400]
     ask(at, Range(b"00", b"", 9))
@@ -131,7 +131,7 @@ def test_native_table_is_sorted_in_slices_without_starting_over(
 def test_first_range_request_yields_to_others_while_keys_are_sorted(
     monkeypatch: pytest.MonkeyPatch, kind: Any, prefix: bytes
 ) -> None:
-    monkeypatch.setattr(orders, "KEYS_A_SLICE", 1)
+    monkeypatch.setattr(key_index, "KEYS_PER_SLICE", 1)
     at = holding(kind, 9, 900)
     wanted = [key for n in range(900) if (key := b"%03d" % n).startswith(prefix)]
     assert ask(at, Range(prefix, b"", 700)) == [Wake(0)]
@@ -148,12 +148,12 @@ def test_range_page_shows_the_keys_present_when_it_is_answered(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The page also lists the partitions that are doubted at that time."""
-    monkeypatch.setattr(orders, "KEYS_A_SLICE", 1)
+    monkeypatch.setattr(key_index, "KEYS_PER_SLICE", 1)
     at = holding(dict, 2, 6)
     ask(at, Range(b"", b"", 9))
     del at.replica.maps[0][b"002"]
     at.replica.maps[0][b"new"] = STATE
-    at.replica.orders.mark([0, 0], [b"002", b"new"])
+    at.replica.key_index.mark([0, 0], [b"002", b"new"])
     at.replica.doubted = frozenset({0})
     (page,) = [page for out in woken(at, NOW + 9) for page in answers(out)]
     assert page.keys == [b"000", b"001", b"003", b"004", b"005", b"new"]
@@ -163,7 +163,7 @@ def test_range_page_shows_the_keys_present_when_it_is_answered(
 def test_extra_series_of_sort_slices_end_at_the_next_tick(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(orders, "KEYS_A_SLICE", 1)
+    monkeypatch.setattr(key_index, "KEYS_PER_SLICE", 1)
     at = holding(dict, 9, 9)._ranges
     assert at.on_request("caller", Range(b"", b"", 9), NOW) == [Wake(0)]
     assert [at.on_wake(NOW) for _ in range(3)] == [[Wake(0)]] * 3
@@ -176,7 +176,7 @@ def test_node_that_gives_slots_away_refuses_waiting_range_requests(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """It may have deleted the keys already, and would count as an owner that has none."""
-    monkeypatch.setattr(orders, "KEYS_A_SLICE", 1)
+    monkeypatch.setattr(key_index, "KEYS_PER_SLICE", 1)
     at = node()
     for of in at.replica.maps:
         of.update({b"a": STATE, b"b": STATE})
@@ -189,12 +189,12 @@ def test_node_that_gives_slots_away_refuses_waiting_range_requests(
 def test_exact_keys_are_listed_with_marks_that_show_their_version(
     kind: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(ranges, "MOST_KEYS", 2)
+    monkeypatch.setattr(ranges, "MAX_KEYS", 2)
     exact, replica = owner(), node().replica
     exact.registers.maps[0], before = kind(), exact.registers.maps[0]
     exact.registers.maps[0].update(before)
     replica.owned = frozenset({0})
-    at = Ranges(replica)
+    at = RangeQueries(replica)
     at.begin_exact(exact)
     rows = [(0, b"a", HELD), (0, b"b", DELETED), (0, b"c", HELD)]
     record = exact.registers.put(rows)
@@ -202,7 +202,7 @@ def test_exact_keys_are_listed_with_marks_that_show_their_version(
     (reply,) = exact.on_synced(record.position)
     page: Any = reply.message  # type: ignore[union-attr]
     assert (page.keys, page.last, page.doubted) == ([b"a", b"b"], False, [])
-    assert [mark_from(mark).version for mark in page.states] == [7, 0]
+    assert [summary_from(mark).version for mark in page.states] == [7, 0]
     exact.on_synced(exact.registers.put([(0, b"d", HELD), (0, b"c", None)]).position)
     (reply,) = at.on_request("caller", Range(b"", b"a", 9, exact=True), NOW)
     assert reply.message.keys == [b"b", b"d"]
@@ -214,7 +214,7 @@ def test_exact_keys_are_listed_with_marks_that_show_their_version(
 
 
 def test_range_request_made_before_votes_begin_is_answered(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(orders, "KEYS_A_SLICE", 1)
+    monkeypatch.setattr(key_index, "KEYS_PER_SLICE", 1)
     at = node()
     for of in at.replica.maps:
         of.update({b"a": STATE, b"b": STATE})

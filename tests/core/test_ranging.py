@@ -11,11 +11,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dynamo_ray.core.membership.ring import Member, Ring, claim, partition_of, reclaim
-from dynamo_ray.core.messages.marks import Mark
-from dynamo_ray.core.messages.ranges import Range, Ranged, bare, has_value
-from dynamo_ray.core.reading.following import TRIES
-from dynamo_ray.core.reading.ranging import Ranging, Span
-from dynamo_ray.core.reading.sweep import FetchView, OtherOwners, RequestPage
+from dynamo_ray.core.messages.ranges import Range, Ranged, has_value, strip_values
+from dynamo_ray.core.messages.summaries import KeySummary
+from dynamo_ray.core.reading.ranging import KeyPage, PrefixListing
+from dynamo_ray.core.reading.retries import TRIES
+from dynamo_ray.core.reading.sweep import EpochMismatch, FetchView, RequestPage
 from dynamo_ray.core.versions.clock import Clock, Dot
 from dynamo_ray.core.versions.version import Kind, State, Version, encode
 
@@ -24,7 +24,7 @@ MEMBERS = [Member(node, node.decode()) for node in NODES]
 RING = claim(MEMBERS, partitions=16)
 NEEDED, NOW_MS = 2, 1000
 Held = dict[bytes, dict[bytes, bytes]]
-Answer = Callable[[RequestPage], Ranged | OtherOwners | None]
+Answer = Callable[[RequestPage], Ranged | EpochMismatch | None]
 
 
 def state(counter: int, kind: Kind = Kind.VALUE, expiry_ms: int = 0) -> bytes:
@@ -36,16 +36,18 @@ def state(counter: int, kind: Kind = Kind.VALUE, expiry_ms: int = 0) -> bytes:
 def page(of: dict[bytes, bytes], asked: Range, doubted: Iterable[int] = ()) -> Ranged:
     named = sorted(key for key in of if key.startswith(asked.prefix) and key > asked.after)
     keys = named[: asked.most]
-    return Ranged(keys, [bare(of[key]) for key in keys], len(keys) < asked.most, tuple(doubted))
+    return Ranged(
+        keys, [strip_values(of[key]) for key in keys], len(keys) < asked.most, tuple(doubted)
+    )
 
 
 def span(
     asked: Range, answer: Answer, ring: Ring = RING, learn: Callable[[], Ring] = lambda: RING
-) -> Span:
+) -> KeyPage:
     """Run one step of a prefix search against `answer`, and return the resulting span of keys."""
-    ranging = Ranging(asked, NEEDED, NOW_MS, ring, ())
+    ranging = PrefixListing(asked, NEEDED, NOW_MS, ring, ())
     effects = ranging.start()
-    while not isinstance(effects[0], Span):
+    while not isinstance(effects[0], KeyPage):
         if isinstance(effects[0], FetchView):
             effects = ranging.on_ring(learn(), ())
         else:
@@ -101,7 +103,7 @@ def test_search_counts_partitions_with_too_few_answers() -> None:
     assert with_one and (one.received, one.incomplete) == (1, with_one)
     whole = span(RANGE, lambda ask: page({}, RANGE, [3] if ask.node in RING.owners(3) else ()))
     assert (whole.received, whole.incomplete) == (0, 1), "all owners of one partition are in doubt"
-    assert span(RANGE, lambda ask: page({}, RANGE)) == Span([], b"", True, 3, 0)
+    assert span(RANGE, lambda ask: page({}, RANGE)) == KeyPage([], b"", True, 3, 0)
 
 
 RANGE = Range(b"", b"", 9)
@@ -112,10 +114,10 @@ def test_search_asks_all_nodes_again_after_owners_change() -> None:
     new = reclaim(RING, [*MEMBERS, Member(b"newcomer", "new")])
     asked: list[tuple[bytes, bytes | None]] = []
 
-    def answer(ask: RequestPage) -> Ranged | OtherOwners:
+    def answer(ask: RequestPage) -> Ranged | EpochMismatch:
         asked.append((ask.node, ask.epoch))
         is_known = ask.epoch == new.epoch or ask.node != NODES[0]
-        return page({b"k": state(1)}, RANGE) if is_known else OtherOwners()
+        return page({b"k": state(1)}, RANGE) if is_known else EpochMismatch()
 
     assert span(RANGE, answer, learn=lambda: new).keys == [b"k"]
     assert asked == [
@@ -127,9 +129,9 @@ def test_search_asks_all_nodes_again_after_owners_change() -> None:
 def test_outdated_node_is_asked_again_alone_and_finally_given_up() -> None:
     asked: list[bytes] = []
 
-    def answer(ask: RequestPage) -> Ranged | OtherOwners:
+    def answer(ask: RequestPage) -> Ranged | EpochMismatch:
         asked.append(ask.node)
-        return OtherOwners() if ask.node in behind else page({}, RANGE)
+        return EpochMismatch() if ask.node in behind else page({}, RANGE)
 
     behind = NODES[:2]
     assert span(RANGE, answer).received == 1
@@ -140,31 +142,31 @@ def test_outdated_node_is_asked_again_alone_and_finally_given_up() -> None:
 
 
 def test_search_ends_with_the_received_pages_on_timeout() -> None:
-    ranging = Ranging(RANGE, NEEDED, NOW_MS, RING, NODES[:1])
+    ranging = PrefixListing(RANGE, NEEDED, NOW_MS, RING, NODES[:1])
     asks = ranging.start()
     assert [ask.node for ask in asks if isinstance(ask, RequestPage)] == NODES[1:]
     told = {node: page({b"k": state(1)}, RANGE) for node in NODES[1:4]}
-    (learn,) = ranging.on_pages({**told, NODES[4]: OtherOwners()})
+    (learn,) = ranging.on_pages({**told, NODES[4]: EpochMismatch()})
     assert isinstance(learn, FetchView)
     (late,) = ranging.on_late()
-    assert isinstance(late, Span) and late.keys == [b"k"] and late.incomplete
+    assert isinstance(late, KeyPage) and late.keys == [b"k"] and late.incomplete
 
 
 def test_search_does_not_wait_for_slow_nodes_once_r_owners_answer() -> None:
-    ranging = Ranging(RANGE, NEEDED, NOW_MS, RING, ())
+    ranging = PrefixListing(RANGE, NEEDED, NOW_MS, RING, ())
     ranging.start()
     told = {node: page({}, RANGE) for node in NODES}
     without_one = {node: told[node] for node in NODES[1:]}
-    assert ranging.suffices(without_one)
-    assert not ranging.suffices({node: told[node] for node in NODES[2:]})
-    assert ranging.suffices({**without_one, NODES[0]: OtherOwners()})
-    assert not ranging.suffices({**without_one, NODES[1]: page({}, RANGE, range(16))})
+    assert ranging.has_quorum(without_one)
+    assert not ranging.has_quorum({node: told[node] for node in NODES[2:]})
+    assert ranging.has_quorum({**without_one, NODES[0]: EpochMismatch()})
+    assert not ranging.has_quorum({**without_one, NODES[1]: page({}, RANGE, range(16))})
 
 
 def test_greatest_ballot_decides_whether_an_exact_key_exists() -> None:
     marks = {
-        NODES[0]: {b"gone": Mark(b"1", 4, 9), b"there": Mark(b"2", 7, 9)},
-        NODES[1]: {b"gone": Mark(b"2", 0, 0), b"there": Mark(b"1", 0, 0)},
+        NODES[0]: {b"gone": KeySummary(b"1", 4, 9), b"there": KeySummary(b"2", 7, 9)},
+        NODES[1]: {b"gone": KeySummary(b"2", 0, 0), b"there": KeySummary(b"1", 0, 0)},
     }
     asked = Range(b"", b"", 9, exact=True)
 
@@ -181,14 +183,14 @@ def test_exact_key_is_not_shown_if_only_nodes_without_votes_have_it(is_owner: bo
     partition = partition_of(b"gone", RING.partitions)
     owners = RING.owners(partition)
     holder = owners[2] if is_owner else next(one for one in NODES if one not in owners)
-    mark = Mark(b"1", 4, 9).to_bytes()
+    mark = KeySummary(b"1", 4, 9).to_bytes()
 
     def answer(ask: RequestPage) -> Ranged:
         if ask.node == holder:
             return Ranged([b"gone"], [mark], True, [partition] if is_owner else [])
         return Ranged([], [], True)
 
-    assert span(Range(b"", b"", 9, exact=True), answer) == Span([], b"", True, 3 - is_owner, 0)
+    assert span(Range(b"", b"", 9, exact=True), answer) == KeyPage([], b"", True, 3 - is_owner, 0)
 
 
 @pytest.mark.parametrize("kind", Kind)
@@ -201,7 +203,7 @@ def test_state_without_payload_still_shows_whether_a_value_exists(
     clock = Clock({dot.writer: 1 for dot in dots})
     for expiry_ms in (0, NOW_MS, NOW_MS + 1):
         one = State(clock, tuple(Version(d, kind, 0, expiry_ms, bytes(16), payload) for d in dots))
-        whole, left = encode(one), bare(encode(one))
+        whole, left = encode(one), strip_values(encode(one))
         is_there = kind == Kind.VALUE and expiry_ms != NOW_MS
         assert has_value(whole, NOW_MS) == has_value(left, NOW_MS) == is_there
         assert b"x" not in left and len(left) <= len(whole)

@@ -9,11 +9,11 @@ import pytest
 from dynamo_ray.core.membership.ring import Member, Ring
 from dynamo_ray.core.messages.messages import Code, Merge, Merged, Persist, Refused
 from dynamo_ray.core.messages.upkeep import Confirm, Confirmed, Reap
-from dynamo_ray.core.node.node import Answer, Fsync, Node, ToPeer
-from dynamo_ray.core.repair.pace import Allowance
-from dynamo_ray.core.repair.reap import EFFORT_A_TICK, KEYS_A_SLICE
-from dynamo_ray.core.repair.rounds import Rounds
-from dynamo_ray.core.repair.sync import Sync
+from dynamo_ray.core.node.node import Fsync, Node, SendReply, SendToPeer
+from dynamo_ray.core.repair.pace import RateLimiter
+from dynamo_ray.core.repair.reap import COST_PER_TICK, KEYS_PER_SLICE
+from dynamo_ray.core.repair.rounds import RepairSchedule
+from dynamo_ray.core.repair.sync import AntiEntropy
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Settings, Times
 from dynamo_ray.core.versions.version import Kind, decode, digest
@@ -37,15 +37,15 @@ def node(me: bytes = A, **held: bytes) -> Node:
     owned = frozenset({0}) if me in RING.owners(0) else frozenset[int]()
     result = Node(Replica(me, SETTINGS, maps, owned), SETTINGS, placement(RING, SETTINGS))
     alone = Ring(1, 1, (Member(me, "me"),), (me,))
-    no_rounds = Rounds(me, alone, TIMES.repair_s)
-    result.sync = Sync(result.replica, no_rounds, Allowance(1, 1.0))
+    no_rounds = RepairSchedule(me, alone, TIMES.repair_s)
+    result.sync = AntiEntropy(result.replica, no_rounds, RateLimiter(1, 1.0))
     result.on_incarnation(incarnation(1))
     return result
 
 
 def questions(out: list[Any]) -> dict[bytes, Any]:
     """Return the requests to other nodes among the effects, by target node."""
-    return {effect.node: effect.message for effect in out if isinstance(effect, ToPeer)}
+    return {effect.node: effect.message for effect in out if isinstance(effect, SendToPeer)}
 
 
 def answered(at: Node, asked: dict[bytes, Any], same: bool = True) -> list[Any]:
@@ -147,7 +147,7 @@ def test_answer_to_an_abandoned_confirm_does_not_count_for_the_next() -> None:
 def confirm(at: Node, held: bytes, key: bytes = b"k") -> Any:
     at.on_tick(0, LATE, frozenset(RING.owners(0)))
     out = at.on_request("a", Confirm([key], [0], [digest(held)]), 0, 0, 0)
-    (reply,) = [e.message for e in out + at.on_synced(99) if isinstance(e, Answer)]
+    (reply,) = [e.message for e in out + at.on_synced(99) if isinstance(e, SendReply)]
     return reply.same
 
 
@@ -208,7 +208,7 @@ def test_confirmation_waits_until_the_tombstone_is_fsynced() -> None:
     assert at.on_request("a", request, 0, 0, 0) == []
     (reap, fsync) = at.on_appended(1)
     assert reap.to == "co" and fsync == Fsync()
-    assert at.on_synced(1) == [Answer("a", Confirmed([True]))]
+    assert at.on_synced(1) == [SendReply("a", Confirmed([True]))]
 
 
 def test_key_changed_since_its_confirmation_is_not_removed() -> None:
@@ -216,7 +216,7 @@ def test_key_changed_since_its_confirmation_is_not_removed() -> None:
     newer = state(version(dot("b", 1), b"v"), also_seen=[dot("a", 2)])
     at.on_request("co", Merge([b"k"], [0], [newer]), 0, 0, 0)
     reap = Reap([b"k"], [0], [digest(TOMBSTONE)], [None])
-    assert at.on_request("a", reap, 0, 0, 0) == [Answer("a", Merged())]
+    assert at.on_request("a", reap, 0, 0, 0) == [SendReply("a", Merged())]
     assert at.replica.maps[0] == {b"k": newer}
 
 
@@ -272,7 +272,7 @@ def test_an_expired_value_is_reaped_like_a_tombstone() -> None:
 
 
 def test_purge_is_spread_over_ticks_in_bounded_parts() -> None:
-    big = b"v" * (EFFORT_A_TICK // 4)
+    big = b"v" * (COST_PER_TICK // 4)
     held = {
         f"k{i}": state(version(dot("a", i + 1), big)._replace(expiry_ms=5_000)) for i in range(20)
     }
@@ -286,7 +286,7 @@ def test_purge_is_spread_over_ticks_in_bounded_parts() -> None:
 
 def test_large_live_values_do_not_block_the_purge_of_later_keys() -> None:
     """Large live values come first in each scan, and must not use up every tick's budget."""
-    lives = version(dot("a", 1), b"v" * (EFFORT_A_TICK // 16))._replace(expiry_ms=1 << 50)
+    lives = version(dot("a", 1), b"v" * (COST_PER_TICK // 16))._replace(expiry_ms=1 << 50)
     held = {f"a{i:02}": state(lives) for i in range(20)}
     expired = state(version(dot("b", 1), b"v" * 100)._replace(expiry_ms=5_000))
     held |= {f"b{i:02}": expired for i in range(20)}
@@ -300,7 +300,7 @@ def test_large_live_values_do_not_block_the_purge_of_later_keys() -> None:
 
 def test_scattered_tombstones_are_confirmed_in_one_batch() -> None:
     alive = state(version(dot("a", 1), b"v"))
-    held = {f"k{i}": TOMBSTONE if i % 50 == 0 else alive for i in range(8 * KEYS_A_SLICE)}
+    held = {f"k{i}": TOMBSTONE if i % 50 == 0 else alive for i in range(8 * KEYS_PER_SLICE)}
     at = node(**held)
     asked = [questions(at.on_tick(now, LATE, NOBODY)) for now in range(50)]
     (request,) = {id(one) for ask in asked for one in ask.values()}
@@ -332,7 +332,7 @@ def test_old_life_of_a_key_is_not_resumed_after_a_reap() -> None:
 
 
 def test_many_tombstones_are_all_removed() -> None:
-    count = 3 * KEYS_A_SLICE + 7
+    count = 3 * KEYS_PER_SLICE + 7
     at = node(**{f"k{i}": state(GONE._replace(dot=dot("a", i + 1))) for i in range(count)})
     now = 0
     while at.replica.maps[0]:

@@ -8,11 +8,11 @@ from dynamo_ray.core.membership.ring import Member, Ring, claim
 from dynamo_ray.core.messages.messages import Merge
 from dynamo_ray.core.messages.upkeep import Copied, Copy
 from dynamo_ray.core.repair.rebuild import (
-    AT_ONCE,
     FSYNC_PROBE,
+    MAX_PARALLEL,
     PAUSE_S,
     MarkComplete,
-    MergeHere,
+    MergeLocally,
     Out,
     Rebuild,
     RequestCopy,
@@ -56,7 +56,7 @@ class World:
             self.doubted -= effect.partitions
             self.rebuild.on_marked()
             return []
-        if isinstance(effect, MergeHere):
+        if isinstance(effect, MergeLocally):
             self.taken.update(zip(effect.message.keys, effect.message.states, strict=True))
             return self.rebuild.on_merged(effect.partition, True)
         node, asked = effect.node, effect.message
@@ -87,7 +87,7 @@ def test_rebuild_requests_carry_the_epoch_of_the_current_ring() -> None:
     asked = world.rebuild.on_tick(ONE, world.owned, NOBODY, 0.0)
     (first,) = [effect for effect in asked if isinstance(effect, RequestCopy)]
     (second,) = world.rebuild.on_page(first.node, first.message, Copied([b"k"], [b"v"], 1, True))
-    assert isinstance(second, MergeHere)
+    assert isinstance(second, MergeLocally)
     (third,) = world.rebuild.on_merged(0, True)
     assert isinstance(third, RequestCopy) and third.message.after == b"k"
     assert first.epoch == third.epoch == world.ring.epoch_of(0)
@@ -205,7 +205,7 @@ def test_partition_not_owned_stays_in_doubt_without_requests() -> None:
 def test_rebuild_reads_a_bounded_number_of_partitions_at_once() -> None:
     world = World(doubted=frozenset(range(PARTITIONS)))
     out = world.rebuild.on_tick(world.doubted, world.owned, NOBODY, 0.0)
-    assert [effect.message.partition for effect in out] == list(range(AT_ONCE))
+    assert [effect.message.partition for effect in out] == list(range(MAX_PARALLEL))
     assert world.rebuild.on_tick(world.doubted, world.owned, NOBODY, 0.5) == []
     first = out[0]
     more = world.rebuild.on_failure(first.node, first.message)
@@ -228,7 +228,7 @@ def test_rebuild_reads_one_page_at_a_time_while_clients_are_active() -> None:
         (effect,) = out
         out = world.perform(effect)
     world.rebuild.on_tick(*ticks, 1.0, True)
-    assert world.rebuild._in_flight == AT_ONCE, "without clients, pages are read in parallel"
+    assert world.rebuild._in_flight == MAX_PARALLEL, "without clients, pages are read in parallel"
 
 
 def test_owner_is_compared_again_if_its_merge_was_not_logged() -> None:
@@ -237,7 +237,7 @@ def test_owner_is_compared_again_if_its_merge_was_not_logged() -> None:
     world.held[other] = {b"k": b"v"}
     (asked,) = world.rebuild.on_tick(ONE, world.owned, NOBODY, 0.0)
     (taking,) = world.rebuild.on_page(other, asked.message, world.page_of(other, asked.message))
-    assert taking == MergeHere(0, Merge([b"k"], [0], [b"v"]))
+    assert taking == MergeLocally(0, Merge([b"k"], [0], [b"v"]))
     assert world.rebuild.on_merged(0, False) == []
     assert world.rebuild.on_tick(ONE, world.owned, NOBODY, 0.1) == []
     assert world.rebuild.on_tick(ONE, world.owned, NOBODY, PAUSE_S) == [asked]
@@ -246,7 +246,7 @@ def test_owner_is_compared_again_if_its_merge_was_not_logged() -> None:
 def test_partition_is_not_proved_before_merged_data_is_fsynced() -> None:
     world = World(n=1, w=1)
     (barrier,) = world.rebuild.on_tick(ONE, world.owned, NOBODY, 0.0)
-    assert barrier == MergeHere(FSYNC_PROBE, Merge([], [], [], durable=True))
+    assert barrier == MergeLocally(FSYNC_PROBE, Merge([], [], [], durable=True))
     assert world.rebuild.on_tick(ONE, world.owned, NOBODY, 1.0) == []
     assert world.rebuild.on_merged(FSYNC_PROBE, False) == [], "the append failed"
     assert world.rebuild.on_tick(ONE, world.owned, NOBODY, 2.0) == [barrier]

@@ -9,8 +9,8 @@ import pytest
 from dynamo_ray.core.membership.membership import Slot, View
 from dynamo_ray.core.messages.messages import Code, Merge, Minted, Persist, Refused
 from dynamo_ray.core.messages.upkeep import Compare, Offer, Offered, Seal, Sealed
-from dynamo_ray.core.node.node import Answer, Fsync
-from dynamo_ray.core.repair.receive import KEYS_A_TICK, SESSION_MS, Grant
+from dynamo_ray.core.node.node import Fsync, SendReply
+from dynamo_ray.core.repair.receive import KEYS_PER_TICK, SESSION_MS, Grant
 from tests.core.moving import (
     ALONE,
     CLIENT,
@@ -96,8 +96,10 @@ def test_receiver_takes_a_partition_from_only_one_of_two_givers() -> None:
     assert len(at.published) == 1
     at.tell()
     at.run(20)
-    (_, given), (stays, taken_back) = at.published
-    assert list(taken_back.values()) == [Slot(1, stays)] and taken_back.keys().isdisjoint(given)
+    (_, given), (stays, cancellations) = at.published
+    assert list(cancellations.values()) == [Slot(1, stays)] and cancellations.keys().isdisjoint(
+        given
+    )
     at.tell()
     assert sorted(at.placements[D].ring.owners(0)) in ([A, C], [B, C])
 
@@ -111,7 +113,7 @@ def test_seal_is_acknowledged_only_after_the_copies_are_fsynced() -> None:
     (grant,) = node.on_request(CLIENT, seal(FIRST, token), 0, 0, 0, epoch)
     assert grant == Grant(CLIENT, 0, 0, 1)
     assert node.on_granted(grant, True) == [Fsync()], "the fsync is requested immediately"
-    assert node.on_synced(record.position) == [Answer(CLIENT, Sealed())]
+    assert node.on_synced(record.position) == [SendReply(CLIENT, Sealed())]
 
 
 def test_node_that_became_an_owner_since_the_offer_refuses_the_seal() -> None:
@@ -135,7 +137,7 @@ def test_a_promise_outlives_a_restart() -> None:
     at.run(5)
     assert code_of(at.ask(C, SECOND)) == Code.NOT_READY
     assert at.held(C) == keys(3), "C may already be the owner"
-    assert at.nodes[C].receiver.expects(0)
+    assert at.nodes[C].receiver.must_keep(0)
 
 
 def test_promise_ends_when_its_slot_reaches_the_promised_generation() -> None:
@@ -198,7 +200,7 @@ def test_owner_keeps_its_copies() -> None:
 
 
 def test_leftover_copies_are_deleted_in_parts_at_each_tick() -> None:
-    at = World(ALONE, {B: [keys(KEYS_A_TICK + 10)]})
+    at = World(ALONE, {B: [keys(KEYS_PER_TICK + 10)]})
     at.nodes[B].replica.handed_over[0] = A
     at.tick(B)
     assert len(at.held(B)) == 10
@@ -269,7 +271,7 @@ def test_copies_with_hints_are_not_deleted_with_the_rest() -> None:
 
 
 def test_copy_that_gets_a_hint_during_the_deletion_is_kept() -> None:
-    at = World(ALONE, {B: [keys(KEYS_A_TICK + 10)]})
+    at = World(ALONE, {B: [keys(KEYS_PER_TICK + 10)]})
     at.nodes[B].replica.handed_over[0] = A
     at.tick(B)
     kept = max(at.held(B))
@@ -320,7 +322,7 @@ def test_retry_of_a_put_whose_copies_were_deleted_is_unknown() -> None:
 def test_receiver_expects_owned_and_offered_partitions(is_owner: bool) -> None:
     at = World(ALONE, {})
     node = A if is_owner else B
-    assert at.nodes[node].receiver.expects(0) == is_owner
+    assert at.nodes[node].receiver.must_keep(0) == is_owner
     if not is_owner:
         offered(at, node)
-        assert at.nodes[node].receiver.expects(0)
+        assert at.nodes[node].receiver.must_keep(0)

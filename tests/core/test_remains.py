@@ -9,10 +9,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dynamo_ray.core.versions.clock import Dot
-from dynamo_ray.core.versions.remains import (
+from dynamo_ray.core.versions.garbage import (
     dead_since_ms,
     idle_writers,
-    is_alive,
+    is_plain_value,
     last_change_ms,
     without_writers,
     writers_in,
@@ -45,11 +45,11 @@ def test_state_is_dead_once_all_its_versions_are_dead(
 
 
 def test_is_alive_is_true_only_if_nothing_can_be_removed() -> None:
-    assert is_alive(state(VALUE))
+    assert is_plain_value(state(VALUE))
     for other in (DELETED, EXPIRING, purged(EXPIRING)):
-        assert not is_alive(state(other))
-    assert not is_alive(state(VALUE, also_seen=[dot("b", 1)]))
-    assert not is_alive(state(VALUE, VALUE._replace(dot=dot("b", 1))))
+        assert not is_plain_value(state(other))
+    assert not is_plain_value(state(VALUE, also_seen=[dot("b", 1)]))
+    assert not is_plain_value(state(VALUE, VALUE._replace(dot=dot("b", 1))))
 
 
 def test_idle_writer_is_a_writer_without_versions() -> None:

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dynamo_ray.core.replica.remembered import RememberedPuts
+from dynamo_ray.core.replica.remembered import RecentPuts
 from dynamo_ray.core.versions.clock import Dot, clock
 from dynamo_ray.core.versions.version import Kind, State, Version, encode
 
@@ -20,7 +20,7 @@ def dot_bytes(number: int) -> bytes:
 
 
 def test_put_id_is_remembered_until_it_expires() -> None:
-    puts = RememberedPuts(keep_ms=100, most=10)
+    puts = RecentPuts(keep_ms=100, most=10)
     puts.on_tick(1_000)
     puts.remember([(put_id(1), dot_bytes(7))])
     puts.on_tick(1_099)
@@ -33,7 +33,7 @@ def test_put_id_is_remembered_until_it_expires() -> None:
 
 
 def test_an_undone_replacement_is_forgotten_in_both_generations() -> None:
-    puts = RememberedPuts(keep_ms=100, most=10)
+    puts = RecentPuts(keep_ms=100, most=10)
     puts.remember([(put_id(1), dot_bytes(1))])
     puts.on_tick(100)
     puts.remember([(put_id(2), dot_bytes(2))])
@@ -42,7 +42,7 @@ def test_an_undone_replacement_is_forgotten_in_both_generations() -> None:
 
 
 def test_oldest_put_ids_are_dropped_first_over_the_limit() -> None:
-    puts = RememberedPuts(keep_ms=10**9, most=10)
+    puts = RecentPuts(keep_ms=10**9, most=10)
     for number in range(100):
         puts.remember([(put_id(number), dot_bytes(number))])
         assert len(puts) <= 10
@@ -55,7 +55,7 @@ def test_oldest_put_ids_are_dropped_first_over_the_limit() -> None:
 )
 def test_put_ids_are_never_lost_within_their_retention_time(steps: list[tuple[int, bool]]) -> None:
     """Compare with a reference model: a plain list of (time, put id)."""
-    puts, now, twin = RememberedPuts(keep_ms=100, most=1_000), 0, []
+    puts, now, twin = RecentPuts(keep_ms=100, most=1_000), 0, []
     puts.on_tick(0)
     for number, (later, is_put) in enumerate(steps):
         now += later
@@ -95,6 +95,6 @@ A, B = b"a" * 30, b"b" * 30
 def test_replay_remembers_the_put_ids_of_replaced_versions(
     before: bytes, after: bytes | None, gone: list[int]
 ) -> None:
-    puts = RememberedPuts(keep_ms=100, most=10)
+    puts = RecentPuts(keep_ms=100, most=10)
     puts.on_replayed(before, after)
     assert list(puts.all()) == [put_id(number) for number in gone]

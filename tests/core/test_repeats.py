@@ -11,15 +11,15 @@ from hypothesis import strategies as st
 from dynamo_ray.core.messages.messages import Code, Merge, Mint, Minted, Send
 from dynamo_ray.core.messages.ranges import has_value
 from dynamo_ray.core.versions.clock import Dot
+from dynamo_ray.core.versions.garbage import dead_since_ms, idle_writers, without_writers
 from dynamo_ray.core.versions.merge import merge
 from dynamo_ray.core.versions.mint import mint, stored_put_id
-from dynamo_ray.core.versions.remains import dead_since_ms, idle_writers, without_writers
 from dynamo_ray.core.versions.repeats import (
-    MOST,
+    MAX_IDLE_MARKS,
     has_marks,
     mark_of,
     marked_puts,
-    shown,
+    visible_state,
     with_mark,
 )
 from dynamo_ray.core.versions.version import Kind, clock_of, decode
@@ -56,7 +56,7 @@ def replaced_by(seen: bytes, value: bytes | None = b"new") -> bytes:
 
 def read(held: bytes) -> dict[Dot, bytes]:
     """Return the values that a reader of this state sees, by dot."""
-    versions = decode(shown(held, NOW_MS)).versions
+    versions = decode(visible_state(held, NOW_MS)).versions
     return {one.dot: one.payload for one in versions if one.kind == Kind.VALUE}
 
 
@@ -115,13 +115,13 @@ def test_other_mint_of_a_deleted_put_shows_no_value() -> None:
 
 def test_clock_keeps_only_the_newest_marks_of_absent_puts() -> None:
     held = SECOND
-    for number in range(MOST + 10):
+    for number in range(MAX_IDLE_MARKS + 10):
         late = (NOW_MS + 1 + number).to_bytes(6, "big") + b"chance...."
         held = with_mark(
             held, mark_of(late, b"%d" % number + bytes(15)[: 16 - len(b"%d" % number)])
         )
     kept = marked_puts(decode(merge(held, state(version(dot("c", 1), b"beside")))).clock)
-    assert len(kept) == MOST + 1 and STORED in kept, "the mark of a held put is kept too"
+    assert len(kept) == MAX_IDLE_MARKS + 1 and STORED in kept, "the mark of a held put is kept too"
     assert not any(one.startswith(b"0\x00") for one in kept), "the oldest mark is dropped"
 
 

@@ -26,8 +26,8 @@ from dynamo_ray.core.messages.messages import (
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Limits, Settings
 from dynamo_ray.core.versions.clock import Dot
-from dynamo_ray.core.versions.deltas import is_delta, taken
-from dynamo_ray.core.versions.expiry import keeping
+from dynamo_ray.core.versions.deltas import apply_record, is_delta
+from dynamo_ray.core.versions.expiry import absolute_ttl
 from dynamo_ray.core.versions.merge import merge
 from dynamo_ray.core.versions.mint import CONCURRENT
 from dynamo_ray.core.versions.version import clock_of, decode, digest
@@ -219,11 +219,11 @@ def test_siblings_added_by_one_message_are_persisted_together() -> None:
     assert len(shown(node.maps[OWNED][b"k"])) == 1 and put_ids and not node.puts.all()
 
 
-@pytest.mark.parametrize("whole_bytes", [0, 1 << 20])
-def test_new_sibling_is_sent_and_logged_without_the_others(whole_bytes: int) -> None:
+@pytest.mark.parametrize("delta_threshold", [0, 1 << 20])
+def test_new_sibling_is_sent_and_logged_without_the_others(delta_threshold: int) -> None:
     """Otherwise, each put would send and log all the large siblings of its key."""
     node, other = replica(), replica(B)
-    node.whole_bytes = other.whole_bytes = whole_bytes
+    node.delta_threshold = other.delta_threshold = delta_threshold
     logged: dict[bytes, bytes] = {}
     for number in range(9):
         batch = mint(b"k", bytes(1_000), CONCURRENT, b"%d" % number)
@@ -232,8 +232,8 @@ def test_new_sibling_is_sent_and_logged_without_the_others(whole_bytes: int) -> 
         assert len(delta) < 1_200 and reply.message.contexts == (), "no separate context is sent"
         merged, _ = other.on_merge("co", merge_of(b"k", delta))
         for record in (persist.states[0], merged.states[0]):
-            assert is_delta(record) == (number > 1 and not whole_bytes)
-        logged[b"k"] = taken(logged.get(b"k"), persist.states[0])
+            assert is_delta(record) == (number > 1 and not delta_threshold)
+        logged[b"k"] = apply_record(logged.get(b"k"), persist.states[0])
     assert len(shown(node.maps[OWNED][b"k"])) == 9
     assert logged == node.maps[OWNED] == other.maps[OWNED]
 
@@ -253,7 +253,7 @@ def test_a_delete_leaves_a_tombstone_and_a_lifetime_an_expiry() -> None:
     assert (held.kind, held.payload, held.expiry_ms) == (1, b"", 0)
     (held,) = decode(put(node, b"l", b"v", ttl_ms=50, put_id=b"2")).versions
     assert (held.wall_ms, held.expiry_ms) == (NOW, NOW + 50)
-    (held,) = decode(put(node, b"l", b"w", ttl_ms=keeping(NOW + 7), put_id=b"3")).versions
+    (held,) = decode(put(node, b"l", b"w", ttl_ms=absolute_ttl(NOW + 7), put_id=b"3")).versions
     assert (held.wall_ms, held.expiry_ms) == (NOW, NOW + 7)
 
 
@@ -529,7 +529,7 @@ class Three:
 
     def sync(self, giver: str, taker: str) -> None:
         held = self.nodes[giver].maps[OWNED].get(b"k")
-        if held is not None and not self.nodes[giver].queue.shown_at([b"k"]):
+        if held is not None and not self.nodes[giver].queue.pending_at([b"k"]):
             self.nodes[taker].on_merge("co", merge_of(b"k", held))
             self.persist(taker)
 

@@ -10,42 +10,42 @@ import pytest
 from dynamo_ray.core.membership.membership import COORDINATOR_ROLE, NODE_ROLE
 from dynamo_ray.core.membership.rolling import (
     GONE,
-    Found,
-    encrypted_otherwise,
+    MemberState,
     failures,
-    hindrances,
     in_order,
+    restart_blockers,
+    restart_order,
     risks,
-    to_blame,
-    turns,
+    sole_blocker,
+    with_other_tls,
     without_tls,
 )
 
 UP: dict[str, Any] = {"state": "up", "hints": {}, "doubted": 0, "suspected": {}}
 
 
-def node(name: str, runs: str, state: str = "up") -> Found:
-    return Found(name, NODE_ROLE, state, runs, "2")
+def node(name: str, runs: str, state: str = "up") -> MemberState:
+    return MemberState(name, NODE_ROLE, state, runs, "2")
 
 
-def coordinator(name: str, runs: str, state: str = "up") -> Found:
-    return Found(name, COORDINATOR_ROLE, state, runs, "2")
+def coordinator(name: str, runs: str, state: str = "up") -> MemberState:
+    return MemberState(name, COORDINATOR_ROLE, state, runs, "2")
 
 
 def test_outdated_nodes_restart_before_outdated_coordinators() -> None:
     found = [coordinator("c1", "1"), node("n10", "1"), node("n2", "1"), node("n1", "2")]
-    assert turns(found, "2") == ("n2", "n10", "c1")
+    assert restart_order(found, "2") == ("n2", "n10", "c1")
     assert [one.name for one in in_order(found)] == ["n1", "n2", "n10", "c1"]
-    assert turns(found[3:], "2") == ()
+    assert restart_order(found[3:], "2") == ()
 
 
 @pytest.mark.parametrize("state", ["ending", "leaving", GONE])
 def test_half_restarted_member_is_first_whatever_version_it_runs(state: str) -> None:
-    assert turns([node("n1", "1"), coordinator("c1", "2", state)], "2") == ("c1", "n1")
+    assert restart_order([node("n1", "1"), coordinator("c1", "2", state)], "2") == ("c1", "n1")
 
 
 def test_healthy_cluster_has_no_hindrance_to_a_restart() -> None:
-    assert not list(hindrances({"n1": UP, "c1": {"state": "up"}}, 0))
+    assert not list(restart_blockers({"n1": UP, "c1": {"state": "up"}}, 0))
 
 
 @pytest.mark.parametrize(
@@ -62,16 +62,16 @@ def test_healthy_cluster_has_no_hindrance_to_a_restart() -> None:
     ],
 )
 def test_problem_of_any_node_is_a_hindrance_to_a_restart(told: dict[str, Any], words: str) -> None:
-    assert list(hindrances({"n1": UP, "n2": {**UP, **told}}, 0)) == [words]
+    assert list(restart_blockers({"n1": UP, "n2": {**UP, **told}}, 0)) == [words]
 
 
 def test_node_that_is_down_is_reported_only_once() -> None:
     deaf = {**UP, "suspected": {"n2": 1.0}}
-    assert list(hindrances({"n1": deaf, "n2": {"state": "down"}}, 0)) == ["n2 is down"]
+    assert list(restart_blockers({"n1": deaf, "n2": {"state": "down"}}, 0)) == ["n2 is down"]
 
 
 def test_moving_partitions_are_a_hindrance_to_a_restart() -> None:
-    assert list(hindrances({"n1": UP}, 3)) == [
+    assert list(restart_blockers({"n1": UP}, 3)) == [
         "3 partition copies are still being moved to other nodes"
     ]
 
@@ -98,14 +98,14 @@ FAILED = {"state": "failed", "problem": "a certificate"}
 def test_node_may_restart_if_it_alone_makes_the_cluster_unhealthy(
     described: dict[str, Any], moving: int, to_start_again: str
 ) -> None:
-    assert to_blame(described, moving, ["n1"]) == to_start_again
-    assert to_blame(described, moving, ["n2"]) == ""
+    assert sole_blocker(described, moving, ["n1"]) == to_start_again
+    assert sole_blocker(described, moving, ["n2"]) == ""
 
 
 def test_nodes_with_another_or_no_tls_mode_are_found() -> None:
     found = [replace(node(f"n{i}", runs), encrypt="/tls" * (i > 2)) for i, runs in RUNS.items()]
-    assert encrypted_otherwise(found, "/tls") == {"n1", "n2"}
-    assert encrypted_otherwise(found, "") == {"n3", "n4", "n5"}
+    assert with_other_tls(found, "/tls") == {"n1", "n2"}
+    assert with_other_tls(found, "") == {"n3", "n4", "n5"}
     assert without_tls(found) == ("n1", "n2")
 
 

@@ -19,9 +19,9 @@ from dynamo_ray.core.messages.messages import (
     Persist,
     Refused,
 )
-from dynamo_ray.core.node.memory import OVER, Memory
-from dynamo_ray.core.node.node import Answer, Node
-from dynamo_ray.core.node.space import Disk, Space
+from dynamo_ray.core.node.memory import HARD_LIMIT, MemoryUsage
+from dynamo_ray.core.node.node import Node, SendReply
+from dynamo_ray.core.node.space import DiskMonitor, DiskSpace
 from dynamo_ray.core.replica.unpersisted import size_of
 from dynamo_ray.core.settings import MIB
 from dynamo_ray.core.versions.mint import CONCURRENT
@@ -30,7 +30,7 @@ from tests.core.test_node import B, answers, ask, code_of, node
 from tests.core.test_replica import FOREIGN, OWNED, merge_of, mint
 
 LONG = b"v" * 500
-SHORT, NONE = Space(10, 1000, 100, 0, 0), Space(200, 1000, 100, 0, 0)
+SHORT, NONE = DiskSpace(10, 1000, 100, 0, 0), DiskSpace(200, 1000, 100, 0, 0)
 
 
 def settled(at: Node, out: list[Any]) -> Any:
@@ -42,12 +42,12 @@ def settled(at: Node, out: list[Any]) -> Any:
     return message
 
 
-def holding(memory: float = 0.0, space: Space | None = None) -> Node:
+def holding(memory: float = 0.0, space: DiskSpace | None = None) -> Node:
     """Return a node that holds one key and uses the fraction `memory` of its memory limit."""
     at = node()
     assert isinstance(settled(at, ask(at, mint(b"held", LONG))), Minted)
-    at.room.memory.on_look(int(memory * 1_000_000), 0, 1_000_000)
-    at.room.disk.on_look(space)
+    at.admission.memory.on_sample(int(memory * 1_000_000), 0, 1_000_000)
+    at.admission.disk.on_sample(space)
     return at
 
 
@@ -63,7 +63,7 @@ def test_new_data_is_refused_with_numbers_if_memory_is_full() -> None:
     assert settled(at, ask(at, mint(b"new", b"v"))) == Refused(
         Code.NO_MEMORY, "a node is at its memory limit (1 MB used, limit 1 MB)"
     )
-    assert at.room.shortage == "memory"
+    assert at.admission.shortage == "memory"
     for grows in (mint(b"held", LONG + b"."), mint(b"held", b"v", context=CONCURRENT)):
         assert code_of(ask(at, grows)) == Code.NO_MEMORY
     assert b"new" not in at.replica.maps[OWNED]
@@ -99,43 +99,43 @@ def test_copies_from_other_nodes_are_taken_up_to_a_higher_bound() -> None:
         assert not answers(ask(at, sent)) or answers(ask(at, sent)) == [Merged()]
     assert len(at.replica.maps[OWNED]) == 3
     assert code_of(ask(at, copy_of(b"x", LONG, hint_for=B, partition=FOREIGN))) == Code.NO_MEMORY
-    at = holding(OVER)
+    at = holding(HARD_LIMIT)
     assert code_of(ask(at, copy_of(b"x", LONG, durable=True))) == Code.NO_MEMORY
     for harmless in (copy_of(b"x", None), copy_of(b"held", None)):
         assert isinstance(settled(at, ask(at, harmless)), Merged)
 
 
 def test_memory_counts_as_full_until_a_little_room_is_free() -> None:
-    memory, seen = Memory(), []
+    memory, seen = MemoryUsage(), []
     for used in (999, 1000, 999, 985, 979, 999):
-        memory.on_look(used, 0, 1000)
+        memory.on_sample(used, 0, 1000)
         seen.append(memory.is_full)
     assert seen == [False, True, True, True, False, False]
-    memory.on_look(10**12, 10**12, 0)
-    assert not memory.is_full and not memory.is_over, "a limit of 0 means no limit"
+    memory.on_sample(10**12, 10**12, 0)
+    assert not memory.is_full and not memory.is_critical, "a limit of 0 means no limit"
 
 
 def test_memory_use_includes_the_process_but_not_reusable_memory() -> None:
-    memory = Memory()
-    memory.on_look(100, 100, 1000)
-    memory.on_look(100, 300, 1000)
+    memory = MemoryUsage()
+    memory.on_sample(100, 100, 1000)
+    memory.on_sample(100, 300, 1000)
     assert memory.used == 300, "the process grew by 200 untracked bytes"
-    memory.on_look(800, 1000, 1000)
+    memory.on_sample(800, 1000, 1000)
     assert memory.is_full
-    memory.on_look(200, 1000, 1000)  # data is deleted, but the process does not shrink
+    memory.on_sample(200, 1000, 1000)  # data is deleted, but the process does not shrink
     assert memory.used == 400 and not memory.is_full
-    memory.on_look(200, 100, 1000)
+    memory.on_sample(200, 100, 1000)
     assert memory.used == 200, "the process has returned the memory"
 
 
 def test_memory_that_only_the_start_needed_does_not_count() -> None:
     """Otherwise, memory used only during recovery could make the node count as full."""
-    memory = Memory()
-    memory.on_look(700, 1500, 1000)
+    memory = MemoryUsage()
+    memory.on_sample(700, 1500, 1000)
     assert memory.used == 700 and not memory.is_full
-    memory.on_look(900, 1500, 1000)
+    memory.on_sample(900, 1500, 1000)
     assert memory.used == 900
-    memory.on_look(900, 1700, 1000)
+    memory.on_sample(900, 1700, 1000)
     assert memory.used == 1100 and memory.is_full
 
 
@@ -144,7 +144,7 @@ def test_memory_that_only_the_start_needed_does_not_count() -> None:
 
 def test_node_short_of_disk_space_serves_only_reads_and_deletes() -> None:
     at = holding(space=SHORT)
-    assert at.room.shortage == "disk" and at.room.disk.is_over
+    assert at.admission.shortage == "disk" and at.admission.disk.is_critical
     for value in (b"v", LONG):
         assert code_of(ask(at, mint(b"held", value))) == Code.READ_ONLY
     assert code_of(ask(at, copy_of(b"x", LONG))) == Code.READ_ONLY
@@ -154,46 +154,51 @@ def test_node_short_of_disk_space_serves_only_reads_and_deletes() -> None:
 
 
 def test_copies_from_other_nodes_may_use_half_of_the_disk_reserve() -> None:
-    space = Space(80, 1000, 100, 0, 0)
+    space = DiskSpace(80, 1000, 100, 0, 0)
     assert space.reserve / 2 < space.free < space.reserve
     at = holding(space=space)
     assert code_of(ask(at, mint(b"x", b"v"))) == Code.READ_ONLY
     assert code_of(ask(at, copy_of(b"x", LONG, hint_for=B, partition=FOREIGN))) == Code.READ_ONLY
     assert isinstance(settled(at, ask(at, copy_of(b"x", LONG))), Merged)
-    at.room.disk.on_look(NONE)
-    assert at.room.shortage == "" and isinstance(settled(at, ask(at, mint(b"x", b"v"))), Minted)
+    at.admission.disk.on_sample(NONE)
+    assert at.admission.shortage == "" and isinstance(
+        settled(at, ask(at, mint(b"x", b"v"))), Minted
+    )
 
 
 def test_put_is_overloaded_while_a_snapshot_will_free_disk_space() -> None:
-    passing = Space(100 * MIB, 10**9, 95 * MIB, 500 * MIB, 500 * MIB)
+    passing = DiskSpace(100 * MIB, 10**9, 95 * MIB, 500 * MIB, 500 * MIB)
     assert passing.wants_snapshot
     at = holding(space=passing)
-    assert at.room.shortage == "", "no operator action is needed"
+    assert at.admission.shortage == "", "no operator action is needed"
     assert code_of(ask(at, mint(b"x", b"v"))) == Code.OVERLOADED
     assert isinstance(settled(at, ask(at, mint(b"held", None))), Minted)
     assert isinstance(settled(at, ask(at, copy_of(b"x", LONG))), Merged)
     for space, lack in (
-        (Space(100 * MIB, 10**9, 95 * MIB, 500 * MIB, 0), ""),  # a snapshot covers the whole log
-        (Space(100 * MIB, 10**9, 95 * MIB, 50 * MIB, 50 * MIB), "disk"),
-        (Space(90 * MIB, 10**9, 95 * MIB, 500 * MIB, 500 * MIB), "disk"),
-        (Space(90 * MIB, 10**9, 95 * MIB, 500 * MIB, 500 * MIB, 1, True), ""),
+        (
+            DiskSpace(100 * MIB, 10**9, 95 * MIB, 500 * MIB, 0),
+            "",
+        ),  # a snapshot covers the whole log
+        (DiskSpace(100 * MIB, 10**9, 95 * MIB, 50 * MIB, 50 * MIB), "disk"),
+        (DiskSpace(90 * MIB, 10**9, 95 * MIB, 500 * MIB, 500 * MIB), "disk"),
+        (DiskSpace(90 * MIB, 10**9, 95 * MIB, 500 * MIB, 500 * MIB, 1, True), ""),
     ):
-        at.room.disk.on_look(space)
-        assert at.room.disk.is_short and at.room.shortage == lack
+        at.admission.disk.on_sample(space)
+        assert at.admission.disk.is_low and at.admission.shortage == lack
     at.on_append_failed()
-    at.room.disk.on_look(passing)
-    assert at.room.shortage == "disk" and code_of(ask(at, mint(b"x", b"v"))) == Code.READ_ONLY
+    at.admission.disk.on_sample(passing)
+    assert at.admission.shortage == "disk" and code_of(ask(at, mint(b"x", b"v"))) == Code.READ_ONLY
 
 
 def test_room_is_checked_more_often_the_less_is_left() -> None:
     at = node()
-    assert at.room.trusted_bytes > 10**9
-    at.room.memory.on_look(10**6, 0, 9 * 10**6)
-    assert at.room.trusted_bytes == 2 * 10**6
-    at.room.disk.on_look(Space(5 * 10**6, 64, 10**6, 0, 0))
-    assert at.room.trusted_bytes == 10**6 - 1
-    at.room.memory.on_look(10**7, 0, 9 * 10**6)
-    assert at.room.trusted_bytes == 64 * 1024
+    assert at.admission.recheck_bytes > 10**9
+    at.admission.memory.on_sample(10**6, 0, 9 * 10**6)
+    assert at.admission.recheck_bytes == 2 * 10**6
+    at.admission.disk.on_sample(DiskSpace(5 * 10**6, 64, 10**6, 0, 0))
+    assert at.admission.recheck_bytes == 10**6 - 1
+    at.admission.memory.on_sample(10**7, 0, 9 * 10**6)
+    assert at.admission.recheck_bytes == 64 * 1024
 
 
 def test_snapshot_is_taken_while_those_of_all_nodes_still_fit() -> None:
@@ -201,7 +206,7 @@ def test_snapshot_is_taken_while_those_of_all_nodes_still_fit() -> None:
     held, log, snapshots = 10 * MIB, 0, 0
     for _ in range(1000):
         free = 250 * MIB - 3 * (log + snapshots * held)
-        space = Space(free, 250 * MIB, held, log, log, 3)
+        space = DiskSpace(free, 250 * MIB, held, log, log, 3)
         assert free >= space.reserve + 3 * held, "the snapshots must fit beside the reserve"
         if space.wants_snapshot:
             assert free > 3 * held
@@ -211,11 +216,11 @@ def test_snapshot_is_taken_while_those_of_all_nodes_still_fit() -> None:
 
 
 def test_early_snapshot_is_wanted_only_if_it_fits_and_frees_enough() -> None:
-    roomy = Space(10**12, 10**12, 10**9, 10**9, 10**9, 3)
+    roomy = DiskSpace(10**12, 10**12, 10**9, 10**9, 10**9, 3)
     assert not roomy.is_tight and not roomy.wants_snapshot
-    assert Space(100 * MIB, 10**12, 50 * MIB, 80 * MIB, 80 * MIB).wants_snapshot
-    assert not Space(40 * MIB, 10**12, 50 * MIB, 80 * MIB, 80 * MIB).wants_snapshot
-    assert not Space(100 * MIB, 10**12, 50 * MIB, 80 * MIB, 2 * MIB).wants_snapshot
+    assert DiskSpace(100 * MIB, 10**12, 50 * MIB, 80 * MIB, 80 * MIB).wants_snapshot
+    assert not DiskSpace(40 * MIB, 10**12, 50 * MIB, 80 * MIB, 80 * MIB).wants_snapshot
+    assert not DiskSpace(100 * MIB, 10**12, 50 * MIB, 80 * MIB, 2 * MIB).wants_snapshot
 
 
 @pytest.mark.parametrize("nodes", [1, 3])
@@ -223,17 +228,17 @@ def test_early_snapshot_is_wanted_only_if_it_fits_and_frees_enough() -> None:
 def test_full_disk_reports_how_much_must_be_freed(nodes: int, log: int) -> None:
     """Once the reported amount is freed, the node can recover without further help."""
 
-    def left(free: int) -> Space:
-        return Space(free, 250 * MIB, 10 * MIB, log, log, nodes)
+    def left(free: int) -> DiskSpace:
+        return DiskSpace(free, 250 * MIB, 10 * MIB, log, log, nodes)
 
     full = left(0)
-    assert not full.wants_snapshot and not full.will_have_room
+    assert not full.wants_snapshot and not full.will_have_space
     freed = left(full.missing - full.missing // 20)  # the amount may be rounded for display
     assert freed.missing == 0 and full.missing < 1.2 * full.reserve
-    at = Disk()
-    at.on_look(full)
-    at.on_look(freed)
-    assert freed.will_have_room and (at.is_passing or not at.is_short)
+    at = DiskMonitor()
+    at.on_sample(full)
+    at.on_sample(freed)
+    assert freed.will_have_space and (at.is_temporary or not at.is_low)
     assert left(2 * full.reserve).missing == 0
 
 
@@ -260,7 +265,9 @@ def test_counted_bytes_equal_the_held_bytes_after_any_events(
             at.on_incarnation(incarnation(runs))
         else:
             at.on_appended(at.replica.queue.last)
-        assert not any(isinstance(one, Answer) and isinstance(one.message, Refused) for one in out)
+        assert not any(
+            isinstance(one, SendReply) and isinstance(one.message, Refused) for one in out
+        )
         assert at.replica.queue.held == size_of(at.replica.maps)
 
 

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from dynamo_ray.core.membership.ring import Member, Ring
 from dynamo_ray.core.repair.pace import NEVER
-from dynamo_ray.core.repair.rounds import ComparisonTask, Rounds
+from dynamo_ray.core.repair.rounds import ComparisonTask, RepairSchedule
 from tests.core.histories import node_id
 
 A, B, C = map(node_id, "abc")
@@ -20,14 +20,14 @@ NOBODY: frozenset[bytes] = frozenset()
 REPAIR_S, QUIET_MS, AGAIN_MS = 100.0, 2_000, 10_000
 
 
-def rounds(me: bytes = A, now_ms: int = 0) -> Rounds:
-    made = Rounds(me, RING, REPAIR_S)
+def rounds(me: bytes = A, now_ms: int = 0) -> RepairSchedule:
+    made = RepairSchedule(me, RING, REPAIR_S)
     made.on_tick(now_ms, NOBODY)
     return made
 
 
 def taken(
-    of: Rounds, now_ms: int, away: frozenset[bytes] = NOBODY, done: bool = True
+    of: RepairSchedule, now_ms: int, away: frozenset[bytes] = NOBODY, done: bool = True
 ) -> list[ComparisonTask]:
     """Run all comparisons that are due, ending each with the result `done`, and return them."""
     of.on_tick(now_ms, away)
@@ -119,16 +119,16 @@ def test_demanded_comparison_starts_at_once_with_reachable_owners() -> None:
 
 def test_demanded_comparison_counts_as_awaited_until_it_has_ended() -> None:
     of = rounds()
-    assert not of.is_waited_for
+    assert not of.is_urgent
     of.on_demand([3], NOBODY)
-    assert of.is_waited_for, "even before the comparison starts"
+    assert of.is_urgent, "even before the comparison starts"
     schedule = []
     while (task := of.next()) is not None:
         schedule.append(task)
-    assert schedule and of.is_waited_for
+    assert schedule and of.is_urgent
     for task in schedule:
         of.on_end(task, 0, True)
-    assert not of.is_waited_for
+    assert not of.is_urgent
 
 
 def test_failed_demanded_comparison_is_counted_and_not_repeated() -> None:
@@ -172,7 +172,7 @@ def test_ring_changes_keep_one_turn_and_its_time_per_owner_pair(
 ) -> None:
     """After each ring change, the queues match ones rebuilt from the remaining owner pairs."""
     rings = [Ring(4, 3, FIVE, sum(rows, ())) for rows in changes for _ in range(2)]
-    of = Rounds(A, rings[0], REPAIR_S)
+    of = RepairSchedule(A, rings[0], REPAIR_S)
     compared: dict[tuple[int, bytes], int] = {}
     for turn_of, ring in enumerate(rings, start=1):
         of.on_ring(ring)

@@ -8,8 +8,8 @@ from fractions import Fraction
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dynamo_ray.core.membership.claim import Path, Row, lay_out
-from dynamo_ray.core.membership.settle import HOLE, settle
+from dynamo_ray.core.membership.claim import Path, Row, initial_layout
+from dynamo_ray.core.membership.rebalance import HOLE, rebalance_slots
 
 ONE = Fraction(1)
 
@@ -29,23 +29,23 @@ def changed(before: list[Row], after: list[Row]) -> int:
 
 def test_free_slot_goes_to_the_node_with_the_fewest_slots() -> None:
     rows = [(0, 1), (1, 2), (HOLE, 0), (1, 2)]
-    assert settle(rows, nodes_in("aaa"), [ONE] * 3)[2] == (2, 0)
+    assert rebalance_slots(rows, nodes_in("aaa"), [ONE] * 3)[2] == (2, 0)
 
 
 def test_free_slot_goes_to_a_zone_without_a_copy() -> None:
     rows = [(0, HOLE), (1, 2), (2, 1), (1, 2)]
-    assert settle(rows, nodes_in("aab"), [ONE] * 3)[0] == (0, 2)
+    assert rebalance_slots(rows, nodes_in("aab"), [ONE] * 3)[0] == (0, 2)
 
 
 def test_owners_keep_their_copy_numbers() -> None:
     before = [(0, 1, 2), (2, 0, 1), (1, HOLE, 2)]
-    after = settle(before, nodes_in("aaa"), [ONE] * 3)
+    after = rebalance_slots(before, nodes_in("aaa"), [ONE] * 3)
     assert after == [(0, 1, 2), (2, 0, 1), (1, 0, 2)]
 
 
 def test_new_node_gets_first_second_and_third_copies_evenly() -> None:
-    before = lay_out(nodes_in("aaaaa"), [ONE] * 5, 90, 3)
-    after = settle(before, nodes_in("aaaaaa"), [ONE] * 6)
+    before = initial_layout(nodes_in("aaaaa"), [ONE] * 5, 90, 3)
+    after = rebalance_slots(before, nodes_in("aaaaaa"), [ONE] * 6)
     got = [Counter(row[copy] for row in after)[5] for copy in range(3)]
     assert sum(got) == 45
     assert max(got) - min(got) <= 2
@@ -54,8 +54,8 @@ def test_new_node_gets_first_second_and_third_copies_evenly() -> None:
 def test_chain_of_moves_balances_slots_if_no_single_move_can() -> None:
     """A node doubles its weight, but no node with spare slots owns a partition that it lacks."""
     paths = nodes_in("aaaaa")
-    before = lay_out(paths, [ONE] * 5, 64, 3)
-    after = settle(before, paths, [ONE, ONE, 2 * ONE, ONE, ONE])
+    before = initial_layout(paths, [ONE] * 5, 64, 3)
+    after = rebalance_slots(before, paths, [ONE, ONE, 2 * ONE, ONE, ONE])
     assert all(2 in row for row in after)
     assert held(after) == [32, 32, 64, 32, 32]
 
@@ -64,7 +64,7 @@ def test_chain_of_moves_is_used_if_two_nodes_share_all_partitions() -> None:
     """Node 0 has a surplus and node 3 a deficit, so a slot must pass through node 1 or 2."""
     before = [(0, 3), (0, 3), (0, 3), (1, 2), (1, 2), (1, 2)]
     weights = [Fraction(2), Fraction(3), Fraction(3), Fraction(4)]
-    after = settle(before, nodes_in("aaaa"), weights)
+    after = rebalance_slots(before, nodes_in("aaaa"), weights)
     assert held(after) == [2, 3, 3, 4]
     assert changed(before, after) == 2
 
@@ -81,8 +81,8 @@ def clusters(draw: st.DrawFn) -> tuple[list[Path], list[Fraction]]:
 def test_balanced_layout_is_not_changed(
     cluster: tuple[list[Path], list[Fraction]], q: int, n: int
 ) -> None:
-    rows = lay_out(*cluster, q, n)
-    assert settle(rows, *cluster) == rows
+    rows = initial_layout(*cluster, q, n)
+    assert rebalance_slots(rows, *cluster) == rows
 
 
 @given(clusters(), st.lists(st.permutations(range(3)), min_size=1, max_size=30))
@@ -90,5 +90,5 @@ def test_balanced_layout_is_not_changed(
 def test_settle_is_idempotent(
     cluster: tuple[list[Path], list[Fraction]], rows: list[list[int]]
 ) -> None:
-    once = settle([tuple(row) for row in rows], *cluster)
-    assert settle(once, *cluster) == once
+    once = rebalance_slots([tuple(row) for row in rows], *cluster)
+    assert rebalance_slots(once, *cluster) == once

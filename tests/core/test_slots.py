@@ -227,13 +227,13 @@ def test_transfer_request_to_the_owner_itself_cancels_the_earlier_one() -> None:
     found = knowing(
         merge_views(joined(), View(transfer_requests={slot: TransferRequest(0, b"1", E)}))
     )
-    assert found.taken_back(A) == {}
+    assert found.cancellations(A) == {}
     back = found.learn(View(transfer_requests={slot: TransferRequest(0, b"2", A)}))
     assert back.requested(A) == {}
-    assert back.taken_back(A) == {slot: Slot(1, A)}, "this ends any promise for generation 1"
-    assert back.taken_back(B) == {}
-    done = back.learn(View(slots=back.taken_back(A)))
-    assert done.taken_back(A) == {} and done.ring is back.ring
+    assert back.cancellations(A) == {slot: Slot(1, A)}, "this ends any promise for generation 1"
+    assert back.cancellations(B) == {}
+    done = back.learn(View(slots=back.cancellations(A)))
+    assert done.cancellations(A) == {} and done.ring is back.ring
 
 
 def test_transfer_request_to_an_impossible_node_cancels_the_earlier() -> None:
@@ -247,9 +247,9 @@ def test_transfer_request_to_an_impossible_node_cancels_the_earlier() -> None:
         found = found.learn(
             View(transfer_requests={slot: TransferRequest(0, b"2", receiver)}, ends=ends)
         )
-        assert found.under_way == {} and found.taken_back(A) == {slot: Slot(1, A)}
+        assert found.under_way == {} and found.cancellations(A) == {slot: Slot(1, A)}
     unknown = knowing(View(transfer_requests={slot: TransferRequest(0, b"1", F)}))
-    assert unknown.taken_back(A) == {}, "the receiver may still join"
+    assert unknown.cancellations(A) == {}, "the receiver may still join"
 
 
 # Inherited slots.

@@ -7,23 +7,23 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dynamo_ray.core.coordination.speculation import (
-    ANSWER_S,
+    BUDGET_RATIO,
     BURST,
-    ENOUGH,
+    DEFAULT_P99_S,
     FAULT_S,
-    LEAST_S,
-    SHARE,
-    UNKNOWN_S,
+    MIN_REPLY_S,
+    MIN_SAMPLES,
+    MIN_WAIT_S,
     Speculation,
 )
 
 A, B = b"a", b"b"
-LATE_S = 2 * UNKNOWN_S + ANSWER_S + 0.001  # for a node without latency samples
+LATE_S = 2 * DEFAULT_P99_S + MIN_REPLY_S + 0.001  # for a node without latency samples
 
 
 def used_to(seconds: float, node: bytes = A) -> Speculation:
     speculation = Speculation()
-    for call in range(ENOUGH):
+    for call in range(MIN_SAMPLES):
         speculation.on_mint(call, node, 0.0)
         speculation.on_answer(call, seconds)
     return speculation
@@ -35,10 +35,10 @@ def never_heard(node: bytes) -> float:
 
 def test_quick_node_counts_as_late_after_the_minimum_time() -> None:
     speculation = used_to(0.001)
-    assert speculation.on_mint(900, A, 1.0) == LEAST_S
-    assert speculation.wakes_at() == pytest.approx(1.0 + LEAST_S + ANSWER_S)
-    assert speculation.late(1.0 + LEAST_S, never_heard) == []
-    assert speculation.late(1.001 + LEAST_S + ANSWER_S, never_heard) == [900]
+    assert speculation.on_mint(900, A, 1.0) == MIN_WAIT_S
+    assert speculation.wakes_at() == pytest.approx(1.0 + MIN_WAIT_S + MIN_REPLY_S)
+    assert speculation.late(1.0 + MIN_WAIT_S, never_heard) == []
+    assert speculation.late(1.001 + MIN_WAIT_S + MIN_REPLY_S, never_heard) == [900]
     assert speculation.slow == {A}
     assert speculation.wakes_at() is None
 
@@ -49,7 +49,7 @@ def test_slow_node_is_late_only_after_the_time_that_it_usually_takes() -> None:
     assert 0.2 <= usual_s <= 0.25
     assert speculation.on_mint(900, A, 1.0) == 2 * usual_s
     assert speculation.wakes_at() == pytest.approx(1.0 + 3 * usual_s)
-    assert speculation.p99_s(B) == UNKNOWN_S
+    assert speculation.p99_s(B) == DEFAULT_P99_S
 
 
 def test_answered_or_ended_mint_is_not_late() -> None:
@@ -63,7 +63,7 @@ def test_answered_or_ended_mint_is_not_late() -> None:
 
 
 def test_answer_delayed_by_a_fault_does_not_change_the_usual_time() -> None:
-    assert used_to(FAULT_S * 1.1).p99_s(A) == UNKNOWN_S
+    assert used_to(FAULT_S * 1.1).p99_s(A) == DEFAULT_P99_S
 
 
 def test_a_node_is_slow_until_it_persists_something() -> None:
@@ -88,8 +88,8 @@ def test_late_wake_of_the_coordinator_makes_no_node_slow() -> None:
     speculation = Speculation()
     speculation.on_mint(1, A, 0.0)
     assert speculation.late(5.0, never_heard) == [] and speculation.slow == frozenset()
-    assert speculation.wakes_at() == pytest.approx(5.0 + LEAST_S)
-    assert speculation.late(5.001 + LEAST_S, never_heard) == [1], (
+    assert speculation.wakes_at() == pytest.approx(5.0 + MIN_WAIT_S)
+    assert speculation.late(5.001 + MIN_WAIT_S, never_heard) == [1], (
         "the node is late after a grace period"
     )
 
@@ -99,8 +99,8 @@ def test_speculative_mints_stay_within_their_share(wanted: list[bool]) -> None:
     speculation, spent = Speculation(), 0
     for call, wants in enumerate(wanted):
         speculation.on_mint(call, A, 0.0)
-        if wants and speculation.affordable:
+        if wants and speculation.has_budget:
             speculation.on_speculated()
             spent += 1
-        assert spent <= BURST + SHARE * (call + 1)
-    assert speculation.affordable or spent >= BURST
+        assert spent <= BURST + BUDGET_RATIO * (call + 1)
+    assert speculation.has_budget or spent >= BURST

@@ -6,7 +6,7 @@ from typing import Any
 
 from dynamo_ray.core.coordination.coordinator import Coordinator, ToClient
 from dynamo_ray.core.coordination.exact_requests import ExactRequests
-from dynamo_ray.core.coordination.steps import Steps
+from dynamo_ray.core.coordination.steps import TraceRecorder
 from dynamo_ray.core.messages.exact import ClientExact, ExactDone, Kind
 from dynamo_ray.core.messages.messages import ClientGet, Code, Fetched, GetDone, Merged, Refused
 from tests.core.histories import dot, state, version
@@ -16,12 +16,12 @@ from tests.core.test_requests import ROUTING, put_of
 OLDER = state(version(dot("b", 1), b"older"))
 
 
-def begin(at: Coordinator, message: Any, now: float = 0.0) -> tuple[Steps, list[Any]]:
-    steps = Steps(now)
+def begin(at: Coordinator, message: Any, now: float = 0.0) -> tuple[TraceRecorder, list[Any]]:
+    steps = TraceRecorder(now)
     return steps, at.on_request("client", message, now + 1.0, now, WALL, None, steps)
 
 
-def trace_of(steps: Steps, now: float = 1.0) -> dict[str, Any]:
+def trace_of(steps: TraceRecorder, now: float = 1.0) -> dict[str, Any]:
     names = {node: f"n{i}" for i, node in enumerate(OWNERS)}
     return steps.to_dict(lambda node: names.get(node, "stand-in"), now)
 
@@ -106,7 +106,7 @@ def test_trace_shows_the_reason_of_a_refusal() -> None:
 
 
 def test_trace_of_an_exact_operation_shows_each_owner_it_tried() -> None:
-    at, steps = ExactRequests(ROUTING), Steps(0.0)
+    at, steps = ExactRequests(ROUTING), TraceRecorder(0.0)
     nothing, zero = [None], [0]
     message = ClientExact([b"k"], [int(Kind.GET)], nothing, nothing, zero, [b""])
     (call,) = at.on_request("client", message, 1.0, 0.0, WALL, steps=steps)
@@ -120,7 +120,7 @@ def test_trace_of_an_exact_operation_shows_each_owner_it_tried() -> None:
 def test_trace_does_not_change_the_effects_of_a_put() -> None:
     """The only additional effect is the message with the trace itself."""
     ends = []
-    for steps in (None, Steps(0.0)):
+    for steps in (None, TraceRecorder(0.0)):
         at = coordinator()
         out = at.on_request("client", put_of(keys=[b"k"]), 1.0, 0.0, WALL, None, steps)
         out += (more := reply(at, out[0], MINTED))

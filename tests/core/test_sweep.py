@@ -10,15 +10,15 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dynamo_ray.core.reading.following import PAUSE_S, TRIES
+from dynamo_ray.core.reading.retries import PAUSE_S, TRIES
 from dynamo_ray.core.reading.sweep import (
+    EpochMismatch,
     FetchView,
-    OtherOwners,
     Page,
     RequestPage,
     Rows,
     Sweep,
-    Swept,
+    SweepDone,
     merged,
     rest_of,
 )
@@ -44,11 +44,11 @@ def page(held: Held, after: bytes, size: int, complete: bool = True) -> Page:
 def sweep(
     stand_ins: list[bytes],
     owners: list[bytes],
-    answer: Callable[[RequestPage], Page | OtherOwners | None],
+    answer: Callable[[RequestPage], Page | EpochMismatch | None],
     learn: Callable[[FetchView], Placed] = lambda learn: pytest.fail("no node refused"),
     epoch: bytes = b"",
-) -> tuple[Held, Swept]:
-    """Run a sweep to completion, and return the states found and the final Swept effect."""
+) -> tuple[Held, SweepDone]:
+    """Run a sweep to completion, and return the states found and the final effect."""
     current, found, keys = Sweep(stand_ins, owners, epoch), {}, [b""]
     effects = current.start()
     while True:
@@ -57,7 +57,7 @@ def sweep(
             if isinstance(effect, Rows):
                 keys += effect.keys
                 found |= dict(zip(effect.keys, effect.states, strict=True))
-            elif isinstance(effect, Swept):
+            elif isinstance(effect, SweepDone):
                 assert all(a < b for a, b in pairwise(keys)) and not asks
                 return found, effect
         if isinstance(effects[-1], FetchView):
@@ -80,7 +80,7 @@ def test_sweep_returns_each_key_once_with_its_merged_state() -> None:
         b"k3": merge(state(3), state(1)),
         b"k4": state(2),
     }
-    assert swept == Swept(frozenset())
+    assert swept == SweepDone(frozenset())
 
 
 def test_node_with_partial_answers_is_missing_but_its_keys_count() -> None:
@@ -96,20 +96,23 @@ def test_node_with_partial_answers_is_missing_but_its_keys_count() -> None:
 
     found, swept = sweep([b"s"], [b"a", b"b", b"c"], answer)
     assert found == nodes[b"c"]
-    assert swept == Swept(frozenset({b"a", b"b", b"c"}))
+    assert swept == SweepDone(frozenset({b"a", b"b", b"c"}))
     assert sum(ask.node == b"a" for ask in asked) == 1, "an unresponsive node is asked only once"
 
 
 def test_node_with_any_incomplete_page_is_reported_missing() -> None:
     held = {b"%d" % i: state(1) for i in range(5)}
     _, swept = sweep([], [b"a"], lambda ask: page(held, ask.after, 2, complete=bool(ask.after)))
-    assert swept == Swept(frozenset({b"a"}))
+    assert swept == SweepDone(frozenset({b"a"}))
 
 
 @pytest.mark.parametrize("stand_ins", [[], [b"s"]])
 def test_sweep_without_answers_reports_all_nodes_missing(stand_ins: list[bytes]) -> None:
-    assert sweep(stand_ins, [b"a"], lambda ask: None) == ({}, Swept(frozenset({b"a", *stand_ins})))
-    assert sweep([], [], lambda ask: None) == ({}, Swept(frozenset()))
+    assert sweep(stand_ins, [b"a"], lambda ask: None) == (
+        {},
+        SweepDone(frozenset({b"a", *stand_ins})),
+    )
+    assert sweep([], [], lambda ask: None) == ({}, SweepDone(frozenset()))
 
 
 KEYS = st.binary(min_size=1, max_size=2)
@@ -206,10 +209,10 @@ class Moving:
             if one is not None:
                 to[key] = merge(to.get(key, one), one)
 
-    def answer(self, ask: RequestPage) -> Page | OtherOwners:
+    def answer(self, ask: RequestPage) -> Page | EpochMismatch:
         self.step()
         if ask.epoch not in (None, b"".join(self.rings[self.told[ask.node]])):
-            return OtherOwners()
+            return EpochMismatch()
         return page(self.nodes[ask.node], ask.after, self.rng.randint(1, 3))
 
     def learn(self, learn: FetchView) -> Placed:
@@ -237,10 +240,10 @@ def test_sweep_resumes_after_the_last_found_key_if_owners_change() -> None:
     held = {b"%d" % i: state(1) for i in range(6)}
     asked: list[RequestPage] = []
 
-    def answer(ask: RequestPage) -> Page | OtherOwners | None:
+    def answer(ask: RequestPage) -> Page | EpochMismatch | None:
         asked.append(ask)
         if ask.epoch == b"old" and ask.after:
-            return OtherOwners()
+            return EpochMismatch()
         return page(held, ask.after, 3) if ask.node in (b"a", b"d") else None
 
     found, swept = sweep([b"d"], [b"a"], answer, lambda learn: ([b"e"], [b"d"], b"new"), b"old")
@@ -263,9 +266,9 @@ def test_node_that_keeps_refusing_the_epoch_is_reported_missing() -> None:
 
     asked: list[RequestPage] = []
 
-    def answer(ask: RequestPage) -> Page | OtherOwners:
+    def answer(ask: RequestPage) -> Page | EpochMismatch:
         asked.append(ask)
-        return OtherOwners() if ask.node == b"b" else page(held, ask.after, 9)
+        return EpochMismatch() if ask.node == b"b" else page(held, ask.after, 9)
 
     found, swept = sweep([b"s"], [b"a", b"b"], answer, learn, b"x")
     assert found == held and swept.missing == {b"b"}
@@ -275,9 +278,9 @@ def test_node_that_keeps_refusing_the_epoch_is_reported_missing() -> None:
 
 
 def test_stand_in_that_refuses_once_is_asked_again() -> None:
-    answers: list[Page | OtherOwners] = [OtherOwners(), page({b"k": state(1)}, b"", 9)]
+    answers: list[Page | EpochMismatch] = [EpochMismatch(), page({b"k": state(1)}, b"", 9)]
 
-    def answer(ask: RequestPage) -> Page | OtherOwners:
+    def answer(ask: RequestPage) -> Page | EpochMismatch:
         return answers.pop(0) if ask.node == b"s" else page({}, b"", 9)
 
     found, _ = sweep([b"s"], [b"a"], answer, lambda learn: ([b"s"], [b"a"], b""))

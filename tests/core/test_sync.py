@@ -28,7 +28,7 @@ from dynamo_ray.core.messages.upkeep import (
     Enumerate,
     Enumerated,
 )
-from dynamo_ray.core.node.node import Answer, Node, ToPeer
+from dynamo_ray.core.node.node import Node, SendReply, SendToPeer
 from dynamo_ray.core.repair import sync as syncs
 from dynamo_ray.core.replica.merkle import BRANCHES, WIDTH, bucket_of
 from dynamo_ray.core.replica.replica import Replica
@@ -71,12 +71,12 @@ class World:
             at, effect = todo.popleft()
             if isinstance(effect, Persist):
                 todo += [(at, one) for one in self.nodes[at].on_appended(effect.position)]
-            elif isinstance(effect, ToPeer):
+            elif isinstance(effect, SendToPeer):
                 todo += [(at, one) for one in self._send(at, effect)]
             else:
-                assert not isinstance(effect, Answer | Renew)
+                assert not isinstance(effect, SendReply | Renew)
 
-    def _send(self, at: bytes, effect: ToPeer) -> list[Any]:
+    def _send(self, at: bytes, effect: SendToPeer) -> list[Any]:
         self.sent.append((effect.node, effect.message))
         reply = None
         if self.lost is None or not isinstance(effect.message, self.lost):
@@ -85,7 +85,7 @@ class World:
             for one in list(out):
                 if isinstance(one, Persist):
                     out += other.on_appended(one.position)
-            [reply] = [one.message for one in out if isinstance(one, Answer)]
+            [reply] = [one.message for one in out if isinstance(one, SendReply)]
         return self.nodes[at].on_peer(effect.node, effect.message, reply)
 
     def held(self, node: bytes) -> Held:
@@ -211,7 +211,7 @@ def test_tick_tries_only_one_partition_if_comparisons_fail() -> None:
     node.on_tick(0, 0, NOBODY)
     for tick in range(1, 4):
         [ask] = node.on_tick(1_100 * tick, 0, NOBODY)
-        assert isinstance(ask, ToPeer)
+        assert isinstance(ask, SendToPeer)
         assert node.on_peer(B, ask.message, None) == []
 
 
@@ -258,7 +258,7 @@ def test_invalid_answer_ends_the_comparison(reply: Any) -> None:
     node = world.nodes[A]
     world.now_ms += 1100
     [asked] = node.on_tick(world.now_ms, 0, NOBODY)
-    assert isinstance(asked, ToPeer)
+    assert isinstance(asked, SendToPeer)
     assert node.on_peer(B, asked.message, reply) == []
     assert node.rounds.oldest_ms < 0
     assert node.sync.status()["running"] is None
@@ -278,12 +278,12 @@ def test_malformed_page_ends_the_comparison(page: Enumerated) -> None:
     node = world.nodes[A]
     world.now_ms += 1100
     [compare] = node.on_tick(world.now_ms, 0, NOBODY)
-    assert isinstance(compare, ToPeer)
+    assert isinstance(compare, SendToPeer)
     [descend] = node.on_peer(B, compare.message, Compared(b"\1" * WIDTH, True))
-    assert isinstance(descend, ToPeer)
+    assert isinstance(descend, SendToPeer)
     buckets = bytes(WIDTH * BRANCHES)
     [enumerate_] = node.on_peer(B, descend.message, Descended(buckets))
-    assert isinstance(enumerate_, ToPeer)
+    assert isinstance(enumerate_, SendToPeer)
     assert node.on_peer(B, enumerate_.message, page) == []
     assert node.sync.status()["running"] is None
 
@@ -322,12 +322,12 @@ def test_key_deleted_during_a_comparison_is_not_sent() -> None:
     node = world.nodes[A]
     world.now_ms += 1100
     [compare] = node.on_tick(world.now_ms, 0, NOBODY)
-    assert isinstance(compare, ToPeer)
+    assert isinstance(compare, SendToPeer)
     [descend] = node.on_peer(B, compare.message, Compared(b"\1" * WIDTH, True))
-    assert isinstance(descend, ToPeer)
+    assert isinstance(descend, SendToPeer)
     buckets = bytes(WIDTH * BRANCHES)
     [asked] = node.on_peer(B, descend.message, Descended(buckets))
-    assert isinstance(asked, ToPeer) and isinstance(asked.message, Enumerate)
+    assert isinstance(asked, SendToPeer) and isinstance(asked.message, Enumerate)
     del node.replica.maps[0][b"k"]
     assert node.on_peer(B, asked.message, Enumerated([], [], [], True)) == []
 
@@ -340,13 +340,13 @@ def test_unlogged_key_is_sent_only_after_it_is_logged() -> None:
     assert isinstance(record, Persist)
     world.now_ms += 1100
     [compare] = node.on_tick(world.now_ms, 0, NOBODY)
-    assert isinstance(compare, ToPeer)
+    assert isinstance(compare, SendToPeer)
     [merge_] = node.on_peer(B, compare.message, Compared(bytes(WIDTH), True))
-    assert isinstance(merge_, ToPeer) and merge_.message == Merge([b"k"], [0], [OLD])
+    assert isinstance(merge_, SendToPeer) and merge_.message == Merge([b"k"], [0], [OLD])
     assert node.on_peer(B, merge_.message, Merged()) == []
     node.on_appended(record.position)
     [merge_] = node.on_tick(world.now_ms + 1, 0, NOBODY)
-    assert isinstance(merge_, ToPeer) and merge_.message == Merge([b"l"], [0], [OLD])
+    assert isinstance(merge_, SendToPeer) and merge_.message == Merge([b"l"], [0], [OLD])
     assert node.on_peer(B, merge_.message, Merged()) == []
     assert node.repair_status()["round_s"] is not None
 
@@ -357,7 +357,7 @@ def test_answer_to_a_hint_does_not_end_the_running_comparison() -> None:
     node.replica.hints.add(B, b"k", 0, len(OLD))
     world.now_ms += 1100
     out = node.on_tick(world.now_ms, 0, NOBODY)
-    hint, compare = (effect for effect in out if isinstance(effect, ToPeer))
+    hint, compare = (effect for effect in out if isinstance(effect, SendToPeer))
     assert isinstance(hint.message, Merge) and isinstance(compare.message, Compare)
     node.on_peer(B, hint.message, Merged())
     assert not len(node.replica.hints)
@@ -366,7 +366,7 @@ def test_answer_to_a_hint_does_not_end_the_running_comparison() -> None:
 
 def asked(world: World, message: Any) -> Any:
     [answer] = world.nodes[B].on_request("to", message, 0, 0, 0)
-    assert isinstance(answer, Answer)
+    assert isinstance(answer, SendReply)
     return answer.message
 
 
@@ -397,6 +397,6 @@ def test_comparison_answer_waits_until_its_data_is_logged() -> None:
     assert isinstance(record, Persist)
     for message in (Compare(0, b""), Descend(0, [1]), Enumerate(0, [bucket_of(b"k")], b"")):
         assert node.on_request("to", message, 0, 0, 0) == []
-    out = [one.message for one in node.on_appended(1) if isinstance(one, Answer)]
+    out = [one.message for one in node.on_appended(1) if isinstance(one, SendReply)]
     assert out[0] == Merged() and len(out) == 4
     assert out[3] == Enumerated([b"k"], [digest(OLD)], [len(OLD)], True)

@@ -30,7 +30,7 @@ MANY = 20  # a batch of this many keys is not a light request
 @pytest.fixture(autouse=True)
 def _little_room() -> Iterator[None]:
     """Lower the concurrency limit to two keys, or one heavier group."""
-    with patch.multiple(concurrency_limit, QUEUED=2 * KEY_COST, ALONE=1):
+    with patch.multiple(concurrency_limit, TARGET_QUEUED=2 * KEY_COST, SOLO_FACTOR=1):
         yield
 
 
@@ -190,7 +190,7 @@ def test_heavy_request_is_not_starved_by_many_light_ones() -> None:
 
 
 def test_single_client_may_have_more_in_flight_until_another_comes() -> None:
-    with patch.object(concurrency_limit, "ALONE", 2):
+    with patch.object(concurrency_limit, "SOLO_FACTOR", 2):
         at = coordinator()
         first, second = ask(at, "busy", LONG)
         more = minted(at, first, now=0.001)

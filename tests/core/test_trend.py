@@ -4,23 +4,23 @@ from __future__ import annotations
 
 import pytest
 
-from dynamo_ray.core.node.trend import DAY_S, EVERY_S, Trend
+from dynamo_ray.core.node.trend import DAY_S, SAMPLE_INTERVAL_S, Trend
 
 
 def test_remaining_time_is_predicted_from_the_growth_so_far() -> None:
     trend = Trend()
-    assert trend.lasts_s(0, 10, 100) is None
-    trend.on_look(0, 10)
-    assert trend.lasts_s(EVERY_S / 2, 50, 100) is None, "too little history"
-    assert trend.lasts_s(100, 60, 110) == 100
-    assert trend.lasts_s(100, 120, 110) == 0
-    assert trend.lasts_s(100, 10, 110) is None and trend.lasts_s(100, 5, 110) is None
+    assert trend.time_left_s(0, 10, 100) is None
+    trend.on_sample(0, 10)
+    assert trend.time_left_s(SAMPLE_INTERVAL_S / 2, 50, 100) is None, "too little history"
+    assert trend.time_left_s(100, 60, 110) == 100
+    assert trend.time_left_s(100, 120, 110) == 0
+    assert trend.time_left_s(100, 10, 110) is None and trend.time_left_s(100, 5, 110) is None
 
 
 def test_prediction_uses_only_the_last_day() -> None:
     trend, used = Trend(), 0
     for minute in range(3 * 1440):
         used += 0 if minute < 1440 else 1
-        trend.on_look(minute * EVERY_S, used)
-    assert len(trend._seen) <= DAY_S / EVERY_S + 1
-    assert trend.lasts_s(3 * DAY_S, used, used + 1440) == pytest.approx(DAY_S, rel=0.01)
+        trend.on_sample(minute * SAMPLE_INTERVAL_S, used)
+    assert len(trend._seen) <= DAY_S / SAMPLE_INTERVAL_S + 1
+    assert trend.time_left_s(3 * DAY_S, used, used + 1440) == pytest.approx(DAY_S, rel=0.01)

@@ -13,7 +13,7 @@ from dynamo_ray.core.versions.clock import EMPTY, Clock, Dot, clock
 from dynamo_ray.core.versions.version import (
     BEYOND,
     EMPTY_CLOCK,
-    FORM,
+    FORMAT,
     HEAD,
     PAYLOAD_AT,
     VERSION,
@@ -60,13 +60,13 @@ def test_byte_layout_of_a_state_is_fixed() -> None:
     """This layout is stored on disk, so changing it requires a new format number."""
     held = state(version(dot("a", 1), b"hi"))
     expected = (
-        HEAD.pack(FORM, 1, 0, 1)
+        HEAD.pack(FORMAT, 1, 0, 1)
         + WRITER.pack(writer("a"), 1)
         + VERSION.pack(0, 1, Kind.VALUE, 1000, 0, b"hi".ljust(16, b"."), 2)
         + b"hi"
     )
     assert held == expected
-    assert EMPTY_CLOCK == HEAD.pack(FORM, 0, 0, 0) == encode_clock(EMPTY)
+    assert EMPTY_CLOCK == HEAD.pack(FORMAT, 0, 0, 0) == encode_clock(EMPTY)
 
 
 def test_values_of_a_state_are_distinct_and_without_tombstones() -> None:
@@ -117,7 +117,7 @@ def test_digest_is_the_same_whether_a_value_is_purged_or_not() -> None:
 def forged(
     writers: list[tuple[bytes, int]], beyond: list[tuple[int, int]], rows: list[bytes]
 ) -> bytes:
-    parts = [HEAD.pack(FORM, len(writers), len(beyond), len(rows))]
+    parts = [HEAD.pack(FORMAT, len(writers), len(beyond), len(rows))]
     parts += [WRITER.pack(*one) for one in writers]
     parts += [BEYOND.pack(*one) for one in beyond]
     return b"".join(parts + rows)
@@ -136,7 +136,7 @@ A, B = writer("a"), writer("b")
         pytest.param(b"", id="nothing"),
         pytest.param(SIMPLE + b"\0", id="trailing byte"),
         pytest.param(b"\2" + SIMPLE[1:], id="another form"),
-        pytest.param(HEAD.pack(FORM, 2**32 - 1, 2**32 - 1, 2**32 - 1), id="counts of a bomb"),
+        pytest.param(HEAD.pack(FORMAT, 2**32 - 1, 2**32 - 1, 2**32 - 1), id="counts of a bomb"),
         pytest.param(forged([(B, 1), (A, 1)], [], []), id="writers out of order"),
         pytest.param(forged([(A, 1), (A, 2)], [], []), id="a writer twice"),
         pytest.param(forged([(A, 0)], [], []), id="a writer of nothing"),

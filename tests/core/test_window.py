@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from dynamo_ray.core.client.window import FIRST, LEAST, MOST, SHARES, Window
+from dynamo_ray.core.client.window import INITIAL_SIZE, MAX_SIZE, MIN_SIZE, SHARES, CongestionWindow
 
 MIB = 1024 * 1024
 
 
-def run(window: Window, pace: float, seconds: float = 20.0, least_s: float = 0.002) -> float:
+def run(
+    window: CongestionWindow, pace: float, seconds: float = 20.0, least_s: float = 0.002
+) -> float:
     """Keep a simulated cluster as busy as the window allows, and return the bytes processed.
 
     The cluster processes `pace` bytes per second, one request after another.
@@ -28,27 +30,27 @@ def run(window: Window, pace: float, seconds: float = 20.0, least_s: float = 0.0
 
 
 def test_a_quick_cluster_is_kept_busy() -> None:
-    window = Window(0.5)
+    window = CongestionWindow(0.5)
     assert run(window, 200 * MIB) > 0.9 * 20 * 200 * MIB
-    assert window.size == MOST
+    assert window.size == MAX_SIZE
 
 
 def test_slow_cluster_is_kept_busy_without_long_waits() -> None:
     """At any pace, the cluster is saturated and answers take about the window's target time."""
     for pace in (1 * MIB, 3 * MIB, 10 * MIB):
-        window = Window(0.5)
+        window = CongestionWindow(0.5)
         assert run(window, pace) > 0.9 * 20 * pace
         assert window.size / pace < 1.2, pace
 
 
 def test_network_latency_does_not_limit_the_window() -> None:
-    window = Window(0.5)
+    window = CongestionWindow(0.5)
     run(window, 200 * MIB, least_s=0.4)
-    assert window.size == MOST
+    assert window.size == MAX_SIZE
 
 
 def test_patience_follows_the_duration_of_recent_answers() -> None:
-    window = Window(0.5)
+    window = CongestionWindow(0.5)
     window.on_answer(0, 0.0, 1.5)
     window.on_answer(0, 0.0, 9.0, is_load=True)
     assert window.patience_s(1.5) == 6.0, "a request without an answer is no latency sample"
@@ -58,7 +60,7 @@ def test_patience_follows_the_duration_of_recent_answers() -> None:
 
 
 def test_patience_decays_while_no_requests_are_made() -> None:
-    window = Window(0.5)
+    window = CongestionWindow(0.5)
     window.on_answer(0, 0.0, 2.0)
     learnt = [window.patience_s(2.0 + 10 * turn) for turn in range(4)]
     assert learnt == [8.0, 4.0, 2.0, 1.0]
@@ -67,28 +69,28 @@ def test_patience_decays_while_no_requests_are_made() -> None:
 
 
 def test_refusals_of_requests_in_flight_halve_the_window_only_once() -> None:
-    window = Window(0.5)
+    window = CongestionWindow(0.5)
     for _ in range(SHARES):
         window.on_sent(window.share)
     for _ in range(SHARES):
-        window.on_answer(FIRST // SHARES, 1.0, 1.1, is_load=True)
-    assert (window.size, window.in_flight) == (FIRST / 2, 0)
+        window.on_answer(INITIAL_SIZE // SHARES, 1.0, 1.1, is_load=True)
+    assert (window.size, window.in_flight) == (INITIAL_SIZE / 2, 0)
     for turn in range(9):
         window.on_sent(1)
         window.on_answer(1, 2.0 + turn, 2.1 + turn, is_load=True)
-    assert window.size == LEAST
+    assert window.size == MIN_SIZE
 
 
 def test_single_request_may_always_be_sent() -> None:
-    window = Window(0.5)
-    assert window.has_room(100 * MOST)
+    window = CongestionWindow(0.5)
+    assert window.has_room(100 * MAX_SIZE)
     window.on_sent(1)
-    assert not window.has_room(FIRST)
+    assert not window.has_room(INITIAL_SIZE)
 
 
 def test_small_requests_do_not_grow_the_window() -> None:
-    window = Window(0.5)
+    window = CongestionWindow(0.5)
     for turn in range(1000):
         window.on_sent(100)
         window.on_answer(100, turn, turn + 0.001)
-    assert window.size == FIRST
+    assert window.size == INITIAL_SIZE

@@ -14,10 +14,10 @@ from dynamo_ray.core.exact import acceptor, content, heirs, owner, proposer
 from dynamo_ray.core.exact.acceptor import Acceptor
 from dynamo_ray.core.exact.ballots import NO_BALLOT
 from dynamo_ray.core.exact.content import NO_ID
-from dynamo_ray.core.exact.heirs import Heirs
-from dynamo_ray.core.exact.memory import Floor, Memory
-from dynamo_ray.core.exact.owner import Owner
-from dynamo_ray.core.exact.proposer import Proposer, Step
+from dynamo_ray.core.exact.heirs import VoteRecovery
+from dynamo_ray.core.exact.metadata import Floor, PartitionMeta
+from dynamo_ray.core.exact.owner import ExactOwner
+from dynamo_ray.core.exact.proposer import PaxosPhase, Proposer
 from dynamo_ray.core.exact.registers import Registers
 from dynamo_ray.core.messages.messages import Reply
 
@@ -78,12 +78,12 @@ def _(patch: Any) -> None:
     def begin(before: Any, self: Any, placement: Any, unsure: Any = (), is_new: Any = False) -> Any:
         return before(self, placement, (), is_new)
 
-    around(patch, Owner, "begin", begin)
+    around(patch, ExactOwner, "begin", begin)
 
 
 @breaks("an heir copies N - Q + 1 owners before it votes")
 def _(patch: Any) -> None:
-    patch.setattr(Heirs, "needed", 1)
+    patch.setattr(VoteRecovery, "needed", 1)
 
 
 @breaks("owners that lack votes themselves prove nothing")
@@ -93,7 +93,7 @@ def _(patch: Any) -> None:
             within.setattr(Acceptor, "votes_for", lambda self, partition: True)
             return before(self, to, message)
 
-    around(patch, Heirs, "on_inherit", on_inherit)
+    around(patch, VoteRecovery, "on_inherit", on_inherit)
 
 
 @breaks("an heir begins a new line")
@@ -113,7 +113,7 @@ def _(patch: Any) -> None:
         return before(self, to, replace(message, lines=lines), now_ms)
 
     around(patch, Acceptor, "on_vote", on_vote)
-    patch.setattr(acceptor, "is_under", lambda ballot, lines: True)
+    patch.setattr(acceptor, "has_lines", lambda ballot, lines: True)
 
 
 @breaks("an owner notes the heir's line on disk before it shows it anything")
@@ -125,7 +125,7 @@ def _(patch: Any) -> None:
 def _(patch: Any) -> None:
     def on_entrust(before: Any, *given: Any) -> Any:
         with patch.context() as within:
-            within.setattr(Memory, "with_lines", lambda self, lines: self)
+            within.setattr(PartitionMeta, "with_lines", lambda self, lines: self)
             return before(*given)
 
     around(patch, owner, "on_entrust", on_entrust)
@@ -159,7 +159,7 @@ def _(patch: Any) -> None:
 @breaks("an answer shows only what a majority accepted under one ballot")
 def _(patch: Any) -> None:
     def on_quorum(before: Any, self: Any, current: Any, out: Any) -> None:
-        if current.step is not Step.ACCEPTING:
+        if current.step is not PaxosPhase.ACCEPTING:
             latest = max(current.votes.values(), key=lambda vote: vote.accepted)
             current.votes = dict.fromkeys(current.votes, latest)
         before(self, current, out)
@@ -169,7 +169,7 @@ def _(patch: Any) -> None:
 
 @breaks("a content has the ids of what made it")
 def _(patch: Any) -> None:
-    patch.setattr(content, "_remembering", lambda changed, id_, answer: changed)
+    patch.setattr(content, "_with_result", lambda changed, id_, answer: changed)
 
 
 @breaks("an id that may have been forgotten is not done again")
@@ -194,10 +194,10 @@ def _(patch: Any) -> None:
 def _(patch: Any) -> None:
     def on_vote(before: Any, self: Any, current: Any, node: bytes, vote: Any, out: Any) -> None:
         before(self, current, node, vote, out)
-        is_offered = current.is_removal and current.step is Step.ACCEPTING
-        if is_offered and len(current.votes) == self.quorum < self._ring.copies:
+        is_proposed = current.is_removal and current.step is PaxosPhase.ACCEPTING
+        if is_proposed and len(current.votes) == self.quorum < self._ring.copies:
             self._on_quorum(current, out)
-            current.step = Step.READING
+            current.step = PaxosPhase.READING
 
     around(patch, Proposer, "_on_vote", on_vote)
 
@@ -219,14 +219,14 @@ def _(patch: Any) -> None:
 
 @breaks("a slot that was given has no votes here any more")
 def _(patch: Any) -> None:
-    patch.setattr(Memory, "given", lambda self, me, slots: self)
+    patch.setattr(PartitionMeta, "given", lambda self, me, slots: self)
 
 
 @breaks("who lacks votes hands over none")
 def _(patch: Any) -> None:
     def on_entrust(before: Any, *given: Any) -> Any:
         with patch.context() as within:
-            within.setattr(Memory, "holds", lambda self, *slot: True)
+            within.setattr(PartitionMeta, "holds", lambda self, *slot: True)
             return before(*given)
 
     around(patch, owner, "on_entrust", on_entrust)
@@ -247,4 +247,4 @@ def _(patch: Any) -> None:
         before(self, *given)
         self._begun = Sticky()
 
-    around(patch, Heirs, "__init__", begin)
+    around(patch, VoteRecovery, "__init__", begin)

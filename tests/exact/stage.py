@@ -13,7 +13,7 @@ from typing import Any
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.messages.exact import End, Entrust, ExactDone, Kind, Operate, Vote
 from dynamo_ray.core.messages.messages import Code
-from dynamo_ray.sim.linearizable import NoEnd
+from dynamo_ray.sim.linearizable import NoResult
 from tests.exact.world import Node, Process, World, founded
 
 STEP_MS = 390  # shorter than the timeout of a request between nodes
@@ -117,7 +117,7 @@ class Stage(World):
         if kind is not Kind.GET:
             id_ = id_ or self.new_id()
             self.ids.append(id_)
-        record: list[Any] = [self.now, None, NoEnd.UNKNOWN, None, None]
+        record: list[Any] = [self.now, None, NoResult.UNKNOWN, None, None]
         if not is_late:
             self.history[b"k"].append((self.caller, (b"k", kind, value, condition, ttl_ms), record))
         row = [b"k"], [0], [kind], [value], [condition], [ttl_ms], [id_]
@@ -128,7 +128,7 @@ class Stage(World):
             if isinstance(reply, ExactDone) and not reply.failures:
                 record[1:] = self.now, End(reply.ends[0]), reply.versions[0], reply.values[0]
             elif isinstance(reply, ExactDone) and reply.failures[0].code != Code.UNKNOWN:
-                record[1:3] = self.now, NoEnd.NOT_DONE
+                record[1:3] = self.now, NoResult.NOT_DONE
 
         self.ask(self.caller, self.nodes[by].node, asked, on_reply, 10_000, STEP_MS)
         self.waits_for = record
@@ -144,9 +144,9 @@ class Stage(World):
         return self.do(by, Kind.PUT, value, condition)[0]
 
     def get(self, by: int) -> Any:
-        """Run a get at node `by` and return the value, or a NoEnd if the get failed."""
+        """Run a get at node `by` and return the value, or a NoResult if the get failed."""
         end, shown = self.do(by, Kind.GET)
-        return end if isinstance(end, NoEnd) else shown
+        return end if isinstance(end, NoResult) else shown
 
     # ---- faults and operator actions
 

@@ -8,27 +8,27 @@ from hypothesis import strategies as st
 
 from dynamo_ray.core.exact import content as contents
 from dynamo_ray.core.exact.content import (
-    AHEAD_MS,
     ENTRY,
     ID_BYTES,
-    LEAP,
-    LEAST,
-    MOST,
+    ID_RETENTION_MS,
+    MAX_AHEAD_MS,
+    MAX_RECENT_IDS,
+    MAX_SUM,
+    MIN_SUM,
     NO_ID,
-    REMEMBERED,
-    REMEMBERED_MS,
+    VERSION_GAP,
     Content,
-    Operation,
+    ExactOperation,
     Result,
     apply,
-    content_from,
+    decode_content,
     expired,
     is_ahead,
     lifetime_of,
     pruned,
 )
 from dynamo_ray.core.messages.exact import End, Kind
-from dynamo_ray.core.versions.expiry import KEPT_MS
+from dynamo_ray.core.versions.expiry import KEEP_TTL
 
 U64 = st.integers(0, (1 << 64) - 1)
 IDS = st.binary(min_size=ID_BYTES, max_size=ID_BYTES)
@@ -39,12 +39,12 @@ def id_of(ms: int, number: int = 0, client: bytes = b"alice") -> bytes:
     return ms.to_bytes(8, "big") + client + number.to_bytes(3, "big")
 
 
-def put(ms: int, value: bytes, condition: int | None = None, **more: int) -> Operation:
-    return Operation(Kind.PUT, value, condition, id=id_of(ms), **more)  # type: ignore[arg-type]
+def put(ms: int, value: bytes, condition: int | None = None, **more: int) -> ExactOperation:
+    return ExactOperation(Kind.PUT, value, condition, id=id_of(ms), **more)  # type: ignore[arg-type]
 
 
-def add(ms: int, amount: bytes, **more: int) -> Operation:
-    return Operation(Kind.ADD, amount, id=id_of(ms), **more)  # type: ignore[arg-type]
+def add(ms: int, amount: bytes, **more: int) -> ExactOperation:
+    return ExactOperation(Kind.ADD, amount, id=id_of(ms), **more)  # type: ignore[arg-type]
 
 
 @given(st.none() | st.binary(max_size=9), U64, U64, IDS, IDS, DONES)
@@ -53,27 +53,27 @@ def test_a_content_is_read_as_it_was_written(
 ) -> None:
     content = Content(value, version, ttl_ms, since, forgotten, done)
     given_back = content.to_bytes()
-    assert content_from(given_back) == content
+    assert decode_content(given_back) == content
     assert lifetime_of(given_back) == (
         (ttl_ms, since) if value is not None and ttl_ms else (0, NO_ID)
     )
 
 
 def test_empty_bytes_are_read_as_an_empty_content() -> None:
-    assert content_from(b"") == Content()
+    assert decode_content(b"") == Content()
     assert lifetime_of(b"") == (0, NO_ID)
 
 
 HELD, _ = apply(Content(), put(1, b"old"))
-GONE, _ = apply(HELD, Operation(Kind.DELETE, id=id_of(2)))
+GONE, _ = apply(HELD, ExactOperation(Kind.DELETE, id=id_of(2)))
 
 
 @pytest.mark.parametrize(
     ("before", "operation", "answer", "value"),
     [
-        (Content(), Operation(Kind.GET), Result(End.DONE, 0, None), None),
-        (HELD, Operation(Kind.GET), Result(End.DONE, 1, b"old"), b"old"),
-        (GONE, Operation(Kind.GET), Result(End.DONE, 0, None), None),
+        (Content(), ExactOperation(Kind.GET), Result(End.DONE, 0, None), None),
+        (HELD, ExactOperation(Kind.GET), Result(End.DONE, 1, b"old"), b"old"),
+        (GONE, ExactOperation(Kind.GET), Result(End.DONE, 0, None), None),
         (HELD, put(9, b"new"), Result(End.DONE, 2), b"new"),
         (HELD, put(9, b"new", 1), Result(End.DONE, 2), b"new"),
         (HELD, put(9, b"new", 2), Result(End.REFUSED, 1, b"old"), b"old"),
@@ -81,10 +81,10 @@ GONE, _ = apply(HELD, Operation(Kind.DELETE, id=id_of(2)))
         (Content(), put(9, b"new", 0), Result(End.DONE, 1), b"new"),
         (GONE, put(9, b"new", 0), Result(End.DONE, 3), b"new"),
         (GONE, put(9, b"new", 2), Result(End.REFUSED, 0, None), None),
-        (HELD, Operation(Kind.DELETE, None, 1, id=id_of(9)), Result(End.DONE, 2), None),
+        (HELD, ExactOperation(Kind.DELETE, None, 1, id=id_of(9)), Result(End.DONE, 2), None),
         (
             HELD,
-            Operation(Kind.DELETE, None, 3, id=id_of(9)),
+            ExactOperation(Kind.DELETE, None, 3, id=id_of(9)),
             Result(End.REFUSED, 1, b"old"),
             b"old",
         ),
@@ -93,7 +93,7 @@ GONE, _ = apply(HELD, Operation(Kind.DELETE, id=id_of(2)))
     ],
 )
 def test_operation_gives_the_expected_answer_and_content(
-    before: Content, operation: Operation, answer: Result, value: bytes | None
+    before: Content, operation: ExactOperation, answer: Result, value: bytes | None
 ) -> None:
     after, told = apply(before, operation)
     assert told == answer
@@ -106,11 +106,11 @@ def test_operation_gives_the_expected_answer_and_content(
 @pytest.mark.parametrize(
     ("held", "amount", "total"),
     [
-        (b"0", b"%d" % MOST, MOST),
-        (b"1", b"%d" % MOST, None),
-        (b"%d" % MOST, b"-1", MOST - 1),
-        (b"0", b"%d" % LEAST, LEAST),
-        (b"-1", b"%d" % LEAST, None),
+        (b"0", b"%d" % MAX_SUM, MAX_SUM),
+        (b"1", b"%d" % MAX_SUM, None),
+        (b"%d" % MAX_SUM, b"-1", MAX_SUM - 1),
+        (b"0", b"%d" % MIN_SUM, MIN_SUM),
+        (b"-1", b"%d" % MIN_SUM, None),
         (b"", b"1", None),
         (b"1.5", b"1", None),
         (b" 1", b"1", None),
@@ -132,10 +132,10 @@ def test_add_works_only_with_64_bit_integers(held: bytes, amount: bytes, total: 
 
 def test_put_can_keep_the_lifetime_of_the_old_value() -> None:
     before, _ = apply(Content(), put(1, b"old", ttl_ms=500))
-    after, _ = apply(before, put(2, b"new", condition=1, ttl_ms=KEPT_MS))
+    after, _ = apply(before, put(2, b"new", condition=1, ttl_ms=KEEP_TTL))
     assert after.value == b"new"
     assert lifetime_of(after.to_bytes()) == lifetime_of(before.to_bytes()) == (500, id_of(1))
-    for_ever, _ = apply(HELD, put(2, b"new", ttl_ms=KEPT_MS))
+    for_ever, _ = apply(HELD, put(2, b"new", ttl_ms=KEEP_TTL))
     assert lifetime_of(for_ever.to_bytes()) == (0, NO_ID)
 
 
@@ -150,7 +150,7 @@ def test_refused_operation_stays_refused_when_it_is_retried() -> None:
     refused, answer = apply(HELD, late)
     assert answer == Result(End.REFUSED, 1, b"old")
     assert apply(refused, late) == (refused, answer)
-    gone, _ = apply(refused, Operation(Kind.DELETE, id=id_of(6)))
+    gone, _ = apply(refused, ExactOperation(Kind.DELETE, id=id_of(6)))
     assert apply(gone, late) == (gone, Result(End.REFUSED, 1, None))
 
 
@@ -158,12 +158,12 @@ def test_operation_whose_id_may_be_forgotten_is_not_done() -> None:
     other = b"bobby"
     content, _ = apply(Content(), put(1, b"old"))
     for number in range(2):  # a single client might have a wrong clock
-        far = Operation(Kind.PUT, b"new", id=id_of(REMEMBERED_MS + 2, number, client=other))
+        far = ExactOperation(Kind.PUT, b"new", id=id_of(ID_RETENTION_MS + 2, number, client=other))
         content, _ = apply(content, far)
     content = pruned(content)
     assert id_of(1) < content.forgotten < id_of(2)
     assert apply(content, put(1, b"old")) == (content, Result(None))
-    late_client = Operation(Kind.PUT, b"x", id=id_of(0, client=other))
+    late_client = ExactOperation(Kind.PUT, b"x", id=id_of(0, client=other))
     assert apply(content, late_client) == (content, Result(None))
     assert apply(content, put(2, b"x"))[1].end is End.DONE
 
@@ -172,39 +172,41 @@ def test_operation_that_would_be_forgotten_at_once_is_not_done() -> None:
     """Its retry could not be recognised, so a client with a slow clock must use a newer id."""
     content = Content()
     for client in (b"alice", b"bobby"):
-        ahead = Operation(Kind.PUT, b"new", id=id_of(2 * REMEMBERED_MS, client=client))
+        ahead = ExactOperation(Kind.PUT, b"new", id=id_of(2 * ID_RETENTION_MS, client=client))
         content = pruned(apply(content, ahead)[0])
-    slow = Operation(Kind.PUT, b"x", id=id_of(REMEMBERED_MS - 1, client=b"carol"))
+    slow = ExactOperation(Kind.PUT, b"x", id=id_of(ID_RETENTION_MS - 1, client=b"carol"))
     assert apply(content, slow) == (content, Result(None))
-    in_time = slow._replace(id=id_of(REMEMBERED_MS, 1, client=b"carol"))
+    in_time = slow._replace(id=id_of(ID_RETENTION_MS, 1, client=b"carol"))
     done, answer = apply(content, in_time)
     assert apply(pruned(done), in_time) == (pruned(done), answer)
 
 
 def test_number_of_remembered_operations_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert REMEMBERED >= 256  # one ballot can carry this many operations
-    monkeypatch.setattr(contents, "REMEMBERED", 3)
+    assert MAX_RECENT_IDS >= 256  # one ballot can carry this many operations
+    monkeypatch.setattr(contents, "MAX_RECENT_IDS", 3)
     content = Content()
     for number in range(5):
-        content = pruned(apply(content, Operation(Kind.ADD, b"1", id=id_of(7, number)))[0])
+        content = pruned(apply(content, ExactOperation(Kind.ADD, b"1", id=id_of(7, number)))[0])
     assert len(content.done) == 3 * ENTRY.size
     assert content.forgotten == id_of(7, 1)
-    assert apply(content, Operation(Kind.ADD, b"1", id=id_of(7, 1)))[1] == Result(None)
+    assert apply(content, ExactOperation(Kind.ADD, b"1", id=id_of(7, 1)))[1] == Result(None)
 
 
 def test_single_client_clock_ahead_makes_no_operation_too_late() -> None:
     content, hour_ms = Content(), 3_600_000
     for number in range(300):
         ms, client = (hour_ms + number, b"ahead") if number % 7 == 0 else (number, b"%05d" % number)
-        content, answer = apply(content, Operation(Kind.ADD, b"1", id=id_of(ms, client=client)))
+        content, answer = apply(
+            content, ExactOperation(Kind.ADD, b"1", id=id_of(ms, client=client))
+        )
         content = pruned(content)
         assert answer.end is End.DONE
     assert content.forgotten == NO_ID
 
 
 def test_operation_id_far_in_the_future_is_detected() -> None:
-    assert is_ahead(id_of(AHEAD_MS + 11), 10)
-    assert not is_ahead(id_of(AHEAD_MS + 10), 10)
+    assert is_ahead(id_of(MAX_AHEAD_MS + 11), 10)
+    assert not is_ahead(id_of(MAX_AHEAD_MS + 10), 10)
     assert not is_ahead(b"", 10)
     assert not is_ahead(id_of(10**15), 0), "the node does not know the time yet"
 
@@ -216,9 +218,9 @@ def test_operation_id_far_in_the_future_is_detected() -> None:
 def test_backup_is_restored_unless_the_key_has_newer_content(
     before: Content, version: int, is_done: bool
 ) -> None:
-    after, answer = apply(before, Operation(Kind.RESTORE, b"saved", version, id=id_of(9)))
+    after, answer = apply(before, ExactOperation(Kind.RESTORE, b"saved", version, id=id_of(9)))
     if is_done:
-        assert (after.value, answer) == (b"saved", Result(End.DONE, version + LEAP))
+        assert (after.value, answer) == (b"saved", Result(End.DONE, version + VERSION_GAP))
     else:
         assert (after, answer) == (before, Result(End.REFUSED, before.version, before.value))
 

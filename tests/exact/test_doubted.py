@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dynamo_ray.core.exact.owner import Owner
+from dynamo_ray.core.exact.owner import ExactOwner
 from dynamo_ray.core.membership.ring import Member, Ring
 from dynamo_ray.core.settings import Settings
 from tests.core.histories import node_id, placement
@@ -15,12 +15,12 @@ RING = Ring(1, 3, tuple(Member(n, n.decode()[:1]) for n in (A, B, C)), (A, B, C)
 def test_doubted_votes_stay_invalid_if_the_log_fails() -> None:
     known = placement(RING, SETTINGS)
     maps: list[dict[bytes, bytes]] = [{}]
-    first = Owner(A, SETTINGS, known, maps)
+    first = ExactOwner(A, SETTINGS, known, maps)
     first.begin(known, is_new=True)
     first.on_synced(1)
     assert first.acceptor.votes_for(0)
 
-    again = Owner(A, SETTINGS, known, maps)
+    again = ExactOwner(A, SETTINGS, known, maps)
     assert again.begin(known, unsure=[0])
     again.on_failed(cut_back=True)
     assert not again.acceptor.votes_for(0)

@@ -25,11 +25,11 @@ import pytest
 
 from dynamo_ray.core.exact.acceptor import Acceptor
 from dynamo_ray.core.exact.ballots import line_of
-from dynamo_ray.core.exact.content import content_from
-from dynamo_ray.core.exact.owner import Owner
-from dynamo_ray.core.exact.proposer import Step
-from dynamo_ray.core.exact.registers import Record, Registers
-from dynamo_ray.core.exact.sweep import Sweep
+from dynamo_ray.core.exact.content import decode_content
+from dynamo_ray.core.exact.owner import ExactOwner
+from dynamo_ray.core.exact.proposer import PaxosPhase
+from dynamo_ray.core.exact.registers import PersistVotes, Registers
+from dynamo_ray.core.exact.sweep import ExactSweeper
 from dynamo_ray.core.exact.vote_transfer import VoteTransfer
 from dynamo_ray.core.membership.membership import Slot, View
 from dynamo_ray.core.membership.ring import Ring
@@ -72,17 +72,17 @@ class Node:
 
     def start(self, is_new: bool = False) -> None:
         self.lives += 1
-        self.log: list[Record] = []
+        self.log: list[PersistVotes] = []
         self.calls: dict[int, tuple[bytes, Any]] = {}
         self.gift: VoteTransfer | None = None
         settings = self.placement.charter.settings
-        self.owner = Owner(self.me, settings, self.placement, [dict(self.disk)])
+        self.owner = ExactOwner(self.me, settings, self.placement, [dict(self.disk)])
         self.do(self.owner.begin(self.placement, is_new=is_new))
         self.owner.on_incarnation(b"life %d.%d" % (self.number, self.lives))
 
     def do(self, effects: list[Any]) -> None:
         for effect in effects:
-            if isinstance(effect, Record):
+            if isinstance(effect, PersistVotes):
                 self.log.append(effect)
             elif isinstance(effect, Send):
                 self.ask(effect.node, effect.message)
@@ -159,8 +159,8 @@ class Node:
 
     def go_on_giving(self, page: Entrust, reply: Any) -> None:
         assert self.gift is not None
-        self.gift.on_taken(page, reply)
-        if self.gift.is_taken:
+        self.gift.on_page_reply(page, reply)
+        if self.gift.is_complete:
             self.learn(View(slots={0: Slot(1, NODES[SPARE])}))
             self.gift.end()
             self.gift, self.owner.acceptor.closed = None, frozenset()
@@ -195,14 +195,14 @@ class Node:
         for place, current in proposer._rounds.items():
             if [one.request.to for one in current.waiting] != [(CLIENT, READ)]:
                 continue
-            if place in proposer._pauses:
+            if place in proposer._backoffs:
                 return ()
-            if current.step is Step.ACCEPTING:
+            if current.step is PaxosPhase.ACCEPTING:
                 return current.content.value
             accepted = [one for one in current.votes.values() if one.accepted]
-            if current.step is Step.PREPARING and accepted:  # no other proposer is left
+            if current.step is PaxosPhase.PREPARING and accepted:  # no other proposer is left
                 latest = max(accepted, key=lambda vote: vote.accepted)
-                return content_from(latest.content).value
+                return decode_content(latest.content).value
         return ...
 
     def tidy(self) -> None:
@@ -260,7 +260,7 @@ class Packer(pickle.Pickler):
     """Pickles a node for copying. Placements are shared, and the register sweep is reset."""
 
     dispatch_table: ClassVar[Any] = {
-        Sweep: lambda one: (Sweep, (one._me, one._acceptor), {"ring": one.ring})
+        ExactSweeper: lambda one: (ExactSweeper, (one._me, one._acceptor), {"ring": one.ring})
     }
 
     def persistent_id(self, one: Any) -> int | None:
@@ -285,7 +285,7 @@ def unpacked(given: bytes) -> Node:
     return node
 
 
-ELSEWHERE = Acceptor, Registers, Sweep, Ring, Placement
+ELSEWHERE = Acceptor, Registers, ExactSweeper, Ring, Placement
 """What is compared by itself, or does not change."""
 
 

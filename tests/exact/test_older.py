@@ -13,7 +13,7 @@ KNOWS_NONE = Refused(Code.BAD_REQUEST, "no message is of kind 68")
 def taken(disk: Disk) -> tuple[bool, bool]:
     gift = VoteTransfer(disk.owner.acceptor, 0, 1000)
     page = gift.next(b"token", is_closed=True)
-    return gift.on_taken(page, KNOWS_NONE), gift.is_taken
+    return gift.on_page_reply(page, KNOWS_NONE), gift.is_complete
 
 
 def test_slot_without_votes_may_go_to_a_node_of_an_old_release() -> None:

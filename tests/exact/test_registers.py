@@ -14,25 +14,25 @@ from dynamo_ray.core.exact.ballots import (
     NO_BALLOT,
     Register,
     accepted_in,
-    ballot_of,
-    first_lines,
-    is_under,
+    ballot_counter,
+    decode_register,
+    has_lines,
+    initial_lines,
     line_of,
+    make_ballot,
     merged_lines,
-    number_of,
-    register_from,
     with_new_line,
 )
 from dynamo_ray.core.exact.content import Content
-from dynamo_ray.core.exact.heirs import Heirs
-from dynamo_ray.core.exact.memory import (
-    KEY,
+from dynamo_ray.core.exact.heirs import VoteRecovery
+from dynamo_ray.core.exact.metadata import (
+    META_KEY,
     SEALED,
     Floor,
-    Memory,
-    floor_from,
-    held_of,
-    memory_from,
+    PartitionMeta,
+    decode_floor,
+    decode_meta,
+    encode_held,
 )
 from dynamo_ray.core.exact.registers import Registers
 from dynamo_ray.core.exact.vote_transfer import on_entrust
@@ -42,7 +42,7 @@ from dynamo_ray.core.messages.messages import Reply, Send
 from tests.exact.world import founded
 
 ME, OTHER = b"node0000", b"node0001"
-LINES = first_lines(3)
+LINES = initial_lines(3)
 BALLOTS = st.binary(max_size=60)
 
 
@@ -67,12 +67,12 @@ def test_lines_are_merged_slot_by_slot() -> None:
 
 def test_ballot_of_later_lines_is_above_all_earlier_ballots() -> None:
     later = with_new_line(LINES, 2, b"a" * 8)
-    high, low = ballot_of(LINES, 1 << 60, OTHER), ballot_of(later, 1, ME)
-    assert NO_BALLOT < high < low < ballot_of(later, 1, OTHER) < ballot_of(later, 2, ME)
-    assert (number_of(high), number_of(low), number_of(NO_BALLOT)) == (1 << 60, 1, 0)
-    assert is_under(low, later)
-    assert not is_under(high, later)
-    assert not is_under(NO_BALLOT, later)
+    high, low = make_ballot(LINES, 1 << 60, OTHER), make_ballot(later, 1, ME)
+    assert NO_BALLOT < high < low < make_ballot(later, 1, OTHER) < make_ballot(later, 2, ME)
+    assert (ballot_counter(high), ballot_counter(low), ballot_counter(NO_BALLOT)) == (1 << 60, 1, 0)
+    assert has_lines(low, later)
+    assert not has_lines(high, later)
+    assert not has_lines(NO_BALLOT, later)
 
 
 @given(BALLOTS, BALLOTS, st.binary(max_size=9))
@@ -80,7 +80,7 @@ def test_a_register_is_read_as_it_was_written(
     promised: bytes, accepted: bytes, rest: bytes
 ) -> None:
     written = Register(promised, accepted, rest).to_bytes()
-    assert register_from(written) == (promised, accepted, rest)
+    assert decode_register(written) == (promised, accepted, rest)
     assert accepted_in(written) == accepted
 
 
@@ -92,19 +92,19 @@ def test_vote_memory_of_a_partition_is_read_as_it_was_written(
     promised: bytes, id_: bytes, version: int, held: bytes
 ) -> None:
     floor = Floor(promised, id_, version)
-    assert floor_from(floor.to_bytes()) == floor
-    memory = Memory(LINES, held, floor)
-    assert memory_from(memory.to_bytes()) == memory
+    assert decode_floor(floor.to_bytes()) == floor
+    memory = PartitionMeta(LINES, held, floor)
+    assert decode_meta(memory.to_bytes()) == memory
 
 
 def test_merged_floor_has_the_greater_of_each_field() -> None:
     one, other = Floor(b"b", b"1" * 16, 7), Floor(b"a", b"2" * 16, 5)
     assert one.merged(other) == other.merged(one) == Floor(b"b", b"2" * 16, 7)
-    assert floor_from(b"") == Floor()
+    assert decode_floor(b"") == Floor()
 
 
-def memory(generation: int, how: int = 1, line: bytes = bytes(LINE_BYTES)) -> Memory:
-    return Memory(LINES, held_of(4, generation, line, how))
+def memory(generation: int, how: int = 1, line: bytes = bytes(LINE_BYTES)) -> PartitionMeta:
+    return PartitionMeta(LINES, encode_held(4, generation, line, how))
 
 
 @pytest.mark.parametrize(
@@ -118,11 +118,11 @@ def memory(generation: int, how: int = 1, line: bytes = bytes(LINE_BYTES)) -> Me
         (memory(3, SEALED), 2, False),  # the slot has not arrived yet
         (memory(3, SEALED), 4, False),  # the move failed, and the giver kept voting
         (memory(2, line=b"x" * LINE_BYTES), 2, False),
-        (Memory(LINES), 0, False),
+        (PartitionMeta(LINES), 0, False),
     ],
 )
 def test_votes_are_kept_only_if_no_other_node_had_the_slot(
-    before: Memory, generation: int, is_kept: bool
+    before: PartitionMeta, generation: int, is_kept: bool
 ) -> None:
     after = before.kept(4, generation, 1)
     assert after.holds(4, generation, 1) == is_kept
@@ -132,19 +132,19 @@ def test_votes_are_kept_only_if_no_other_node_had_the_slot(
 def test_votes_are_dropped_once_another_node_owns_the_slot() -> None:
     held = memory(2)
     for known in ({4: Slot(3, OTHER)}, {4: Slot(2, OTHER)}):
-        assert held.given(ME, known) == Memory(LINES)
+        assert held.given(ME, known) == PartitionMeta(LINES)
     for known in ({}, {4: Slot(3, ME)}, {4: Slot(1, OTHER)}, {5: Slot(3, OTHER)}):
         assert held.given(ME, known) is held
 
 
 def test_transferred_votes_count_only_in_the_line_of_the_giver() -> None:
     """If the giver knows an heir's newer line, the receiver must not vote in that line too."""
-    held = held_of(0, 0, line_of(LINES, 0))
-    sealed = held_of(0, 1, line_of(LINES, 0), SEALED)
+    held = encode_held(0, 0, line_of(LINES, 0))
+    sealed = encode_held(0, 1, line_of(LINES, 0), SEALED)
     for lines, taken in ((LINES, sealed), (with_new_line(LINES, 0, b"an heir."), b"")):
         receiver = Acceptor(b"node0003", Registers([{}]), 3)
         receiver.on_placement(founded(3, 2, 1, 100))
-        page = Entrust(0, b"token", True, [], [], Memory(lines, held).to_bytes())
+        page = Entrust(0, b"token", True, [], [], PartitionMeta(lines, held).to_bytes())
         on_entrust(receiver, "giver", page, 0, 1, 3)
         assert receiver.memory(0).lines == lines
         assert receiver.memory(0).held == taken
@@ -211,13 +211,13 @@ def test_ballot_made_under_earlier_lines_is_refused() -> None:
     acceptor.on_placement(founded(3, 2, 1, 100))
     acceptor.record_founding([0])
     new = Content(b"new", 1).to_bytes()
-    old = ballot_of(acceptor.memory(0).lines, 5, OTHER)
+    old = make_ballot(acceptor.memory(0).lines, 5, OTHER)
     assert voted(acceptor, old).done == [True]
     rows = acceptor.merge_lines(0, with_new_line(LINES, 2, b"a" * 8))
     acceptor.registers.put(rows)
-    assert [row[1] for row in rows] == [KEY]
+    assert [row[1] for row in rows] == [META_KEY]
     assert voted(acceptor, old, new).done == [False]
-    assert voted(acceptor, ballot_of(acceptor.memory(0).lines, 1, OTHER), new).done == [True]
+    assert voted(acceptor, make_ballot(acceptor.memory(0).lines, 1, OTHER), new).done == [True]
 
 
 # ---- heirs
@@ -228,12 +228,12 @@ def test_late_page_of_an_earlier_copy_does_not_count_for_the_new_one() -> None:
     known = founded(3, 2, 1, 100)
     acceptor = Acceptor(ME, Registers([{}]), 3)
     acceptor.on_placement(known)
-    heirs = Heirs(ME, acceptor, known.ring, 100)
+    heirs = VoteRecovery(ME, acceptor, known.ring, 100)
     heirs.on_incarnation(b"12345678")
     early = [effect for effect in heirs.on_tick(0, frozenset()) if isinstance(effect, Send)]
     heirs.on_ring(known.learn(View(ends={early[-1].node: b"node0003"})).ring)
     again = [effect for effect in heirs.on_tick(100, frozenset()) if isinstance(effect, Send)]
-    page = Inherited([], [], Memory(acceptor.memory(0).lines).to_bytes(), b"", True)
+    page = Inherited([], [], PartitionMeta(acceptor.memory(0).lines).to_bytes(), b"", True)
     for send in early:
         heirs.on_peer(send.node, send.message, page, 200)
     assert not acceptor.votes_for(0)

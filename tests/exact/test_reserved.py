@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from dynamo_ray.core.exact.ballots import ballot_of, first_lines
-from dynamo_ray.core.exact.owner import Owner
-from dynamo_ray.core.exact.registers import Record
+from dynamo_ray.core.exact.ballots import initial_lines, make_ballot
+from dynamo_ray.core.exact.owner import ExactOwner
+from dynamo_ray.core.exact.registers import PersistVotes
 from dynamo_ray.core.exact.vote_transfer import VoteTransfer, on_entrust
 from dynamo_ray.core.membership.ring import Member, Ring
 from dynamo_ray.core.messages.exact import Vote
@@ -17,7 +17,7 @@ A, B, C, D = map(node_id, "abcd")
 SETTINGS = Settings(partitions=1)
 RING = Ring(1, 3, tuple(Member(n, n.decode()[:1]) for n in (A, B, C, D)), (A, B, C))
 KNOWN = placement(RING, SETTINGS)
-LINES = first_lines(3)
+LINES = initial_lines(3)
 
 
 class Disk:
@@ -30,13 +30,13 @@ class Disk:
         self.start(is_new=True)
 
     def start(self, is_new: bool = False) -> None:
-        self.owner = Owner(self.me, SETTINGS, KNOWN, [dict(self.durable)])
+        self.owner = ExactOwner(self.me, SETTINGS, KNOWN, [dict(self.durable)])
         self.do(self.owner.begin(KNOWN, is_new=is_new))
 
     def do(self, out: list[Any]) -> list[Any]:
         replies = []
         for effect in out:
-            if isinstance(effect, Record):
+            if isinstance(effect, PersistVotes):
                 self.fsyncs += 1
                 self.durable.update(zip(effect.keys, effect.states, strict=True))
                 replies += self.do(self.owner.on_synced(effect.position))
@@ -45,7 +45,7 @@ class Disk:
         return replies
 
     def ask(self, number: int, content: bytes | None = None) -> bool:
-        ballot = ballot_of(LINES, number, B)
+        ballot = make_ballot(LINES, number, B)
         vote = Vote([b"k"], [0], [LINES], [ballot], [content], [b""], [b""])
         (voted,) = self.do(self.owner.on_request("p", vote, 0, 0))
         return voted.done[0]
@@ -72,4 +72,4 @@ def test_promise_is_kept_by_the_next_owner_of_the_slot() -> None:
     page = VoteTransfer(giver.owner.acceptor, 0, 1000).next(b"token", is_closed=True)
     receiver.do(on_entrust(receiver.owner.acceptor, "g", page, 0, 1, 3))
     promised = receiver.owner.acceptor.register(0, b"k").promised
-    assert promised > ballot_of(LINES, 7, B)
+    assert promised > make_ballot(LINES, 7, B)

@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-from dynamo_ray.core.client.ids import IdClock
-from dynamo_ray.core.exact.content import ENTRY, Content, Operation, Result, apply, pruned
+from dynamo_ray.core.client.ids import IdGenerator
+from dynamo_ray.core.exact.content import ENTRY, Content, ExactOperation, Result, apply, pruned
 from dynamo_ray.core.messages.exact import End, Kind
 
 ONE, TWO = b"1", b"22222"
 
 
-def add(id_: bytes, settled_ms: int) -> Operation:
-    return Operation(Kind.ADD, ONE, None, 0, id_, settled_ms)
+def add(id_: bytes, settled_ms: int) -> ExactOperation:
+    return ExactOperation(Kind.ADD, ONE, None, 0, id_, settled_ms)
 
 
 def test_single_client_leaves_only_one_remembered_operation_id() -> None:
-    clock, content = IdClock(b"11111"), Content()
+    clock, content = IdGenerator(b"11111"), Content()
     for ms in range(100):
         ids = clock.begin(ms, 1)
         content, answer = apply(pruned(content), add(ids[0], clock.settled_ms))
@@ -24,7 +24,7 @@ def test_single_client_leaves_only_one_remembered_operation_id() -> None:
 
 
 def test_unfinished_operation_is_remembered_despite_later_ones() -> None:
-    clock = IdClock(b"11111")
+    clock = IdGenerator(b"11111")
     slow = clock.begin(5, 1)
     content, first = apply(Content(), add(slow[0], clock.settled_ms))
     for ms in range(10, 20):
@@ -35,7 +35,7 @@ def test_unfinished_operation_is_remembered_despite_later_ones() -> None:
 
 
 def test_late_copy_of_an_ended_operation_is_not_done_again() -> None:
-    clock, other = IdClock(b"11111"), IdClock(TWO)
+    clock, other = IdGenerator(b"11111"), IdGenerator(TWO)
     early = clock.begin(5, 1)
     content, _ = apply(Content(), add(early[0], clock.settled_ms))
     clock.end(early)

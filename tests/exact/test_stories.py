@@ -9,14 +9,14 @@ import pytest
 
 from dynamo_ray.core.exact import content, sweep
 from dynamo_ray.core.messages.exact import End, Entrusted, Forget, Inherit, Inherited, Kind, Operate
-from dynamo_ray.sim.linearizable import NoEnd
+from dynamo_ray.sim.linearizable import NoResult
 from tests.exact.breaks import BREAKS
 from tests.exact.stage import Stage, is_accept, is_last_page
 from tests.exact.world import World
 
 STORIES: dict[str, Any] = {}
 LONG = 3000  # long enough for gossip, replacements and moves
-REMEMBERED_MS = 1000
+ID_RETENTION_MS = 1000
 
 
 def story(*rules: str) -> Any:
@@ -275,7 +275,7 @@ def counted_twice(s: Stage) -> None:
 def counted_late(s: Stage) -> None:
     id_ = s.new_id()
     s.do(0, Kind.ADD, b"1", id_=id_)
-    s.go(2 * REMEMBERED_MS)
+    s.go(2 * ID_RETENTION_MS)
     for _ in range(2):  # a single operation might come from a wrong clock
         s.do(0, Kind.ADD, b"1")
     s.do(1, Kind.ADD, b"1", id_=id_, again=True)
@@ -358,8 +358,8 @@ def lease_after_another(s: Stage) -> None:
 
 def violation_of(rule: str, patch: pytest.MonkeyPatch) -> str:
     """Run the scenario for `rule`, and return the violation found, or "" if there is none."""
-    patch.setattr(content, "REMEMBERED_MS", REMEMBERED_MS)
-    patch.setattr(sweep, "REMEMBERED_MS", REMEMBERED_MS)
+    patch.setattr(content, "ID_RETENTION_MS", ID_RETENTION_MS)
+    patch.setattr(sweep, "ID_RETENTION_MS", ID_RETENTION_MS)
     stage = Stage()
     STORIES[rule](stage)
     return stage.judged()
@@ -390,17 +390,17 @@ def test_a_value_ends_with_its_lifetime_and_not_before() -> None:
 
 def test_expired_exact_key_is_removed_without_any_request(monkeypatch: pytest.MonkeyPatch) -> None:
     """The key is also removed at an owner that missed the Forget message."""
-    monkeypatch.setattr(sweep, "REMEMBERED_MS", REMEMBERED_MS)
+    monkeypatch.setattr(sweep, "ID_RETENTION_MS", ID_RETENTION_MS)
     stage = Stage()
     stage.do(0, Kind.PUT, b"lease", ttl_ms=100)
     stage.holds = lambda source, target, message: (
         isinstance(message, Forget) and target is stage.nodes[2]
     )
-    stage.go(2 * REMEMBERED_MS)
+    stage.go(2 * ID_RETENTION_MS)
     stage.holds = lambda *_: False
     left = [b"k" in node.owner.registers.maps[0] for node in stage.nodes[:3]]
     assert left == [False, False, True]
-    stage.go(4 * REMEMBERED_MS)
+    stage.go(4 * ID_RETENTION_MS)
     assert not any(b"k" in node.owner.registers.maps[0] for node in stage.nodes)
 
 
@@ -410,7 +410,7 @@ def test_put_without_a_reachable_majority_is_refused_at_once() -> None:
         node.stop(0)
     stage.go(300)
     began = stage.now
-    assert stage.put(0, b"x") is NoEnd.NOT_DONE
+    assert stage.put(0, b"x") is NoResult.NOT_DONE
     assert stage.now - began < 10
 
 
@@ -443,7 +443,7 @@ def test_lost_majority_blocks_a_key_until_the_loss_is_accepted() -> None:
     stage.put(0, b"kept")
     stage.lose_disk(0, 1)
     stage.go(LONG)
-    assert isinstance(stage.get(2), NoEnd)
+    assert isinstance(stage.get(2), NoResult)
     for number in (0, 1):
         assert stage.nodes[number].owner.accept_loss(range(1)) == {0}
     stage.go(LONG)
@@ -459,7 +459,7 @@ def test_accepted_loss_waits_for_an_owner_that_is_unreachable() -> None:
     for number in (0, 1):
         stage.nodes[number].owner.accept_loss(range(1))
     stage.go(LONG)
-    assert isinstance(stage.get(0), NoEnd)
+    assert isinstance(stage.get(0), NoResult)
     stage.only()
     stage.go(LONG)
     assert stage.get(0) == b"kept"
@@ -488,5 +488,5 @@ def test_keys_whose_votes_are_lost_are_refused_at_once() -> None:
     stage.lose_disk(0, 1)
     stage.go(LONG)
     before = stage.now
-    assert stage.get(0) is stage.put(2, b"more") is NoEnd.NOT_DONE
+    assert stage.get(0) is stage.put(2, b"more") is NoResult.NOT_DONE
     assert stage.now - before < 50

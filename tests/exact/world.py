@@ -20,11 +20,11 @@ from functools import cache
 from typing import Any
 from unittest.mock import patch
 
-from dynamo_ray.core.client.ids import IdClock
+from dynamo_ray.core.client.ids import IdGenerator
 from dynamo_ray.core.exact import content, sweep
-from dynamo_ray.core.exact.memory import KEY as MEMORY
-from dynamo_ray.core.exact.owner import Owner
-from dynamo_ray.core.exact.registers import Record
+from dynamo_ray.core.exact.metadata import META_KEY
+from dynamo_ray.core.exact.owner import ExactOwner
+from dynamo_ray.core.exact.registers import PersistVotes
 from dynamo_ray.core.exact.vote_transfer import VoteTransfer
 from dynamo_ray.core.membership.charter import Charter
 from dynamo_ray.core.membership.membership import Slot, View, merge_views
@@ -43,12 +43,12 @@ from dynamo_ray.core.messages.exact import (
 from dynamo_ray.core.messages.messages import Code, Refused, Reply, Send, Wake
 from dynamo_ray.core.messages.upkeep import Offer, Offered, Seal, Sealed
 from dynamo_ray.core.settings import Limits, Settings
-from dynamo_ray.sim.linearizable import Finding, NoEnd, Operation, judge
+from dynamo_ray.sim.linearizable import Finding, NoResult, Operation, check_history
 
 TICK_MS = 200
 PEER_MS = 400  # timeout of a request between nodes
 TIMEOUT_MS = 1000  # timeout of a client operation
-REMEMBERED_MS = 400  # retention of ids and tombstones (a minute in production)
+ID_RETENTION_MS = 400  # retention of ids and tombstones (a minute in production)
 EPOCH_MS = 1_000_000  # wall time at the start of a run
 OTHER = Refused(Code.OTHER_EPOCH, "other owners are known here")
 NO_OFFER = Refused(Code.NOT_READY, "no such offer")
@@ -94,13 +94,13 @@ class Node(Process):
         rng = world.rng
         self.rate, self.offset = rng.uniform(0.991, 1.009), rng.randrange(10_000) - world.now
         self.placement = self.saved
-        self.log: deque[Record] = deque()  # appended, but not yet fsynced
+        self.log: deque[PersistVotes] = deque()  # appended, but not yet fsynced
         self.is_syncing = self.is_log_shut = False
         self.asked: dict[int, tuple[bytes, Any]] = {}
         self.sessions: dict[int, tuple[int, int, bytes]] = {}
         self.moves: dict[int, Move] = {}
         settings = self.placement.charter.settings
-        self.owner = Owner(self.node, settings, self.placement, [dict(of) for of in self.disk])
+        self.owner = ExactOwner(self.node, settings, self.placement, [dict(of) for of in self.disk])
         self.do(self.owner.begin(self.placement, self.unsure, self.is_new))
         self.is_new = False
         self.owner.on_incarnation(world.unique(8))
@@ -114,7 +114,7 @@ class Node(Process):
     def do(self, effects: list[Any]) -> None:
         """Perform the state machine's effects, and schedule an fsync if the log needs one."""
         for effect in effects:
-            if isinstance(effect, Record):
+            if isinstance(effect, PersistVotes):
                 self.log.append(effect)
             elif isinstance(effect, Send):
                 self.ask(effect.node, effect.message)
@@ -143,12 +143,12 @@ class Node(Process):
             self.keep(self.log.popleft())
         self.do(self.owner.on_synced(position))
 
-    def keep(self, record: Record) -> None:
+    def keep(self, record: PersistVotes) -> None:
         """Write a record to disk. A vote memory record also clears its partition's doubt."""
         for partition, key, state in zip(
             record.partitions, record.keys, record.states, strict=True
         ):
-            if key == MEMORY:
+            if key == META_KEY:
                 self.unsure.discard(partition)
             if state is None:
                 self.disk[partition].pop(key, None)
@@ -244,7 +244,7 @@ class Node(Process):
     def look_after_slots(self) -> None:
         """Publish inherited slots and cancelled moves, and start the requested moves."""
         placement = self.placement
-        due = dict(placement.taken_back(self.node))
+        due = dict(placement.cancellations(self.node))
         for slot, own in placement.inherited(self.node).items():
             if placement.view.slots.get(slot) != own:
                 due[slot] = own
@@ -315,15 +315,15 @@ class Move:
             self.gift = VoteTransfer(giver.owner.acceptor, self.partition, page_bytes)
             self.ask(self.gift.next(self.token, False))
         elif isinstance(reply, Entrusted) and self.gift is not None:
-            self.gift.on_taken(request, reply)
-            if self.gift.is_taken:
+            self.gift.on_page_reply(request, reply)
+            if self.gift.is_complete:
                 self.ask(
                     Seal(
                         self.partition, self.slot, self.transfer_request.generation + 1, self.token
                     )
                 )
                 return
-            if self.gift.is_near:
+            if self.gift.is_caught_up:
                 self.close()
             self.ask(self.gift.next(self.token, self.is_closed))
         elif isinstance(reply, Sealed):
@@ -358,7 +358,7 @@ class Client(Process):
     def __init__(self, world: World, number: int) -> None:
         super().__init__(world, f"c{number}")
         self.number, self.placement = number, world.founded
-        self.left, self.clock = world.operations, IdClock(b"c%04d" % number)
+        self.left, self.clock = world.operations, IdGenerator(b"c%04d" % number)
         self.begun: list[bytes] = []
         self.skew = world.rng.choice([0, 0, 0, -300, 300])
         self.seen: dict[bytes, int] = {}
@@ -385,7 +385,7 @@ class Client(Process):
         if rng.random() < 0.7:
             ttl = 0
         self.row = key, kind, value, condition, ttl
-        self.operation = [world.now, None, NoEnd.UNKNOWN, None, None]
+        self.operation = [world.now, None, NoResult.UNKNOWN, None, None]
         world.history[key].append((self, self.row, self.operation))
         self.id = self.new_id() if kind is not Kind.GET else b""
         self.until, self.tries, self.is_open = world.now + TIMEOUT_MS, 0, False
@@ -406,7 +406,7 @@ class Client(Process):
         world = self.world
         left_ms = self.until - world.now
         if left_ms < 5:
-            self.end(NoEnd.UNKNOWN if self.is_open else NoEnd.NOT_DONE)
+            self.end(NoResult.UNKNOWN if self.is_open else NoResult.NOT_DONE)
             return
         key, kind, value, condition, ttl = self.row
         partition = partition_of(key, self.placement.ring.partitions)
@@ -435,7 +435,7 @@ class Client(Process):
             code = reply.failures[0].code
             if code == Code.EXPIRED:
                 if self.is_open:
-                    self.end(NoEnd.UNKNOWN)
+                    self.end(NoResult.UNKNOWN)
                     return
                 world.count["too late"] += 1
                 self.id = self.new_id()
@@ -454,8 +454,8 @@ class Client(Process):
         """Record the operation's outcome in the history, and schedule the next operation."""
         self.operation[1:] = [self.world.now, end, version, shown]
         self.world.note(f"{self.name} {format_operation(self.row)}: {end} {version} {shown}")
-        self.world.count["unanswered" if isinstance(end, NoEnd) else "answered"] += 1
-        self.missed = self.missed + 1 if isinstance(end, NoEnd) else 0
+        self.world.count["unanswered" if isinstance(end, NoResult) else "answered"] += 1
+        self.missed = self.missed + 1 if isinstance(end, NoResult) else 0
         if self.missed == 3:
             self.left = 0
         self.later(self.world.rng.choice([0, 1, 20, 100]), self.next)
@@ -628,8 +628,8 @@ class World:
     def run(self) -> str:
         """Run the clients with faults and then without. Return the violation found, or ""."""
         with (
-            patch.object(content, "REMEMBERED_MS", REMEMBERED_MS),
-            patch.object(sweep, "REMEMBERED_MS", REMEMBERED_MS),
+            patch.object(content, "ID_RETENTION_MS", ID_RETENTION_MS),
+            patch.object(sweep, "ID_RETENTION_MS", ID_RETENTION_MS),
         ):
             return self.run_through()
 
@@ -709,7 +709,7 @@ class World:
     def judged(self) -> str:
         """Check each key's history for linearizability. Return the first violation, or ""."""
         for key, history in self.history.items():
-            judgement = judge(
+            judgement = check_history(
                 Operation(
                     client.name, kind, called, answered, value, condition, ttl, end, version, shown
                 )
@@ -745,7 +745,7 @@ class World:
         """Describe an operation started at or after `begun` that got no answer, or return ""."""
         for history in self.history.values():
             for client, row, (called, _, end, _, _) in history:
-                if called >= begun and isinstance(end, NoEnd):
+                if called >= begun and isinstance(end, NoResult):
                     return f"stuck: {client.name} has no answer to {format_operation(row)}"
         return ""
 

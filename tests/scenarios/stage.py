@@ -27,7 +27,7 @@ from dynamo_ray.core.messages.messages import (
     Refused,
 )
 from dynamo_ray.core.messages.options import RequestOptions
-from dynamo_ray.core.node.node import Answer, Node, ToPeer
+from dynamo_ray.core.node.node import Node, SendReply, SendToPeer
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions.context import ContextKeys
@@ -271,11 +271,11 @@ class Stage:
             effect = pending.popleft()
             if isinstance(effect, Persist):
                 pending.extend(self.actors[name].log(effect))
-            elif isinstance(effect, Answer):
+            elif isinstance(effect, SendReply):
                 source, to = effect.to
-                end = Delivered(to.node, to.message) if isinstance(to, ToPeer) else to
+                end = Delivered(to.node, to.message) if isinstance(to, SendToPeer) else to
                 self.queue.append((name, source, end, effect.message))
-            elif isinstance(effect, ToPeer):
+            elif isinstance(effect, SendToPeer):
                 (target,) = self._names(effect.node)
                 self.queue.append((name, target, effect, effect.message))
 

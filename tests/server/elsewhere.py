@@ -8,7 +8,7 @@ from pathlib import Path
 
 from dynamo_ray.storage import identity as identities
 from dynamo_ray.storage.disk import RealDisk
-from dynamo_ray.storage.ownership import Opening
+from dynamo_ray.storage.ownership import OpenOptions
 from dynamo_ray.storage.recovered import Recovery
 from dynamo_ray.storage.store import Store
 
@@ -23,7 +23,7 @@ def found_elsewhere(folder: Path) -> Recovery:
         assert identity is not None
         node_fields = identity.cluster_id, identity.node_id, bytes(8), identity.name
         options = identity.partitions, identity.durability, "another boot", 0, False
-        store = Store.open(disk, Opening(*node_fields, *options))
+        store = Store.open(disk, OpenOptions(*node_fields, *options))
         try:
             return store.recover()
         finally:

@@ -33,7 +33,7 @@ from dynamo_ray.storage import disk as disks
 from dynamo_ray.storage.disk import RealDisk
 from dynamo_ray.storage.errors import SyncFailedError
 from dynamo_ray.virtual.network import Network
-from dynamo_ray.virtual.surroundings import simulated
+from dynamo_ray.virtual.patching import simulated
 from dynamo_ray.virtual.world import World
 from dynamo_ray.wire.keys import Credentials, client_credentials, client_token
 
@@ -194,7 +194,7 @@ class Loopback:
             transport.pause_reading()
         listener = (self.nodes.get(name) or self.coordinators[name]).listener
         if listener is not None:
-            vars(listener).update(bear=_ignore_stranger, meet=_ignore_stranger)
+            vars(listener).update(track=_ignore_stranger, on_first_byte=_ignore_stranger)
         if name in self.coordinators:  # a frozen process runs no timers and sends nothing
             vars(self.coordinators[name].ordinary)["perform"] = _do_nothing
             vars(self.coordinators[name])["on_tick"] = _do_nothing
@@ -208,8 +208,8 @@ class Loopback:
                 transport.resume_reading()
         listener = (self.nodes.get(name) or self.coordinators[name]).listener
         if listener is not None:
-            vars(listener).pop("bear", None)
-            vars(listener).pop("meet", None)
+            vars(listener).pop("track", None)
+            vars(listener).pop("on_first_byte", None)
         if name in self.coordinators:
             vars(self.coordinators[name].ordinary).pop("perform", None)
             vars(self.coordinators[name]).pop("on_tick", None)
@@ -251,7 +251,7 @@ class Loopback:
         others = [other for one in rounds for other in one._others.values()]
         return not any(one._running for one in rounds) and all(
             not other.again
-            and all(began > other.away_ms for _, began in [*other.leads, *other.follows])
+            and all(began > other.last_down_ms for _, began in [*other.leads, *other.follows])
             for other in others
         )
 

@@ -22,8 +22,8 @@ from dynamo_ray.core.messages.ranges import ClientRange, RangeDone
 from dynamo_ray.core.metrics.families import FAMILIES
 from dynamo_ray.core.metrics.histogram import histogram_from
 from dynamo_ray.server import coordinator
-from dynamo_ray.server.client_metrics import ClientMetrics, ends_of
-from dynamo_ray.server.coordinator import LEAVES
+from dynamo_ray.server.client_metrics import ClientMetrics, outcomes_of
+from dynamo_ray.server.coordinator import SHUTTING_DOWN
 from tests.server.loopback import Loopback, run
 from tests.server.test_coordinator_fast_path import puts
 
@@ -46,7 +46,7 @@ def counted(metrics: dict[str, Any]) -> dict[tuple[str, str], int]:
         (puts(1, 1), PutDone([b""] * 2, (UNSURE,)), "ok unknown"),
         (puts(1, 1), PutDone([b""] * 2, (Failure(0, Code.KEY_SIZE, 1, 2),)), "invalid ok"),
         (puts(1, 1), Refused(Code.UNAVAILABLE), "failed failed"),
-        (puts(1, 1), LEAVES, "refused refused"),
+        (puts(1, 1), SHUTTING_DOWN, "refused refused"),
         (ClientRange(b"k", b"", 9), RangeDone([b"key"], b"key", True, 2, 2), "ok"),
         (ClientRange(b"k", b"", 9), RangeDone([b"key"], b"key", True, 2, 1, 3), "failed"),
     ],
@@ -54,13 +54,13 @@ def counted(metrics: dict[str, Any]) -> dict[tuple[str, str], int]:
 def test_outcome_is_given_for_each_key_and_is_never_unknown_for_get(
     message: Any, reply: Any, outcomes: str
 ) -> None:
-    assert " ".join(outcome for _, outcome in ends_of(message, reply)) == outcomes
+    assert " ".join(outcome for _, outcome in outcomes_of(message, reply)) == outcomes
 
 
 def test_request_not_from_a_client_is_answered_but_not_counted() -> None:
     answers, replies = ClientMetrics(), list[Any]()
-    answers.awaiting(Mint([], [], [], [], [], []), 0.0, replies.append)(LEAVES)
-    assert replies == [LEAVES] and not counted(answers.metrics(None))
+    answers.instrument(Mint([], [], [], [], [], []), 0.0, replies.append)(SHUTTING_DOWN)
+    assert replies == [SHUTTING_DOWN] and not counted(answers.metrics(None))
 
 
 def test_metric_series_exists_before_its_first_failure() -> None:
@@ -109,9 +109,9 @@ def test_older_client_gets_one_degraded_flag_for_all_keys() -> None:
     """Older clients read `degraded` as a bool, so it is true if any key is degraded."""
     sent: list[Any] = []
     partial = GetDone([b"a", b"b"], [b"", b""], [1])
-    for knows_rows, done in ((True, partial), (False, partial), (False, GetDone([], []))):
+    for supports_rows, done in ((True, partial), (False, partial), (False, GetDone([], []))):
         connection = SimpleNamespace(
-            knows_rows=knows_rows, reply=lambda call, kind, fields: sent.append(fields[2])
+            supports_rows=supports_rows, reply=lambda call, kind, fields: sent.append(fields[2])
         )
         coordinator._answer(connection, 1, done)
     assert sent == [[1], True, False]

@@ -12,7 +12,7 @@ import pytest
 from dynamo_ray import runtime
 from dynamo_ray.admin import backup as backups
 from dynamo_ray.admin.backup import create, listing, opened, verify
-from dynamo_ray.admin.restore import Comparison, Inside, Restored, restore
+from dynamo_ray.admin.restore import ClusterInternals, DryRunCounts, RestoreResult, restore
 from dynamo_ray.admin.scan import Reader
 from dynamo_ray.client.results import CONCURRENT
 from dynamo_ray.core.membership.ring import partition_of
@@ -42,8 +42,8 @@ async def back_up(cluster: Loopback, where: Path) -> Path:
     return where / info.name
 
 
-async def restored(cluster: Loopback, where: Path, dry_run: bool = False) -> Restored:
-    inside = Inside(cluster.charter, cluster.view(), cluster.secrets)
+async def restored(cluster: Loopback, where: Path, dry_run: bool = False) -> RestoreResult:
+    inside = ClusterInternals(cluster.charter, cluster.view(), cluster.secrets)
     return await restore(inside, *opened(str(where)), ignore, dry_run)
 
 
@@ -100,9 +100,9 @@ def test_backup_is_restored_into_cluster_of_another_size(
         settings = Settings(partitions=partitions)
         async with Loopback(tmp_path / "b", nodes=nodes, settings=settings) as cluster:
             compared = await restored(cluster, where, dry_run=True)
-            assert compared.comparison == Comparison(new=302)
+            assert compared.comparison == DryRunCounts(new=302)
             assert not any(server.node.replica.maps[0] for server in cluster.nodes.values())
-            assert await restored(cluster, where) == Restored(302, [])
+            assert await restored(cluster, where) == RestoreResult(302, [])
             client = await cluster.connect()
             found = await client.get_many([*values, "twice", "gone"], strict=True)
             assert {key: found[key].value for key in values} == values
@@ -112,7 +112,7 @@ def test_backup_is_restored_into_cluster_of_another_size(
                 states = cluster.states_of(key.encode())
                 assert {name for name, state in states.items() if state is not None} == owners
             compared = await restored(cluster, where, dry_run=True)
-            assert compared.comparison == Comparison(covered=302)
+            assert compared.comparison == DryRunCounts(covered=302)
             for key, value in values.items():  # new puts replace the restored versions
                 await client.put(key, value + b"+")
             found = await client.get_many(list(values), strict=True)
@@ -135,7 +135,7 @@ def test_restore_of_old_backup_keeps_newer_writes_and_deletes(
             await client.delete("deleted", w=3)
             await client.put("later", b"1", w=3)
             compared = await restored(cluster, where, dry_run=True)
-            assert compared.comparison == Comparison(covered=3)
+            assert compared.comparison == DryRunCounts(covered=3)
             await restored(cluster, where)
             found = await client.get_many(["same", "newer", "deleted", "later"], strict=True)
             assert found["same"].values == (b"1",) and found["newer"].values == (b"2",)
@@ -159,12 +159,12 @@ def test_restore_dry_run_counts_new_newer_concurrent_and_covered_keys(tmp_path: 
             other = await cluster.connect()
             await other.put("new here", b"x", w=3)
             compared = await restored(cluster, second, dry_run=True)
-            assert compared.comparison == Comparison(newer_in_backup=1, covered=1)
+            assert compared.comparison == DryRunCounts(newer_in_backup=1, covered=1)
         async with Loopback(tmp_path / "c", settings=SMALL) as cluster:
             client = await cluster.connect()
             await client.put("both", b"there", w=3)
             compared = await restored(cluster, second, dry_run=True)
-            assert compared.comparison == Comparison(new=1, concurrent=1)
+            assert compared.comparison == DryRunCounts(new=1, concurrent=1)
             await restored(cluster, second)
             assert set((await client.get("both", strict=True)).values) == {b"1", b"there"}
 
@@ -216,7 +216,7 @@ def test_restore_needs_w_owners_and_names_nodes_that_missed_it(
             where = await back_up(cluster, tmp_path / "backups")
         async with Loopback(tmp_path / "b", nodes=3, settings=SMALL) as cluster:
             await cluster.kill_node("n2")
-            assert await restored(cluster, where) == Restored(50, ["n2"])
+            assert await restored(cluster, where) == RestoreResult(50, ["n2"])
             await cluster.kill_node("n3")
             with pytest.raises(UnavailableError, match="n2, n3 failed") as caught:
                 await restored(cluster, where)
@@ -238,18 +238,18 @@ def test_restore_retries_only_temporary_refusals(
             where = await back_up(cluster, tmp_path / "backups")
             refusals = [Refused(code, "not now") for code in (Code.OVERLOADED, Code.NOT_READY)]
             server = cluster.nodes["n1"]
-            original = server._judge_envelope
+            original = server._check_envelope
 
             def judge(connection: Any, kind: int, fields: list[Any]) -> Refused | None:
                 now = kind == Merge.KIND and refusals
                 return refusals.pop() if now else original(connection, kind, fields)
 
-            monkeypatch.setattr(server, "_judge_envelope", judge)
-            assert await restored(cluster, where) == Restored(1, []) and not refusals
+            monkeypatch.setattr(server, "_check_envelope", judge)
+            assert await restored(cluster, where) == RestoreResult(1, []) and not refusals
             refusals.append(Refused(Code.OTHER_EPOCH, "another ring"))
-            assert await restored(cluster, where) == Restored(1, []) and not refusals
+            assert await restored(cluster, where) == RestoreResult(1, []) and not refusals
             refusals.append(Refused(Code.FORBIDDEN, "never"))
-            assert await restored(cluster, where) == Restored(1, ["n1"])
+            assert await restored(cluster, where) == RestoreResult(1, ["n1"])
 
     run(story())
 
@@ -421,7 +421,7 @@ def test_a_backup_that_is_a_link_is_refused(copy: Path, source: Path) -> None:
 def test_invalid_backup_record_is_damage_even_if_checksum_matches(copy: Path, change: str) -> None:
     """Verification rejects a misplaced key, unsorted keys, an invalid state and a hint."""
     from dynamo_ray.storage.codec import Record
-    from dynamo_ray.storage.places import open_place
+    from dynamo_ray.storage.locations import open_location
     from dynamo_ray.storage.snapshot import write_arrow
 
     folder, backup = opened(str(copy))
@@ -438,7 +438,7 @@ def test_invalid_backup_record_is_damage_even_if_checksum_matches(copy: Path, ch
         records[0] = first._replace(state=(first.state or b"") + b"\0")
     else:
         records[0] = first._replace(hints=bytes(8))
-    written = write_arrow(open_place(str(copy.parent)), backup.path(partition), records)
+    written = write_arrow(open_location(str(copy.parent)), backup.path(partition), records)
     assert written is not None
     files = {f"p{p:05d}.arrow": list(s) for p, s in {**backup.files, partition: written}.items()}
     reseal(copy, files=files)
@@ -458,7 +458,7 @@ def test_backup_to_unwritable_place_raises_backup_error(source: Path, tmp_path: 
 
 def test_backup_path_is_split_into_place_and_name() -> None:
     name = "carts-20260101T000000Z"
-    assert backups._parted(f"/a/b/{name}/") == ("/a/b", name)
-    assert backups._parted(f"/{name}") == ("/", name)
-    assert backups._parted(name) == (".", name)
-    assert backups._parted(f"s3://b/x/{name}?region=eu") == ("s3://b/x?region=eu", name)
+    assert backups._parent_and_name(f"/a/b/{name}/") == ("/a/b", name)
+    assert backups._parent_and_name(f"/{name}") == ("/", name)
+    assert backups._parent_and_name(name) == (".", name)
+    assert backups._parent_and_name(f"s3://b/x/{name}?region=eu") == ("s3://b/x?region=eu", name)

@@ -158,12 +158,12 @@ def test_put_is_not_minted_while_send_queues_lack_room_for_copies(
             await client.put("k", b"old")
             lines = [coordinator.ordinary for coordinator in cluster.coordinators.values()]
             for line in lines:
-                assert line._most_unsent == MIB, "expected a third of the queue limit, as N is 3"
-                line._most_unsent = -1
+                assert line._max_unsent == MIB, "expected a third of the queue limit, as N is 3"
+                line._max_unsent = -1
             await refused(lambda: client.put("k", b"new", timeout_s=0.5))
             assert (await client.get("k", r=3)).value == b"old", "a get should not wait"
             for line in lines:
-                line._most_unsent = MIB
+                line._max_unsent = MIB
             await client.put("k", b"new", w=3)
 
     run(story())
@@ -179,15 +179,15 @@ def test_put_is_retried_with_same_id_until_an_owner_has_room(
         async with Loopback(tmp_path, nodes=3) as cluster:
             client = await cluster.connect()
             busy = Refused(Code.OVERLOADED, "a snapshot frees room on the disk")
-            rooms = [server.node.room for server in cluster.nodes.values()]
+            rooms = [server.node.admission for server in cluster.nodes.values()]
             minting: list[Mint] = []
 
             def refuse(to: Any, message: Mint, wall_ms: int) -> list[Reply]:
                 minting.append(message)
                 return [Reply(to, busy)]
 
-            for room in rooms[1:]:
-                vars(room)["on_mint"] = refuse
+            for admission in rooms[1:]:
+                vars(admission)["on_mint"] = refuse
             await client.put_many({f"key:{i}": b"1" for i in range(50)})
             assert minting, "no key had a busy node as its first owner"
             vars(rooms[0])["on_mint"] = refuse
@@ -196,8 +196,8 @@ def test_put_is_retried_with_same_id_until_an_owner_has_room(
             put = asyncio.ensure_future(client.put("key:0", b"2"))
             await asyncio.sleep(0.3)
             assert not put.done()
-            for room in rooms:
-                del vars(room)["on_mint"]
+            for admission in rooms:
+                del vars(admission)["on_mint"]
             await put
             assert len({one.put_ids[0] for one in minting}) == 1 < len(minting)
             assert (await client.get("key:0", r=3)).value == b"2"

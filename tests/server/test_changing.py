@@ -10,14 +10,14 @@ from typing import Any
 import pytest
 
 from dynamo_ray.core.membership.membership import View, merge_views
-from dynamo_ray.core.membership.plan import moves_due
+from dynamo_ray.core.membership.plan import rebalance_moves
 from dynamo_ray.core.membership.ring import Member, partition_of
 from dynamo_ray.core.messages.messages import Refused
 from dynamo_ray.core.messages.upkeep import Offer, Seal, Sealed
 from dynamo_ray.core.repair.rebuild import Rebuild
 from dynamo_ray.core.repair.receive import Grant
 from dynamo_ray.core.settings import Settings, Times
-from dynamo_ray.server.gossiping import Gossiping
+from dynamo_ray.server.gossip_driver import GossipDriver
 from dynamo_ray.server.member import monotonic_ms
 from dynamo_ray.server.node import NodeServer, open_node
 from dynamo_ray.server.node_storage import NodeStorage
@@ -50,7 +50,7 @@ async def balanced(cluster: Loopback, timeout_s: float = 30.0) -> None:
     def is_balanced() -> bool:
         members = [*cluster.nodes.values(), *cluster.coordinators.values()]
         one = next(iter(cluster.nodes.values())).placement
-        moves = moves_due(one)
+        moves = rebalance_moves(one)
         if moves:
             view = one.with_transfer_requests(moves.items(), os.urandom(8))
             next(iter(cluster.nodes.values())).learn(view)
@@ -139,7 +139,9 @@ def test_new_owners_reach_all_members_without_gossip_digests(
 
     async def main() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1, settings=SETTINGS) as cluster:
-            monkeypatch.setattr(Gossiping, "on_tick", lambda self, now_s: None)  # disable digests
+            monkeypatch.setattr(
+                GossipDriver, "on_tick", lambda self, now_s: None
+            )  # disable digests
             await join(cluster, "n4")
             await cluster.settled()
             exchanges: list[bytes] = []  # view exchanges, which follow a refusal
@@ -285,15 +287,15 @@ def test_late_transfer_promise_does_not_clear_doubt_of_inherited_slot(
             )
             await cluster.kill_node("n2")
             monkeypatch.setattr(Rebuild, "on_tick", lambda *args: [])
-            giver, in_turn, waiting = Giver(), heir._log.in_turn, []
+            giver, run_prepared, waiting = Giver(), heir._log.run_prepared, []
 
             async def late(*acts: Any) -> Any:
                 waiting.append(None)
                 if len(waiting) == 1:  # delay the promise until the doubt is on disk
                     await until(lambda: slot // 3 in heir.storage._store.doubted, 10)
-                return await in_turn(*acts)
+                return await run_prepared(*acts)
 
-            monkeypatch.setattr(heir._log, "in_turn", late)
+            monkeypatch.setattr(heir._log, "run_prepared", late)
             (offered,) = heir.node.receiver.on_offer("", Offer(slot // 3, slot, 1), monotonic_ms())
             seal = Seal(slot // 3, slot, 1, offered.message.token)
             heir.perform(
@@ -327,7 +329,7 @@ def test_transfer_promise_is_refused_if_it_was_not_persisted(
                 return original(promises)
 
             monkeypatch.setattr(receiver.storage, "grant", grant)
-            monkeypatch.setattr(machine, "stands", lambda one: one.slot == 1 or bool(persisted))
+            monkeypatch.setattr(machine, "is_current", lambda one: one.slot == 1 or bool(persisted))
             for slot in (0, 1):
                 (offered,) = machine.on_offer("", Offer(slot, slot, 1), monotonic_ms())
                 seal = Seal(slot, slot, 1, offered.message.token)
@@ -349,7 +351,7 @@ def test_cluster_restarts_with_same_owners_and_data(tmp_path: Path) -> None:
             await join(cluster, "n5")
             await balanced(cluster)
             before = cluster.nodes["n1"].ring.epoch
-            await until(lambda: all(s.storage.is_kept(s.view) for s in cluster.nodes.values()))
+            await until(lambda: all(s.storage.is_saved(s.view) for s in cluster.nodes.values()))
             newcomer = next(m for m in cluster.nodes["n5"].ring.members if m.name == "n5")
             await cluster.kill_all()
             await start(cluster, newcomer, View())

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from dynamo_ray.server import closer as subject
-from dynamo_ray.server.log_sync_watchdog import close_for
+from dynamo_ray.server.log_sync_watchdog import finalize_log
 from dynamo_ray.storage.disk import RealDisk
 from dynamo_ray.storage.ended import ENDED, has_ended
 from dynamo_ray.storage.ownership import LOCK
@@ -119,6 +119,6 @@ def test_watchdog_leaves_directory_alone_if_a_new_node_has_locked_it(
     monkeypatch.setattr(subject, "LOCK_S", 0.1)
     store = started(RealDisk(tmp_path))
     store.append([record(1)])
-    assert not close_for(str(tmp_path), LOCK)
+    assert not finalize_log(str(tmp_path), LOCK)
     assert not (tmp_path / ENDED).exists()
     store.close()

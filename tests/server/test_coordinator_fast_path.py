@@ -26,10 +26,10 @@ from dynamo_ray.core.versions.version import decode
 from dynamo_ray.native import module
 from dynamo_ray.server import coordinator, coordinator_fast_path, effects
 from dynamo_ray.server.coordinator import CoordinatorServer
-from dynamo_ray.server.embedded import Inside
+from dynamo_ray.server.embedded import LocalConnection
 from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.frames import HEADER_BYTES, FrameReader, pack
-from dynamo_ray.wire.handshake import Admitted, Identity, Welcome
+from dynamo_ray.wire.handshake import ClientInfo, Identity, Welcome
 from dynamo_ray.wire.options import Options, ignore
 from tests.server.test_node_fast_path import NOW_MS, SETTINGS, WALL_MS, Served
 
@@ -97,7 +97,7 @@ class Cluster:
         self.begun = self.framed = self.left = 0
         self._count()
         self.client = Connection(
-            Admitted("client", NOW_MS, 1, 1 << 26),
+            ClientInfo("client", NOW_MS, 1, 1 << 26),
             "client",
             self.server._on_call,
             options=Options(),
@@ -474,7 +474,7 @@ def test_request_made_in_an_answer_callback_is_answered(clock: Clock, by_frame: 
 
     async def scenario() -> None:
         cluster, waiting = Cluster(clock, with_fast_path=True), list(range(21, 41, 2))
-        inside = Inside(cluster.server)
+        inside = LocalConnection(cluster.server)
         inside.interceptor = SimpleNamespace(begin=lambda size: False)
         answered: list[int] = []
 
@@ -520,7 +520,7 @@ def test_answer_over_the_clients_frame_limit_is_refused_as_too_long(
         put = ClientPut((b"key",), (b"v" * 9000,), (None,), (b"i" * 16,), (0,), TWO)
         cluster.ask_by_wire([(0, put)])
         cluster.drain(together=True)
-        cluster.client._longest = 8000
+        cluster.client._max_frame = 8000
         cluster.ask_by_wire([(1, ClientGet((b"key",), TWO))])
         cluster.drain(together=True)
         assert [type(reply) for _, reply in cluster.answers] == [PutDone, Refused]
@@ -586,7 +586,7 @@ def test_stopping_coordinator_refuses_new_requests(clock: Clock, with_fast_path:
         cluster.server.leaving = True
         put = ClientPut((b"key",), (b"value",), (None,), (b"i" * 16,), (0,), TWO)
         cluster.ask_by_wire([(0, put), (1, ClientGet((b"key",), TWO))])
-        assert cluster.answers == [(0, coordinator.LEAVES), (1, coordinator.LEAVES)]
+        assert cluster.answers == [(0, coordinator.SHUTTING_DOWN), (1, coordinator.SHUTTING_DOWN)]
         assert not cluster.waiting
 
     asyncio.run(scenario())
@@ -649,7 +649,7 @@ def test_coordinator_fast_path_survives_damaged_replies(clock: Clock) -> None:
                     payload[rng.randrange(min(len(payload), 80))] = rng.randrange(256)
                 coordinator_fast_path._compiled.begin(clock.now, WALL_MS)
                 is_taken = coordinator_fast_path._compiled.take(
-                    coordinator_fast_path._lines[node], payload
+                    coordinator_fast_path._indexes[node], payload
                 )
                 taken, left = taken + is_taken, left + (not is_taken)
                 if is_taken:
@@ -676,7 +676,7 @@ def test_request_is_answered_or_handed_over_if_an_allocation_fails(clock: Clock)
         for failing in range(1000):
             cluster = Cluster(clock, with_fast_path=True)
             coordinator_fast_path: Any = cluster.server._fast_path
-            coordinator_fast_path._know()
+            coordinator_fast_path._load_routes()
             front, ticket = coordinator_fast_path._compiled, SimpleNamespace(deadline=clock.now + 1)
             front.begin(clock.now, WALL_MS)
             memory.set_nomemory(failing, failing + 1)
@@ -691,7 +691,10 @@ def test_request_is_answered_or_handed_over_if_an_allocation_fails(clock: Clock)
             first = front.end()
             cluster.gather_all()
             replies = [
-                (coordinator_fast_path._lines[node], cluster.nodes[node].ask(frame)[HEADER_BYTES:])
+                (
+                    coordinator_fast_path._indexes[node],
+                    cluster.nodes[node].ask(frame)[HEADER_BYTES:],
+                )
                 for node, _, _, frame in cluster.waiting
             ]
             memory.set_nomemory(failing, failing + 1)
@@ -723,7 +726,7 @@ def test_call_is_sent_or_its_connection_closed_if_an_allocation_fails(
         for failing in range(40):
             cluster = Cluster(clock, with_fast_path=True)
             coordinator_fast_path: Any = cluster.server._fast_path
-            coordinator_fast_path._know()
+            coordinator_fast_path._load_routes()
             front, ticket = coordinator_fast_path._compiled, SimpleNamespace(deadline=clock.now + 1)
             connections = [cluster.server.peers[node].connection for node in NODES]
             front.begin(clock.now, WALL_MS)

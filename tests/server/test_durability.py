@@ -30,7 +30,7 @@ ONE = {"nodes": 1, "coordinators": 1}
 def hold_log(node: NodeServer) -> runtime.Event:
     """Block the node's log thread until the returned event is set."""
     held = runtime.Event()
-    node.spawn(node.with_the_log(held.wait, 30))
+    node.spawn(node.run_on_writer(held.wait, 30))
     return held
 
 

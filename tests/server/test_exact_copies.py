@@ -10,8 +10,8 @@ import pytest
 
 from dynamo_ray.admin.backup import create, listing, opened, verify
 from dynamo_ray.admin.exact import scan_exact
-from dynamo_ray.admin.node_connections import Nodes, is_other_ring, message_in
-from dynamo_ray.admin.restore import Comparison, ExactRestored, Inside, restore
+from dynamo_ray.admin.node_connections import NodeConnections, is_epoch_mismatch, message_in
+from dynamo_ray.admin.restore import ClusterInternals, DryRunCounts, ExactRestoreResult, restore
 from dynamo_ray.admin.votes import compare, votes_on
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.core.membership.slots import placed
@@ -51,8 +51,10 @@ async def back_up(cluster: Loopback, client: AsyncClient, where: Path) -> Path:
     return where / backup.name
 
 
-async def restored(cluster: Loopback, where: Path, dry_run: bool = False) -> ExactRestored | None:
-    inside = Inside(cluster.charter, cluster.view(), cluster.secrets)
+async def restored(
+    cluster: Loopback, where: Path, dry_run: bool = False
+) -> ExactRestoreResult | None:
+    inside = ClusterInternals(cluster.charter, cluster.view(), cluster.secrets)
     return (await restore(inside, *opened(str(where)), ignore, dry_run)).exact
 
 
@@ -111,9 +113,9 @@ def test_exact_keys_are_restored_into_cluster_of_another_size(tmp_path: Path) ->
             before = await client.exact.get("k0")
         async with Loopback(tmp_path / "b", nodes=4, settings=Settings(partitions=8)) as cluster:
             compared = await restored(cluster, where, dry_run=True)
-            assert compared == ExactRestored(201, 0, Comparison(new=201))
-            assert await restored(cluster, where) == ExactRestored(201, 201)
-            assert await restored(cluster, where) == ExactRestored(201, 0)
+            assert compared == ExactRestoreResult(201, 0, DryRunCounts(new=201))
+            assert await restored(cluster, where) == ExactRestoreResult(201, 201)
+            assert await restored(cluster, where) == ExactRestoreResult(201, 0)
             client = await cluster.connect(timeout_s=20)
             found = await client.exact.get_many([*KEYS, "lease", "gone"])
             assert {key: found[key].value for key in KEYS} == KEYS
@@ -132,8 +134,8 @@ def test_restore_keeps_exact_keys_changed_since_the_backup(tmp_path: Path) -> No
             await client.exact.put("k0", b"newer")
             await client.exact.delete("k1")
             compared = await restored(cluster, where, dry_run=True)
-            assert compared == ExactRestored(201, 0, Comparison(new=1, covered=200))
-            assert await restored(cluster, where) == ExactRestored(201, 0)
+            assert compared == ExactRestoreResult(201, 0, DryRunCounts(new=1, covered=200))
+            assert await restored(cluster, where) == ExactRestoreResult(201, 0)
             assert (await client.exact.get("k0")).value == b"newer"
             assert not (await client.exact.get("k1")).found
 
@@ -303,12 +305,12 @@ def test_node_that_lost_its_votes_is_reported_without_votes(tmp_path: Path) -> N
 def test_exact_list_request_is_refused_if_its_epoch_differs(tmp_path: Path) -> None:
     async def story() -> None:
         async with Loopback(tmp_path, nodes=3, settings=SMALL) as cluster:
-            nodes = Nodes(placed(cluster.charter, cluster.view()), cluster.credentials)
+            nodes = NodeConnections(placed(cluster.charter, cluster.view()), cluster.credentials)
             (node,) = [one.node for one in nodes.ring.members if one.name == "n1"]
-            await nodes.meet()
+            await nodes.discover()
             epoch = nodes.ring.epoch_of(0)
             assert isinstance(message_in(await nodes.ask(node, LIST, (0, b"", epoch))), Copied)
-            assert is_other_ring(message_in(await nodes.ask(node, LIST, (0, b"", b"other"))))
+            assert is_epoch_mismatch(message_in(await nodes.ask(node, LIST, (0, b"", b"other"))))
             for wrong in ((4, b""), (0,), (0, "k"), (0, b"", 7)):
                 refused = message_in(await nodes.ask(node, LIST, wrong))
                 assert isinstance(refused, Refused) and refused.code == Code.BAD_REQUEST

@@ -8,8 +8,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from dynamo_ray.core.exact.memory import KEY as MEMORY
-from dynamo_ray.core.exact.registers import Record
+from dynamo_ray.core.exact.metadata import META_KEY
+from dynamo_ray.core.exact.registers import PersistVotes
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.errors import UnavailableError
 from dynamo_ray.server.exact_keys import ExactKeyDriver
@@ -72,13 +72,13 @@ class Registers:
     def persist(self, records):
         self.logged += records
 
-    async def begin_in_turn(self):
+    async def begin_queued(self):
         await self.disk_has_room.wait()
         return True
 
 
 def driver_of(registers, confirmed) -> ExactKeyDriver:
-    storage = SimpleNamespace(knew_view=True, keep_view=lambda view: True)
+    storage = SimpleNamespace(had_view=True, persist_view=lambda view: True)
     server = SimpleNamespace(storage=storage, view=None, spawn=asyncio.ensure_future)
     server.node = SimpleNamespace(on_votes_synced=confirmed.append)
     server.perform = lambda effects: None
@@ -88,8 +88,8 @@ def driver_of(registers, confirmed) -> ExactKeyDriver:
 def test_no_vote_is_logged_before_the_note_that_votes_exist() -> None:
     """If the VOTED file cannot be written, the vote is refused and must not be in the log."""
     founded, vote, learned = (
-        Record(position, [0], [key], [b"state"])
-        for position, key in enumerate((MEMORY, b"key", MEMORY), start=1)
+        PersistVotes(position, [0], [key], [b"state"])
+        for position, key in enumerate((META_KEY, b"key", META_KEY), start=1)
     )
 
     async def story() -> None:
@@ -109,7 +109,7 @@ def test_no_vote_is_logged_before_the_note_that_votes_exist() -> None:
 
 def test_node_whose_first_record_comes_from_another_node_logs_it_after_the_note() -> None:
     async def story() -> None:
-        registers, received = Registers(), Record(1, [0], [b"key"], [b"state"])
+        registers, received = Registers(), PersistVotes(1, [0], [b"key"], [b"state"])
         driver_of(registers, []).persist(received)
         await asyncio.sleep(0.05)
         assert not registers.logged

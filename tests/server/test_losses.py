@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from dynamo_ray.admin.restore import Inside
+from dynamo_ray.admin.restore import ClusterInternals
 from dynamo_ray.admin.votes import Losses, accept_losses, losses
-from dynamo_ray.core.exact.content import LEAP
+from dynamo_ray.core.exact.content import VERSION_GAP
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.errors import BadRequestError, UnavailableError
 from dynamo_ray.server.node import NodeServer
@@ -37,7 +37,7 @@ def test_accept_loss_names_nodes_that_do_not_support_it(
                 await cluster.start_node(name, first_start=False)
             await cluster.settled()
             monkeypatch.setattr(NodeServer, "_repair", as_before)
-            inside = Inside(cluster.charter, cluster.view(), cluster.secrets)
+            inside = ClusterInternals(cluster.charter, cluster.view(), cluster.secrets)
             with pytest.raises(BadRequestError, match="n1, n2, n3 refused the request to accept"):
                 await accept_losses(inside)
 
@@ -55,14 +55,14 @@ def test_exact_keys_are_served_again_once_the_loss_is_accepted(tmp_path: Path) -
             for name in ("n1", "n2"):
                 await cluster.kill_node(name)
                 shutil.rmtree(tmp_path / name / "exact")
-            inside = Inside(cluster.charter, cluster.view(), cluster.secrets)
+            inside = ClusterInternals(cluster.charter, cluster.view(), cluster.secrets)
             assert set((await losses(inside)).away) == {"n1", "n2"}
             assert set((await accept_losses(inside)).away) == {"n1", "n2"}
 
             for name in ("n1", "n2"):
                 await cluster.start_node(name, first_start=False)
             await cluster.settled()
-            inside = Inside(cluster.charter, cluster.view(), cluster.secrets)
+            inside = ClusterInternals(cluster.charter, cluster.view(), cluster.secrets)
             lost = Losses({"n1": 8, "n2": 8})
             for _ in range(400):  # a node without votes first checks whether its peers have any
                 if await losses(inside) == lost:
@@ -75,6 +75,8 @@ def test_exact_keys_are_served_again_once_the_loss_is_accepted(tmp_path: Path) -
             assert await accept_losses(inside) == Losses({})
             found = await exact.get_many([f"k{number}" for number in range(20)])
             assert [one.value for one in found.values()] == [b"%d" % n for n in range(20)]
-            assert (await exact.put("k1", b"more")).version > LEAP  # above every earlier version
+            assert (
+                await exact.put("k1", b"more")
+            ).version > VERSION_GAP  # above every earlier version
 
     run(story())

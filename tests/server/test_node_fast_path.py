@@ -17,16 +17,16 @@ from dynamo_ray import native
 from dynamo_ray.core.membership.ring import Member, Ring, claim, partitions_of
 from dynamo_ray.core.messages.encoding import from_fields, to_fields
 from dynamo_ray.core.messages.messages import Fetch, Frames, Merge, Mint, Minted, Persist
-from dynamo_ray.core.node.node import Answer, Fsync, Node
+from dynamo_ray.core.node.node import Fsync, Node, SendReply
 from dynamo_ray.core.replica.fast_path import FastResults
-from dynamo_ray.core.replica.forest import Forest, Hashing, Mark
+from dynamo_ray.core.replica.forest import DirtyKeys, Hasher, MerkleForest
 from dynamo_ray.core.replica.merkle import BUCKETS, WIDTH
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.replica.unpersisted import Changes
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions.deltas import DELTA, STATE, is_delta
 from dynamo_ray.core.versions.version import clock_of, is_simple
-from dynamo_ray.native import ENVIRONMENT, CompiledHashing, compiled_node, module, new_map
+from dynamo_ray.native import ENVIRONMENT, CompiledHasher, compiled_node, module, new_map
 from dynamo_ray.storage.codec import Columns, encode_columns
 from dynamo_ray.storage.frames import BATCH, DELTAS
 from dynamo_ray.storage.frames import frame as frame_of_log
@@ -87,8 +87,8 @@ class Served:
         done = self.fast_path.end()
         assert is_taken or done == (b"", [], b"", [], None), "a rejected request had effects"
         self.taken += is_taken
-        record = self.node.record_ahead(done) if self.logs_first else None
-        shown = self.node.reads_now(done) if self.logs_first else b""
+        record = self.node.fast_log_record(done) if self.logs_first else None
+        shown = self.node.ready_replies(done) if self.logs_first else b""
         if shown:
             self._out.append(shown)
         elif record is None:
@@ -117,9 +117,9 @@ class Served:
                 self._perform(self.node.on_appended(one.position))
             elif isinstance(one, Fsync):
                 self._perform(self.node.on_synced(self.replica.queue.last))
-            elif isinstance(one, Answer) and isinstance(one.message, Frames):
+            elif isinstance(one, SendReply) and isinstance(one.message, Frames):
                 self._out.append(one.message.frames)
-            elif isinstance(one, Answer):
+            elif isinstance(one, SendReply):
                 fields = to_fields(one.message)
                 self._out.append(pack((one.to[1], one.message.KIND, *fields)))
 
@@ -435,7 +435,7 @@ def test_answer_waits_until_the_log_holds_the_values_it_shows() -> None:
         assert node.fast_path.take(frame_of(call, message)[HEADER_BYTES:])
     _, answer = node.node.on_fast_path(None, node.fast_path.end())
     assert [call for call, *_ in FrameReader().feed(answer.message.frames)] == [5]
-    refused = [out.message for out in node.node.on_append_failed() if isinstance(out, Answer)]
+    refused = [out.message for out in node.node.on_append_failed() if isinstance(out, SendReply)]
     assert sorted(call for one in refused for call in one.calls) == [1, 3]
 
 
@@ -513,14 +513,14 @@ def test_compiled_merkle_trees_equal_those_of_python() -> None:
     assert 20 < sum(not is_simple(state) for state in of.values()) < len(of) - 20
     table = new_map()
     table.update(of)
-    general, fast = Forest([of]), Forest([table])
-    fast.hashing = CompiledHashing(module())
+    general, fast = MerkleForest([of]), MerkleForest([table])
+    fast.hasher = CompiledHasher(module())
     for changed in ([], [b"0 of 0"], list(of)[:500]):
         of |= zip(changed, reversed(list(of.values())), strict=False)
         table.update(of)
         for forest in (general, fast):
             forest.mark([0] * len(changed), changed)
-            while not forest.is_exact(0):
+            while not forest.is_up_to_date(0):
                 forest.on_tick()
         assert general.branches(0) == fast.branches(0) != bytes(WIDTH)
         assert [general.buckets(0, i) for i in range(32)] == [fast.buckets(0, i) for i in range(32)]
@@ -530,7 +530,7 @@ def test_compiled_merkle_trees_equal_those_of_python() -> None:
 def test_compiled_hashing_marks_same_buckets_stale_as_python() -> None:
     rng = random.Random(9)
     for _ in range(200):
-        marks: list[Mark] = []
+        marks: list[DirtyKeys] = []
         for _ in range(rng.randrange(5)):
             keys = [rng.randbytes(rng.randrange(40)) for _ in range(rng.randrange(20))]
             marks.append(([rng.randrange(6) for _ in keys], tuple(keys)))
@@ -543,8 +543,8 @@ def test_compiled_hashing_marks_same_buckets_stale_as_python() -> None:
             changes = node.fast_path.end()[-1]
             assert changes is not None
             marks += [nonempty[0], (changes.partitions, changes.keys)]
-        Hashing().mark_stale(general, marks)
-        CompiledHashing(module()).mark_stale(fast, marks)
+        Hasher().mark_stale(general, marks)
+        CompiledHasher(module()).mark_stale(fast, marks)
         assert general == fast
     for stale, invalid in (
         ({0: bytearray(BUCKETS)}, ([0], [b"a", b"b"])),
@@ -651,7 +651,7 @@ def test_fast_path_skips_partitions_whose_map_is_a_dict() -> None:
 @compiled
 def test_fast_path_is_unavailable_if_turned_off(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(ENVIRONMENT, "0")
-    assert module() is None and native.lack() == f"{ENVIRONMENT}=0 is set"
+    assert module() is None and native.why_unused() == f"{ENVIRONMENT}=0 is set"
 
 
 @compiled

@@ -75,8 +75,8 @@ def test_fast_path_metrics_count_each_answer_by_its_kind() -> None:
         for frame in history(seed, Node(NODES[1]), node, 60):
             before, answer = node.taken, node.ask(frame)
             if node.taken > before:
-                served.on_left(answer + answer, 0.002)
-                served.on_left(answer[:-1], 0.5)  # a truncated frame is not counted
+                served.on_sent(answer + answer, 0.002)
+                served.on_sent(answer[:-1], 0.5)  # a truncated frame is not counted
                 ((_, kind, *_),) = FrameReader().feed(answer)
                 expected[FAST[kind - Minted.KIND]] += 2
         rows = served.metrics()["dynamo_node_request_seconds"]
@@ -135,7 +135,7 @@ def test_fast_path_histogram_equals_that_of_python() -> None:
     node, expected = Node(with_fast_path=True), Histogram()
     served, merged = NodeMetrics(node.fast_path), pack((1, Merged.KIND))
     for seconds in (0.0, *BOUNDS, *(1.01 * bound for bound in BOUNDS), 1e9):
-        served.on_left(merged, seconds)
+        served.on_sent(merged, seconds)
         expected.observe(seconds)
     ((kind, row),) = served.metrics()["dynamo_node_request_seconds"]
     assert (kind, row) == ("merge", expected.to_row())

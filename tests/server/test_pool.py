@@ -13,7 +13,7 @@ from dynamo_ray.admin.status import status
 from dynamo_ray.client import session as sessions
 from dynamo_ray.client.channels import Channels
 from dynamo_ray.core.membership.membership import View
-from dynamo_ray.core.membership.pool import last_words, serving
+from dynamo_ray.core.membership.pool import serving, with_leave_records
 from dynamo_ray.core.settings import settings_from
 from tests.server.load import Load
 from tests.server.loopback import Loopback, run, until
@@ -177,11 +177,11 @@ def test_coordinator_overrides_removal_record_of_an_earlier_run(tmp_path: Path) 
             client = await cluster.connect()
             node = cluster.nodes["n1"]
             earlier = [replace(one, member=b"an earlier run") for one in serving(node.view)]
-            node.learn(last_words(View().with_records(earlier), ("c2",), 2**47))
+            node.learn(with_leave_records(View().with_records(earlier), ("c2",), 2**47))
             await until(lambda: names(node.view) == ["c1", "c2"])
             await until(lambda: names(client.session.view) == ["c1", "c2"])
             assert not cluster.coordinators["c1"].leaving
-            node.learn(last_words(node.view, ("c2",), 0))
+            node.learn(with_leave_records(node.view, ("c2",), 0))
             await until(lambda: cluster.coordinators["c1"].leaving)
             await until(lambda: names(client.session.view) == ["c2"])
 
@@ -215,7 +215,7 @@ def test_channels_are_ordered_by_load_with_unhealthy_ones_last() -> None:
     assert [channels.ordered()[0] for _ in range(4)] == [b] * 4
     channels.ended(a, 100)
     assert [channels.ordered()[0] for _ in range(4)] == [a] * 4
-    channels.ask_last(a, lambda: is_healthy)
+    channels.deprioritize(a, lambda: is_healthy)
     is_healthy = False
     assert [channels.ordered() for _ in range(2)] == [[b, a]] * 2
     is_healthy = True
@@ -233,7 +233,7 @@ def test_channel_of_removed_coordinator_closes_after_last_answer(tmp_path: Path)
     one, other = channels.values()
     channels.begun(one, 3)
     channels.begun(one, 1)
-    channels.follow(last_words(view, (), NOW_MS))
+    channels.follow(with_leave_records(view, (), NOW_MS))
     assert channels.values() == [] and channels.ordered() == []
     assert (one.closed, other.closed) == (0, 1)
     channels.ended(one, 3)

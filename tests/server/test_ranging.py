@@ -17,7 +17,7 @@ from dynamo_ray.core.settings import Settings, Times
 from dynamo_ray.errors import BadRequestError, OverloadedError, UnavailableError
 from dynamo_ray.server import node as nodes
 from dynamo_ray.server.coordinator import CoordinatorServer
-from dynamo_ray.server.range_requests import AT_ONCE
+from dynamo_ray.server.range_requests import MAX_CONCURRENT
 from dynamo_ray.wire.keys import PEER
 from tests.server.loopback import Loopback, run
 from tests.server.test_changing import balanced, join
@@ -83,8 +83,8 @@ def test_coordinator_limits_concurrent_prefix_queries(tmp_path: Path) -> None:
                 return [key async for key in client.keys("user:", timeout_s=60)]
 
             assert await asyncio.gather(*(listed() for _ in range(30))) == [KEYS] * 30
-            assert most == AT_ONCE
-            line._turns = asyncio.Semaphore(0)
+            assert most == MAX_CONCURRENT
+            line._semaphore = asyncio.Semaphore(0)
             with pytest.raises(OverloadedError, match="other queries"):
                 [key async for key in client.keys("user:", timeout_s=2)]
 
@@ -119,7 +119,7 @@ def test_prefix_query_treats_older_nodes_as_unavailable(
     async def main() -> None:
         async with Loopback(tmp_path, nodes=3, settings=SETTINGS) as cluster:
             client = await filled(cluster)
-            judge = nodes.NodeServer._judge_envelope
+            judge = nodes.NodeServer._check_envelope
             old = [cluster.nodes["n1"]]
 
             def as_before(self: Any, connection: Any, kind: int, fields: Any) -> Refused | None:
@@ -127,7 +127,7 @@ def test_prefix_query_treats_older_nodes_as_unavailable(
                     return Refused(Code.BAD_REQUEST, "not a request to a storage node")
                 return judge(self, connection, kind, fields)
 
-            monkeypatch.setattr(nodes.NodeServer, "_judge_envelope", as_before)
+            monkeypatch.setattr(nodes.NodeServer, "_check_envelope", as_before)
             assert [key async for key in client.keys("user:")] == KEYS
             old.append(cluster.nodes["n2"])
             with pytest.raises(UnavailableError, match="2 nodes run an earlier release and"):

@@ -33,7 +33,7 @@ from dynamo_ray.core.settings import settings_from
 from dynamo_ray.errors import ClusterNotFoundError, OverloadedError
 from dynamo_ray.server.member import monotonic_ms
 from dynamo_ray.wire.frames import pack
-from dynamo_ray.wire.greeting import connect
+from dynamo_ray.wire.handshake_protocol import connect
 from dynamo_ray.wire.keys import Credentials, client_credentials, peer_credentials
 from tests.server.loopback import HOST, Loopback, run, run_for_real, until
 

@@ -13,10 +13,9 @@ from typing import Any
 import pytest
 
 from dynamo_ray.cluster.directory import StartArguments, create_or_read
-from dynamo_ray.core.exact.ballots import first_lines
-from dynamo_ray.core.exact.memory import KEY as MEMORY
-from dynamo_ray.core.exact.memory import Memory, held_of
-from dynamo_ray.core.exact.registers import Record
+from dynamo_ray.core.exact.ballots import initial_lines
+from dynamo_ray.core.exact.metadata import META_KEY, PartitionMeta, encode_held
+from dynamo_ray.core.exact.registers import PersistVotes
 from dynamo_ray.core.membership.charter import Charter
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Member
@@ -33,7 +32,7 @@ from tests.server.loopback import Gate, Loopback, run, run_for_real, until
 
 Q = 4
 EVERY = frozenset(range(Q))
-BEGUN = Memory(first_lines(3), held_of(0, 0, bytes(12)))
+BEGUN = PartitionMeta(initial_lines(3), encode_held(0, 0, bytes(12)))
 FORMAT1 = Path(__file__).parents[1] / "stored" / "format1" / "data"
 
 
@@ -120,14 +119,14 @@ class Home:
                 store.maps[partition][key] = register
         self.position += 1
         partitions, keys, states = zip(*rows, strict=True)
-        store.persist([Record(self.position, partitions, keys, states)])
+        store.persist([PersistVotes(self.position, partitions, keys, states)])
 
     async def all_synced(self) -> None:
         await until(lambda: self.synced == self.position)
 
     async def begin(self, store: RegisterStore) -> None:
         """Log each partition's initial record, then write the VOTED file that allows voting."""
-        self.put_rows(store, [(partition, MEMORY, BEGUN.to_bytes()) for partition in range(Q)])
+        self.put_rows(store, [(partition, META_KEY, BEGUN.to_bytes()) for partition in range(Q)])
         await self.all_synced()
         store.begin()
 
@@ -378,7 +377,7 @@ def test_register_store_is_new_until_voting_begins(home: Home) -> None:
         store.abandon()
         store = home.start(first_start=False)
         assert not store.is_new and not store.doubted
-        assert all(list(of) == [MEMORY] for of in store.maps)
+        assert all(list(of) == [META_KEY] for of in store.maps)
         await store.close()
 
     run(story())
@@ -413,7 +412,7 @@ def test_register_store_that_lost_its_votes_is_doubted_and_not_new(
             assert not store.is_new and store.doubted == EVERY
             store.abandon()
         store = home.start(first_start=False)
-        home.put_rows(store, [(2, MEMORY, b"\0begun anew"), (1, b"key", b"\0")])
+        home.put_rows(store, [(2, META_KEY, b"\0begun anew"), (1, b"key", b"\0")])
         await home.all_synced()
         await store.close()
         store = home.start(first_start=False)
@@ -487,8 +486,10 @@ def test_damaged_log_bytes_make_only_their_partition_doubted(home: Home) -> None
         path.write_bytes(path.read_bytes().replace(b"the register", b"the Register"))
         store = home.start()
         assert store.doubted == {1} and store.maps[2][b"key"] == b"\0 another one"
-        assert store.maps[2][MEMORY] == BEGUN.to_bytes()
-        assert store.maps[1][MEMORY] == BEGUN._replace(held=b"").to_bytes(), "votes should be lost"
+        assert store.maps[2][META_KEY] == BEGUN.to_bytes()
+        assert store.maps[1][META_KEY] == BEGUN._replace(held=b"").to_bytes(), (
+            "votes should be lost"
+        )
         await store.close()
 
     run(story())
@@ -532,7 +533,7 @@ def test_snapshot_is_valid_only_once_the_log_has_its_contents(
 ) -> None:
     """If the append of a change that the snapshot contains fails, the snapshot is discarded."""
     monkeypatch.setattr(node_storage, "SNAPSHOT_BYTES", 1)
-    real, copied_at = snapshots.slice_of, list[int]()
+    real, copied_at = snapshots.copy_slice, list[int]()
 
     def change_and_copy(store: Any, partition: int, keys: list[bytes]) -> Any:
         if not copied_at:
@@ -541,7 +542,7 @@ def test_snapshot_is_valid_only_once_the_log_has_its_contents(
         copied_at.append(partition)
         return real(store, partition, keys)
 
-    monkeypatch.setattr(snapshots, "slice_of", change_and_copy)
+    monkeypatch.setattr(snapshots, "copy_slice", change_and_copy)
 
     async def story() -> None:
         store = home.start()
@@ -570,7 +571,7 @@ def test_closing_register_store_discards_its_unfinished_snapshot(
     home: Home, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(node_storage, "SNAPSHOT_BYTES", 1)
-    monkeypatch.setattr(snapshots, "rest_s", lambda took_s, on_core_s, size: 5.0)
+    monkeypatch.setattr(snapshots, "pause_after", lambda took_s, cpu_s, size: 5.0)
 
     async def story() -> None:
         store = home.start()
@@ -603,24 +604,24 @@ def test_node_closed_before_its_first_vote_writes_no_voted_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The write of the VOTED file waits for the view file, and the node closes meanwhile."""
-    keep_view, closed, kept = NodeStorage.keep_view, Gate(), list[bool]()
+    persist_view, closed, kept = NodeStorage.persist_view, Gate(), list[bool]()
 
     def late(of: NodeStorage, view: View) -> bool:
         closed.wait()
         kept.append(True)
-        return keep_view(of, view)
+        return persist_view(of, view)
 
-    monkeypatch.setattr(NodeStorage, "keep_view", late)
+    monkeypatch.setattr(NodeStorage, "persist_view", late)
 
     async def story() -> None:
         closed.clear()
         cluster = Loopback(tmp_path, nodes=3)
         server = await cluster.start_node("n1")
-        note = asyncio.ensure_future(server._exact_keys._note())  # as after the first fsync
+        note = asyncio.ensure_future(server._exact_keys._write_marker())  # as after the first fsync
         await server.close()
         closed.set()
         await note
-        assert kept and not server._exact_keys._is_noted
+        assert kept and not server._exact_keys._has_marker
 
     run(story())
     assert not caplog.records

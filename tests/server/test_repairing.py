@@ -16,7 +16,7 @@ from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.core.messages.upkeep import Compare, Confirm
 from dynamo_ray.core.settings import Limits, Settings, Times
 from dynamo_ray.server.node import NodeServer
-from dynamo_ray.wire.greeting import connect
+from dynamo_ray.wire.handshake_protocol import connect
 from tests.server.loopback import Loopback, run, until
 
 # A slow node on a busy machine must not be suspected, or its return would trigger a comparison.

@@ -14,7 +14,7 @@ from dynamo_ray.admin.status import Status, status
 from dynamo_ray.core.settings import MIB, Settings
 from dynamo_ray.errors import BatchError, ClusterFullError, UnavailableError
 from dynamo_ray.server import host, housekeeping
-from dynamo_ray.server.host import ENVIRONMENT, LEAST, Budget
+from dynamo_ray.server.host import ENVIRONMENT, MIN_DATA_BYTES, MemoryBudget
 from dynamo_ray.storage.disk import RealDisk
 from dynamo_ray.storage.puts import load_puts, save_puts
 from tests.server.loopback import Loopback, rest, run, run_for_real, until
@@ -71,7 +71,7 @@ def test_a_full_cluster_refuses_new_data_and_nothing_else(
             errors = await asyncio.gather(*puts, return_exceptions=True)
             assert {type(one) for one in errors} == {ClusterFullError}, "wrong error type"
             await client.delete_many([f"key:{number}" for number in range(1, 50)])
-            await until(lambda: not any(n.node.room.shortage for n in cluster.nodes.values()))
+            await until(lambda: not any(n.node.admission.shortage for n in cluster.nodes.values()))
             assert (await status_of(cluster, client)).healthy
             await client.put("new", VALUE)
 
@@ -89,7 +89,7 @@ def test_node_over_its_memory_bound_after_restart_serves_reads(
             little_memory(monkeypatch, "1MB")
             await cluster.start_all()
             client = await cluster.connect(**PATIENT)
-            await until(lambda: all(n.node.room.shortage for n in cluster.nodes.values()))
+            await until(lambda: all(n.node.admission.shortage for n in cluster.nodes.values()))
             assert len(await client.get_many([f"key:{i}" for i in range(150)])) == 150
             with pytest.raises(ClusterFullError):
                 await client.put("new", VALUE)
@@ -108,12 +108,15 @@ def test_other_nodes_take_writes_that_a_full_node_refuses(
         async with Loopback(tmp_path, nodes=4, coordinators=1, settings=THREE) as cluster:
             client = await cluster.connect(**PATIENT)
             small = cluster.nodes["n1"]
-            monkeypatch.setattr(small.housekeeping, "_budget", Budget("1MB"))
-            small.housekeeping.look(0.0)
+            monkeypatch.setattr(small.housekeeping, "_budget", MemoryBudget("1MB"))
+            small.housekeeping.check_usage(0.0)
             for number in range(250):
                 await client.put(f"key:{number}", VALUE)
-            assert small.node.room.memory.is_over and small.node.room.shortage == "memory"
-            assert small.node.room.memory.used < 2_000_000
+            assert (
+                small.node.admission.memory.is_critical
+                and small.node.admission.shortage == "memory"
+            )
+            assert small.node.admission.memory.used < 2_000_000
             # The full node accepts the rows that need no more memory, and other nodes the rest.
             shorter = {f"key:{number}": b"short" for number in range(0, 250, 50)}
             await client.put_many(shorter | {f"new:{number}": VALUE for number in range(100)})
@@ -132,7 +135,7 @@ def test_overwrites_never_fill_a_small_disk(
     total = 30 * MIB
     write = RealDisk.write
 
-    def room(disk: RealDisk) -> tuple[int, int]:
+    def admission(disk: RealDisk) -> tuple[int, int]:
         used = 0
         for folder, _, files in os.walk(tmp_path):  # tolerates concurrent deletions
             for name in files:
@@ -145,7 +148,7 @@ def test_overwrites_never_fill_a_small_disk(
             rest(pause_s)
         write(disk, path, parts)
 
-    monkeypatch.setattr(RealDisk, "room", room)
+    monkeypatch.setattr(RealDisk, "room", admission)
     monkeypatch.setattr(RealDisk, "write", write_slowly)
 
     async def story() -> None:
@@ -153,7 +156,7 @@ def test_overwrites_never_fill_a_small_disk(
             client, node = await cluster.connect(**PATIENT), cluster.nodes["n1"]
             for _ in range(80):
                 await client.put_many({f"key:{i}": bytes(20_000) for i in range(50)})
-                assert room(node.storage._disk)[0] > 0
+                assert admission(node.storage._disk)[0] > 0
             assert node.status()["snapshot"]["generation"] >= 2 and node.status()["lacks"] == ""
             remembered = len(node.node.replica.puts)
             kept = load_puts(node.storage._disk)
@@ -201,8 +204,8 @@ def test_core_count_respects_container_limits(
     limits: dict[str, str],
     wanted: int,
 ) -> None:
-    monkeypatch.setattr(host, "GROUPS", tmp_path)
-    monkeypatch.setattr(host, "OWN_GROUPS", tmp_path / "own")
+    monkeypatch.setattr(host, "CGROUP_ROOT", tmp_path)
+    monkeypatch.setattr(host, "OWN_CGROUPS", tmp_path / "own")
     monkeypatch.setattr(os, "sched_getaffinity", lambda pid: set(range(8)), raising=False)
     (tmp_path / "own").write_text(groups)
     for name, text in limits.items():
@@ -221,21 +224,23 @@ def test_default_memory_bound_is_divided_among_nodes_on_a_machine(
 ) -> None:
     monkeypatch.delenv(ENVIRONMENT, raising=False)
     monkeypatch.setattr(host, "memory", lambda: 10**10)
-    assert [Budget().bound(nodes) for nodes in (1, 5)] == [5 * 10**9, 10**9]
-    assert Budget("80%").bound(4) == 2 * 10**9
-    assert Budget("2GB").bound(4) == 2 * 10**9 and Budget("1.5 GiB").bound(1) == 3 * 2**29
+    assert [MemoryBudget().bound(nodes) for nodes in (1, 5)] == [5 * 10**9, 10**9]
+    assert MemoryBudget("80%").bound(4) == 2 * 10**9
+    assert (
+        MemoryBudget("2GB").bound(4) == 2 * 10**9 and MemoryBudget("1.5 GiB").bound(1) == 3 * 2**29
+    )
     monkeypatch.setenv(ENVIRONMENT, "300 MB")
-    assert Budget().bound(9) == 300 * 10**6
+    assert MemoryBudget().bound(9) == 300 * 10**6
     monkeypatch.delenv(ENVIRONMENT)
-    assert Budget().bound(10**6) > LEAST, "the limit should fit an empty node"
+    assert MemoryBudget().bound(10**6) > MIN_DATA_BYTES, "the limit should fit an empty node"
     monkeypatch.setattr(host, "memory", lambda: 0)
-    assert Budget().bound(3) == 0
+    assert MemoryBudget().bound(3) == 0
 
 
 @pytest.mark.parametrize("limit", ["much", "0", "0%", "120%", "-1GB", "5 XB", "1 GB or so", "5i"])
 def test_invalid_memory_limit_is_refused_with_an_example(limit: str) -> None:
     with pytest.raises(ValueError, match="like 2GB or 50%"):
-        Budget(limit)
+        MemoryBudget(limit)
 
 
 @pytest.mark.parametrize(
@@ -260,6 +265,6 @@ def test_memory_size_respects_container_limits(
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(limit)
     (tmp_path / "own").write_text(groups)
-    monkeypatch.setattr(host, "GROUPS", tmp_path)
-    monkeypatch.setattr(host, "OWN_GROUPS", tmp_path / "own")
+    monkeypatch.setattr(host, "CGROUP_ROOT", tmp_path)
+    monkeypatch.setattr(host, "OWN_CGROUPS", tmp_path / "own")
     assert host.memory() == (least or physical)

@@ -12,14 +12,14 @@ import pytest
 
 from dynamo_ray import runtime
 from dynamo_ray.core.messages.messages import Persist
-from dynamo_ray.core.repair.pace import BYTES_A_SECOND, LONGEST_S, rest_s
+from dynamo_ray.core.repair.pace import BYTES_PER_SECOND, MAX_PAUSE_S, pause_after
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Limits, Settings, Times
 from dynamo_ray.server import node_storage, snapshots
 from dynamo_ray.server.node import NodeServer
-from dynamo_ray.server.snapshots import slice_of
+from dynamo_ray.server.snapshots import copy_slice
 from dynamo_ray.storage.codec import Columns
-from dynamo_ray.storage.snapshot import NewSnapshot, file_path, read_arrow
+from dynamo_ray.storage.snapshot import SnapshotWriter, file_path, read_arrow
 from tests.server.loopback import Loopback, leap, rest, run, run_for_real, until
 from tests.server.test_durability import FullDisk
 
@@ -43,14 +43,14 @@ def in_last_snapshot(node: NodeServer, partitions: int = 1) -> dict[bytes, tuple
 
 def between_slices(monkeypatch: pytest.MonkeyPatch, act: Callable[[int], None]) -> None:
     """Call `act` with the slice number before each slice of a snapshot is copied."""
-    real, number = slice_of, [0]
+    real, number = copy_slice, [0]
 
     def copy(replica: Replica, partition: int, keys: list[bytes]) -> tuple[Columns, int]:
         act(number[0])
         number[0] += 1
         return real(replica, partition, keys)
 
-    monkeypatch.setattr(snapshots, "slice_of", copy)
+    monkeypatch.setattr(snapshots, "copy_slice", copy)
 
 
 def test_snapshot_holds_all_keys_that_stay_while_others_come_and_go(
@@ -113,15 +113,15 @@ def test_snapshot_slice_is_bounded_in_bytes() -> None:
     maps: list[dict[bytes, bytes]] = [{}, {b"%d" % i: bytes(large) for i in range(64)}]
     replica = Replica(bytes(8), settings, maps, frozenset())
     keys = list(maps[1])
-    columns, looked_at = slice_of(replica, 1, keys)
+    columns, looked_at = copy_slice(replica, 1, keys)
     assert looked_at == 4 and columns == Columns([1] * 4, keys[:4], [bytes(large)] * 4, [])
     del maps[1][keys[1]]
-    columns, looked_at = slice_of(replica, 1, keys)
+    columns, looked_at = copy_slice(replica, 1, keys)
     assert looked_at == 4 and columns.keys == [keys[0], *keys[2:4]]
     huge = {b"huge": bytes(8 * snapshots.SLICE_BYTES)}
     maps[0].update(huge)
-    assert slice_of(replica, 0, [b"huge"])[0].states == list(huge.values())
-    assert slice_of(replica, 0, [b"gone"]) == (Columns([], [], [], []), 1)
+    assert copy_slice(replica, 0, [b"huge"])[0].states == list(huge.values())
+    assert copy_slice(replica, 0, [b"gone"]) == (Columns([], [], [], []), 1)
 
 
 def test_snapshot_slices_together_equal_the_partition() -> None:
@@ -129,30 +129,32 @@ def test_snapshot_slices_together_equal_the_partition() -> None:
     replica = Replica(bytes(8), ONE, maps, frozenset({0}))
     keys, at, seen = list(maps[0]), 0, {}
     while at < len(keys):
-        columns, looked_at = slice_of(replica, 0, keys[at : at + 100])
+        columns, looked_at = copy_slice(replica, 0, keys[at : at + 100])
         seen.update(zip(columns.keys, columns.states, strict=True))
         at += looked_at
     assert seen == maps[0]
 
 
 def test_background_pause_limits_cpu_disk_time_and_byte_rate() -> None:
-    assert rest_s(0.001, 0.001, 10) == pytest.approx(0.003), "limit: a quarter of a core"
-    assert rest_s(0.008, 0.001, 10) == pytest.approx(0.008), "limit: half of the disk's time"
-    tenth = BYTES_A_SECOND // 10
-    assert rest_s(0.001, 0.001, tenth) == pytest.approx(0.099), "limit: the byte rate"
-    assert rest_s(60.0, 0.0, 1) == rest_s(0.0, 0.0, 2**40) == LONGEST_S, "the pause is capped"
-    assert rest_s(0.0, 0.0, 0) == 0
+    assert pause_after(0.001, 0.001, 10) == pytest.approx(0.003), "limit: a quarter of a core"
+    assert pause_after(0.008, 0.001, 10) == pytest.approx(0.008), "limit: half of the disk's time"
+    tenth = BYTES_PER_SECOND // 10
+    assert pause_after(0.001, 0.001, tenth) == pytest.approx(0.099), "limit: the byte rate"
+    assert pause_after(60.0, 0.0, 1) == pause_after(0.0, 0.0, 2**40) == MAX_PAUSE_S, (
+        "the pause is capped"
+    )
+    assert pause_after(0.0, 0.0, 0) == 0
 
 
 def test_snapshot_pauses_after_each_slice(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     sizes: list[int] = []
 
-    def rest(took_s: float, on_core_s: float, size: int) -> float:
-        assert took_s > 0 and on_core_s > 0
+    def rest(took_s: float, cpu_s: float, size: int) -> float:
+        assert took_s > 0 and cpu_s > 0
         sizes.append(size)
         return 0.02
 
-    monkeypatch.setattr(snapshots, "rest_s", rest)
+    monkeypatch.setattr(snapshots, "pause_after", rest)
     monkeypatch.setattr(snapshots, "SLICE_KEYS", 100)
 
     async def story() -> None:
@@ -251,7 +253,7 @@ def test_log_segment_is_deleted_once_no_retry_can_need_it(
             await asyncio.sleep(0.3)
             assert old.exists(), "the segment is needed for its put ids (rule known-outcomes)"
             leap(15)  # the log position is recorded every ten seconds
-            await until(lambda: len(node.storage._marks) > 1)
+            await until(lambda: len(node.storage._positions) > 1)
             assert old.exists()
             leap(130)
             await until(lambda: not old.exists())
@@ -310,16 +312,16 @@ def test_closing_node_discards_snapshot_and_waits_for_its_thread(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, when: str
 ) -> None:
     """No thread may write to the directory after close, when another process may open it."""
-    real = NewSnapshot.abandon
+    real = SnapshotWriter.abandon
 
-    def abandon_slowly(taking: NewSnapshot) -> None:
+    def abandon_slowly(taking: SnapshotWriter) -> None:
         rest(0.3)
         real(taking)
 
-    monkeypatch.setattr(NewSnapshot, "abandon", abandon_slowly)
+    monkeypatch.setattr(SnapshotWriter, "abandon", abandon_slowly)
     if when == "resting":
         monkeypatch.setattr(
-            snapshots, "rest_s", lambda took_s, on_core_s, size: 30.0 if size else 0.0
+            snapshots, "pause_after", lambda took_s, cpu_s, size: 30.0 if size else 0.0
         )
 
     async def story() -> None:
@@ -340,14 +342,14 @@ def test_closing_node_discards_snapshot_and_waits_for_its_thread(
 def test_snapshot_gives_up_if_the_event_loop_does_not_answer(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(snapshots, "LOOP_S", 0.1)
+    monkeypatch.setattr(snapshots, "LOOP_TIMEOUT_S", 0.1)
 
     async def story() -> None:
         async with Loopback(tmp_path, nodes=1, coordinators=1, settings=ONE) as cluster:
             client, node = await cluster.connect(), cluster.nodes["n1"]
             await client.put("key", b"x")
-            taking: Any = snapshots.Snapshotting(node)
-            monkeypatch.setattr(taking, "_look", lambda look, seen: None)
+            taking: Any = snapshots.NodeSnapshotTask(node)
+            monkeypatch.setattr(taking, "_run_callback", lambda look, seen: None)
             assert "half a minute" in (await taking.take())["problem"]
 
     run(story())

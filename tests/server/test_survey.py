@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from dynamo_ray.admin.scan import scan
-from dynamo_ray.admin.status import listens, status
+from dynamo_ray.admin.status import is_listening, status
 from dynamo_ray.cluster import lifecycle as clusters
 from dynamo_ray.core.membership.membership import MemberRecord
 from dynamo_ray.core.settings import Settings
@@ -111,8 +111,8 @@ def test_node_with_a_full_accept_queue_counts_as_listening() -> None:
                 waiting.setblocking(False)
                 waiting.connect_ex(("127.0.0.1", port))
             hung = MemberRecord(b"i", 1, b"m", "node", "n1", "127.0.0.1", port)
-            assert await listens(hung)
-        assert not await listens(hung)
+            assert await is_listening(hung)
+        assert not await is_listening(hung)
 
     run_for_real(story())
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from dynamo_ray.admin.scan import Reader, reading
+from dynamo_ray.admin.scan import Reader, open_reader
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.reading.sweep import Page, RequestPage
 from dynamo_ray.core.replica import pages
@@ -37,7 +37,7 @@ async def all_of(reader: Reader) -> dict[bytes, bytes]:
 
 async def read_all(cluster: Loopback) -> dict[bytes, bytes]:
     client = await cluster.connect()
-    async with reading(client.session, cluster.credentials) as reader:
+    async with open_reader(client.session, cluster.credentials) as reader:
         return await all_of(reader)
 
 
@@ -95,12 +95,12 @@ def test_doubted_node_does_not_count_for_a_partition_read(tmp_path: Path) -> Non
 def test_node_that_rejoins_is_used_for_the_next_partition(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dynamo_ray.admin.node_connections.AGAIN_S", 0.0)
+    monkeypatch.setattr("dynamo_ray.admin.node_connections.RECONNECT_S", 0.0)
 
     async def story() -> None:
         async with Loopback(tmp_path, nodes=3, settings=Settings(partitions=2)) as cluster:
             client = await cluster.connect()
-            async with reading(client.session, cluster.credentials) as reader:
+            async with open_reader(client.session, cluster.credentials) as reader:
                 await cluster.kill_node("n1")
                 assert not [rows async for rows in reader.states(0)]
                 assert reader.missing == {cluster.charter.member("n1").node}
@@ -197,7 +197,7 @@ def test_prefix_read_returns_only_matching_keys_with_older_nodes_too(
             for name in ("n1", "n2"):
                 server = cluster.nodes[name]
                 monkeypatch.setattr(server, "_list", partial(as_before, server._list, field_counts))
-            async with reading(client.session, cluster.credentials) as reader:
+            async with open_reader(client.session, cluster.credentials) as reader:
                 found = [key async for rows in reader.states(0, prefix) for key in rows.keys]
             assert found == sorted(key for key in keys if key.startswith(prefix))
             assert field_counts.count(4) == 2, "each old node should get the new request only once"

@@ -16,9 +16,9 @@ import pytest
 
 from dynamo_ray.admin import backup as backups
 from dynamo_ray.admin.backup import create, opened
-from dynamo_ray.admin.repair import Repaired, repair
-from dynamo_ray.admin.restore import Inside, restore
-from dynamo_ray.admin.scan import Reader, reading, scan
+from dynamo_ray.admin.repair import RepairResult, repair
+from dynamo_ray.admin.restore import ClusterInternals, restore
+from dynamo_ray.admin.scan import Reader, open_reader, scan
 from dynamo_ray.admin.verify import _Comparison, verify
 from dynamo_ray.client.session import Session
 from dynamo_ray.core.membership.membership import View, merge_views
@@ -106,7 +106,7 @@ def test_partition_read_follows_moves_since_the_reader_was_opened(
     async def story() -> None:
         async with Loopback(tmp_path, nodes=3, settings=ONE) as cluster:
             session, (first, second, _) = await with_two_copies(cluster)
-            async with reading(session, cluster.credentials) as reader:
+            async with open_reader(session, cluster.credentials) as reader:
                 await move(cluster, first, await newcomer(cluster, "n4"))
                 await move(cluster, second, await newcomer(cluster, "n5"))
                 assert (await all_of(reader)).keys() == set(KEYS)
@@ -138,7 +138,7 @@ def test_partition_read_is_complete_if_a_slot_moves_meanwhile(
                 await cluster.kill_node(cluster.owners_of(b"k")[1])
 
             done = before_question(monkeypatch, lambda ask: bool(ask.after and ask.epoch), act)
-            async with reading(session, cluster.credentials) as reader:
+            async with open_reader(session, cluster.credentials) as reader:
                 found = []
                 async for rows in reader._read(kind, 0):
                     found += rows.keys
@@ -168,7 +168,7 @@ def test_partition_read_includes_hints_at_a_node_that_just_joined(
             await cluster.start_node(names[2], first_start=False)
             forget(cluster.nodes[names[0]])
             await cluster.kill_node(names[1])
-            async with reading(client.session, cluster.credentials) as reader:
+            async with open_reader(client.session, cluster.credentials) as reader:
                 assert (await all_of(reader)).keys() == set(KEYS)
             assert cluster.hints() == len(KEYS), "the copies should still be hinted"
 
@@ -207,7 +207,7 @@ def test_replacement_node_is_read_once_it_has_copied_all_data(
         async with Loopback(tmp_path, nodes=4, settings=ONE) as cluster:
             session, (first, second, _) = await with_two_copies(cluster)
             names = cluster.owners_of(b"k")
-            async with reading(session, cluster.credentials) as reader:
+            async with open_reader(session, cluster.credentials) as reader:
                 await cluster.kill_node(names[0])
                 heir = Member(os.urandom(8), "n5")
                 known = merge_views(second.view, View(ends={first.me: heir.node}))
@@ -224,7 +224,7 @@ def test_replacement_node_is_read_once_it_has_copied_all_data(
 def test_owner_with_an_outdated_ring_counts_as_missing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dynamo_ray.core.reading.following.TRIES", 3)
+    monkeypatch.setattr("dynamo_ray.core.reading.retries.TRIES", 3)
 
     async def story() -> None:
         async with Loopback(tmp_path, nodes=4, settings=ONE) as cluster:
@@ -232,7 +232,7 @@ def test_owner_with_an_outdated_ring_counts_as_missing(
             before = second.ring
             await move(cluster, first, await newcomer(cluster, "n5"))
             second.node._ring = before
-            async with reading(session, cluster.credentials) as reader:
+            async with open_reader(session, cluster.credentials) as reader:
                 assert (await all_of(reader)).keys() == set(KEYS)
                 assert reader.missing == {second.me}
                 third.node._ring = before
@@ -281,7 +281,7 @@ def test_verify_reports_no_false_difference_if_a_partition_moves(
     run(story())
 
 
-async def repaired(cluster: Loopback, session: Session, act: Move) -> Repaired:
+async def repaired(cluster: Loopback, session: Session, act: Move) -> RepairResult:
     """Run a full repair and return its result. `act` starts at the first progress report."""
     done = []
 
@@ -379,7 +379,7 @@ def test_restore_uses_the_current_owners(
             await cluster.kill_node(cluster.owners_of(b"k")[2])
             for one in (new, cluster.nodes[spare]):
                 forget(one)
-            inside = Inside(cluster.charter, view, cluster.secrets)
+            inside = ClusterInternals(cluster.charter, view, cluster.secrets)
             archived = opened(f"{where}/{backup.name}")
             done = await restore(inside, *archived, lambda *_: None, dry_run)
             name = cluster.owners_of(b"k")[2]

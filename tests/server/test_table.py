@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dynamo_ray.core.node.memory import counted
+from dynamo_ray.core.node.memory import estimate_memory
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.replica.unpersisted import size_of
 from dynamo_ray.core.settings import Settings
@@ -239,17 +239,17 @@ def test_counted_memory_matches_the_memory_of_the_keys(
     maps, taken = traced(lambda: [filled(new_map(), 20_000)])
     replica = Replica(bytes(8), Settings(partitions=1), maps, frozenset())
     replica.queue.held = size_of(maps)
-    assert taken < counted(replica) < 1.25 * taken
+    assert taken < estimate_memory(replica) < 1.25 * taken
     assert (taken < 200 * 20_000) == (native == "1")
-    before = counted(replica)
+    before = estimate_memory(replica)
 
     def remember() -> None:
-        replica.puts.hold_in(new_map)
+        replica.puts.use_map_type(new_map)
         for i in range(20_000):
             replica.puts.remember([(b"%016d" % i, bytes(30) + i.to_bytes(8, "big"))])
 
     _, taken = traced(remember)
-    assert 0.9 * taken < counted(replica) - before < 1.4 * taken
+    assert 0.9 * taken < estimate_memory(replica) - before < 1.4 * taken
     assert (taken < 70 * 20_000) == (native == "1")
 
 

@@ -11,7 +11,7 @@ import pytest
 import dynamo_ray
 from dynamo_ray import UnavailableError, WrongTypeError
 from dynamo_ray.client.traces import Trace
-from dynamo_ray.core.messages.encoding import unknown
+from dynamo_ray.core.messages.encoding import unknown_kind
 from dynamo_ray.core.messages.messages import Code, Refused
 from dynamo_ray.server.embedded import embedded_channel
 from tests.server.loopback import Loopback, Threaded, run, until
@@ -100,7 +100,7 @@ def test_trace_from_an_older_coordinator_has_no_steps(tmp_path: Path) -> None:
 
             def of_old(kind: int, fields: Any, answer: Any, client: Any = None) -> None:
                 if kind == 52:
-                    answer(Refused(Code.BAD_REQUEST, unknown(kind)))
+                    answer(Refused(Code.BAD_REQUEST, unknown_kind(kind)))
                 else:
                     submit(kind, fields, answer, client)
 
@@ -183,7 +183,7 @@ def test_unsupported_request_gets_the_same_error_with_a_trace(tmp_path: Path) ->
         async with Loopback(tmp_path) as cluster:
             client = await cluster.connect()
             for server in cluster.coordinators.values():
-                vars(server._levelling)["is_missing"] = lambda level: True
+                vars(server._features)["is_missing"] = lambda level: True
             messages = []
             for one in (client, client.with_options(trace=lambda trace: None)):
                 with pytest.raises(dynamo_ray.DynamoError) as raised:

@@ -26,12 +26,12 @@ VIEW = View().with_records(
 @pytest.fixture
 def storage(tmp_path: Path) -> NodeStorage:
     storage = open_storage(CHARTER, MEMBER, str(tmp_path), True, RecoveryProgress("n1"))
-    storage.keep_view(VIEW)
+    storage.persist_view(VIEW)
     return storage
 
 
 def test_view_file_is_read_back(storage: NodeStorage) -> None:
-    assert storage.known_view(View()) == VIEW
+    assert storage.recover_view(View()) == VIEW
     storage.close()
 
 
@@ -44,7 +44,7 @@ def test_view_file_with_any_changed_byte_is_ignored(storage: NodeStorage, tmp_pa
             content[:at] + bytes([content[at] ^ (1 << at % 8)]) + content[at + 1 :],
         ):
             (tmp_path / "VIEW").write_bytes(changed)
-            assert storage.known_view(View()) == View(), at
+            assert storage.recover_view(View()) == View(), at
     storage.close()
 
 
@@ -64,14 +64,14 @@ def test_invalid_view_is_ignored_even_if_its_checksum_matches(
     storage: NodeStorage, tmp_path: Path, rows: object
 ) -> None:
     (tmp_path / "VIEW").write_bytes(seal_bytes(msgpack.packb(rows)))
-    assert storage.known_view(View()) == View()
+    assert storage.recover_view(View()) == View()
     deep = b"\x91" * 100_000 + b"\xc0"
     (tmp_path / "VIEW").write_bytes(seal_bytes(deep))
-    assert storage.known_view(View()) == View()
+    assert storage.recover_view(View()) == View()
     storage.close()
 
 
 def test_oversized_view_file_is_not_read(storage: NodeStorage, tmp_path: Path) -> None:
     os.truncate(tmp_path / "VIEW", 1 << 40)
-    assert storage.known_view(View()) == View()
+    assert storage.recover_view(View()) == View()
     storage.close()

@@ -6,7 +6,7 @@ import json
 from pathlib import Path
 from typing import Any
 
-from dynamo_ray.core.membership.detector import leads
+from dynamo_ray.core.membership.detector import is_pinger
 from dynamo_ray.server.incoming_connections import _node_at
 from dynamo_ray.server.node import NodeServer
 from tests.server.loopback import Loopback, run, until
@@ -26,7 +26,7 @@ def spared(cluster: Loopback) -> set[tuple[bytes, bytes]]:
 
 def is_one_of_each_pair(cluster: Loopback) -> bool:
     nodes = [server.me for server in cluster.nodes.values()]
-    pairs = {(a, b) for a in nodes for b in nodes if a != b and leads(b, a)}
+    pairs = {(a, b) for a in nodes for b in nodes if a != b and is_pinger(b, a)}
     return len(pairs) == len(nodes) * (len(nodes) - 1) / 2 and spared(cluster) == pairs
 
 

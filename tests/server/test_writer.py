@@ -34,7 +34,7 @@ class Log:
         self.problem: AppendFailedError | None = None
         self._is_in_use = False
         self.writer = Writer[str](
-            self.write, self.on_written, size_of, is_short=lambda size: size == 0
+            self.write, self.on_written, size_of, is_inline=lambda size: size == 0
         )
 
     def give(self, *records: str) -> None:
@@ -78,13 +78,13 @@ def test_short_records_are_written_at_once_unless_the_thread_is_busy() -> None:
     async def story() -> None:
         log = Log()
         log.give("S1")
-        log.writer.go_on()
+        log.writer.process()
         assert log.results == [(["S1"], None)]
         log.gate.clear()
         log.give("long")
-        log.writer.go_on()
+        log.writer.process()
         log.give("S2")
-        log.writer.go_on()
+        log.writer.process()
         await asyncio.sleep(0.02)
         assert log.writer.is_busy and log.results == [(["S1"], None)]
         log.gate.set()
@@ -100,7 +100,7 @@ def test_log_operation_runs_after_all_records_given_before_it() -> None:
         log = Log()
         log.gate.clear()
         log.give("a")
-        log.writer.go_on()
+        log.writer.process()
         log.give("b")
         acts = [asyncio.create_task(log.writer.run(log.act, at)) for at in range(2)]
         await asyncio.sleep(0)
@@ -124,7 +124,7 @@ def test_log_operation_is_decided_only_when_its_turn_comes() -> None:
 
         before = asyncio.create_task(first())
         await asyncio.sleep(0)
-        seen, got = await log.writer.in_turn(known.copy, len)
+        seen, got = await log.writer.run_prepared(known.copy, len)
         assert (seen, got) == (["early", "first"], 2)
         await before
         await log.writer.close(lambda: None)
@@ -138,7 +138,7 @@ def test_only_records_queued_behind_a_failed_write_are_dropped() -> None:
         log.gate.clear()
         log.problem = FULL
         log.give("lost")
-        log.writer.go_on()
+        log.writer.process()
         log.give("on top of it")
         act = asyncio.create_task(log.writer.run(log.act, "act"))
         await asyncio.sleep(0)
@@ -162,7 +162,7 @@ def test_cancelled_log_operations_are_still_finished() -> None:
         for act in acts:
             act.cancel()
         log.give("a")
-        log.writer.go_on()
+        log.writer.process()
         await asyncio.sleep(0.02)
         assert log.done == []
         log.gate.set()
@@ -193,7 +193,7 @@ def test_writer_closes_after_all_records_and_runs_nothing_later() -> None:
         log = Log()
         log.gate.clear()
         log.give("a")
-        log.writer.go_on()
+        log.writer.process()
         log.give("b")
         ends = [asyncio.create_task(log.writer.close(lambda: log.act("end"))) for _ in range(2)]
         await asyncio.sleep(0)
@@ -205,7 +205,7 @@ def test_writer_closes_after_all_records_and_runs_nothing_later() -> None:
         await ends[1]
         await until(late.cancelled)
         log.give("later")
-        log.writer.go_on()
+        log.writer.process()
         with pytest.raises(asyncio.CancelledError):
             await log.writer.run(log.act, "later")
         assert log.done == [["a"], ["b"], "end"]
@@ -218,7 +218,7 @@ def test_abandoned_writer_reports_no_results() -> None:
         log = Log()
         log.gate.clear()
         log.give("a")
-        log.writer.go_on()
+        log.writer.process()
         act = asyncio.create_task(log.writer.run(log.act, "act"))
         await asyncio.sleep(0.02)
         opening = asyncio.create_task(asyncio.to_thread(log.open_late))

@@ -24,7 +24,7 @@ from dynamo_ray.server.embedded import embedded_channel
 from dynamo_ray.server.node import open_node
 from dynamo_ray.virtual.computers import Computer
 from dynamo_ray.virtual.network import Network
-from dynamo_ray.virtual.surroundings import simulated
+from dynamo_ray.virtual.patching import simulated
 from dynamo_ray.virtual.world import World
 from dynamo_ray.wire.keys import client_credentials, client_token
 from dynamo_ray.wire.options import Options

@@ -16,10 +16,10 @@ from dynamo_ray.core.versions.clock import Clock, Dot
 from dynamo_ray.core.versions.context import CLOCK_AT
 from dynamo_ray.core.versions.version import Kind, State, Version, clock_of, encode
 from dynamo_ray.sim.checkers import check
-from dynamo_ray.sim.history import FAILED, OK, UNKNOWN, History, Read, Reaped, Write, decode
+from dynamo_ray.sim.history import FAILED, OK, UNKNOWN, History, Read, ReapEvent, Write, decode
 from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.run import Run
-from dynamo_ray.sim.witness import left_of
+from dynamo_ray.sim.witness import without_reaped
 
 KEYS = dict(clients=3, operations=14, think_us=10_000, strict_share=1.0, delete_share=0.0)
 Visitor = Callable[[History], None]
@@ -58,7 +58,7 @@ def set_finals(history: History, state: State) -> None:
 
 
 def write_of(history: History, version: Version) -> Write:
-    number = history.of_dot[key_of(history), version.dot]
+    number = history.by_dot[key_of(history), version.dot]
     return next(write for write in history.writes if write.number == number)
 
 
@@ -137,7 +137,7 @@ def a_stranger_keeps_a_copy(history: History) -> None:
 
 
 def the_calm_never_comes(history: History) -> None:
-    history.calm = False
+    history.has_settled = False
 
 
 def a_strict_read_finds_nothing(history: History) -> None:
@@ -154,7 +154,7 @@ def an_expired_value_is_shown(history: History) -> None:
 
 
 def something_was_seen(history: History) -> None:
-    history.breach("any", 0, "something that must never be")
+    history.violation("any", 0, "something that must never be")
 
 
 VISITORS: tuple[tuple[Visitor, str], ...] = (
@@ -203,7 +203,7 @@ def test_another_version_under_one_dot_is_noticed(sound: History) -> None:
     state = current(damaged)
     other = tuple(v._replace(put_id=bytes(16)) for v in state.versions)
     damaged.on_logged("n1", 0, key_of(damaged), encode(State(state.clock, other)))
-    assert {breach.rule for breach in damaged.breaches} == {"dots"}
+    assert {violation.rule for violation in damaged.violations} == {"dots"}
 
 
 def test_retry_minted_again_by_the_same_node_is_detected(sound: History) -> None:
@@ -212,7 +212,7 @@ def test_retry_minted_again_by_the_same_node_is_detected(sound: History) -> None
     write = next(write for write in damaged.writes if write.number == minted.write)
     again = (minted.node, 0, minted.key, write.put_id, minted.context, None, minted.after)
     damaged.on_minted(*again)
-    assert "retry" in [breach.rule for breach in damaged.breaches]
+    assert "retry" in [violation.rule for violation in damaged.violations]
 
 
 def test_a_blind_put_that_leaves_a_sibling_is_noticed(sound: History) -> None:
@@ -222,7 +222,7 @@ def test_a_blind_put_that_leaves_a_sibling_is_noticed(sound: History) -> None:
     both = (*current(damaged).versions, current(damaged).versions[0]._replace(dot=new))
     after = encode(State(current(damaged).clock.with_dot(new), tuple(sorted(both))))
     damaged.on_minted("n1", 0, key, damaged.writes[-1].put_id, None, before, after)
-    assert "replaces" in [breach.rule for breach in damaged.breaches]
+    assert "replaces" in [violation.rule for violation in damaged.violations]
 
 
 def test_too_few_copies_at_the_acknowledgement_are_noticed(sound: History) -> None:
@@ -230,7 +230,7 @@ def test_too_few_copies_at_the_acknowledgement_are_noticed(sound: History) -> No
     write = next(w for w in damaged.writes if w.outcome == OK and w.w == 2)
     copies = [encode(current(damaged)), None, None]
     damaged.on_acknowledged(write, 0, copies)
-    assert [breach.rule for breach in damaged.breaches] == ["quorum"]
+    assert [violation.rule for violation in damaged.violations] == ["quorum"]
 
 
 # ---- which losses are allowed
@@ -244,10 +244,10 @@ def test_a_delete_that_was_reaped_before_its_answer_came_is_acknowledged(sound: 
     other = encode(State(Clock(), ()))
     held = encode(State(Clock().with_dot(dots[0]), (_tombstone(dots[0]),)))
     for before, rules in ((other, ["quorum"]), (held, [])):
-        changed.breaches.clear()
-        changed.reaped = {write.key: [Reaped(0, "n1", before, None, 1 << 50)]}
+        changed.violations.clear()
+        changed.reaped = {write.key: [ReapEvent(0, "n1", before, None, 1 << 50)]}
         changed.on_acknowledged(write, 0, [None, None, None])
-        assert [breach.rule for breach in changed.breaches] == rules
+        assert [violation.rule for violation in changed.violations] == rules
 
 
 def _tombstone(dot: Dot) -> Version:
@@ -265,7 +265,7 @@ def test_write_with_unknown_outcome_may_be_lost(sound: History) -> None:
 def forget(history: History, at: int, at_owners: tuple[bytes | None, ...] = ()) -> None:
     """Record that a node lost the key at time `at`, while the owners held `at_owners`."""
     state = next(iter(history.finals[key_of(history)].values()))
-    history.on_forgotten(key_of(history), at, (state, None), at_owners, at_owners)
+    history.on_lost_writes(key_of(history), at, (state, None), at_owners, at_owners)
 
 
 def test_write_may_be_lost_with_its_last_copy(sound: History) -> None:
@@ -311,7 +311,7 @@ def test_read_may_not_miss_a_write_that_only_one_of_w_owners_lost(sound: History
     at = max(write.ended for write in changed.writes if write.ended < read.invoked) + 1
     forget(changed, at, (next(iter(changed.finals[key_of(changed)].values())),))
     assert "reads_see_writes" in complaints(changed)
-    changed.terms = replace(changed.terms, w=3)
+    changed.config = replace(changed.config, w=3)
     assert "reads_see_writes" not in complaints(changed)
 
 
@@ -332,8 +332,8 @@ def test_deliberately_deleted_data_is_not_expected_after_a_restart() -> None:
         return encode(State(Clock(vector), tuple(versions)))
 
     synced = held({one: 3, other: 1}, Dot(other, 1))
-    assert left_of(synced, None) is None
-    assert left_of(synced, held({one: 3, other: 2}, Dot(other, 2))) == synced
+    assert without_reaped(synced, None) is None
+    assert without_reaped(synced, held({one: 3, other: 2}, Dot(other, 2))) == synced
     without_one = held({other: 1}, Dot(other, 1))
-    assert left_of(synced, held({other: 2}, Dot(other, 2))) == without_one
-    assert left_of(synced, held({b"3" * 30: 1}, Dot(b"3" * 30, 1))) is None
+    assert without_reaped(synced, held({other: 2}, Dot(other, 2))) == without_one
+    assert without_reaped(synced, held({b"3" * 30: 1}, Dot(b"3" * 30, 1))) is None

@@ -5,30 +5,30 @@ from __future__ import annotations
 import asyncio
 
 from dynamo_ray.core.membership.ring import partition_of
-from dynamo_ray.sim.clients import Program
-from dynamo_ray.sim.cluster import Cluster
+from dynamo_ray.sim.clients import Worker
+from dynamo_ray.sim.cluster import SimCluster
 from dynamo_ray.sim.plan import Plan
 from dynamo_ray.virtual.world import World
 
 
-def connected(cluster: Cluster, name: str, coordinates: bool = False) -> Program:
+def connected(cluster: SimCluster, name: str, is_embedded: bool = False) -> Worker:
     """Return a simulated client program that is connected to the cluster."""
-    program = Program(cluster, name)
-    program.coordinates = coordinates
-    cluster.world.call(program.process, program.connect())
-    return program
+    worker = Worker(cluster, name)
+    worker.is_embedded = is_embedded
+    cluster.world.call(worker.process, worker.connect())
+    return worker
 
 
 def test_embedded_coordinator_finishes_every_operation_when_nodes_are_lost() -> None:
     """The client's request window is full when a node that its quorums need is lost."""
     world = World(1)
     plan = Plan(nodes=6, coordinators=0, partitions=256, timeout_ms=2000, native=True)
-    cluster = Cluster(world, plan)
+    cluster = SimCluster(world, plan)
     with cluster.running():
         cluster.start()
-        program = connected(cluster, "client1", coordinates=True)
-        client = program.client
-        world.call(program.process, client.put("any", b"value"))
+        worker = connected(cluster, "client1", is_embedded=True)
+        client = worker.client
+        world.call(worker.process, client.put("any", b"value"))
         ring = cluster.charter.ring()
         lost = {*ring.owners(0)[:2]}
         first, second = (node for node in cluster.nodes if node.id in lost)
@@ -47,7 +47,7 @@ def test_embedded_coordinator_finishes_every_operation_when_nodes_are_lost() -> 
             _, pending = await asyncio.wait([*map(asyncio.ensure_future, gets)], timeout=20)
             return len(pending)
 
-        task = world.start(program.process, work())
+        task = world.start(worker.process, work())
         world.run(0.01)
         second.stop()
         assert world.run(30, task.done)
@@ -56,7 +56,7 @@ def test_embedded_coordinator_finishes_every_operation_when_nodes_are_lost() -> 
 
 def test_an_update_keeps_the_expiry_that_another_client_has_set() -> None:
     world = World(1)
-    cluster = Cluster(world, Plan())
+    cluster = SimCluster(world, Plan())
     with cluster.running():
         cluster.start()
         one, other = connected(cluster, "client1"), connected(cluster, "client2")

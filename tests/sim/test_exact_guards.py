@@ -16,9 +16,9 @@ import pytest
 from dynamo_ray.core.exact import content
 from dynamo_ray.core.exact.acceptor import Acceptor
 from dynamo_ray.core.exact.ballots import NO_BALLOT
-from dynamo_ray.core.exact.heirs import Heirs
+from dynamo_ray.core.exact.heirs import VoteRecovery
 from dynamo_ray.core.exact.registers import Registers
-from dynamo_ray.core.exact.sweep import Sweep
+from dynamo_ray.core.exact.sweep import ExactSweeper
 from dynamo_ray.core.messages.messages import Reply
 from dynamo_ray.sim.faults import Fault
 from dynamo_ray.sim.network import Weather
@@ -59,7 +59,7 @@ SLOW = replace(HOT, weather=Weather(slow_share=0.3, slow_us=400 * MS), operation
 
 
 def one_is_enough(patch: Patch) -> None:
-    patch.setattr(Heirs, "needed", 1)
+    patch.setattr(VoteRecovery, "needed", 1)
 
 
 def promises_are_not_kept(patch: Patch) -> None:
@@ -81,7 +81,7 @@ def votes_do_not_wait(patch: Patch) -> None:
 
 
 def operation_ids_forgotten(patch: Patch) -> None:
-    patch.setattr(content, "_remembering", lambda changed, *operation: changed)
+    patch.setattr(content, "_with_result", lambda changed, *operation: changed)
 
 
 def one_owner_misses_writes_and_another_loses_its_disk(roles: Roles) -> list[Fault]:
@@ -153,7 +153,7 @@ GUARDS = (
 def found_by(guard: Guard, seed: int) -> set[str]:
     """Run the guard's scenario with one seed and return the names of the checkers that fail."""
     with Run(seed, guard.plan, ()) as run:
-        run.tape = tuple(guard.tape(run.cluster.order(run.exact.keys[0])))
+        run.tape = tuple(guard.tape(run.cluster.preference_list(run.exact.keys[0])))
         run.begin()
         run.work()
         run.calm()
@@ -184,7 +184,7 @@ def test_concurrent_removal_of_a_key_does_not_block_writes(monkeypatch: Patch) -
         return [one.checker for one in found.verdicts if not one.ok] == ["exact_answers"]
 
     with monkeypatch.context() as patch:
-        patch.setattr(Sweep, "_may_try", lambda self, key, now_ms: True)
+        patch.setattr(ExactSweeper, "_may_try", lambda self, key, now_ms: True)
         seed = first_seed(is_stuck, 0)
     assert run_seed(seed, world, ()).ok
 

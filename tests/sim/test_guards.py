@@ -39,28 +39,28 @@ from dynamo_ray.core.messages.upkeep import (
     Reap,
     Sealed,
 )
-from dynamo_ray.core.node import node, room
-from dynamo_ray.core.node.room import Room
-from dynamo_ray.core.node.unlogged import Unlogged
+from dynamo_ray.core.node import node, write_admission
+from dynamo_ray.core.node.unlogged import LogBacklog
+from dynamo_ray.core.node.write_admission import WriteAdmission
 from dynamo_ray.core.repair import (
     compare,
     forget,
     handover,
-    inheriting,
     reap,
     rebuild,
     receive,
     rounds,
     sync,
+    takeover,
 )
 from dynamo_ray.core.repair.sync import Comparison
 from dynamo_ray.core.replica import forest, hints, lives, merkle, replica
 from dynamo_ray.core.replica.replica import Replica
-from dynamo_ray.core.replica.unpersisted import Changes, Unpersisted
+from dynamo_ray.core.replica.unpersisted import Changes, WriteQueue
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions import merge as merging
 from dynamo_ray.core.versions import mint
-from dynamo_ray.core.versions.remains import may_leave
+from dynamo_ray.core.versions.garbage import is_collectable
 from dynamo_ray.core.versions.version import (
     MalformedStateError,
     State,
@@ -125,31 +125,31 @@ def parts_of_a_put_are_shown(patch: Patch) -> None:
 
 def replaced_puts_forgotten(patch: Patch) -> None:
     """Stop nodes from checking whether they have already replaced a put under another dot."""
-    patch.setattr(Replica, "_replaced_of", lambda self, held, state: set())
+    patch.setattr(Replica, "_already_replaced", lambda self, held, state: set())
 
 
 def refused_and_applied(patch: Patch) -> None:
     """Apply a put even though it is refused for lack of capacity."""
-    on_mint = Room.on_mint
+    on_mint = WriteAdmission.on_mint
 
-    def applied(self: Room, to: object, message: Mint, wall_ms: int) -> Sequence[object]:
+    def applied(self: WriteAdmission, to: object, message: Mint, wall_ms: int) -> Sequence[object]:
         effects = on_mint(self, to, message, wall_ms)
         if isinstance(effects[0], Reply) and isinstance(effects[0].message, Refused):
             minted = self._replica.on_mint(to, message, wall_ms)
             return [*(one for one in minted if not isinstance(one, Reply)), *effects]
         return effects
 
-    patch.setattr(Room, "on_mint", applied)
+    patch.setattr(WriteAdmission, "on_mint", applied)
 
 
 def answers_of_other_keys(patch: Patch) -> None:
     """Assign the results of a partly accepted batch to its first keys, not the accepted ones."""
-    widened = room._widened
+    widened = write_admission._expanded
 
     def in_a_row(effect: object, rows: Sequence[int], count: int, code: int) -> object:
         return widened(effect, range(len(rows)), count, code)
 
-    patch.setattr(room, "_widened", in_a_row)
+    patch.setattr(write_admission, "_expanded", in_a_row)
 
 
 # ---- plans: one hot key, few clients
@@ -165,7 +165,7 @@ LONE = replace(ONE_COPY, nodes=1, repeats=0)
 MANY_KEYS = replace(ONE_COPY, keys=12, styles=("mixed",) * 12)
 LONGER = replace(ONE_COPY, operations=40)
 THREE = replace(HOT, nodes=4)
-LOSSY = Weather(kept_by_cut=0.0)
+LOSSY = Weather(cut_survival=0.0)
 
 
 def no_fault(roles: Roles) -> list[Fault]:
@@ -523,22 +523,22 @@ def owner_crashes_after_its_stand_in_is_removed(roles: Roles) -> list[Fault]:
 
 
 def no_undo(patch: Patch) -> None:
-    def undo(self: Unpersisted, *rest: object) -> list[object]:
+    def undo(self: WriteQueue, *rest: object) -> list[object]:
         self._queue.clear()
         return []
 
-    patch.setattr(Unpersisted, "undo", undo)
+    patch.setattr(WriteQueue, "undo", undo)
 
 
 def undo_all(patch: Patch) -> None:
-    original = Unpersisted.undo
+    original = WriteQueue.undo
     patch.setattr(
-        Unpersisted, "undo", lambda self, maps, puts, hints, n: original(self, maps, puts, hints, 0)
+        WriteQueue, "undo", lambda self, maps, puts, hints, n: original(self, maps, puts, hints, 0)
     )
 
 
 def reads_do_not_wait(patch: Patch) -> None:
-    patch.setattr(Unpersisted, "shown_at", lambda self, keys: 0)
+    patch.setattr(WriteQueue, "pending_at", lambda self, keys: 0)
 
 
 def same_incarnation(patch: Patch) -> None:
@@ -546,17 +546,17 @@ def same_incarnation(patch: Patch) -> None:
 
 
 def same_life(patch: Patch) -> None:
-    def begin(self: lives.Lives, incarnation: bytes) -> None:
+    def begin(self: lives.DotAllocator, incarnation: bytes) -> None:
         original(self, incarnation)
         self.last[0] = 0
 
-    def next_dot(self: lives.Lives, key: bytes, held: bytes | None) -> object:
+    def next_dot(self: lives.DotAllocator, key: bytes, held: bytes | None) -> object:
         self.last[0] = 0
         return dotted(self, key, held)
 
-    original, dotted = lives.Lives.begin, lives.Lives.next_dot
-    patch.setattr(lives.Lives, "begin", begin)
-    patch.setattr(lives.Lives, "next_dot", next_dot)
+    original, dotted = lives.DotAllocator.begin, lives.DotAllocator.next_dot
+    patch.setattr(lives.DotAllocator, "begin", begin)
+    patch.setattr(lives.DotAllocator, "next_dot", next_dot)
 
 
 def blind_replaces_nothing(patch: Patch) -> None:
@@ -606,7 +606,7 @@ def unknown_is_failed(patch: Patch) -> None:
 
 
 def later_refusal_believed(patch: Patch) -> None:
-    patch.setattr(Attempts, "_honest", lambda self, reply: reply)
+    patch.setattr(Attempts, "_mask_failures", lambda self, reply: reply)
 
 
 def unanswered_attempt_ignored(patch: Patch) -> None:
@@ -633,7 +633,7 @@ def handoff_not_durable(patch: Patch) -> None:
 
 
 def missed_records_forgotten(patch: Patch) -> None:
-    patch.setattr(Unlogged, "on_append_failed", lambda self: None)
+    patch.setattr(LogBacklog, "on_append_failed", lambda self: None)
 
 
 def stand_in_without_key_counts(patch: Patch) -> None:
@@ -647,12 +647,12 @@ def stand_in_without_key_counts(patch: Patch) -> None:
 
 
 def nothing_doubted(patch: Patch) -> None:
-    def hand_over(self: NodeStorage, to: Replica) -> None:
+    def init_replica(self: NodeStorage, to: Replica) -> None:
         original(self, to)
         to.doubted = frozenset()
 
-    original = NodeStorage.hand_over
-    patch.setattr(NodeStorage, "hand_over", hand_over)
+    original = NodeStorage.init_replica
+    patch.setattr(NodeStorage, "init_replica", init_replica)
 
 
 def doubting_owner_counts(patch: Patch) -> None:
@@ -753,7 +753,7 @@ def edge_triggered(patch: Patch) -> None:
 
 
 def expired_shown(patch: Patch) -> None:
-    patch.setattr(requests, "shown", lambda state, now_ms: state)
+    patch.setattr(requests, "visible_state", lambda state, now_ms: state)
 
 
 def expired_dropped(patch: Patch) -> None:
@@ -762,7 +762,7 @@ def expired_dropped(patch: Patch) -> None:
         kept = tuple(v for v in original.versions if not is_expired(v, now_ms))
         return encode(State(original.clock, kept))
 
-    patch.setattr(requests, "shown", drop)
+    patch.setattr(requests, "visible_state", drop)
 
 
 def _holding(always: Callable[[replica.Replica, int], bool]) -> Callable[[Patch], None]:
@@ -813,7 +813,9 @@ def unreachable_nodes_not_asked(patch: Patch) -> None:
 
 def grace_period_ignored(patch: Patch) -> None:
     for module in (reap, forget):
-        patch.setattr(module, "may_leave", lambda state, limit_ms: may_leave(state, 1 << 62))
+        patch.setattr(
+            module, "is_collectable", lambda state, limit_ms: is_collectable(state, 1 << 62)
+        )
 
 
 def unconfirmed_state_reaped(patch: Patch) -> None:
@@ -823,7 +825,7 @@ def unconfirmed_state_reaped(patch: Patch) -> None:
 
         __hash__ = bytes.__hash__
 
-    def patched_reap(self: reap.Reaper, batch: reap.Batch) -> object:
+    def patched_reap(self: reap.Reaper, batch: reap.ReapBatch) -> object:
         with pytest.MonkeyPatch.context() as inside:
             inside.setattr(reap, "digest", lambda state: Same())
             return original(self, batch)
@@ -843,7 +845,7 @@ def purged_too_soon(patch: Patch) -> None:
 
 
 def asked_once(patch: Patch) -> None:
-    def agreed(self: reap.Reaper) -> reap.Batch:
+    def agreed(self: reap.Reaper) -> reap.ReapBatch:
         self._confirming.is_confirmed = True
         return original(self)
 
@@ -861,11 +863,11 @@ def confirmed_before_the_fsync(patch: Patch) -> None:
 
 
 def differences_ignored(patch: Patch) -> None:
-    def on_compared(self: sync.Sync, current: Comparison, reply: Compared) -> bool:
+    def on_compared(self: sync.AntiEntropy, current: Comparison, reply: Compared) -> bool:
         current.is_compared = True
         return True
 
-    patch.setattr(sync.Sync, "_on_compared", on_compared)
+    patch.setattr(sync.AntiEntropy, "_on_compared", on_compared)
 
 
 def only_keys_are_hashed(patch: Patch) -> None:
@@ -874,29 +876,29 @@ def only_keys_are_hashed(patch: Patch) -> None:
 
 
 def nothing_is_marked(patch: Patch) -> None:
-    patch.setattr(forest.Forest, "mark", lambda *rest: None)
+    patch.setattr(forest.MerkleForest, "mark", lambda *rest: None)
 
 
 def downtime_ignored(patch: Patch) -> None:
-    def on_tick(self: rounds.Rounds, now_ms: int, unreachable: frozenset[bytes]) -> None:
+    def on_tick(self: rounds.RepairSchedule, now_ms: int, unreachable: frozenset[bytes]) -> None:
         original(self, now_ms, unreachable)
         for other in self._others.values():
-            other.away_ms = 0
+            other.last_down_ms = 0
 
-    original = rounds.Rounds.on_tick
-    patch.setattr(rounds.Rounds, "on_tick", on_tick)
+    original = rounds.RepairSchedule.on_tick
+    patch.setattr(rounds.RepairSchedule, "on_tick", on_tick)
 
 
 def fetched_states_merged_late(patch: Patch) -> None:
     """Keep the states fetched in a comparison and merge them again 1.5 seconds later."""
 
     def on_fetched(
-        self: sync.Sync, current: Comparison, question: Fetch, reply: Fetched
+        self: sync.AntiEntropy, current: Comparison, question: Fetch, reply: Fetched
     ) -> Sequence[object]:
         kept.setdefault(id(self), []).append((self._now_ms, question, reply.states))
         return original_on_fetched(self, current, question, reply)
 
-    def on_tick(self: sync.Sync, now_ms: int) -> list[object]:
+    def on_tick(self: sync.AntiEntropy, now_ms: int) -> list[object]:
         effects: list[object] = list(original_on_tick(self, now_ms))
         for at_ms, question, states in kept.get(id(self), []):
             if at_ms + 1_500 <= now_ms and question.keys[0] not in self._replica.maps[0]:
@@ -905,13 +907,13 @@ def fetched_states_merged_late(patch: Patch) -> None:
         return effects
 
     kept: dict[int, list[tuple[int, Fetch, Sequence[bytes]]]] = {}
-    original_on_fetched, original_on_tick = sync.Sync._on_fetched, sync.Sync.on_tick
-    patch.setattr(sync.Sync, "_on_fetched", on_fetched)
-    patch.setattr(sync.Sync, "on_tick", on_tick)
+    original_on_fetched, original_on_tick = sync.AntiEntropy._on_fetched, sync.AntiEntropy.on_tick
+    patch.setattr(sync.AntiEntropy, "_on_fetched", on_fetched)
+    patch.setattr(sync.AntiEntropy, "on_tick", on_tick)
 
 
 def epoch_not_checked(patch: Patch) -> None:
-    patch.setattr(node, "judge", lambda *args: None)
+    patch.setattr(node, "check_epoch", lambda *args: None)
 
 
 def published_at_once(patch: Patch) -> None:
@@ -981,11 +983,11 @@ def promises_forgotten(patch: Patch) -> None:
 
 
 def new_owner_not_stored(patch: Patch) -> None:
-    def keep_view(self: NodeStorage, view: View) -> bool:
+    def persist_view(self: NodeStorage, view: View) -> bool:
         return original(self, replace(view, slots={}))
 
-    original = NodeStorage.keep_view
-    patch.setattr(NodeStorage, "keep_view", keep_view)
+    original = NodeStorage.persist_view
+    patch.setattr(NodeStorage, "persist_view", persist_view)
 
 
 def removed_nodes_serve(patch: Patch) -> None:
@@ -1006,14 +1008,14 @@ def heirs_follow_the_line_before(patch: Patch) -> None:
 
 
 def heirs_open_once_published(patch: Patch) -> None:
-    def on_placement(self: inheriting.Inheriting, at: Placement, doubted: frozenset[int]) -> None:
+    def on_placement(self: takeover.SlotTakeover, at: Placement, doubted: frozenset[int]) -> None:
         original(self, at, doubted)
         for slot, owned in list(self.slots.items()):
             if self._is_published(slot, owned):
                 del self.slots[slot]
 
-    original = inheriting.Inheriting.on_placement
-    patch.setattr(inheriting.Inheriting, "on_placement", on_placement)
+    original = takeover.SlotTakeover.on_placement
+    patch.setattr(takeover.SlotTakeover, "on_placement", on_placement)
 
 
 def copies_of_removed_nodes_count(patch: Patch) -> None:
@@ -1063,7 +1065,7 @@ ONCE_EACH = replace(
     context_share=0.9,
     delete_share=0.0,
     odd_quorums=0.0,
-    weather=Weather(kept_by_cut=1.0),
+    weather=Weather(cut_survival=1.0),
 )
 # Put ids are remembered for three seconds.
 FORGETFUL = replace(REPEATED, timeout_ms=300, timeout_max_s=0.3, linger_s=0.1)
@@ -1119,7 +1121,7 @@ BUSILY = replace(
 REPLACING = replace(STRICT, nodes=3, newcomers=1, partitions=1, operations=20, sync_s=5.0)
 OUSTING = replace(REPLACING, operations=25, timeout_ms=300, sync_s=1.0)
 OUSTED_TWICE = replace(ONE_COPY, nodes=4, newcomers=2, partitions=1, operations=25)
-OUSTING_LATE = replace(OUSTING, timeout_ms=1500, suspect_s=1.5, weather=Weather(kept_by_cut=1.0))
+OUSTING_LATE = replace(OUSTING, timeout_ms=1500, suspect_s=1.5, weather=Weather(cut_survival=1.0))
 # Many clients, because most of them soon block on the coordinator that is cut off.
 ASKING_LATE = replace(
     OUSTING_LATE,
@@ -1433,7 +1435,7 @@ GUARDS = (
         "joint-removal",
         "an owner ignores a request to remove a tombstone if the key has since changed",
         changed_state_reaped,
-        replace(BUSY, partitions=1, weather=Weather(kept_by_cut=1.0)),
+        replace(BUSY, partitions=1, weather=Weather(cut_survival=1.0)),
         messages_for_tombstone_removal_are_delayed,
         ("no_breach", "nothing_lost"),
     ),
@@ -1441,7 +1443,7 @@ GUARDS = (
         "joint-removal",
         "a tombstone's removal is confirmed again after delayed writes have expired",
         asked_once,
-        replace(REAPING, operations=60, think_us=100 * MS, weather=Weather(kept_by_cut=1.0)),
+        replace(REAPING, operations=60, think_us=100 * MS, weather=Weather(cut_survival=1.0)),
         writes_to_one_owner_are_delayed,
         ("no_breach", "nothing_revived", "copies_equal"),
     ),
@@ -1465,7 +1467,7 @@ GUARDS = (
         "joint-removal",
         "a coordinator sends no messages for a request after its final deadline",
         operations_never_end,
-        replace(REAPING, operations=20, think_us=700 * MS, weather=Weather(kept_by_cut=1.0)),
+        replace(REAPING, operations=20, think_us=700 * MS, weather=Weather(cut_survival=1.0)),
         coordinator_is_paused_until_a_tombstone_is_removed,
         ("nothing_revived", "no_breach"),
     ),
@@ -1521,7 +1523,7 @@ GUARDS = (
         "single-writer",
         "a giver records a slot's new owner on disk before announcing it",
         new_owner_not_stored,
-        replace(MOVING, operations=100, weather=Weather(kept_by_cut=1.0)),
+        replace(MOVING, operations=100, weather=Weather(cut_survival=1.0)),
         giver_loses_power_after_a_move,
         (
             "reads_see_writes",
@@ -1727,7 +1729,7 @@ GUARDS = (
 def found_by(guard: Guard, seed: int) -> set[str]:
     """Run the guard's scenario with one seed and return the names of the checkers that fail."""
     with Run(seed, guard.plan, ()) as run:
-        run.tape = tuple(guard.tape(run.cluster.order(run.keys[0])))
+        run.tape = tuple(guard.tape(run.cluster.preference_list(run.keys[0])))
         run.begin()
         with suppress(MalformedStateError):  # without checksums, a damaged state can be loaded
             run.work()

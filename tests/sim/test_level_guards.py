@@ -71,7 +71,7 @@ def deltas_at_once(patch: Patch) -> None:
 
     def logs_them(self: NodeFeatureNegotiation, server: NodeServer) -> None:
         begin(self, server)
-        server.node.replica.whole_bytes = 0
+        server.node.replica.delta_threshold = 0
 
     patch.setattr(NodeFeatureNegotiation, "__init__", logs_them)
 
@@ -87,9 +87,9 @@ def votes_at_once(patch: Patch) -> None:
 
 def longer_rows(patch: Patch) -> None:
     """Add a field that old nodes cannot read to membership records, and shorten the run."""
-    for limit in ("STORM_S_MAX", "CALM_S_MAX", "UPGRADE_S_MAX"):
+    for limit in ("FAULTS_S_MAX", "SETTLE_S_MAX", "UPGRADE_S_MAX"):
         patch.setattr(run, limit, 2.0)
-    patch.setattr(exact, "PATIENCE_S", 2.0)
+    patch.setattr(exact, "SETTLE_S", 2.0)
     to_row = MemberRecord.to_row
     patch.setattr(MemberRecord, "to_row", lambda self: [*to_row(self), "more"])
 
@@ -123,7 +123,7 @@ GUARDS = (
 )
 
 
-def breaches(guard: Guard, seed: int) -> list[str]:
+def violations(guard: Guard, seed: int) -> list[str]:
     """Run the guard's faults with one seed and return the descriptions of all violations."""
     with Run(seed, MIXED, guard.tape) as simulation:
         simulation.begin()
@@ -137,6 +137,6 @@ def test_without_its_guard_an_upgrade_fails_and_with_it_none_does(guard: Guard) 
     with pytest.MonkeyPatch.context() as patch:
         guard.remove(patch)
         seed = first_seed(
-            lambda seed: any(guard.says in text for text in breaches(guard, seed)), guard.seed
+            lambda seed: any(guard.says in text for text in violations(guard, seed)), guard.seed
         )
-    assert breaches(guard, seed) == []
+    assert violations(guard, seed) == []

@@ -14,11 +14,11 @@ from random import Random
 import pytest
 
 from dynamo_ray.core.messages.exact import End, Kind
-from dynamo_ray.sim.linearizable import Finding, NoEnd, Operation, judge, judge_all
+from dynamo_ray.sim.linearizable import Finding, NoResult, Operation, check_histories, check_history
 
 RIGHT, WRONG = Finding.LINEARIZABLE, Finding.WRONG
 DONE, REFUSED, NO_NUMBER = End.DONE, End.REFUSED, End.NO_NUMBER
-UNKNOWN, IN_TIME, NOT_DONE = NoEnd.UNKNOWN, NoEnd.IN_TIME, NoEnd.NOT_DONE
+UNKNOWN, IN_TIME, NOT_DONE = NoResult.UNKNOWN, NoResult.IN_TIME, NoResult.NOT_DONE
 
 
 def put(called, answered, value, version=None, end=DONE, **more) -> Operation:
@@ -223,7 +223,7 @@ KNOWN = {
 @pytest.mark.parametrize("name", KNOWN)
 def test_known_histories(name: str) -> None:
     expected, *history = KNOWN[name]
-    assert judge(history).finding is expected
+    assert check_history(history).finding is expected
     assert naive(history) is (expected is RIGHT), "the brute-force checker disagrees"
 
 
@@ -401,7 +401,7 @@ def test_checker_agrees_with_brute_force_on_short_histories(told: float) -> None
             history = [in_time(one) if rng.random() < 0.5 else one for one in history]
         expected = naive(history)
         count[expected] += 1
-        finding = judge(history).finding
+        finding = check_history(history).finding
         assert finding is (RIGHT if expected else WRONG), "\n".join(map(str, history))
     assert min(count.values()) > 300
 
@@ -413,8 +413,8 @@ def test_valid_histories_pass_and_most_altered_ones_fail(overlap: float, told: f
     refused = 0
     for _ in range(40):
         history = recorded(rng, 50, overlap, told)
-        assert judge(history).finding is RIGHT, "\n".join(map(str, history))
-        refused += judge(damaged(rng, history)).finding is WRONG
+        assert check_history(history).finding is RIGHT, "\n".join(map(str, history))
+        refused += check_history(damaged(rng, history)).finding is WRONG
     assert refused >= 28
 
 
@@ -428,16 +428,16 @@ def sequence(count: int) -> list[Operation]:
 
 def test_work_grows_linearly_with_history_length() -> None:
     history = sequence(10_000)
-    assert judge(history, work=20_000).finding is RIGHT
+    assert check_history(history, work=20_000).finding is RIGHT
     # Also with unanswered puts, and with 64 clients that add concurrently.
     lost = [put(40 * n, None, b"%d" % n, end=UNKNOWN) for n in range(300)]
-    assert judge(history + lost, work=60_000).finding is RIGHT
+    assert check_history(history + lost, work=60_000).finding is RIGHT
     adds = [add(n, n + 64, b"%d" % (n + 1), version=n + 1) for n in range(2000)]
-    assert judge(adds, work=2000 * 66).finding is RIGHT
+    assert check_history(adds, work=2000 * 66).finding is RIGHT
 
 
 def test_search_that_exceeds_its_work_limit_is_undecided() -> None:
-    judgement = judge(sequence(100), work=50)
+    judgement = check_history(sequence(100), work=50)
     assert judgement.finding is Finding.UNDECIDED
     assert "50" in judgement.text
 
@@ -445,7 +445,7 @@ def test_search_that_exceeds_its_work_limit_is_undecided() -> None:
 def test_a_wrong_history_explains_itself_in_a_few_lines() -> None:
     history = sequence(400)
     stale = replace(history[301], client="client7", shown=b"150", version=150)
-    judgement = judge([*history[:301], stale, *history[302:]])
+    judgement = check_history([*history[:301], stale, *history[302:]])
     assert judgement.text.splitlines() == [
         "no order explains these answers:",
         "  c [604 – 605] put b'151': done, version 151",
@@ -456,7 +456,7 @@ def test_a_wrong_history_explains_itself_in_a_few_lines() -> None:
 def test_explanation_starts_at_the_first_conflicting_operation() -> None:
     adds = [add(2 * n, 2 * n + 1, b"%d" % (n + 1)) for n in range(400)]
     adds[300] = replace(adds[300], shown=b"200")
-    assert judge(adds).text.splitlines() == [
+    assert check_history(adds).text.splitlines() == [
         "no order explains these answers:",
         "  c [598 – 599] add b'1': done, b'300'",
         "  c [600 – 601] add b'1': done, b'200'",
@@ -465,7 +465,9 @@ def test_explanation_starts_at_the_first_conflicting_operation() -> None:
 
 
 def test_an_explanation_names_the_writes_that_could_have_helped() -> None:
-    judgement = judge([add(0, 1, b"1"), add(0, 1, end=UNKNOWN), add(2, 3, b"4"), get(4, 5, b"4")])
+    judgement = check_history(
+        [add(0, 1, b"1"), add(0, 1, end=UNKNOWN), add(2, 3, b"4"), get(4, 5, b"4")]
+    )
     assert judgement.text.splitlines() == [
         "no order explains these answers:",
         "  c [0 – 1] add b'1': done, b'1'",
@@ -477,9 +479,9 @@ def test_an_explanation_names_the_writes_that_could_have_helped() -> None:
 
 def test_each_key_is_judged_by_itself() -> None:
     right, wrong = [put(0, 1, b"a", 1)], [get(0, 1, b"a", 1)]
-    assert list(judge_all({b"right": right, b"wrong": wrong})) == [b"wrong"]
+    assert list(check_histories({b"right": right, b"wrong": wrong})) == [b"wrong"]
 
 
 def test_history_with_a_restore_is_refused() -> None:
     with pytest.raises(ValueError, match="leave out"):
-        judge([Operation("c", Kind.RESTORE, 0, 1, b"a", end=DONE)])
+        check_history([Operation("c", Kind.RESTORE, 0, 1, b"a", end=DONE)])

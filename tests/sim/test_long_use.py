@@ -12,7 +12,7 @@ import pytest
 from dynamo_ray.core.exact import proposer
 from dynamo_ray.core.node import trend
 from dynamo_ray.core.repair.reap import Reaper
-from dynamo_ray.core.replica.remembered import RememberedPuts
+from dynamo_ray.core.replica.remembered import RecentPuts
 from dynamo_ray.server.coordinator import CoordinatorServer
 from tests.sim.long_use import LIVE_KEYS, Day, Routine, live_through
 
@@ -20,8 +20,8 @@ WEEK = Routine(days=7, day_s=86_400, rounds=600, misses=5_000, tick_s=10.0)
 SHORT_WEEK = Routine(days=6, day_s=720, rounds=10, misses=200, tick_s=3.0)
 # Caches that take longer than a run to fill, with their limits in items of the census.
 LIMITS = {
-    "Trend._seen": 3 * (trend.DAY_S / trend.EVERY_S + 1),
-    "Proposer._kept": 5 * proposer.KEPT,
+    "Trend._seen": 3 * (trend.DAY_S / trend.SAMPLE_INTERVAL_S + 1),
+    "Proposer._prepared": 5 * proposer.MAX_PREPARED,
 }
 
 
@@ -98,9 +98,9 @@ def test_leak_unreaped_keys_and_drifting_estimate_are_reported(monkeypatch):
         on_tick(server)
 
     monkeypatch.setattr(CoordinatorServer, "on_tick", decay)
-    monkeypatch.setattr(RememberedPuts, "on_tick", lambda *_: None)
+    monkeypatch.setattr(RecentPuts, "on_tick", lambda *_: None)
     monkeypatch.setattr(Reaper, "on_tick", lambda *_: [])
     report = "\n".join(problems_of(live_through(replace(SHORT_WEEK, days=4, misses=0))))
-    assert "RememberedPuts._young in n1 grows" in report
+    assert "RecentPuts._young in n1 grows" in report
     assert "live keys are left after the night" in report
     assert "CoordinatorServer.estimate in c1 drifts" in report

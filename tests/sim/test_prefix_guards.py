@@ -12,11 +12,11 @@ from typing import Any
 
 import pytest
 
-from dynamo_ray.core.messages import agreeing
+from dynamo_ray.core.messages import epochs
 from dynamo_ray.core.messages.ranges import Range, has_value
 from dynamo_ray.core.node import node, ranges
 from dynamo_ray.core.reading import ranging
-from dynamo_ray.core.reading.ranging import Ranging
+from dynamo_ray.core.reading.ranging import PrefixListing
 from dynamo_ray.sim.faults import Fault
 from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.run import Run
@@ -115,21 +115,21 @@ def sole_owner_leaves(roles: Roles) -> list[Fault]:
 
 def one_is_enough(patch: Patch) -> None:
     """Treat every partition as covered, however few of its owners replied."""
-    original = Ranging._coverage
-    patch.setattr(Ranging, "_coverage", lambda self, pages: (original(self, pages)[0], 0))
+    original = PrefixListing._coverage
+    patch.setattr(PrefixListing, "_coverage", lambda self, pages: (original(self, pages)[0], 0))
 
 
 def nothing_doubted(patch: Patch) -> None:
-    patch.setattr(ranges.Ranges, "_doubted", lambda self, is_exact: frozenset())
+    patch.setattr(ranges.RangeQueries, "_doubted", lambda self, is_exact: frozenset())
 
 
 def epoch_not_checked(patch: Patch) -> None:
-    original = agreeing.judge
+    original = epochs.check_epoch
 
-    def judge(*args: Any) -> Any:
+    def check_epoch(*args: Any) -> Any:
         return None if isinstance(args[3], Range) else original(*args)
 
-    patch.setattr(node, "judge", judge)
+    patch.setattr(node, "check_epoch", check_epoch)
 
 
 def any_value_counts(patch: Patch) -> None:
@@ -143,33 +143,33 @@ def up_to_the_longest_page(patch: Patch) -> None:
 
 def ends_with_the_limit(patch: Patch) -> None:
     """Extend a page's range to the last key that any node returned, which skips keys in between."""
-    original = Ranging._end
+    original = PrefixListing._end
 
-    def end(self: Ranging) -> Any:
+    def end(self: PrefixListing) -> Any:
         span = original(self)
         last = max((page.keys[-1] for page in self._pages.values() if page.keys), default=span.end)
         return replace(span, end=max(span.end, last))
 
-    patch.setattr(Ranging, "_end", end)
+    patch.setattr(PrefixListing, "_end", end)
 
 
 def from_the_key_itself(patch: Patch) -> None:
     """Start each page before the last key of the previous page, so that keys repeat."""
-    original = ranges.Ranges.on_request
+    original = ranges.RangeQueries.on_request
 
     def on_request(self: Any, to: Any, message: Range, now_ms: int) -> Any:
         return original(self, to, replace(message, after=message.after[:-1]), now_ms)
 
-    patch.setattr(ranges.Ranges, "on_request", on_request)
+    patch.setattr(ranges.RangeQueries, "on_request", on_request)
 
 
 def pages_do_not_wait(patch: Patch) -> None:
-    original = ranges.Ranges._answer
+    original = ranges.RangeQueries._answer
 
     def answer(self: Any, *args: Any) -> Any:
         return [replace(reply, after=0) for reply in original(self, *args)]
 
-    patch.setattr(ranges.Ranges, "_answer", answer)
+    patch.setattr(ranges.RangeQueries, "_answer", answer)
 
 
 def all_have_votes(patch: Patch) -> None:
@@ -242,7 +242,7 @@ def found_by(guard: Guard, seed: int) -> set[str]:
     """Run the guard's scenario with one seed and return the names of the checkers that fail."""
     with Run(seed, guard.plan, ()) as run:
         key = run.exact.keys[0] if guard.plan.exact_clients else run.keys[0]
-        run.tape = tuple(guard.tape(run.cluster.order(key)))
+        run.tape = tuple(guard.tape(run.cluster.preference_list(key)))
         run.begin()
         run.work()
         run.calm()

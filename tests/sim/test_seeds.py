@@ -11,10 +11,10 @@ from random import Random
 import pytest
 
 from dynamo_ray.core.coordination import concurrency_limit, fairness
-from dynamo_ray.core.replica import orders
+from dynamo_ray.core.replica import key_index
 from dynamo_ray.native import module
 from dynamo_ray.sim import soak as soaking
-from dynamo_ray.sim.clients import Program
+from dynamo_ray.sim.clients import Worker
 from dynamo_ray.sim.faults import Fault, draw_tape
 from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.run import Run, run_seed
@@ -82,7 +82,7 @@ def test_an_error_in_a_client_fails_its_seed(monkeypatch) -> None:
 
     plan = Plan(clients=1, operations=9, context_share=1.0)
     with monkeypatch.context() as patched:
-        patched.setattr(Program, "get", broken)
+        patched.setattr(Worker, "get", broken)
         result = run_seed(1, plan, (), ladder=False)
     assert any("RuntimeError: broken client" in text for text in result.wrong), result.wrong
 
@@ -119,15 +119,15 @@ def test_rules_hold_while_requests_queue_at_coordinators(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Coordinators are limited to one key in flight, so nearly every request queues."""
-    monkeypatch.setattr(concurrency_limit, "QUEUED", concurrency_limit.KEY_COST)
-    monkeypatch.setattr(concurrency_limit, "ALONE", 1)
-    monkeypatch.setattr(fairness, "LIGHT", 0)
+    monkeypatch.setattr(concurrency_limit, "TARGET_QUEUED", concurrency_limit.KEY_COST)
+    monkeypatch.setattr(concurrency_limit, "SOLO_FACTOR", 1)
+    monkeypatch.setattr(fairness, "LIGHT_BYTES", 0)
     results = [run_seed(seed) for seed in range(12)]
     assert [result.report() for result in results if not result.ok] == []
 
 
 def test_rules_hold_while_nodes_sort_keys_in_small_slices(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nodes sort one partition at a time, so prefix queries overlap with more writes."""
-    monkeypatch.setattr(orders, "KEYS_A_SLICE", 1)
+    monkeypatch.setattr(key_index, "KEYS_PER_SLICE", 1)
     results = [run_seed(seed, prefix_clients=3) for seed in range(12)]
     assert [result.report() for result in results if not result.ok] == []

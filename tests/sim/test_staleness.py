@@ -19,10 +19,10 @@ from dynamo_ray.core.coordination.staleness import (
     share_above,
     stale_reads,
 )
-from dynamo_ray.core.coordination.steps import Steps
+from dynamo_ray.core.coordination.steps import TraceRecorder
 from dynamo_ray.core.messages.messages import ClientGet, ClientPut, Merge
 from dynamo_ray.server.node import NodeServer
-from dynamo_ray.sim.cluster import Cluster
+from dynamo_ray.sim.cluster import SimCluster
 from dynamo_ray.sim.plan import Plan
 from dynamo_ray.virtual.network import Weather
 from dynamo_ray.virtual.world import World
@@ -38,7 +38,7 @@ class Probing:
     def __init__(self, seed: int, late: str) -> None:
         self.world = World(seed)
         plan = Plan(nodes=5, partitions=16, weather=Weather(split_share=0.0))
-        self.cluster = Cluster(self.world, plan)
+        self.cluster = SimCluster(self.world, plan)
         self._late = late
         self._chance = self.world.stream("probes")
         names = (b"key %d" % at for at in count())
@@ -53,7 +53,7 @@ class Probing:
         def on_message(
             server: NodeServer, connection: Any, call: int, kind: int, fields: list[Any]
         ) -> None:
-            here = self.cluster.here()
+            here = self.cluster.current_host()
             if kind != Merge.KIND or here.name != "n3":
                 original(server, connection, call, kind, fields)
             elif self._late == "answers":
@@ -93,15 +93,19 @@ class Probing:
         copies = self._calls(writing, 0.0, ("mint", "merge"))
         into.add(copies, self._calls(reading, later_ms, ("fetch",)))
 
-    def _ask(self, number: int, message: Any) -> Steps:
+    def _ask(self, number: int, message: Any) -> TraceRecorder:
         host = self.cluster.coordinators[number]
         assert host.server is not None
-        now = host.within(runtime.monotonic)
-        steps = Steps(now)
-        host.within(host.server.ordinary.ask, message, now + 1.0, lambda reply: None, None, steps)
+        now = host.call_inside(runtime.monotonic)
+        steps = TraceRecorder(now)
+        host.call_inside(
+            host.server.ordinary.ask, message, now + 1.0, lambda reply: None, None, steps
+        )
         return steps
 
-    def _calls(self, steps: Steps, later_ms: float, kinds: tuple[str, ...]) -> list[ProbeCall]:
+    def _calls(
+        self, steps: TraceRecorder, later_ms: float, kinds: tuple[str, ...]
+    ) -> list[ProbeCall]:
         names = {node.id: node.name for node in self.cluster.nodes}
         calls = [
             one for one in steps.to_dict(names.__getitem__, 0.0)["calls"] if one["asks"] in kinds

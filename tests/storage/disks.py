@@ -56,7 +56,7 @@ GONE = Gone()
 class MemoryDisk:
     """An in-memory implementation of `storage.disk.Disk`, with attributes that inject faults."""
 
-    writes_whole = False
+    atomic_writes = False
 
     def __init__(self, name: str = "memory") -> None:
         self.name = name

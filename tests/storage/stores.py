@@ -10,20 +10,20 @@ from dynamo_ray.core.versions.clock import Clock, Dot
 from dynamo_ray.core.versions.version import Kind, State, Version, encode
 from dynamo_ray.storage.codec import Record
 from dynamo_ray.storage.disk import Disk
-from dynamo_ray.storage.frames import Owner
-from dynamo_ray.storage.ownership import Opening
+from dynamo_ray.storage.frames import StoreId
+from dynamo_ray.storage.ownership import OpenOptions
 from dynamo_ray.storage.recovered import Recovery
 from dynamo_ray.storage.store import Store
 
 CLUSTER, NODE, OTHER = b"C" * 16, b"N" * 8, b"O" * 8
-OWNER = Owner(CLUSTER, NODE)
+OWNER = StoreId(CLUSTER, NODE)
 PARTITIONS = 8
 WRITER = b"w" * 30
 RANDOM8 = b"r" * 8
 Held = dict[bytes, tuple[int, bytes]]
 
 
-def opening(**changes: Any) -> Opening:
+def opening(**changes: Any) -> OpenOptions:
     """Return default arguments for `Store.open`, for a node's first start, with overrides."""
     usual = {
         "cluster_id": CLUSTER,
@@ -36,7 +36,7 @@ def opening(**changes: Any) -> Opening:
         "now_ms": 1_000,
         "first_start": True,
     }
-    return Opening(**{**usual, **changes})
+    return OpenOptions(**{**usual, **changes})
 
 
 def recovered(disk: Disk, segment_bytes: int = 1 << 20, **changes: Any) -> tuple[Store, Recovery]:

@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 
 from dynamo_ray.storage import codec
 from dynamo_ray.storage.codec import (
+    ARROW_ENCODE_ROWS,
     HEAD,
-    MANY,
     SCHEMA,
     Columns,
     Record,
@@ -22,7 +22,7 @@ from dynamo_ray.storage.codec import (
     decode_columns,
     encode,
     encode_columns,
-    part_of,
+    slice_rows,
 )
 from dynamo_ray.storage.errors import MalformedBatchError, RecordTooLargeError
 
@@ -35,7 +35,7 @@ RECORDS = st.lists(
         st.lists(st.binary(min_size=8, max_size=8), max_size=3).map(b"".join),
     ),
     min_size=1,
-    max_size=2 * MANY,
+    max_size=2 * ARROW_ENCODE_ROWS,
 )
 
 
@@ -91,7 +91,7 @@ def test_empty_hints_column_may_be_omitted_when_encoding(records: list[Record]) 
     bare = [record._replace(hints=b"") for record in records]
     columns = columns_of(bare)._replace(hints=())
     assert encode_columns(columns) == encode_with_pyarrow(bare)
-    assert encode_columns(part_of(columns, 0, len(bare))) == encode_with_pyarrow(bare)
+    assert encode_columns(slice_rows(columns, 0, len(bare))) == encode_with_pyarrow(bare)
 
 
 @given(RECORDS)
@@ -106,27 +106,27 @@ def test_decoded_batch_equals_the_encoded_records(records: list[Record]) -> None
 @given(RECORDS)
 def test_both_column_layout_functions_give_the_same_bytes(records: list[Record]) -> None:
     for values in columns_of(records)[1:3]:
-        few, many = codec._lay_out_few(values), codec._lay_out_many(values)
+        few, many = codec._buffers_python(values), codec._buffers_arrow(values)
         assert few is not None and many is not None
         assert list(map(bytes, few[1:])) == list(map(bytes, many[1:]))
         assert few.nulls == many.nulls
 
 
 def test_empty_state_and_missing_state_stay_distinct() -> None:
-    for size in (1, MANY):
+    for size in (1, ARROW_ENCODE_ROWS):
         records = [Record(0, b"", b"", b""), Record(0, b"", None, b"")] * size
         assert decode(encode(records)) == records
 
 
 def test_slice_of_columns_equals_columns_of_the_record_slice() -> None:
     records = [Record(n, b"%d" % n, None, b"") for n in range(10)]
-    assert part_of(columns_of(records), 3, 7) == columns_of(records[3:7])
+    assert slice_rows(columns_of(records), 3, 7) == columns_of(records[3:7])
     assert columns_of([]) == Columns((), (), (), ())
 
 
 def test_column_over_the_arrow_size_limit_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(codec, "COLUMN_BYTES_MAX", 1000)
-    for size in (1, MANY):
+    for size in (1, ARROW_ENCODE_ROWS):
         with pytest.raises(RecordTooLargeError, match="smaller"):
             encode([Record(0, b"k", b"x" * 1001, b"")] * size)
 
@@ -179,7 +179,7 @@ def test_offsets_that_lead_out_of_the_message_are_refused() -> None:
 
 
 def test_decreasing_offsets_and_empty_batches_are_refused() -> None:
-    for size in (2, MANY):
+    for size in (2, ARROW_ENCODE_ROWS):
         message = encode([Record(0, b"abc", None, b"")] * size)
         ends = message.index(struct.pack("<3i", 0, 3, 6))
         forged = bytearray(message)

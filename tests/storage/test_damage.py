@@ -17,11 +17,11 @@ from dynamo_ray.core.versions.version import Kind
 from dynamo_ray.storage import sealed, snapshot
 from dynamo_ray.storage.codec import Record
 from dynamo_ray.storage.damage import NODE, PARTITIONS
+from dynamo_ray.storage.dry_run import DryRunDisk
 from dynamo_ray.storage.errors import DamagedIdentityError
 from dynamo_ray.storage.examine import examine
 from dynamo_ray.storage.log import segment_path
 from dynamo_ray.storage.recovered import Recovery
-from dynamo_ray.storage.rehearsal import Rehearsal
 from dynamo_ray.storage.snapshot import MANIFEST, directory
 from dynamo_ray.storage.store import Store
 from dynamo_ray.storage.unsynced import REACHED
@@ -84,13 +84,13 @@ def damaged(content: bytes) -> Iterator[tuple[str, int, bytes]]:
 
 def started_with(path: str, content: bytes | None, disk: MemoryDisk = DISK) -> Recovery:
     """Return the recovery result with the file `path` set to `content`, or removed if None."""
-    changed = Rehearsal(disk)
+    changed = DryRunDisk(disk)
     changed.remove(path) if content is None else changed.write(path, [content])
     return looked_at(changed)
 
 
 def test_sample_directory_contains_every_kind_of_file() -> None:
-    assert held(looked_at(Rehearsal(DISK))) == TRUTH
+    assert held(looked_at(DryRunDisk(DISK))) == TRUTH
     assert {"IDENTITY", REACHED, f"{directory(1)}/{MANIFEST}"} < set(FILES)
     assert sum(path.startswith("log-") for path in FILES) == 2
     assert sum(path.endswith(".arrow") for path in FILES) == 2
@@ -143,7 +143,7 @@ def test_truncated_open_log_yields_a_state_it_had_before() -> None:
     disk = disk.killed()
     once = [replayed(one for group in groups[:n] for one in group) for n in range(4)]
     for at in range(disk.size(log)):
-        changed = Rehearsal(disk)
+        changed = DryRunDisk(disk)
         changed.truncate(log, at)
         found = looked_at(changed)
         assert held(found) == once[sum(end <= at for end in frame_ends)]
@@ -151,7 +151,7 @@ def test_truncated_open_log_yields_a_state_it_had_before() -> None:
 
 
 def test_two_damaged_files_are_both_reported() -> None:
-    changed = Rehearsal(DISK)
+    changed = DryRunDisk(DISK)
     partition_file = next(path for path in FILES if path.endswith(".arrow"))
     last = max(path for path in FILES if path.startswith("log-"))
     for path in (partition_file, last):

@@ -8,18 +8,18 @@ import pytest
 
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.messages.messages import Code, Mint, Minted, Persist, Reply
-from dynamo_ray.core.replica.remembered import RememberedPuts
-from dynamo_ray.core.replica.replica import WHOLE_BYTES, Replica
+from dynamo_ray.core.replica.remembered import RecentPuts
+from dynamo_ray.core.replica.replica import DELTA_THRESHOLD, Replica
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions.mint import CONCURRENT
 from dynamo_ray.core.versions.version import clock_of
 from dynamo_ray.storage.codec import Columns, Record
+from dynamo_ray.storage.dry_run import DryRunDisk
 from dynamo_ray.storage.examine import examine
 from dynamo_ray.storage.frames import BATCH, CLOSED, DELTAS, Frame, scan
 from dynamo_ray.storage.log import segment_path
-from dynamo_ray.storage.mend import mend
 from dynamo_ray.storage.recovered import Recovery
-from dynamo_ray.storage.rehearsal import Rehearsal
+from dynamo_ray.storage.repair import repair_store
 from dynamo_ray.storage.store import Store
 from tests.storage.disks import MemoryDisk
 from tests.storage.stores import OWNER, PARTITIONS, RANDOM8, looked_at, opening, started
@@ -36,9 +36,9 @@ def replica_of(maps: list[dict[bytes, bytes]]) -> Replica:
     return replica
 
 
-def started_again(disk: MemoryDisk) -> tuple[Recovery, RememberedPuts]:
+def started_again(disk: MemoryDisk) -> tuple[Recovery, RecentPuts]:
     """Run recovery on `disk`. Return its result and the put ids of the replaced versions."""
-    puts = RememberedPuts(keep_ms=1, most=1_000)
+    puts = RecentPuts(keep_ms=1, most=1_000)
     found = Store.open(disk, opening()).recover(
         lambda key, before, after: puts.on_replayed(before, after)
     )
@@ -52,7 +52,7 @@ class LoggedReplica:
         self.disk, self.chance, self.puts = MemoryDisk(), Random(seed), 0
         self.store = started(self.disk, segment_bytes=segment_bytes)
         self.replica = replica_of([{} for _ in range(PARTITIONS)])
-        self.replica.whole_bytes = 0
+        self.replica.delta_threshold = 0
 
     def put(self) -> None:
         """Apply one to three random puts in one message. Most of them add a sibling."""
@@ -130,7 +130,7 @@ def test_retry_of_a_put_that_the_log_lost_is_applied() -> None:
 @pytest.mark.parametrize("size", [10, 1_000])
 def test_log_growth_per_put_does_not_depend_on_sibling_count(size: int) -> None:
     node = LoggedReplica(1, 64 << 20)
-    node.replica.whole_bytes = WHOLE_BYTES
+    node.replica.delta_threshold = DELTA_THRESHOLD
     most = node.replica._limits.siblings
     for number in range(most):
         before, put_id = node.store.log_bytes, number.to_bytes(16, "big")
@@ -174,7 +174,7 @@ def test_delta_records_are_verified_and_repaired() -> None:
     content[deltas[3].end - 1] ^= 1
     disk.write(segment_path(1), [bytes(content)])
     disk.sync(segment_path(1))
-    before = Store.open(Rehearsal(disk.killed()), opening()).recover()
-    assert mend(disk, opening(), RANDOM8).maps == before.maps
+    before = Store.open(DryRunDisk(disk.killed()), opening()).recover()
+    assert repair_store(disk, opening(), RANDOM8).maps == before.maps
     assert len([one for one in frames(disk) if one.kind == DELTAS]) == len(deltas) - 1
     assert looked_at(disk).maps == before.maps

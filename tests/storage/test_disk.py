@@ -15,7 +15,7 @@ from random import Random
 import pytest
 
 from dynamo_ray.storage import disk as disks
-from dynamo_ray.storage.disk import Disk, Handle, RealDisk
+from dynamo_ray.storage.disk import Disk, FileHandle, RealDisk
 from dynamo_ray.storage.errors import (
     DirectoryInUseError,
     MissingFileError,
@@ -349,7 +349,7 @@ def test_removed_files_leave_no_open_descriptors(real: RealDisk) -> None:
 def test_a_handle_is_closed_by_its_last_user() -> None:
     read, write = os.pipe()
     os.close(write)
-    handle = other = Handle(read)
+    handle = other = FileHandle(read)
     del handle
     os.fstat(read)
     del other

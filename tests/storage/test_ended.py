@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from dynamo_ray.storage.ended import ENDED, note_end, sync_log
+from dynamo_ray.storage.ended import ENDED, mark_ended, sync_log
 from dynamo_ray.storage.errors import SyncFailedError, WriteFailedError
 from tests.storage.disks import MemoryDisk
 from tests.storage.stores import (
@@ -40,7 +40,7 @@ def on_another_machine(disk: MemoryDisk) -> MemoryDisk:
 
 def test_log_synced_after_a_kill_is_trusted_on_another_machine() -> None:
     disk = killed()
-    note_end(disk, sync_log(disk))
+    mark_ended(disk, sync_log(disk))
     found = looked_at(on_another_machine(disk), boot_id="boot 2")
     assert found.complete and found.doubted == frozenset()
     assert held(found) == replayed(RECORDS)
@@ -54,7 +54,7 @@ def test_end_record_is_not_written_if_the_log_fsync_fails() -> None:
     disk = killed()
     disk.refuses_to_sync = True
     with pytest.raises(SyncFailedError):
-        note_end(disk, sync_log(disk))
+        mark_ended(disk, sync_log(disk))
     assert not disk.exists(ENDED)
 
 
@@ -70,7 +70,7 @@ def test_log_is_doubted_on_the_same_machine_if_its_fsync_failed() -> None:
 
 def test_end_record_is_void_after_the_next_incarnation() -> None:
     disk = killed()
-    note_end(disk, sync_log(disk))
+    mark_ended(disk, sync_log(disk))
     again = started(disk, boot_id="boot 2")
     again.append([record(50)])
     assert looked_at(on_another_machine(disk.killed()), boot_id="boot 3").doubted == EVERY
@@ -81,7 +81,7 @@ def test_end_record_is_not_written_if_another_run_has_begun() -> None:
     synced = sync_log(disk)
     started(disk).append([record(50)])
     left = disk.killed()
-    note_end(left, synced)
+    mark_ended(left, synced)
     assert not left.exists(ENDED)
 
 
@@ -95,13 +95,13 @@ def test_end_record_is_not_written_if_a_run_begins_during_the_sync(
         started(disk).append([record(50)])
 
     monkeypatch.setattr(disk, "sync_dir", begin_there)
-    note_end(disk, sync_log(disk))
+    mark_ended(disk, sync_log(disk))
     assert not disk.exists(ENDED)
 
 
 def test_log_truncated_after_its_end_record_is_doubted() -> None:
     disk = killed()
-    note_end(disk, sync_log(disk))
+    mark_ended(disk, sync_log(disk))
     last = max(name for name in disk.names("") if name.startswith("log-"))
     disk.truncate(last, disk.size(last) - 10)
     assert looked_at(disk, boot_id="boot 2").doubted == EVERY
@@ -109,13 +109,13 @@ def test_log_truncated_after_its_end_record_is_doubted() -> None:
 
 def test_end_record_is_not_trusted_at_durability_memory() -> None:
     disk = killed(durability="memory")
-    note_end(disk, sync_log(disk))
+    mark_ended(disk, sync_log(disk))
     assert looked_at(disk, boot_id="boot 2", durability="memory").doubted == EVERY
 
 
 def test_empty_directory_gets_no_end_record() -> None:
     disk = MemoryDisk()
-    note_end(disk, sync_log(disk))
+    mark_ended(disk, sync_log(disk))
     assert not disk.exists(ENDED)
 
 
@@ -130,11 +130,11 @@ def test_end_record_of_a_run_without_an_incarnation_is_not_trusted() -> None:
     store.passing_incarnation(2_000, RANDOM8)
     left = disk.killed()
     left.room = None  # the process's exit freed some space
-    note_end(left, sync_log(left), store.earlier_incarnation.hex())
+    mark_ended(left, sync_log(left), store.earlier_incarnation.hex())
     assert looked_at(left, boot_id="boot 2").doubted == EVERY
     disk.room = None
     store.new_incarnation(3_000, RANDOM8)
     left = disk.killed()
     assert not store.earlier_incarnation
-    note_end(left, sync_log(left), store.earlier_incarnation.hex())
+    mark_ended(left, sync_log(left), store.earlier_incarnation.hex())
     assert left.exists(ENDED)

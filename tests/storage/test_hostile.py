@@ -33,7 +33,7 @@ from dynamo_ray.storage.errors import (
 )
 from dynamo_ray.storage.examine import examine
 from dynamo_ray.storage.log import segment_path
-from dynamo_ray.storage.mend import mend
+from dynamo_ray.storage.repair import repair_store
 from dynamo_ray.storage.sealed import seal, unseal
 from dynamo_ray.storage.snapshot import MANIFEST, directory, file_path, read_arrow, read_manifest
 from dynamo_ray.storage.store import Store
@@ -150,7 +150,7 @@ def test_log_segment_is_read_only_up_to_the_size_limit(
 ) -> None:
     last = max(node.glob("log-*"))
     size = last.stat().st_size
-    monkeypatch.setattr(recovery, "SEGMENT_BYTES_READ", size)
+    monkeypatch.setattr(recovery, "READ_BYTES_MAX", size)
     with last.open("ab") as file:
         file.write(b"x" * 1000)
     found = looked_at(RealDisk(node))
@@ -212,10 +212,10 @@ def test_link_pipe_or_folder_in_place_of_a_file_is_never_followed(
     if name == "quarantine" and not is_harmless:
         (node / file_path(1, 0)).write_bytes(b"damaged")
         with pytest.raises(StorageError, match="quarantine"):
-            mend(RealDisk(node), opening(), RANDOM8)
+            repair_store(RealDisk(node), opening(), RANDOM8)
         assert (node / file_path(1, 0)).read_bytes() == b"damaged"
         return
-    mend(RealDisk(node), opening(), RANDOM8)
+    repair_store(RealDisk(node), opening(), RANDOM8)
     assert examine(RealDisk(node, create=False), opening()).damages == []
 
 

@@ -67,7 +67,7 @@ def test_next_incarnation_is_greater_and_has_14_bytes(last: int, now: int, chanc
     before = last.to_bytes(6, "big") + b"\xff" * 8
     after = next_incarnation(before, now, chance)
     assert len(after) == 14 and after[6:] == chance
-    assert after[:6] > before[:6] or last == identities.LAST_MS
+    assert after[:6] > before[:6] or last == identities.TIME_MS_MAX
 
 
 def test_incarnation_is_durable_before_it_is_returned() -> None:

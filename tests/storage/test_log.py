@@ -16,7 +16,7 @@ from dynamo_ray.storage.errors import (
     WriteFailedError,
 )
 from dynamo_ray.storage.frames import SEGMENT_BYTES
-from dynamo_ray.storage.log import payloads, segment_path, segments_on
+from dynamo_ray.storage.log import list_segments, payloads, segment_path
 from tests.storage.disks import MemoryDisk, Stopped
 from tests.storage.stores import held, looked_at, record, recovered, replayed, started
 
@@ -81,13 +81,13 @@ def test_full_log_segment_is_fsynced_before_the_next_begins() -> None:
     assert store.starts_segment
     for n in range(9):
         was_due = store.starts_segment
-        before = segments_on(disk)
+        before = list_segments(disk)
         store.append([record(n)])
-        assert (segments_on(disk) != before) == was_due
-        for number in segments_on(disk)[:-1]:
+        assert (list_segments(disk) != before) == was_due
+        for number in list_segments(disk)[:-1]:
             file = disk.now[segment_path(number)]
             assert file is not None and file.durable == file.content
-    assert len(segments_on(disk)) > 2
+    assert len(list_segments(disk)) > 2
     disk.close()
     assert held(looked_at(disk)) == replayed(record(n) for n in range(9))
 
@@ -164,7 +164,7 @@ def test_log_segment_is_abandoned_if_it_cannot_be_truncated() -> None:
     assert held(torn) == replayed([record(0)]) and torn.torn_bytes == 100
     disk.room, disk.refuses_to_cut = None, False
     store.append([record(2)])
-    assert segments_on(disk) == [1, 2]
+    assert list_segments(disk) == [1, 2]
     found = looked_at(disk.killed())
     assert held(found) == replayed([record(0), record(2)])
     assert found.complete and not found.suspect
@@ -291,10 +291,10 @@ def test_only_older_segments_covered_by_a_snapshot_are_deleted() -> None:
     assert store.cut_log() == 0, "the snapshot is not finished"
     store.append([record(8)])
     writer.finish()
-    before = segments_on(disk)
+    before = list_segments(disk)
     assert store.cut_log(through=3) == 1
     assert store.cut_log() == len(before) - 2
-    assert segments_on(disk) == before[-1:]
+    assert list_segments(disk) == before[-1:]
     disk.close()
     assert held(looked_at(disk)) == replayed(record(n) for n in range(9))
 
@@ -342,7 +342,7 @@ def test_log_bytes_equals_the_size_of_the_segments_on_disk() -> None:
     store = started(disk, segment_bytes=600)
 
     def on_disk() -> int:
-        return sum(disk.size(segment_path(number)) for number in segments_on(disk))
+        return sum(disk.size(segment_path(number)) for number in list_segments(disk))
 
     for n in range(9):
         store.append([record(n)])
@@ -382,7 +382,7 @@ def test_release_log_keeps_records_appended_after_the_snapshot() -> None:
     writer.finish()
     for n in range(1, 9):
         store.append([record(n)])
-    assert len(segments_on(disk)) > 3 and store.release_log() == 1
+    assert len(list_segments(disk)) > 3 and store.release_log() == 1
     found = looked_at(disk.killed())
     assert held(found) == replayed(record(n) for n in range(9)) and found.complete
 

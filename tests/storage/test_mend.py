@@ -9,6 +9,7 @@ import pytest
 from dynamo_ray.core.versions.version import Kind
 from dynamo_ray.storage.codec import Record, encode
 from dynamo_ray.storage.damage import NOTHING, PARTITIONS
+from dynamo_ray.storage.dry_run import DryRunDisk
 from dynamo_ray.storage.errors import (
     AppendFailedError,
     DamagedIdentityError,
@@ -18,9 +19,8 @@ from dynamo_ray.storage.errors import (
 from dynamo_ray.storage.examine import examine
 from dynamo_ray.storage.frames import SEGMENT_BYTES, Frame, Gap, frame, scan
 from dynamo_ray.storage.log import segment_path
-from dynamo_ray.storage.mend import mend
 from dynamo_ray.storage.recovered import Recovery
-from dynamo_ray.storage.rehearsal import Rehearsal
+from dynamo_ray.storage.repair import repair_store
 from dynamo_ray.storage.snapshot import MANIFEST, directory, file_path
 from dynamo_ray.storage.store import Store
 from tests.storage.disks import MemoryDisk, Stopped
@@ -73,7 +73,7 @@ FILES = sorted(path for path in DISK.contents() if path not in ("LOCK", "IDENTIT
 
 
 def repair(disk: MemoryDisk) -> Recovery:
-    found = mend(disk, opening(), RANDOM8)
+    found = repair_store(disk, opening(), RANDOM8)
     assert not disk.locked
     return found
 
@@ -81,7 +81,7 @@ def repair(disk: MemoryDisk) -> Recovery:
 def recover_copy(disk: MemoryDisk) -> tuple[Recovery, Replacements]:
     """Recover a copy of the disk. Return the result and each (key, old, new) state replacement."""
     replaced: Replacements = []
-    dry_run = Rehearsal(disk.killed())
+    dry_run = DryRunDisk(disk.killed())
     found = Store.open(dry_run, opening()).recover(lambda *one: replaced.append(one))
     return found, replaced
 
@@ -145,7 +145,7 @@ def test_repaired_directory_is_clean_and_keeps_all_readable_data() -> None:
         assert held(after) == held(before) and after.hints == before.hints, (path, at)
         assert after.doubted == before.doubted, (path, at)
         clean = examine(disk, opening())
-        assert clean.damages == [] and clean.acts == [], (path, at, clean.damages)
+        assert clean.damages == [] and clean.changes == [], (path, at, clean.damages)
         lost = [before for key, before, after in ids if (key, before, after) not in ids_after]
         assert all(state in damaged_frames(path, content) for state in lost), (path, at)
         if at is not None and not before.torn_bytes:
@@ -162,7 +162,7 @@ def test_truncated_closed_log_stays_doubted_after_the_repair() -> None:
 
 def test_interrupted_repair_can_be_repeated() -> None:
     broken = flip_bit(SEGMENTS[0], 300, flip_bit(SEGMENTS[2], 200, flip_bit(file_path(1, 0), 700)))
-    due = looked_at(Rehearsal(broken))
+    due = looked_at(DryRunDisk(broken))
     for stop in range(1, 100):
         disk = broken.killed()
         disk.stop_at = stop
@@ -173,7 +173,7 @@ def test_interrupted_repair_can_be_repeated() -> None:
             ends = None, ("synced", "synced"), ("written", "half"), ("odd", "written")
             end = ends[stop % len(ends)]
             left = disk.killed() if end is None else disk.unplugged(*end)
-            found = looked_at(Rehearsal(left))
+            found = looked_at(DryRunDisk(left))
             assert held(found) == held(due) and found.doubted >= due.doubted, stop
             repair(left)
             assert examine(left, opening()).damages == [], stop
@@ -188,27 +188,27 @@ def test_dry_run_of_a_repair_lists_exactly_its_changes() -> None:
     for path in (SEGMENTS[0], SEGMENTS[2], f"{directory(1)}/{MANIFEST}"):
         disk = flip_bit(path, 90)
         before = disk.contents()
-        dry_run = Rehearsal(disk)
-        mend(dry_run, opening(), RANDOM8)
+        dry_run = DryRunDisk(disk)
+        repair_store(dry_run, opening(), RANDOM8)
         assert disk.contents() == before
         disk.calls.clear()
         repair(disk)
         done = [call.split() for call in disk.calls]
         really = [(verbs[call[0]], call[1]) for call in done if call[0] in verbs and len(call) == 2]
         listed = [
-            (act.verb, act.to or act.path) for act in dry_run.acts if act.verb in verbs.values()
+            (act.verb, act.to or act.path) for act in dry_run.changes if act.verb in verbs.values()
         ]
         assert listed == really
 
 
 def test_repair_on_a_full_disk_fails_without_data_loss() -> None:
     disk = flip_bit(SEGMENTS[2], 200)
-    expected = held(looked_at(Rehearsal(disk)))
+    expected = held(looked_at(DryRunDisk(disk)))
     disk.room = 700
     with pytest.raises(StorageError):
         repair(disk)
     disk.room = None
-    assert held(looked_at(Rehearsal(disk))) == expected
+    assert held(looked_at(DryRunDisk(disk))) == expected
     repair(disk)
     assert examine(disk, opening()).damages == []
 
@@ -219,14 +219,14 @@ def test_repair_refuses_damaged_identity_and_directory_in_use() -> None:
     busy = DISK.killed()
     busy.lock("LOCK")
     with pytest.raises(DirectoryInUseError):
-        mend(busy, opening(), RANDOM8)
+        repair_store(busy, opening(), RANDOM8)
 
 
 def test_repair_starts_a_new_incarnation() -> None:
     disk = flip_bit(SEGMENTS[0], 300)
-    last = Store.open(Rehearsal(disk), opening()).identity.incarnation
+    last = Store.open(DryRunDisk(disk), opening()).identity.incarnation
     repair(disk)
-    assert Store.open(Rehearsal(disk), opening()).identity.incarnation > last
+    assert Store.open(DryRunDisk(disk), opening()).identity.incarnation > last
 
 
 def test_leftover_of_a_failed_append_is_void_and_not_damage() -> None:
@@ -290,10 +290,10 @@ def test_malformed_hints_quarantine_their_partition() -> None:
     odd = encode([written_by_a_node(30)._replace(hints=b"node-abc" + b"odd")])
     last = SEGMENTS[-1]
     number, size = int(last[4:20], 16), disk.size(last)
-    position = looked_at(Rehearsal(disk)).position + 1
+    position = looked_at(DryRunDisk(disk)).position + 1
     place = [written_by_a_node(30).partition]
     disk.append(last, frame(OWNER.seed, number, size, position, place, odd))
-    found = looked_at(Rehearsal(disk))
+    found = looked_at(DryRunDisk(disk))
     assert written_by_a_node(30).key not in held(found) and found.quarantined == set(place)
 
 

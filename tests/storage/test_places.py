@@ -9,12 +9,12 @@ import pytest
 from pyarrow import fs
 
 from dynamo_ray.storage.archive import (
-    NewBackup,
+    BackupWriter,
     Origin,
-    free_name,
-    names_of,
+    backup_names,
     read_backup,
     read_file,
+    unused_name,
 )
 from dynamo_ray.storage.codec import Record
 from dynamo_ray.storage.disk import Folder, RealDisk
@@ -24,7 +24,7 @@ from dynamo_ray.storage.errors import (
     UnsafePathError,
     WriteFailedError,
 )
-from dynamo_ray.storage.places import NoPlaceError, RemoteFolder, open_place
+from dynamo_ray.storage.locations import BadLocationError, RemoteFolder, open_location
 
 ORIGIN = Origin("carts", "00" * 16, 3, 2, 2, 1, 0, "1", ["n1"], [])
 STATE = bytes.fromhex("01000000000000000000000000")
@@ -111,25 +111,25 @@ def test_backup_to_an_object_store_needs_no_delete_permission(tmp_path: Path) ->
 
 
 def test_backup_is_read_back_from_local_and_remote_places(place: Folder) -> None:
-    name = free_name(place, "carts", "20260101T000000Z")
-    new = NewBackup(place, name)
+    name = unused_name(place, "carts", "20260101T000000Z")
+    new = BackupWriter(place, name)
     records = [Record(0, b"%04d" % i, STATE, b"") for i in range(9000)]
     new.write(0, iter(records))
     backup = new.finish(ORIGIN)
-    assert names_of(place) == [name] and read_backup(place, name) == backup
+    assert backup_names(place) == [name] and read_backup(place, name) == backup
     assert read_file(place, backup, 0).keys == [record.key for record in records]
-    assert free_name(place, "carts", "20260101T000000Z") == f"{name}-2"
+    assert unused_name(place, "carts", "20260101T000000Z") == f"{name}-2"
 
 
 def test_a_place_is_opened_by_path_or_uri(tmp_path: Path) -> None:
-    assert isinstance(open_place(str(tmp_path)), RealDisk)
-    assert open_place(tmp_path.as_uri()).name == str(tmp_path)
+    assert isinstance(open_location(str(tmp_path)), RealDisk)
+    assert open_location(tmp_path.as_uri()).name == str(tmp_path)
     with pytest.raises(MissingFileError):
-        open_place(str(tmp_path / "none"))
+        open_location(str(tmp_path / "none"))
     assert not (tmp_path / "none").exists()
-    open_place(str(tmp_path / "new" / "deep"), new=True)
+    open_location(str(tmp_path / "new" / "deep"), new=True)
     assert (tmp_path / "new" / "deep").is_dir()
-    remote = open_place("mock:///there")
+    remote = open_location("mock:///there")
     assert isinstance(remote, RemoteFolder) and remote.name == "mock:///there"
 
 
@@ -147,12 +147,12 @@ def test_invalid_place_error_gives_the_reason_and_creates_no_folder(
     where: str, reason: str, new: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    with pytest.raises((NoPlaceError, MissingFileError), match=reason):
-        open_place(where, new=new)
+    with pytest.raises((BadLocationError, MissingFileError), match=reason):
+        open_location(where, new=new)
     assert not any(tmp_path.iterdir())
 
 
 def test_a_folder_may_have_any_name(tmp_path: Path) -> None:
     """Special characters are allowed in a path. A question mark starts options only in a URI."""
     for name in ("what?", "a b", "é", "new\nline", "s3:"):
-        assert open_place(f"{tmp_path}/{name}", new=True).name == f"{tmp_path}/{name}"
+        assert open_location(f"{tmp_path}/{name}", new=True).name == f"{tmp_path}/{name}"

@@ -20,18 +20,18 @@ from hypothesis import strategies as st
 from dynamo_ray.native import module
 from dynamo_ray.storage import recovery, snapshot
 from dynamo_ray.storage.codec import Record, encode
-from dynamo_ray.storage.filling import Filling
 from dynamo_ray.storage.frames import (
     FRAME_BYTES,
     FRAME_MAGIC,
     SEGMENT_BYTES,
     Frame,
     Gap,
-    Owner,
+    StoreId,
     frame,
     scan,
     segment_header,
 )
+from dynamo_ray.storage.loader import StateLoader
 from dynamo_ray.storage.log import segment_path
 from dynamo_ray.storage.recovered import Recovery
 from dynamo_ray.storage.snapshot import directory
@@ -344,8 +344,10 @@ def test_frame_of_another_segment_or_node_is_not_accepted() -> None:
     foreign_frames = [
         frame(SEED, 2, target.start, target.position, [2], payload),
         frame(SEED, 1, target.start + 8, target.position, [2], payload),
-        frame(Owner(CLUSTER, OTHER).seed, 1, target.start, target.position, [2], payload),
-        frame(Owner(b"D" * 16, OWNER.node_id).seed, 1, target.start, target.position, [2], payload),
+        frame(StoreId(CLUSTER, OTHER).seed, 1, target.start, target.position, [2], payload),
+        frame(
+            StoreId(b"D" * 16, OWNER.node_id).seed, 1, target.start, target.position, [2], payload
+        ),
     ]
     for foreign in foreign_frames:
         forged = content[: target.start] + foreign + content[target.start + len(foreign) :]
@@ -497,7 +499,7 @@ def test_fast_snapshot_load_equals_record_by_record_replay(
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(snapshot, "module", lambda: None)
         columns = outcome()
-        patch.setattr(Filling, "take_map", lambda *_: False)
+        patch.setattr(StateLoader, "load_map", lambda *_: False)
         records_one_by_one = outcome()
     assert fast == columns == records_one_by_one
 
@@ -551,7 +553,7 @@ def test_log_replay_gives_same_result_with_and_without_fast_path(
         return found, reports, left.names("quarantine")
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(recovery, "FRAMES_A_RUN", run)
+        patch.setattr(recovery, "REPLAY_FRAMES", run)
         fast = outcome()
         patch.setattr(recovery, "module", lambda: None)
         assert fast == outcome()
@@ -620,8 +622,8 @@ def test_recovery_progress_is_reported_up_to_all_bytes() -> None:
 def test_recovery_progress_is_reported_within_a_long_segment(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(recovery, "FRAMES_A_RUN", 3)
-    monkeypatch.setattr(recovery, "BYTES_A_WORD", 1)
+    monkeypatch.setattr(recovery, "REPLAY_FRAMES", 3)
+    monkeypatch.setattr(recovery, "PROGRESS_BYTES", 1)
     disk = MemoryDisk()
     store = started(disk)
     for n in range(10):

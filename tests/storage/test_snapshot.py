@@ -25,8 +25,8 @@ from dynamo_ray.storage.snapshot import (
     MANIFEST,
     directory,
     file_path,
-    generations_on,
-    map_in,
+    list_snapshots,
+    parse_map,
     read_arrow,
     read_manifest,
     read_sealed_arrow,
@@ -100,7 +100,7 @@ def test_snapshot_file_can_be_read_with_pyarrow(tmp_path: Path) -> None:
 
 def test_snapshot_replaces_the_log() -> None:
     disk = with_snapshot()
-    assert generations_on(disk) == [1] and [n for n in disk.names("") if n[:3] == "log"] == [
+    assert list_snapshots(disk) == [1] and [n for n in disk.names("") if n[:3] == "log"] == [
         "log-0000000000000002.dynr"
     ]
     found = looked_at(disk)
@@ -163,10 +163,10 @@ def test_a_second_snapshot_replaces_the_first_once_it_is_durable() -> None:
     new_snapshot = store.begin_snapshot()
     for n in range(PARTITIONS):
         new_snapshot.write(n, [one for one in [*RECORDS, record(99)] if one.partition == n])
-    assert generations_on(disk) == [1, 2]
+    assert list_snapshots(disk) == [1, 2]
     assert held(looked_at(disk.killed())) == {**TRUTH, **replayed([record(99)])}
     new_snapshot.finish()
-    assert generations_on(disk) == [2]
+    assert list_snapshots(disk) == [2]
     found = looked_at(disk.killed())
     assert held(found) == {**TRUTH, **replayed([record(99)])} and found.frames == 0
 
@@ -183,7 +183,7 @@ def test_full_disk_aborts_the_snapshot_but_not_the_log() -> None:
         new_snapshot.write(0, RECORDS)
     disk.room = None
     new_snapshot.abandon()
-    assert generations_on(disk) == [1]
+    assert list_snapshots(disk) == [1]
     store.append([record(50)])
     take_snapshot(store, [*RECORDS, record(99), record(50)])
     assert held(looked_at(disk.killed())) == {**TRUTH, **replayed([record(99), record(50)])}
@@ -260,10 +260,10 @@ def test_unfinished_snapshot_is_removed_by_the_next_start() -> None:
     disk = disk.killed()
     store, found = recovered(disk)
     assert any("unfinished" in note for note in found.notes) and found.complete
-    assert generations_on(disk) == [1]
+    assert list_snapshots(disk) == [1]
     store.new_incarnation(5, b"5" * 8)
     take_snapshot(store, [*RECORDS, record(99)])
-    assert generations_on(disk) == [2]
+    assert list_snapshots(disk) == [2]
 
 
 def test_unfinished_snapshot_is_kept_if_the_directory_is_damaged() -> None:
@@ -271,7 +271,7 @@ def test_unfinished_snapshot_is_kept_if_the_directory_is_damaged() -> None:
     disk = with_snapshot()
     disk.remove(f"{directory(1)}/{MANIFEST}")
     assert looked_at(disk).suspect
-    assert generations_on(disk) == [1]
+    assert list_snapshots(disk) == [1]
 
 
 # ---- damage
@@ -452,10 +452,10 @@ def test_the_fast_path_takes_a_file_only_if_it_holds_what_its_manifest_says() ->
     content = arrow_file([snapshots._batch(columns_of(rows))])
     whole = {one.key: one.state for one in rows}
     if module() is not None:
-        assert map_in(content, rows[0].partition, len(rows)) == whole
-    assert map_in(content, rows[0].partition, len(rows) + 1) is None
-    assert map_in(content, rows[0].partition + 1, len(rows)) is None
-    assert map_in(arrow_file([]), 0, 0) is None, "a snapshot file is never empty"
+        assert parse_map(content, rows[0].partition, len(rows)) == whole
+    assert parse_map(content, rows[0].partition, len(rows) + 1) is None
+    assert parse_map(content, rows[0].partition + 1, len(rows)) is None
+    assert parse_map(arrow_file([]), 0, 0) is None, "a snapshot file is never empty"
 
 
 def test_only_uncompressed_files_with_the_snapshot_schema_are_read() -> None:

@@ -21,7 +21,7 @@ from hypothesis import strategies as st
 from dynamo_ray.core.membership.levels import LATEST
 from dynamo_ray.storage.codec import Record, columns_of, encode
 from dynamo_ray.storage.disk import Disk, RealDisk
-from dynamo_ray.storage.earlier import is_earlier, note_earlier
+from dynamo_ray.storage.earlier import is_legacy, mark_legacy
 from dynamo_ray.storage.errors import AppendFailedError, WriteFailedError
 from dynamo_ray.storage.frames import SEGMENT_BYTES, frame
 from dynamo_ray.storage.recovered import Recovery
@@ -497,10 +497,10 @@ def test_feature_level_that_has_begun_survives_a_power_loss(is_founder: bool) ->
         disk = SimulatedDisk("n1", Random(seed))
         if is_founder:
             started(disk).close()
-        note_earlier(disk, is_founder)
+        mark_legacy(disk, is_founder)
         store = started(disk)
         assert store.is_held_back
         store.begin_level(LATEST)
         disk.end_process()
         disk.lose_power()
-        assert not is_earlier(disk), seed
+        assert not is_legacy(disk), seed

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from dynamo_ray.admin.backup import opened, verify
-from dynamo_ray.admin.restore import Inside, restore
+from dynamo_ray.admin.restore import ClusterInternals, restore
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.cluster.directory import StartArguments, StoredCluster, create_or_read
 from tests.cli.conftest import Command, at_home, dr, known_as  # noqa: F401 (fixtures)
@@ -67,7 +67,7 @@ def test_backup_of_first_release_is_restored(old: StoredCluster, tmp_path: Path)
         folder, backup = opened(str(next((FIXTURES / "backups").iterdir())))
         assert verify(folder, backup, lambda *progress: None) == {}
         async with Loopback(tmp_path / "another", nodes=3) as cluster:
-            inside = Inside(cluster.charter, cluster.view(), cluster.secrets)
+            inside = ClusterInternals(cluster.charter, cluster.view(), cluster.secrets)
             await restore(inside, folder, backup, lambda *progress: None, False)
             await check(await cluster.connect())
 

@@ -14,7 +14,7 @@ import pytest
 import trustme
 
 from dynamo_ray.wire import encryption
-from dynamo_ray.wire.certificates import certificates_in
+from dynamo_ray.wire.certificates import load_certificates
 from tests.wire.conftest import on_net, on_one_loop, secret  # noqa: F401  # fixtures
 
 HERE = "127.0.0.1"
@@ -65,4 +65,4 @@ def renew(folder: Path, authority: trustme.CA) -> Callable[..., Path]:
 def _nothing_is_remembered() -> Iterator[None]:
     yield
     encryption._known.clear()
-    certificates_in.cache_clear()
+    load_certificates.cache_clear()

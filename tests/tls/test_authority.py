@@ -11,7 +11,7 @@ import trustme
 
 from dynamo_ray.wire.encryption import AUTHORITY, known_encryption
 from dynamo_ray.wire.errors import RefusedError
-from dynamo_ray.wire.greeting import connect
+from dynamo_ray.wire.handshake_protocol import connect
 from dynamo_ray.wire.keys import peer_credentials
 from tests.tls.conftest import write
 from tests.tls.test_connections import CLIENT_S, speaking

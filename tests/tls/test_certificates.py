@@ -14,7 +14,7 @@ import trustme
 
 from dynamo_ray import runtime
 from dynamo_ray.wire import certificates
-from dynamo_ray.wire.certificates import RAY, Certificates, Files, Loaded, files_in
+from dynamo_ray.wire.certificates import RAY, Certificates, CertPaths, LoadedCerts, cert_paths
 from dynamo_ray.wire.errors import CertificateError
 from tests.tls.conftest import DAY, EARLY, ENDED, HERE, NOW, write
 
@@ -164,7 +164,7 @@ def test_ray_certificate_paths_come_from_environment_variables(
     monkeypatch.setenv("RAY_TLS_SERVER_CERT", str(folder / "tls.crt"))
     monkeypatch.setenv("RAY_TLS_SERVER_KEY", str(folder / "tls.key"))
     with pytest.raises(CertificateError, match="lacks RAY_TLS_CA_CERT"):
-        files_in(RAY)
+        cert_paths(RAY)
     monkeypatch.setenv("RAY_TLS_CA_CERT", str(folder / "ca.crt"))
     assert Certificates(RAY).now().ends
 
@@ -184,7 +184,7 @@ def test_renewed_certificate_is_used_once_it_becomes_valid(
     assert one.now().digest != before.digest and not one.problem
 
 
-def _too_early(files: Files) -> Loaded:
+def _too_early(files: CertPaths) -> LoadedCerts:
     raise CertificateError("it is not valid yet")
 
 

@@ -55,7 +55,7 @@ def test_cluster_changes_to_tls_under_load_without_failed_requests(
     ray_here: str, tmp_path: Path, folder: Path, monkeypatch: pytest.MonkeyPatch, authority: Any
 ) -> None:
     monkeypatch.setattr(sessions, "REFRESH_S", 0.5)
-    monkeypatch.setattr(upgrading, "NOTICED_S", 1.5)
+    monkeypatch.setattr(upgrading, "DETECT_S", 1.5)
     options: Any = {"nodes": 4, "partitions": 16, "coordinators": 1, "data_dir": tmp_path / "data"}
     with dynamo_ray.start("changing", **options) as cluster:
         elsewhere = write(tmp_path / "elsewhere", authority, "10.9.8.7")

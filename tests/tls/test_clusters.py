@@ -18,7 +18,7 @@ from dynamo_ray.client.session import Session
 from dynamo_ray.cluster.directory import encryption_in
 from dynamo_ray.core.settings import SettingsError
 from dynamo_ray.errors import AuthenticationError
-from dynamo_ray.wire.encryption import ENVIRONMENT, HAS_SECRET_WAY, SECRET
+from dynamo_ray.wire.encryption import ENVIRONMENT, HAS_TLS_PSK, SECRET
 from tests.server.loopback import Loopback, run_for_real, until
 from tests.tls.conftest import ENDED, NOW
 
@@ -98,7 +98,7 @@ def test_client_and_status_report_an_expired_server_certificate(
 def test_encryption_can_be_changed_at_each_start(
     ray_here: str, tmp_path: Path, folder: Path, how: str
 ) -> None:
-    if how == SECRET and not HAS_SECRET_WAY:
+    if how == SECRET and not HAS_TLS_PSK:
         with pytest.raises(SettingsError, match=r"needs Python 3\.13 or newer"):
             dynamo_ray.start("sealed", data_dir=tmp_path / "data", encrypt=how)
         return

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 import trustme
 
-from dynamo_ray.wire.encryption import HAS_SECRET_WAY, SECRET, known_encryption, remember
+from dynamo_ray.wire.encryption import HAS_TLS_PSK, SECRET, known_encryption, remember
 from dynamo_ray.wire.errors import RefusalCode, RefusedError, UnreachableError
 from dynamo_ray.wire.frames import FrameReader, pack
 from dynamo_ray.wire.handshake import ConnectingHandshake, EncryptionInfo
@@ -26,7 +26,7 @@ from tests.wire.conftest import SECRET as KEY
 OTHER = b"o" * 32
 CLIENT_S = client_credentials(client_token(KEY))
 by_secret = pytest.param(
-    SECRET, marks=pytest.mark.skipif(not HAS_SECRET_WAY, reason="Python 3.13 has it")
+    SECRET, marks=pytest.mark.skipif(not HAS_TLS_PSK, reason="Python 3.13 has it")
 )
 
 
@@ -150,10 +150,10 @@ def test_secrets_can_be_rotated_with_tls(on_net: Any, how: str) -> None:
     async def _(net: Any) -> None:
         listener = await net.listen(options=speaking(how))
         await net.connect(listener)
-        listener.honour([OTHER, KEY])
+        listener.set_keys([OTHER, KEY])
         await net.connect(listener)
         await net.connect(listener, peer_credentials(OTHER))
-        listener.honour([OTHER])
+        listener.set_keys([OTHER])
         with pytest.raises(RefusedError, match="no longer"):
             await net.connect(listener)
         await net.connect(listener, peer_credentials(OTHER))
@@ -189,11 +189,11 @@ def test_unauthenticated_tls_connections_are_bounded(on_net: Any, how: str) -> N
 
 async def open_idle_tls_connection(net: Any, port: int) -> asyncio.StreamReader:
     """Complete a TLS handshake, send nothing more, and return the connection's reader."""
-    from dynamo_ray.wire.encryption import connecting_by
+    from dynamo_ray.wire.encryption import client_context
 
     received = known_encryption(CLIENT_S)
     assert received is not None
-    context = connecting_by(received, CLIENT_S)
+    context = client_context(received, CLIENT_S)
     reader, writer = await asyncio.open_connection(HERE, port, ssl=context)
     net.closing.append(writer.close)  # also keeps the writer from being garbage collected
     return reader
@@ -205,7 +205,7 @@ def test_closing_listener_ends_unfinished_tls_handshakes(on_net: Any, how: str) 
         listener = await net.listen(options=speaking(how))
         reader, writer = await net.raw(listener)
         writer.write(b"\x16\x03\x01\x02\x00")
-        await net.until(lambda: listener._greeting)
+        await net.until(lambda: listener._handshakes)
         await listener.close()
         assert not listener.strangers
         with contextlib.suppress(ConnectionError):
@@ -262,10 +262,10 @@ def test_member_without_a_certificate_is_refused(on_net: Any, folder: Path) -> N
         peer = peer_credentials(KEY)
         authority = (folder / "ca.crt").read_bytes()
         with pytest.MonkeyPatch.context() as patch:
-            from dynamo_ray.wire import greeting
-            from dynamo_ray.wire.certificates import trusting
+            from dynamo_ray.wire import handshake_protocol
+            from dynamo_ray.wire.certificates import trust_context
 
-            patch.setattr(greeting, "connecting_by", lambda *_: trusting(authority))
+            patch.setattr(handshake_protocol, "client_context", lambda *_: trust_context(authority))
             with pytest.raises(RefusedError, match="need a certificate") as caught:
                 await net.connect(listener, peer)
         assert caught.value.code is RefusalCode.CERTIFICATE
@@ -286,17 +286,17 @@ def test_member_certificate_of_another_authority_is_refused(
         here = write(tmp_path / "here", authority)
         listener = await net.listen(options=speaking(str(here)))
         peer = peer_credentials(KEY)
-        from dynamo_ray.wire import greeting
-        from dynamo_ray.wire.certificates import certificates_in, trusting
+        from dynamo_ray.wire import handshake_protocol
+        from dynamo_ray.wire.certificates import load_certificates, trust_context
 
         with pytest.MonkeyPatch.context() as patch:
-            other = certificates_in(str(theirs)).now().connecting
-            patch.setattr(greeting, "connecting_by", lambda *_: other)
+            other = load_certificates(str(theirs)).now().connecting
+            patch.setattr(handshake_protocol, "client_context", lambda *_: other)
             with pytest.raises(RefusedError, match=rf"of {HERE}:\d+ is not from the cluster's"):
                 await net.connect(listener, peer)
-            both = trusting((here / "ca.crt").read_bytes())
+            both = trust_context((here / "ca.crt").read_bytes())
             both.load_cert_chain(theirs / "tls.crt", theirs / "tls.key")
-            patch.setattr(greeting, "connecting_by", lambda *_: both)
+            patch.setattr(handshake_protocol, "client_context", lambda *_: both)
             with pytest.raises(
                 UnreachableError, match="rejects this side's certificate: see its log"
             ):
@@ -379,18 +379,18 @@ def test_tls_redirect_without_a_valid_mac_is_refused() -> None:
     assert hello.outcome.code is RefusalCode.IMPOSTOR
 
 
-@pytest.mark.skipif(not HAS_SECRET_WAY, reason="Python 3.13 has it")
+@pytest.mark.skipif(not HAS_TLS_PSK, reason="Python 3.13 has it")
 def test_tls_by_secret_fails_with_a_server_that_uses_certificates(
     on_net: Any, folder: Path
 ) -> None:
     @on_net
     async def _(net: Any) -> None:
         listener = await net.listen(options=speaking(str(folder)))
-        from dynamo_ray.wire.encryption import connecting_by
+        from dynamo_ray.wire.encryption import client_context
 
         with pytest.raises(ssl.SSLError):
             await asyncio.open_connection(
-                HERE, listener.port, ssl=connecting_by(EncryptionInfo(SECRET), CLIENT_S)
+                HERE, listener.port, ssl=client_context(EncryptionInfo(SECRET), CLIENT_S)
             )
 
 

@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
-from dynamo_ray.wire import greeting, peers
-from dynamo_ray.wire.encryption import connecting_by, remember
+from dynamo_ray.wire import handshake_protocol, peers
+from dynamo_ray.wire.encryption import client_context, remember
 from dynamo_ray.wire.errors import BusyError, UnreachableError
-from dynamo_ray.wire.greeting import connect
 from dynamo_ray.wire.handshake import EncryptionInfo
+from dynamo_ray.wire.handshake_protocol import connect
 from dynamo_ray.wire.keys import peer_credentials
 from dynamo_ray.wire.options import Options
 from tests.tls.conftest import HERE
@@ -39,9 +39,9 @@ def test_client_begins_one_tls_handshake_per_loop_iteration(
 
         def begin(*args: Any) -> Any:
             begun.append(iteration)
-            return connecting_by(*args)
+            return client_context(*args)
 
-        monkeypatch.setattr(greeting, "connecting_by", begin)
+        monkeypatch.setattr(handshake_protocol, "client_context", begin)
         listeners = [await net.listen(options=speaking(str(folder))) for _ in range(4)]
         remember(peer_credentials(SECRET), EncryptionInfo(str(folder)))
         crowd = [net.peer(listeners[i % 4].port) for i in range(CROWD)]
@@ -147,7 +147,7 @@ def test_handshake_timeout_doubles_after_busy_errors_up_to_a_limit(
         peer = net.peer(listener.port)
         assert await peer.wait_connected(10)
         first = QUICK.handshake_s
-        assert given == [first, 2 * first, 4 * first, *[peers.MOST_PATIENCE_S] * 3]
+        assert given == [first, 2 * first, 4 * first, *[peers.MAX_HANDSHAKE_S] * 3]
         peer.connection.abort()
         await net.until(lambda: len(given) == 7)
         assert given[-1] == first

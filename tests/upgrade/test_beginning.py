@@ -15,7 +15,7 @@ import pytest
 
 from dynamo_ray.cluster.directory import StartArguments, create_or_read
 from dynamo_ray.core.membership.levels import Levels
-from dynamo_ray.core.membership.plan import moves_due
+from dynamo_ray.core.membership.plan import rebalance_moves
 from dynamo_ray.core.messages.exact import Entrust
 from dynamo_ray.core.messages.upkeep import Copy
 from dynamo_ray.core.node.node import Node
@@ -27,8 +27,8 @@ from dynamo_ray.storage import identity as identities
 from dynamo_ray.storage.disk import RealDisk
 from dynamo_ray.storage.earlier import EARLIER
 from dynamo_ray.storage.errors import NewerFormatError
-from dynamo_ray.storage.frames import BATCH, CLOSED, DELTAS, Frame, Owner, scan
-from dynamo_ray.storage.log import segment_path, segments_on
+from dynamo_ray.storage.frames import BATCH, CLOSED, DELTAS, Frame, StoreId, scan
+from dynamo_ray.storage.log import list_segments, segment_path
 from tests.server.loopback import Loopback, until
 from tests.server.loopback import run_for_real as run
 from tests.server.test_changing import balanced, join
@@ -58,10 +58,10 @@ def written(folder: Path, name: str) -> tuple[int, set[int]]:
     disk = RealDisk(folder / name, create=False)
     identity = identities.load(disk)
     assert identity is not None
-    seed = Owner(identity.cluster_id, identity.node_id).seed
+    seed = StoreId(identity.cluster_id, identity.node_id).seed
     kinds = {
         one.kind
-        for number in segments_on(disk)
+        for number in list_segments(disk)
         for one in scan(disk.read(segment_path(number)), seed, number)
         if isinstance(one, Frame)
     }
@@ -142,7 +142,7 @@ def test_exact_keys_are_refused_until_every_node_is_seen_upgraded(tmp_path: Path
                 server = await cluster.start_node(name, first_start=False)
                 assert server.status()["exact"]["without_votes"] == 0, "an upgrade would block"
             coordinator = await cluster.start_coordinator("c1")
-            assert not coordinator._levelling.is_missing(3)
+            assert not coordinator._features.is_missing(3)
             client = await cluster.connect(timeout_s=0.5)
             with pytest.raises(DynamoError):
                 await client.exact.put("counter", b"1")
@@ -202,7 +202,7 @@ def test_slot_is_not_transferred_before_the_receiver_can_vote(
                 joined = [await join(cluster, name) for name in ("n4", "n5", "n6")]
                 placement = cluster.nodes["n1"].placement
                 transfer_requests = placement.with_transfer_requests(
-                    moves_due(placement).items(), b"a wish's"
+                    rebalance_moves(placement).items(), b"a wish's"
                 )
                 cluster.nodes["n1"].learn(transfer_requests)
                 replicas = [one.node.replica for one in joined]
@@ -249,13 +249,13 @@ def test_exact_keys_work_once_the_last_node_supports_them(
             for name in ("n1", "n2"):
                 await cluster.start_node(name)
             coordinator = await cluster.start_coordinator("c1")
-            await until(lambda: coordinator._levelling.is_missing(3), 5)
+            await until(lambda: coordinator._features.is_missing(3), 5)
             client = await cluster.connect()
             with pytest.raises(DynamoError, match=r"earlier release.* upgrade all"):
                 await client.exact.put("counter", b"1")
             await cluster.nodes.pop("n3").close()
             await cluster.start_node("n3")
-            await until(lambda: not coordinator._levelling.is_missing(3), 5)
+            await until(lambda: not coordinator._features.is_missing(3), 5)
             await client.exact.put("counter", b"1")
         finally:
             await cluster.stop_all()

@@ -18,12 +18,12 @@ import pytest
 import dynamo_ray
 from dynamo_ray.core.membership.charter import charter_from
 from dynamo_ray.core.membership.membership import view_from
-from dynamo_ray.core.membership.plan import moves_due
+from dynamo_ray.core.membership.plan import rebalance_moves
 from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.messages.kinds import VIEW
 from dynamo_ray.errors import BatchError, DynamoError
 from dynamo_ray.server.node import NodeServer, open_node
-from dynamo_ray.wire.greeting import connect
+from dynamo_ray.wire.handshake_protocol import connect
 from dynamo_ray.wire.keys import peer_credentials
 from tests.server.loopback import HOST, until
 from tests.server.loopback import run_for_real as run
@@ -95,7 +95,7 @@ async def joined(address: str, secret: bytes, folder: Path) -> NodeServer:
     member.close()
     place = charter_from(json.loads(charter)), [secret], Member(b"a new id", "n4"), str(folder)
     node = await open_node(*place, HOST, view_from(rows), first_start=False)
-    moves = moves_due(node.placement)
+    moves = rebalance_moves(node.placement)
     node.learn(node.placement.with_transfer_requests(moves.items(), bytes(8)))
     await until(lambda: len(node.node.replica.owned) == len(moves) > 0, 20)
     return node

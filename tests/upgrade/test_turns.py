@@ -10,13 +10,13 @@ from typing import Any
 import pytest
 
 from dynamo_ray.actors import rolling_restart
-from dynamo_ray.actors.fleet import Place
-from dynamo_ray.actors.rolling_restart import Observed
+from dynamo_ray.actors.fleet import ClusterInfo
+from dynamo_ray.actors.rolling_restart import ObservedCluster
 from dynamo_ray.cluster import upgrading
 from dynamo_ray.core.membership.charter import Charter
 from dynamo_ray.core.membership.membership import COORDINATOR_ROLE, NODE_ROLE, MemberRecord, View
 from dynamo_ray.core.membership.ring import Member
-from dynamo_ray.core.membership.rolling import GONE, Found, in_order
+from dynamo_ray.core.membership.rolling import GONE, MemberState, in_order
 from dynamo_ray.core.release import VERSION
 from dynamo_ray.core.settings import Settings, SettingsError
 from dynamo_ray.errors import BadRequestError, UnavailableError
@@ -33,7 +33,7 @@ class FakeCluster:
 
     def __init__(self, *coordinators: str) -> None:
         self.found = {
-            name: Found(name, role, "up", OLD, VERSION, "", "here")
+            name: MemberState(name, role, "up", OLD, VERSION, "", "here")
             for role, names in ((NODE_ROLE, ("n1", "n2", "n3")), (COORDINATOR_ROLE, coordinators))
             for name in names
         }
@@ -51,9 +51,9 @@ class FakeCluster:
         self.substitute = ""
         self.ignores = False
         """Whether restarted members keep their old encryption setting."""
-        self.place = Place(Charter(bytes(16), "carts", Settings(), MEMBERS), VIEW, [b"s"])
+        self.place = ClusterInfo(Charter(bytes(16), "carts", Settings(), MEMBERS), VIEW, [b"s"])
 
-    def observe(self, cluster: str) -> Observed:
+    def observe(self, cluster: str) -> ObservedCluster:
         hints = {"n1": self.hints.pop()} if self.hints else {}
         described = {
             name: {
@@ -66,18 +66,18 @@ class FakeCluster:
             for name, one in self.found.items()
         }
         found = in_order(self.found.values())
-        return Observed(self.place, 0, described, found, frozenset(), self.substitute)
+        return ObservedCluster(self.place, 0, described, found, frozenset(), self.substitute)
 
-    def with_installed(self, seen: Observed) -> tuple[Found, ...]:
+    def with_installed(self, seen: ObservedCluster) -> tuple[MemberState, ...]:
         return seen.members
 
-    def encryption_problems(self, seen: Observed, encrypt: str) -> dict[str, str]:
+    def encryption_problems(self, seen: ObservedCluster, encrypt: str) -> dict[str, str]:
         return {"here": "the certificate has expired"} if encrypt == "/expired" else {}
 
-    def old_clients(self, seen: Observed) -> list[str]:
+    def old_clients(self, seen: ObservedCluster) -> list[str]:
         return ["10.0.0.7"]
 
-    def restart(self, seen: Observed, member: Found, encrypt: str) -> None:
+    def restart(self, seen: ObservedCluster, member: MemberState, encrypt: str) -> None:
         assert self.is_taken
         assert not any(one.get("hints") for one in seen.described.values())
         assert not self.ending
@@ -89,7 +89,7 @@ class FakeCluster:
         self.found[member.name] = replace(member, state=state, runs=VERSION, encrypt=encrypt)
         self.suspected.pop(member.name, None)
 
-    def describe(self, cluster: str, member: Found) -> dict[str, Any]:
+    def describe(self, cluster: str, member: MemberState) -> dict[str, Any]:
         known = self.found[member.name]
         if self.ending:
             self.ending = ""
@@ -107,11 +107,11 @@ class FakeCluster:
         finally:
             self.is_taken = False
 
-    def start_substitute(self, seen: Observed, encrypt: str) -> None:
+    def start_substitute(self, seen: ObservedCluster, encrypt: str) -> None:
         self.substitute = "up"
         self.done.append("c0 comes")
 
-    def stop_substitute(self, seen: Observed) -> None:
+    def stop_substitute(self, seen: ObservedCluster) -> None:
         assert seen.substitute and all(one.state == "up" for one in seen.members)
         self.substitute = ""
         self.done.append("c0 goes")
@@ -134,7 +134,7 @@ def install_fake(monkeypatch: pytest.MonkeyPatch, cluster: FakeCluster) -> FakeC
         monkeypatch.setattr(rolling_restart, name, getattr(cluster, name))
     for name in ("old_clients", "start_substitute", "stop_substitute"):
         monkeypatch.setattr(rolling_restart, name, getattr(cluster, name))
-    for name in ("POLL_S", "NOTICED_S"):
+    for name in ("POLL_S", "DETECT_S"):
         monkeypatch.setattr(upgrading, name, 0.0)
     monkeypatch.setattr(upgrading, "save_addresses", lambda *_: None)
     return cluster
@@ -164,11 +164,11 @@ def test_dry_run_restarts_no_member(fake: FakeCluster) -> None:
 def test_upgrade_stops_at_a_failed_member_and_can_be_continued(fake: FakeCluster) -> None:
     fake.broken = "n2"
     with pytest.raises(TimeoutError, match=r"n2 did not come back with .* \(no disk\)"):
-        upgrading.carry_out("carts", 0.05)
+        upgrading.execute("carts", 0.05)
     assert fake.done == ["n1", "n2"]
     fake.broken = ""
     fake.found["n2"] = replace(fake.found["n2"], state="up")
-    upgrading.carry_out("carts", 5)
+    upgrading.execute("carts", 5)
     assert fake.done == ["n1", "n2", "n3", "c1", "c2"]
 
 
@@ -176,17 +176,17 @@ def test_member_without_a_process_is_started_first(
     fake: FakeCluster,
 ) -> None:
     fake.found["n3"] = replace(fake.found["n3"], state=GONE, runs="")
-    upgrading.carry_out("carts", 5)
+    upgrading.execute("carts", 5)
     assert fake.done == ["n3", "n1", "n2", "c1", "c2"]
 
 
 def test_upgrade_restarts_no_member_while_another_is_down(
     fake: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(upgrading, "SETTLING_S", 0.05)
+    monkeypatch.setattr(upgrading, "SETTLE_S", 0.05)
     fake.found["n3"] = replace(fake.found["n3"], state="down")
     with pytest.raises(UnavailableError, match="no member may be stopped now: n3 is down"):
-        upgrading.carry_out("carts", 5)
+        upgrading.execute("carts", 5)
     assert fake.done == []
 
 
@@ -194,7 +194,7 @@ def test_substitute_serves_while_the_only_coordinator_restarts(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     fake = install_fake(monkeypatch, FakeCluster("c1"))
-    upgrading.carry_out("carts", 5)
+    upgrading.execute("carts", 5)
     assert fake.done == ["n1", "n2", "n3", "c0 comes", "c1", "c0 goes"]
     assert upgrading.plan("carts").ends == ()
 
@@ -214,7 +214,7 @@ def test_next_upgrade_removes_a_leftover_substitute_coordinator(
         fake.found[name] = replace(fake.found[name], runs=VERSION)
     with monkeypatch.context() as broken, pytest.raises(KeyboardInterrupt):
         broken.setattr(rolling_restart, which, interrupted)
-        upgrading.carry_out("carts", 5)
+        upgrading.execute("carts", 5)
     assert fake.substitute == "up" and upgrading.plan("carts").ends == ("c0",)
     upgrading.upgrade("carts", dry_run=False, timeout_s=5)
     assert fake.done == ["c0 comes", "c1", "c0 goes"] and not fake.substitute
@@ -225,19 +225,19 @@ def test_member_too_busy_to_report_its_version_is_not_restarted(
 ) -> None:
     for name, one in fake.found.items():
         fake.found[name] = replace(one, runs="" if name == "n2" else VERSION)
-    monkeypatch.setattr(upgrading, "SETTLING_S", 0.05)
+    monkeypatch.setattr(upgrading, "SETTLE_S", 0.05)
     with pytest.raises(UnavailableError, match="n2 is too busy to report which release it runs"):
-        upgrading.carry_out("carts", 5)
+        upgrading.execute("carts", 5)
     observe = fake.observe
 
-    def in_the_end(cluster: str) -> Observed:
+    def in_the_end(cluster: str) -> ObservedCluster:
         seen = observe(cluster)
         fake.found["n2"] = replace(fake.found["n2"], runs=VERSION)
         return seen
 
     monkeypatch.setattr(rolling_restart, "observe", in_the_end)
-    monkeypatch.setattr(upgrading, "SETTLING_S", 5.0)
-    upgrading.carry_out("carts", 5)
+    monkeypatch.setattr(upgrading, "SETTLE_S", 5.0)
+    upgrading.execute("carts", 5)
     assert fake.done == []
 
 
@@ -284,7 +284,7 @@ def test_member_that_returns_without_tls_fails_the_upgrade(
 ) -> None:
     fake.ignores = True
     with pytest.raises(TimeoutError, match=r"n1 did not come back with .*, with TLS"):
-        upgrading.carry_out("carts", 0.05, encrypt="/tls")
+        upgrading.execute("carts", 0.05, encrypt="/tls")
     assert fake.done == ["n1"]
 
 
@@ -292,7 +292,7 @@ def test_upgrade_without_encrypt_option_keeps_each_encryption(
     fake: FakeCluster, kept: list[str]
 ) -> None:
     fake.found["n2"] = replace(fake.found["n2"], encrypt="/tls")
-    upgrading.carry_out("carts", 5, everybody=True)
+    upgrading.execute("carts", 5, everybody=True)
     assert len(fake.done) == 5 and fake.found["n2"].encrypt == "/tls" and not kept
     assert encryptions(fake) == {"", "/tls"}
 
@@ -314,7 +314,7 @@ def test_member_unreachable_since_its_encryption_can_be_reverted(
     fake: FakeCluster, kept: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The unreachable member itself may be restarted, but no other until it is reachable again."""
-    monkeypatch.setattr(upgrading, "SETTLING_S", 0.05)
+    monkeypatch.setattr(upgrading, "SETTLE_S", 0.05)
     fake.found["n1"] = replace(fake.found["n1"], encrypt="/tls")
     fake.suspected["n1"] = 9.0
     with pytest.raises(UnavailableError, match="n2 cannot reach n1"):

@@ -24,7 +24,7 @@ from playwright.sync_api import sync_playwright
 
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.session import Session
-from dynamo_ray.watch.site import serving
+from dynamo_ray.watch.site import serve_site
 from tests.server.loopback import Loopback
 
 CALM_S = 60.0
@@ -75,7 +75,7 @@ async def main(path: str) -> None:
             await session.open(5.0, members_only=True)
             return session, cluster.token
 
-        async with cluster, serving(opens, "127.0.0.1", 0) as served:
+        async with cluster, serve_site(opens, "127.0.0.1", 0) as served:
             async with _in_use(await cluster.connect()):
                 taking = asyncio.ensure_future(asyncio.to_thread(_take, served.link, path))
                 await asyncio.sleep(CALM_S)

@@ -14,7 +14,7 @@ import yaml
 from dynamo_ray import watch
 from dynamo_ray.core.metrics.families import HISTOGRAM
 from dynamo_ray.watch.dashboard import WIDTH, dashboard
-from dynamo_ray.watch.reading import KNOWN
+from dynamo_ray.watch.reading import KNOWN_FAMILIES
 from tests.watch.test_exposition import PROMTOOL, needs_promtool
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -39,7 +39,7 @@ def _queries() -> Iterator[str]:
 def _samples() -> dict[str, set[str]]:
     """Return the label names of every sample that can be exported, by sample name."""
     found = {"up": LABELS}
-    for family in KNOWN.values():
+    for family in KNOWN_FAMILIES.values():
         ends = ("_bucket", "_sum", "_count") if family.kind == HISTOGRAM else ("",)
         found |= {family.name + end: LABELS | {*family.labels} for end in ends}
     return found

@@ -35,7 +35,7 @@ async def _collecting(folder: Path, nodes: int = 3) -> AsyncIterator[tuple[Loopb
 async def _until(collector: Collector, wanted: dict[str, str]) -> Reading:
     """Take readings until the members are in the `wanted` states, and return the last one."""
     for _ in range(300):
-        reading = await collector.look(5.0)
+        reading = await collector.poll(5.0)
         if wanted.items() <= {n: s.partition(" ")[0] for n, s in reading.states.items()}.items():
             return reading
         await asyncio.sleep(0.02)
@@ -47,7 +47,7 @@ def test_reading_contains_all_members_and_partition_owners(tmp_path: Path) -> No
         async with _collecting(tmp_path) as (cluster, collector):
             client = await cluster.connect()
             await client.put_many({f"k{i}": b"x" for i in range(30)}, w=3)
-            first, second = await collector.look(5.0), await collector.look(5.0)
+            first, second = await collector.poll(5.0), await collector.poll(5.0)
             assert first.states == {"n1": "up", "n2": "up", "n3": "up", "c1": "up"}
             assert second.at > first.at and second.owners is first.owners
             assert set(first.owners[17]) == {"n1", "n2", "n3"} and len(first.owners) == 256
@@ -62,10 +62,10 @@ def test_reading_contains_all_members_and_partition_owners(tmp_path: Path) -> No
 def test_collector_reuses_its_connections(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def story() -> None:
         async with _collecting(tmp_path) as (cluster, collector):
-            await collector.look(5.0)
+            await collector.poll(5.0)
             before = {name: len(one.listener.connections) for name, one in cluster.nodes.items()}
             for _ in range(5):
-                await collector.look(5.0)
+                await collector.poll(5.0)
             after = {name: len(one.listener.connections) for name, one in cluster.nodes.items()}
             assert after == before
 
@@ -75,9 +75,9 @@ def test_collector_reuses_its_connections(tmp_path: Path, monkeypatch: pytest.Mo
 def test_collector_sees_node_die_and_restart(tmp_path: Path) -> None:
     async def story() -> None:
         async with _collecting(tmp_path) as (cluster, collector):
-            before = await collector.look(5.0)
+            before = await collector.poll(5.0)
             await cluster.kill_node("n2")
-            reading = await collector.look(5.0)
+            reading = await collector.poll(5.0)
             assert reading.states["n2"] == "down" and reading.copies_up == {2: 256}
             assert reading.numbers()["n2"] == {"dynamo_member_up": [[0]]}, "no stale metrics"
             await cluster.start_node("n2", first_start=False)
@@ -95,10 +95,10 @@ def test_node_with_closed_connection_is_reported_as_down(
 
     async def story() -> None:
         async with _collecting(tmp_path) as (cluster, collector):
-            await collector.look(5.0)
+            await collector.poll(5.0)
             monkeypatch.setattr(collecting, "connect", lambda *to, **given: asyncio.sleep(60))
             await cluster.kill_node("n2")
-            assert (await collector.look(0.3)).states["n2"] == "down"
+            assert (await collector.poll(0.3)).states["n2"] == "down"
 
     run(story())
 
@@ -106,11 +106,11 @@ def test_node_with_closed_connection_is_reported_as_down(
 def test_reading_ends_in_time_if_nodes_hang(tmp_path: Path) -> None:
     async def story() -> None:
         async with _collecting(tmp_path) as (cluster, collector):
-            await collector.look(5.0)
+            await collector.poll(5.0)
             cluster.hang("n1")
             cluster.hang("n3")
             started = asyncio.get_running_loop().time()
-            reading = await collector.look(0.3)
+            reading = await collector.poll(0.3)
             assert time.time() - reading.at >= 0.3, "the reading must be dated by its start"
             took_s = asyncio.get_running_loop().time() - started
             assert took_s < 0.9, "the reading must not wait for the 1 s request timeout"
@@ -130,13 +130,13 @@ def test_node_that_hangs_for_long_stays_silent_until_killed(
 
     async def story() -> None:
         async with _collecting(tmp_path) as (cluster, collector):
-            await collector.look(5.0)
+            await collector.poll(5.0)
             cluster.hang("n1")
             await _until(collector, {"n1": "silent"})
-            await collector.look(5.0)  # by now a reconnect has been tried and has failed
-            monkeypatch.setattr(collecting, "listens", never_listens)
+            await collector.poll(5.0)  # by now a reconnect has been tried and has failed
+            monkeypatch.setattr(collecting, "is_listening", never_listens)
             for _ in range(2):
-                assert (await collector.look(5.0)).states["n1"] == "silent"
+                assert (await collector.poll(5.0)).states["n1"] == "silent"
             await cluster.kill_node("n1")
             await _until(collector, {"n1": "down"})
 

@@ -7,12 +7,12 @@ import tracemalloc
 import pytest
 
 from dynamo_ray.watch import columns
-from dynamo_ray.watch.columns import SUM, Part
+from dynamo_ray.watch.columns import SUM, Block
 
 SERIES = ("dynamo_request_seconds", "c1")
 
 
-def _numbers(part: Part, place: int, **fits: str) -> list[float]:
+def _numbers(part: Block, place: int, **fits: str) -> list[float]:
     wanted = dict(enumerate(fits.values()))
     found = [list(column) for at, column in part.columns(SERIES, wanted) if at == place]
     assert len(found) == 1
@@ -21,7 +21,7 @@ def _numbers(part: Part, place: int, **fits: str) -> list[float]:
 
 @pytest.mark.parametrize("is_packed", [False, True])
 def test_stored_numbers_are_read_back(is_packed: bool) -> None:
-    part = Part(0.0)
+    part = Block(0.0)
     for at in range(6):
         part.begin(float(at))
         if at in (1, 2, 4):
@@ -40,7 +40,7 @@ def test_small_and_constant_numbers_take_little_memory() -> None:
     """Packing is tight enough that an hour of thirty busy members takes 12 MB."""
 
     def taken(numbers: list[int]) -> int:
-        part = Part(0.0)
+        part = Block(0.0)
         for at, number in enumerate(numbers):
             part.begin(float(at))
             part.put(SERIES, {(("get",), place): number for place in range(100)})

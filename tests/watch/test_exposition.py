@@ -9,8 +9,8 @@ import subprocess
 
 import pytest
 
-from dynamo_ray.watch.exposition import exposed
-from dynamo_ray.watch.reading import KNOWN
+from dynamo_ray.watch.exposition import render_metrics
+from dynamo_ray.watch.reading import KNOWN_FAMILIES
 from tests.watch.readings import coordinator, counts, node, reading
 
 PROMTOOL = os.environ.get("PROMTOOL") or shutil.which("promtool")
@@ -21,7 +21,9 @@ LINE = re.compile(r'[a-z_]+\{(?:[a-z_]+="(?:[^"\\\n]|\\["\\n])*",?)+\} [-+0-9.e]
 
 
 def test_exposed_lines_follow_prometheus_format() -> None:
-    text = exposed(reading(9.0, node("n1", hints={'"n\\2\n': 3}), metrics={"c1": counts(5, 0.02)}))
+    text = render_metrics(
+        reading(9.0, node("n1", hints={'"n\\2\n': 3}), metrics={"c1": counts(5, 0.02)})
+    )
     samples = [line for line in text.splitlines() if not line.startswith("#")]
     assert not [line for line in samples if not LINE.fullmatch(line)]
     assert 'dynamo_hints{cluster="shop",member="n1",role="node",owner="\\"n\\\\2\\n"} 3' in samples
@@ -35,7 +37,7 @@ def test_exposed_lines_follow_prometheus_format() -> None:
 
 
 def test_silent_node_exposes_only_that_it_is_down() -> None:
-    text = exposed(reading(9.0, node("n1"), node("n2", state="silent", pid=0)))
+    text = render_metrics(reading(9.0, node("n1"), node("n2", state="silent", pid=0)))
     assert [line for line in text.splitlines() if 'member="n2"' in line] == [
         'dynamo_member_up{cluster="shop",member="n2",role="node"} 0'
     ]
@@ -53,7 +55,7 @@ def _of_everything() -> str:
         disk={"free": 1, "total": 2, "reserve": 1},
         exact={"keys": 1, "without_votes": 0},
     )
-    return exposed(
+    return render_metrics(
         reading(9.0, full, coordinators=[coordinator(version="1.0", in_flight=1, late_replies=2)])
     )
 
@@ -68,7 +70,7 @@ def test_promtool_accepts_exposed_metrics() -> None:
 
 
 def test_metric_names_end_with_units_and_have_descriptions() -> None:
-    for family in KNOWN.values():
+    for family in KNOWN_FAMILIES.values():
         assert family.name.startswith(("dynamo_", "process_")) and len(family.about) > 10, (
             family.name
         )

@@ -157,7 +157,7 @@ def test_replica_counts_are_recorded_when_they_change() -> None:
 def test_old_readings_are_dropped_but_current_state_is_kept(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("dynamo_ray.watch.history.PART", 10)
+    monkeypatch.setattr("dynamo_ray.watch.history.BLOCK_SAMPLES", 10)
     history = History(keep_s=60)
     for at in range(1, 151):
         history.add(reading(float(at), metrics={"c1": {PUTS: [["put", "ok", at]]}}))

@@ -17,8 +17,8 @@ import pytest
 
 from dynamo_ray.admin.status import NodeStatus
 from dynamo_ray.watch.access import Access
-from dynamo_ray.watch.polling import Watch
-from dynamo_ray.watch.serving import Request, Server
+from dynamo_ray.watch.http_server import Request, Server
+from dynamo_ray.watch.polling import Poller
 from dynamo_ray.watch.site import Site
 from tests.watch.readings import coordinator, counts, node, reading
 
@@ -37,7 +37,7 @@ class Served:
     """Serves the live page from a thread, without a cluster. Tests fill in its history."""
 
     def __init__(self) -> None:
-        self.watch = Watch(self._nobody)
+        self.watch = Poller(self._nobody)
         self.asked: list[Request] = []
         self.hangs_up = False
         self._site = Site(self.watch, Access(True))

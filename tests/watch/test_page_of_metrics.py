@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from dynamo_ray.watch.reading import KNOWN
+from dynamo_ray.watch.reading import KNOWN_FAMILIES
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "metrics.md"
 BEGIN, END = "<!-- metrics:begin -->\n", "<!-- metrics:end -->"
@@ -13,7 +13,7 @@ BEGIN, END = "<!-- metrics:begin -->\n", "<!-- metrics:end -->"
 def table() -> str:
     """Return the Markdown table of all metric families for docs/metrics.md."""
     lines = ["| metric | type | labels | meaning |", "|---|---|---|---|"]
-    for family in KNOWN.values():
+    for family in KNOWN_FAMILIES.values():
         labels = ", ".join(f"`{label}`" for label in family.labels)
         lines.append(f"| `{family.name}` | {family.kind} | {labels} | {family.about} |")
     return "\n".join(lines) + "\n"

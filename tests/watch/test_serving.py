@@ -12,9 +12,9 @@ from typing import Any, NamedTuple
 import pytest
 
 from dynamo_ray.errors import BadRequestError
-from dynamo_ray.watch import serving
+from dynamo_ray.watch import http_server
 from dynamo_ray.watch.access import Access, is_loopback, token_for
-from dynamo_ray.watch.serving import Answer, Request, Server, sentence, why_not
+from dynamo_ray.watch.http_server import HttpReply, Request, Server, bind_error, text_reply
 
 TOKEN = token_for("the cluster's")
 
@@ -35,9 +35,9 @@ def _run(story: Coroutine[Any, Any, None]) -> None:
 async def _served(is_local: bool = True, token: str = TOKEN) -> AsyncIterator[int]:
     access = Access(is_local, token)
 
-    def site(request: Request) -> Answer:
-        long = sentence(200, "x" * 5_000) if request.path == "/long" else None
-        return access.refusal(request) or long or sentence(200, f"this is {request.path}")
+    def site(request: Request) -> HttpReply:
+        long = text_reply(200, "x" * 5_000) if request.path == "/long" else None
+        return access.refusal(request) or long or text_reply(200, f"this is {request.path}")
 
     server = Server(site)
     port = await server.open("127.0.0.1", 0)
@@ -150,7 +150,7 @@ def test_malformed_request_is_refused_and_closes_connection(text: bytes, status:
 
 
 def test_connection_with_incomplete_request_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(serving, "HEAD_S", 0.05)
+    monkeypatch.setattr(http_server, "HEAD_S", 0.05)
 
     async def story() -> None:
         async with _served() as port:
@@ -163,7 +163,7 @@ def test_connection_with_incomplete_request_times_out(monkeypatch: pytest.Monkey
 
 
 def test_idle_connection_is_closed_to_admit_new_ones(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(serving, "CONNECTIONS", 4)
+    monkeypatch.setattr(http_server, "MAX_CONNECTIONS", 4)
 
     async def story() -> None:
         async with _served() as port:
@@ -253,17 +253,17 @@ def test_port_in_use_is_reported() -> None:
     async def story() -> None:
         async with _served() as port:
             with pytest.raises(BadRequestError, match=f"port {port} .* in use"):
-                await Server(lambda request: sentence(200, "")).open("127.0.0.1", port)
+                await Server(lambda request: text_reply(200, "")).open("127.0.0.1", port)
 
     _run(story())
     away = OSError(errno.EADDRNOTAVAIL, "cannot assign requested address")
-    assert "not an address of this machine" in why_not("10.9.8.7", 80, away)
+    assert "not an address of this machine" in bind_error("10.9.8.7", 80, away)
 
 
 def test_connection_that_does_not_read_response_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
     """A client that stops reading is disconnected, to free its socket and its response."""
-    monkeypatch.setattr(serving, "WRITE_S", 0.05)
-    answer = Answer(bytes(20_000_000))  # larger than the socket buffers
+    monkeypatch.setattr(http_server, "WRITE_S", 0.05)
+    answer = HttpReply(bytes(20_000_000))  # larger than the socket buffers
 
     async def story() -> None:
         server = Server(lambda request: answer)

@@ -17,9 +17,9 @@ from dynamo_ray.watch import polling
 from dynamo_ray.watch import site as sites
 from dynamo_ray.watch.access import token_for
 from dynamo_ray.watch.collecting import Collector
-from dynamo_ray.watch.polling import Watch
+from dynamo_ray.watch.http_server import Request
+from dynamo_ray.watch.polling import Poller
 from dynamo_ray.watch.reading import Reading
-from dynamo_ray.watch.serving import Request
 from dynamo_ray.watch.site import Service, Site
 from tests.server.loopback import Loopback, until
 from tests.server.loopback import run_for_real as run
@@ -28,9 +28,9 @@ from tests.watch.readings import reading
 
 @pytest.fixture(autouse=True)
 def _soon(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(polling, "EVERY_S", 0.2)
-    monkeypatch.setattr(polling, "AGAIN_S", 0.05)
-    monkeypatch.setattr(polling, "AGAIN_MOST_S", 0.1)
+    monkeypatch.setattr(polling, "INTERVAL_S", 0.2)
+    monkeypatch.setattr(polling, "RETRY_S", 0.05)
+    monkeypatch.setattr(polling, "MAX_RETRY_S", 0.1)
 
 
 @asynccontextmanager
@@ -43,7 +43,7 @@ async def _served(*clusters: Loopback) -> AsyncIterator[Service]:
         await session.open(0.5, members_only=True)
         return session, cluster.token
 
-    async with sites.serving(opens, "127.0.0.1", 0) as served:
+    async with sites.serve_site(opens, "127.0.0.1", 0) as served:
         yield served
 
 
@@ -70,13 +70,13 @@ def test_site_waits_for_cluster_and_finds_it_after_restart(tmp_path: Path) -> No
             assert (await _get(served, "/healthz")).startswith("HTTP/1.1 200")
             async with cluster:
                 await until(lambda: "up" in _up(served).values(), 10)
-                assert served.watch.in_words == "cluster 'loopback' answers"
+                assert served.watch.status_text == "cluster 'loopback' answers"
                 text = await _get(served, "/metrics")
                 assert 'dynamo_member_up{cluster="loopback",member="n1",role="node"} 1' in text
                 status = json.loads((await _get(served, "/status.json")).partition("\r\n\r\n")[2])
                 assert status["partitions_by_copies_up"] == {"3": 256}
             await until(lambda: set(_up(served).values()) == {"down"}, 10)
-            assert "no member answers" in served.watch.in_words
+            assert "no member answers" in served.watch.status_text
             assert 'member="n1",role="node"} 0' in await _get(served, "/metrics")
             async with cluster:
                 await until(lambda: set(_up(served).values()) == {"up"}, 20)
@@ -128,7 +128,7 @@ def test_outdated_metrics_are_not_served() -> None:
     async def opens() -> tuple[Session, str]:
         raise ClusterNotFoundError("it is not there")
 
-    watch = Watch(opens)
+    watch = Poller(opens)
     site = Site(watch, sites.Access(is_local=True))
     watch.history.add(reading(1000.0))
     assert site(Request("GET", "/metrics")).status == 503
@@ -138,7 +138,7 @@ def test_unknown_path_returns_404_with_list_of_paths() -> None:
     async def opens() -> tuple[Session, str]:
         raise ClusterNotFoundError("it is not there")
 
-    site = Site(Watch(opens), sites.Access(is_local=True))
+    site = Site(Poller(opens), sites.Access(is_local=True))
     for path in ("/nothing", "/page/../site.py", "/page/", "/metrics/"):
         answer = site(Request("GET", path))
         assert answer.status == 404 and b"/metrics" in answer.body
@@ -151,7 +151,7 @@ def test_watch_continues_after_failed_reading(caplog: pytest.LogCaptureFixture) 
     class Failing:
         looks = 0
 
-        async def look(self, within_s: float) -> Reading:
+        async def poll(self, within_s: float) -> Reading:
             self.looks += 1
             if self.looks < 3:
                 raise KeyError("what a later release does not say")
@@ -161,7 +161,7 @@ def test_watch_continues_after_failed_reading(caplog: pytest.LogCaptureFixture) 
             pass
 
     async def story() -> None:
-        watch, collector = Watch(opens), cast(Collector, Failing())
+        watch, collector = Poller(opens), cast(Collector, Failing())
         for _ in range(3):
             await watch._poll(collector)
         assert watch.history.latest is not None and not watch.problem

@@ -12,9 +12,9 @@ import pytest
 from dynamo_ray.admin.status import NodeStatus
 from dynamo_ray.core.metrics.histogram import Histogram
 from dynamo_ray.watch.events import events_in
-from dynamo_ray.watch.healing import compared, healing, pace_of
+from dynamo_ray.watch.healing import compared, estimate_of, healing
 from dynamo_ray.watch.history import History
-from dynamo_ray.watch.story import outliers, seconds, story_json, story_of
+from dynamo_ray.watch.story import chart_series, outliers, story_json, story_of
 from dynamo_ray.watch.verdict import verdict
 from tests.watch.readings import counts, node, reading
 
@@ -330,7 +330,7 @@ def test_stable_cluster_has_no_events() -> None:
 def test_remaining_time_is_given_only_if_it_can_be_estimated(
     numbers: list[float | None], share: float, left_s: float | None
 ) -> None:
-    pace = pace_of([*map(float, range(len(numbers)))], numbers)
+    pace = estimate_of([*map(float, range(len(numbers)))], numbers)
     assert pace.share == pytest.approx(share)
     assert pace.left_s == (None if left_s is None else pytest.approx(left_s))
 
@@ -457,7 +457,7 @@ def test_uncounted_requests_are_unknown_instead_of_zero() -> None:
     history = watched(*[UP] * 5, metrics={})
     story = story_of(history)
     assert story is not None and story.now.reads is None
-    assert set(seconds(history)["reads"]) == {None}
+    assert set(chart_series(history)["reads"]) == {None}
 
 
 def test_pages_of_keys_count_as_reads() -> None:

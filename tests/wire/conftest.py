@@ -17,8 +17,8 @@ import pytest
 import uvloop
 
 from dynamo_ray.wire.connections import Connection
-from dynamo_ray.wire.greeting import connect
-from dynamo_ray.wire.handshake import Admitted, Identity, Welcome
+from dynamo_ray.wire.handshake import ClientInfo, Identity, Welcome
+from dynamo_ray.wire.handshake_protocol import connect
 from dynamo_ray.wire.keys import peer_credentials
 from dynamo_ray.wire.listener import Door, Listener, serve
 from dynamo_ray.wire.options import Options
@@ -28,7 +28,7 @@ SECRET = bytes(range(32))
 IDENTITY = Identity(b"cluster-16-bytes", b"node-8-b", b"incarnation-14")
 ECHO, SILENT, LATE = 7, 8, 9
 LIMIT_S = 30.0  # generous, for busy machines: a test normally takes at most a second
-QUICK = Options(interval_s=0.05, backoff_first_s=0.01, backoff_most_s=0.05, connect_s=5.0)
+QUICK = Options(interval_s=0.05, backoff_first_s=0.01, backoff_max_s=0.05, connect_s=5.0)
 
 
 def answer(connection: Connection, call: int, kind: int, fields: list[Any]) -> None:
@@ -81,10 +81,10 @@ class Net:
         self.ends = Ends()
 
     async def listen(
-        self, handler: Any = answer, port: int = 0, options: Options = QUICK, **door: Any
+        self, handler: Any = answer, port: int = 0, options: Options = QUICK, **config: Any
     ) -> Listener:
-        door = {"identity": IDENTITY, "secrets": [SECRET], **door}
-        listener = await serve("127.0.0.1", port, handler, door=Door(**door), options=options)
+        config = {"identity": IDENTITY, "secrets": [SECRET], **config}
+        listener = await serve("127.0.0.1", port, handler, config=Door(**config), options=options)
         self.closing.append(listener.close)
         return listener
 
@@ -203,14 +203,14 @@ class Pair:
     def __init__(self, handler: Any, options: Options) -> None:
         self.now = 1000.0
         clock = lambda: self.now  # noqa: E731
-        met = {"reading_ms": 5_000, "version": 1, "max_frame_bytes": options.max_frame_bytes}
+        met = {"remote_ms": 5_000, "version": 1, "max_frame_bytes": options.max_frame_bytes}
         self.closed: list[str] = []
         self.near = Connection(
             Welcome(IDENTITY, **met), "peer", lambda *_: None, options=options, clock=clock,
             on_close=lambda _, reason: self.closed.append(reason),
         )  # fmt: skip
         self.far = Connection(
-            Admitted("peer", **met), "peer", handler, options=options, clock=clock
+            ClientInfo("peer", **met), "peer", handler, options=options, clock=clock
         )
         self.near_wire, self.far_wire = Wire(), Wire()
         self.near.connection_made(self.near_wire)  # type: ignore[arg-type]

@@ -5,15 +5,15 @@ from __future__ import annotations
 import pytest
 
 from dynamo_ray import runtime
-from dynamo_ray.wire.tick_alignment import until_next_beat
+from dynamo_ray.wire.tick_alignment import until_next_tick
 
 
 @pytest.mark.parametrize("now", [0.0, 1234.56, 1234.5749, 1234.5751, 99.9999, 7.05])
 def test_timers_are_aligned_to_common_ticks(now: float, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(runtime, "monotonic", lambda: now)
-    wait = until_next_beat(0.1)
+    wait = until_next_tick(0.1)
     assert 0.0499 < wait < 0.1501
     beat = now + wait
     assert round(beat / 0.1, 6) == round(beat / 0.1)
     monkeypatch.setattr(runtime, "monotonic", lambda: beat + 0.003)
-    assert until_next_beat(0.1) == pytest.approx(0.097)
+    assert until_next_tick(0.1) == pytest.approx(0.097)

@@ -5,24 +5,24 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dynamo_ray.wire.calls import Calls
+from dynamo_ray.wire.calls import PendingCalls
 from dynamo_ray.wire.errors import Failure
 
 
-def add(calls: Calls, deadline: float | None = None) -> tuple[int, bool]:
+def add(calls: PendingCalls, deadline: float | None = None) -> tuple[int, bool]:
     calls.last += 2
     calls.waiting[calls.last] = (lambda *_: None, lambda _: None)
     return calls.last, deadline is not None and calls.limit(calls.last, deadline)
 
 
 def test_only_the_earliest_deadline_asks_for_an_alarm() -> None:
-    calls = Calls(-1)
+    calls = PendingCalls(-1)
     assert [add(calls, at)[1] for at in (5.0, 6.0, 4.0, 5.5)] == [True, False, True, False]
     assert calls.next_deadline() == 4.0
 
 
 def test_calls_expire_in_time_and_once() -> None:
-    calls = Calls(-1)
+    calls = PendingCalls(-1)
     for at in (3.0, 1.0, 2.0):
         add(calls, at)
     assert [len(calls.expired(now)) for now in (0.9, 2.0, 2.0, 9.0)] == [0, 2, 0, 1]
@@ -30,14 +30,14 @@ def test_calls_expire_in_time_and_once() -> None:
 
 
 def test_a_call_that_was_answered_does_not_expire() -> None:
-    calls = Calls(-1)
+    calls = PendingCalls(-1)
     call, _ = add(calls, 1.0)
     calls.waiting.pop(call)
     assert calls.expired(2.0) == []
 
 
 def test_sent_calls_end_as_lost_and_others_as_unsent() -> None:
-    calls = Calls(0)
+    calls = PendingCalls(0)
     add(calls)
     calls.sent = calls.last
     add(calls)
@@ -46,7 +46,7 @@ def test_sent_calls_end_as_lost_and_others_as_unsent() -> None:
 
 
 def test_deadlines_of_answered_calls_do_not_pile_up() -> None:
-    calls = Calls(-1)
+    calls = PendingCalls(-1)
     for _ in range(10_000):
         call, _ = add(calls, 1e9)
         calls.waiting.pop(call)
@@ -64,7 +64,7 @@ def test_only_lost_or_timed_out_calls_may_have_been_received() -> None:
     st.lists(st.tuples(st.sampled_from(["add", "answer", "tick"]), st.integers(1, 20)), max_size=60)
 )
 def test_call_table_behaves_like_a_simple_model(steps: list[tuple[str, int]]) -> None:
-    calls, model, now = Calls(-1), dict[int, float](), 0.0
+    calls, model, now = PendingCalls(-1), dict[int, float](), 0.0
     for step, number in steps:
         if step == "add":
             call, alarm = add(calls, now + number)

@@ -138,7 +138,7 @@ def test_calls_time_out_each_at_its_own_time(on_one_loop: Any, new_pair: Any) ->
         await net.until(lambda: net.ends.of[quick])
         assert not net.ends.of[slow]
         pair.now += 3.0
-        pair.near._on_alarm()
+        pair.near._expire_calls()
         assert net.ends.of[slow] == [Failure.TIMED_OUT] and not net.ends.of[never]
         pair.near.abort()
 
@@ -454,7 +454,7 @@ def test_remote_clock_is_estimated_from_pings(on_one_loop: Any, new_pair: Any) -
     @on_one_loop
     async def _(net: Any) -> None:
         pair = new_pair()
-        assert pair.near.reading_ms == 5_000 and pair.near.remote_expiry(300) == 5_300
+        assert pair.near.remote_ms == 5_000 and pair.near.remote_expiry(300) == 5_300
         pair.now += 1.5
         assert pair.near.remote_expiry(300) == 6_800
         received: list[float] = []
@@ -469,9 +469,9 @@ def test_remote_clock_is_estimated_from_pings(on_one_loop: Any, new_pair: Any) -
         pair.near.data_received(answer)
         assert received == [1002.0] == [pair.near.heard_at]
         assert pair.near.round_trip_s == 0.5
-        assert pair.near.reading_ms == 1_001_750, "the remote time at which the pong was sent"
+        assert pair.near.remote_ms == 1_001_750, "the remote time at which the pong was sent"
         assert pair.near.remote_expiry(300) == 1_002_050 <= pair.now * 1000 + 300
-        assert pair.far.reading_ms == 1_001_500, "a ping carries the sender's time"
+        assert pair.far.remote_ms == 1_001_500, "a ping carries the sender's time"
 
 
 def test_late_pong_makes_request_expiries_earlier_not_later(
@@ -498,11 +498,11 @@ def test_ping_without_a_clock_reading_changes_no_estimate(
     async def _(net: Any) -> None:
         pair = new_pair()
         pair.far.data_received(pack([1, PING, *body]) + pack([0, PING, *body]))
-        assert pair.far.reading_ms == 5_000
+        assert pair.far.remote_ms == 5_000
         assert len(pair.far_wire.writes) == 1
         pair.near.ping()
         pair.near.data_received(pack([1, PING, *body]))
-        assert pair.near.reading_ms == 5_000
+        assert pair.near.remote_ms == 5_000
 
 
 def test_unexpected_replies_are_counted_and_ignored(on_one_loop: Any, new_pair: Any) -> None:

@@ -18,8 +18,8 @@ from dynamo_ray.wire import frames
 from dynamo_ray.wire.errors import FrameError, FrameFault
 from dynamo_ray.wire.frames import (
     HEADER_BYTES,
-    STRANGER_FRAME_BYTES,
-    STRANGER_LIST_ITEMS,
+    PREAUTH_FRAME_BYTES,
+    PREAUTH_LIST_ITEMS,
     FrameReader,
     pack,
 )
@@ -195,8 +195,8 @@ def nested(levels: int, claim: int, size: int) -> bytes:
 @pytest.mark.parametrize(
     "stream",
     [
-        nested(1000, 4000, STRANGER_FRAME_BYTES),
-        nested(1000, 16, STRANGER_FRAME_BYTES),
+        nested(1000, 4000, PREAUTH_FRAME_BYTES),
+        nested(1000, 16, PREAUTH_FRAME_BYTES),
         b"".join(pack([n, 1, b"x" * 4000]) for n in range(3)),
         struct.pack(">2sBBII", b"DR", 1, 0, 4096, 0) + b"x" * 4095,
         struct.pack(">2sBBII", b"DR", 1, 0, 2**32 - 1, 0) + b"x" * 100_000,
@@ -214,7 +214,7 @@ def test_unauthenticated_sender_cannot_cause_high_memory_use(stream: bytes) -> N
     for step in (len(stream), 100):
         tracemalloc.start()
         try:
-            reader = FrameReader(STRANGER_FRAME_BYTES, STRANGER_LIST_ITEMS)
+            reader = FrameReader(PREAUTH_FRAME_BYTES, PREAUTH_LIST_ITEMS)
             for start in range(0, len(stream), step):
                 reader.feed(stream[start : start + step])
         except FrameError:
@@ -222,7 +222,7 @@ def test_unauthenticated_sender_cannot_cause_high_memory_use(stream: bytes) -> N
         finally:
             peak = tracemalloc.get_traced_memory()[1]
             tracemalloc.stop()
-        assert peak < 64 * STRANGER_FRAME_BYTES + len(stream)
+        assert peak < 64 * PREAUTH_FRAME_BYTES + len(stream)
 
 
 WORK_S = 4  # limit in CPU seconds, so other load does not count; correct code needs a tenth of it

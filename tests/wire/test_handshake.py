@@ -15,10 +15,10 @@ from hypothesis import strategies as st
 
 from dynamo_ray.wire import handshake as module
 from dynamo_ray.wire.errors import FrameError, RefusalCode, RefusedError
-from dynamo_ray.wire.frames import STRANGER_FRAME_BYTES, STRANGER_LIST_ITEMS, FrameReader, pack
+from dynamo_ray.wire.frames import PREAUTH_FRAME_BYTES, PREAUTH_LIST_ITEMS, FrameReader, pack
 from dynamo_ray.wire.handshake import (
     AcceptingHandshake,
-    Admitted,
+    ClientInfo,
     ConnectingHandshake,
     Identity,
     Welcome,
@@ -27,8 +27,8 @@ from dynamo_ray.wire.keys import (
     PEER,
     client_credentials,
     client_token,
-    honoured_keys,
     key_id,
+    keys_by_id,
     peer_credentials,
 )
 
@@ -49,7 +49,7 @@ def far(
     identity: Identity = IDENTITY,
     **options: Any,
 ) -> AcceptingHandshake:
-    return AcceptingHandshake(identity, honoured_keys(secrets), nonce, **options)
+    return AcceptingHandshake(identity, keys_by_id(secrets), nonce, **options)
 
 
 def exchange(
@@ -64,7 +64,7 @@ def exchange(
         sent.append(message)
         frame = pack(tamper(len(sent) - 1, copy.deepcopy(message)))
         try:
-            [received] = FrameReader(STRANGER_FRAME_BYTES, STRANGER_LIST_ITEMS).feed(frame)
+            [received] = FrameReader(PREAUTH_FRAME_BYTES, PREAUTH_LIST_ITEMS).feed(frame)
         except FrameError:
             break
         receiver, now = (other, FAR_MS) if len(sent) % 2 else (one, NEAR_MS)
@@ -89,15 +89,15 @@ def test_successful_handshake_gives_each_side_the_others_details(credentials: An
     one, other = near(credentials, max_frame_bytes=10_000), far(max_frame_bytes=20_000)
     assert len(exchange(one, other)) == 4
     assert one.outcome == Welcome(IDENTITY, FAR_MS, CURRENT_VERSION, 20_000)
-    assert other.outcome == Admitted(credentials.role, NEAR_MS, CURRENT_VERSION, 10_000)
+    assert other.outcome == ClientInfo(credentials.role, NEAR_MS, CURRENT_VERSION, 10_000)
 
 
 def test_older_client_is_recognised_by_missing_hello_fields() -> None:
     one, other = near(peer_credentials(SECRET)), far()
     del one.hello[9:]
     exchange(one, other)
-    assert isinstance(other.outcome, Admitted)
-    assert other.outcome.knows_tls and not other.outcome.knows_rows
+    assert isinstance(other.outcome, ClientInfo)
+    assert other.outcome.knows_tls and not other.outcome.supports_rows
 
 
 def test_wrong_secret_is_refused_as_wrong_token() -> None:
@@ -130,7 +130,7 @@ def test_server_without_the_key_is_refused_as_impostor() -> None:
     )
     other._hello = one.hello
     other._key = OTHER
-    challenge = other._challenged(one.hello)
+    challenge = other._on_hello(one.hello)
     proof = one.on_message(challenge, NEAR_MS)
     assert proof is not None
     assert other.on_message(proof, FAR_MS)[1] == module.REFUSAL  # type: ignore[index]
@@ -220,7 +220,7 @@ def test_both_secrets_are_accepted_during_a_rotation() -> None:
         for credentials in (peer_credentials(held), client_credentials(client_token(held))):
             one, other = near(credentials), far((OTHER, SECRET))
             exchange(one, other)
-            assert isinstance(one.outcome, Welcome) and isinstance(other.outcome, Admitted)
+            assert isinstance(one.outcome, Welcome) and isinstance(other.outcome, ClientInfo)
             assert other.outcome.role == credentials.role
     one, other = near(peer_credentials(SECRET)), far((OTHER,))
     exchange(one, other)
@@ -248,7 +248,7 @@ def test_another_cluster_is_refused_by_the_client() -> None:
 def test_handshake_selects_the_newest_common_version() -> None:
     one, other = near(versions=(1, 3)), far(versions=(2, 5))
     exchange(one, other)
-    assert isinstance(one.outcome, Welcome) and isinstance(other.outcome, Admitted)
+    assert isinstance(one.outcome, Welcome) and isinstance(other.outcome, ClientInfo)
     assert one.outcome.version == other.outcome.version == 3
 
 
@@ -296,7 +296,7 @@ def test_handshake_with_an_altered_field_gives_no_wrong_result(
     )
     assert isinstance(other.outcome, RefusedError) or other.outcome in (
         None,
-        Admitted(PEER, NEAR_MS, CURRENT_VERSION, 10_000),
+        ClientInfo(PEER, NEAR_MS, CURRENT_VERSION, 10_000),
     )
 
 
@@ -377,7 +377,7 @@ def test_unknown_extra_hello_field_is_ignored_but_authenticated() -> None:
     one, other = near(), far()
     one.hello.append("more")
     exchange(one, other)
-    assert isinstance(other.outcome, Admitted)
+    assert isinstance(other.outcome, ClientInfo)
     one, other = near(), far()
     exchange(one, other, lambda step, message: [*message, "more"] if step == HELLO else message)
     assert code(other) is RefusalCode.WRONG_TOKEN

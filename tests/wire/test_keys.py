@@ -15,8 +15,8 @@ from dynamo_ray.wire.keys import (
     client_credentials,
     client_key,
     client_token,
-    honoured_keys,
     key_id,
+    keys_by_id,
     peer_credentials,
     peer_key,
 )
@@ -87,9 +87,9 @@ def test_secret_of_wrong_length_is_refused(length: int) -> None:
 
 
 def test_both_keys_of_every_secret_are_accepted() -> None:
-    honoured = honoured_keys([b"a" * 32, b"b" * 32])
-    assert sorted(role for role, _ in honoured.values()) == [CLIENT, CLIENT, PEER, PEER]
-    assert honoured[key_id(peer_key(b"b" * 32))] == (PEER, peer_key(b"b" * 32))
+    valid_keys = keys_by_id([b"a" * 32, b"b" * 32])
+    assert sorted(role for role, _ in valid_keys.values()) == [CLIENT, CLIENT, PEER, PEER]
+    assert valid_keys[key_id(peer_key(b"b" * 32))] == (PEER, peer_key(b"b" * 32))
 
 
 def test_a_key_does_not_show_in_a_repr() -> None:

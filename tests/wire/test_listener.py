@@ -15,9 +15,9 @@ import pytest
 from dynamo_ray.wire.encryption import NO_TLS, TLS_BYTE
 from dynamo_ray.wire.errors import PortInUseError, RefusalCode, RefusedError, UnreachableError
 from dynamo_ray.wire.frames import FrameReader, pack
-from dynamo_ray.wire.greeting import connect
 from dynamo_ray.wire.handshake import CHALLENGE, ConnectingHandshake
 from dynamo_ray.wire.handshake import HELLO as HELLO_KIND
+from dynamo_ray.wire.handshake_protocol import connect
 from dynamo_ray.wire.keys import CLIENT, PEER, client_credentials, client_token, peer_credentials
 from dynamo_ray.wire.options import Options
 
@@ -72,10 +72,10 @@ def test_secrets_rotate_while_listening(on_net: Any, secret: bytes) -> None:
     async def _(net: Any) -> None:
         listener = await net.listen()
         old = await net.connect(listener)
-        listener.honour([OTHER, secret])
+        listener.set_keys([OTHER, secret])
         await net.connect(listener)
         await net.connect(listener, peer_credentials(OTHER))
-        listener.honour([OTHER])
+        listener.set_keys([OTHER])
         with pytest.raises(RefusedError):
             await net.connect(listener)
         assert (await old.request(ECHO, [1], 8.0))[1] == [1], "existing connections must stay open"
@@ -105,7 +105,7 @@ def test_unfinished_handshakes_are_dropped_after_a_timeout(on_net: Any) -> None:
         assert listener.counts["gone"] == 2 and not listener.strangers
 
 
-@pytest.mark.parametrize("held", ["_on_socket", "bear"])
+@pytest.mark.parametrize("held", ["_on_socket", "track"])
 def test_handshake_is_answered_even_if_the_event_loop_was_blocked(
     on_net: Any, secret: bytes, held: str
 ) -> None:
@@ -114,7 +114,7 @@ def test_handshake_is_answered_even_if_the_event_loop_was_blocked(
     @on_net
     async def _(net: Any) -> None:
         listener = await net.listen(options=Options(handshake_s=0.1))
-        holder = listener._entrance if held == "_on_socket" else listener
+        holder = listener._acceptor if held == "_on_socket" else listener
         original = getattr(holder, held)
 
         def hold(*args: Any) -> None:

@@ -15,7 +15,7 @@ import pytest
 from dynamo_ray import runtime
 from dynamo_ray.wire.errors import Failure, RefusedError, UnreachableError
 from dynamo_ray.wire.options import Options
-from dynamo_ray.wire.peers import UNTRIED, Backoff, Peer
+from dynamo_ray.wire.peers import MAX_SKIPPED_PINGS, Backoff, Peer
 from tests.wire.conftest import IDENTITY
 
 ECHO, SILENT = 7, 8
@@ -25,7 +25,7 @@ MANUAL_PINGS = Options(interval_s=10_000, missed_pings=3)
 
 def beat(peer: Peer) -> None:
     peer._cancel_timer()
-    peer._beat()
+    peer._heartbeat()
 
 
 def log_hooks(peer_log: list[Any]) -> dict[str, Any]:
@@ -101,7 +101,7 @@ def test_reconnect_attempts_back_off(on_net: Any) -> None:
 
         server = await asyncio.start_server(close_at_once, "127.0.0.1", 0)
         net.closing.append(server.close)
-        options = Options(backoff_first_s=0.02, backoff_most_s=0.16)
+        options = Options(backoff_first_s=0.02, backoff_max_s=0.16)
         peer = net.peer(server.sockets[0].getsockname()[1], options)
         peer.start()
         await net.until(lambda: len(attempts) == 7)
@@ -119,7 +119,7 @@ def test_peer_backs_off_if_the_server_drops_it_after_admission(on_net: Any) -> N
         listener = await net.listen(
             on_open=lambda connection: asyncio.get_running_loop().call_soon(connection.abort)
         )
-        peer = net.peer(listener.port, Options(backoff_first_s=0.02, backoff_most_s=0.2))
+        peer = net.peer(listener.port, Options(backoff_first_s=0.02, backoff_max_s=0.2))
         peer.start()
         await asyncio.sleep(0.5)
         assert listener.counts["admitted"] <= 9
@@ -134,13 +134,13 @@ def test_pings_measure_liveness_remote_clock_and_round_trip(on_net: Any) -> None
         peer = net.peer(listener.port, on_heard=heard.append)
         peer.start()
         await net.until(lambda: len(heard) >= 1)
-        first = peer.connection.reading_ms
+        first = peer.connection.remote_ms
         await net.until(lambda: len(heard) >= 3)
-        assert peer.connection.reading_ms > first
+        assert peer.connection.remote_ms > first
         assert heard == sorted(heard) and peer.connection.heard_at == heard[-1]
         assert 0 < peer.round_trip_s < 1
         [served] = listener.connections
-        assert served.reading_ms > first, "the same pings must give the server our time"
+        assert served.remote_ms > first, "the same pings must give the server our time"
 
 
 def test_any_received_message_counts_as_a_sign_of_life(on_net: Any) -> None:
@@ -194,7 +194,7 @@ def test_allowed_missed_pings_follow_from_the_ping_interval(on_net: Any) -> None
         await net.until(lambda: len(log) >= 2)
         assert log[1] == "down: no response for 5 ping intervals"
         peer.ping_every(1.0)
-        assert peer._most_missed == 3
+        assert peer._max_missed == 3
 
 
 def test_paused_program_does_not_drop_its_connections(on_net: Any) -> None:
@@ -323,9 +323,7 @@ def test_peer_reconnects_at_once_to_a_new_address(on_net: Any) -> None:
     async def _(net: Any) -> None:
         log: list[Any] = []
         old, new = await net.listen(), await net.listen()
-        peer = net.peer(
-            old.port, Options(backoff_first_s=5.0, backoff_most_s=5.0), **log_hooks(log)
-        )
+        peer = net.peer(old.port, Options(backoff_first_s=5.0, backoff_max_s=5.0), **log_hooks(log))
         peer.start()
         await net.until(lambda: peer.connected)
         net.ends.call(peer, SILENT)
@@ -350,7 +348,7 @@ def test_new_address_interrupts_a_connect_attempt_and_a_backoff(on_net: Any) -> 
         net.closing.append(server.close)
         new = await net.listen()
         for start_s in (0.02, 0.3):
-            options = Options(connect_s=0.1, backoff_first_s=9.0, backoff_most_s=9.0)
+            options = Options(connect_s=0.1, backoff_first_s=9.0, backoff_max_s=9.0)
             peer = net.peer(server.sockets[0].getsockname()[1], options)
             peer.start()
             await asyncio.sleep(start_s)
@@ -416,7 +414,7 @@ def test_refused_peer_reports_the_reason_and_keeps_trying(on_net: Any, secret: b
         peer = net.peer(listener.port)
         assert not await peer.wait_connected(0.1)
         assert isinstance(peer.problem, RefusedError)
-        listener.honour([b"o" * 32, secret])
+        listener.set_keys([b"o" * 32, secret])
         assert await peer.wait_connected(5.0) and peer.problem is None
 
 
@@ -495,7 +493,7 @@ class Pair:
         self.other = await self.net.connect(here)
         await self.net.until(lambda: self.heard and here.connections)
         [visitor] = here.connections
-        self.peer.leave_pinging(visitor)
+        self.peer.delegate_pings(visitor)
 
     async def receive_ping(self) -> None:
         """Send a ping from the remote side and wait until the local side has answered it."""
@@ -514,11 +512,11 @@ def test_peer_that_receives_pings_need_not_send_its_own(on_net: Any) -> None:
     async def _(net: Any) -> None:
         pair = Pair(net)
         await pair.connect_both()
-        before, reading_ms = len(pair.heard), pair.peer.connection.reading_ms
+        before, remote_ms = len(pair.heard), pair.peer.connection.remote_ms
         await asyncio.sleep(0.002)
         await pair.receive_ping()
         assert len(pair.heard) == before + 1
-        assert pair.peer.connection.reading_ms > reading_ms
+        assert pair.peer.connection.remote_ms > remote_ms
         assert not pair.sends_ping()
         assert pair.sends_ping(), "no ping has arrived since the last check"
 
@@ -531,11 +529,11 @@ def test_peer_still_pings_occasionally_despite_incoming_pings(on_net: Any) -> No
         pair = Pair(net)
         await pair.connect_both()
         pinged = []
-        for _ in range(2 * (UNTRIED + 1)):
+        for _ in range(2 * (MAX_SKIPPED_PINGS + 1)):
             await pair.receive_ping()
             pinged.append(pair.sends_ping())
             await net.until(lambda: pair.peer.connection.is_idle)
-        assert pinged == 2 * [*[False] * UNTRIED, True]
+        assert pinged == 2 * [*[False] * MAX_SKIPPED_PINGS, True]
 
 
 def test_incoming_ping_does_not_count_while_a_call_is_unanswered(on_net: Any) -> None:

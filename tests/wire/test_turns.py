@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from dynamo_ray.wire.flush_scheduler import turn_of
+from dynamo_ray.wire.flush_scheduler import scheduler_for
 
 ECHO = 7
 
@@ -24,7 +24,7 @@ def test_scheduled_work_runs_before_the_flush(on_one_loop: Any, new_pair: Any) -
 
         def handler(connection: Any, call: int, kind: int, fields: list[Any]) -> None:
             if not gathered:
-                turn_of(loop).before_flush(append, loop)
+                scheduler_for(loop).before_flush(append, loop)
             gathered.append(call)
 
         pair = new_pair(handler)
@@ -44,7 +44,7 @@ def test_work_scheduled_outside_a_chunk_runs_in_next_iteration(
     async def _(net: Any) -> None:
         loop = asyncio.get_running_loop()
         pair = new_pair()
-        turn_of(loop).before_flush(lambda: net.ends.call(pair.near, ECHO), loop)
+        scheduler_for(loop).before_flush(lambda: net.ends.call(pair.near, ECHO), loop)
         assert net.ends.made == 0
         await asyncio.sleep(0)
         assert net.ends.made == 1 and len(pair.near_wire.writes) == 1
@@ -64,8 +64,8 @@ def test_error_in_scheduled_work_does_not_affect_other_work(
             raise ValueError("a bug in an act")
 
         def handler(connection: Any, call: int, kind: int, fields: list[Any]) -> None:
-            turn_of(loop).before_flush(broken, loop)
-            turn_of(loop).before_flush(lambda: done.append("after"), loop)
+            scheduler_for(loop).before_flush(broken, loop)
+            scheduler_for(loop).before_flush(lambda: done.append("after"), loop)
             connection.reply(call, kind, fields)
 
         pair = new_pair(handler)
@@ -88,7 +88,7 @@ def test_closed_event_loop_is_garbage_collected() -> None:
     import weakref
 
     async def use() -> weakref.ref[Any]:
-        turn_of(asyncio.get_running_loop())
+        scheduler_for(asyncio.get_running_loop())
         return weakref.ref(asyncio.get_running_loop())
 
     loop = asyncio.run(use())

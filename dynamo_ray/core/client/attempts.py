@@ -17,7 +17,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from dynamo_ray.core.messages.encoding import TOO_OLD, unknown
+from dynamo_ray.core.messages.encoding import TOO_OLD, unknown_kind
 from dynamo_ray.core.messages.exact import ClientExact, End, ExactDone, Kind
 from dynamo_ray.core.messages.messages import (
     ALWAYS_REFUSED,
@@ -37,11 +37,11 @@ from dynamo_ray.core.values import value
 
 ROUNDS = 3
 PAUSE_S = 0.05
-MOST_BUSY = 2
+MAX_OVERLOADED = 2
 # Refusals after which another coordinator may still accept the request.
-NOT_BEGUN = frozenset({Code.OVERLOADED, Code.NOT_READY, Code.EXPIRED, Code.TOO_OLD})
+NOT_STARTED = frozenset({Code.OVERLOADED, Code.NOT_READY, Code.EXPIRED, Code.TOO_OLD})
 # The answer of a coordinator whose release has no exact keys. Another one may be newer.
-STRANGE = Refused(Code.BAD_REQUEST, unknown(ClientExact.KIND))
+UNKNOWN_KIND = Refused(Code.BAD_REQUEST, unknown_kind(ClientExact.KIND))
 
 
 @value
@@ -85,26 +85,26 @@ class Attempts:
             return []
         self._pending -= 1
         if isinstance(self._message, ClientExact):
-            if reply == STRANGE:
+            if reply == UNKNOWN_KIND:
                 reply = TOO_OLD
             elif isinstance(reply, ExactDone) and request is not None:
                 # A failed condition is final if the owners stored it, which they do for a retry
                 # (`again`), or if no other attempt can still take effect.
                 is_alone = len(self._tried) == 1 or not self._maybe_applied
-                reply = recorded(reply, request.again or is_alone)
+                reply = mask_rejections(reply, request.again or is_alone)
         if isinstance(reply, Refused) and is_too_new(reply.code, request):
             return self._on_too_new(request.options)
         if self._retried_rows is not None:
-            return self._on_second(reply, self._retried_rows)
-        if isinstance(reply, Refused) and reply.code in NOT_BEGUN:
+            return self._on_retry_reply(reply, self._retried_rows)
+        if isinstance(reply, Refused) and reply.code in NOT_STARTED:
             self._refusal = reply
             self._busy += reply.code == Code.OVERLOADED
-            if self._busy < MOST_BUSY or self._maybe_applied:
+            if self._busy < MAX_OVERLOADED or self._maybe_applied:
                 return self._try_next()
             return self._answer(reply)  # trying more coordinators would only add load
         if is_final(reply):
             return self._answer(reply)
-        self._partial = reply if self._partial is None else better(self._partial, reply)
+        self._partial = reply if self._partial is None else merge_replies(self._partial, reply)
         return self._answer(self._partial) if is_final(self._partial) else self._try_other()
 
     def on_failure(self, maybe_applied: bool) -> list[Attempt | Answered]:
@@ -112,7 +112,7 @@ class Attempts:
             return []
         self._pending -= 1
         if self._retried_rows is not None:
-            return self._end_second(maybe_applied)
+            return self._end_retry(maybe_applied)
         if maybe_applied:
             self._mark_maybe_applied()
         return self._try_next()
@@ -126,7 +126,7 @@ class Attempts:
         if self.answered:
             return []
         if self._retried_rows is not None:
-            return self._end_second(maybe_applied=True)
+            return self._end_retry(maybe_applied=True)
         self._silent.append(silent)
         new = [one for one in reachable if one not in self._coordinators]
         self._coordinators += new
@@ -144,7 +144,7 @@ class Attempts:
         if self.answered:
             return []
         if self._retried_rows is not None:
-            return self._end_second(maybe_applied=True)
+            return self._end_retry(maybe_applied=True)
         if self._partial is not None:
             return self._answer(self._partial)
         return self._answer(Refused(Code.UNKNOWN, "no coordinator answered before the time-out"))
@@ -165,7 +165,7 @@ class Attempts:
         self._set_options(self._message.options)
         self._pending += 1
         message, rows = self._message, self._retried_rows
-        return [Attempt(self._tried[-1], message if rows is None else narrowed(message, rows))]
+        return [Attempt(self._tried[-1], message if rows is None else select_rows(message, rows))]
 
     def _try_next(self) -> list[Attempt | Answered]:
         # While an attempt is pending, do not go back to a coordinator that was unresponsive.
@@ -193,50 +193,50 @@ class Attempts:
             # An earlier attempt is pending. Resend all keys, so that both answers can be combined.
             return [Attempt(fresh[0], self._message)]
         self._retried_rows = rows
-        return [Attempt(fresh[0], narrowed(self._message, rows))]
+        return [Attempt(fresh[0], select_rows(self._message, rows))]
 
     def _untried(self) -> list[Any]:
         used = [*self._tried, *self._silent]
         return [attempt.coordinator for attempt in self._left if attempt.coordinator not in used]
 
-    def _on_second(self, reply: Any, rows: Sequence[int]) -> list[Attempt | Answered]:
+    def _on_retry_reply(self, reply: Any, rows: Sequence[int]) -> list[Attempt | Answered]:
         if isinstance(reply, Refused) and reply.code == Code.OVERLOADED:
             # This coordinator can reach the nodes, so report overload rather than unavailability.
             return self._answer(refused(self._partial, rows, reply))
         if isinstance(reply, Refused):
-            return self._end_second(maybe_applied=reply.code not in NOT_BEGUN | ALWAYS_REFUSED)
-        return self._answer(filled(self._partial, rows, reply, is_strict(self._message)))
+            return self._end_retry(maybe_applied=reply.code not in NOT_STARTED | ALWAYS_REFUSED)
+        return self._answer(with_retried(self._partial, rows, reply, is_strict(self._message)))
 
-    def _end_second(self, maybe_applied: bool) -> list[Attempt | Answered]:
+    def _end_retry(self, maybe_applied: bool) -> list[Attempt | Answered]:
         # The retry of unavailable keys got no result from the second coordinator.
         rows, self._retried_rows = self._retried_rows or (), None
         if not maybe_applied:
             self._has_other = False
             return self._try_other()
-        if changes(self._message):
-            return self._answer(doubted(self._partial, rows))
+        if has_writes(self._message):
+            return self._answer(mark_unknown(self._partial, rows))
         return self._answer(self._partial)
 
     def _give_up(self, text: str) -> list[Attempt | Answered]:
-        if self._maybe_applied and changes(self._message):
+        if self._maybe_applied and has_writes(self._message):
             return self._answer(Refused(Code.UNKNOWN, text))
         return self._answer(self._refusal or Refused(Code.UNAVAILABLE, text))
 
-    def _honest(self, reply: Any) -> Any:
+    def _mask_failures(self, reply: Any) -> Any:
         # If an earlier attempt got no reply, it may have applied the write. Failures are then
         # reported as "outcome unknown" (rule known-outcomes).
-        if not self._maybe_applied or not changes(self._message):
+        if not self._maybe_applied or not has_writes(self._message):
             return reply
         if isinstance(reply, Refused) and reply.code not in ALWAYS_REFUSED:
             return Refused(Code.UNKNOWN, reply.text)
         if isinstance(reply, PutDone | ExactDone):
             open_ends = [f.index for f in reply.failures if f.code not in ALWAYS_REFUSED]
-            return doubted(reply, open_ends)
+            return mark_unknown(reply, open_ends)
         return reply
 
     def _answer(self, reply: Any) -> list[Attempt | Answered]:
         self.answered = True
-        return [Answered(self._honest(reply))]
+        return [Answered(self._mask_failures(reply))]
 
 
 # ---- combining the answers of several coordinators, key by key
@@ -250,10 +250,10 @@ COLUMNS: Mapping[type, tuple[str, ...]] = {
     ExactDone: ("ends", "versions", "values", "left_ms"),
 }
 
-TOO_FEW = frozenset({Code.UNAVAILABLE, Code.NO_MEMORY})
+NO_QUORUM = frozenset({Code.UNAVAILABLE, Code.NO_MEMORY})
 
 
-def changes(message: Any) -> bool:
+def has_writes(message: Any) -> bool:
     if isinstance(message, ClientExact):
         return any(kind != Kind.GET for kind in message.kinds)
     return isinstance(message, ClientPut)
@@ -280,7 +280,7 @@ def count_of(reply: Any) -> int:
     return len(getattr(reply, COLUMNS[type(reply)][0]))
 
 
-def recorded(reply: ExactDone, is_sure: bool) -> ExactDone:
+def mask_rejections(reply: ExactDone, is_sure: bool) -> ExactDone:
     """Return `reply` with each rejected write to an exact key reported as "outcome unknown".
 
     A rejection, such as a failed condition, is not final while a duplicate of the write is in
@@ -301,34 +301,34 @@ def is_final(reply: Any) -> bool:
     return not reply.failures or all(f.code in ALWAYS_REFUSED for f in reply.failures)
 
 
-def better(one: Any, other: Any) -> Any:
+def merge_replies(one: Any, other: Any) -> Any:
     """Combine two answers to the same request. A key succeeds if it succeeded in either."""
     if isinstance(one, Refused) or isinstance(other, Refused):
         return other if isinstance(one, Refused) else one
     failed = {failure.index for failure in one.failures}
     failures = tuple(failure for failure in other.failures if failure.index in failed)
     again = {failure.index for failure in other.failures} - failed
-    theirs, filled = columns_of(other), {}
+    theirs, with_retried = columns_of(other), {}
     for name, mine in columns_of(one).items():
         pairs = enumerate(zip(mine, theirs[name], strict=True))
-        filled[name] = [here if row in again else there for row, (here, there) in pairs]
+        with_retried[name] = [here if row in again else there for row, (here, there) in pairs]
     clock = {"clock": max(one.clock, other.clock)} if isinstance(other, ExactDone) else {}
-    return with_columns(other, failures, filled, **clock)
+    return with_columns(other, failures, with_retried, **clock)
 
 
 def unavailable_rows(reply: Any) -> list[int]:
     if isinstance(reply, Refused):
         return []
-    return [failure.index for failure in reply.failures if failure.code in TOO_FEW]
+    return [failure.index for failure in reply.failures if failure.code in NO_QUORUM]
 
 
-def narrowed(message: Any, rows: Sequence[int]) -> Any:
+def select_rows(message: Any, rows: Sequence[int]) -> Any:
     if len(rows) == len(message.keys):
         return message
     return with_rows(message, COLUMNS[type(message)], rows)
 
 
-def filled(reply: Any, rows: Sequence[int], part: Any, strict: bool) -> Any:
+def with_retried(reply: Any, rows: Sequence[int], part: Any, strict: bool) -> Any:
     """Return `reply` with the results at the indexes `rows` replaced by those of a retry.
 
     `part` is the reply to that retry. `strict` is True if the request did not count stand-ins.
@@ -347,15 +347,15 @@ def filled(reply: Any, rows: Sequence[int], part: Any, strict: bool) -> Any:
     return with_columns(reply, tuple(sorted(failures)), columns, **clock)
 
 
-def doubted(reply: Any, rows: Sequence[int]) -> Any:
-    return _changed(reply, rows, code=Code.UNKNOWN)
+def mark_unknown(reply: Any, rows: Sequence[int]) -> Any:
+    return _with_failures(reply, rows, code=Code.UNKNOWN)
 
 
 def refused(reply: Any, rows: Sequence[int], refusal: Refused) -> Any:
-    return _changed(reply, rows, code=refusal.code, text=refusal.text)
+    return _with_failures(reply, rows, code=refusal.code, text=refusal.text)
 
 
-def unbegun(message: Any, refusal: Refused) -> Any:
+def refused_reply(message: Any, refusal: Refused) -> Any:
     count = len(message.keys)
     failures = tuple(Failure(row, refusal.code, 0, 0, refusal.text) for row in range(count))
     if isinstance(message, ClientPut):
@@ -366,11 +366,11 @@ def unbegun(message: Any, refusal: Refused) -> Any:
     return GetDone([None] * count, [b""] * count, False, failures)
 
 
-def busy_rows(reply: Any) -> list[int]:
+def overloaded_rows(reply: Any) -> list[int]:
     return [failure.index for failure in reply.failures if failure.code == Code.OVERLOADED]
 
 
-def _changed(reply: Any, rows: Sequence[int], **how: Any) -> Any:
+def _with_failures(reply: Any, rows: Sequence[int], **how: Any) -> Any:
     affected = set(rows)
     failures = [f._replace(**how) if f.index in affected else f for f in reply.failures]
     return replace(reply, failures=tuple(failures))

@@ -11,11 +11,11 @@ from __future__ import annotations
 
 ID_BYTES = 16
 CLIENT_BYTES = 5
-NUMBERS = 1 << 24
+COUNTER_RANGE = 1 << 24
 SET_BACK_MS = 1000
 
 
-class IdClock:
+class IdGenerator:
     def __init__(self, client: bytes) -> None:
         assert len(client) == CLIENT_BYTES
         self._client = client
@@ -31,7 +31,7 @@ class IdClock:
             self._open[latest_ms] = self._open.get(latest_ms, 0) + count
         first, self._number = self._number, self._number + count
         head = latest_ms.to_bytes(8, "big") + self._client
-        return [head + (n % NUMBERS).to_bytes(3, "big") for n in range(first, first + count)]
+        return [head + (n % COUNTER_RANGE).to_bytes(3, "big") for n in range(first, first + count)]
 
     def end(self, ids: list[bytes]) -> None:
         for id_ in ids:
@@ -44,13 +44,13 @@ class IdClock:
     def settled_ms(self) -> int:
         return min(self._open, default=self._latest_ms)
 
-    def learn(self, met_ms: int, wall_ms: int, is_refused: bool = False) -> None:
-        """Correct the timestamps of future operation ids, using the cluster's timestamp `met_ms`.
+    def learn(self, cluster_ms: int, wall_ms: int, is_refused: bool = False) -> None:
+        """Correct the timestamps of future operation ids, using the cluster's time `cluster_ms`.
 
         `wall_ms` is the client's own wall time. The timestamps are set back only if the cluster has
         refused an id because of its timestamp (`is_refused`).
         """
-        if met_ms > self._latest_ms:
-            self._ahead_ms = max(self._ahead_ms, met_ms + 1 - wall_ms)
-        elif is_refused and 0 < met_ms < self._latest_ms - SET_BACK_MS:
-            self._ahead_ms, self._latest_ms = met_ms - wall_ms, met_ms
+        if cluster_ms > self._latest_ms:
+            self._ahead_ms = max(self._ahead_ms, cluster_ms + 1 - wall_ms)
+        elif is_refused and 0 < cluster_ms < self._latest_ms - SET_BACK_MS:
+            self._ahead_ms, self._latest_ms = cluster_ms - wall_ms, cluster_ms

@@ -11,26 +11,26 @@ from __future__ import annotations
 from math import exp2
 
 KEY_WEIGHT = 256
-FIRST = 512 * 1024
-LEAST = 256 * 1024
-MOST = 8 * 1024 * 1024
+INITIAL_SIZE = 512 * 1024
+MIN_SIZE = 256 * 1024
+MAX_SIZE = 8 * 1024 * 1024
 # The number of requests that share a window: enough to keep client, coordinator and nodes busy at
 # the same time.
 SHARES = 4
 # An answer may take this many times as long as the slowest recent one.
-PATIENCE = 4
-FORGETS = 0.95  # the decay of the estimated waiting time at each answer
+TIMEOUT_FACTOR = 4
+DECAY = 0.95  # the decay of the estimated waiting time at each answer
 HALF_LIFE_S = 10.0  # the half-life of that estimate while no answer arrives
 
 
-class Window:
+class CongestionWindow:
     def __init__(self, late_s: float) -> None:
-        self.size = float(FIRST)
+        self.size = float(INITIAL_SIZE)
         self.in_flight = 0
         self._patience_s = 0.0  # the estimated waiting time, as of the last answer
         self._answered_at = 0.0
         self._late_s = late_s
-        self._quickest_s = late_s
+        self._min_rtt_s = late_s
         self._halved_at = float("-inf")
 
     @property
@@ -55,13 +55,13 @@ class Window:
         self.in_flight -= weight
         took_s = now - sent_at
         if not is_load:
-            self._patience_s = max(PATIENCE * took_s, FORGETS * self.patience_s(now))
+            self._patience_s = max(TIMEOUT_FACTOR * took_s, DECAY * self.patience_s(now))
             self._answered_at = now
-        if is_load or took_s > self._quickest_s + self._late_s:
+        if is_load or took_s > self._min_rtt_s + self._late_s:
             if sent_at > self._halved_at:
-                self.size = max(float(LEAST), self.size / 2)
+                self.size = max(float(MIN_SIZE), self.size / 2)
                 self._halved_at = now
             return
-        self._quickest_s = min(took_s, self._quickest_s)
+        self._min_rtt_s = min(took_s, self._min_rtt_s)
         if was_full:
-            self.size = min(float(MOST), self.size + weight)
+            self.size = min(float(MAX_SIZE), self.size + weight)

@@ -2,7 +2,7 @@
 
 The limit keeps the nodes busy without building long queues there. As in TCP Vegas, the coordinator
 estimates how much work is queued by comparing each latency with the lowest one seen. The limit
-grows while the estimate is below the target QUEUED, and shrinks otherwise.
+grows while the estimate is below TARGET_QUEUED, and shrinks otherwise.
 
 Work is measured as a weight: the bytes of the values, plus KEY_COST per key. Times are in seconds.
 """
@@ -15,31 +15,31 @@ from typing import Any
 KEY_COST = 1024
 # The target for the work that one coordinator has queued at the nodes. They process this much in
 # under 10 ms. With a quarter of it, messages were too small to be efficient.
-QUEUED = 256 * 1024
-MOST = 32 * 1024 * 1024
+TARGET_QUEUED = 256 * 1024
+MAX_LIMIT = 32 * 1024 * 1024
 # The limit's multiplier for a single client, so that large batches keep several members busy.
-ALONE = 16
-SOON_S = 0.25
-LATELY = 8  # about how many answers the moving averages cover
+SOLO_FACTOR = 16
+DRAIN_S = 0.25
+EWMA_SAMPLES = 8  # about how many answers the moving averages cover
 
 
 class ConcurrencyLimit:
-    __slots__ = ("_quickest_s", "_throughput", "in_progress", "is_shared", "size", "took_s")
+    __slots__ = ("_min_rtt_s", "_throughput", "in_progress", "is_shared", "size", "took_s")
 
     def __init__(self) -> None:
-        self.size = QUEUED
+        self.size = TARGET_QUEUED
         self.is_shared = True  # several clients send requests
         self.in_progress = 0
         self.took_s = 0.0  # moving average of the latency
         self._throughput = 0.0  # moving average of the throughput under load, in weight per second
-        self._quickest_s: dict[Any, float] = {}
+        self._min_rtt_s: dict[Any, float] = {}
 
     @property
     def has_room(self) -> bool:
         size = self.size
         if not self.is_shared:
-            # Allow more only as far as the nodes can finish it within SOON_S.
-            size = max(size, min(ALONE * size, int(SOON_S * self._throughput)))
+            # Allow more only as far as the nodes can finish it within DRAIN_S.
+            size = max(size, min(SOLO_FACTOR * size, int(DRAIN_S * self._throughput)))
         return self.in_progress < size
 
     def begin(self, weight: int) -> None:
@@ -53,19 +53,21 @@ class ConcurrencyLimit:
         in_progress, self.in_progress = self.in_progress, self.in_progress - weight
         if took_s <= 0:
             return  # no node was involved, so there is no latency sample
-        quickest_s = self._quickest_s.get(way)
+        quickest_s = self._min_rtt_s.get(way)
         if quickest_s is None or took_s < quickest_s:
-            self._quickest_s[way] = quickest_s = took_s
-        self.took_s += (took_s - self.took_s) / LATELY
+            self._min_rtt_s[way] = quickest_s = took_s
+        self.took_s += (took_s - self.took_s) / EWMA_SAMPLES
         if in_progress < self.size / 2:
             return  # the limit was far from reached, so this sample says nothing about it
-        self._throughput += (in_progress / took_s - self._throughput) / LATELY
-        step = weight * QUEUED // (2 * self.size)  # adds up to QUEUED / 2 per round trip
-        if in_progress * (1 - quickest_s / took_s) < QUEUED:
-            self.size = min(MOST, self.size + step)
+        self._throughput += (in_progress / took_s - self._throughput) / EWMA_SAMPLES
+        step = (
+            weight * TARGET_QUEUED // (2 * self.size)
+        )  # adds up to TARGET_QUEUED / 2 per round trip
+        if in_progress * (1 - quickest_s / took_s) < TARGET_QUEUED:
+            self.size = min(MAX_LIMIT, self.size + step)
         else:
-            self.size = max(QUEUED, self.size - step)
+            self.size = max(TARGET_QUEUED, self.size - step)
 
     def on_ring(self) -> None:
         """Forget the lowest measured latencies after a ring change, as the nodes may differ now."""
-        self._quickest_s.clear()
+        self._min_rtt_s.clear()

@@ -16,7 +16,7 @@ from dynamo_ray.core.coordination.combined_reply import Failed
 from dynamo_ray.core.coordination.fairness import QueuedRequest
 from dynamo_ray.core.coordination.get import Get
 from dynamo_ray.core.coordination.operation import Call, Operation, calls_of
-from dynamo_ray.core.coordination.owner_calls import Out, OwnerCalls, ToClient, ToNode
+from dynamo_ray.core.coordination.owner_calls import BaseCoordinator, Out, ToClient, ToNode
 from dynamo_ray.core.coordination.put import Put
 from dynamo_ray.core.coordination.requests import (
     GetRequest,
@@ -26,7 +26,7 @@ from dynamo_ray.core.coordination.requests import (
     request_of,
 )
 from dynamo_ray.core.coordination.row_results import RowResults
-from dynamo_ray.core.coordination.speculation import MOST_KEYS, Silence, Speculation
+from dynamo_ray.core.coordination.speculation import MAX_KEYS, SilenceOf, Speculation
 from dynamo_ray.core.coordination.staleness import StaleReads
 from dynamo_ray.core.coordination.takeover import FastPathRequest, SentCall, SentCalls
 from dynamo_ray.core.membership.ring import Ring
@@ -45,10 +45,10 @@ from dynamo_ray.core.messages.messages import (
 )
 from dynamo_ray.core.versions.version import decode
 
-ELSEWHERE = Refused(Code.OTHER_EPOCH, "the owners of the keys have changed; retry the request")
+OWNERS_CHANGED = Refused(Code.OTHER_EPOCH, "the owners of the keys have changed; retry the request")
 
 
-class Coordinator(OwnerCalls[Operation]):
+class Coordinator(BaseCoordinator[Operation]):
     def __init__(self, routing: RoutingContext) -> None:
         super().__init__(routing)
         self.repaired = 0
@@ -61,7 +61,7 @@ class Coordinator(OwnerCalls[Operation]):
         fairness, limit = self._fairness, self._limit
         limit.is_shared = fairness.is_shared(client, now)
         has_room = limit.has_room and self._unanswered < self._limits.in_flight
-        is_slow = fairness.reads_much(client) or bool(self.speculation.slow)
+        is_slow = fairness.is_heavy_reader(client) or bool(self.speculation.slow)
         return has_room and not fairness.waiting and not is_slow
 
     def on_begun(self, request: FastPathRequest) -> None:
@@ -92,7 +92,7 @@ class Coordinator(OwnerCalls[Operation]):
         # but is paired with the slow-path call that matches it.
         if not is_answered:
             self._count_answered(request.client, request.weight, not request.is_put, 0.0)
-        effects = deque(self._begin_again(request, sent))
+        effects = deque(self._replay(request, sent))
         if is_answered and isinstance(request.message, ClientGet):
             # The new state machines count these reads again.
             self.missed.reads -= len(request.message.keys)
@@ -112,7 +112,7 @@ class Coordinator(OwnerCalls[Operation]):
         self._now, self._wall_ms, self._out = now, wall_ms, out
         return self._effects(), awaited
 
-    def _begin_again(self, request: FastPathRequest, sent: SentCalls) -> list[Out]:
+    def _replay(self, request: FastPathRequest, sent: SentCalls) -> list[Out]:
         assert request.message is not None
         self._now, self._wall_ms = request.began, request.wall_ms
         queued = QueuedRequest(request.client, request.to, request.message, request.deadline)
@@ -149,11 +149,11 @@ class Coordinator(OwnerCalls[Operation]):
     def wakes_at(self) -> float | None:
         return self.speculation.wakes_at()
 
-    def on_wake(self, now: float, wall_ms: int, silence_s: Silence) -> list[Out]:
+    def on_wake(self, now: float, wall_ms: int, silence_s: SilenceOf) -> list[Out]:
         self._now, self._wall_ms = now, wall_ms
         for call in self.speculation.late(now, silence_s):
             operation = self._by_call[call]
-            if not self.speculation.affordable:
+            if not self.speculation.has_budget:
                 self.speculation.postpone(call, now)
             elif isinstance(operation.state_machine, Put):
                 effects = operation.state_machine.on_late(operation.calls[call].send.node)
@@ -262,9 +262,9 @@ class Coordinator(OwnerCalls[Operation]):
         if is_merge:
             timeout_s += self._times.linger_s
             self.repaired += len(message.keys) if is_get else 0
-        elif isinstance(message, Mint) and len(message.keys) <= MOST_KEYS:
+        elif isinstance(message, Mint) and len(message.keys) <= MAX_KEYS:
             begin_s = self.speculation.on_mint(call, sent.node, self._now)
-            if isinstance(operation.state_machine, Put) and operation.state_machine.has_another:
+            if isinstance(operation.state_machine, Put) and operation.state_machine.has_next_owner:
                 timeout_s = min(timeout_s, begin_s)
         timeout_s = min(timeout_s, operation.end - self._now)
         self._out.append(ToNode(sent.node, call, message, timeout_s, sent.part.epoch))
@@ -276,7 +276,7 @@ class Coordinator(OwnerCalls[Operation]):
             self.speculation.on_reply(call, sent.node, end, self._now)
             if sent.node in self._removed and isinstance(end, Merged | Fetched):
                 # The node was removed: its replacement gets the request.
-                end = ELSEWHERE
+                end = OWNERS_CHANGED
         if isinstance(end, Refused) and end.code == Code.OTHER_EPOCH:
             self._exchange(operation, sent)
         else:
@@ -292,7 +292,7 @@ class Coordinator(OwnerCalls[Operation]):
             for call in calls_of(sent.send, parts, before=sent):
                 self._send(operation, call)
         else:
-            self._on_answer(operation, sent, ELSEWHERE)
+            self._on_answer(operation, sent, OWNERS_CHANGED)
 
     def _on_silent(self, operation: Operation, calls: Sequence[Call]) -> None:
         for node in sorted({sent.send.node for sent in calls}):

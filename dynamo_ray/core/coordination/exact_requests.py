@@ -9,18 +9,18 @@ from dynamo_ray.core.coordination.combined_reply import Failed
 from dynamo_ray.core.coordination.concurrency_limit import KEY_COST
 from dynamo_ray.core.coordination.exact_results import ExactResults
 from dynamo_ray.core.coordination.fairness import QueuedRequest
-from dynamo_ray.core.coordination.owner_calls import KeyGroup, Out, OwnerCalls, ToNode
+from dynamo_ray.core.coordination.owner_calls import BaseCoordinator, KeyGroup, Out, ToNode
 from dynamo_ray.core.coordination.requests import RoutingContext
-from dynamo_ray.core.coordination.speculation import Silence
+from dynamo_ray.core.coordination.speculation import SilenceOf
 from dynamo_ray.core.membership.ring import partitions_of
 from dynamo_ray.core.messages.encoding import TOO_OLD
 from dynamo_ray.core.messages.exact import End, ExactDone
 from dynamo_ray.core.messages.messages import ALWAYS_REFUSED, Code, Failure, Refused
 
 PAUSE_S = 0.01
-MOST_PAUSE_S = 0.2
+MAX_PAUSE_S = 0.2
 # An owner gets a little less time than the caller, so that its last answer arrives in time.
-SPARE_S = 0.2
+MARGIN_S = 0.2
 # Temporary refusals: the owner may accept the request a moment later.
 TEMPORARY = frozenset({Code.OTHER_EPOCH, Code.NOT_READY, Code.OVERLOADED, Code.EXPIRED})
 NOT_DONE = "no owner of the key could complete the operation before the time-out"
@@ -82,7 +82,7 @@ def _severity(why: Failure) -> tuple[bool, int, int]:
     return why.code not in TEMPORARY, why.code, why.received
 
 
-class ExactRequests(OwnerCalls[RowGroup]):
+class ExactRequests(BaseCoordinator[RowGroup]):
     def __init__(self, routing: RoutingContext) -> None:
         super().__init__(routing)
         self._quorum = routing.settings.n // 2 + 1
@@ -91,7 +91,7 @@ class ExactRequests(OwnerCalls[RowGroup]):
     def wakes_at(self) -> float | None:
         return min(self._paused.values(), default=None)
 
-    def on_wake(self, now: float, wall_ms: int, silence_s: Silence) -> list[Out]:
+    def on_wake(self, now: float, wall_ms: int, silence_s: SilenceOf) -> list[Out]:
         self._now, self._wall_ms = now, wall_ms
         for request in [request for request, at in self._paused.items() if at <= now]:
             del self._paused[request]
@@ -107,7 +107,7 @@ class ExactRequests(OwnerCalls[RowGroup]):
 
     def _split(self, request: QueuedRequest) -> tuple[ExactResults, list[RowGroup]]:
         message, ring = request.message, self.routing.ring
-        spare_s = min(SPARE_S, (request.deadline - self._now) / 4)
+        spare_s = min(MARGIN_S, (request.deadline - self._now) / 4)
         partitions = partitions_of(message.keys, ring.partitions)
         results = ExactResults(message, self._limits, partitions, request.deadline - spare_s)
         groups = []
@@ -123,7 +123,7 @@ class ExactRequests(OwnerCalls[RowGroup]):
     def _on_deadline(self, group: RowGroup) -> None:
         results = group.results
         for row in results.left.intersection(group.rows):
-            is_open = results.is_read(row) or results.is_doubtful(row)
+            is_open = results.is_read(row) or results.maybe_applied(row)
             code, text = (Code.UNKNOWN, "") if is_open else (Code.UNAVAILABLE, NOT_DONE)
             results.fail(row, Failure(row, code, self._quorum, 0, text))
         self._close_if_done(group)
@@ -217,7 +217,7 @@ class ExactRequests(OwnerCalls[RowGroup]):
 
     def _send(self, request: OwnerRequest, epoch: bytes) -> None:
         results, rows = request.group.results, request.rows
-        if self._now >= results.last_at:
+        if self._now >= results.retry_until:
             self._give_up(request, NOT_DONE)  # writes that may take effect wait for the deadline
             return
         excluded = request.tried | self.routing.suspected
@@ -231,13 +231,13 @@ class ExactRequests(OwnerCalls[RowGroup]):
             results.copies[row] += 1
         request.node, request.again, request.is_awaited = node, message.again, True
         call = self._new_call(request.group, request, "operate", message)
-        self._out.append(ToNode(node, call, message, results.last_at - self._now, epoch))
+        self._out.append(ToNode(node, call, message, results.retry_until - self._now, epoch))
 
     def _end_round(self, request: OwnerRequest) -> None:
         if not request.may_retry:
             self._give_up(request)
         if not request.group.results.left.isdisjoint(request.rows):
-            pause_s = min(MOST_PAUSE_S, PAUSE_S * 2**request.pauses)
+            pause_s = min(MAX_PAUSE_S, PAUSE_S * 2**request.pauses)
             request.pauses += 1
             self._paused[request] = self._now + pause_s
 
@@ -246,7 +246,7 @@ class ExactRequests(OwnerCalls[RowGroup]):
         if why is None or why.code == Code.OTHER_EPOCH:
             why = Failure(0, Code.UNAVAILABLE, self._quorum, 0, text)
         for row in request.rows:
-            if row in results.left and not results.is_doubtful(row):
+            if row in results.left and not results.maybe_applied(row):
                 results.fail(row, why)
 
 

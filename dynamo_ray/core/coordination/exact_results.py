@@ -17,18 +17,18 @@ class ExactResults(RowResults):
     """The results so far of a client's operations on exact keys, indexed as in the request.
 
     `copies[i]` is the number of attempts of operation i that may still take effect. After the
-    monotonic time `last_at`, the coordinator starts no new attempts.
+    monotonic time `retry_until`, the coordinator starts no new attempts.
     """
 
     def __init__(
-        self, message: ClientExact, limits: Limits, partitions: Sequence[int], last_at: float
+        self, message: ClientExact, limits: Limits, partitions: Sequence[int], retry_until: float
     ) -> None:
         super().__init__(message, limits)
         count = len(message.keys)
         self.message = message
-        self._most_bytes = limits.batch_bytes
+        self._max_bytes = limits.batch_bytes
         self.partitions = partitions
-        self.last_at = last_at
+        self.retry_until = retry_until
         self.copies = [int(message.again)] * count
         self.clock = 0
         self._ends, self._versions, self._left_ms = [0] * count, [0] * count, [0] * count
@@ -42,7 +42,7 @@ class ExactResults(RowResults):
     def is_read(self, row: int) -> bool:
         return self.message.kinds[row] == Kind.GET
 
-    def is_doubtful(self, row: int) -> bool:
+    def maybe_applied(self, row: int) -> bool:
         return self.copies[row] > 0 and not self.is_read(row)
 
     def size(self, rows: Sequence[int]) -> int:
@@ -64,7 +64,7 @@ class ExactResults(RowResults):
 
     def reply(self, wall_ms: int = 0) -> ExactDone:
         refused = [row for row, end in enumerate(self._ends) if end != End.DONE]
-        if self.size(refused) > self._most_bytes:
+        if self.size(refused) > self._max_bytes:
             for row in refused:
                 self._values[row] = None
         return ExactDone(

@@ -7,21 +7,21 @@ from collections.abc import Hashable
 from typing import Any
 
 from dynamo_ray.core.coordination.concurrency_limit import KEY_COST
-from dynamo_ray.core.coordination.steps import Steps
+from dynamo_ray.core.coordination.steps import TraceRecorder
 
 QUANTUM = 64 * 1024
-LIGHT = 16 * 1024
-LATELY_S = 60.0
+LIGHT_BYTES = 16 * 1024
+SHARED_FOR_S = 60.0
 
 
 class QueuedRequest:
     """A client's request that waits in the coordinator's queue.
 
     It is split into groups of keys with the same owners, which are started one at a time. Groups
-    that have not started by the time `begin_by` fail.
+    that have not started by the time `start_by` fail.
     """
 
-    __slots__ = ("begin_by", "client", "deadline", "message", "steps", "to", "waiting")
+    __slots__ = ("client", "deadline", "message", "start_by", "steps", "to", "waiting")
 
     def __init__(
         self,
@@ -29,14 +29,14 @@ class QueuedRequest:
         to: Any,
         message: Any,
         deadline: float,
-        begin_by: float | None = None,
-        steps: Steps | None = None,
+        start_by: float | None = None,
+        steps: TraceRecorder | None = None,
     ) -> None:
         self.client = client
         self.to = to
         self.message = message
         self.deadline = deadline
-        self.begin_by = deadline if begin_by is None else begin_by
+        self.start_by = deadline if start_by is None else start_by
         self.steps = steps
         self.waiting: list[Any] | None = None  # unstarted groups, reversed; None before the split
 
@@ -52,7 +52,7 @@ class ClientQueue:
         self.waiting: deque[QueuedRequest] = deque()
 
 
-class Fairness:
+class FairQueue:
     def __init__(self) -> None:
         self.waiting = 0
         self._in_progress: dict[Hashable, int] = {}
@@ -66,7 +66,7 @@ class Fairness:
         """Record a request from `client`. Return whether several clients were active recently."""
         if self._last != (client,):
             if self._last:
-                self._shared_until = now + LATELY_S
+                self._shared_until = now + SHARED_FOR_S
             self._last = (client,)
         return now < self._shared_until
 
@@ -87,7 +87,7 @@ class Fairness:
             return False
         size = KEY_COST * (len(message.keys) + self._in_progress.get(request.client, 0))
         size += sum(map(len, filter(None, getattr(message, "values", ()))))
-        return size <= LIGHT
+        return size <= LIGHT_BYTES
 
     def add(self, request: QueuedRequest) -> None:
         queue = self._queues.get(request.client)
@@ -121,10 +121,10 @@ class Fairness:
     def late(self, now: float) -> list[QueuedRequest]:
         late: list[QueuedRequest] = []
         for queue in self._queues.values():
-            expired = [request for request in queue.waiting if request.begin_by <= now]
+            expired = [request for request in queue.waiting if request.start_by <= now]
             if expired:
                 late += expired
-                queue.waiting = deque(one for one in queue.waiting if one.begin_by > now)
+                queue.waiting = deque(one for one in queue.waiting if one.start_by > now)
         self._on_removed(len(late))
         return late
 
@@ -141,11 +141,11 @@ class Fairness:
         """
         return weight + self._value_sizes.get(client, 0) * reads
 
-    def reads_much(self, client: Hashable) -> bool:
+    def is_heavy_reader(self, client: Hashable) -> bool:
         return client in self._value_sizes
 
     def on_found(self, client: Hashable, size: int, keys: int) -> None:
-        if size > LIGHT or client in self._value_sizes:
+        if size > LIGHT_BYTES or client in self._value_sizes:
             self._value_sizes[client] = size // keys
 
     def on_begun(self, client: Hashable) -> None:

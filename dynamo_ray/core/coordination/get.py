@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from dynamo_ray.core.coordination.minted_keys import TOO_MUCH
+from dynamo_ray.core.coordination.minted_keys import OVERLOADED_TEXT
 from dynamo_ray.core.coordination.routing import Route, StandIns
 from dynamo_ray.core.messages.messages import (
     BUSY,
@@ -191,7 +191,7 @@ class Get:
         counted = len(self._counted)
         if counted + self._busy >= self._r:
             # The quorum would have been met if no owner had been overloaded.
-            return Code.OVERLOADED, self._r, counted, TOO_MUCH
+            return Code.OVERLOADED, self._r, counted, OVERLOADED_TEXT
         return Code.UNAVAILABLE if in_time else Code.UNKNOWN, self._r, counted, ""
 
     def _repair(self) -> list[OperationEffect]:

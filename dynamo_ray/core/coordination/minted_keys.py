@@ -20,8 +20,8 @@ from dynamo_ray.core.versions.merge import merge, merge_all
 from dynamo_ray.core.versions.mint import CONCURRENT, stored_put_id
 from dynamo_ray.core.versions.repeats import mark_of, with_mark
 
-NO_WRITES = "the nodes refuse writes because their disks are full or failing; check the disks"
-TOO_MUCH = "the storage nodes are overloaded"
+READ_ONLY_TEXT = "the nodes refuse writes because their disks are full or failing; check the disks"
+OVERLOADED_TEXT = "the storage nodes are overloaded"
 
 
 class MintedKeys:
@@ -133,7 +133,7 @@ def _merged_siblings(mint: Mint, states: Sequence[bytes | None]) -> Sequence[byt
 
 def _failure(row: int, code: int, w: int) -> Failure:
     if code == Code.READ_ONLY:
-        return Failure(row, Code.UNAVAILABLE, w, 0, NO_WRITES)
+        return Failure(row, Code.UNAVAILABLE, w, 0, READ_ONLY_TEXT)
     if code == Code.OVERLOADED:
-        return Failure(row, code, w, 0, TOO_MUCH)
+        return Failure(row, code, w, 0, OVERLOADED_TEXT)
     return Failure(row, code, w, 0)

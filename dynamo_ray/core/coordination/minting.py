@@ -5,7 +5,7 @@ from __future__ import annotations
 from dynamo_ray.core.coordination.routing import Route, minters
 
 
-class Minting:
+class MintAttempts:
     __slots__ = ("_candidates", "_late", "_route", "_tried", "in_progress")
 
     def __init__(self, route: Route, strict: bool, slow: frozenset[bytes]) -> None:
@@ -20,7 +20,7 @@ class Minting:
         return all(node in self._late for node in self.in_progress)
 
     @property
-    def has_another(self) -> bool:
+    def has_next_owner(self) -> bool:
         if self._tried == len(self._candidates):
             return False
         node = self._candidates[self._tried]
@@ -39,7 +39,7 @@ class Minting:
         self.in_progress = tuple(one for one in self.in_progress if one != node)
         return was
 
-    def take_back(self, node: bytes) -> None:
+    def requeue(self, node: bytes) -> None:
         """Record that the mint request for `node` was never sent, so that `node` is tried next."""
         if self.on_end(node):
             self._candidates = (node, *self._candidates[self._tried :])
@@ -50,4 +50,4 @@ class Minting:
         if node not in self.in_progress:
             return False
         self._late |= {node}
-        return self.is_stuck and self.has_another
+        return self.is_stuck and self.has_next_owner

@@ -11,7 +11,7 @@ from dynamo_ray.core.coordination.get import Get
 from dynamo_ray.core.coordination.owner_calls import KeyGroup
 from dynamo_ray.core.coordination.put import Put
 from dynamo_ray.core.coordination.requests import GetRequest, Group, PutRequest, RoutingContext
-from dynamo_ray.core.coordination.rerouting import TRIES, Part, rerouted
+from dynamo_ray.core.coordination.rerouting import TRIES, Part, reroute
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.messages import (
     Code,
@@ -86,7 +86,7 @@ class Operation(KeyGroup):
 
     def parts(self, send: Send, ring: Ring) -> list[Part]:
         if ring is not self.ring:
-            parts = rerouted(ring, self.owners, send.node, send.message)
+            parts = reroute(ring, self.owners, send.node, send.message)
             if parts and self._is_free(parts, send):
                 return parts
         return [Part(None, send.node, send.message, self.group.epoch)]
@@ -105,7 +105,7 @@ class Operation(KeyGroup):
         send = call.send
         if call.tries >= TRIES or self.is_obsolete(send):
             return None
-        parts = rerouted(ring, self.owners, send.node, send.message, call.part.rows)
+        parts = reroute(ring, self.owners, send.node, send.message, call.part.rows)
         nodes = {part.node for part in parts or ()}
         return parts if suspected.isdisjoint(nodes) and self._is_free(parts or (), send) else None
 

@@ -15,13 +15,13 @@ from typing import Any, Generic, TypeVar
 from dynamo_ray.core.coordination.admission import EXPIRED, refusal
 from dynamo_ray.core.coordination.combined_reply import Failed
 from dynamo_ray.core.coordination.concurrency_limit import ConcurrencyLimit
-from dynamo_ray.core.coordination.fairness import Fairness, QueuedRequest
+from dynamo_ray.core.coordination.fairness import FairQueue, QueuedRequest
 from dynamo_ray.core.coordination.requests import RoutingContext
 from dynamo_ray.core.coordination.row_results import RowResults
-from dynamo_ray.core.coordination.speculation import Silence
-from dynamo_ray.core.coordination.steps import Steps
+from dynamo_ray.core.coordination.speculation import SilenceOf
+from dynamo_ray.core.coordination.steps import TraceRecorder
 from dynamo_ray.core.membership.ring import Ring
-from dynamo_ray.core.messages.agreeing import Exchange
+from dynamo_ray.core.messages.epochs import ExchangeViews
 from dynamo_ray.core.values import value
 
 
@@ -42,7 +42,7 @@ class ToClient:
     message: Any
 
 
-Out = ToNode | ToClient | Exchange
+Out = ToNode | ToClient | ExchangeViews
 
 
 class KeyGroup:
@@ -85,7 +85,7 @@ class KeyGroup:
 G = TypeVar("G", bound=KeyGroup)
 
 
-class OwnerCalls(ABC, Generic[G]):
+class BaseCoordinator(ABC, Generic[G]):
     def __init__(self, routing: RoutingContext) -> None:
         self.routing = routing
         self.late_replies = 0
@@ -96,7 +96,7 @@ class OwnerCalls(ABC, Generic[G]):
         self._last_call = 0
         self._refused: dict[bytes, list[tuple[G, Any]]] = {}
         self._limit = ConcurrencyLimit()
-        self._fairness = Fairness()
+        self._fairness = FairQueue()
         self._now, self._wall_ms = 0.0, 0
         self._out: list[Any] = []
 
@@ -112,7 +112,7 @@ class OwnerCalls(ABC, Generic[G]):
         now: float,
         wall_ms: int,
         client: Hashable = None,
-        steps: Steps | None = None,
+        steps: TraceRecorder | None = None,
     ) -> list[Out]:
         """Start, queue or refuse a client's request, and return the effects.
 
@@ -129,8 +129,8 @@ class OwnerCalls(ABC, Generic[G]):
             return [ToClient(to, refused)]
         self._now, self._wall_ms = now, wall_ms
         deadline = min(expires, now + self._times.timeout_max_s)
-        begin_by = deadline - min(limit.took_s, (deadline - now) / 2)
-        request = QueuedRequest(client, to, message, deadline, begin_by, steps)
+        start_by = deadline - min(limit.took_s, (deadline - now) / 2)
+        request = QueuedRequest(client, to, message, deadline, start_by, steps)
         is_light = bool(fairness.waiting or not limit.has_room) and fairness.is_light(request)
         if is_light or not fairness.waiting:
             while is_light or limit.has_room:
@@ -193,7 +193,7 @@ class OwnerCalls(ABC, Generic[G]):
         """Return the monotonic time at which to call `on_wake`, or None if no timer is set."""
 
     @abstractmethod
-    def on_wake(self, now: float, wall_ms: int, silence_s: Silence) -> list[Out]:
+    def on_wake(self, now: float, wall_ms: int, silence_s: SilenceOf) -> list[Out]:
         """Handle due timers. `silence_s(node)` gives the seconds since that node's last message."""
 
     # ---- implemented separately for ordinary and exact keys
@@ -230,7 +230,7 @@ class OwnerCalls(ABC, Generic[G]):
         fairness, limit = self._fairness, self._limit
         while fairness.waiting and limit.has_room:
             request, weight = fairness.next(), 0
-            if request.begin_by <= self._now:
+            if request.start_by <= self._now:
                 self._refuse(request)
             else:
                 weight = self._start_next(request)
@@ -319,7 +319,7 @@ class OwnerCalls(ABC, Generic[G]):
         waiting = self._refused.setdefault(sent.node, [])
         waiting.append((group, sent))
         if len(waiting) == 1:
-            self._out.append(Exchange(sent.node))
+            self._out.append(ExchangeViews(sent.node))
 
     def _close(self, group: G) -> None:
         if group.is_waited_for:

@@ -14,8 +14,8 @@ from dataclasses import replace
 from enum import Enum
 from typing import Any
 
-from dynamo_ray.core.coordination.minted_keys import NO_WRITES, TOO_MUCH, MintedKeys
-from dynamo_ray.core.coordination.minting import Minting
+from dynamo_ray.core.coordination.minted_keys import OVERLOADED_TEXT, READ_ONLY_TEXT, MintedKeys
+from dynamo_ray.core.coordination.minting import MintAttempts
 from dynamo_ray.core.coordination.routing import Route, StandIns
 from dynamo_ray.core.messages.messages import (
     BUSY,
@@ -36,7 +36,7 @@ class QuorumState(Enum):
     LOST = "lost"
 
 
-def verdict(required: int, received: int, possible: int) -> QuorumState:
+def quorum_state(required: int, received: int, possible: int) -> QuorumState:
     """Return whether a quorum of `required` acks is met, still pending or no longer reachable.
 
     `possible` is the number of acks `received` plus those that may still arrive.
@@ -48,12 +48,12 @@ def verdict(required: int, received: int, possible: int) -> QuorumState:
 
 NO_MEMORY = "the nodes' memory is full"
 # Outcomes for which no node has applied the put.
-NOT_BEGUN = frozenset({Code.UNAVAILABLE, Code.NO_MEMORY, Code.OVERLOADED})
+NOT_APPLIED = frozenset({Code.UNAVAILABLE, Code.NO_MEMORY, Code.OVERLOADED})
 
 
 class Phase(Enum):
     MINTING = 1
-    SPREADING = 2
+    REPLICATING = 2
     CLOSED = 3
 
 
@@ -83,9 +83,9 @@ class Put:
         self._route = route
         self._w = w
         self._strict = strict
-        self._minting = Minting(route, strict, slow)
+        self._minting = MintAttempts(route, strict, slow)
         self._stand_ins = StandIns(route)
-        self._represented: dict[bytes, bytes] = {}
+        self._hint_for: dict[bytes, bytes] = {}
         self._pending: set[bytes] = set()
         self._silent: set[bytes] = set()  # suspected while they had an open call
         self._deferred: set[bytes] = set()  # nodes that could not accept a copy yet
@@ -105,8 +105,8 @@ class Put:
         return self._maybe_applied or bool(self._silent and self._phase is Phase.MINTING)
 
     @property
-    def has_another(self) -> bool:
-        return self._minting.has_another
+    def has_next_owner(self) -> bool:
+        return self._minting.has_next_owner
 
     def start(self) -> list[OperationEffect]:
         alive = self._reachable()
@@ -128,7 +128,7 @@ class Put:
         Returns True if the coordinator may now start one new batch per set of owners, and False if
         another node is still minting this batch.
         """
-        self._minting.take_back(node)
+        self._minting.requeue(node)
         return not self._minting.in_progress
 
     def mints_at(self, node: bytes) -> bool:
@@ -137,7 +137,7 @@ class Put:
     def on_merged(self, node: bytes) -> list[OperationEffect]:
         self._pending.discard(node)
         self._silent.discard(node)
-        if self._phase is Phase.SPREADING:
+        if self._phase is Phase.REPLICATING:
             self._acks.add(node)
         return self._check_quorum()
 
@@ -148,15 +148,15 @@ class Put:
             return [Send(node, replace(request, again=False))]
         if code in BUSY:
             # Overload takes precedence over other reasons, because a retry may soon succeed.
-            self._reason = text if code == Code.OVERLOADED and text else TOO_MUCH
+            self._reason = text if code == Code.OVERLOADED and text else OVERLOADED_TEXT
             self._failure_code = Code.OVERLOADED
         elif self._failure_code == Code.OVERLOADED:
             pass
         elif code == Code.READ_ONLY:
-            self._reason, self._failure_code = NO_WRITES, Code.UNAVAILABLE
+            self._reason, self._failure_code = READ_ONLY_TEXT, Code.UNAVAILABLE
         elif code == Code.NO_MEMORY:
             self._reason, self._failure_code = text or NO_MEMORY, Code.NO_MEMORY
-        if code in BUSY and self._phase is Phase.SPREADING and not isinstance(request, Mint):
+        if code in BUSY and self._phase is Phase.REPLICATING and not isinstance(request, Mint):
             return self.on_deferred(node)
         return self.on_failure(node, False, request)
 
@@ -184,7 +184,7 @@ class Put:
         if self._phase is Phase.MINTING and self._minting.on_end(node):
             self._silent.add(node)
             return self._mint_at_next() if self._minting.is_stuck else []
-        if self._phase is not Phase.SPREADING or node not in self._pending:
+        if self._phase is not Phase.REPLICATING or node not in self._pending:
             return []
         effects = self._replace(node) or []
         self._silent.add(node)
@@ -192,7 +192,7 @@ class Put:
 
     def on_deferred(self, node: bytes) -> list[OperationEffect]:
         """Handle a node that cannot store the put now: use a stand-in, or else resend later."""
-        effects = self._replace(node) if self._phase is Phase.SPREADING else None
+        effects = self._replace(node) if self._phase is Phase.REPLICATING else None
         if effects is None:
             return []
         if not effects:
@@ -214,7 +214,7 @@ class Put:
         """Discard acks from owners that left the cluster, and send the put to the new owners."""
         # A new owner may have copied the partition before the other owners had this put.
         gone = nodes.intersection(self._route.owners)
-        held = sorted(self._acks & gone) if self._phase is Phase.SPREADING else []
+        held = sorted(self._acks & gone) if self._phase is Phase.REPLICATING else []
         self._removed |= gone
         self._acks -= gone
         return [effect for node in held for effect in self._send(node)]
@@ -245,7 +245,7 @@ class Put:
         if minter not in self._route.owners:
             owner = self._owner_without_copy()
             self._stand_ins.use(minter)
-            self._represented[minter] = owner
+            self._hint_for[minter] = owner
             message = replace(message, hint_for=owner)
         return [Send(minter, message)]
 
@@ -255,25 +255,25 @@ class Put:
         return self._end(self._failure_code, alive)
 
     def _owner_without_copy(self) -> bytes:
-        taken, owners = set(self._represented.values()), self._route.owners
+        taken, owners = set(self._hint_for.values()), self._route.owners
         return next((owner for owner in owners if owner not in taken), owners[0])
 
     def _first_minted(self, node: bytes, minted: Minted) -> list[OperationEffect]:
         self._silent.discard(node)
         doubtful = self.doubtful or self._minting.in_progress != ()
-        self._phase, self.minter, self._silent = Phase.SPREADING, node, set()
+        self._phase, self.minter, self._silent = Phase.REPLICATING, node, set()
         lacks_marks = self._results.on_minted(minted, self._w, doubtful)
         if not self._results.live:
             return self._end(Code.OK, 0, close=True)
         if node in self._removed:
-            return self._send(node) + self._spread(node)
+            return self._send(node) + self._replicate(node)
         self._acks.add(node)
         own = self._send(node) if lacks_marks else []
-        return own + self._spread(node) + self._check_quorum()
+        return own + self._replicate(node) + self._check_quorum()
 
-    def _spread(self, minter: bytes) -> list[OperationEffect]:
+    def _replicate(self, minter: bytes) -> list[OperationEffect]:
         effects: list[OperationEffect] = []
-        stood_in = self._represented.get(minter)
+        stood_in = self._hint_for.get(minter)
         for owner in self._route.owners:
             if owner in (minter, stood_in):
                 continue
@@ -294,18 +294,18 @@ class Put:
         if node not in self._pending:
             return None
         self._pending.discard(node)
-        return self._stand_in_for(self._represented.get(node, node))
+        return self._stand_in_for(self._hint_for.get(node, node))
 
     def _stand_in_for(self, owner: bytes) -> list[OperationEffect]:
         node = self._stand_ins.next_for(owner)
         if node is None:
             return []
-        self._represented[node] = owner
+        self._hint_for[node] = owner
         return self._send(node)
 
     def _send(self, node: bytes) -> list[OperationEffect]:
         self._pending.add(node)
-        return [Send(node, self._results.merge_for(self._represented.get(node)))]
+        return [Send(node, self._results.merge_for(self._hint_for.get(node)))]
 
     def _late_minted(self, node: bytes, minted: Minted) -> list[OperationEffect]:
         if self._phase is Phase.CLOSED or not self._results.on_late(minted):
@@ -314,14 +314,14 @@ class Put:
         return [effect for one in behind for effect in self._send(one)]
 
     def _check_quorum(self) -> list[OperationEffect]:
-        if self._phase is not Phase.SPREADING:
+        if self._phase is not Phase.REPLICATING:
             return []
         effects: list[OperationEffect] = []
         if not self.answered:
             received = self._counted(self._acks)
             outstanding = self._pending | self._silent | self._deferred
             possible = self._counted(outstanding | self._acks)
-            now = verdict(self._w, received, possible)
+            now = quorum_state(self._w, received, possible)
             if now is QuorumState.MET:
                 effects = self._end(Code.OK, received)
             elif now is QuorumState.LOST:
@@ -335,10 +335,10 @@ class Put:
             return len(nodes.intersection(self._route.owners))
         # An owner and its stand-in count as one copy, because the stand-in deletes its own copy
         # after delivering it to the owner.
-        return len({self._represented.get(node, node) for node in nodes})
+        return len({self._hint_for.get(node, node) for node in nodes})
 
     def _end(self, code: Code, received: int, close: bool = False) -> list[OperationEffect]:
-        if close or code in NOT_BEGUN:
+        if close or code in NOT_APPLIED:
             self._phase = Phase.CLOSED
         if self.answered:
             return []

@@ -30,7 +30,7 @@ from dynamo_ray.core.messages.messages import (
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions.context import ContextKeys
 from dynamo_ray.core.versions.mint import CONCURRENT
-from dynamo_ray.core.versions.repeats import shown
+from dynamo_ray.core.versions.repeats import visible_state
 from dynamo_ray.core.versions.version import (
     CLOCK_HEAD,
     EMPTY_CLOCK,
@@ -79,9 +79,9 @@ class PutRequest(RowResults):
         self._routing = routing
         self._contexts: list[bytes | None] = [None] * len(message.keys)
         self._w = message.options.quorum or routing.settings.w
-        _check_copies(self, self._w, routing.settings.n)
+        _check_quorum(self, self._w, routing.settings.n)
         has_contexts = message.contexts.count(None) < len(message.contexts)
-        self._clocks = self._opened(message) if has_contexts else message.contexts
+        self._clocks = self._open_contexts(message) if has_contexts else message.contexts
         self.groups = self._groups(sorted(self.left), routing, slow)
 
     def split_again(
@@ -153,7 +153,7 @@ class PutRequest(RowResults):
             groups.append(Group(some_rows, put, route.owners, epoch, weight))
         return groups
 
-    def _opened(self, message: ClientPut) -> list[bytes | None]:
+    def _open_contexts(self, message: ClientPut) -> list[bytes | None]:
         clocks, unseal = list(message.contexts), self._routing.contexts.open
         for row in sorted(self.left):
             token = clocks[row]
@@ -196,7 +196,7 @@ class GetRequest(RowResults):
         self._states: list[bytes | None] = [None] * len(message.keys)
         self._degraded: set[int] = set()
         r = message.options.quorum or routing.settings.r
-        _check_copies(self, r, routing.settings.n)
+        _check_quorum(self, r, routing.settings.n)
         self.groups = []
         for rows, partitions, route in _split_by_route(message.keys, sorted(self.left), routing):
             is_whole = len(rows) == len(message.keys)
@@ -212,7 +212,7 @@ class GetRequest(RowResults):
         states = [
             state
             if state is None or (state.startswith(SIMPLE_HEAD) and state[SIMPLE_EXPIRY] == NEVER)
-            else shown(state, wall_ms)
+            else visible_state(state, wall_ms)
             for state in self._states
         ]
         clocks = [
@@ -244,7 +244,7 @@ class GetRequest(RowResults):
             self._failures += [f._replace(index=group.rows[f.index]) for f in outcome.failures]
 
 
-def _check_copies(results: RowResults, needed: int, n: int) -> None:
+def _check_quorum(results: RowResults, needed: int, n: int) -> None:
     for row in list(results.left) if needed > n else ():
         results.fail(row, Failure(row, Code.BAD_REQUEST, needed, n))
 

@@ -29,7 +29,7 @@ class Part(NamedTuple):
     epoch: bytes
 
 
-def rerouted(
+def reroute(
     ring: Ring,
     owners: tuple[NodeId, ...],
     meant_for: NodeId,

@@ -10,7 +10,9 @@ from dynamo_ray.core.messages.exact import ClientExact
 from dynamo_ray.core.messages.messages import ClientGet, ClientPut, Code, Failure
 from dynamo_ray.core.settings import Limits
 
-CROWDED = "the request timed out in the coordinator's queue, because the cluster is overloaded"
+QUEUE_TIMEOUT = (
+    "the request timed out in the coordinator's queue, because the cluster is overloaded"
+)
 
 
 class RowResults(ABC):
@@ -36,10 +38,10 @@ class RowResults(ABC):
 
     def on_not_started(self, rows: Iterable[int], copies: int) -> None:
         for row in rows:
-            code = Code.UNKNOWN if self.is_doubtful(row) else Code.OVERLOADED
-            self.fail(row, Failure(row, code, copies, 0, CROWDED))
+            code = Code.UNKNOWN if self.maybe_applied(row) else Code.OVERLOADED
+            self.fail(row, Failure(row, code, copies, 0, QUEUE_TIMEOUT))
 
-    def is_doubtful(self, row: int) -> bool:
+    def maybe_applied(self, row: int) -> bool:
         """True if the write at index `row` may take effect although no node has confirmed it."""
         return False
 

@@ -17,17 +17,17 @@ from typing import Any
 from dynamo_ray.core.messages.messages import Code, Merged, Minted, Refused
 
 QUANTILE = 0.99
-LEAST_S = 0.05  # shorter waits are normal jitter
-ANSWER_S = 0.15  # the minimum time to wait for a reply before a second mint
-UNKNOWN_S = 0.1  # the assumed p99 of a node with too few samples
+MIN_WAIT_S = 0.05  # shorter waits are normal jitter
+MIN_REPLY_S = 0.15  # the minimum time to wait for a reply before a second mint
+DEFAULT_P99_S = 0.1  # the assumed p99 of a node with too few samples
 FAULT_S = 1.0  # higher latencies are caused by faults, and are not sampled
-SHARE = 0.05  # the share of all mints that may be speculative
+BUDGET_RATIO = 0.05  # the share of all mints that may be speculative
 BURST = 50.0
 LATE_WAKE_S = 0.025
-MOST_KEYS = 64  # larger mints are slow because of their size, and are never speculated on
+MAX_KEYS = 64  # larger mints are slow because of their size, and are never speculated on
 
 
-Silence = Callable[[bytes], float]
+SilenceOf = Callable[[bytes], float]
 
 
 class Speculation:
@@ -41,12 +41,12 @@ class Speculation:
         self.speculated = 0
 
     @property
-    def affordable(self) -> bool:
+    def has_budget(self) -> bool:
         return self._tokens >= 1.0
 
     def p99_s(self, node: bytes) -> float:
         latencies = self._latencies.get(node)
-        return (latencies.quantile(QUANTILE) if latencies else None) or UNKNOWN_S
+        return (latencies.quantile(QUANTILE) if latencies else None) or DEFAULT_P99_S
 
     def patience_s(self, node: bytes) -> tuple[float, float]:
         """Return two time-outs in seconds for a mint sent to `node`.
@@ -54,12 +54,12 @@ class Speculation:
         The node must start the mint within the first. After the second, another node is tried.
         """
         usual_s = self.p99_s(node)
-        begin_s = max(LEAST_S, 2 * usual_s)
-        return begin_s, begin_s + max(ANSWER_S, usual_s)
+        begin_s = max(MIN_WAIT_S, 2 * usual_s)
+        return begin_s, begin_s + max(MIN_REPLY_S, usual_s)
 
-    def on_paces(self, node: bytes, mints: int, took_s: Sequence[float]) -> None:
+    def on_latencies(self, node: bytes, mints: int, took_s: Sequence[float]) -> None:
         """Record that the fast path sent `mints` mints to `node`, with the latencies `took_s`."""
-        self._tokens = min(BURST, self._tokens + SHARE * mints)
+        self._tokens = min(BURST, self._tokens + BUDGET_RATIO * mints)
         for one_s in (one_s for one_s in took_s if one_s <= FAULT_S):
             self._latencies.setdefault(node, Latencies()).add(one_s)
 
@@ -67,7 +67,7 @@ class Speculation:
         """Record a mint sent to `node`. Return the seconds within which the node must start it."""
         begin_s, late_s = self.patience_s(node)
         self._open[call] = node, now
-        self._tokens = min(BURST, self._tokens + SHARE)
+        self._tokens = min(BURST, self._tokens + BUDGET_RATIO)
         heappush(self._timers, (now + late_s, call))
         return begin_s
 
@@ -103,7 +103,7 @@ class Speculation:
         self.speculated += 1
         self._tokens -= 1.0
 
-    def late(self, now: float, silence_s: Silence) -> list[int]:
+    def late(self, now: float, silence_s: SilenceOf) -> list[int]:
         """Return the call numbers of overdue mints, and record their nodes as slow.
 
         `silence_s(node)` gives the seconds since that node's last message.
@@ -114,7 +114,7 @@ class Speculation:
             if call not in self._open:
                 continue
             node, sent_at = self._open[call]
-            if now - due > LATE_WAKE_S or now - silence_s(node) > sent_at + LEAST_S:
+            if now - due > LATE_WAKE_S or now - silence_s(node) > sent_at + MIN_WAIT_S:
                 # This timer fired late or the node is active, so the reply may be waiting unread.
                 self.postpone(call, now)
             else:
@@ -123,7 +123,7 @@ class Speculation:
         return found
 
     def postpone(self, call: int, now: float) -> None:
-        heappush(self._timers, (now + LEAST_S, call))
+        heappush(self._timers, (now + MIN_WAIT_S, call))
 
     def wakes_at(self) -> float | None:
         while self._timers and self._timers[0][1] not in self._open:
@@ -133,8 +133,8 @@ class Speculation:
 
 GROWTH = 1.25
 EDGES = tuple(0.0005 * GROWTH**turn for turn in range(45))  # upper edges of buckets, in seconds
-KEEP = 2000.0  # at this many samples all counts are halved
-ENOUGH = 50  # the least number of samples for a quantile
+DECAY_AT = 2000.0  # at this many samples all counts are halved
+MIN_SAMPLES = 50  # the least number of samples for a quantile
 
 
 class Latencies:
@@ -150,13 +150,13 @@ class Latencies:
     def add(self, seconds: float) -> None:
         self._counts[min(bisect_left(EDGES, seconds), len(EDGES) - 1)] += 1.0
         self._weight += 1.0
-        self._samples = min(self._samples + 1, ENOUGH)
-        if self._weight >= KEEP:
+        self._samples = min(self._samples + 1, MIN_SAMPLES)
+        if self._weight >= DECAY_AT:
             self._counts = [count / 2 for count in self._counts]
             self._weight /= 2
 
     def quantile(self, share: float) -> float | None:
-        if self._samples < ENOUGH:
+        if self._samples < MIN_SAMPLES:
             return None
         wanted, below = share * self._weight, 0.0
         for edge, count in zip(EDGES, self._counts, strict=True):

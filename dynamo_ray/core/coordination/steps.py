@@ -48,7 +48,7 @@ class TracedCall:
         self.end: Any = None
 
 
-class Steps:
+class TraceRecorder:
     def __init__(self, now: float) -> None:
         self._began = now
         self._answered: float | None = None

@@ -15,32 +15,32 @@ from itertools import chain
 from typing import Any, NamedTuple
 
 from dynamo_ray.core.exact.ballots import (
+    EMPTY_REGISTER,
     NO_BALLOT,
-    NOTHING,
     Register,
-    ballot_of,
-    first_lines,
-    is_under,
+    ballot_counter,
+    decode_register,
+    has_lines,
+    initial_lines,
     line_of,
-    number_of,
-    register_from,
+    make_ballot,
 )
 from dynamo_ray.core.exact.content import lifetime_of
-from dynamo_ray.core.exact.memory import (
-    KEY,
-    Memory,
-    held_of,
-    memory_from,
+from dynamo_ray.core.exact.metadata import (
+    META_KEY,
+    PartitionMeta,
+    decode_meta,
+    encode_held,
 )
-from dynamo_ray.core.exact.registers import Place, Record, Registers
+from dynamo_ray.core.exact.registers import KeyRef, PersistVotes, Registers
 from dynamo_ray.core.membership.membership import Slot
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.exact import KeyVote, Vote, Voted
 from dynamo_ray.core.messages.messages import Reply
 
-RESERVED = 1 << 20
-LAST = b"\xff" * 8  # above every node's id
+RESERVED_BALLOTS = 1 << 20
+MAX_NODE_ID = b"\xff" * 8  # above every node's id
 Row = tuple[int, bytes, bytes | None]  # partition, key, register
 
 
@@ -58,7 +58,7 @@ class Acceptor:
         """The partitions in which this node has stopped voting, because they are being moved."""
         self._me = me
         self._copies = copies
-        self._memories: dict[int, Memory] = {}
+        self._metadata: dict[int, PartitionMeta] = {}
         self._invalidated: dict[int, bytes] = {}
         self._promised: dict[int, bytes] = {}
         """By partition, the highest ballot that was reserved before a restart or a move."""
@@ -69,7 +69,7 @@ class Acceptor:
         self._since: dict[tuple[int, bytes], tuple[bytes, int]] = {}
         self._placed: tuple[Mapping[int, Slot], Ring] | None = None
 
-    def on_placement(self, placement: Placement) -> list[Record]:
+    def on_placement(self, placement: Placement) -> list[PersistVotes]:
         slots, ring = placement.view.slots, placement.ring
         if self._placed is not None and self._placed[0] is slots and self._placed[1] is ring:
             return []
@@ -81,7 +81,7 @@ class Acceptor:
             self._update_votes(partition)
         kept: list[Row] = []
         for partition, stored in enumerate(self.registers.maps):
-            if KEY not in stored:
+            if META_KEY not in stored:
                 continue
             memory, owned = self.memory(partition), self._slots.get(partition)
             if owned is not None:
@@ -101,7 +101,7 @@ class Acceptor:
             if owner == published.owner == self._me:
                 yield slot // self._copies, (slot, published.generation)
 
-    def record_founding(self, partitions: Iterable[int]) -> list[Record]:
+    def record_founding(self, partitions: Iterable[int]) -> list[PersistVotes]:
         """Start voting in `partitions` as a new node, which has no earlier votes to recover.
 
         Returns the log records that store this fact.
@@ -110,23 +110,23 @@ class Acceptor:
         for partition in partitions:
             slot, generation = self._slots[partition]
             memory = self.memory(partition)
-            held = held_of(slot, generation, line_of(memory.lines, slot % self._copies))
+            held = encode_held(slot, generation, line_of(memory.lines, slot % self._copies))
             rows.append(self.store(partition, memory._replace(held=held)))
         return [self.registers.put(rows)] if rows else []
 
-    def memory(self, partition: int) -> Memory:
-        memory = self._memories.get(partition)
+    def memory(self, partition: int) -> PartitionMeta:
+        memory = self._metadata.get(partition)
         if memory is None:
-            stored = self.registers.maps[partition].get(KEY)
-            memory = memory_from(stored) if stored else Memory(first_lines(self._copies))
+            stored = self.registers.maps[partition].get(META_KEY)
+            memory = decode_meta(stored) if stored else PartitionMeta(initial_lines(self._copies))
             if memory.held and memory.held == self._invalidated.get(partition):
                 memory = memory._replace(held=b"")
-            self._memories[partition] = memory
+            self._metadata[partition] = memory
             if partition not in self._promised:
-                self.take_over(partition, memory)
+                self.promise_reserved(partition, memory)
         return memory
 
-    def take_over(self, partition: int, memory: Memory) -> None:
+    def promise_reserved(self, partition: int, memory: PartitionMeta) -> None:
         """Treat the ballot `memory.reserved` as promised for every exact key of the partition.
 
         That ballot is an upper limit for the promises that this node made before a restart, or that
@@ -134,7 +134,7 @@ class Acceptor:
         """
         self._promised[partition] = max(memory.reserved, self._promised.get(partition, NO_BALLOT))
 
-    def mark_incomplete(self, partitions: Iterable[int]) -> list[Record]:
+    def mark_incomplete(self, partitions: Iterable[int]) -> list[PersistVotes]:
         """Stop voting in these partitions, because this node may have lost some of its votes there.
 
         Returns the log records that store this fact.
@@ -147,10 +147,10 @@ class Acceptor:
                 rows.append(self.store(partition, memory._replace(held=b"")))
         return [self.registers.put(rows)] if rows else []
 
-    def store(self, partition: int, memory: Memory) -> Row:
-        self._memories[partition] = memory
+    def store(self, partition: int, memory: PartitionMeta) -> Row:
+        self._metadata[partition] = memory
         self._update_votes(partition)
-        return partition, KEY, memory.to_bytes()
+        return partition, META_KEY, memory.to_bytes()
 
     def _update_votes(self, partition: int) -> None:
         owned = self._slots.get(partition)
@@ -178,7 +178,7 @@ class Acceptor:
         merged = memory.with_lines(lines) if len(lines) == len(memory.lines) else memory
         return [] if merged is memory else [self.store(partition, merged)]
 
-    def on_vote(self, to: Any, message: Vote, now_ms: int) -> list[Record | Reply]:
+    def on_vote(self, to: Any, message: Vote, now_ms: int) -> list[PersistVotes | Reply]:
         """Vote on each key of a request. The reply is held back until the votes are fsynced."""
         rows: list[Row] = []
         votes: list[KeyVote] = []
@@ -197,7 +197,7 @@ class Acceptor:
                 votes.append(self._vote(place, memory, BallotRequest(*request), rows, now_ms))
         changed = [self.registers.put(rows)] if rows else []
         shown = chain(
-            ((partition, KEY) for partition in set(message.partitions)),
+            ((partition, META_KEY) for partition in set(message.partitions)),
             zip(message.partitions, message.keys, strict=True),
         )
         voted = Voted(*map(list, zip(*votes, strict=True))) if votes else Voted(*[[]] * 7)
@@ -208,7 +208,7 @@ class Acceptor:
         # An empty register starts from the floor, so that promises for removed keys stay in force.
         encoded = self.registers.maps[partition].get(key)
         memory = self.memory(partition)
-        register = NOTHING if encoded is None else register_from(encoded)
+        register = EMPTY_REGISTER if encoded is None else decode_register(encoded)
         least = memory.floor.promised if encoded is None else register.promised
         promised = max(least, self._promised[partition])
         return Register(promised, register.accepted, register.content)
@@ -229,7 +229,12 @@ class Acceptor:
         return now_ms - first[1]
 
     def _vote(
-        self, place: Place, memory: Memory, request: BallotRequest, rows: list[Row], now_ms: int
+        self,
+        place: KeyRef,
+        memory: PartitionMeta,
+        request: BallotRequest,
+        rows: list[Row],
+        now_ms: int,
     ) -> KeyVote:
         ballot, content, following, sender_accepted = request
         promised, accepted, held = self.register(*place)
@@ -237,7 +242,7 @@ class Acceptor:
             # Each ballot is promised only once, so two proposers may safely create the same one. A
             # ballot of other lines is refused, because an heir does not know their promises.
             is_free = ballot > promised or (ballot == promised and content is not None)
-            if not is_free or not is_under(ballot, memory.lines):
+            if not is_free or not has_lines(ballot, memory.lines):
                 return KeyVote(False, promised=promised)
             promised = ballot
             if content is not None:
@@ -251,11 +256,18 @@ class Acceptor:
         return KeyVote(True, b"", promised, accepted, shown, age_ms, floor)
 
     def _promise(
-        self, place: Place, memory: Memory, ballot: bytes, register: Register, rows: list[Row]
+        self,
+        place: KeyRef,
+        memory: PartitionMeta,
+        ballot: bytes,
+        register: Register,
+        rows: list[Row],
     ) -> None:
         # A promise up to the reserved ballot normally needs no log record of its own.
         if ballot > memory.reserved:
-            reserved = ballot_of(memory.lines, number_of(ballot) + RESERVED, LAST)
+            reserved = make_ballot(
+                memory.lines, ballot_counter(ballot) + RESERVED_BALLOTS, MAX_NODE_ID
+            )
             rows.append(self.store(place[0], memory._replace(reserved=reserved)))
         if not self.registers.promise(place, register.to_bytes()):
             rows.append((*place, register.to_bytes()))
@@ -264,5 +276,5 @@ class Acceptor:
         """Drop the cached metadata of partitions that were rolled back after a log failure."""
         self._placed = None
         for partition in partitions:
-            self._memories.pop(partition, None)
+            self._metadata.pop(partition, None)
             self._update_votes(partition)

@@ -22,7 +22,7 @@ LENGTH = struct.Struct(">H")
 NO_BALLOT = b""
 
 
-def first_lines(copies: int) -> bytes:
+def initial_lines(copies: int) -> bytes:
     return bytes(LINE_BYTES * copies)
 
 
@@ -51,15 +51,15 @@ def with_new_line(lines: bytes, copy: int, id_: bytes) -> bytes:
     return lines[:start] + NUMBER.pack(number + 1) + id_ + lines[start + LINE_BYTES :]
 
 
-def ballot_of(lines: bytes, number: int, node: bytes) -> bytes:
+def make_ballot(lines: bytes, number: int, node: bytes) -> bytes:
     return lines + COUNT.pack(number) + node
 
 
-def number_of(ballot: bytes) -> int:
+def ballot_counter(ballot: bytes) -> int:
     return int(COUNT.unpack_from(ballot, len(ballot) - 16)[0]) if ballot else 0
 
 
-def is_under(ballot: bytes, lines: bytes) -> bool:
+def has_lines(ballot: bytes, lines: bytes) -> bool:
     return len(ballot) == len(lines) + 16 and ballot.startswith(lines)
 
 
@@ -74,10 +74,10 @@ class Register(NamedTuple):
         return b"".join((lengths[0], promised, lengths[1], accepted, content))
 
 
-NOTHING = Register()
+EMPTY_REGISTER = Register()
 
 
-def register_from(given: bytes) -> Register:
+def decode_register(given: bytes) -> Register:
     """Decode a register from bytes. Raises struct.error if they are truncated."""
     middle = LENGTH.size + LENGTH.unpack_from(given)[0]
     end = middle + LENGTH.size + LENGTH.unpack_from(given, middle)[0]

@@ -11,16 +11,18 @@ import struct
 from typing import NamedTuple
 
 from dynamo_ray.core.messages.exact import End, Kind
-from dynamo_ray.core.versions.expiry import KEPT_MS
+from dynamo_ray.core.versions.expiry import KEEP_TTL
 
 ID_BYTES = 16
 TIME = struct.Struct(">Q")
-REMEMBERED_MS = 60_000
-REMEMBERED = 1024
-AHEAD_MS = 86_400_000
-LEAP = 1 << 40  # exceeds the number of versions that can be used between a backup and a restore
+ID_RETENTION_MS = 60_000
+MAX_RECENT_IDS = 1024
+MAX_AHEAD_MS = 86_400_000
+VERSION_GAP = (
+    1 << 40
+)  # exceeds the number of versions that can be used between a backup and a restore
 NO_SUM = -(1 << 63)
-LEAST, MOST = NO_SUM + 1, (1 << 63) - 1  # the range of a sum
+MIN_SUM, MAX_SUM = NO_SUM + 1, (1 << 63) - 1  # the range of a sum
 # A content is encoded as a HEAD, one ENTRY per stored id, and the value.
 # HEAD: has a value, version, lifetime in ms, id of the write that set the lifetime, greatest id no
 # longer stored, number of entries.
@@ -33,7 +35,7 @@ BEFORE_MS_MAX = (1 << 32) - 1
 NO_ID = bytes(ID_BYTES)
 
 
-class Operation(NamedTuple):
+class ExactOperation(NamedTuple):
     kind: int
     value: bytes | None = None
     condition: int | None = None
@@ -79,7 +81,7 @@ class Content(NamedTuple):
         return b"".join((head, self.done, self.value or b""))
 
 
-def content_from(given: bytes) -> Content:
+def decode_content(given: bytes) -> Content:
     """Decode an exact key's content; b"" gives an empty one. Raises struct.error if truncated."""
     if not given:
         return Content()
@@ -101,26 +103,26 @@ def expired(content: Content) -> Content:
     return content._replace(value=None, version=content.version + 1, ttl_ms=0, since=NO_ID)
 
 
-def apply(content: Content, operation: Operation) -> tuple[Content, Result]:
+def apply(content: Content, operation: ExactOperation) -> tuple[Content, Result]:
     """Apply an operation. Return the new content (the same object if unchanged) and the result."""
     if operation.kind == Kind.GET:
         return content, Result(End.DONE, content.shown, content.value)
-    earlier = _remembered(content, operation.id)
+    earlier = _stored_result(content, operation.id)
     if earlier is not None:
         return content, earlier
     if _may_be_forgotten(content, operation.id):
         return content, Result(None)
-    written = _written(content, operation)
+    written = _apply_write(content, operation)
     if isinstance(written, End):
         refusal = Result(written, content.shown, content.value)
         # A refused retry is stored, so that a delayed duplicate gets the same result.
-        return _remembering(content, operation, refusal) if operation.again else content, refusal
+        return _with_result(content, operation, refusal) if operation.again else content, refusal
     total = written.value if operation.kind == Kind.ADD else None
     result = Result(End.DONE, written.version, total)
-    return _remembering(written, operation, result), result
+    return _with_result(written, operation, result), result
 
 
-def _written(content: Content, operation: Operation) -> Content | End:
+def _apply_write(content: Content, operation: ExactOperation) -> Content | End:
     kind, value, condition, ttl_ms, id_, *_ = operation
     version = content.version + 1
     if kind == Kind.RESTORE:
@@ -128,7 +130,7 @@ def _written(content: Content, operation: Operation) -> Content | End:
         has_history = content.value is not None or content.done
         if has_history and content.version >= (condition or 0):
             return End.REFUSED
-        version = max(version, (condition or 0) + LEAP)
+        version = max(version, (condition or 0) + VERSION_GAP)
     elif condition not in (None, content.shown):
         return End.REFUSED
     if kind == Kind.DELETE:
@@ -138,7 +140,7 @@ def _written(content: Content, operation: Operation) -> Content | End:
         if total is None:
             return End.NO_NUMBER
         value = b"%d" % total
-    keeps_lifetime = content.value is not None if kind == Kind.ADD else ttl_ms == KEPT_MS
+    keeps_lifetime = content.value is not None if kind == Kind.ADD else ttl_ms == KEEP_TTL
     if keeps_lifetime:
         return content._replace(value=value, version=version)
     since = id_ if ttl_ms else NO_ID
@@ -152,10 +154,10 @@ def _sum(held: bytes | None, amount: bytes | None) -> int | None:
         if not digits.isdigit() or len(digits) > 19:
             return None
         total += int(text)
-    return total if LEAST <= total <= MOST else None
+    return total if MIN_SUM <= total <= MAX_SUM else None
 
 
-def _remembered(content: Content, id_: bytes) -> Result | None:
+def _stored_result(content: Content, id_: bytes) -> Result | None:
     done, at = content.done, content.done.find(id_)
     while at >= 0 and at % ENTRY.size:
         at = done.find(id_, at + 1)
@@ -184,7 +186,7 @@ def _settled_ms(done: bytes, id_: bytes) -> int:
     return int(TIME.unpack_from(last)[0]) - int(before_ms)
 
 
-def _remembering(content: Content, operation: Operation, result: Result) -> Content:
+def _with_result(content: Content, operation: ExactOperation, result: Result) -> Content:
     is_sum = result.end == End.DONE and result.value is not None
     total, id_ = int(result.value or b"0") if is_sum else NO_SUM, operation.id
     assert result.end is not None
@@ -207,9 +209,9 @@ def pruned(content: Content) -> Content:
     ids = sorted([row[0] for row in open_])
     # Measure age against the median timestamp, so that no single wrong system clock decides it.
     (agreed_ms,) = TIME.unpack_from(ids[(len(ids) - 1) // 2])
-    oldest = since = TIME.pack(max(0, agreed_ms - REMEMBERED_MS)).ljust(ID_BYTES, b"\0")
-    if len(ids) > REMEMBERED:
-        oldest = max(oldest, ids[-REMEMBERED])
+    oldest = since = TIME.pack(max(0, agreed_ms - ID_RETENTION_MS)).ljust(ID_BYTES, b"\0")
+    if len(ids) > MAX_RECENT_IDS:
+        oldest = max(oldest, ids[-MAX_RECENT_IDS])
     kept = [row for row in open_ if row[0] >= oldest]
     # Refuse ids from before `since`: they would be forgotten at once, so a retry would count twice.
     forgotten = max([content.forgotten, since, *(id_ for id_ in ids if id_ < oldest)])
@@ -222,4 +224,4 @@ def pruned(content: Content) -> Content:
 def is_ahead(id_: bytes, wall_ms: int) -> bool:
     """True if the timestamp in an operation id is more than a day ahead of `wall_ms`."""
     # Such an id would make the ids of all other clients look too old.
-    return bool(wall_ms) and bool(id_) and TIME.unpack_from(id_)[0] > wall_ms + AHEAD_MS
+    return bool(wall_ms) and bool(id_) and TIME.unpack_from(id_)[0] > wall_ms + MAX_AHEAD_MS

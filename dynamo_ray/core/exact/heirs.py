@@ -18,20 +18,20 @@ from dynamo_ray.core.exact.ballots import (
     NO_BALLOT,
     Register,
     accepted_in,
-    ballot_of,
+    decode_register,
     line_of,
-    register_from,
+    make_ballot,
     with_new_line,
 )
-from dynamo_ray.core.exact.content import LEAP, content_from
-from dynamo_ray.core.exact.memory import KEY, Memory, held_of, memory_from
-from dynamo_ray.core.exact.registers import Record
+from dynamo_ray.core.exact.content import VERSION_GAP, decode_content
+from dynamo_ray.core.exact.metadata import META_KEY, PartitionMeta, decode_meta, encode_held
+from dynamo_ray.core.exact.registers import PersistVotes
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.exact import Inherit, Inherited
 from dynamo_ray.core.messages.messages import Code, Refused, Reply, Send
 
-AT_ONCE = 8
-AGAIN_MS = 500
+MAX_RECOVERIES = 8
+RETRY_MS = 500
 VOTES_MISSING = Refused(
     Code.NOT_READY,
     "this node cannot send the partition's exact keys, because it lacks votes on them itself;"
@@ -50,19 +50,19 @@ class Heir:
         """The pending request to each owner. Replies to any other request are ignored."""
         self.copied: set[bytes] = set()
         self.registers: dict[bytes, bytes] = {}
-        self.memory: Memory | None = None
+        self.memory: PartitionMeta | None = None
 
     def add_page(self, page: Inherited) -> None:
         for key, register in zip(page.keys, page.registers, strict=True):
             held = self.registers.get(key)
             if accepted_in(register) > (accepted_in(held) if held is not None else NO_BALLOT):
                 self.registers[key] = register
-        memory, before = memory_from(page.memory), self.memory
+        memory, before = decode_meta(page.memory), self.memory
         floor = memory.floor if before is None else memory.floor.merged(before.floor)
         self.memory = memory._replace(floor=floor)
 
 
-class Heirs:
+class VoteRecovery:
     def __init__(self, me: bytes, acceptor: Acceptor, ring: Ring, page_bytes: int) -> None:
         self._me = me
         self._acceptor = acceptor
@@ -110,10 +110,10 @@ class Heirs:
             del self._heirs[partition]
         out: list[Any] = []
         due = sorted(without_votes - self._heirs.keys())
-        for partition in due[: max(0, AT_ONCE - len(self._heirs))]:
+        for partition in due[: max(0, MAX_RECOVERIES - len(self._heirs))]:
             out += self._begin(partition, now_ms)
         for partition, heir in list(self._heirs.items()):
-            if now_ms - heir.since_ms > AGAIN_MS:
+            if now_ms - heir.since_ms > RETRY_MS:
                 heir.since_ms = now_ms
                 out += self._request_from_others(partition, heir, unreachable)
         return out
@@ -145,12 +145,12 @@ class Heirs:
         is_all = len(heir.copied) == self._ring.copies - 1
         return [self._recover_with_loss(partition, heir)] if is_all else []
 
-    def on_inherit(self, to: Any, message: Inherit) -> list[Record | Reply]:
+    def on_inherit(self, to: Any, message: Inherit) -> list[PersistVotes | Reply]:
         """Answer an heir's request for a page of this node's registers."""
         # The reply waits until the heir's new line is fsynced, so old votes can no longer count.
         acceptor, partition = self._acceptor, message.partition
         rows = acceptor.merge_lines(partition, message.lines)
-        out: list[Record | Reply] = [acceptor.registers.put(rows)] if rows else []
+        out: list[PersistVotes | Reply] = [acceptor.registers.put(rows)] if rows else []
         memory = acceptor.memory(partition)
         if memory.lines != message.lines:
             reply: Any = Inherited([], [], b"", memory.lines, True)
@@ -164,7 +164,7 @@ class Heirs:
     def _page(self, partition: int, after: bytes) -> tuple[list[bytes], list[bytes], bool]:
         stored = self._acceptor.registers.maps[partition]
         keys, registers, size = list[bytes](), list[bytes](), 0
-        for key in sorted(key for key in stored if key > after and key != KEY):
+        for key in sorted(key for key in stored if key > after and key != META_KEY):
             if size > self._page_bytes:
                 return keys, registers, False
             register = stored[key]
@@ -202,35 +202,37 @@ class Heirs:
         heir.open_requests[node] = request = Inherit(partition, heir.lines, after, accepts_loss)
         return [Send(node, request)]
 
-    def _recover_with_loss(self, partition: int, heir: Heir) -> Record:
+    def _recover_with_loss(self, partition: int, heir: Heir) -> PersistVotes:
         """Rebuild lost votes from the registers that survive, accepting that writes may be lost."""
-        # Version numbers are raised by LEAP, so that those of lost writes are not reused.
+        # Version numbers jump by VERSION_GAP, so those of lost writes are not reused.
         own = self._acceptor.registers.maps[partition]
-        keys = [key for key in own if key != KEY]
+        keys = [key for key in own if key != META_KEY]
         memory = self._acceptor.memory(partition)
         heir.add_page(Inherited(keys, [own[key] for key in keys], memory.to_bytes(), b"", True))
         assert heir.memory is not None
-        floor, ballot = heir.memory.floor, ballot_of(heir.lines, 0, self._me)
-        heir.memory = heir.memory._replace(floor=floor._replace(version=floor.version + LEAP))
+        floor, ballot = heir.memory.floor, make_ballot(heir.lines, 0, self._me)
+        heir.memory = heir.memory._replace(
+            floor=floor._replace(version=floor.version + VERSION_GAP)
+        )
         for key, register in heir.registers.items():
-            content = content_from(register_from(register).content)
-            later = content._replace(version=content.version + LEAP).to_bytes()
+            content = decode_content(decode_register(register).content)
+            later = content._replace(version=content.version + VERSION_GAP).to_bytes()
             heir.registers[key] = Register(ballot, ballot, later).to_bytes()
         return self._begin_voting(partition, heir)
 
-    def _begin_voting(self, partition: int, heir: Heir) -> Record:
+    def _begin_voting(self, partition: int, heir: Heir) -> PersistVotes:
         acceptor, owned = self._acceptor, self._acceptor.slot_of(partition)
         assert owned is not None and heir.memory is not None
         line = line_of(heir.lines, owned[0] % self._ring.copies)
-        memory = Memory(heir.lines, held_of(*owned, line), heir.memory.floor)
+        memory = PartitionMeta(heir.lines, encode_held(*owned, line), heir.memory.floor)
         stored = acceptor.registers.maps[partition]
         rows: list[tuple[int, bytes, bytes | None]] = [
             (partition, key, None)
             for key in list(stored)
-            if key != KEY and key not in heir.registers
+            if key != META_KEY and key not in heir.registers
         ]
         for key, register in heir.registers.items():
-            _, accepted, content = register_from(register)
+            _, accepted, content = decode_register(register)
             rows.append((partition, key, Register(accepted, accepted, content).to_bytes()))
         rows.append(acceptor.store(partition, memory))
         del self._heirs[partition]

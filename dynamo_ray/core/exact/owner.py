@@ -1,7 +1,7 @@
 """A storage node's state machine for exact keys, which dispatches events to its components.
 
-`Proposer` runs clients' operations, `Acceptor` votes, `Heirs` recovers lost votes, and `Sweep`
-finds expired values and old tombstones.
+`Proposer` runs clients' operations, `Acceptor` votes, `VoteRecovery` recovers lost votes, and
+`ExactSweeper` finds expired values and old tombstones.
 """
 
 from __future__ import annotations
@@ -11,27 +11,27 @@ from collections.abc import Iterable
 from typing import Any
 
 from dynamo_ray.core.exact.acceptor import Acceptor
-from dynamo_ray.core.exact.ballots import register_from
-from dynamo_ray.core.exact.content import content_from
-from dynamo_ray.core.exact.heirs import Heirs
-from dynamo_ray.core.exact.memory import Floor
+from dynamo_ray.core.exact.ballots import decode_register
+from dynamo_ray.core.exact.content import decode_content
+from dynamo_ray.core.exact.heirs import VoteRecovery
+from dynamo_ray.core.exact.metadata import Floor
 from dynamo_ray.core.exact.proposer import Proposer
-from dynamo_ray.core.exact.registers import UNDONE, Record, Registers
-from dynamo_ray.core.exact.sweep import Sweep
+from dynamo_ray.core.exact.registers import ROLLED_BACK, PersistVotes, Registers
+from dynamo_ray.core.exact.sweep import ExactSweeper
 from dynamo_ray.core.exact.vote_transfer import on_entrust
 from dynamo_ray.core.membership.slots import Placement
 from dynamo_ray.core.messages.exact import Entrust, Forget, Forgotten, Inherit, Kind, Operate, Vote
 from dynamo_ray.core.messages.messages import Code, Effect, LocalCaller, Refused, Reply, Send
 from dynamo_ray.core.settings import Settings
 
-CHORE_MS = 1000
-TOO_MUCH = Refused(
+SWEEP_TIMEOUT_MS = 1000
+TOO_MANY_OPERATIONS = Refused(
     Code.OVERLOADED, "the node has too many operations on exact keys in progress; retry later"
 )
-Out = Effect | Record
+Out = Effect | PersistVotes
 
 
-class Owner:
+class ExactOwner:
     def __init__(
         self, me: bytes, settings: Settings, placement: Placement, maps: list[dict[bytes, bytes]]
     ) -> None:
@@ -42,8 +42,8 @@ class Owner:
         self._copies = ring.copies
         self._max_in_flight = settings.limits.in_flight
         self._proposer = Proposer(me, self.acceptor, ring, page_bytes)
-        self._heirs = Heirs(me, self.acceptor, ring, page_bytes)
-        self._sweep = Sweep(me, self.acceptor)
+        self._heirs = VoteRecovery(me, self.acceptor, ring, page_bytes)
+        self._sweep = ExactSweeper(me, self.acceptor)
         self._sweep.ring = ring
         self._placement = placement
         self._founding: dict[int, tuple[int, int] | None] = {}
@@ -52,7 +52,7 @@ class Owner:
 
     def begin(
         self, placement: Placement, unsure: Iterable[int] = (), is_new: bool = False
-    ) -> list[Record]:
+    ) -> list[PersistVotes]:
         """Determine at startup in which partitions the node may vote. Return the records to log.
 
         `unsure` lists the partitions in which the node may have lost votes. `is_new` is True if the
@@ -89,13 +89,13 @@ class Owner:
         """
         if isinstance(message, Operate):
             if self._proposer.in_flight >= self._max_in_flight:
-                return [Reply(to, TOO_MUCH)]
+                return [Reply(to, TOO_MANY_OPERATIONS)]
             refused = {} if no_room is None else self._refused_rows(message, no_room)
             return self._route_local(
                 self._proposer.on_operate(to, message, expires_ms, now_ms, refused)
             )
         if no_room is not None and isinstance(message, Vote):
-            values = [content_from(one or b"").value for one in message.contents]
+            values = [decode_content(one or b"").value for one in message.contents]
             rows = zip(message.partitions, message.keys, values, strict=True)
             if any(self._grows(*row) for row in rows):
                 return [Reply(to, no_room)]
@@ -106,7 +106,7 @@ class Owner:
         return {row: no_room for row, one in enumerate(values) if self._grows(*one)}
 
     def _grows(self, partition: int, key: bytes, value: bytes | None) -> bool:
-        held = content_from(self.acceptor.register(partition, key).content).value
+        held = decode_content(self.acceptor.register(partition, key).content).value
         return value is not None and len(value) > len(held or b"")
 
     def on_entrust(self, to: Any, page: Entrust, slot: int, generation: int) -> list[Out]:
@@ -131,7 +131,7 @@ class Owner:
         # Unless the log was truncated, a restart may still find these records, so a refusal could
         # be wrong. Other nodes get no reply instead, as if the disk were slow.
         refused = [one for one in waited if cut_back or isinstance(one.to, LocalCaller)]
-        return self._route_local([Reply(one.to, UNDONE) for one in refused])
+        return self._route_local([Reply(one.to, ROLLED_BACK) for one in refused])
 
     def on_tick(self, now_ms: int, wall_ms: int, unreachable: frozenset[bytes]) -> list[Out]:
         self._proposer.wall_ms = wall_ms
@@ -144,7 +144,7 @@ class Owner:
         expired, dead = self._sweep.on_tick(now_ms, wall_ms)
         for partition, key in expired:
             get = Operate([key], [partition], [Kind.GET], [None], [None], [0], [b""])
-            out += self._proposer.on_operate(None, get, now_ms + CHORE_MS, now_ms)
+            out += self._proposer.on_operate(None, get, now_ms + SWEEP_TIMEOUT_MS, now_ms)
         for place in dead:
             if unreachable.isdisjoint(self._placement.ring.owners(place[0])):
                 out += self._proposer.forget(place)
@@ -153,7 +153,7 @@ class Owner:
     def on_wake(self, now_ms: int) -> list[Out]:
         return self._route_local(self._proposer.on_wake(now_ms))
 
-    def _record_founding(self) -> list[Record]:
+    def _record_founding(self) -> list[PersistVotes]:
         slot_of = self.acceptor.slot_of
         out = self.acceptor.record_founding(
             one for one, slot in self._founding.items() if slot_of(one) == slot
@@ -176,8 +176,8 @@ class Owner:
             encoded = self.registers.maps[partition].get(key)
             if encoded is None or not self.acceptor.votes_for(partition):
                 continue
-            promised, accepted, content = register_from(encoded)
-            held = content_from(content)
+            promised, accepted, content = decode_register(encoded)
+            held = decode_content(content)
             if accepted == ballot and held.value is None:
                 memory = self.acceptor.memory(partition)
                 removed = Floor(promised, max(held.forgotten, held.latest), held.version)

@@ -13,45 +13,45 @@ from typing import Any
 from zlib import crc32
 
 from dynamo_ray.core.exact.acceptor import Acceptor
-from dynamo_ray.core.exact.ballots import NO_BALLOT, ballot_of, is_under, number_of
+from dynamo_ray.core.exact.ballots import NO_BALLOT, ballot_counter, has_lines, make_ballot
 from dynamo_ray.core.exact.content import (
     Content,
     Result,
     apply,
-    content_from,
+    decode_content,
     expired,
     is_ahead,
     pruned,
 )
-from dynamo_ray.core.exact.memory import NOTHING_FORGOTTEN, floor_from
-from dynamo_ray.core.exact.registers import Place
-from dynamo_ray.core.exact.requests import AHEAD, PendingOperation, pending_operations
+from dynamo_ray.core.exact.metadata import EMPTY_FLOOR, decode_floor
+from dynamo_ray.core.exact.registers import KeyRef
+from dynamo_ray.core.exact.requests import CLOCK_AHEAD, PendingOperation, pending_operations
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.exact import Forget, KeyVote, Operate, Vote, Voted
 from dynamo_ray.core.messages.messages import Code, Effect, Refused, Reply, Send, Wake
 
-TOGETHER = 256  # the most operations in one round; the content must remember all of them
-KEPT = 4096
-PAUSE_MS = 2
-PAUSE_MS_MAX = 200
-SILENT_MS = 100
+MAX_BATCH = 256  # the most operations in one round; the content must remember all of them
+MAX_PREPARED = 4096
+BACKOFF_MS = 2
+MAX_BACKOFF_MS = 200
+UNRESPONSIVE_MS = 100
 WITHOUT_VOTES = (
     "{} of the key's {} owners have lost their votes and must first recover them from the other"
     " owners; see `dynamo-ray status`"
 )
 NONE_REFUSED: Mapping[int, Refused] = {}
 # The greatest ratio between the rates of two system clocks, each of which may drift by 1 %.
-DRIFT = 1.01 / 0.99
+MAX_DRIFT = 1.01 / 0.99
 
 
-class Step(Enum):
+class PaxosPhase(Enum):
     READING = 1
     PREPARING = 2
     ACCEPTING = 3
     PAUSED = 4
 
 
-class Round:
+class PaxosRound:
     __slots__ = (
         "applied",
         "ballot",
@@ -73,7 +73,7 @@ class Round:
         "without_votes",
     )
 
-    def __init__(self, place: Place, waiting: list[PendingOperation], tries: int) -> None:
+    def __init__(self, place: KeyRef, waiting: list[PendingOperation], tries: int) -> None:
         self.place = place
         self.waiting = waiting
         self.tries = tries
@@ -86,7 +86,7 @@ class Round:
         self.is_removal = not waiting
         """True if the round removes a tombstone, rather than running clients' operations."""
 
-    def begin_step(self, step: Step, lines: bytes, ballot: bytes, now_ms: int) -> None:
+    def begin_step(self, step: PaxosPhase, lines: bytes, ballot: bytes, now_ms: int) -> None:
         self.step, self.lines, self.ballot, self.began_ms = step, lines, ballot, now_ms
         self.votes: dict[bytes, KeyVote] = {}  # the successful replies
         self.refused: set[bytes] = set()
@@ -101,12 +101,16 @@ class Proposer:
         self._ring = ring
         self._page_bytes = page_bytes
         self._number = 0
-        self._queues: dict[Place, deque[PendingOperation]] = {}
-        self._rounds: dict[Place, Round] = {}
-        self._kept: dict[Place, tuple[bytes, bytes]] = {}  # promised next ballot, accepted ballot
-        self._pauses: dict[Place, int] = {}
-        self._open_requests: dict[int, tuple[Vote, list[Round], list[Step], set[bytes]]] = {}
-        self._outbox: list[Round] = []
+        self._queues: dict[KeyRef, deque[PendingOperation]] = {}
+        self._rounds: dict[KeyRef, PaxosRound] = {}
+        self._prepared: dict[
+            KeyRef, tuple[bytes, bytes]
+        ] = {}  # promised next ballot, accepted ballot
+        self._backoffs: dict[KeyRef, int] = {}
+        self._open_requests: dict[
+            int, tuple[Vote, list[PaxosRound], list[PaxosPhase], set[bytes]]
+        ] = {}
+        self._outbox: list[PaxosRound] = []
         self._unreachable: frozenset[bytes] = frozenset()
         self.now_ms = 0
         self.wall_ms = 0
@@ -118,7 +122,7 @@ class Proposer:
     @property
     def in_flight(self) -> int:
         # A Paxos round that is waiting to retry is in both collections, and so counts twice.
-        return len(self._rounds) + len(self._pauses)
+        return len(self._rounds) + len(self._backoffs)
 
     def on_operate(
         self,
@@ -136,7 +140,7 @@ class Proposer:
         out: list[Effect] = []
         for row, (place, one) in enumerate(zip(places, waiting, strict=True)):
             if is_ahead(one.operation.id, self.wall_ms):
-                one.fail(Code.EXPIRED, 0, 0, AHEAD, self.wall_ms)
+                one.fail(Code.EXPIRED, 0, 0, CLOCK_AHEAD, self.wall_ms)
                 self._answer(one, out)
             elif row in refused:
                 one.fail(Code(refused[row].code), 0, 0, refused[row].text)
@@ -173,7 +177,7 @@ class Proposer:
         out: list[Effect] = []
         for place in gone:
             current, queue = self._rounds.pop(place, None), self._queues.pop(place, deque())
-            self._pauses.pop(place, None)
+            self._backoffs.pop(place, None)
             for one in [*(current.waiting if current else ()), *queue]:
                 one.fail(Code.OTHER_EPOCH, self.quorum, 0)
                 self._answer(one, out)
@@ -189,9 +193,9 @@ class Proposer:
             self._expire(current.waiting, out)
             if not current.waiting:
                 del self._rounds[place]
-                self._pauses.pop(place, None)
+                self._backoffs.pop(place, None)
                 self._begin_next(place, out)
-            elif place not in self._pauses:
+            elif place not in self._backoffs:
                 self._check_unresponsive(current, out)
         for place in [place for place, queue in self._queues.items() if not queue]:
             if place not in self._rounds:
@@ -201,19 +205,19 @@ class Proposer:
     def on_wake(self, now_ms: int) -> list[Effect]:
         self.now_ms = max(self.now_ms, now_ms)
         out: list[Effect] = []
-        for place in [place for place, due in self._pauses.items() if due <= self.now_ms]:
-            del self._pauses[place]
+        for place in [place for place, due in self._backoffs.items() if due <= self.now_ms]:
+            del self._backoffs[place]
             self._resume(self._rounds[place], out)
         return out + self._flush()
 
-    def forget(self, place: Place) -> list[Effect]:
+    def forget(self, place: KeyRef) -> list[Effect]:
         if place in self._rounds:
             return []
-        self._rounds[place] = current = Round(place, [], 0)
+        self._rounds[place] = current = PaxosRound(place, [], 0)
         self._prepare_again(current)
         return self._flush()
 
-    def _begin_next(self, place: Place, out: list[Effect]) -> None:
+    def _begin_next(self, place: KeyRef, out: list[Effect]) -> None:
         queue, current = self._queues.get(place), self._rounds.get(place)
         if not queue or (current is not None and not current.is_removal):
             return
@@ -226,45 +230,45 @@ class Proposer:
             one.fail(Code.UNAVAILABLE, self.quorum, reachable)
             self._answer(one, out)
         if queue:
-            together = [queue.popleft() for _ in range(min(len(queue), TOGETHER))]
-            self._rounds[place] = current = Round(place, together, 0)
+            together = [queue.popleft() for _ in range(min(len(queue), MAX_BATCH))]
+            self._rounds[place] = current = PaxosRound(place, together, 0)
             self._begin_round(current, out)
 
-    def _begin_round(self, current: Round, out: list[Effect]) -> None:
+    def _begin_round(self, current: PaxosRound, out: list[Effect]) -> None:
         acceptor, place = self._acceptor, current.place
         register = acceptor.register(*place)
         lines = acceptor.memory(place[0]).lines
         current.own_accepted, current.own_content = register.accepted, register.content
-        held = content_from(register.content)
+        held = decode_content(register.content)
         age_ms = acceptor.age_ms(*place, register.content, self.now_ms)
-        following, accepted = self._kept.pop(place, (NO_BALLOT, NO_BALLOT))
-        if self._applied(current, _after_expiry(held, age_ms), age_ms) == held:
-            current.begin_step(Step.READING, lines, NO_BALLOT, self.now_ms)
+        following, accepted = self._prepared.pop(place, (NO_BALLOT, NO_BALLOT))
+        if self._apply_batch(current, _after_expiry(held, age_ms), age_ms) == held:
+            current.begin_step(PaxosPhase.READING, lines, NO_BALLOT, self.now_ms)
             self._outbox.append(current)
             if following:
-                self._kept[place] = following, accepted
-        elif following and accepted == register.accepted and is_under(following, lines):
+                self._prepared[place] = following, accepted
+        elif following and accepted == register.accepted and has_lines(following, lines):
             self._accept(current, lines, following)
         else:
             self._prepare(current, lines)
 
-    def _resume(self, current: Round, out: list[Effect]) -> None:
+    def _resume(self, current: PaxosRound, out: list[Effect]) -> None:
         place, queue = current.place, self._queues.get(current.place)
         self._expire(current.waiting, out)
-        while queue and len(current.waiting) < TOGETHER:
+        while queue and len(current.waiting) < MAX_BATCH:
             current.waiting.append(queue.popleft())
         if not current.waiting:
             del self._rounds[place]
             return
         self._prepare_again(current)
 
-    def _prepare_again(self, current: Round) -> None:
+    def _prepare_again(self, current: PaxosRound) -> None:
         register = self._acceptor.register(*current.place)
         current.own_accepted, current.own_content = register.accepted, register.content
         self._prepare(current, self._acceptor.memory(current.place[0]).lines)
 
     def _on_vote(
-        self, current: Round, node: bytes, vote: KeyVote | None, out: list[Effect]
+        self, current: PaxosRound, node: bytes, vote: KeyVote | None, out: list[Effect]
     ) -> None:
         if vote is None:
             current.lost.add(node)
@@ -274,53 +278,53 @@ class Proposer:
             # An owner that refuses despite equal lines lacks votes, or is giving its slot away.
             if vote.lines == current.lines and current.place[0] not in self._acceptor.closed:
                 current.without_votes.add(node)
-            self._number = max(self._number, number_of(vote.promised))
+            self._number = max(self._number, ballot_counter(vote.promised))
             current.refused.add(node)
         else:
             if vote.content is None:  # the owner has accepted the same as this node
                 vote = vote._replace(content=current.own_content)
             current.votes[node] = vote
             current.lost.discard(node)
-            needs_all = current.is_removal and current.step is Step.ACCEPTING
+            needs_all = current.is_removal and current.step is PaxosPhase.ACCEPTING
             if len(current.votes) == (self._ring.copies if needs_all else self.quorum):
                 self._on_quorum(current, out)
             return
         self._check_refusals(current, out)
 
-    def _check_unresponsive(self, current: Round, out: list[Effect]) -> None:
-        if current.refused and self.now_ms - current.began_ms > SILENT_MS:
+    def _check_unresponsive(self, current: PaxosRound, out: list[Effect]) -> None:
+        if current.refused and self.now_ms - current.began_ms > UNRESPONSIVE_MS:
             self._on_refused(current, out)  # the owners that refused may be able to vote by now
         elif self._unreachable:
             current.lost |= self._unreachable.intersection(self._ring.owners(current.place[0]))
             self._check_refusals(current, out)
 
-    def _check_refusals(self, current: Round, out: list[Effect]) -> None:
+    def _check_refusals(self, current: PaxosRound, out: list[Effect]) -> None:
         if len(current.refused | current.lost) > self._ring.copies - self.quorum:
             self._on_refused(current, out)
 
-    def _on_quorum(self, current: Round, out: list[Effect]) -> None:
+    def _on_quorum(self, current: PaxosRound, out: list[Effect]) -> None:
         if current.is_removal:
             self._forget(current, out)
             return
-        if current.step is Step.ACCEPTING:
+        if current.step is PaxosPhase.ACCEPTING:
             self._on_accepted(current, out)
             return
         votes = list(current.votes.values())
         is_settled = len({vote.accepted for vote in votes}) == 1
         held, age_ms = _latest(votes)
         self._expire(current.waiting, out)
-        after = self._applied(current, _after_expiry(held, age_ms), age_ms)
+        after = self._apply_batch(current, _after_expiry(held, age_ms), age_ms)
         if not current.waiting or (after == held and is_settled):
             self._end(current, out)
-        elif current.step is Step.READING:
+        elif current.step is PaxosPhase.READING:
             self._prepare(current, current.lines)
         else:
             current.content = after
             self._accept(current, current.lines, current.ballot)
 
-    def _forget(self, current: Round, out: list[Effect]) -> None:
+    def _forget(self, current: PaxosRound, out: list[Effect]) -> None:
         votes = list(current.votes.values())
-        if current.step is Step.ACCEPTING:
+        if current.step is PaxosPhase.ACCEPTING:
             del self._rounds[current.place]
             partition, key = current.place
             message = Forget([key], [partition], [current.ballot])
@@ -333,29 +337,29 @@ class Proposer:
         else:
             del self._rounds[current.place]
 
-    def _prepare(self, current: Round, lines: bytes) -> None:
-        current.begin_step(Step.PREPARING, lines, self._next_ballot(lines), self.now_ms)
+    def _prepare(self, current: PaxosRound, lines: bytes) -> None:
+        current.begin_step(PaxosPhase.PREPARING, lines, self._next_ballot(lines), self.now_ms)
         self._outbox.append(current)
 
-    def _accept(self, current: Round, lines: bytes, ballot: bytes) -> None:
-        current.begin_step(Step.ACCEPTING, lines, ballot, self.now_ms)
+    def _accept(self, current: PaxosRound, lines: bytes, ballot: bytes) -> None:
+        current.begin_step(PaxosPhase.ACCEPTING, lines, ballot, self.now_ms)
         current.following = self._next_ballot(lines)
         for one in current.applied:
-            one.is_offered = True
+            one.is_proposed = True
         self._outbox.append(current)
 
-    def _on_accepted(self, current: Round, out: list[Effect]) -> None:
-        self._kept[current.place] = current.following, current.ballot
-        if len(self._kept) > KEPT:
-            del self._kept[next(iter(self._kept))]
+    def _on_accepted(self, current: PaxosRound, out: list[Effect]) -> None:
+        self._prepared[current.place] = current.following, current.ballot
+        if len(self._prepared) > MAX_PREPARED:
+            del self._prepared[next(iter(self._prepared))]
         self._end(current, out)
 
-    def _on_refused(self, current: Round, out: list[Effect]) -> None:
+    def _on_refused(self, current: PaxosRound, out: list[Effect]) -> None:
         able = self._ring.copies - len(current.lost | current.without_votes)
         if able < self.quorum:
             count = len(current.without_votes)
             text = WITHOUT_VOTES.format(count, self._ring.copies) if count else ""
-            for one in [one for one in current.waiting if not one.is_offered]:
+            for one in [one for one in current.waiting if not one.is_proposed]:
                 current.waiting.remove(one)
                 one.fail(Code.UNAVAILABLE, self.quorum, able, text)
                 self._answer(one, out)
@@ -365,23 +369,23 @@ class Proposer:
             del self._rounds[current.place]
             self._begin_next(current.place, out)
 
-    def _pause(self, current: Round, out: list[Effect]) -> None:
+    def _pause(self, current: PaxosRound, out: list[Effect]) -> None:
         current.tries += 1
-        most = min(PAUSE_MS_MAX, PAUSE_MS << current.tries)
+        max_pause_ms = min(MAX_BACKOFF_MS, BACKOFF_MS << current.tries)
         # Deterministic jitter: different on each node, reproducible in the simulator.
-        pause_ms = 1 + crc32(self._me + current.ballot) % most
-        current.begin_step(Step.PAUSED, b"", NO_BALLOT, self.now_ms)
-        self._pauses[current.place] = self.now_ms + pause_ms
+        pause_ms = 1 + crc32(self._me + current.ballot) % max_pause_ms
+        current.begin_step(PaxosPhase.PAUSED, b"", NO_BALLOT, self.now_ms)
+        self._backoffs[current.place] = self.now_ms + pause_ms
         out.append(Wake(pause_ms))
 
-    def _end(self, current: Round, out: list[Effect]) -> None:
+    def _end(self, current: PaxosRound, out: list[Effect]) -> None:
         del self._rounds[current.place]
         for one, answer, left_ms in current.results:
             one.end(answer, left_ms, current.content.forgotten)
             self._answer(one, out)
         self._begin_next(current.place, out)
 
-    def _applied(self, current: Round, before: Content, age_ms: int) -> Content:
+    def _apply_batch(self, current: PaxosRound, before: Content, age_ms: int) -> Content:
         current.results, current.applied, content = [], [], before
         for one in current.waiting:
             after, answer = apply(content, one.operation)
@@ -396,7 +400,7 @@ class Proposer:
 
     def _next_ballot(self, lines: bytes) -> bytes:
         self._number += 1
-        return ballot_of(lines, self._number, self._me)
+        return make_ballot(lines, self._number, self._me)
 
     def _merge_lines(self, partition: int, lines: bytes) -> list[Any]:
         rows = self._acceptor.merge_lines(partition, lines)
@@ -418,7 +422,7 @@ class Proposer:
 
     def _flush(self) -> list[Effect]:
         outbox, self._outbox = self._outbox, []
-        groups: dict[tuple[bytes, ...], list[Round]] = {}
+        groups: dict[tuple[bytes, ...], list[PaxosRound]] = {}
         for one in outbox:
             groups.setdefault(self._ring.owners(one.place[0]), []).append(one)
         out: list[Effect] = []
@@ -432,8 +436,10 @@ class Proposer:
             out += self._requests_for_votes(owners, rounds[start:])
         return out
 
-    def _requests_for_votes(self, owners: tuple[bytes, ...], rounds: list[Round]) -> list[Effect]:
-        accepts = [one.step is Step.ACCEPTING for one in rounds]
+    def _requests_for_votes(
+        self, owners: tuple[bytes, ...], rounds: list[PaxosRound]
+    ) -> list[Effect]:
+        accepts = [one.step is PaxosPhase.ACCEPTING for one in rounds]
         vote = Vote(
             [one.place[1] for one in rounds],
             [one.place[0] for one in rounds],
@@ -454,14 +460,14 @@ def _latest(votes: list[KeyVote]) -> tuple[Content, int]:
     # The greatest age is safe, because the value was written before any owner saw it.
     age_ms = max([vote.age_ms for vote in shown])
     if latest != NO_BALLOT:
-        return content_from(shown[0].content or b""), age_ms
-    floor = NOTHING_FORGOTTEN
+        return decode_content(shown[0].content or b""), age_ms
+    floor = EMPTY_FLOOR
     for vote in votes:
         if vote.floor:
-            floor = floor.merged(floor_from(vote.floor))
+            floor = floor.merged(decode_floor(vote.floor))
     return floor.content, age_ms
 
 
 def _after_expiry(content: Content, age_ms: int) -> Content:
-    is_over = content.value is not None and 0 < content.ttl_ms * DRIFT < age_ms
-    return expired(content) if is_over else content
+    is_expired = content.value is not None and 0 < content.ttl_ms * MAX_DRIFT < age_ms
+    return expired(content) if is_expired else content

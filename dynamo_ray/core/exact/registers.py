@@ -14,12 +14,12 @@ from typing import Any
 from dynamo_ray.core.messages.messages import Code, Refused, Reply
 from dynamo_ray.core.values import value
 
-UNDONE = Refused(Code.READ_ONLY, "the node cannot write to its disk; try another node")
-Place = tuple[int, bytes]  # partition and key
+ROLLED_BACK = Refused(Code.READ_ONLY, "the node cannot write to its disk; try another node")
+KeyRef = tuple[int, bytes]  # partition and key
 
 
 @value
-class Record:
+class PersistVotes:
     """Effect: log and fsync these registers, then call `on_synced`.
 
     `states` holds the encoded register of each key, or None to delete it.
@@ -40,14 +40,14 @@ class Registers:
         self._watched: dict[int, dict[bytes, None]] = {}
         self._position = 0
         self._is_torn = False
-        self._pending: dict[Place, int] = {}
-        self._queue: deque[tuple[int, list[tuple[Place, bytes | None]]]] = deque()
+        self._pending: dict[KeyRef, int] = {}
+        self._queue: deque[tuple[int, list[tuple[KeyRef, bytes | None]]]] = deque()
         self._waiting: deque[tuple[int, Reply]] = deque()
 
-    def put(self, rows: Iterable[tuple[int, bytes, bytes | None]]) -> Record:
+    def put(self, rows: Iterable[tuple[int, bytes, bytes | None]]) -> PersistVotes:
         """Atomically apply (partition, key, register) changes, and return the record to log."""
         self._position += 1
-        before: list[tuple[Place, bytes | None]] = []
+        before: list[tuple[KeyRef, bytes | None]] = []
         partitions, keys, states = list[int](), list[bytes](), list[bytes | None]()
         for partition, key, register in rows:
             stored = self.maps[partition]
@@ -64,9 +64,9 @@ class Registers:
             states.append(register)
         self.mark(partitions, keys)
         self._queue.append((self._position, before))
-        return Record(self._position, partitions, keys, states)
+        return PersistVotes(self._position, partitions, keys, states)
 
-    def promise(self, place: Place, register: bytes) -> bool:
+    def promise(self, place: KeyRef, register: bytes) -> bool:
         """Try to store a register with a raised Paxos promise in memory only, to save a log write.
 
         `place` is (partition, key). Returns False, and changes nothing, if the caller must log it.
@@ -92,7 +92,7 @@ class Registers:
     def unwatch(self, partition: int) -> None:
         self._watched.pop(partition, None)
 
-    def reply(self, to: Any, message: Any, shown: Iterable[Place]) -> list[Reply]:
+    def reply(self, to: Any, message: Any, shown: Iterable[KeyRef]) -> list[Reply]:
         """Reply with `message` once the registers that it reveals (`shown`) are fsynced.
 
         Returns [reply] if they already are. Otherwise returns [], and `on_synced` returns it later.

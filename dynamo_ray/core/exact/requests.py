@@ -4,15 +4,17 @@ from __future__ import annotations
 
 from typing import Any
 
-from dynamo_ray.core.exact.content import TIME, Operation, Result
+from dynamo_ray.core.exact.content import TIME, ExactOperation, Result
 from dynamo_ray.core.messages.exact import ExactDone, Operate
 from dynamo_ray.core.messages.messages import Code, Failure
 
-TOO_LATE = "the operation is too old: the owners no longer remember whether it was already applied"
-AHEAD = "the client's system clock is more than a day ahead of the cluster's; correct the time"
+TOO_OLD = "the operation is too old: the owners no longer remember whether it was already applied"
+CLOCK_AHEAD = (
+    "the client's system clock is more than a day ahead of the cluster's; correct the time"
+)
 
 
-class Request:
+class PendingRequest:
     def __init__(self, to: Any, message: Operate, expires_ms: int) -> None:
         self.to = to
         self.expires_ms = expires_ms
@@ -55,14 +57,14 @@ class Request:
 class PendingOperation:
     """A client's operation on an exact key that the proposer has not finished yet."""
 
-    __slots__ = ("is_offered", "is_over", "operation", "request", "row")
+    __slots__ = ("is_finished", "is_proposed", "operation", "request", "row")
 
-    def __init__(self, request: Request, row: int, operation: Operation) -> None:
+    def __init__(self, request: PendingRequest, row: int, operation: ExactOperation) -> None:
         self.request = request
         self.row = row
         self.operation = operation
-        # `is_offered`: the operation was sent in a Paxos accept, so it may take effect.
-        self.is_offered = self.is_over = False
+        # `is_proposed`: the operation was sent in a Paxos accept, so it may take effect.
+        self.is_proposed = self.is_finished = False
 
     @property
     def expires_ms(self) -> int:
@@ -76,10 +78,10 @@ class PendingOperation:
         `required` and `received` count the owners for the quorum. `clock` is a timestamp in ms that
         the client uses to correct the timestamps in its operation ids.
         """
-        if self.is_over:
+        if self.is_finished:
             return
-        self.is_over = True
-        if self.is_offered:
+        self.is_finished = True
+        if self.is_proposed:
             code = Code.UNKNOWN
         self.request.on_failure(self.row, (code, required, received, text), clock)
 
@@ -89,23 +91,23 @@ class PendingOperation:
         `left_ms` is the value's remaining lifetime. `forgotten` is the newest operation id that the
         key has discarded. The reply tells the client to use later ids than that.
         """
-        if self.is_over:
+        if self.is_finished:
             return
-        self.is_over = True
+        self.is_finished = True
         (clock,) = TIME.unpack_from(max(forgotten, self.operation.id or forgotten))
         if answer.end is not None:
             self.request.on_result(self.row, answer, left_ms, clock)
             return
-        code = Code.UNKNOWN if self.is_offered else Code.EXPIRED
-        self.request.on_failure(self.row, (code, 0, 0, TOO_LATE), clock)
+        code = Code.UNKNOWN if self.is_proposed else Code.EXPIRED
+        self.request.on_failure(self.row, (code, 0, 0, TOO_OLD), clock)
 
 
 def pending_operations(
     to: Any, message: Operate, expires_ms: int
-) -> tuple[Request, list[PendingOperation]]:
-    request = Request(to, message, expires_ms)
+) -> tuple[PendingRequest, list[PendingOperation]]:
+    request = PendingRequest(to, message, expires_ms)
     columns = message.kinds, message.values, message.conditions, message.ttls_ms, message.ids
     return request, [
-        PendingOperation(request, row, Operation(*fields, message.settled_ms, message.again))
+        PendingOperation(request, row, ExactOperation(*fields, message.settled_ms, message.again))
         for row, fields in enumerate(zip(*columns, strict=True))
     ]

@@ -14,31 +14,31 @@ from zlib import crc32
 
 from dynamo_ray.core.exact.acceptor import Acceptor
 from dynamo_ray.core.exact.ballots import content_in
-from dynamo_ray.core.exact.content import ENTRY, HEAD, REMEMBERED_MS, TIME, lifetime_of
-from dynamo_ray.core.exact.memory import KEY
-from dynamo_ray.core.exact.proposer import DRIFT
-from dynamo_ray.core.exact.registers import Place
+from dynamo_ray.core.exact.content import ENTRY, HEAD, ID_RETENTION_MS, TIME, lifetime_of
+from dynamo_ray.core.exact.metadata import META_KEY
+from dynamo_ray.core.exact.proposer import MAX_DRIFT
+from dynamo_ray.core.exact.registers import KeyRef
 from dynamo_ray.core.membership.ring import Ring
 
-KEYS_A_TICK = 50
-PARTITIONS_A_TICK = 64
-MOST_A_TICK = 20
-TICKS_BETWEEN = 16  # the average number of ticks between two attempts of any owner but the first
+KEYS_PER_TICK = 50
+PARTITIONS_PER_TICK = 64
+MAX_PER_TICK = 20
+RETRY_TICKS = 16  # the average number of ticks between two attempts of any owner but the first
 
 
-class Sweep:
+class ExactSweeper:
     def __init__(self, me: bytes, acceptor: Acceptor) -> None:
         self._me = me
         self._acceptor = acceptor
         self._keys = self._walk()
         self.ring: Ring | None = None
 
-    def on_tick(self, now_ms: int, wall_ms: int) -> tuple[list[Place], list[Place]]:
+    def on_tick(self, now_ms: int, wall_ms: int) -> tuple[list[KeyRef], list[KeyRef]]:
         """Return the keys whose values have expired, and those whose tombstones may be removed."""
-        expired, tombstones = list[Place](), list[Place]()
-        for _ in range(KEYS_A_TICK):
+        expired, tombstones = list[KeyRef](), list[KeyRef]()
+        for _ in range(KEYS_PER_TICK):
             place = next(self._keys)
-            if place is None or self.ring is None or len(expired) + len(tombstones) >= MOST_A_TICK:
+            if place is None or self.ring is None or len(expired) + len(tombstones) >= MAX_PER_TICK:
                 break
             encoded = self._acceptor.registers.maps[place[0]].get(place[1])
             content = content_in(encoded) if encoded else b""
@@ -48,13 +48,13 @@ class Sweep:
             owners = self.ring.owners(place[0])
             if self._me not in owners:
                 continue
-            later_ms = owners.index(self._me) * REMEMBERED_MS
+            later_ms = owners.index(self._me) * ID_RETENTION_MS
             if (
                 ttl_ms
-                and self._acceptor.age_ms(*place, content, now_ms) > ttl_ms * DRIFT + later_ms
+                and self._acceptor.age_ms(*place, content, now_ms) > ttl_ms * MAX_DRIFT + later_ms
             ):
                 expired.append(place)
-            elif not content[0] and last_ms(content) < wall_ms - REMEMBERED_MS - later_ms:
+            elif not content[0] and last_write_ms(content) < wall_ms - ID_RETENTION_MS - later_ms:
                 if not later_ms or self._may_try(place[1], now_ms):
                     tombstones.append(place)
         return expired, tombstones
@@ -63,22 +63,22 @@ class Sweep:
         """Decide pseudo-randomly whether to try to remove the key's tombstone at this tick."""
         # With skewed system clocks, all owners may want to remove a tombstone at once. If they all
         # tried at every tick, their ballots would block each other and clients' writes.
-        return crc32(self._me + key + now_ms.to_bytes(8, "big")) % TICKS_BETWEEN == 0
+        return crc32(self._me + key + now_ms.to_bytes(8, "big")) % RETRY_TICKS == 0
 
-    def _walk(self) -> Iterator[Place | None]:
+    def _walk(self) -> Iterator[KeyRef | None]:
         maps = self._acceptor.registers.maps
         while True:
-            for start in range(0, len(maps), PARTITIONS_A_TICK):
-                some = range(start, min(start + PARTITIONS_A_TICK, len(maps)))
+            for start in range(0, len(maps), PARTITIONS_PER_TICK):
+                some = range(start, min(start + PARTITIONS_PER_TICK, len(maps)))
                 for partition in [one for one in some if len(maps[one]) > 1]:
                     ring, stored = self.ring, maps[partition]
                     if ring is not None and self._me in ring.owners(partition):
-                        for key in [key for key in stored if key != KEY]:
+                        for key in [key for key in stored if key != META_KEY]:
                             yield partition, key
                 yield None
 
 
-def last_ms(content: bytes) -> int:
+def last_write_ms(content: bytes) -> int:
     """Return the timestamp in ms of the last write to an exact key, given its encoded content."""
     *_, forgotten, count = HEAD.unpack_from(content)
     done = content[HEAD.size + (count - 1) * ENTRY.size :] if count else forgotten

@@ -10,11 +10,18 @@ from typing import Any
 
 from dynamo_ray.core.exact.acceptor import Acceptor
 from dynamo_ray.core.exact.ballots import line_of
-from dynamo_ray.core.exact.memory import KEY, SEALED, Floor, Memory, held_of, memory_from
+from dynamo_ray.core.exact.metadata import (
+    META_KEY,
+    SEALED,
+    Floor,
+    PartitionMeta,
+    decode_meta,
+    encode_held,
+)
 from dynamo_ray.core.messages.exact import Entrust, Entrusted
 from dynamo_ray.core.messages.messages import Code, Refused
 
-NEAR_KEYS = 100
+MAX_LAG_KEYS = 100
 
 
 class VoteTransfer:
@@ -24,12 +31,12 @@ class VoteTransfer:
         self._page_bytes = page_bytes
         self._is_first = True
         self._left = acceptor.registers.watch(partition)
-        self.is_taken = False
+        self.is_complete = False
         """True once the receiver has fsynced all registers."""
 
     @property
-    def is_near(self) -> bool:
-        return not self._is_first and len(self._left) <= NEAR_KEYS
+    def is_caught_up(self) -> bool:
+        return not self._is_first and len(self._left) <= MAX_LAG_KEYS
 
     def next(self, token: bytes, is_closed: bool) -> Entrust:
         """Return the next page of registers to send to the receiver of the move that `token` names.
@@ -42,7 +49,7 @@ class VoteTransfer:
             if size > self._page_bytes:
                 break
             del self._left[key]
-            if key != KEY:
+            if key != META_KEY:
                 register = stored.get(key)
                 keys.append(key)
                 registers.append(register)
@@ -52,13 +59,13 @@ class VoteTransfer:
         memory = self._acceptor.memory(self._partition).to_bytes() if is_last else b""
         return Entrust(self._partition, token, is_first, keys, registers, memory)
 
-    def on_taken(self, page: Entrust, reply: Any) -> bool:
+    def on_page_reply(self, page: Entrust, reply: Any) -> bool:
         is_stored = isinstance(reply, Entrusted)
         if isinstance(reply, Refused) and reply.code == Code.BAD_REQUEST:
             # A release without exact keys can receive the slot only if no votes were ever cast.
             memory = self._acceptor.memory(self._partition)
             is_stored = memory.floor == Floor() and not memory.reserved and not page.registers
-        self.is_taken = is_stored and bool(page.memory)
+        self.is_complete = is_stored and bool(page.memory)
         return is_stored
 
     def end(self) -> None:
@@ -76,18 +83,20 @@ def on_entrust(
     memory, incoming = acceptor.memory(partition), dict(zip(page.keys, page.registers, strict=True))
     rows: list[tuple[int, bytes, bytes | None]] = []
     if page.first:
-        memory = Memory(memory.lines)
+        memory = PartitionMeta(memory.lines)
         rows += [
-            (partition, key, None) for key in list(stored) if key != KEY and key not in incoming
+            (partition, key, None)
+            for key in list(stored)
+            if key != META_KEY and key not in incoming
         ]
         rows.append(acceptor.store(partition, memory))
     rows += [(partition, key, register) for key, register in incoming.items()]
     if page.memory:
-        received = memory_from(page.memory)
+        received = decode_meta(page.memory)
         copy, held = slot % copies, b""
         if received.holds(slot, generation - 1, copy):  # else the giver itself lacked votes
-            held = held_of(slot, generation, line_of(received.lines, copy), SEALED)
-        acceptor.take_over(partition, received)
+            held = encode_held(slot, generation, line_of(received.lines, copy), SEALED)
+        acceptor.promise_reserved(partition, received)
         memory = memory.with_lines(received.lines)
         memory = memory._replace(held=held, floor=received.floor, reserved=received.reserved)
         rows.append(acceptor.store(partition, memory))

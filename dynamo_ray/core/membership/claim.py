@@ -45,14 +45,14 @@ def shares(paths: Sequence[Path], weights: Sequence[Fraction], q: int, n: int) -
             if sum(highs) >= total:
                 break
         heavy = [sum((weights[m] for m in group), Fraction(0)) for group in groups]
-        for group, part in zip(groups, _levelled(total, heavy, lows, highs), strict=True):
+        for group, part in zip(groups, _water_fill(total, heavy, lows, highs), strict=True):
             fill(group, part, level + 1)
 
     fill(list(range(len(paths))), Fraction(n * q), 0)
     return found
 
 
-def _levelled(
+def _water_fill(
     total: Fraction, weights: list[Fraction], lows: list[int], highs: list[int]
 ) -> list[Fraction]:
     def parts(rate: Fraction) -> list[Fraction]:
@@ -69,7 +69,7 @@ def _levelled(
     return parts(rates[at] - (above - total) / slope)
 
 
-def lay_out(paths: Sequence[Path], weights: Sequence[Fraction], q: int, n: int) -> list[Row]:
+def initial_layout(paths: Sequence[Path], weights: Sequence[Fraction], q: int, n: int) -> list[Row]:
     """Return the `n` owners of each of the `q` partitions of a new cluster.
 
     Each owner is an index into `paths`, which has the (zone, machine, node) of each node, and into
@@ -78,7 +78,7 @@ def lay_out(paths: Sequence[Path], weights: Sequence[Fraction], q: int, n: int) 
     arcs = list(_arcs(shares(paths, weights, q, n), q, n))
     due = [weight * q / sum(weights) for weight in weights]
     blocks = []
-    for arc, ((_, row), lengths) in enumerate(zip(arcs, deal(arcs, due), strict=True)):
+    for arc, ((_, row), lengths) in enumerate(zip(arcs, distribute(arcs, due), strict=True)):
         for first, length in lengths.items():
             at = row.index(first)
             blocks.append((first, arc, row[at:] + row[:at], length))
@@ -95,7 +95,7 @@ def _arcs(widths: list[Fraction], q: int, n: int) -> Iterator[tuple[int, Row]]:
         yield stop - start, tuple(bisect_left(ends, cell + 1) for cell in cells)
 
 
-def deal(arcs: Sequence[tuple[int, Row]], due: Sequence[Fraction]) -> list[dict[int, int]]:
+def distribute(arcs: Sequence[tuple[int, Row]], due: Sequence[Fraction]) -> list[dict[int, int]]:
     """Distribute groups of slots among nodes, so that node `m` gets about `due[m]` slots in total.
 
     Each entry of `arcs` describes one group, as (number of slots, nodes that may receive them). The
@@ -109,7 +109,7 @@ def deal(arcs: Sequence[tuple[int, Row]], due: Sequence[Fraction]) -> list[dict[
         taker = min(candidates, key=lambda member: (excess[member], member))
         dealt.append({taker: units})
         excess[taker] += units
-    while chain := _chain(arcs, dealt, excess):
+    while chain := _augmenting_path(arcs, dealt, excess):
         start, end = chain[0][0], chain[-1][2]
         half = max(1, floor((excess[start] - excess[end]) / 2))
         units = min(half, *(dealt[arc][giver] for giver, arc, _ in chain))
@@ -121,7 +121,7 @@ def deal(arcs: Sequence[tuple[int, Row]], due: Sequence[Fraction]) -> list[dict[
     return [{member: units for member, units in each.items() if units} for each in dealt]
 
 
-def _chain(
+def _augmenting_path(
     arcs: Sequence[tuple[int, Row]], dealt: list[dict[int, int]], excess: list[Fraction]
 ) -> list[tuple[int, int, int]]:
     least = min(excess)

@@ -22,9 +22,9 @@ from dynamo_ray.core.settings import Times
 PHI = 8.0
 # Number of standard deviations at which phi is 8, by the logistic approximation of `_phi`.
 DEVIATIONS = 5.22599
-MOST = 4.0  # the maximum timeout, as a multiple of suspect_s
+MAX_TIMEOUT_FACTOR = 4.0  # the maximum timeout, as a multiple of suspect_s
 WINDOW = 200  # number of intervals kept, which is 20 s of heartbeats
-FEW = 10  # with up to this many nodes, every node is pinged on every heartbeat
+PINGS_PER_BEAT = 10  # with up to this many nodes, every node is pinged on every heartbeat
 LN_10 = 2.302585092994046
 
 
@@ -33,10 +33,10 @@ def beat_s(times: Times, nodes: int) -> float:
     # Use a whole number of heartbeats, so that all members on a machine wake up together. Cap it so
     # that even a late first ping arrives within `suspect_s`.
     most = max(1, int((times.suspect_s - times.heartbeat_s) / times.heartbeat_s + 1e-9))
-    return times.heartbeat_s * min(max(1, ceil(nodes / FEW)), most)
+    return times.heartbeat_s * min(max(1, ceil(nodes / PINGS_PER_BEAT)), most)
 
 
-def leads(me: bytes, other: bytes) -> bool:
+def is_pinger(me: bytes, other: bytes) -> bool:
     """Return whether node `me` is the one that pings `other`. Of any two nodes, only one pings."""
     return (me < other) == ((me[-1] ^ other[-1]) & 1 == 0)
 
@@ -56,7 +56,7 @@ class Silence(NamedTuple):
     suspect_s: float
 
 
-class Detector:
+class FailureDetector:
     """The failure detector: tracks which nodes are suspected to be down.
 
     All times are monotonic, in seconds.
@@ -65,9 +65,9 @@ class Detector:
     def __init__(self, times: Times) -> None:
         self._times = times
         self.beat_s = times.heartbeat_s
-        self._least_s = times.suspect_s
-        self._most_s = MOST * times.suspect_s
-        self._least_deviation = (times.suspect_s - times.heartbeat_s) / DEVIATIONS
+        self._min_timeout_s = times.suspect_s
+        self._max_timeout_s = MAX_TIMEOUT_FACTOR * times.suspect_s
+        self._min_deviation = (times.suspect_s - times.heartbeat_s) / DEVIATIONS
         self._stalled_s = max(3 * times.tick_s, times.suspect_s / 2)
         self._histories: dict[bytes, HeartbeatHistory] = {}
         self._down: set[bytes] = set()
@@ -94,7 +94,7 @@ class Detector:
             return False
         silence_s, history.last = at - history.last, at
         self._sample(history, at)
-        if node not in self.suspected or not self._has_returned(node, at, silence_s):
+        if node not in self.suspected or not self._has_recovered(node, at, silence_s):
             return False
         self._down.discard(node)
         self._returning.pop(node, None)
@@ -127,7 +127,7 @@ class Detector:
         new = frozenset(
             node
             for node, history in self._histories.items()
-            if now - history.last > self._least_s  # cheap check that is rarely true
+            if now - history.last > self._min_timeout_s  # cheap check that is rarely true
             and node not in self.suspected
             and now - history.last > self._timeout_s(history)
         )
@@ -140,11 +140,11 @@ class Detector:
         mean, deviation = self._distribution(history)
         return Silence(silence_s, _phi((silence_s - mean) / deviation), self._timeout_s(history))
 
-    def _has_returned(self, node: bytes, at: float, silence_s: float) -> bool:
+    def _has_recovered(self, node: bytes, at: float, silence_s: float) -> bool:
         if node in self._down:
             return True
         first = self._returning.get(node)  # one sign of life alone may be a delayed message
-        if first is None or silence_s > self._least_s:
+        if first is None or silence_s > self._min_timeout_s:
             self._returning[node] = at
             return False
         return at - first >= self.beat_s / 2
@@ -158,7 +158,7 @@ class Detector:
             interval_s = at - since
             if interval_s < self.beat_s / 2:
                 return
-            if interval_s <= self._most_s and not self._is_stalled(at):
+            if interval_s <= self._max_timeout_s and not self._is_stalled(at):
                 history.intervals.append(interval_s)
         history.sample_from = at
 
@@ -167,10 +167,10 @@ class Detector:
 
     def _timeout_s(self, history: HeartbeatHistory) -> float:
         mean, deviation = self._distribution(history)
-        return min(self._most_s, mean + DEVIATIONS * deviation)
+        return min(self._max_timeout_s, mean + DEVIATIONS * deviation)
 
     def _distribution(self, history: HeartbeatHistory) -> tuple[float, float]:
-        mean, deviation = self.beat_s, self._least_deviation
+        mean, deviation = self.beat_s, self._min_deviation
         if intervals := history.intervals:
             count = len(intervals)
             average = sum(intervals) / count

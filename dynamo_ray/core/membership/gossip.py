@@ -18,7 +18,7 @@ from dynamo_ray.core.membership.membership import MemberRecord, View, merge_view
 from dynamo_ray.core.values import value
 
 BUCKETS = 64
-WIDTH = 8
+DIGEST_BYTES = 8
 FAN_OUT = 4
 """The number of members to which each member forwards new view entries."""
 _PARTS = tuple(part.name for part in fields(View))
@@ -65,7 +65,7 @@ class Gossip:
 
     @property
     def digests(self) -> Digests:
-        return Digests(b"".join(entry.to_bytes(WIDTH, "big") for entry in self._digests))
+        return Digests(b"".join(entry.to_bytes(DIGEST_BYTES, "big") for entry in self._digests))
 
     def on_view(self, view: View) -> None:
         added, removed = missing_entries(self._view, view), missing_entries(view, self._view)
@@ -80,8 +80,12 @@ class Gossip:
 
     def on_digests(self, shown: Digests) -> BucketEntries:
         mine, theirs = self.digests.digests, shown.digests
-        places = range(0, BUCKETS * WIDTH, WIDTH)
-        differ = [at // WIDTH for at in places if mine[at : at + WIDTH] != theirs[at : at + WIDTH]]
+        places = range(0, BUCKETS * DIGEST_BYTES, DIGEST_BYTES)
+        differ = [
+            at // DIGEST_BYTES
+            for at in places
+            if mine[at : at + DIGEST_BYTES] != theirs[at : at + DIGEST_BYTES]
+        ]
         return BucketEntries(bytes(differ), self._within(differ))
 
     def on_entries(self, entries: BucketEntries) -> News | None:
@@ -114,7 +118,10 @@ def _rows(view: View) -> Iterator[tuple[int, int]]:
         for key, entry in getattr(view, name).items():
             row = entry.to_row() if isinstance(entry, MemberRecord) else entry
             text = repr((name, key, row)).encode()
-            yield _bucket(key), int.from_bytes(blake2b(text, digest_size=WIDTH).digest(), "big")
+            yield (
+                _bucket(key),
+                int.from_bytes(blake2b(text, digest_size=DIGEST_BYTES).digest(), "big"),
+            )
 
 
 def _bucket(key: Any) -> int:

@@ -20,7 +20,7 @@ from dynamo_ray.core.settings import SettingsError
 MACHINE, ZONE, ADDRESS = "dynamo-ray/machine", "dynamo-ray/zone", "dynamo-ray/address"
 RAY_ZONE = "ray.io/availability-zone"
 CORES = "cores"
-PARTITIONS_A_NODE = 8  # with three copies, each node then owns 24 slots, give or take one
+PARTITIONS_PER_NODE = 8  # with three copies, each node then owns 24 slots, give or take one
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -57,10 +57,10 @@ def machines_from(ray_nodes: Iterable[tuple[Mapping[str, str], str]]) -> list[Ma
                     f" (zone {machine.zone!r}) both have the label {MACHINE}={name}; give each"
                     " machine a name of its own"
                 )
-    return in_turns(found.values())
+    return interleave_zones(found.values())
 
 
-def in_turns(machines: Iterable[Machine]) -> list[Machine]:
+def interleave_zones(machines: Iterable[Machine]) -> list[Machine]:
     """Sort machines round-robin by zone: one machine from each zone, then a second, and so on."""
     met: dict[str, int] = {}
     ranked = []
@@ -70,7 +70,7 @@ def in_turns(machines: Iterable[Machine]) -> list[Machine]:
     return [machine for *_, machine in sorted(ranked)]
 
 
-def nodes_on(
+def assign_machines(
     machines: Sequence[Machine], nodes: int | None, copies: int, each: int | str = 1
 ) -> list[Machine]:
     """Assign storage nodes to machines round-robin, and return the machine of each node.
@@ -96,7 +96,7 @@ def nodes_on(
     return on
 
 
-def nodes_here(cores: int, copies: int, each: int | str) -> int:
+def local_node_count(cores: int, copies: int, each: int | str) -> int:
     """Return how many storage nodes to start for a cluster that runs on a single machine.
 
     `each` is the requested number. If it is "cores", the result is the larger of the machine's
@@ -110,10 +110,12 @@ def partitions_for(nodes: int, least: int) -> int:
 
     That is the smallest power of two that gives 8 partitions per node, or `least` if that is more.
     """
-    return max(least, 1 << (nodes * PARTITIONS_A_NODE - 1).bit_length())
+    return max(least, 1 << (nodes * PARTITIONS_PER_NODE - 1).bit_length())
 
 
-def freest(machines: Sequence[Machine], used: Iterable[str], by_cores: bool = False) -> Machine:
+def least_loaded(
+    machines: Sequence[Machine], used: Iterable[str], by_cores: bool = False
+) -> Machine:
     """Return the machine with the fewest nodes, or with the fewest per core if `by_cores`.
 
     `used` has the machine name of each existing node.

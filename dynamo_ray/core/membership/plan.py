@@ -54,7 +54,7 @@ class Plan:
         nodes = dict.fromkeys(m.node for ring in (self.before, self.after) for m in ring.members)
         return {node: (before[node], after[node]) for node in nodes}
 
-    def weak(self, up: Collection[NodeId], least: int) -> tuple[int, ...]:
+    def under_replicated(self, up: Collection[NodeId], least: int) -> tuple[int, ...]:
         living = set(up) - self.dead
         partitions = dict.fromkeys(move.partition for move in self.moves)
         return tuple(
@@ -85,7 +85,7 @@ def plan(
     members = [
         replaced.get(member.name, member) for member in ring.members if member.name not in remove
     ]
-    after = _exchanged(ring, exchanged, replaced)
+    after = _with_replacements(ring, exchanged, replaced)
     try:
         if changed:
             after = reclaim(after, changed)
@@ -96,7 +96,7 @@ def plan(
     return Plan(ring, after, frozenset(exchanged))
 
 
-def rebalanced(ring: Ring) -> Plan:
+def plan_rebalance(ring: Ring) -> Plan:
     try:
         after = reclaim(ring, ring.members)
     except ValueError:
@@ -104,15 +104,15 @@ def rebalanced(ring: Ring) -> Plan:
     return Plan(ring, after, frozenset())
 
 
-def moves_due(placement: Placement) -> dict[int, NodeId]:
+def rebalance_moves(placement: Placement) -> dict[int, NodeId]:
     """Return the moves that would balance the ring, as a map from slot to receiver.
 
     The result is empty while other moves are in progress, because those will change the ring.
     """
-    return {} if placement.under_way else rebalanced(placement.ring).receivers
+    return {} if placement.under_way else plan_rebalance(placement.ring).receivers
 
 
-def _exchanged(
+def _with_replacements(
     ring: Ring, exchanged: Mapping[NodeId, NodeId], replaced: Mapping[str, Member]
 ) -> Ring:
     members = tuple(replaced.get(member.name, member) for member in ring.members)

@@ -5,7 +5,7 @@ record with an empty host, which tells clients to stop using it. A later coordin
 name overrides that record by publishing a newer one.
 """
 
-# The record with the empty host is called `last_word` here. A command may also publish it for an
+# The record with the empty host is called `leave_record` here. A command may also publish it for an
 # unresponsive coordinator, which stops serving when it sees that record.
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ from dataclasses import replace
 from dynamo_ray.core.membership.membership import MemberRecord, View
 from dynamo_ray.core.values import value
 
-LEAST, MOST = 2, 64
-NOWHERE = ""
+MIN_POOL, MAX_POOL = 2, 64
+NO_HOST = ""
 LEAVING = "leaving"
-TIME_BYTES, CHANCE_BYTES = 6, 8
+TIME_BYTES, RANDOM_BYTES = 6, 8
 
 
 class PoolError(ValueError):
@@ -33,12 +33,12 @@ class Scaling:
     ends: tuple[str, ...]
 
 
-def pool_of(count: int) -> tuple[str, ...]:
+def pool_names(count: int) -> tuple[str, ...]:
     """Return the coordinator names c1 to c<count>. Raises PoolError unless `count` is 1 to 64."""
     # The command line and clients outside Ray always need at least one coordinator.
-    if type(count) is not int or not 1 <= count <= MOST:
+    if type(count) is not int or not 1 <= count <= MAX_POOL:
         raise PoolError(
-            f"a cluster must have 1 to {MOST} coordinators, not {count!r}; choose an integer in"
+            f"a cluster must have 1 to {MAX_POOL} coordinators, not {count!r}; choose an integer in"
             " that range"
         )
     return tuple(f"c{i + 1}" for i in range(count))
@@ -48,7 +48,7 @@ def pool_size(nodes: int) -> int:
     """Return the number of coordinators to run for `nodes` storage nodes: about half as many."""
     # An operation costs a coordinator 50 to 100 % of the CPU time that it costs all storage nodes
     # together (benchmarks/scaling.py).
-    return min(max(LEAST, nodes // 2), MOST)
+    return min(max(MIN_POOL, nodes // 2), MAX_POOL)
 
 
 def scaling(count: int, present: Mapping[str, str]) -> Scaling:
@@ -58,7 +58,7 @@ def scaling(count: int, present: Mapping[str, str]) -> Scaling:
     """
     # A coordinator that an interrupted command left "leaving" is stopped, and started anew if it
     # is still needed.
-    wanted = pool_of(count)
+    wanted = pool_names(count)
     staying = {name for name, state in present.items() if name in wanted and state != LEAVING}
     starts = tuple(name for name in wanted if name not in staying)
     return Scaling(wanted, starts, tuple(sorted(present.keys() - staying, key=_by_number)))
@@ -68,19 +68,20 @@ def _by_number(name: str) -> tuple[int, str]:
     return len(name), name
 
 
-def last_word(record: MemberRecord, wall_ms: int) -> MemberRecord:
+def leave_record(record: MemberRecord, wall_ms: int) -> MemberRecord:
     """Return an update of `record` which announces that its coordinator has left the cluster."""
-    incarnation = _later(record.incarnation, wall_ms, bytes(CHANCE_BYTES))
-    return replace(record, incarnation=incarnation, host=NOWHERE)
+    incarnation = _next_incarnation(record.incarnation, wall_ms, bytes(RANDOM_BYTES))
+    return replace(record, incarnation=incarnation, host=NO_HOST)
 
 
-def last_word_on(name: str, view: View) -> MemberRecord | None:
+def find_leave_record(name: str, view: View) -> MemberRecord | None:
     return next(
-        (record for record in view.coordinators() if record.name == name and _left(record)), None
+        (record for record in view.coordinators() if record.name == name and _has_left(record)),
+        None,
     )
 
 
-def contradiction(
+def refutation(
     record: MemberRecord, word: MemberRecord, wall_ms: int, chance: bytes
 ) -> MemberRecord:
     """Return a newer copy of `record`, with which a coordinator announces that it is running.
@@ -88,19 +89,19 @@ def contradiction(
     The copy overrides `word`, a record which says that a coordinator of this name has left. Its new
     incarnation id is made from the time `wall_ms` and the random bytes `chance`.
     """
-    return replace(record, incarnation=_later(word.incarnation, wall_ms, chance))
+    return replace(record, incarnation=_next_incarnation(word.incarnation, wall_ms, chance))
 
 
-def last_words(view: View, staying: Collection[str], wall_ms: int) -> View:
+def with_leave_records(view: View, staying: Collection[str], wall_ms: int) -> View:
     going = (record for record in serving(view) if record.name not in staying)
-    return view.with_records([last_word(record, wall_ms) for record in going])
+    return view.with_records([leave_record(record, wall_ms) for record in going])
 
 
 def serving(view: View) -> list[MemberRecord]:
-    return [record for record in view.coordinators() if not _left(record)]
+    return [record for record in view.coordinators() if not _has_left(record)]
 
 
-def asking_order(outstanding: Sequence[int], turn: int) -> list[int]:
+def try_order(outstanding: Sequence[int], turn: int) -> list[int]:
     """Return the indexes of the coordinators in the order in which a client should try them.
 
     The first is the less loaded of two candidates ("power of two choices"). `outstanding` is this
@@ -118,11 +119,11 @@ def asking_order(outstanding: Sequence[int], turn: int) -> list[int]:
     return [one, other, *(i for i in turned if i not in (one, other))]
 
 
-def _left(record: MemberRecord) -> bool:
-    return record.host == NOWHERE
+def _has_left(record: MemberRecord) -> bool:
+    return record.host == NO_HOST
 
 
-def _later(incarnation: bytes, wall_ms: int, chance: bytes) -> bytes:
+def _next_incarnation(incarnation: bytes, wall_ms: int, chance: bytes) -> bytes:
     # The result sorts after `incarnation` even if the system clock has gone backwards.
     known_ms = int.from_bytes(incarnation[:TIME_BYTES], "big")
     fresh = wall_ms.to_bytes(TIME_BYTES, "big") + chance

@@ -21,8 +21,8 @@ from functools import cached_property
 from hashlib import blake2b
 from math import isfinite
 
-from dynamo_ray.core.membership.claim import Path, lay_out
-from dynamo_ray.core.membership.settle import HOLE, settle
+from dynamo_ray.core.membership.claim import Path, initial_layout
+from dynamo_ray.core.membership.rebalance import HOLE, rebalance_slots
 
 try:  # Python's built-in MD5 takes half as long as OpenSSL's for a key. Not every build has it.
     from _md5 import md5  # type: ignore[import-not-found]  # private, so without a stub
@@ -181,7 +181,7 @@ class Ring:
         for owners in dict.fromkeys(self._owners):
             at = nodes.index(owners[0])
             clockwise = nodes[at:] + nodes[:at]
-            found.append(self._in_rounds(owners, [n for n in clockwise if n not in owners]))
+            found.append(self._interleave(owners, [n for n in clockwise if n not in owners]))
         return tuple(found)
 
     @cached_property
@@ -215,7 +215,7 @@ class Ring:
         keys: dict[tuple[NodeId, ...], int] = {}
         return tuple(keys.setdefault(owners, len(keys)) for owners in self._owners)
 
-    def _in_rounds(self, owners: tuple[NodeId, ...], spares: list[NodeId]) -> tuple[NodeId, ...]:
+    def _interleave(self, owners: tuple[NodeId, ...], spares: list[NodeId]) -> tuple[NodeId, ...]:
         for depth in (2, 1) if self.places else ():
             met = Counter(self.places[node][:depth] for node in owners)
             rounds = {}
@@ -230,7 +230,7 @@ def claim(members: Iterable[Member], partitions: int = 256, copies: int = 3) -> 
     """Return the ring of a new cluster. Raises ValueError if there are fewer nodes than copies."""
     all_members = tuple(members)
     nodes, paths, weights = _claimants(all_members, copies)
-    rows = lay_out(paths, weights, partitions, copies)
+    rows = initial_layout(paths, weights, partitions, copies)
     return Ring(partitions, copies, all_members, tuple(nodes[i] for row in rows for i in row))
 
 
@@ -239,7 +239,7 @@ def reclaim(ring: Ring, members: Iterable[Member]) -> Ring:
     nodes, paths, weights = _claimants(all_members, ring.copies)
     index = {node: i for i, node in enumerate(nodes)}
     held = [tuple(index.get(node, HOLE) for node in owners) for owners in ring._owners]
-    slots = tuple(nodes[i] for row in settle(held, paths, weights) for i in row)
+    slots = tuple(nodes[i] for row in rebalance_slots(held, paths, weights) for i in row)
     return Ring(ring.partitions, ring.copies, all_members, slots)
 
 

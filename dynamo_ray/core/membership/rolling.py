@@ -17,15 +17,15 @@ from dynamo_ray.core.values import value
 
 GONE = "gone"
 """The state of a member that Ray no longer restarts."""
-LEFT_HALF_WAY = ("ending", "leaving", GONE)
+INTERRUPTED = ("ending", "leaving", GONE)
 OPERATIONS = "dynamo_operations_total"
-SUBSTITUTE = "c0"
+TEMP_COORDINATOR = "c0"
 """The name of the temporary coordinator that serves while a cluster's only coordinator restarts."""
 FIRST_WITH_TLS = 0, 4
 
 
 @value
-class Found:
+class MemberState:
     """The status and software release of one member, as observed before a rolling restart.
 
     `runs` is the release that the member is running, and `installed` is the release that it would
@@ -43,8 +43,8 @@ class Found:
     encrypt: str = ""
 
 
-def turns(
-    found: Iterable[Found], wanted: str, also: Collection[str] = frozenset()
+def restart_order(
+    found: Iterable[MemberState], wanted: str, also: Collection[str] = frozenset()
 ) -> tuple[str, ...]:
     """Return the names of the members that need a restart, in the order in which to restart them.
 
@@ -52,17 +52,17 @@ def turns(
     or if its name is in `also`.
     """
     waiting = [
-        one for one in found if one.runs != wanted or one.state in LEFT_HALF_WAY or one.name in also
+        one for one in found if one.runs != wanted or one.state in INTERRUPTED or one.name in also
     ]
-    waiting.sort(key=lambda one: (one.state not in LEFT_HALF_WAY, *_place(one.role, one.name)))
+    waiting.sort(key=lambda one: (one.state not in INTERRUPTED, *_sort_key(one.role, one.name)))
     return tuple(one.name for one in waiting)
 
 
-def encrypted_otherwise(found: Iterable[Found], how: str) -> set[str]:
+def with_other_tls(found: Iterable[MemberState], how: str) -> set[str]:
     return {one.name for one in found if one.encrypt != how}
 
 
-def without_tls(found: Iterable[Found]) -> tuple[str, ...]:
+def without_tls(found: Iterable[MemberState]) -> tuple[str, ...]:
     known = [(one.name, one.runs.split(".")) for one in found if one.runs]
     return tuple(
         name
@@ -71,15 +71,15 @@ def without_tls(found: Iterable[Found]) -> tuple[str, ...]:
     )
 
 
-def in_order(found: Iterable[Found]) -> tuple[Found, ...]:
-    return tuple(sorted(found, key=lambda one: _place(one.role, one.name)))
+def in_order(found: Iterable[MemberState]) -> tuple[MemberState, ...]:
+    return tuple(sorted(found, key=lambda one: _sort_key(one.role, one.name)))
 
 
-def _place(role: str, name: str) -> tuple[bool, int, str]:
+def _sort_key(role: str, name: str) -> tuple[bool, int, str]:
     return role != NODE_ROLE, len(name), name
 
 
-def hindrances(statuses: Mapping[str, Mapping[str, Any]], moving: int) -> Iterator[str]:
+def restart_blockers(statuses: Mapping[str, Mapping[str, Any]], moving: int) -> Iterator[str]:
     """Yield a message for each reason why it is unsafe to stop a member now.
 
     `statuses` maps each member's name to its status report. `moving` counts the moves in progress.
@@ -91,7 +91,9 @@ def hindrances(statuses: Mapping[str, Mapping[str, Any]], moving: int) -> Iterat
         yield f"{moving} partition copies are still being moved to other nodes"
 
 
-def to_blame(statuses: Mapping[str, Mapping[str, Any]], moving: int, waiting: Iterable[str]) -> str:
+def sole_blocker(
+    statuses: Mapping[str, Mapping[str, Any]], moving: int, waiting: Iterable[str]
+) -> str:
     """Return the name of the member that is the cluster's only problem, or "" if there is none.
 
     That member must be in `waiting`, the members still to be restarted, and must be failed or
@@ -104,7 +106,7 @@ def to_blame(statuses: Mapping[str, Mapping[str, Any]], moving: int, waiting: It
         # Stopping a member that holds hints could leave the hinted data with too few copies.
         if own["state"] == "up" and not any(own.get("hints", {}).values()):
             is_the_reason = any(name in one.get("suspected", {}) for one in statuses.values())
-        if is_the_reason and not any(hindrances(others, moving)):
+        if is_the_reason and not any(restart_blockers(others, moving)):
             return name
     return ""
 

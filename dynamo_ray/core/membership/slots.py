@@ -54,7 +54,7 @@ class Placement:
         slots = self.ring.slots
         return {slot: request for slot, request in self.under_way.items() if slots[slot] == node}
 
-    def taken_back(self, node: NodeId) -> dict[int, Slot]:
+    def cancellations(self, node: NodeId) -> dict[int, Slot]:
         """Return the view entries that `node` must publish to cancel impossible moves of its slots.
 
         A move is impossible if its receiver already owns the partition or has left the cluster.

@@ -63,7 +63,7 @@ from dynamo_ray.core.messages.upkeep import (
     Seal,
     Sealed,
 )
-from dynamo_ray.core.versions.expiry import KEPT_MS, LONGEST_MS, TTL_MAX_MS
+from dynamo_ray.core.versions.expiry import KEEP_TTL, MAX_ENCODED_TTL, TTL_MAX_MS
 from dynamo_ray.core.versions.mint import PUT_ID_BYTES
 
 _CLASSES: tuple[Any, ...] = (
@@ -121,14 +121,14 @@ _BYTES, _INTS = frozenset({bytes}), frozenset({int})
 _BYTES_OR_NONE = frozenset({bytes, type(None)})
 _INTS_OR_NONE = frozenset({int, type(None)})
 _EXACT_KINDS = frozenset(map(int, Kind))
-DIGITS = 19  # the most digits of a number that can be added
+MAX_DIGITS = 19  # the most digits of a number that can be added
 # Replaces the reply of a member that does not support exact keys.
 TOO_OLD = Refused(
     Code.TOO_OLD,
     "the cluster runs an earlier release, which has no exact keys; upgrade all its members",
 )
 # Refuses a put that keeps the current expiry, while some member would misread that as a lifetime.
-KEEPS_NONE = Refused(
+NO_KEEP_EXPIRY = Refused(
     Code.BAD_REQUEST,
     "a put can keep a key's current expiry only after all members of the cluster are upgraded;"
     " until then, pass an explicit lifetime (TTL)",
@@ -201,7 +201,7 @@ def to_fields(message: Any) -> tuple[Any, ...]:
     return _GETTERS[type(message)](message)
 
 
-def unknown(kind: int) -> str:
+def unknown_kind(kind: int) -> str:
     # Do not reword: clients recognise earlier releases by comparing this text.
     return f"no message is of kind {kind}"
 
@@ -210,7 +210,7 @@ def from_fields(kind: int, given: Sequence[Any]) -> Any:
     """Decode a message from its kind and fields. Raises BadMessageError if they are invalid."""
     cls = _BY_KIND.get(kind) if type(kind) is int else None
     if cls is None:
-        raise BadMessageError(unknown(kind))
+        raise BadMessageError(unknown_kind(kind))
     try:
         if columns := _COLUMNS.get(cls):
             message = cls(*given[:columns], RequestOptions(*given[columns:]))
@@ -314,7 +314,7 @@ def _check_exact(message: ClientExact) -> None:
             f" {min(set(message.kinds) - _EXACT_KINDS)}; use 0 (get), 1 (put), 2 (delete), 3 (add)"
             " or 4 (restore)"
         )
-    ttls_ms = set(message.ttls_ms) - {KEPT_MS}
+    ttls_ms = set(message.ttls_ms) - {KEEP_TTL}
     if ttls_ms and (min(ttls_ms) < 0 or max(ttls_ms) > TTL_MAX_MS):
         raise BadMessageError(
             "the lifetime (TTL) of an exact key is out of range; pass one of up to 100 years, or 0"
@@ -346,7 +346,7 @@ def _check_exact(message: ClientExact) -> None:
         if kind == Kind.ADD and not is_number(value or b""):
             raise BadMessageError(
                 "the amount to add to an exact key is invalid; pass a decimal integer of up to"
-                f" {DIGITS} digits"
+                f" {MAX_DIGITS} digits"
             )
 
 
@@ -373,13 +373,13 @@ def _check_range(message: ClientRange) -> None:
 
 def is_number(text: bytes) -> bool:
     digits = text[1:] if text[:1] == b"-" else text
-    return digits.isdigit() and len(digits) <= DIGITS
+    return digits.isdigit() and len(digits) <= MAX_DIGITS
 
 
 def _check_put(message: ClientPut) -> None:
     if not message.keys:
         return
-    if min(message.ttls_ms) < 0 or max(message.ttls_ms) > LONGEST_MS:
+    if min(message.ttls_ms) < 0 or max(message.ttls_ms) > MAX_ENCODED_TTL:
         raise BadMessageError(
             "the lifetime (TTL) of a put is out of range; pass one of up to 100 years, or 0 for no"
             " expiry"

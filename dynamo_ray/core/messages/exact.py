@@ -160,7 +160,7 @@ class Inherited:
     KIND: ClassVar[int] = 67
     keys: Sequence[bytes]
     registers: Sequence[bytes]
-    memory: bytes  # the sender's encoded metadata of the partition (core/exact/memory.py)
+    memory: bytes  # the sender's encoded metadata of the partition (core/exact/metadata.py)
     lines: bytes  # the current lines if the heir's are out of date; the page is then empty
     last: bool
 

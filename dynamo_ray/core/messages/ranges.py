@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import ClassVar
 
 from dynamo_ray.core.values import value
-from dynamo_ray.core.versions.repeats import shown
+from dynamo_ray.core.versions.repeats import visible_state
 from dynamo_ray.core.versions.version import (
     HEAD,
     KIND_AT,
@@ -80,7 +80,7 @@ class RangeDone:
     old: int = 0  # the number of nodes whose release cannot list keys
 
 
-def bare(state: bytes) -> bytes:
+def strip_values(state: bytes) -> bytes:
     """Return a key's state with the bytes of its values removed and all metadata kept."""
     if is_simple(state):
         return state[:LENGTH_AT] + NO_LENGTH if state[KIND_AT] == Kind.VALUE else state
@@ -97,4 +97,6 @@ def has_value(state: bytes, now_ms: int) -> bool:
     if is_simple(state):
         expiry = state[SIMPLE_EXPIRY]
         return state[KIND_AT] == Kind.VALUE and (expiry == NEVER or expiry > now)
-    return any(one[KIND_IN_VERSION] == Kind.VALUE for one in versions_of(shown(state, now_ms)))
+    return any(
+        one[KIND_IN_VERSION] == Kind.VALUE for one in versions_of(visible_state(state, now_ms))
+    )

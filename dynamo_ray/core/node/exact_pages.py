@@ -16,34 +16,34 @@ from typing import Any
 
 from dynamo_ray.core.exact.ballots import LENGTH, LINE_BYTES
 from dynamo_ray.core.exact.content import ENTRY, HEAD
-from dynamo_ray.core.exact.owner import Owner
-from dynamo_ray.core.messages.marks import Mark
+from dynamo_ray.core.exact.owner import ExactOwner
 from dynamo_ray.core.messages.messages import Reply
+from dynamo_ray.core.messages.summaries import KeySummary
 from dynamo_ray.core.messages.upkeep import Copied, Copy
 
 PAGE_KEYS = 1000
 
 
-def page(owner: Owner, to: Any, request: Copy) -> list[Reply]:
+def page(owner: ExactOwner, to: Any, request: Copy) -> list[Reply]:
     registers, held = owner.registers, owner.registers.maps[request.partition]
     keys = nsmallest(PAGE_KEYS, (key for key in held if key > request.after))
-    marks = [mark_of(held[key]).to_bytes() for key in keys]
+    marks = [summary_of(held[key]).to_bytes() for key in keys]
     is_complete = has_all_votes(owner, request.partition)
     return registers.reply_after_all(to, Copied(keys, marks, PAGE_KEYS, is_complete))
 
 
-def has_all_votes(owner: Owner, partition: int) -> bool:
+def has_all_votes(owner: ExactOwner, partition: int) -> bool:
     slot, memory = owner.acceptor.slot_of(partition), owner.acceptor.memory(partition)
     return slot is not None and memory.holds(*slot, slot[0] % (len(memory.lines) // LINE_BYTES))
 
 
-def mark_of(register: bytes) -> Mark:
+def summary_of(register: bytes) -> KeySummary:
     middle = LENGTH.size + LENGTH.unpack_from(register)[0]
     start = middle + LENGTH.size + LENGTH.unpack_from(register, middle)[0]
     ballot = register[middle + LENGTH.size : start]
     if start == len(register):
-        return Mark(ballot, 0, 0)
+        return KeySummary(ballot, 0, 0)
     has_value, version, *_, count = HEAD.unpack_from(register, start)
     if not has_value:
-        return Mark(ballot, 0, 0)
-    return Mark(ballot, version, len(register) - start - HEAD.size - count * ENTRY.size)
+        return KeySummary(ballot, 0, 0)
+    return KeySummary(ballot, version, len(register) - start - HEAD.size - count * ENTRY.size)

@@ -12,61 +12,61 @@ from collections.abc import Mapping, Sequence
 from dynamo_ray.core.replica.replica import Replica
 
 # Memory overhead per item in bytes, as measured on CPython by benchmarks/storage.py.
-A_KEY = 140  # in a dict
-A_PUT_ID = 200
-A_HINT = 200
-A_TREE = 18_000
-OVER = 1.25
-LEAVES_AT = 0.98  # hysteresis: a full node stays full until usage drops below this fraction
-WARNS_AT = 0.8
+KEY_OVERHEAD = 140  # in a dict
+PUT_ID_OVERHEAD = 200
+HINT_OVERHEAD = 200
+TREE_OVERHEAD = 18_000
+HARD_LIMIT = 1.25
+RESUME_RATIO = 0.98  # hysteresis: a full node stays full until usage drops below this fraction
+WARN_RATIO = 0.8
 
 
-def counted(replica: Replica, registers: Sequence[Mapping[bytes, bytes]] = ()) -> int:
+def estimate_memory(replica: Replica, registers: Sequence[Mapping[bytes, bytes]] = ()) -> int:
     """Estimate the bytes of memory used by a node's data, including exact keys (`registers`)."""
     maps, trees = replica.maps, sum(map(bool, replica.maps))
     if isinstance(maps[0], dict):
-        held = replica.queue.held + A_KEY * sum(map(len, maps))
-        held += sum(sum(map(len, of.values())) + A_KEY * len(of) for of in registers)
+        held = replica.queue.held + KEY_OVERHEAD * sum(map(len, maps))
+        held += sum(sum(map(len, of.values())) + KEY_OVERHEAD * len(of) for of in registers)
     else:  # the C tables are much more compact and report their own size
         held = sum(of.__sizeof__() for of in (*maps, *registers))
     put_ids = sum(
-        A_PUT_ID * len(of) if isinstance(of, dict) else of.__sizeof__()
+        PUT_ID_OVERHEAD * len(of) if isinstance(of, dict) else of.__sizeof__()
         for of in replica.puts.generations
     )
-    return held + A_TREE * trees + put_ids + A_HINT * len(replica.hints)
+    return held + TREE_OVERHEAD * trees + put_ids + HINT_OVERHEAD * len(replica.hints)
 
 
-class Memory:
+class MemoryUsage:
     """A node's memory usage and limit, in bytes. A `bound` of 0 means no limit."""
 
     def __init__(self) -> None:
         self.bound = 0
         self.used = 0
         self.is_full = False
-        self._most_counted = 0
+        self._peak_estimate = 0
 
     @property
-    def is_over(self) -> bool:
-        return 0 < self.bound * OVER <= self.used
+    def is_critical(self) -> bool:
+        return 0 < self.bound * HARD_LIMIT <= self.used
 
     @property
     def is_nearly_full(self) -> bool:
-        return 0 < self.bound * WARNS_AT <= self.used
+        return 0 < self.bound * WARN_RATIO <= self.used
 
     @property
-    def most_put_ids(self) -> int:
-        return int(self.bound / 10 / A_PUT_ID) if self.bound else 1 << 40
+    def max_put_ids(self) -> int:
+        return int(self.bound / 10 / PUT_ID_OVERHEAD) if self.bound else 1 << 40
 
-    def on_look(self, count: int, resident: int, bound: int) -> None:
+    def on_sample(self, count: int, resident: int, bound: int) -> None:
         """Record a new measurement of memory usage, and update `is_full`.
 
         `count` is the estimated size of the node's data, `resident` is the process's resident size
         (0 if unknown), and `bound` is the memory limit. All are in bytes.
         """
-        if not self._most_counted:
-            self._most_counted = resident  # memory needed only during startup will be reused
-        self._most_counted = max(self._most_counted, count)
-        freed = self._most_counted - count
+        if not self._peak_estimate:
+            self._peak_estimate = resident  # memory needed only during startup will be reused
+        self._peak_estimate = max(self._peak_estimate, count)
+        freed = self._peak_estimate - count
         self.bound, self.used = bound, max(count, resident - freed)
-        threshold = bound * LEAVES_AT if self.is_full else bound
+        threshold = bound * RESUME_RATIO if self.is_full else bound
         self.is_full = 0 < threshold <= self.used

@@ -13,17 +13,17 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from dynamo_ray.core.exact.owner import Owner
-from dynamo_ray.core.exact.registers import Record
+from dynamo_ray.core.exact.owner import ExactOwner
+from dynamo_ray.core.exact.registers import PersistVotes
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.slots import Placement
-from dynamo_ray.core.messages.agreeing import (
+from dynamo_ray.core.messages.epochs import (
+    ANY_EPOCH,
     CLOSED,
     OTHER_EPOCH,
-    OWNERS,
-    Exchange,
+    ExchangeViews,
+    check_epoch,
     epoch_for,
-    judge,
 )
 from dynamo_ray.core.messages.exact import Entrust, Forget, Inherit, Operate, Vote
 from dynamo_ray.core.messages.messages import (
@@ -55,25 +55,27 @@ from dynamo_ray.core.messages.upkeep import (
     Scan,
     Seal,
 )
-from dynamo_ray.core.node.ranges import Ranges
-from dynamo_ray.core.node.room import READ_ONLY, Room
-from dynamo_ray.core.node.unlogged import Unlogged
-from dynamo_ray.core.repair.compare import answer_comparison, can_be
+from dynamo_ray.core.node.ranges import RangeQueries
+from dynamo_ray.core.node.unlogged import LogBacklog
+from dynamo_ray.core.node.write_admission import READ_ONLY, WriteAdmission
+from dynamo_ray.core.repair.compare import answer_comparison, is_valid_comparison
 from dynamo_ray.core.repair.forget import confirm, reap
 from dynamo_ray.core.repair.handover import Handover, Publish
-from dynamo_ray.core.repair.pace import REPAIR_SHARE, Allowance
+from dynamo_ray.core.repair.pace import REPAIR_SHARE, RateLimiter
 from dynamo_ray.core.repair.reap import Reaper
-from dynamo_ray.core.repair.receive import FORGOTTEN, Grant, Receiver
-from dynamo_ray.core.repair.rounds import Rounds
-from dynamo_ray.core.repair.sync import Sync
+from dynamo_ray.core.repair.receive import UNKNOWN_MOVE, Grant, Receiver
+from dynamo_ray.core.repair.rounds import RepairSchedule
+from dynamo_ray.core.repair.sync import AntiEntropy
 from dynamo_ray.core.replica.fast_path import FastResults
 from dynamo_ray.core.replica.pages import page_of
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Durability, Settings
 from dynamo_ray.core.values import value
 
-NO_VOTES = Refused(Code.NOT_READY, "the node does not serve exact keys yet; try another node")
-NO_REQUEST = Refused(Code.BAD_REQUEST, "a storage node does not handle this type of request")
+EXACT_NOT_READY = Refused(
+    Code.NOT_READY, "the node does not serve exact keys yet; try another node"
+)
+UNKNOWN_REQUEST = Refused(Code.BAD_REQUEST, "a storage node does not handle this type of request")
 EXPIRED = Refused(Code.EXPIRED, "the request arrived after its deadline and was not run; try again")
 STALE_MINT = Refused(
     Code.EXPIRED, "the node refused the write because its deadline is missing or too far away"
@@ -84,13 +86,13 @@ OUTCOME_UNKNOWN = Refused(
 
 
 @value
-class Answer:
+class SendReply:
     to: Any
     message: Any
 
 
 @value
-class ToPeer:
+class SendToPeer:
     """Effect: send a request to another node, and pass the result to `Node.on_peer`."""
 
     node: bytes
@@ -103,7 +105,18 @@ class Fsync:
     """Effect: fsync the log, because a reply is waiting for it."""
 
 
-Out = Answer | ToPeer | Persist | Record | Fsync | Renew | Publish | Grant | Exchange | Wake
+Out = (
+    SendReply
+    | SendToPeer
+    | Persist
+    | PersistVotes
+    | Fsync
+    | Renew
+    | Publish
+    | Grant
+    | ExchangeViews
+    | Wake
+)
 
 
 class Node:
@@ -113,20 +126,20 @@ class Node:
         settings: Settings,
         placement: Placement,
         granted: Mapping[int, tuple[int, int]] | None = None,
-        exact: Owner | None = None,
+        exact: ExactOwner | None = None,
     ) -> None:
         ring, limits = placement.ring, settings.limits
         self.replica = replica
         self.reaper = Reaper(replica, ring, settings)
-        self.rounds = Rounds(replica.node, ring, settings.times.repair_s)
-        allowance = Allowance(limits.repair_bytes, REPAIR_SHARE)
-        self.sync = Sync(replica, self.rounds, allowance, limits.batch_bytes)
-        self.exact: Owner | None = None
+        self.rounds = RepairSchedule(replica.node, ring, settings.times.repair_s)
+        limiter = RateLimiter(limits.repair_bytes, REPAIR_SHARE)
+        self.sync = AntiEntropy(replica, self.rounds, limiter, limits.batch_bytes)
+        self.exact: ExactOwner | None = None
         self._exact_out: list[Any] = []  # effects from handlers that cannot return any
         self.handover = Handover(replica, settings)
         self.receiver = Receiver(replica, granted or {})
-        self.room = Room(replica)
-        self._ranges = Ranges(replica)
+        self.admission = WriteAdmission(replica)
+        self._ranges = RangeQueries(replica)
         answers_after = Durability[settings.durability].answers_after
         self._answers_at_once = answers_after == "change"
         self._answers_after_fsync = answers_after == "fsync"
@@ -137,7 +150,7 @@ class Node:
         self._waiting: list[Reply] = []
         self._appended = 0
         self._synced = 0
-        self._unlogged = Unlogged()
+        self._unlogged = LogBacklog()
         self._ring = ring
         self._is_removed = False
         self._is_quiet = True  # no request for data since the last tick
@@ -151,7 +164,7 @@ class Node:
         unsure = frozenset(range(ring.partitions)) - replica.owned - self.receiver.promised
         replica.doubted |= unsure
 
-    def begin_exact(self, exact: Owner) -> None:
+    def begin_exact(self, exact: ExactOwner) -> None:
         self.exact = exact
         self.handover.begin_votes(exact.acceptor)
         self._ranges.begin_exact(exact)
@@ -171,7 +184,7 @@ class Node:
             self._ranges.on_ring()
 
     @property
-    def to_prove(self) -> frozenset[int]:
+    def to_rebuild(self) -> frozenset[int]:
         """The doubted partitions that this node may now rebuild from the other owners' data."""
         # A partition taken over from a replaced node must wait until the other owners know of that.
         return self.replica.doubted - self.handover.inheriting
@@ -196,12 +209,12 @@ class Node:
         if refused is None and self._is_removed and isinstance(message, Mint | Merge):
             refused = OTHER_EPOCH  # a removed node could never pass these writes on
         ring, owned, closed = self._ring, self.replica.owned, self.handover.closed
-        refused = refused or judge(ring, owned, closed, message, epoch)
-        refused = refused or self.room.refuses(message)
+        refused = refused or check_epoch(ring, owned, closed, message, epoch)
+        refused = refused or self.admission.merge_refusal(message)
         if refused is not None:
-            return [Answer(to, refused)]
+            return [SendReply(to, refused)]
         if isinstance(message, Mint):
-            return self._perform(self.room.on_mint(to, message, wall_ms))
+            return self._perform(self.admission.on_mint(to, message, wall_ms))
         if isinstance(message, Vote | Operate | Inherit | Forget | Entrust):
             return self._perform(self._on_exact(to, message, expires_ms, now_ms))
         if isinstance(message, Range):
@@ -210,14 +223,14 @@ class Node:
 
     def _on_exact(self, to: Any, message: Any, expires_ms: int, now_ms: int) -> list[Any]:
         if self.exact is None:  # this also refuses slot moves that include votes
-            return [Reply(to, NO_VOTES)]
+            return [Reply(to, EXACT_NOT_READY)]
         if not isinstance(message, Entrust):
-            refusal_if_full = self.room.refusal_for(message)
+            refusal_if_full = self.admission.exact_refusal(message)
             return [*self.exact.on_request(to, message, expires_ms, now_ms, refusal_if_full)]
         offered = self.receiver.offered(message.partition, message.token)
         self.receiver.on_activity(message.partition, now_ms)
         if offered is None:
-            return [Reply(to, FORGOTTEN)]
+            return [Reply(to, UNKNOWN_MOVE)]
         return [*self.exact.on_entrust(to, message, *offered)]
 
     def _serve(self, to: Any, message: Any, now_ms: int) -> Sequence[Any]:
@@ -233,24 +246,24 @@ class Node:
         if isinstance(message, Copy | Scan):
             return [page_of(replica, to, message, self._page_bytes)]
         if isinstance(message, Compare | Descend | Enumerate):
-            if can_be(message, len(replica.maps)):
+            if is_valid_comparison(message, len(replica.maps)):
                 self.receiver.on_activity(message.partition, now_ms)
             return answer_comparison(replica, to, message)
         if isinstance(message, Confirm):
             return confirm(replica, to, message, self._wall_ms - self._grace_ms)
         if isinstance(message, Reap):
             return reap(replica, to, message)
-        return [Reply(to, NO_REQUEST)]
+        return [Reply(to, UNKNOWN_REQUEST)]
 
     @property
     def allows_fast_path(self) -> bool:
-        return not self._is_removed and self.room.is_ample
+        return not self._is_removed and self.admission.has_capacity
 
     def on_fast_path(self, to: Any, done: FastResults) -> list[Out]:
         self._is_quiet = False
         return self._perform(self.replica.on_fast_path(to, done))
 
-    def reads_now(self, done: FastResults) -> bytes:
+    def ready_replies(self, done: FastResults) -> bytes:
         """Return the encoded replies to a batch of reads that the fast path has handled.
 
         Return b"" if the batch also changed keys, or if earlier writes are not logged yet. The
@@ -259,7 +272,7 @@ class Node:
         self._is_quiet = False
         return done.reads if done.changes is None and self.replica.queue.is_empty else b""
 
-    def record_ahead(self, done: FastResults) -> Persist | None:
+    def fast_log_record(self, done: FastResults) -> Persist | None:
         """Return the log record for the writes in the fast-path batch `done`, to append at once.
 
         After the append, call `on_logged`. Return None if the batch must be passed to
@@ -322,10 +335,10 @@ class Node:
 
     def on_tick(self, now_ms: int, wall_ms: int, unreachable: frozenset[bytes]) -> list[Out]:
         self._now_ms, self._wall_ms = now_ms, wall_ms
-        skip = unreachable | self.room.resting(now_ms)
+        skip = unreachable | self.admission.paused_peers(now_ms)
         effects: list[Any] = [*self.replica.on_tick(now_ms, skip), *self._ranges.on_tick(now_ms)]
         if self.replica.lives.begun:
-            effects += self._unlogged.again(self.replica)
+            effects += self._unlogged.retry(self.replica)
             effects += self.replica.corrections(self._ring, unreachable)
             effects += self.reaper.on_tick(now_ms, wall_ms, unreachable)
             self.rounds.on_tick(now_ms, unreachable)
@@ -339,11 +352,11 @@ class Node:
         return self._perform(effects)
 
     def on_stop(self) -> list[Out]:
-        return self._perform(self._unlogged.again(self.replica))
+        return self._perform(self._unlogged.retry(self.replica))
 
     @property
     def has_unlogged(self) -> bool:
-        return self._unlogged.has_missed
+        return self._unlogged.needs_retry
 
     def on_wake(self, now_ms: int) -> list[Out]:
         self._now_ms = max(self._now_ms, now_ms)
@@ -370,7 +383,7 @@ class Node:
         self._now_ms = max(self._now_ms, now_ms)
         out = self._dispatch_reply(node, request, reply)
         if isinstance(reply, Refused) and reply.code == Code.OTHER_EPOCH:
-            out.append(Exchange(node))
+            out.append(ExchangeViews(node))
         return out
 
     def repair_status(self) -> dict[str, Any]:
@@ -387,8 +400,8 @@ class Node:
             self.reaper.on_reaped(node)
         elif isinstance(request, Merge) and request.durable:  # the delivery of a hinted copy
             if isinstance(reply, Merged):
-                return self._perform(self.replica.on_delivered(node, self.receiver.expects))
-            self.room.on_not_delivered(node, reply, self._now_ms)
+                return self._perform(self.replica.on_delivered(node, self.receiver.must_keep))
+            self.admission.on_not_delivered(node, reply, self._now_ms)
         elif isinstance(reply, Confirmed):
             return self._perform(self.reaper.on_confirmed(node, request, reply))
         elif isinstance(request, Confirm):
@@ -415,16 +428,18 @@ class Node:
             elif not isinstance(effect, Send):
                 out.append(effect)
             elif effect.node == self.replica.node:
-                out += self._request_itself(effect.message)
+                out += self._serve_locally(effect.message)
             else:
                 epoch = epoch_for(self._ring, effect.message)
-                out.append(ToPeer(effect.node, effect.message, epoch))
+                out.append(SendToPeer(effect.node, effect.message, epoch))
         return out
 
-    def _request_itself(self, message: Any) -> list[Out]:
+    def _serve_locally(self, message: Any) -> list[Out]:
         """Handle a request that this node sends to itself, without checking the epoch."""
         to, owned, closed = LocalCaller(message), self.replica.owned, self.handover.closed
-        if isinstance(message, Merge) and judge(self._ring, owned, closed, message, OWNERS):
+        if isinstance(message, Merge) and check_epoch(
+            self._ring, owned, closed, message, ANY_EPOCH
+        ):
             return self.on_peer(self.replica.node, message, CLOSED)
         return self._perform(self._serve(to, message, self._now_ms))
 
@@ -447,7 +462,7 @@ class Node:
         if isinstance(to, LocalCaller):
             out += self.on_peer(self.replica.node, to.request, message)
         else:
-            out.append(Answer(to, message))
+            out.append(SendReply(to, message))
 
     def _needs_sync(self, reply: Reply) -> bool:
         return reply.durable or self._answers_after_fsync
@@ -457,14 +472,14 @@ class Node:
         # every durability level (rule durable-release). A long log backlog delays any reply.
         if reply.durable or self._answers_after_fsync:
             return max(reply.after, self._unlogged.due) <= self._synced
-        is_due_now = self._answers_at_once and not self._unlogged.is_long
+        is_due_now = self._answers_at_once and not self._unlogged.is_over_limit
         return is_due_now or reply.after <= self._appended
 
 
-def _check_deadline(message: Any, expires_ms: int, now_ms: int, most_ms: int) -> Refused | None:
+def _check_deadline(message: Any, expires_ms: int, now_ms: int, max_ms: int) -> Refused | None:
     if expires_ms and expires_ms < now_ms:
         return EXPIRED
     # A mint that is delayed for longer could resurrect a key whose tombstone was removed.
-    if isinstance(message, Mint) and not 0 < expires_ms <= now_ms + most_ms:
+    if isinstance(message, Mint) and not 0 < expires_ms <= now_ms + max_ms:
         return STALE_MINT
     return None

@@ -12,35 +12,35 @@ from collections.abc import Sequence
 from itertools import accumulate
 from typing import Any
 
-from dynamo_ray.core.exact.owner import Owner
-from dynamo_ray.core.messages.agreeing import OTHER_EPOCH
+from dynamo_ray.core.exact.owner import ExactOwner
+from dynamo_ray.core.messages.epochs import OTHER_EPOCH
 from dynamo_ray.core.messages.messages import Reply, Wake
-from dynamo_ray.core.messages.ranges import Range, Ranged, bare
-from dynamo_ray.core.node.exact_pages import has_all_votes, mark_of
-from dynamo_ray.core.replica.orders import Orders
+from dynamo_ray.core.messages.ranges import Range, Ranged, strip_values
+from dynamo_ray.core.node.exact_pages import has_all_votes, summary_of
+from dynamo_ray.core.replica.key_index import KeyIndex
 from dynamo_ray.core.replica.replica import Replica
 
-MOST_KEYS = 1000
-BYTES_A_PAGE = 1024 * 1024
-REST_MS, EARLY_MS = 5, 2  # pause in sorting after each tick; how early a timer may fire
+MAX_KEYS = 1000
+PAGE_BYTES = 1024 * 1024
+PAUSE_MS, EARLY_MS = 5, 2  # pause in sorting after each tick; how early a timer may fire
 
 
-class Ranges:
+class RangeQueries:
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
-        self._exact: Owner | None = None
-        self._orders = {False: replica.orders, True: Orders([{}])}
+        self._exact: ExactOwner | None = None
+        self._indexes = {False: replica.key_index, True: KeyIndex([{}])}
         # Requests that wait for the sorted index. An entry whose message is None will be refused.
         self._waiting: deque[tuple[Any, Range | None]] = deque()
         self._due_ms: int | None = None
 
-    def begin_exact(self, exact: Owner) -> None:
+    def begin_exact(self, exact: ExactOwner) -> None:
         self._exact = exact
-        self._orders[True] = Orders(exact.registers.maps)
-        exact.registers.mark = self._orders[True].mark
+        self._indexes[True] = KeyIndex(exact.registers.maps)
+        exact.registers.mark = self._indexes[True].mark
 
     def on_request(self, to: Any, message: Range, now_ms: int) -> Sequence[Any]:
-        if self._orders[message.exact].settle():
+        if self._indexes[message.exact].build_step():
             return self._answer(to, message)
         self._waiting.append((to, message))
         return self._wake(now_ms)
@@ -50,7 +50,7 @@ class Ranges:
             return ()
         self._due_ms = None
         to, message = self._waiting[0]
-        if message is not None and not self._orders[message.exact].settle():
+        if message is not None and not self._indexes[message.exact].build_step():
             return self._wake(now_ms)
         self._waiting.popleft()
         answers = [Reply(to, OTHER_EPOCH)] if message is None else self._answer(to, message)
@@ -61,11 +61,11 @@ class Ranges:
         self._waiting = deque((to, None) for to, _ in self._waiting)
 
     def on_tick(self, now_ms: int) -> Sequence[Any]:
-        self._orders[True].on_tick(now_ms)
+        self._indexes[True].on_tick(now_ms)
         # A node's state machines all receive each other's timers, so duplicate timers can build up
         # between ticks. The pause gets rid of them, because `on_wake` ignores early timers.
         self._due_ms = None
-        return self._wake(now_ms, REST_MS) if self._waiting else ()
+        return self._wake(now_ms, PAUSE_MS) if self._waiting else ()
 
     def _wake(self, now_ms: int, after_ms: int = 0) -> Sequence[Wake]:
         if self._due_ms is not None:
@@ -80,19 +80,19 @@ class Ranges:
         return frozenset(p for p in owned if exact is None or not has_all_votes(exact, p))
 
     def _answer(self, to: Any, message: Range) -> Sequence[Reply]:
-        replica, exact, most = self._replica, self._exact, min(message.most, MOST_KEYS)
-        keys, states = self._orders[message.exact].ranged(message.prefix, message.after, most)
+        replica, exact, most = self._replica, self._exact, min(message.most, MAX_KEYS)
+        keys, states = self._indexes[message.exact].ranged(message.prefix, message.after, most)
         is_last, doubted = len(keys) < most, sorted(self._doubted(message.exact))
         if not message.exact:
-            left = list(map(bare, states))
-            if (fits := _fitting(left)) < len(keys):  # states with many siblings can be large
+            left = list(map(strip_values, states))
+            if (fits := _count_fitting(left)) < len(keys):  # states with many siblings can be large
                 keys, left, is_last = keys[:fits], left[:fits], False
-            return [Reply(to, Ranged(keys, left, is_last, doubted), replica.queue.shown_at(keys))]
+            return [Reply(to, Ranged(keys, left, is_last, doubted), replica.queue.pending_at(keys))]
         if exact is None:
             return [Reply(to, Ranged([], [], True, doubted))]
-        marks = [mark_of(register).to_bytes() for register in states]
+        marks = [summary_of(register).to_bytes() for register in states]
         return exact.registers.reply_after_all(to, Ranged(keys, marks, is_last, doubted))
 
 
-def _fitting(states: Sequence[bytes]) -> int:
-    return max(1, bisect_right(list(accumulate(map(len, states))), BYTES_A_PAGE))
+def _count_fitting(states: Sequence[bytes]) -> int:
+    return max(1, bisect_right(list(accumulate(map(len, states))), PAGE_BYTES))

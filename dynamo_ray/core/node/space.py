@@ -16,20 +16,20 @@ from dynamo_ray.core.settings import MIB
 from dynamo_ray.core.values import value
 
 SLACK = 8 * MIB  # reserved for small files and for the log's growth during a snapshot
-SLACK_OF_A_DISK = 64  # on a small disk, the slack is capped at 1/64 of the disk
-WORTH = 8  # an early snapshot requires that the log has grown by 1/8 of the data size
-LEAST = MIB
-A_RECORD, A_FILE = 16, 8192
-LEAVES_AT = 1.1
+SLACK_DIVISOR = 64  # on a small disk, the slack is capped at 1/64 of the disk
+GROWTH_DIVISOR = 8  # an early snapshot requires that the log has grown by 1/8 of the data size
+MIN_GROWTH = MIB
+RECORD_OVERHEAD, FILE_OVERHEAD = 16, 8192
+RESUME_RATIO = 1.1
 
 
 @value
-class Space:
+class DiskSpace:
     """A measurement of a node's disk usage. All sizes are in bytes.
 
     `free` and `total` describe the disk, which `nodes` nodes share. `held` is the size that a
     snapshot of this node would have now. `log` is the size of its log, of which `grown` bytes were
-    written since the last snapshot. `is_taking` is true while a snapshot is being written.
+    written since the last snapshot. `is_snapshotting` is true while a snapshot is being written.
     """
 
     free: int
@@ -38,12 +38,12 @@ class Space:
     log: int
     grown: int
     nodes: int = 1
-    is_taking: bool = False
+    is_snapshotting: bool = False
 
     @property
     def reserve(self) -> int:
         """The bytes that must stay free so that every node on the disk can write a snapshot."""
-        return self.nodes * (self.held + min(SLACK, self.total // SLACK_OF_A_DISK))
+        return self.nodes * (self.held + min(SLACK, self.total // SLACK_DIVISOR))
 
     @property
     def is_tight(self) -> bool:
@@ -54,49 +54,53 @@ class Space:
     def wants_snapshot(self) -> bool:
         """Whether to take a snapshot ahead of schedule, so that the old log can be deleted."""
         return (
-            self.is_tight and self.held < self.free and self.grown > max(LEAST, self.held // WORTH)
+            self.is_tight
+            and self.held < self.free
+            and self.grown > max(MIN_GROWTH, self.held // GROWTH_DIVISOR)
         )
 
     @property
     def missing(self) -> int:
         """The bytes to free on the disk before the node accepts new data again, or 0."""
-        if self.free >= self.reserve or self.will_have_room:
+        if self.free >= self.reserve or self.will_have_space:
             return 0
-        frees_enough = self.grown > max(LEAST, self.held // WORTH) and self.log > self.reserve
-        threshold = self.reserve if frees_enough else LEAVES_AT * self.reserve
+        frees_enough = (
+            self.grown > max(MIN_GROWTH, self.held // GROWTH_DIVISOR) and self.log > self.reserve
+        )
+        threshold = self.reserve if frees_enough else RESUME_RATIO * self.reserve
         missing = threshold - self.free
         return ceil(missing + missing / 16)  # add a margin, in case slightly less is freed
 
     @property
-    def will_have_room(self) -> bool:
+    def will_have_space(self) -> bool:
         """Whether enough space will be free for writes once a snapshot has replaced the log."""
-        if self.is_taking or self.wants_snapshot:
-            return self.free - self.held + self.log >= LEAVES_AT * self.reserve
-        return self.free + self.log - self.grown >= LEAVES_AT * self.reserve
+        if self.is_snapshotting or self.wants_snapshot:
+            return self.free - self.held + self.log >= RESUME_RATIO * self.reserve
+        return self.free + self.log - self.grown >= RESUME_RATIO * self.reserve
 
 
 def snapshot_bytes(replica: Replica) -> int:
     counts = [len(of) for of in replica.maps if of]
-    return replica.queue.held + A_RECORD * sum(counts) + A_FILE * len(counts)
+    return replica.queue.held + RECORD_OVERHEAD * sum(counts) + FILE_OVERHEAD * len(counts)
 
 
-class Disk:
+class DiskMonitor:
     """Tracks whether a node's disk has too little free space to accept new data."""
 
     def __init__(self) -> None:
-        self.space: Space | None = None
-        self.is_short = False
+        self.space: DiskSpace | None = None
+        self.is_low = False
 
     @property
-    def is_over(self) -> bool:
+    def is_critical(self) -> bool:
         return self.space is not None and 2 * self.space.free < self.space.reserve
 
     @property
-    def is_passing(self) -> bool:
+    def is_temporary(self) -> bool:
         """Whether the disk is short of space only until a snapshot lets the node delete its log."""
-        return self.is_short and self.space is not None and self.space.will_have_room
+        return self.is_low and self.space is not None and self.space.will_have_space
 
-    def on_look(self, space: Space | None) -> None:
+    def on_sample(self, space: DiskSpace | None) -> None:
         self.space = space
-        threshold = 0.0 if space is None else space.reserve * (LEAVES_AT if self.is_short else 1.0)
-        self.is_short = space is not None and space.free < threshold
+        threshold = 0.0 if space is None else space.reserve * (RESUME_RATIO if self.is_low else 1.0)
+        self.is_low = space is not None and space.free < threshold

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 
-EVERY_S = 60.0
+SAMPLE_INTERVAL_S = 60.0
 DAY_S = 86_400.0
 
 
@@ -12,18 +12,18 @@ class Trend:
     def __init__(self) -> None:
         self._seen: deque[tuple[float, int]] = deque()
 
-    def on_look(self, now_s: float, used: int) -> None:
-        if self._seen and now_s - self._seen[-1][0] < EVERY_S:
+    def on_sample(self, now_s: float, used: int) -> None:
+        if self._seen and now_s - self._seen[-1][0] < SAMPLE_INTERVAL_S:
             return
         self._seen.append((now_s, used))
         while now_s - self._seen[0][0] > DAY_S:
             self._seen.popleft()
 
-    def lasts_s(self, now_s: float, used: int, most: int) -> float | None:
+    def time_left_s(self, now_s: float, used: int, most: int) -> float | None:
         """Estimate the seconds until usage grows from `used` to `most`, or None if not growing."""
         if not self._seen:
             return None
         since, before = self._seen[0]
-        if now_s - since < EVERY_S or used <= before:
+        if now_s - since < SAMPLE_INTERVAL_S or used <= before:
             return None
         return max(0.0, (most - used) * (now_s - since) / (used - before))

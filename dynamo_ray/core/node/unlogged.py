@@ -17,23 +17,23 @@ from dynamo_ray.core.replica.unpersisted import Changes
 
 NEVER = 1 << 62
 # Limit on the log's backlog. A graceful stop must write it out, which takes about a second.
-MOST_BYTES = 16 << 20
+MAX_BYTES = 16 << 20
 
 
-class Unlogged:
+class LogBacklog:
     def __init__(self) -> None:
         self._pending: deque[Persist] = deque()
         self._bytes = 0
-        self._missed: dict[bytes, int] = {}
+        self._failed_keys: dict[bytes, int] = {}
         self._retry_position = 0
 
     @property
-    def has_missed(self) -> bool:
-        return bool(self._missed)
+    def needs_retry(self) -> bool:
+        return bool(self._failed_keys)
 
     @property
-    def is_long(self) -> bool:
-        return self._bytes > MOST_BYTES
+    def is_over_limit(self) -> bool:
+        return self._bytes > MAX_BYTES
 
     @property
     def due(self) -> int:
@@ -41,7 +41,7 @@ class Unlogged:
 
         The node confirms no write as durable until the log is fsynced up to this position.
         """
-        return NEVER if self._missed else self._retry_position
+        return NEVER if self._failed_keys else self._retry_position
 
     def on_persist(self, record: Persist) -> None:
         self._pending.append(record)
@@ -53,15 +53,15 @@ class Unlogged:
 
     def on_append_failed(self) -> None:
         for record in self._pending:
-            self._missed.update(zip(record.keys, record.partitions, strict=True))
+            self._failed_keys.update(zip(record.keys, record.partitions, strict=True))
         self._pending.clear()
         self._bytes = 0
 
-    def again(self, replica: Replica) -> list[Persist]:
-        if not self._missed:
+    def retry(self, replica: Replica) -> list[Persist]:
+        if not self._failed_keys:
             return []
-        keys, partitions = list(self._missed), list(self._missed.values())
-        self._missed = {}
+        keys, partitions = list(self._failed_keys), list(self._failed_keys.values())
+        self._failed_keys = {}
         self._retry_position = replica.queue.add(Changes())
         states = [replica.maps[p].get(key) for key, p in zip(keys, partitions, strict=True)]
         hints = [replica.hints.of(key) for key in keys]

@@ -12,8 +12,8 @@ from collections.abc import Mapping, Sequence
 from itertools import islice
 from typing import NamedTuple
 
-from dynamo_ray.core.reading.following import StaleRingRetries
-from dynamo_ray.core.reading.sweep import FetchView, OtherOwners, Page, RequestPage
+from dynamo_ray.core.reading.retries import StaleRingRetries
+from dynamo_ray.core.reading.sweep import EpochMismatch, FetchView, Page, RequestPage
 from dynamo_ray.core.values import value
 
 
@@ -54,14 +54,14 @@ class TooFewOwners:
 
 
 Effect = RequestPage | FetchView | Listed | TooFewOwners
-Answer = Page | OtherOwners | Unsupported | None
+Answer = Page | EpochMismatch | Unsupported | None
 
 
-class Listing:
+class ExactListing:
     """The state machine that lists the exact keys of one partition, page by page."""
 
-    def __init__(self, owners: Sequence[bytes], epoch: bytes, is_patient: bool = True) -> None:
-        self._owners, self._epoch, self._is_patient = owners, epoch, is_patient
+    def __init__(self, owners: Sequence[bytes], epoch: bytes, may_wait: bool = True) -> None:
+        self._owners, self._epoch, self._may_wait = owners, epoch, may_wait
         self._retries = StaleRingRetries()
         self._after = b""
 
@@ -77,10 +77,10 @@ class Listing:
         if sum(isinstance(page, Unsupported) for page in pages.values()) > most_without:
             return []
         whole = {node: p for node, p in pages.items() if isinstance(p, Page) and p.complete}
-        refusing = [node for node, page in pages.items() if isinstance(page, OtherOwners)]
-        may_come = [node for node, page in pages.items() if isinstance(page, Page | OtherOwners)]
+        refusing = [node for node, page in pages.items() if isinstance(page, EpochMismatch)]
+        may_come = [node for node, page in pages.items() if isinstance(page, Page | EpochMismatch)]
         is_short = len(whole) <= most_without
-        waits = is_short and self._is_patient and len(may_come) > most_without
+        waits = is_short and self._may_wait and len(may_come) > most_without
         pause_s = self._retries.pause_s(self._epoch) if refusing or waits else None
         if pause_s is not None:
             return [FetchView(refusing, pause_s)]

@@ -13,17 +13,17 @@ from functools import partial
 from itertools import islice
 
 from dynamo_ray.core.membership.ring import Ring, partition_of
-from dynamo_ray.core.messages.marks import mark_from
 from dynamo_ray.core.messages.ranges import Range, Ranged, has_value
-from dynamo_ray.core.reading.following import StaleRingRetries
+from dynamo_ray.core.messages.summaries import summary_from
 from dynamo_ray.core.reading.listing import Unsupported
-from dynamo_ray.core.reading.sweep import FetchView, OtherOwners, RequestPage
+from dynamo_ray.core.reading.retries import StaleRingRetries
+from dynamo_ray.core.reading.sweep import EpochMismatch, FetchView, RequestPage
 from dynamo_ray.core.values import value
 from dynamo_ray.core.versions.merge import merge
 
 
 @value
-class Span:
+class KeyPage:
     """Effect: pass a page of listed keys to the caller. The next page starts after key `end`."""
 
     keys: list[bytes]
@@ -34,11 +34,11 @@ class Span:
     old: int = 0
 
 
-Effect = RequestPage | FetchView | Span
-Answer = Ranged | OtherOwners | Unsupported | None
+Effect = RequestPage | FetchView | KeyPage
+Answer = Ranged | EpochMismatch | Unsupported | None
 
 
-class Ranging:
+class PrefixListing:
     """The state machine that collects one page of the keys with a prefix from all nodes.
 
     `needed` is the read quorum per partition. `away` holds the unreachable nodes, which are
@@ -53,10 +53,10 @@ class Ranging:
         self._pages: dict[bytes, Ranged] = {}
         self._silent: set[bytes] = set()
         self._old: set[bytes] = set()
-        self._ring, self._away = ring, away
+        self._ring, self._unreachable = ring, away
 
     def start(self) -> list[Effect]:
-        skipped = self._silent.union(self._pages, self._away)
+        skipped = self._silent.union(self._pages, self._unreachable)
         nodes = [one.node for one in self._ring.members if one.node not in skipped]
         return [RequestPage(node, self._request.after, self._ring.epoch) for node in nodes] or [
             self._end()
@@ -67,10 +67,10 @@ class Ranging:
             # Start over, so that a slot's old and new owner are not both counted (rule same-ring).
             self._pages.clear()
             self._silent.clear()
-        self._ring, self._away = ring, away
+        self._ring, self._unreachable = ring, away
         return self.start()
 
-    def suffices(self, pages: Mapping[bytes, Answer]) -> bool:
+    def has_quorum(self, pages: Mapping[bytes, Answer]) -> bool:
         received = {node: page for node, page in pages.items() if isinstance(page, Ranged)}
         return not self._coverage(self._pages | received)[1]
 
@@ -78,22 +78,22 @@ class Ranging:
         return [self._end()]
 
     def on_pages(self, pages: Mapping[bytes, Answer]) -> list[Effect]:
-        refusing = [node for node, page in pages.items() if isinstance(page, OtherOwners)]
+        refusing = [node for node, page in pages.items() if isinstance(page, EpochMismatch)]
         for node, page in pages.items():
             if isinstance(page, Ranged):
                 self._pages[node] = page
-            elif not isinstance(page, OtherOwners):
+            elif not isinstance(page, EpochMismatch):
                 self._silent.add(node)
             if isinstance(page, Unsupported):
                 self._old.add(node)
         if refusing:
             pause_s = self._retries.pause_s(self._ring.epoch)
             # A node that refuses again after a FetchView has an older ring, not a newer one.
-            if pause_s == 0 or (pause_s and not self.suffices({})):
+            if pause_s == 0 or (pause_s and not self.has_quorum({})):
                 return [FetchView(refusing, pause_s)]
         return [self._end()]
 
-    def _end(self) -> Span:
+    def _end(self) -> KeyPage:
         request, pages = self._request, self._pages.values()
         end = min((page.keys[-1] for page in pages if page.keys and not page.last), default=None)
         held: dict[bytes, bytes] = {}
@@ -113,7 +113,7 @@ class Ranging:
         if len(keys) == request.most and not is_last:
             end = keys[-1]
         received, incomplete = self._coverage(self._pages)
-        return Span(keys, end or request.after, is_last, received, incomplete, len(self._old))
+        return KeyPage(keys, end or request.after, is_last, received, incomplete, len(self._old))
 
     def _has_votes(self, node: bytes, page: Ranged, key: bytes) -> bool:
         partition = partition_of(key, self._ring.partitions)
@@ -137,8 +137,8 @@ class Ranging:
 
 
 def _later(one: bytes, other: bytes) -> bytes:
-    return max(one, other, key=lambda mark: mark_from(mark).ballot)
+    return max(one, other, key=lambda mark: summary_from(mark).ballot)
 
 
 def _exists(mark: bytes) -> bool:
-    return mark_from(mark).version > 0
+    return summary_from(mark).version > 0

@@ -14,7 +14,7 @@ from bisect import bisect_right
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import islice
 
-from dynamo_ray.core.reading.following import StaleRingRetries
+from dynamo_ray.core.reading.retries import StaleRingRetries
 from dynamo_ray.core.values import value
 from dynamo_ray.core.versions.merge import merge
 
@@ -34,7 +34,7 @@ class Page:
 
 
 @value
-class OtherOwners:
+class EpochMismatch:
     """Returned in place of a page if the node disagrees on the partition's owners."""
 
 
@@ -60,7 +60,7 @@ class Rows:
 
 
 @value
-class Swept:
+class SweepDone:
     """Effect: report that the whole partition has been read.
 
     `missing` holds the nodes that could not be read or may have lost writes.
@@ -71,7 +71,7 @@ class Swept:
     missing: frozenset[bytes]
 
 
-Effect = RequestPage | FetchView | Rows | Swept
+Effect = RequestPage | FetchView | Rows | SweepDone
 
 
 class Sweep:
@@ -87,15 +87,15 @@ class Sweep:
         self._at_owners = False
         return self._request(self._stand_ins) or self._request_from_owners()
 
-    def on_pages(self, pages: Mapping[bytes, Page | OtherOwners | None]) -> list[Effect]:
-        refusing = [node for node, page in pages.items() if isinstance(page, OtherOwners)]
+    def on_pages(self, pages: Mapping[bytes, Page | EpochMismatch | None]) -> list[Effect]:
+        refusing = [node for node, page in pages.items() if isinstance(page, EpochMismatch)]
         for node, page in pages.items():
             if page is None:
                 self._silent.add(node)
             elif isinstance(page, Page):
                 self._pages[node] = page
                 if not page.complete:
-                    self._unsure.add(node)
+                    self._doubted.add(node)
         if refusing:
             pause_s = self._retries.pause_s(self._epoch)
             if pause_s is not None:
@@ -117,7 +117,7 @@ class Sweep:
         self._at_owners = False
         self._pages: dict[bytes, Page] = {}
         self._silent: set[bytes] = set()
-        self._unsure: set[bytes] = set()
+        self._doubted: set[bytes] = set()
 
     def _request(self, nodes: Sequence[bytes], epoch: bytes | None = None) -> list[Effect]:
         answered = self._silent.union(self._pages)
@@ -128,12 +128,12 @@ class Sweep:
         return self._request(self._owners, self._epoch) or self._end_window()
 
     def _end_window(self) -> list[Effect]:
-        self._missing |= self._silent | self._unsure
+        self._missing |= self._silent | self._doubted
         end = min((page.keys[-1] for page in self._pages.values() if not page.last), default=None)
         rows = merged(self._pages.values(), end)
         effects: list[Effect] = [rows] if rows.keys else []
         if end is None:
-            return [*effects, Swept(frozenset(self._missing))]
+            return [*effects, SweepDone(frozenset(self._missing))]
         self._after = end
         # Only pages of stand-ins are reused, because owners must be read after the stand-ins.
         left = {n: rest_of(self._pages[n], end) for n in self._stand_ins if n in self._pages}

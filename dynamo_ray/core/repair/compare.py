@@ -27,8 +27,8 @@ from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.versions.version import digest
 
 PAGE_KEYS = 1000
-PAGE_HASHED = 1024 * 1024  # bytes of states hashed per page, which takes a millisecond or two
-BAD = Refused(
+MAX_HASHED_BYTES = 1024 * 1024  # bytes of states hashed per page, which takes a millisecond or two
+BAD_COMPARISON = Refused(
     Code.BAD_REQUEST, "the request names a partition, Merkle branch or bucket that does not exist"
 )
 NOT_HASHED = Refused(Code.NOT_READY, "the partition's Merkle tree is being updated; try again soon")
@@ -37,8 +37,8 @@ ComparisonRequest = Compare | Descend | Enumerate
 
 
 def answer_comparison(replica: Replica, to: Any, message: ComparisonRequest) -> list[Effect]:
-    if not can_be(message, len(replica.maps)):
-        return [Reply(to, BAD)]
+    if not is_valid_comparison(message, len(replica.maps)):
+        return [Reply(to, BAD_COMPARISON)]
     if isinstance(message, Enumerate):
         return [_page(replica, to, message)]
     forest, partition = replica.forest, message.partition
@@ -61,17 +61,17 @@ def _page(replica: Replica, to: Any, message: Enumerate) -> Reply:
     sizes: list[int] = []
     hashed = 0
     for key in keys[:PAGE_KEYS]:
-        if hashed > PAGE_HASHED:
+        if hashed > MAX_HASHED_BYTES:
             break
         hashed += len(held[key])
         digests.append(digest(held[key]))
         sizes.append(len(held[key]))
     last, keys = len(keys) == len(digests), keys[: len(digests)]
     page = Enumerated(keys, digests, sizes, last)
-    return Reply(to, page, replica.queue.shown_at(keys))
+    return Reply(to, page, replica.queue.pending_at(keys))
 
 
-def can_be(message: ComparisonRequest, partitions: int) -> bool:
+def is_valid_comparison(message: ComparisonRequest, partitions: int) -> bool:
     if not _is_below(message.partition, partitions):
         return False
     if isinstance(message, Descend):

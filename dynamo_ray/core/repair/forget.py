@@ -15,7 +15,7 @@ from dynamo_ray.core.messages.upkeep import Confirm, Confirmed, Reap
 from dynamo_ray.core.replica.hints import owners_in
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.replica.unpersisted import Changes
-from dynamo_ray.core.versions.remains import may_leave, without_writers, writers_in
+from dynamo_ray.core.versions.garbage import is_collectable, without_writers, writers_in
 from dynamo_ray.core.versions.version import decode, digest
 
 
@@ -58,7 +58,7 @@ def reap(replica: Replica, to: Any, message: Reap) -> list[Effect]:
 
 def _is_old(replica: Replica, key: bytes, partition: int, limit_ms: int) -> bool:
     held = replica.maps[partition].get(key)
-    return held is None or may_leave(decode(held), limit_ms)
+    return held is None or is_collectable(decode(held), limit_ms)
 
 
 def _holds(replica: Replica, key: bytes, partition: int, expected: bytes) -> bool:

@@ -25,20 +25,20 @@ from dynamo_ray.core.exact.acceptor import Acceptor
 from dynamo_ray.core.exact.vote_transfer import VoteTransfer
 from dynamo_ray.core.membership.membership import Slot, TransferRequest, View
 from dynamo_ray.core.membership.slots import Placement
-from dynamo_ray.core.messages.agreeing import Exchange
+from dynamo_ray.core.messages.epochs import ExchangeViews
 from dynamo_ray.core.messages.exact import Entrust
 from dynamo_ray.core.messages.messages import Effect, Send, Wake
 from dynamo_ray.core.messages.upkeep import Offer, Offered, Seal, Sealed
-from dynamo_ray.core.repair.inheriting import Inheriting
-from dynamo_ray.core.repair.pace import TRANSFER_SHARE, Allowance
+from dynamo_ray.core.repair.pace import TRANSFER_SHARE, RateLimiter
 from dynamo_ray.core.repair.rounds import ComparisonTask
-from dynamo_ray.core.repair.sync import Sync
+from dynamo_ray.core.repair.sync import AntiEntropy
+from dynamo_ray.core.repair.takeover import SlotTakeover
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.values import value
 
-NEAR_KEYS = 100  # few enough keys to hash and send while writes are blocked
-CLOSED_MS_MAX = 3000
+MAX_LAG_KEYS = 100  # few enough keys to hash and send while writes are blocked
+MAX_CLOSED_MS = 3000
 SILENCE_MS = 1000  # a receiver that replied within this time cannot have restarted since
 
 
@@ -55,7 +55,7 @@ class Step(Enum):
     FAILED = 10
 
 
-SETTLED = Step.SEALED, Step.PUBLISHING
+SEALED_STEPS = Step.SEALED, Step.PUBLISHING
 
 
 class SlotTransfer:
@@ -64,7 +64,7 @@ class SlotTransfer:
     def __init__(
         self,
         replica: Replica,
-        allowance: Allowance,
+        limiter: RateLimiter,
         page_bytes: int,
         slot: int,
         partition: int,
@@ -76,9 +76,9 @@ class SlotTransfer:
         self.request = request
         self.votes = votes
         self.step = Step.OFFERING
-        self.is_hurried = False
+        self.is_unthrottled = False
         """Whether to skip throttling, because the partition changes faster than it is copied."""
-        self.sync = Sync(replica, self, allowance, page_bytes, push_only=True)
+        self.sync = AntiEntropy(replica, self, limiter, page_bytes, push_only=True)
         self.settled_ms = 0
         self._replica = replica
         self._message: Offer | Entrust | Seal | None = None
@@ -96,14 +96,14 @@ class SlotTransfer:
     def is_closed(self) -> bool:
         return self._closed_at is not None
 
-    def must_fail(self, now_ms: int, unreachable: frozenset[bytes]) -> bool:
+    def should_abort(self, now_ms: int, unreachable: frozenset[bytes]) -> bool:
         """Return whether to abort the move, because the receiver is unreachable or too slow.
 
-        Too slow means that the move has blocked writes to the partition for over `CLOSED_MS_MAX`.
+        Too slow means that the move has blocked writes to the partition for over `MAX_CLOSED_MS`.
         """
-        if self.step in SETTLED:  # a move that the receiver has sealed is never aborted
+        if self.step in SEALED_STEPS:  # a move that the receiver has sealed is never aborted
             return False
-        is_late = self.is_closed and now_ms - self._closed_ms > CLOSED_MS_MAX
+        is_late = self.is_closed and now_ms - self._closed_ms > MAX_CLOSED_MS
         return is_late or self.request.receiver in unreachable
 
     def offer(self) -> list[Effect]:
@@ -115,7 +115,7 @@ class SlotTransfer:
         if now_ms - self._replied_ms <= SILENCE_MS:
             return self.advance(now_ms)
         # The receiver may have restarted or forgotten the offer, and only a request reveals that.
-        return self.offer() if self.votes is None else self._entrust(self.votes)
+        return self.offer() if self.votes is None else self._send_votes(self.votes)
 
     def advance(self, now_ms: int) -> list[Effect]:
         if self.step is Step.CLOSING and self._message is None and self._is_settled():
@@ -135,30 +135,30 @@ class SlotTransfer:
             self._token = reply.token
             if self.step is Step.OFFERING and self.votes is not None:
                 self._begin(Step.ENTRUSTING)
-                return self._entrust(self.votes)
+                return self._send_votes(self.votes)
             if self.step is Step.OFFERING:
                 self._begin(Step.COPYING)
             return self.advance(now_ms)
         elif isinstance(request, Entrust) and self.votes is not None:
-            return self._on_entrusted(self.votes, request, reply, now_ms)
+            return self._on_votes_reply(self.votes, request, reply, now_ms)
         elif isinstance(request, Seal) and isinstance(reply, Sealed):
             self.step, self.settled_ms = Step.SEALED, now_ms
         else:
             self.step = Step.FAILED
         return []
 
-    def _entrust(self, votes: VoteTransfer) -> list[Effect]:
+    def _send_votes(self, votes: VoteTransfer) -> list[Effect]:
         return self._send(votes.next(self._token, is_closed=self.step is Step.SEALING))
 
-    def _on_entrusted(
+    def _on_votes_reply(
         self, votes: VoteTransfer, request: Entrust, reply: Any, now_ms: int
     ) -> list[Effect]:
-        if not votes.on_taken(request, reply):
+        if not votes.on_page_reply(request, reply):
             self.step = Step.FAILED
             return []
         if self.step is Step.ENTRUSTING:
-            if not votes.is_near:
-                return self._entrust(votes)
+            if not votes.is_caught_up:
+                return self._send_votes(votes)
             self._begin(Step.COPYING)
         return self.advance(now_ms)
 
@@ -169,8 +169,8 @@ class SlotTransfer:
     def _seal_if_due(self) -> list[Effect]:
         if self.step is not Step.SEALING or self._message is not None:
             return []
-        if self.votes is not None and not self.votes.is_taken:
-            return self._entrust(self.votes)
+        if self.votes is not None and not self.votes.is_complete:
+            return self._send_votes(self.votes)
         generation = self.request.generation + 1
         return self._send(Seal(self.partition, self.slot, generation, self._token))
 
@@ -181,7 +181,7 @@ class SlotTransfer:
     def _is_settled(self) -> bool:
         if not self._replica.queue.is_persisted(self._closed_at or 0):
             return False
-        return self._replica.forest.is_exact(self.partition)
+        return self._replica.forest.is_up_to_date(self.partition)
 
     # ---- the Schedule protocol, for `self.sync`
 
@@ -191,8 +191,8 @@ class SlotTransfer:
         return ComparisonTask(self.partition, self.request.receiver, True, False)
 
     @property
-    def is_waited_for(self) -> bool:
-        return self.is_closed or self.is_hurried
+    def is_urgent(self) -> bool:
+        return self.is_closed or self.is_unthrottled
 
     def on_end(self, task: ComparisonTask, began_ms: int, is_done: bool) -> None:
         sent = self.sync.keys_sent - self._sent_before
@@ -202,24 +202,24 @@ class SlotTransfer:
             self.step = Step.SEALING
         else:
             shrinks = self._last_sent is None or self._last_sent >= 2 * sent
-            if self._is_near(sent) or (self.is_hurried and not shrinks):
+            if self._is_caught_up(sent) or (self.is_unthrottled and not shrinks):
                 self.step = Step.READY
                 return
-            self.is_hurried = self.is_hurried or not shrinks
+            self.is_unthrottled = self.is_unthrottled or not shrinks
             self._last_sent = sent if shrinks else None
             self._sent_before = self.sync.keys_sent
 
-    def _is_near(self, sent: int) -> bool:
+    def _is_caught_up(self, sent: int) -> bool:
         changed = self._replica.forest.changed(self.partition)
-        return sent <= NEAR_KEYS and changed <= NEAR_KEYS
+        return sent <= MAX_LAG_KEYS and changed <= MAX_LAG_KEYS
 
 
-AT_ONCE = 16
+MAX_BATCH_SLOTS = 16
 """The maximum number of slots whose moves are completed in one batch."""
-CHANGED_KEYS = 300
+MAX_CHANGED_KEYS = 300
 """A batch of copied slots is completed early once more than this many of its keys have changed."""
-AGAIN_MS = 1000
-SEALED_MS_MAX = 300  # how long a sealed slot waits for others
+RETRY_MS = 1000
+MAX_SEALED_MS = 300  # how long a sealed slot waits for others
 
 
 @value
@@ -234,7 +234,7 @@ class Publish:
     doubted: frozenset[int] = frozenset()
 
 
-Out = Effect | Publish | Exchange | Wake
+Out = Effect | Publish | ExchangeViews | Wake
 
 
 class Handover:
@@ -244,14 +244,14 @@ class Handover:
         self._replica = replica
         self._copies = settings.n
         self._page_bytes = limits.batch_bytes
-        self._allowance = Allowance(limits.transfer_bytes, TRANSFER_SHARE, saved_ms=0)
+        self._limiter = RateLimiter(limits.transfer_bytes, TRANSFER_SHARE, burst_ms=0)
         self._is_paused = False
         self._transfer_requests: dict[int, TransferRequest] = {}
         self._givers = 1
         self._taken_back: dict[int, Slot] = {}
-        self._inheriting = Inheriting(replica.node)
+        self._inheriting = SlotTakeover(replica.node)
         self._retry_at_ms: dict[int, int] = {}
-        self._hurried: set[int] = set()
+        self._unthrottled: set[int] = set()
         self._transfers: dict[int, SlotTransfer] = {}
         self._publishing: Mapping[int, Slot] = {}
         self._now_ms = 0
@@ -281,7 +281,7 @@ class Handover:
         me = self._replica.node
         self._transfer_requests = placement.requested(me)
         self._givers = len({placement.ring.slots[slot] for slot in placement.under_way}) or 1
-        self._taken_back = placement.taken_back(me)
+        self._taken_back = placement.cancellations(me)
         self._inheriting.on_placement(placement, self._replica.doubted)
         # Inherited partitions came without a move, so their data may be incomplete.
         self._replica.doubted |= self._inheriting.partitions
@@ -301,12 +301,12 @@ class Handover:
         self, now_ms: int, unreachable: frozenset[bytes], is_quiet: bool = False
     ) -> list[Out]:
         self._now_ms, self._unreachable = now_ms, unreachable
-        self._allowance.on_tick(now_ms, 1.0 if is_quiet else TRANSFER_SHARE / self._givers)
+        self._limiter.on_tick(now_ms, 1.0 if is_quiet else TRANSFER_SHARE / self._givers)
         if self.is_idle:
             return []
         out: list[Out] = [*self._inheriting.exchanges_due(unreachable)]
         for transfer in self._transfers.values():
-            if transfer.must_fail(now_ms, unreachable):
+            if transfer.should_abort(now_ms, unreachable):
                 transfer.step = Step.FAILED
             else:
                 out += transfer.advance(now_ms)
@@ -314,7 +314,7 @@ class Handover:
 
     def on_wake(self, now_ms: int) -> list[Out]:
         self._is_paused, self._now_ms = False, max(self._now_ms, now_ms)
-        self._allowance.on_tick(self._now_ms)
+        self._limiter.on_tick(self._now_ms)
         out: list[Out] = []
         for transfer in self._transfers.values():
             if transfer.is_copying:
@@ -329,7 +329,7 @@ class Handover:
         transfer = next(one for one in self._transfers.values() if one.has_sent(request))
         out: list[Out] = [*transfer.on_peer(request, reply, self._now_ms)]
         if transfer.step is Step.FAILED:
-            self._open_failed()
+            self._abort_failed()
             return out  # continue at the next tick, so that requests cannot loop
         return out + self._advance()
 
@@ -342,13 +342,13 @@ class Handover:
                 self._replica.handed_over[transfer.partition] = transfer.request.receiver
                 receivers[transfer.request.receiver] = None
                 self._end_transfer(transfer)
-                self._hurried.discard(transfer.slot)
+                self._unthrottled.discard(transfer.slot)
             else:
                 transfer.step = Step.FAILED
         if not is_durable:
-            self._open_failed()
+            self._abort_failed()
             return []  # continue at the next tick, as above
-        return [*map(Exchange, receivers), *self._advance()]
+        return [*map(ExchangeViews, receivers), *self._advance()]
 
     def status(self, name: Callable[[bytes], str]) -> dict[str, Any]:
         transfers = sorted(self._transfers.values(), key=lambda transfer: not transfer.is_copying)
@@ -364,7 +364,7 @@ class Handover:
         }
 
     def _advance(self) -> list[Out]:
-        self._open_failed()
+        self._abort_failed()
         out: list[Out] = []
         if not any(transfer.is_copying for transfer in self._transfers.values()):
             out += self._offer_next()
@@ -373,17 +373,17 @@ class Handover:
     def _schedule_wake(self) -> list[Out]:
         # Wake up when the rate limit allows the next request, so that pages are evenly spaced.
         pauses_ms = [
-            transfer.sync.rest_ms for transfer in self._transfers.values() if transfer.is_copying
+            transfer.sync.delay_ms for transfer in self._transfers.values() if transfer.is_copying
         ]
         if self._is_paused or not any(pauses_ms):
             return []
         self._is_paused = True
         return [Wake(max(pauses_ms))]
 
-    def _open_failed(self) -> None:
+    def _abort_failed(self) -> None:
         for transfer in list(self._transfers.values()):
             if transfer.step is Step.FAILED:
-                self._retry_at_ms[transfer.slot] = self._now_ms + AGAIN_MS  # other slots go first
+                self._retry_at_ms[transfer.slot] = self._now_ms + RETRY_MS  # other slots go first
                 self._end_transfer(transfer)
         self._update_closed()
 
@@ -394,9 +394,9 @@ class Handover:
                 if self._acceptor is not None:
                     votes = VoteTransfer(self._acceptor, partition, size)
                 transfer = SlotTransfer(
-                    self._replica, self._allowance, size, slot, partition, request, votes
+                    self._replica, self._limiter, size, slot, partition, request, votes
                 )
-                transfer.is_hurried = slot in self._hurried
+                transfer.is_unthrottled = slot in self._unthrottled
                 self._transfers[slot] = transfer
                 return [*transfer.offer()]
         return []
@@ -418,10 +418,14 @@ class Handover:
 
     def _is_batch_due(self, ready: list[SlotTransfer]) -> bool:
         is_last = not any(transfer.is_copying for transfer in self._transfers.values())
-        if is_last or len(ready) >= AT_ONCE or any(transfer.is_hurried for transfer in ready):
+        if (
+            is_last
+            or len(ready) >= MAX_BATCH_SLOTS
+            or any(transfer.is_unthrottled for transfer in ready)
+        ):
             return True
         changed = self._replica.forest.changed
-        return sum(changed(transfer.partition) for transfer in ready) > CHANGED_KEYS
+        return sum(changed(transfer.partition) for transfer in ready) > MAX_CHANGED_KEYS
 
     def _update_closed(self) -> None:
         closed = {transfer.partition for transfer in self._transfers.values() if transfer.is_closed}
@@ -436,8 +440,8 @@ class Handover:
             transfer.votes.end()
         self._keys += transfer.sync.keys_sent
         self._bytes += transfer.sync.bytes_moved
-        if transfer.is_hurried:
-            self._hurried.add(transfer.slot)
+        if transfer.is_unthrottled:
+            self._unthrottled.add(transfer.slot)
 
     def _due_to_publish(self) -> list[Out]:
         inheriting, due = self._inheriting, self._inheriting.to_publish()
@@ -457,6 +461,6 @@ class Handover:
         # Return the sealed moves once their whole batch is sealed, or one has waited too long.
         closed = [transfer for transfer in self._transfers.values() if transfer.is_closed]
         sealed = [transfer for transfer in closed if transfer.step is Step.SEALED]
-        waits = any(transfer.step not in SETTLED for transfer in closed)
-        is_late = any(self._now_ms - transfer.settled_ms > SEALED_MS_MAX for transfer in sealed)
+        waits = any(transfer.step not in SEALED_STEPS for transfer in closed)
+        is_late = any(self._now_ms - transfer.settled_ms > MAX_SEALED_MS for transfer in sealed)
         return sealed if is_late or not waits else []

@@ -13,62 +13,62 @@ from math import ceil
 
 from dynamo_ray.core.settings import MIB
 
-BYTES_A_SECOND = 32 * MIB
-RESTS_OF_A_CORE = 3.0
-LONGEST_S = 1.0
+BYTES_PER_SECOND = 32 * MIB
+PAUSE_PER_CPU_S = 3.0
+MAX_PAUSE_S = 1.0
 REPAIR_SHARE = 0.25
 TRANSFER_SHARE = 1.0  # divided among all nodes that are giving slots away
 NEVER = -(1 << 62)
 
 
-def rest_s(took_s: float, on_core_s: float, size: int) -> float:
+def pause_after(took_s: float, cpu_s: float, size: int) -> float:
     """Return how many seconds to pause after a slice of background work.
 
-    The slice took `took_s` seconds, used `on_core_s` seconds of CPU and processed `size` bytes.
+    The slice took `took_s` seconds, used `cpu_s` seconds of CPU and processed `size` bytes.
     """
-    rest = max(took_s, RESTS_OF_A_CORE * on_core_s, size / BYTES_A_SECOND - took_s)
-    return min(LONGEST_S, rest)
+    rest = max(took_s, PAUSE_PER_CPU_S * cpu_s, size / BYTES_PER_SECOND - took_s)
+    return min(MAX_PAUSE_S, rest)
 
 
-class Allowance:
+class RateLimiter:
     """A rate limiter for background requests to other nodes.
 
     It limits the bytes per second, and it limits the time spent waiting for replies to the fraction
-    `share` of the elapsed time. Up to `saved_ms` of idle time carry over to allow a later burst.
+    `share` of the elapsed time. Up to `burst_ms` of idle time carry over to allow a later burst.
     """
 
-    def __init__(self, bytes_a_second: int, share: float, saved_ms: int = 1000) -> None:
-        self._bytes_a_second = bytes_a_second
+    def __init__(self, bytes_per_s: int, share: float, burst_ms: int = 1000) -> None:
+        self._bytes_per_s = bytes_per_s
         self._share = share
-        self._saved_ms = saved_ms
+        self._burst_ms = burst_ms
         self._bytes = 0.0
-        self._free_ms: float = NEVER  # when the next request may be sent
+        self._next_send_ms: float = NEVER  # when the next request may be sent
         self._now_ms = NEVER
 
     def on_tick(self, now_ms: int, share: float | None = None) -> None:
         passed_s = min(1.0, (now_ms - self._now_ms) / 1000)
-        self._bytes = min(self._bytes_a_second, self._bytes + self._bytes_a_second * passed_s)
+        self._bytes = min(self._bytes_per_s, self._bytes + self._bytes_per_s * passed_s)
         self._now_ms = now_ms
         if share is not None:
-            if self._free_ms > now_ms:
-                self._free_ms = now_ms + (self._free_ms - now_ms) * self._share / share
+            if self._next_send_ms > now_ms:
+                self._next_send_ms = now_ms + (self._next_send_ms - now_ms) * self._share / share
             self._share = share
 
     def spend(self, size: int, took_ms: int = 0) -> None:
         self._bytes -= size
         if took_ms:
-            took = min(took_ms, LONGEST_S * 1000)
-            began_ms = max(self._free_ms, self._now_ms - took - self._saved_ms)
-            self._free_ms = began_ms + took / self._share
+            took = min(took_ms, MAX_PAUSE_S * 1000)
+            began_ms = max(self._next_send_ms, self._now_ms - took - self._burst_ms)
+            self._next_send_ms = began_ms + took / self._share
 
-    def is_enough(self, is_waited_for: bool) -> bool:
+    def allows(self, is_urgent: bool) -> bool:
         """Return whether the rate limits allow another request now.
 
-        If `is_waited_for` is true, the request is urgent, and only the limit on bytes applies.
+        If `is_urgent` is true, the request is urgent, and only the limit on bytes applies.
         """
-        return self._bytes > 0 and (is_waited_for or self._free_ms <= self._now_ms)
+        return self._bytes > 0 and (is_urgent or self._next_send_ms <= self._now_ms)
 
     @property
-    def rest_ms(self) -> int:
-        bytes_ms = -self._bytes * 1000 / self._bytes_a_second
-        return max(1, ceil(max(self._free_ms - self._now_ms, bytes_ms)))
+    def delay_ms(self) -> int:
+        bytes_ms = -self._bytes * 1000 / self._bytes_per_s
+        return max(1, ceil(max(self._next_send_ms - self._now_ms, bytes_ms)))

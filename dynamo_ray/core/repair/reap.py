@@ -30,20 +30,25 @@ from dynamo_ray.core.messages.upkeep import Confirm, Confirmed, Reap
 from dynamo_ray.core.repair.forget import purge
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Settings
-from dynamo_ray.core.versions.remains import dead_since_ms, idle_writers, is_alive, may_leave
+from dynamo_ray.core.versions.garbage import (
+    dead_since_ms,
+    idle_writers,
+    is_collectable,
+    is_plain_value,
+)
 from dynamo_ray.core.versions.version import decode, digest, hide_expired
 
-KEYS_A_SLICE = 50
-KEYS_A_BATCH = 200
-KEYS_A_TICK = range(10, 501)  # minimum and maximum
-ROUNDS = 10  # full scans per purge time or grace period, whichever is shorter
-EFFORT_A_TICK = 1024 * 1024  # bytes decoded and hashed per tick, which takes a few milliseconds
-EFFORT_A_KEY = 2000  # fixed cost of decoding a state, in the same unit
-BATCHES = 64
+KEYS_PER_SLICE = 50
+KEYS_PER_BATCH = 200
+KEYS_PER_TICK = range(10, 501)  # minimum and maximum
+SCANS_PER_PERIOD = 10  # full scans per purge time or grace period, whichever is shorter
+COST_PER_TICK = 1024 * 1024  # bytes decoded and hashed per tick, which takes a few milliseconds
+COST_PER_KEY = 2000  # fixed cost of decoding a state, in the same unit
+MAX_BATCHES = 64
 
 
 @dataclass(slots=True)
-class Batch:
+class ReapBatch:
     partition: int
     keys: list[bytes]
     digests: list[bytes]
@@ -60,15 +65,15 @@ class Reaper:
         self._purge_ms = int(times.purge_s * 1000)
         self._grace_ms = int(times.grace_s * 1000)
         self._message_ms = int(times.message_s * 1000)
-        self._ticks_a_round = min(times.purge_s, times.grace_s) / ROUNDS / times.tick_s
-        self._keys_a_tick = self._due = KEYS_A_TICK[0]
+        self._ticks_per_scan = min(times.purge_s, times.grace_s) / SCANS_PER_PERIOD / times.tick_s
+        self._keys_per_tick = self._due = KEYS_PER_TICK[0]
         self._slices = self._walk()
         self._rest_of_slice: tuple[int, list[bytes]] | None = None
-        self._batch = Batch(0, [], [])
+        self._batch = ReapBatch(0, [], [])
         self._candidate_keys: set[bytes] = set()
-        self._candidates: list[Batch] = []
+        self._candidates: list[ReapBatch] = []
         self._request: Confirm | None = None
-        self._confirming = Batch(0, [], [])
+        self._confirming = ReapBatch(0, [], [])
         self._is_confirmed: list[bool] = []
         self._awaited: set[bytes] = set()
         self._reaping: set[bytes] = set()
@@ -133,21 +138,21 @@ class Reaper:
     def _walk(self) -> Iterator[tuple[int, list[bytes]]]:
         while True:
             count = sum(map(len, self._replica.maps))
-            due = int(count / self._ticks_a_round)
-            self._keys_a_tick = min(max(KEYS_A_TICK[0], due), KEYS_A_TICK[-1])
+            due = int(count / self._ticks_per_scan)
+            self._keys_per_tick = min(max(KEYS_PER_TICK[0], due), KEYS_PER_TICK[-1])
             maps = self._replica.maps
             for partition in compress(range(len(maps)), maps):
                 keys = list(maps[partition])
-                for at in range(0, len(keys), KEYS_A_SLICE):
-                    yield partition, keys[at : at + KEYS_A_SLICE]
+                for at in range(0, len(keys), KEYS_PER_SLICE):
+                    yield partition, keys[at : at + KEYS_PER_SLICE]
             yield 0, []
 
     def _scan(self, wall_ms: int) -> list[Effect]:
         effects: list[Effect] = []
         effort = 0
         # A slice may overshoot this tick's quota of keys. The excess is deducted from later ticks.
-        self._due = min(self._due, 0) + self._keys_a_tick
-        while self._due > 0 and effort < EFFORT_A_TICK:
+        self._due = min(self._due, 0) + self._keys_per_tick
+        while self._due > 0 and effort < COST_PER_TICK:
             partition, keys = self._rest_of_slice or next(self._slices)
             if partition != self._batch.partition or not keys:
                 self._close_batch(partition)
@@ -168,31 +173,31 @@ class Reaper:
         for key in keys:
             done += 1
             state = of.get(key)
-            if state is None or is_alive(state):
+            if state is None or is_plain_value(state):
                 continue
-            effort += EFFORT_A_KEY + len(state)
+            effort += COST_PER_KEY + len(state)
             purged_state = hide_expired(state, wall_ms - self._purge_ms)
             if purged_state != state:
                 purged[key] = purged_state
             elif leads and key not in self._candidate_keys:
-                if may_leave(decode(state), wall_ms - self._grace_ms):
+                if is_collectable(decode(state), wall_ms - self._grace_ms):
                     self._batch.keys.append(key)
                     self._batch.digests.append(digest(state))
-            if effort >= EFFORT_A_TICK:
+            if effort >= COST_PER_TICK:
                 break
         if purged:
             effects += purge(self._replica, partition, purged)
-        if len(self._batch.keys) >= KEYS_A_BATCH:
+        if len(self._batch.keys) >= KEYS_PER_BATCH:
             self._close_batch(partition)
         return done, effort
 
     def _close_batch(self, following: int) -> None:
-        if self._batch.keys and len(self._candidates) < BATCHES:
+        if self._batch.keys and len(self._candidates) < MAX_BATCHES:
             self._candidates.append(self._batch)
             self._candidate_keys.update(self._batch.keys)
-        self._batch = Batch(following, [], [])
+        self._batch = ReapBatch(following, [], [])
 
-    def _forget(self, batch: Batch) -> None:
+    def _forget(self, batch: ReapBatch) -> None:
         self._candidate_keys.difference_update(batch.keys)
 
     def _confirm_next(self, now_ms: int) -> list[Effect]:
@@ -206,15 +211,15 @@ class Reaper:
         self._awaited = set(self._members)
         return [Send(node, self._request) for node in self._members]
 
-    def _agreed(self) -> Batch:
+    def _agreed(self) -> ReapBatch:
         rows = zip(self._confirming.keys, self._confirming.digests, self._is_confirmed, strict=True)
         kept = [(key, confirmed) for key, confirmed, is_same in rows if is_same]
         keys, digests = [key for key, _ in kept], [confirmed for _, confirmed in kept]
-        return Batch(self._confirming.partition, keys, digests, None, True)
+        return ReapBatch(self._confirming.partition, keys, digests, None, True)
 
-    def _reap(self, batch: Batch) -> list[Effect]:
+    def _reap(self, batch: ReapBatch) -> list[Effect]:
         of = self._replica.maps[batch.partition]
-        unchanged = Batch(batch.partition, [], [])
+        unchanged = ReapBatch(batch.partition, [], [])
         writers: list[bytes | None] = []
         for key, confirmed in zip(batch.keys, batch.digests, strict=True):
             # Only the confirmed state may determine what is removed, never a newer one.

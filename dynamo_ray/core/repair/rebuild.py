@@ -20,11 +20,11 @@ from collections import deque
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.messages import Merge
 from dynamo_ray.core.messages.upkeep import Copied, Copy
-from dynamo_ray.core.replica.pages import leads_on
+from dynamo_ray.core.replica.pages import is_ascending
 from dynamo_ray.core.values import value
 
-AT_ONCE = 8
-BESIDE_CLIENTS = 1
+MAX_PARALLEL = 8
+MAX_PARALLEL_BUSY = 1
 PAUSE_S = 1.0
 # Dummy partition of an empty durable merge, which completes once all earlier merges are fsynced.
 FSYNC_PROBE = -1
@@ -40,7 +40,7 @@ class RequestCopy:
 
 
 @value
-class MergeHere:
+class MergeLocally:
     """Effect: apply `message` to this node's own data, then call `Rebuild.on_merged`."""
 
     partition: int
@@ -54,10 +54,10 @@ class MarkComplete:
     partitions: frozenset[int]
 
 
-Out = RequestCopy | MergeHere | MarkComplete
+Out = RequestCopy | MergeLocally | MarkComplete
 
 
-class _Comparison:
+class _Progress:
     __slots__ = ("after", "complete", "is_last", "merged", "node", "tried", "until")
 
     def __init__(self) -> None:
@@ -83,10 +83,10 @@ class Rebuild:
         self._me = me
         self._ring = ring
         self._w = w
-        self._comparisons: dict[int, _Comparison] = {}
+        self._progress: dict[int, _Progress] = {}
         self._waiting: deque[int] = deque()
         self._in_flight = 0
-        self._at_once = AT_ONCE
+        self._max_parallel = MAX_PARALLEL
         self._unreachable: frozenset[bytes] = frozenset()
         self._now = 0.0
         self._marking: frozenset[int] = frozenset()
@@ -104,22 +104,22 @@ class Rebuild:
         Several are rebuilt at once only if the node has had no recent client traffic (`is_quiet`).
         """
         self._now, self._unreachable = now, unreachable
-        self._at_once = AT_ONCE if is_quiet else BESIDE_CLIENTS
+        self._max_parallel = MAX_PARALLEL if is_quiet else MAX_PARALLEL_BUSY
         due = [p for p in sorted(doubted & owned) if self._is_due(p)]
         self._waiting = deque(due)
-        out = self._compare_more()
+        out = self._start_more()
         # Partitions that this node does not own stay in doubt, because it may own them later.
         sure = frozenset(p for p in doubted & owned if self._is_enough(p))
         if sure and not self._marking:
             self._marking = sure
-            out.append(MergeHere(FSYNC_PROBE, Merge([], [], [], durable=True)))
+            out.append(MergeLocally(FSYNC_PROBE, Merge([], [], [], durable=True)))
         return out
 
     def on_ring(self, ring: Ring) -> None:
         before, self._ring = self._ring, ring
-        for partition, current in list(self._comparisons.items()):
+        for partition, current in list(self._progress.items()):
             if before.owners(partition) != ring.owners(partition):
-                del self._comparisons[partition]
+                del self._progress[partition]
                 self._in_flight -= bool(current.node)
 
     def on_page(self, node: bytes, request: Copy, page: Copied) -> list[Out]:
@@ -127,7 +127,7 @@ class Rebuild:
         if current is None:
             return []
         was_merged = node in current.merged
-        fits = leads_on(request.after, page.keys) and len(page.keys) == len(page.states)
+        fits = is_ascending(request.after, page.keys) and len(page.keys) == len(page.states)
         if not fits or (was_merged and not page.complete):
             return self._continue(partition, current)
         current.complete = current.complete and page.complete
@@ -136,7 +136,7 @@ class Rebuild:
             return self.on_merged(partition, True)
         current.after = page.keys[-1]
         rows = [partition] * len(page.keys)
-        return [MergeHere(partition, Merge(page.keys, rows, page.states))]
+        return [MergeLocally(partition, Merge(page.keys, rows, page.states))]
 
     def on_failure(self, node: bytes, request: Copy) -> list[Out]:
         current = self._current(node, request)
@@ -145,7 +145,7 @@ class Rebuild:
     def on_merged(self, partition: int, is_merged: bool) -> list[Out]:
         if partition == FSYNC_PROBE:
             return self._on_fsynced(is_merged)
-        current = self._comparisons.get(partition)
+        current = self._progress.get(partition)
         if current is None or not current.node:
             return []
         if is_merged and not current.is_last:
@@ -156,7 +156,7 @@ class Rebuild:
 
     def on_marked(self) -> None:
         for partition in self._marking:
-            self._comparisons.pop(partition, None)
+            self._progress.pop(partition, None)
         self._marking = frozenset()
 
     def _on_fsynced(self, is_merged: bool) -> list[Out]:
@@ -165,24 +165,24 @@ class Rebuild:
         self._marking = frozenset()
         return []
 
-    def _current(self, node: bytes, request: Copy) -> _Comparison | None:
-        current = self._comparisons.get(request.partition)
+    def _current(self, node: bytes, request: Copy) -> _Progress | None:
+        current = self._progress.get(request.partition)
         is_it = current is not None and (current.node, current.after) == (node, request.after)
         return current if is_it else None
 
-    def _continue(self, partition: int, current: _Comparison) -> list[Out]:
+    def _continue(self, partition: int, current: _Progress) -> list[Out]:
         current.node = b""
         self._in_flight -= 1
-        return self._begin(partition) + self._compare_more()
+        return self._begin(partition) + self._start_more()
 
-    def _compare_more(self) -> list[Out]:
+    def _start_more(self) -> list[Out]:
         out: list[Out] = []
-        while self._waiting and self._in_flight < self._at_once:
+        while self._waiting and self._in_flight < self._max_parallel:
             out += self._begin(self._waiting.popleft())
         return out
 
     def _begin(self, partition: int) -> list[Out]:
-        current = self._comparisons.setdefault(partition, _Comparison())
+        current = self._progress.setdefault(partition, _Progress())
         if not self._is_enough(partition):
             for node in self._others(partition):
                 is_sure = current.merged.get(node, False)
@@ -198,14 +198,14 @@ class Rebuild:
         return RequestCopy(node, Copy(partition, after), self._ring.epoch_of(partition))
 
     def _is_due(self, partition: int) -> bool:
-        current = self._comparisons.get(partition)
+        current = self._progress.get(partition)
         if current is None:
             return True
         return not current.node and current.until <= self._now and not self._is_enough(partition)
 
     def _is_enough(self, partition: int) -> bool:
         others = self._others(partition)
-        current = self._comparisons.get(partition)
+        current = self._progress.get(partition)
         merged = current.merged if current is not None else {}
         needed = len(others) + 1 - self._w + 1
         return sum(merged.values()) >= needed or merged.keys() >= set(others)

@@ -27,16 +27,22 @@ from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.replica.unpersisted import Changes
 from dynamo_ray.core.values import value
 
-KEYS_A_TICK = 200
-PARTITIONS_A_TICK = 64
+KEYS_PER_TICK = 200
+PARTITIONS_PER_TICK = 64
 SESSION_MS = 60_000
-OWNED = Refused(Code.BAD_REQUEST, "this node already owns the partition; choose another receiver")
-PROMISED = Refused(
+ALREADY_OWNED = Refused(
+    Code.BAD_REQUEST, "this node already owns the partition; choose another receiver"
+)
+ALREADY_RECEIVING = Refused(
     Code.NOT_READY, "this node is already receiving another slot of the partition; try again later"
 )
-FORGOTTEN = Refused(Code.NOT_READY, "this node has no record of the move; offer the slot again")
-NOT_BEGUN = Refused(Code.NOT_READY, "this node cannot write to its log yet; offer the slot later")
-UNABLE = Refused(Code.READ_ONLY, "this node could not save the received slot to disk; retry later")
+UNKNOWN_MOVE = Refused(Code.NOT_READY, "this node has no record of the move; offer the slot again")
+LOG_NOT_READY = Refused(
+    Code.NOT_READY, "this node cannot write to its log yet; offer the slot later"
+)
+GRANT_FAILED = Refused(
+    Code.READ_ONLY, "this node could not save the received slot to disk; retry later"
+)
 
 
 @value
@@ -48,7 +54,7 @@ class Grant:
     """
 
     # The server first waits until the slot's data is in the log. It does not write the record if a
-    # change of the view has cancelled the move by then (`Receiver.stands`).
+    # change of the view has cancelled the move by then (`Receiver.is_current`).
 
     to: Any
     partition: int
@@ -57,7 +63,7 @@ class Grant:
 
 
 @dataclass(slots=True)
-class Session:
+class MoveSession:
     slot: int
     generation: int
     token: bytes
@@ -68,7 +74,7 @@ class Receiver:
     def __init__(self, replica: Replica, granted: Mapping[int, tuple[int, int]]) -> None:
         self._replica = replica
         self._granted = dict(granted)  # partition -> (slot, generation) promised to a giver
-        self._sessions: dict[int, Session] = {}
+        self._sessions: dict[int, MoveSession] = {}
         self._placement: Placement | None = None
         self._tokens = 0
         self._now_ms = 0
@@ -92,10 +98,10 @@ class Receiver:
     def promised(self) -> frozenset[int]:
         return frozenset(self._granted)
 
-    def stands(self, grant: Grant) -> bool:
+    def is_current(self, grant: Grant) -> bool:
         return self._granted.get(grant.partition) == (grant.slot, grant.generation)
 
-    def expects(self, partition: int) -> bool:
+    def must_keep(self, partition: int) -> bool:
         """Return whether this node must keep its data of `partition`, as an owner or a receiver."""
         return not self._may_remove(partition)
 
@@ -115,18 +121,20 @@ class Receiver:
         return session.slot, session.generation
 
     def on_offer(self, to: Any, message: Offer, now_ms: int) -> list[Effect | Grant]:
-        refused = self._refused(message) if self._replica.lives.begun else NOT_BEGUN
+        refused = self._refused(message) if self._replica.lives.begun else LOG_NOT_READY
         if refused is not None:
             return [Reply(to, refused)]
         self._tokens += 1
         token = self._replica.lives.prefix + self._tokens.to_bytes(4, "big")
-        self._sessions[message.partition] = Session(message.slot, message.generation, token, now_ms)
+        self._sessions[message.partition] = MoveSession(
+            message.slot, message.generation, token, now_ms
+        )
         return [Reply(to, Offered(token))]
 
     def on_seal(self, to: Any, message: Seal) -> list[Effect | Grant]:
         session = self._sessions.get(message.partition)
         if session is None or session.token != message.token:
-            return [Reply(to, FORGOTTEN)]
+            return [Reply(to, UNKNOWN_MOVE)]
         refused = self._refused(message)
         if refused is not None:
             return [Reply(to, refused)]
@@ -134,17 +142,17 @@ class Receiver:
         return [Grant(to, message.partition, message.slot, message.generation)]
 
     def on_granted(self, grant: Grant, is_durable: bool) -> list[Effect | Grant]:
-        if not self.stands(grant):
-            return [Reply(grant.to, FORGOTTEN)]
+        if not self.is_current(grant):
+            return [Reply(grant.to, UNKNOWN_MOVE)]
         if not is_durable:
-            return [Reply(grant.to, UNABLE)]
+            return [Reply(grant.to, GRANT_FAILED)]
         self._replica.doubted -= {grant.partition}
         return [Reply(grant.to, Sealed(), self._replica.queue.last, durable=True)]
 
     def on_tick(self, now_ms: int) -> list[Effect]:
         self._now_ms = now_ms
         changes = Changes()
-        for _ in range(KEYS_A_TICK):
+        for _ in range(KEYS_PER_TICK):
             found = next(self._keys)
             if found is None:
                 break
@@ -160,10 +168,10 @@ class Receiver:
 
     def _refused(self, message: Offer | Seal) -> Refused | None:
         if message.partition in self._replica.owned:
-            return OWNED
+            return ALREADY_OWNED
         promised = self._granted.get(message.partition)
         if promised is not None and promised != (message.slot, message.generation):
-            return PROMISED
+            return ALREADY_RECEIVING
         return None
 
     def _may_remove(self, partition: int) -> bool:
@@ -185,8 +193,8 @@ class Receiver:
             if owned is not self._replica.owned:
                 owned = self._replica.owned
                 others = sorted(frozenset(range(len(maps))) - owned)
-            for at in range(0, len(others) or 1, PARTITIONS_A_TICK):
-                some = others[at : at + PARTITIONS_A_TICK]
+            for at in range(0, len(others) or 1, PARTITIONS_PER_TICK):
+                some = others[at : at + PARTITIONS_PER_TICK]
                 for partition in compress(some, map(maps.__getitem__, some)):
                     yield from self._unneeded_copies(partition)
                 yield None

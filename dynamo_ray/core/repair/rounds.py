@@ -17,8 +17,10 @@ from typing import Any, NamedTuple
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.repair.pace import NEVER
 
-QUIET_S = 2.0  # delay before comparing with a node that is back, so that it gets its hints first
-AGAIN_S = 10.0
+REJOIN_DELAY_S = (
+    2.0  # delay before comparing with a node that is back, so that it gets its hints first
+)
+RETRY_S = 10.0
 
 
 class ComparisonTask(NamedTuple):
@@ -37,17 +39,17 @@ class ComparisonTask(NamedTuple):
 class _Peer:
     """The anti-entropy comparisons that are scheduled with one other node."""
 
-    __slots__ = ("again", "away_ms", "demanded", "follows", "leads", "reachable")
+    __slots__ = ("demanded", "follows", "last_down_ms", "leads", "reachable", "retries")
 
     def __init__(self, now_ms: int) -> None:
         self.leads: deque[tuple[int, int]] = deque()
         self.follows: deque[tuple[int, int]] = deque()
-        self.again: deque[tuple[int, int, bool]] = deque()  # retries: partition, due time, leads
+        self.retries: deque[tuple[int, int, bool]] = deque()  # retries: partition, due time, leads
         self.demanded: dict[int, None] = {}
-        self.away_ms = now_ms
+        self.last_down_ms = now_ms
         self.reachable = False
 
-    def take_out(self, partitions: Collection[int]) -> list[tuple[int, int]]:
+    def pop_tasks(self, partitions: Collection[int]) -> list[tuple[int, int]]:
         out = [task for task in (*self.leads, *self.follows) if task[0] in partitions]
         if out:
             self.leads = deque(task for task in self.leads if task[0] not in partitions)
@@ -56,19 +58,19 @@ class _Peer:
             self.demanded.pop(partition, None)
         return out
 
-    def in_order(self) -> _Peer:
-        self.leads = deque(sorted(self.leads, key=_when))
-        self.follows = deque(sorted(self.follows, key=_when))
+    def sort_tasks(self) -> _Peer:
+        self.leads = deque(sorted(self.leads, key=_task_time))
+        self.follows = deque(sorted(self.follows, key=_task_time))
         return self
 
 
-class Rounds:
+class RepairSchedule:
     """A node's schedule of anti-entropy comparisons. Times are monotonic milliseconds."""
 
     def __init__(self, me: bytes, ring: Ring, repair_s: float) -> None:
         self._repair_ms = int(repair_s * 1000)
-        self._quiet_ms = int(min(QUIET_S, repair_s / 10) * 1000)
-        self._again_ms = int(min(AGAIN_S, repair_s / 10) * 1000)
+        self._rejoin_delay_ms = int(min(REJOIN_DELAY_S, repair_s / 10) * 1000)
+        self._retry_ms = int(min(RETRY_S, repair_s / 10) * 1000)
         self._me = me
         self._ring: Ring | None = None
         self._others: dict[bytes, _Peer] = {}
@@ -81,7 +83,7 @@ class Rounds:
     def on_ring(self, ring: Ring) -> None:
         before, self._ring = self._ring, ring
         affected = {task.partition for task in self._running}
-        affected.update(at for other in self._others.values() for at, _, _ in other.again)
+        affected.update(at for other in self._others.values() for at, _, _ in other.retries)
         affected.update(
             at
             for at in range(ring.partitions)
@@ -91,18 +93,18 @@ class Rounds:
         self._running.clear()
         begun: dict[tuple[int, bytes], int] = {}
         for node, other in self._others.items():
-            other.again.clear()
+            other.retries.clear()
             demanded.update((at, node) for at in affected & other.demanded.keys())
-            begun |= {(at, node): when for at, when in other.take_out(affected)}
+            begun |= {(at, node): when for at, when in other.pop_tasks(affected)}
         for partition in sorted(affected):
-            self._place(partition, ring.owners(partition), begun, demanded)
+            self._add_partition(partition, ring.owners(partition), begun, demanded)
         self._others = {
-            node: other.in_order()
+            node: other.sort_tasks()
             for node, other in self._others.items()
             if other.leads or other.follows
         }
 
-    def _place(
+    def _add_partition(
         self,
         partition: int,
         owners: Sequence[bytes],
@@ -126,7 +128,7 @@ class Rounds:
         return sum(len(other.demanded) for other in self._others.values())
 
     @property
-    def is_waited_for(self) -> bool:
+    def is_urgent(self) -> bool:
         queued = any(other.demanded for other in self._others.values())
         return queued or any(task.demanded for task in self._running)
 
@@ -144,7 +146,7 @@ class Rounds:
         """The monotonic time at which the most overdue partition was last compared with a peer."""
         oldest = self._now_ms
         for other in self._others.values():
-            if any(leads for _, _, leads in other.again):
+            if any(leads for _, _, leads in other.retries):
                 return NEVER
             if other.leads:
                 oldest = min(oldest, other.leads[0][1])
@@ -154,10 +156,10 @@ class Rounds:
         for node, other in self._others.items():
             other.reachable = node not in unreachable
             if self._now_ms == NEVER:
-                other.away_ms = now_ms - 1
+                other.last_down_ms = now_ms - 1
                 other.follows = deque((partition, now_ms) for partition, _ in other.follows)
             if not other.reachable:
-                other.away_ms = now_ms
+                other.last_down_ms = now_ms
                 self.failed += len(other.demanded)
                 other.demanded.clear()
         self._now_ms = now_ms
@@ -170,7 +172,7 @@ class Rounds:
         wanted = set(partitions)
         skipped_nodes = []
         for node, other in self._others.items():
-            led = [p for p, _ in other.leads] + [p for p, _, leads in other.again if leads]
+            led = [p for p, _ in other.leads] + [p for p, _, leads in other.retries if leads]
             mine = sorted(wanted.intersection(led))
             if node not in unreachable:
                 other.demanded.update(dict.fromkeys(mine))
@@ -185,7 +187,7 @@ class Rounds:
                 del other.demanded[partition]
                 return self._take(ComparisonTask(partition, node, True, True))
         for node, other in self._others.items():
-            if other.reachable and other.away_ms + self._quiet_ms <= self._now_ms:
+            if other.reachable and other.last_down_ms + self._rejoin_delay_ms <= self._now_ms:
                 due = self._due(other)
                 if due is not None:
                     # Move this owner to the end, so that no other owner waits for ever.
@@ -207,19 +209,19 @@ class Rounds:
         elif is_done:
             (other.leads if task.leads else other.follows).append((task.partition, began_ms))
         else:
-            other.again.append((task.partition, self._now_ms + self._again_ms, task.leads))
+            other.retries.append((task.partition, self._now_ms + self._retry_ms, task.leads))
 
     def _due(self, other: _Peer) -> tuple[int, bool] | None:
-        if other.again and other.again[0][1] <= self._now_ms:
-            partition, _, leads = other.again.popleft()
+        if other.retries and other.retries[0][1] <= self._now_ms:
+            partition, _, leads = other.retries.popleft()
             return partition, leads
-        turn_ms = max(self._now_ms - self._repair_ms, other.away_ms)
+        turn_ms = max(self._now_ms - self._repair_ms, other.last_down_ms)
         if other.leads and other.leads[0][1] <= turn_ms:
             return other.leads.popleft()[0], True
-        if other.follows and other.follows[0][1] <= other.away_ms:
+        if other.follows and other.follows[0][1] <= other.last_down_ms:
             return other.follows.popleft()[0], False
         return None
 
 
-def _when(task: tuple[int, int]) -> int:
+def _task_time(task: tuple[int, int]) -> int:
     return task[1]

@@ -36,9 +36,9 @@ from dynamo_ray.core.messages.upkeep import (
     Enumerate,
     Enumerated,
 )
-from dynamo_ray.core.repair.pace import NEVER, Allowance
+from dynamo_ray.core.repair.pace import NEVER, RateLimiter
 from dynamo_ray.core.repair.rounds import ComparisonTask
-from dynamo_ray.core.replica.merkle import BUCKETS_A_BRANCH, WIDTH, differing, root_of
+from dynamo_ray.core.replica.merkle import BUCKETS_PER_BRANCH, WIDTH, differing, root_of
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.versions.version import HASH_BYTES, digest
 
@@ -59,7 +59,7 @@ class Comparison:
 
 class Schedule(Protocol):
     @property
-    def is_waited_for(self) -> bool:
+    def is_urgent(self) -> bool:
         """Whether comparisons are urgent and should run without pauses."""
 
     def next(self) -> ComparisonTask | None: ...
@@ -71,21 +71,21 @@ PAGE_KEYS = 500  # merging this many takes a few milliseconds
 PAGE_BYTES = 512 * 1024
 
 
-class Sync:
+class AntiEntropy:
     """The state machine that runs a node's anti-entropy comparisons, as chosen by `schedule`."""
 
     def __init__(
         self,
         replica: Replica,
         schedule: Schedule,
-        allowance: Allowance,
+        limiter: RateLimiter,
         page_bytes: int = PAGE_BYTES,
         push_only: bool = False,
     ) -> None:
         self._schedule = schedule
         self._push_only = push_only
         self._replica = replica
-        self._allowance = allowance
+        self._limiter = limiter
         self._page_bytes = min(PAGE_BYTES, page_bytes)
         self._current: Comparison | None = None
         self._request: Any = None
@@ -93,13 +93,13 @@ class Sync:
         self._comparisons = self._received = self.keys_sent = self.bytes_moved = 0
 
     @property
-    def rest_ms(self) -> int:
+    def delay_ms(self) -> int:
         is_free = self._request is None and self._current is not None
-        may_send = self._allowance.is_enough(self._schedule.is_waited_for)
-        return self._allowance.rest_ms if is_free and not may_send else 0
+        may_send = self._limiter.allows(self._schedule.is_urgent)
+        return self._limiter.delay_ms if is_free and not may_send else 0
 
     def on_tick(self, now_ms: int) -> list[Effect]:
-        self._allowance.on_tick(now_ms)
+        self._limiter.on_tick(now_ms)
         return self.advance(now_ms)
 
     def stop(self) -> None:
@@ -111,9 +111,9 @@ class Sync:
     def on_end(self, reply: Any, now_ms: int = NEVER) -> list[Effect]:
         request, self._request = self._request, None
         self._now_ms = max(self._now_ms, now_ms)
-        self._allowance.on_tick(self._now_ms)
-        if not self._schedule.is_waited_for:
-            self._allowance.spend(0, self._now_ms - self._sent_ms)
+        self._limiter.on_tick(self._now_ms)
+        if not self._schedule.is_urgent:
+            self._limiter.spend(0, self._now_ms - self._sent_ms)
         current = self._current
         if current is None or _is_still_hashing(request, reply):
             return []
@@ -138,7 +138,7 @@ class Sync:
         self._now_ms = max(self._now_ms, now_ms)
         while self._request is None:
             current = self._current = self._current or self._next_task()
-            if current is None or not self._allowance.is_enough(self._schedule.is_waited_for):
+            if current is None or not self._limiter.allows(self._schedule.is_urgent):
                 break
             partition = current.task.partition
             if partition in self._replica.doubted:
@@ -192,14 +192,14 @@ class Sync:
     def _merge(self, current: Comparison) -> Merge:
         held, queue = self._replica.maps[current.task.partition], self._replica.queue
         page = current.push[:PAGE_KEYS]
-        is_logged = not queue.shown_at([key for key, _ in page])
+        is_logged = not queue.pending_at([key for key, _ in page])
         keys: list[bytes] = []
         states: list[bytes] = []
         unlogged: list[tuple[bytes, bytes]] = []
         size = count = 0
         for key, their_digest in page:
             state = held.get(key)
-            if not is_logged and queue.shown_at([key]):
+            if not is_logged and queue.pending_at([key]):
                 unlogged.append((key, their_digest))
             elif state is not None and (not their_digest or digest(state) != their_digest):
                 size += len(state)
@@ -243,7 +243,7 @@ class Sync:
         self._spend(len(reply.buckets))
         for row, branch in enumerate(current.branches):
             theirs = reply.buckets[row * WIDTH : (row + 1) * WIDTH]
-            first = branch * BUCKETS_A_BRANCH
+            first = branch * BUCKETS_PER_BRANCH
             current.buckets += [
                 first + i for i in differing(forest.buckets(partition, branch), theirs)
             ]
@@ -252,12 +252,14 @@ class Sync:
 
     def _on_page(self, current: Comparison, reply: Enumerated) -> bool:
         keys, partition = reply.keys, current.task.partition
-        if not _is_page(current.after, reply):
+        if not _is_valid_page(current.after, reply):
             return False
         self._spend(sum(map(len, keys)) + len(keys) * HASH_BYTES)
         held = self._replica.maps[partition]
         theirs, ours = set(keys), self._replica.forest.keys_in(partition, current.buckets)
-        ours_only = [key for key in ours if key not in theirs and _is_in(key, current.after, reply)]
+        ours_only = [
+            key for key in ours if key not in theirs and _is_in_page(key, current.after, reply)
+        ]
         current.push = [(key, b"") for key in ours_only]
         for key, their_digest, size in zip(keys, reply.digests, reply.sizes, strict=True):
             state = held.get(key)
@@ -286,7 +288,7 @@ class Sync:
         return self._send(self._replica.node, Merge(keys, request.partitions[: len(keys)], states))
 
     def _spend(self, count: int) -> None:
-        self._allowance.spend(count)
+        self._limiter.spend(count)
         self.bytes_moved += count
 
 
@@ -295,11 +297,11 @@ def _is_still_hashing(request: Any, reply: Any) -> bool:
     return is_refused and isinstance(request, Compare)
 
 
-def _is_in(key: bytes, after: bytes, page: Enumerated) -> bool:
+def _is_in_page(key: bytes, after: bytes, page: Enumerated) -> bool:
     return key > after and (page.last or key <= page.keys[-1])
 
 
-def _is_page(after: bytes, page: Enumerated) -> bool:
+def _is_valid_page(after: bytes, page: Enumerated) -> bool:
     columns = page.keys, page.digests, page.sizes
     follows = all(before < key for before, key in pairwise([after, *page.keys]))
     leads_on = page.last or len(page.keys) > 0

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import NamedTuple, Protocol
 
 
-class Changed(Protocol):
+class FastChanges(Protocol):
     """The fast path's changes to keys, as parallel sequences with one item per change."""
 
     @property
@@ -45,4 +45,4 @@ class FastResults(NamedTuple):
     read_keys: Sequence[tuple[int, int, list[bytes]]]
     writes: bytes
     write_calls: Sequence[int]
-    changes: Changed | None
+    changes: FastChanges | None

@@ -16,29 +16,31 @@ from collections.abc import Collection, Iterator, Sequence
 from hashlib import blake2b
 from zlib import crc32
 
-from dynamo_ray.core.replica.merkle import BUCKETS, WIDTH, Tree, bucket_of, entry
+from dynamo_ray.core.replica.merkle import BUCKETS, WIDTH, MerkleTree, bucket_of, entry
 from dynamo_ray.core.versions.version import HASH_BYTES
 
 # A unit of effort takes a few microseconds. Hashing may use a tenth of the event loop's time.
-EFFORT_A_TICK = 10_000
-EFFORT_AT_ONCE = 3000  # so that hashing never blocks the event loop for over 5 ms
-EFFORT_A_KEY = 5  # for hashing a small state
-BYTES_AN_EFFORT = 512  # for hashing a large one
-LOOKS_A_SLICE = 1000
-EFFORT_A_SLICE = 300  # for checking LOOKS_A_SLICE keys, overhead included
-MARKS = 4096
+COST_PER_TICK = 10_000
+COST_PER_STEP = 3000  # so that hashing never blocks the event loop for over 5 ms
+COST_PER_KEY = 5  # for hashing a small state
+BYTES_PER_COST = 512  # for hashing a large one
+KEYS_PER_SLICE = 1000
+COST_PER_SLICE = 300  # for checking KEYS_PER_SLICE keys, overhead included
+MAX_DIRTY_KEYS = 4096
 READY_TICKS = 50
 
 
-Mark = tuple[Sequence[int], Sequence[bytes]]  # the partitions and keys that one message changed
+DirtyKeys = tuple[
+    Sequence[int], Sequence[bytes]
+]  # the partitions and keys that one message changed
 
 
-class Hashing:
+class Hasher:
     """The pure-Python hashing routines for Merkle trees. The C extension has faster ones."""
 
-    look_at = LOOKS_A_SLICE
+    slice_keys = KEYS_PER_SLICE
 
-    def mark_stale(self, stale: dict[int, bytearray], marks: list[Mark]) -> None:
+    def mark_stale(self, stale: dict[int, bytearray], marks: list[DirtyKeys]) -> None:
         for partitions, keys in marks:
             for partition, key in zip(partitions, keys, strict=True):
                 if partition in stale:
@@ -56,8 +58,8 @@ class Hashing:
         `taken[bucket]` is non-zero if that bucket is stale. Return the (bucket, key) pairs found,
         and an estimate of the CPU cost of the scan.
         """
-        buckets = [(bucket_of(key), key) for key in keys[at : at + self.look_at]]
-        return [one for one in buckets if taken[one[0]]], EFFORT_A_SLICE
+        buckets = [(bucket_of(key), key) for key in keys[at : at + self.slice_keys]]
+        return [one for one in buckets if taken[one[0]]], COST_PER_SLICE
 
     def entries(self, of: dict[bytes, bytes], keys: list[bytes], at: int) -> tuple[bytes, int, int]:
         """Return the bytes that the key `keys[at]` contributes to its Merkle bucket's digest.
@@ -68,20 +70,20 @@ class Hashing:
         key, state = keys[at], of.get(keys[at])
         if state is None:
             return b"", at + 1, 0
-        return entry(key, state), at + 1, EFFORT_A_KEY + len(state) // BYTES_AN_EFFORT
+        return entry(key, state), at + 1, COST_PER_KEY + len(state) // BYTES_PER_COST
 
 
-class Forest:
+class MerkleForest:
     def __init__(self, maps: list[dict[bytes, bytes]]) -> None:
-        self.hashing = Hashing()
+        self.hasher = Hasher()
         self._maps = maps
-        self._trees: dict[int, Tree] = {}
+        self._trees: dict[int, MerkleTree] = {}
         self._stale: dict[int, bytearray] = {}  # the stale buckets of each tree
-        self._marks: list[Mark] = []
-        self._marked = 0
+        self._dirty: list[DirtyKeys] = []
+        self._dirty_count = 0
         self._passes: dict[int, Iterator[int]] = {}
         self._ready: dict[int, int] = {}
-        self._effort = EFFORT_A_TICK
+        self._effort = COST_PER_TICK
         self._ticks = 0
 
     def mark(self, partitions: Sequence[int], keys: Sequence[bytes]) -> None:
@@ -90,15 +92,15 @@ class Forest:
         `partitions` has each key's partition. The caller must not modify either sequence later.
         """
         if self._trees:
-            self._marks.append((partitions, keys))
-            self._marked += len(keys)
-            if self._marked >= MARKS:
-                self._sort()
+            self._dirty.append((partitions, keys))
+            self._dirty_count += len(keys)
+            if self._dirty_count >= MAX_DIRTY_KEYS:
+                self._flush_dirty()
 
     def on_tick(self) -> None:
         self._ticks += 1
-        self._effort = EFFORT_A_TICK
-        self._sort()
+        self._effort = COST_PER_TICK
+        self._flush_dirty()
         partition = next(iter(self._passes), None)
         if partition is not None and self._advance(partition):
             self._ready[partition] = self._ticks
@@ -112,21 +114,21 @@ class Forest:
         if self._ready.pop(partition, -READY_TICKS) + READY_TICKS > self._ticks:
             return True
         if partition not in self._passes:
-            self._sort()
+            self._flush_dirty()
             if not self._maps[partition]:
                 self._trees.pop(partition, None)
                 self._stale.pop(partition, None)
                 return True
-            tree = self._trees.setdefault(partition, Tree())
+            tree = self._trees.setdefault(partition, MerkleTree())
             self._stale[partition] = tree.stale
             if 1 not in tree.stale:
                 return True
             self._passes[partition] = self._hash(partition, tree)
         return self._advance(partition)
 
-    def is_exact(self, partition: int) -> bool:
+    def is_up_to_date(self, partition: int) -> bool:
         """Continue updating the partition's Merkle tree. Return whether it includes every write."""
-        self._sort()
+        self._flush_dirty()
         self._ready.pop(partition, None)
         if not self.is_ready(partition):
             return False
@@ -135,7 +137,7 @@ class Forest:
 
     def changed(self, partition: int) -> int:
         """Estimate how many keys of the partition have changed since it was last hashed."""
-        self._sort()
+        self._flush_dirty()
         tree = self._trees.get(partition)
         return len(self._maps[partition]) if tree is None else tree.stale.count(1)
 
@@ -151,14 +153,14 @@ class Forest:
         wanted = set(buckets)
         return [key for key in self._maps[partition] if bucket_of(key) in wanted]
 
-    def _sort(self) -> None:
-        if self._marks:
-            self.hashing.mark_stale(self._stale, self._marks)
-            self._marks.clear()
-            self._marked = 0
+    def _flush_dirty(self) -> None:
+        if self._dirty:
+            self.hasher.mark_stale(self._stale, self._dirty)
+            self._dirty.clear()
+            self._dirty_count = 0
 
     def _advance(self, partition: int) -> bool:
-        until = max(0, self._effort - EFFORT_AT_ONCE)
+        until = max(0, self._effort - COST_PER_STEP)
         while self._effort > until:
             effort = next(self._passes[partition], None)
             if effort is None:
@@ -167,13 +169,13 @@ class Forest:
             self._effort -= effort
         return False
 
-    def _hash(self, partition: int, tree: Tree) -> Iterator[int]:
+    def _hash(self, partition: int, tree: MerkleTree) -> Iterator[int]:
         of, taken = self._maps[partition], tree.take_stale()
         found: dict[int, list[bytes]] = {}
-        hashing = self.hashing
-        keys = hashing.keys_of(of)
-        for at in range(0, len(keys), hashing.look_at):
-            stale, effort = hashing.find_stale(keys, at, taken)
+        hasher = self.hasher
+        keys = hasher.keys_of(of)
+        for at in range(0, len(keys), hasher.slice_keys):
+            stale, effort = hasher.find_stale(keys, at, taken)
             for bucket, key in stale:
                 found.setdefault(bucket, []).append(key)
             yield effort
@@ -182,7 +184,7 @@ class Forest:
             there.sort()
             hashed, at = None, 0
             while at < len(there):
-                entries, at, effort = hashing.entries(of, there, at)
+                entries, at, effort = hasher.entries(of, there, at)
                 if entries:
                     hashed = hashed or blake2b(digest_size=HASH_BYTES)
                     hashed.update(entries)

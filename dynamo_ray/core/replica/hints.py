@@ -14,12 +14,12 @@ from itertools import islice
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.messages import Merge
 
-NODE = 8
-KEYS_A_DELIVERY = 512
+NODE_BYTES = 8
+KEYS_PER_DELIVERY = 512
 
 
 def owners_in(hints: bytes) -> list[bytes]:
-    return [hints[i : i + NODE] for i in range(0, len(hints), NODE)]
+    return [hints[i : i + NODE_BYTES] for i in range(0, len(hints), NODE_BYTES)]
 
 
 class Hints:
@@ -102,24 +102,24 @@ class Hints:
         return list(islice(self._for_owner.get(owner, {}).items(), most))
 
     def delivery(
-        self, owner: bytes, maps: list[dict[bytes, bytes]], bytes_most: int
+        self, owner: bytes, maps: list[dict[bytes, bytes]], max_bytes: int
     ) -> Merge | None:
         """Return a Merge message that delivers to `owner` the oldest copies that are kept for it.
 
-        The copies are read from `maps`, and total at most `bytes_most` bytes unless the first alone
+        The copies are read from `maps`, and total at most `max_bytes` bytes unless the first alone
         is larger. Return None if there are none, or if a delivery to `owner` is in progress.
         """
         keys: list[bytes] = []
         partitions: list[int] = []
         states: list[bytes] = []
         size = 0
-        for key, partition in self.next_for(owner, KEYS_A_DELIVERY):
+        for key, partition in self.next_for(owner, KEYS_PER_DELIVERY):
             state = maps[partition].get(key)
             if state is None:  # the copy was rolled back
                 self.remove(owner, key)
                 continue
             size += len(state)
-            if keys and size > bytes_most:
+            if keys and size > max_bytes:
                 break
             keys.append(key)
             partitions.append(partition)

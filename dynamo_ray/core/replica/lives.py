@@ -17,7 +17,7 @@ from dynamo_ray.core.versions.mint import own_dot
 from dynamo_ray.core.versions.version import clock_of
 
 
-class Lives:
+class DotAllocator:
     def __init__(self, node: bytes) -> None:
         self._node = node
         self.prefix = b""

@@ -16,15 +16,15 @@ from zlib import crc32
 
 from dynamo_ray.core.versions.version import HASH_BYTES, digest
 
-BRANCHES = BUCKETS_A_BRANCH = 32
-BUCKETS = BRANCHES * BUCKETS_A_BRANCH
-NOTHING = bytes(HASH_BYTES)
+BRANCHES = BUCKETS_PER_BRANCH = 32
+BUCKETS = BRANCHES * BUCKETS_PER_BRANCH
+EMPTY_DIGEST = bytes(HASH_BYTES)
 # The size of one branch's bucket digests, and of all branch digests.
-WIDTH = BUCKETS_A_BRANCH * HASH_BYTES
+WIDTH = BUCKETS_PER_BRANCH * HASH_BYTES
 _EMPTY = bytes(WIDTH)
 
 
-class Tree:
+class MerkleTree:
     __slots__ = ("_branches", "_buckets", "stale")
 
     def __init__(self) -> None:
@@ -49,8 +49,8 @@ class Tree:
             self._buckets, self._branches = bytearray(BUCKETS * HASH_BYTES), bytearray(WIDTH)
         for bucket in changed:
             at = bucket * HASH_BYTES
-            self._buckets[at : at + HASH_BYTES] = digests.get(bucket, NOTHING)
-        for branch in {bucket // BUCKETS_A_BRANCH for bucket in changed}:
+            self._buckets[at : at + HASH_BYTES] = digests.get(bucket, EMPTY_DIGEST)
+        for branch in {bucket // BUCKETS_PER_BRANCH for bucket in changed}:
             at = branch * HASH_BYTES
             self._branches[at : at + HASH_BYTES] = _digest_over(self.buckets(branch))
 
@@ -93,4 +93,4 @@ def _marked(taken: bytearray) -> list[int]:
 
 
 def _digest_over(row: bytes) -> bytes:
-    return NOTHING if row == _EMPTY else blake2b(row, digest_size=HASH_BYTES).digest()
+    return EMPTY_DIGEST if row == _EMPTY else blake2b(row, digest_size=HASH_BYTES).digest()

@@ -18,33 +18,33 @@ COPY_KEYS = 200
 SCAN_KEYS = 2000
 
 
-def page_of(replica: Replica, to: Any, message: Copy | Scan, most_bytes: int) -> Reply:
+def page_of(replica: Replica, to: Any, message: Copy | Scan, max_bytes: int) -> Reply:
     """Return the reply, addressed to `to`, to a request for one page of a partition.
 
-    A `Scan` gets only keys. A `Copy` also gets their states, up to about `most_bytes` bytes.
+    A `Scan` gets only keys. A `Copy` also gets their states, up to about `max_bytes` bytes.
     """
     partition, after = message.partition, message.after
     is_complete = partition not in replica.in_doubt
     if isinstance(message, Scan):
-        keys = replica.orders.keys_after(partition, after, SCAN_KEYS)
-        return Reply(to, Scanned(keys, SCAN_KEYS, is_complete), replica.queue.shown_at(keys))
+        keys = replica.key_index.keys_after(partition, after, SCAN_KEYS)
+        return Reply(to, Scanned(keys, SCAN_KEYS, is_complete), replica.queue.pending_at(keys))
     held = replica.maps[partition]
     prefix = message.prefix if isinstance(message, CopyWithin) else b""
-    keys = replica.orders.keys_after(partition, after, COPY_KEYS, prefix)
-    fits = _fitting(held, keys, most_bytes)
+    keys = replica.key_index.keys_after(partition, after, COPY_KEYS, prefix)
+    fits = _count_fitting(held, keys, max_bytes)
     # If the byte limit shortened the page, report it as full so that the reader continues.
     size = COPY_KEYS if fits == len(keys) else fits
     keys = keys[:fits]
     copied = Copied(keys, [held[key] for key in keys], size, is_complete)
-    return Reply(to, copied, replica.queue.shown_at(keys))
+    return Reply(to, copied, replica.queue.pending_at(keys))
 
 
-def leads_on(after: bytes, keys: Sequence[bytes]) -> bool:
+def is_ascending(after: bytes, keys: Sequence[bytes]) -> bool:
     """Return whether the `keys` of a page are in ascending order and all sort after `after`."""
     return all(before < key for before, key in pairwise([after, *keys]))
 
 
-def _fitting(held: dict[bytes, bytes], keys: list[bytes], most: int) -> int:
+def _count_fitting(held: dict[bytes, bytes], keys: list[bytes], most: int) -> int:
     size = 0
     for count, key in enumerate(keys):
         size += len(held[key])

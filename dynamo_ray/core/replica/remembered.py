@@ -21,7 +21,7 @@ from dynamo_ray.core.versions.version import (
 )
 
 
-class RememberedPuts:
+class RecentPuts:
     """The put ids of recently replaced or deleted versions, kept to recognise retried puts.
 
     Each put id (16 bytes) maps to the encoded dot of its version (38 bytes).
@@ -31,7 +31,7 @@ class RememberedPuts:
         self, keep_ms: int, most: int, new_map: Callable[[], dict[bytes, bytes]] = dict
     ) -> None:
         self._keep_ms = keep_ms
-        self._most = self._configured_most = max(2, most)
+        self._max_size = self._configured_max = max(2, most)
         self._new_map = new_map
         self._young, self._old = new_map(), new_map()
         self._rotated_ms = 0
@@ -43,11 +43,11 @@ class RememberedPuts:
     def generations(self) -> tuple[dict[bytes, bytes], dict[bytes, bytes]]:
         """The two maps that hold the remembered put ids and their dots, as (newer, older).
 
-        A caller that adds to the newer map must then call `settle`, which enforces the size limit.
+        A caller that adds to the newer map must then call `enforce_limit`.
         """
         return self._young, self._old
 
-    def hold_in(self, new_map: Callable[[], dict[bytes, bytes]]) -> None:
+    def use_map_type(self, new_map: Callable[[], dict[bytes, bytes]]) -> None:
         if new_map is self._new_map:
             return
         self._new_map = new_map
@@ -55,13 +55,13 @@ class RememberedPuts:
         for new, ids in zip(self.generations, held, strict=True):
             new.update(ids)
 
-    def settle(self) -> None:
-        if len(self._young) * 2 >= self._most:
+    def enforce_limit(self) -> None:
+        if len(self._young) * 2 >= self._max_size:
             self._rotate()
 
     def remember(self, gone: Iterable[tuple[bytes, bytes]]) -> None:
         self._young.update(gone)
-        self.settle()
+        self.enforce_limit()
 
     def on_replayed(self, before: bytes, after: bytes | None) -> None:
         """During log replay, remember the put ids of the versions that one log record removed.
@@ -80,7 +80,7 @@ class RememberedPuts:
         return ids
 
     def limit(self, most: int) -> None:
-        self._most = max(2, min(self._configured_most, most))
+        self._max_size = max(2, min(self._configured_max, most))
 
     def forget(self, gone: Iterable[tuple[bytes, bytes]]) -> None:
         for put_id, _ in gone:

@@ -28,18 +28,24 @@ from dynamo_ray.core.messages.messages import (
     Reply,
     Send,
 )
-from dynamo_ray.core.replica.fast_path import Changed, FastResults
-from dynamo_ray.core.replica.forest import Forest
+from dynamo_ray.core.replica.fast_path import FastChanges, FastResults
+from dynamo_ray.core.replica.forest import MerkleForest
 from dynamo_ray.core.replica.hints import Hints
-from dynamo_ray.core.replica.lives import Lives
-from dynamo_ray.core.replica.orders import Orders
-from dynamo_ray.core.replica.remembered import RememberedPuts
-from dynamo_ray.core.replica.unpersisted import Changes, Unpersisted
+from dynamo_ray.core.replica.key_index import KeyIndex
+from dynamo_ray.core.replica.lives import DotAllocator
+from dynamo_ray.core.replica.remembered import RecentPuts
+from dynamo_ray.core.replica.unpersisted import Changes, WriteQueue
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.core.versions.clock import Dot
 from dynamo_ray.core.versions.expiry import expiry_of
 from dynamo_ray.core.versions.merge import merge_into, replaced
-from dynamo_ray.core.versions.mint import CONCURRENT, Body, context_again, mint, stored_put_id
+from dynamo_ray.core.versions.mint import (
+    CONCURRENT,
+    VersionBody,
+    mint,
+    retry_context,
+    stored_put_id,
+)
 from dynamo_ray.core.versions.pieces import RemovedVersion
 from dynamo_ray.core.versions.repeats import mark_in, mark_of, replaced_puts, with_mark
 from dynamo_ray.core.versions.version import (
@@ -47,15 +53,15 @@ from dynamo_ray.core.versions.version import (
     MalformedStateError,
     clock_of,
     decode,
-    dot_from,
+    decode_dot,
     dot_of,
     put_ids_of,
     siblings,
 )
 
 # States up to this size are logged whole, which is faster to replay. Larger ones may log a delta.
-WHOLE_BYTES = 1024
-MOST_CORRECTED = 1_000  # limit on keys queued for `corrections`; anti-entropy repairs the rest
+DELTA_THRESHOLD = 1024
+MAX_CORRECTIONS = 1_000  # limit on keys queued for `corrections`; anti-entropy repairs the rest
 NOT_READY = Refused(Code.NOT_READY, "the node cannot accept writes yet; try another node")
 TOO_LONG = Refused(Code.TOO_LONG, "the states are too large for one answer; request fewer keys")
 HINTS_FULL = Refused(Code.HINTS_FULL, "the node has reached its limit on hints; try another node")
@@ -85,12 +91,12 @@ class Replica:
         self.handed_over: dict[int, bytes] = {}
         self.hints = Hints(settings.limits.hint_bytes)
         keep_ms = int(settings.times.remember_s * 1000)
-        self.puts = RememberedPuts(keep_ms, settings.limits.remembered_puts)
-        self.lives = Lives(node)
-        self.queue = Unpersisted()
-        self.forest = Forest(maps)
-        self.orders = Orders(maps)
-        self.whole_bytes = WHOLE_BYTES
+        self.puts = RecentPuts(keep_ms, settings.limits.remembered_puts)
+        self.lives = DotAllocator(node)
+        self.queue = WriteQueue()
+        self.forest = MerkleForest(maps)
+        self.key_index = KeyIndex(maps)
+        self.delta_threshold = DELTA_THRESHOLD
         self._corrected: dict[bytes, int] = {}
         # Counters since startup: copies kept with hints, copies delivered to their owners, and
         # puts recognised as retries.
@@ -147,10 +153,10 @@ class Replica:
             return [Reply(to, TOO_LONG)]
         partitions = message.partitions
         complete = self.owned.issuperset(partitions) and self.doubted.isdisjoint(partitions)
-        return [Reply(to, Fetched(states, complete), self.queue.shown_at(message.keys))]
+        return [Reply(to, Fetched(states, complete), self.queue.pending_at(message.keys))]
 
     def on_fast_path(self, to: Any, done: FastResults) -> list[Effect]:
-        self.puts.settle()
+        self.puts.enforce_limit()
         effects: list[Effect] = []
         if done.changes is not None:
             record = self.record(Changes.of(done.changes))
@@ -159,10 +165,10 @@ class Replica:
             effects += self._send_reads(to, done)
         return effects
 
-    def on_logged(self, changed: Changed, position: int) -> None:
-        self.puts.settle()
+    def on_logged(self, changed: FastChanges, position: int) -> None:
+        self.puts.enforce_limit()
         self._mark(changed.partitions, changed.keys)
-        self.queue.on_logged_ahead(position, changed.growth)
+        self.queue.on_fast_logged(position, changed.growth)
 
     def on_placement(self, placement: Placement) -> None:
         """Update the owned partitions and the hints for a new ring. No data is deleted here."""
@@ -184,14 +190,14 @@ class Replica:
     def on_tick(self, now_ms: int, unreachable: frozenset[bytes]) -> list[Effect]:
         """Send the copies that this node keeps as a stand-in to those owners that are reachable."""
         self.puts.on_tick(now_ms)
-        self.orders.on_tick(now_ms)
+        self.key_index.on_tick(now_ms)
         effects: list[Effect] = []
         for owner in self.hints.owners():
             if owner not in unreachable and owner != self.node:
                 effects += self._deliver(owner)
         return effects
 
-    def on_delivered(self, owner: bytes, expects: Callable[[int], bool]) -> list[Effect]:
+    def on_delivered(self, owner: bytes, must_keep: Callable[[int], bool]) -> list[Effect]:
         changes = Changes()
         for key, sent in self.hints.settled(owner).items():
             partition = self.hints.partition_of(owner, key)
@@ -200,7 +206,7 @@ class Replica:
             owners = self.hints.of(key)
             self.hints.remove(owner, key)
             self.delivered += 1
-            if expects(partition) or self.hints.of(key):
+            if must_keep(partition) or self.hints.of(key):
                 changes.add(partition, key, sent, sent, owners)
             else:
                 self.delete(partition, key, owners, changes)
@@ -221,7 +227,7 @@ class Replica:
         self.hints.settled(owner)
 
     def _send_reads(self, to: Any, done: FastResults) -> list[Effect]:
-        waits = [self.queue.shown_at(keys) for _, _, keys in done.read_keys]
+        waits = [self.queue.pending_at(keys) for _, _, keys in done.read_keys]
         if not any(waits):
             return [Reply(to, Frames(done.reads))]
         effects: list[Effect] = []
@@ -253,7 +259,7 @@ class Replica:
         if held is not None and context == CONCURRENT and siblings(held) >= self._limits.siblings:
             return TOO_MANY_SIBLINGS  # checked early, since clients may keep sending such puts
         kind = Kind.TOMBSTONE if value is None else Kind.VALUE
-        body = Body(kind, now_ms, expiry_of(ttl_ms, now_ms), operation, value or b"")
+        body = VersionBody(kind, now_ms, expiry_of(ttl_ms, now_ms), operation, value or b"")
         dot = self.lives.next_dot(key, held)
         try:
             minted = mint(held, dot, context, body)
@@ -277,7 +283,7 @@ class Replica:
         # This node may have deleted the key since, and then received it again without the put.
         if held is None or not decode(clock_of(held)).clock.covers(earlier):
             return UNKNOWN
-        return Code.OK, held, context_again(held, earlier, context)
+        return Code.OK, held, retry_context(held, earlier, context)
 
     def _has_too_many_siblings(self, held: bytes | None, state: bytes) -> bool:
         count, limits = siblings(state), self._limits
@@ -289,7 +295,7 @@ class Replica:
     def _minted_before(self, held: bytes | None, operation: bytes) -> Dot | None:
         dot = self.puts.get(operation)
         if dot is not None:
-            return dot_from(dot)
+            return decode_dot(dot)
         if held is None:
             return None
         return dot_of(held, operation) or mark_in(held, operation)
@@ -298,12 +304,12 @@ class Replica:
         held = self.maps[partition].get(key)
         merged, removed, replaced_here = state, list[RemovedVersion](), set[bytes]()
         if held is not None and held != state:
-            replaced_here = self._replaced_of(held, state)
+            replaced_here = self._already_replaced(held, state)
             merged, removed = merge_into(held, state, replaced_here)
         if merged != held:
             # Log the whole state: a replay of the delta would not know which puts were replaced.
             delta = merged if replaced_here else state
-            if replaced_here and len(self._corrected) < MOST_CORRECTED:
+            if replaced_here and len(self._corrected) < MAX_CORRECTIONS:
                 self._corrected[key] = partition
             self._store(key, partition, held, merged, changes, removed, delta)
             self.lives.watch(key, held, merged)
@@ -321,7 +327,7 @@ class Replica:
         # Failed sends are not retried, because anti-entropy repairs these keys as well.
         effects: list[Effect] = []
         for key, partition in list(self._corrected.items()):
-            if self.queue.shown_at((key,)):
+            if self.queue.pending_at((key,)):
                 continue  # sent once it is persisted
             del self._corrected[key]
             state = self.maps[partition].get(key)
@@ -331,7 +337,7 @@ class Replica:
                 effects += [Send(one, merge) for one in others if one not in unreachable]
         return effects
 
-    def _replaced_of(self, held: bytes, state: bytes) -> set[bytes]:
+    def _already_replaced(self, held: bytes, state: bytes) -> set[bytes]:
         """Return the ids of the puts in the incoming `state` that were already overwritten here."""
         dots = {one: dot for one in put_ids_of(state) if (dot := self.puts.get(one)) is not None}
         if not dots:
@@ -340,7 +346,7 @@ class Replica:
         # A remembered put may not be replaced: its copy may have been handed off and come back.
         alive = {version.put_id for version in here.versions} | replaced_puts(here.clock)
         there = {version.dot for version in decode(state).versions}
-        gone = {one: dot_from(dot) for one, dot in dots.items() if one not in alive}
+        gone = {one: decode_dot(dot) for one, dot in dots.items() if one not in alive}
         return {one for one, dot in gone.items() if dot not in there and here.clock.covers(dot)}
 
     def _store(
@@ -353,7 +359,7 @@ class Replica:
         removed: Sequence[RemovedVersion],
         delta: bytes,
     ) -> None:
-        is_short = len(state) <= self.whole_bytes or 2 * len(delta) > len(state)
+        is_short = len(state) <= self.delta_threshold or 2 * len(delta) > len(state)
         logged = None if is_short else delta
         owners = self.hints.of(key)
         changes.merge(partition, key, held, state, owners, logged, keeps_all=not removed)
@@ -382,7 +388,7 @@ class Replica:
     ) -> list[Effect]:
         if not changes:
             # A durable reply promises an fsync even of states that this request did not change.
-            after = self.queue.last if durable else self.queue.shown_at(keys)
+            after = self.queue.last if durable else self.queue.pending_at(keys)
             return [Reply(to, message, after, durable)]
         record = self.record(changes)
         return [record, Reply(to, message, record.position, durable)]
@@ -395,11 +401,11 @@ class Replica:
 
     def _mark(self, partitions: Sequence[int], keys: Sequence[bytes]) -> None:
         self.forest.mark(partitions, keys)
-        self.orders.mark(partitions, keys)
+        self.key_index.mark(partitions, keys)
 
     def _deliver(self, owner: bytes) -> list[Effect]:
         hinted_merge = self.hints.delivery(owner, self.maps, self._limits.batch_bytes)
-        if hinted_merge is None or self.queue.shown_at(hinted_merge.keys):
+        if hinted_merge is None or self.queue.pending_at(hinted_merge.keys):
             return []
         self.hints.sent(owner, dict(zip(hinted_merge.keys, hinted_merge.states, strict=True)))
         return [Send(owner, hinted_merge)]

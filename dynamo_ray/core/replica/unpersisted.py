@@ -10,9 +10,9 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 
-from dynamo_ray.core.replica.fast_path import Changed
+from dynamo_ray.core.replica.fast_path import FastChanges
 from dynamo_ray.core.replica.hints import Hints
-from dynamo_ray.core.replica.remembered import RememberedPuts
+from dynamo_ray.core.replica.remembered import RecentPuts
 from dynamo_ray.core.versions.deltas import as_delta
 from dynamo_ray.core.versions.merge import merge_all, replaced
 
@@ -39,7 +39,7 @@ class Changes:
         self._last_row: dict[bytes, int] = {}
 
     @classmethod
-    def of(cls, changed: Changed) -> Changes:
+    def of(cls, changed: FastChanges) -> Changes:
         changes = cls()
         changes.partitions += changed.partitions
         changes.keys += changed.keys
@@ -112,7 +112,7 @@ class Changes:
             yield self.partitions[i], self.keys[i], self.before[i], self.owners[i]
 
 
-class Unpersisted:
+class WriteQueue:
     def __init__(self) -> None:
         self.held = 0  # total bytes of all keys and states in memory
         self._queue: deque[tuple[int, Changes]] = deque()
@@ -134,7 +134,7 @@ class Unpersisted:
     def next(self) -> int:
         return self._assigned + 1
 
-    def on_logged_ahead(self, position: int, growth: int) -> None:
+    def on_fast_logged(self, position: int, growth: int) -> None:
         """Record that the fast path's changes were logged at `position` without being queued here.
 
         `growth` is the number of bytes that they added to the node's data.
@@ -142,7 +142,7 @@ class Unpersisted:
         self._assigned = self.last = position
         self.held += growth
 
-    def shown_at(self, keys: Sequence[bytes]) -> int:
+    def pending_at(self, keys: Sequence[bytes]) -> int:
         """Return the log position of the latest unlogged change to any of `keys`, or 0 if none.
 
         A message that contains these keys must wait until the log has reached that position.
@@ -163,7 +163,7 @@ class Unpersisted:
             self._queue.popleft()
 
     def undo(
-        self, maps: list[dict[bytes, bytes]], puts: RememberedPuts, hints: Hints, appended: int
+        self, maps: list[dict[bytes, bytes]], puts: RecentPuts, hints: Hints, appended: int
     ) -> list[Changes]:
         """Roll back all queued changes after log position `appended`, and return them.
 

@@ -17,7 +17,7 @@ from collections.abc import Iterable, Sequence
 from hashlib import blake2b
 from operator import add
 
-FORM = 1
+FORMAT = 1
 MAC_BYTES = 16
 CLOCK_AT = 2 + MAC_BYTES
 LENGTH = struct.Struct(">I")
@@ -35,11 +35,11 @@ class ContextKeys:
             for secret in secrets
         ]
         self._ids = [blake2b(key, digest_size=1).digest()[0] for key in self._keys]
-        self._sealing = blake2b(key=self._keys[0], digest_size=MAC_BYTES)
-        self._head = bytes((FORM, self._ids[0]))
+        self._signer = blake2b(key=self._keys[0], digest_size=MAC_BYTES)
+        self._head = bytes((FORMAT, self._ids[0]))
 
     @property
-    def sealing(self) -> tuple[bytes, bytes]:
+    def signing_params(self) -> tuple[bytes, bytes]:
         """The (MAC key, token header) that the fast path needs to sign new context tokens."""
         return self._keys[0], self._head
 
@@ -51,7 +51,7 @@ class ContextKeys:
 
         A signature followed by its clock is a complete context token.
         """
-        copy, head, pack = self._sealing.copy, self._head, LENGTH.pack
+        copy, head, pack = self._signer.copy, self._head, LENGTH.pack
         seals: list[bytes] = []
         for key, clock in zip(keys, clocks, strict=True):
             mac = copy()
@@ -64,7 +64,7 @@ class ContextKeys:
 
     def open(self, key: bytes, token: bytes) -> bytes | None:
         """Verify a context token for `key`. Return its encoded clock, or None if invalid."""
-        if len(token) <= CLOCK_AT or token[0] != FORM:
+        if len(token) <= CLOCK_AT or token[0] != FORMAT:
             return None
         clock = token[CLOCK_AT:]
         signed = LENGTH.pack(len(key)) + key + clock

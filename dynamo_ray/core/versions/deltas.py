@@ -8,9 +8,9 @@ layout, but is merged into the key's state. Replaying all records in order resto
 from __future__ import annotations
 
 from dynamo_ray.core.versions.merge import merge_into
-from dynamo_ray.core.versions.version import FORM
+from dynamo_ray.core.versions.version import FORMAT
 
-STATE, DELTA = bytes((FORM,)), b"\x02"
+STATE, DELTA = bytes((FORMAT,)), b"\x02"
 
 
 def as_delta(state: bytes) -> bytes:
@@ -25,11 +25,11 @@ def state_in(record: bytes) -> bytes:
     return STATE + record[1:] if record.startswith(DELTA) else record
 
 
-def taken(held: bytes | None, record: bytes) -> bytes:
-    return taken_into(held, record)[0]
+def apply_record(held: bytes | None, record: bytes) -> bytes:
+    return merge_record(held, record)[0]
 
 
-def taken_into(held: bytes | None, record: bytes) -> tuple[bytes, bool]:
+def merge_record(held: bytes | None, record: bytes) -> tuple[bytes, bool]:
     """Apply a log record to a key's state `held`, which is None if the key is absent.
 
     Return (the new state, whether the record may have removed versions).

@@ -3,7 +3,7 @@
     0                   the value never expires
     up to TTL_MAX_MS    a duration in ms, counted from the wall time at the minting node
     above TTL_MAX_MS    TTL_MAX_MS plus an absolute expiry time
-    KEPT_MS             (exact keys only) keep the remaining lifetime of the replaced value
+    KEEP_TTL             (exact keys only) keep the remaining lifetime of the replaced value
 
 A client normally sends a duration, because its system clock may differ from the nodes'. It sends an
 absolute time only to rewrite a value without changing its expiry.
@@ -14,12 +14,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 TTL_MAX_MS = 100 * 366 * 24 * 3600 * 1000
-KEPT_MS = TTL_MAX_MS + 1
-LONGEST_MS = TTL_MAX_MS + (1 << 48)
+KEEP_TTL = TTL_MAX_MS + 1
+MAX_ENCODED_TTL = TTL_MAX_MS + (1 << 48)
 """The largest valid encoded TTL."""
 
 
-def keeping(expiry_ms: int) -> int:
+def absolute_ttl(expiry_ms: int) -> int:
     """Encode an absolute expiry time (Unix ms) for a put's TTL field, in place of a duration."""
     return TTL_MAX_MS + expiry_ms
 
@@ -31,7 +31,7 @@ def expiry_of(ttl_ms: int, now_ms: int) -> int:
     return now_ms + ttl_ms if ttl_ms else 0
 
 
-def is_keeping(ttls_ms: Sequence[int]) -> bool:
+def has_absolute_ttl(ttls_ms: Sequence[int]) -> bool:
     """Return whether any of these puts keeps the expiry time of the value that it overwrites."""
     # Such a put sends that time in its TTL field, as a number above every valid lifetime.
     return max(ttls_ms, default=0) > TTL_MAX_MS

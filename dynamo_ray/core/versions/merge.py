@@ -23,17 +23,17 @@ from dynamo_ray.core.versions.pieces import (
     RemovedVersion,
     assemble,
     by_dot,
-    cut,
     not_covered,
     removed_versions,
-    table_of,
+    split_state,
     with_sibling,
+    writer_table,
 )
 from dynamo_ray.core.versions.repeats import (
     has_marks,
     marked_puts,
+    normalize_marks,
     replaced_puts,
-    settled,
     with_replaced,
 )
 from dynamo_ray.core.versions.version import (
@@ -91,9 +91,9 @@ def merge_all(states: Sequence[bytes]) -> bytes:
 def _merge_pieces(
     held: bytes, other: bytes, replaced_here: Collection[bytes] = ()
 ) -> tuple[bytes, list[RemovedVersion]]:
-    a, b = cut(held), cut(other)
+    a, b = split_state(held), split_state(other)
     clock = join(a.clock, b.clock)
-    table = table_of(clock)
+    table = writer_table(clock)
     left, right = by_dot(a, table), by_dot(b, table)
     gone = left.keys() - right.keys()
     gone.difference_update(not_covered(gone, table, b.clock))
@@ -107,7 +107,7 @@ def _merge_pieces(
     replaced = _replaced_puts(Side(a.clock, left), Side(b.clock, right), kept, replaced_here)
     if replaced and (new := replaced - replaced_puts(clock)):
         after = with_replaced(after, new)
-    after = settled(after) if has_marks(after) else after
+    after = normalize_marks(after) if has_marks(after) else after
     return after, removed_versions({dot: left[dot] for dot in gone}, table)
 
 
@@ -144,9 +144,9 @@ def replaced(old: bytes, new: bytes | None) -> list[RemovedVersion]:
         if new and dot == new[SIMPLE_WRITER] + new[SIMPLE_DOT_COUNTER]:
             return []
         return [(old[PUT_ID_AT : PUT_ID_AT + 16], dot)]
-    before = cut(old)
-    after = cut(new) if new is not None else Pieces(EMPTY, [])
-    table = table_of(join(before.clock, after.clock))
+    before = split_state(old)
+    after = split_state(new) if new is not None else Pieces(EMPTY, [])
+    table = writer_table(join(before.clock, after.clock))
     gone = by_dot(before, table)
     for dot in by_dot(after, table):
         gone.pop(dot, None)

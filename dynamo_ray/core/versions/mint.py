@@ -43,7 +43,7 @@ PUT_ID_BYTES = 16
 CONCURRENT = EMPTY_CLOCK
 
 
-class Body(NamedTuple):
+class VersionBody(NamedTuple):
     kind: int
     wall_ms: int
     expiry_ms: int
@@ -51,7 +51,7 @@ class Body(NamedTuple):
     payload: bytes
 
 
-class Minted(NamedTuple):
+class MintResult(NamedTuple):
     state: bytes
     delta: bytes
     gone: list[RemovedVersion]
@@ -78,44 +78,46 @@ def stored_put_id(put_id: bytes, value: bytes | None, context: bytes | None, ttl
     return operation_id(put_id, kind, value or b"", context, ttl_ms)
 
 
-def mint(state: bytes | None, dot: Dot, context: bytes | None, body: Body) -> Minted:
+def mint(state: bytes | None, dot: Dot, context: bytes | None, body: VersionBody) -> MintResult:
     """Add a version with `dot` and `body` to a key's `state` (None for a new key).
 
     The version replaces the versions that the encoded clock `context` covers, or all versions if
     `context` is None. Raises MalformedStateError if `state` or `context` is malformed.
     """
     if state is None and context is None:
-        return _next(dot, body, [])
+        return _mint_simple(dot, body, [])
     if (
         state is not None
         and is_simple(state)
         and state[SIMPLE_WRITER] == dot.writer
         and (context is None or context[13:] == state[SIMPLE_EVENT])
     ):
-        return _next(dot, body, replaced(state, None))
-    return _merged(state, dot, context, body)
+        return _mint_simple(dot, body, replaced(state, None))
+    return _mint_by_merge(state, dot, context, body)
 
 
-def _next(dot: Dot, body: Body, gone: list[RemovedVersion]) -> Minted:
+def _mint_simple(dot: Dot, body: VersionBody, gone: list[RemovedVersion]) -> MintResult:
     counter = dot.counter.to_bytes(8, "big")
     event = dot.writer + counter
     kind, wall_ms, expiry_ms, put_id, payload = body
     version = VERSION.pack(0, dot.counter, kind, wall_ms, expiry_ms, put_id, len(payload))
     state = SIMPLE_HEAD + event + version + payload
-    return Minted(state, state, gone)
+    return MintResult(state, state, gone)
 
 
-def _merged(state: bytes | None, dot: Dot, context: bytes | None, body: Body) -> Minted:
+def _mint_by_merge(
+    state: bytes | None, dot: Dot, context: bytes | None, body: VersionBody
+) -> MintResult:
     if context is not None:
         covered = decode_clock(context)
     else:
         covered = decode(clock_of(state)).clock if state is not None else EMPTY
     delta = encode(State(covered.with_dot(dot), (Version(dot, *body),)))
     after, gone = (delta, []) if state is None else merge_into(state, delta)
-    return Minted(after, delta, gone)
+    return MintResult(after, delta, gone)
 
 
-def context_again(state: bytes | None, dot: Dot, context: bytes | None) -> bytes:
+def retry_context(state: bytes | None, dot: Dot, context: bytes | None) -> bytes:
     """Return the context to send to the client for a retried put that was already minted as `dot`.
 
     `context` is the put's own context, if it had one, and `state` is the key's current state.

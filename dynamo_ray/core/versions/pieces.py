@@ -16,7 +16,7 @@ from dynamo_ray.core.versions.repeats import has_marks
 from dynamo_ray.core.versions.version import (
     BEYOND,
     DOT,
-    FORM,
+    FORMAT,
     HEAD,
     LENGTH,
     PUT_ID,
@@ -24,14 +24,14 @@ from dynamo_ray.core.versions.version import (
     clock_of,
     decode,
     encode_clock,
-    places_of,
+    version_offsets,
     versions_of,
 )
 
 WRITER_BYTES = 4  # a piece begins with the index of its writer
 # The header of a state that has one writer, one dot beyond the vector and one version.
-ALONE = HEAD.pack(FORM, 1, 1, 1)
-_number = LENGTH.unpack_from
+SIBLING_HEAD = HEAD.pack(FORMAT, 1, 1, 1)
+_unpack_index = LENGTH.unpack_from
 
 # A version that was removed from a state: its put id, and its dot as 38 bytes.
 RemovedVersion = tuple[bytes, bytes]
@@ -42,12 +42,12 @@ class Pieces(NamedTuple):
     versions: list[bytes]
 
 
-def table_of(clock: Clock) -> list[bytes]:
+def writer_table(clock: Clock) -> list[bytes]:
     """Return the sorted writer ids of `clock`. Encoded dots store an index into this list."""
     return sorted({*clock.vector, *(dot.writer for dot in clock.beyond)})
 
 
-def cut(state: bytes) -> Pieces:
+def split_state(state: bytes) -> Pieces:
     return Pieces(decode(clock_of(state)).clock, versions_of(state))
 
 
@@ -58,11 +58,11 @@ def by_dot(pieces: Pieces, table: list[bytes]) -> dict[bytes, bytes]:
     index into a list of writer ids. The result is renumbered to use the list `table`, so that two
     states can be compared byte by byte if both are given the same `table`.
     """
-    own, versions = table_of(pieces.clock), pieces.versions
+    own, versions = writer_table(pieces.clock), pieces.versions
     if own != table:
-        numbers = _numbers(table)
+        numbers = _writer_indexes(table)
         index = [numbers[writer] for writer in own]
-        versions = [index[_number(one)[0]] + one[WRITER_BYTES:] for one in versions]
+        versions = [index[_unpack_index(one)[0]] + one[WRITER_BYTES:] for one in versions]
     return {one[DOT]: one for one in versions}
 
 
@@ -72,13 +72,17 @@ def not_covered(dots: Iterable[bytes], table: list[bytes], seen: Clock) -> list[
     An encoded dot names its writer by an index into `table`, a list of writer ids.
     """
     last = [seen.vector.get(writer, 0).to_bytes(8, "big") for writer in table]
-    numbers = _numbers(table) if seen.beyond else {}
+    numbers = _writer_indexes(table) if seen.beyond else {}
     beyond = {
         numbers[dot.writer] + dot.counter.to_bytes(8, "big")
         for dot in seen.beyond
         if dot.writer in numbers
     }
-    return [one for one in dots if one[WRITER_BYTES:] > last[_number(one)[0]] and one not in beyond]
+    return [
+        one
+        for one in dots
+        if one[WRITER_BYTES:] > last[_unpack_index(one)[0]] and one not in beyond
+    ]
 
 
 def assemble(clock: Clock, versions: dict[bytes, bytes]) -> bytes:
@@ -94,17 +98,17 @@ def with_sibling(state: bytes, event: bytes) -> bytes | None:
     This is a shortcut for the most common merge. Return None if a full merge is needed.
     """
     # The version must be new, replace nothing, and come from a writer in the state's clock.
-    if not event.startswith(ALONE):
+    if not event.startswith(SIBLING_HEAD):
         return None
     if has_marks(state):  # a mark may refer to this put, and only a full merge handles that
         return None
     writer, last = WRITER.unpack_from(event, HEAD.size)
     _, counter = BEYOND.unpack_from(event, HEAD.size + WRITER.size)
     dot, seen = Dot(writer, counter), decode(clock_of(state)).clock
-    numbers = _numbers(table_of(seen))
+    numbers = _writer_indexes(writer_table(seen))
     if last or writer not in numbers or seen.covers(dot):
         return None
-    (start, end), places = places_of(event), places_of(state)
+    (start, end), places = version_offsets(event), version_offsets(state)
     piece = numbers[writer] + event[start + WRITER_BYTES : end]
     at = places[bisect(places, piece[DOT], hi=len(places) - 1, key=lambda at: state[at : at + 12])]
     whole, clock = memoryview(state), encode_clock(seen.with_dot(dot))
@@ -115,10 +119,10 @@ def with_sibling(state: bytes, event: bytes) -> bytes | None:
 
 def removed_versions(versions: Mapping[bytes, bytes], table: list[bytes]) -> list[RemovedVersion]:
     return [
-        (versions[dot][PUT_ID], table[_number(dot)[0]] + dot[WRITER_BYTES:])
+        (versions[dot][PUT_ID], table[_unpack_index(dot)[0]] + dot[WRITER_BYTES:])
         for dot in sorted(versions)
     ]
 
 
-def _numbers(table: list[bytes]) -> dict[bytes, bytes]:
+def _writer_indexes(table: list[bytes]) -> dict[bytes, bytes]:
     return {writer: n.to_bytes(WRITER_BYTES, "big") for n, writer in enumerate(table)}

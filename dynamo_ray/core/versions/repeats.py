@@ -43,7 +43,7 @@ MARK = bytes(NODE_BYTES)  # no node has this id
 TIME_BYTES = 6
 # The limit per clock on marks whose put has no version left. It is needed because repair/reap.py
 # never cleans up the clock of a key that is written constantly.
-MOST = 64
+MAX_IDLE_MARKS = 64
 _PUT_ID = slice(NODE_BYTES, NODE_BYTES + 16)
 _SEEN = bytes(WRITER_BYTES - _PUT_ID.stop)
 _REPLACED = b"\xff" * len(_SEEN)
@@ -90,7 +90,7 @@ def replaced_puts(clock: Clock) -> set[bytes]:
     return _puts_with(_REPLACED, clock)
 
 
-def kept_in_sight(clock: Clock) -> set[bytes]:
+def shown_puts(clock: Clock) -> set[bytes]:
     """Return the ids of the puts that reads must return although `clock` marks them as replaced.
 
     If a put was minted twice and one of its versions was replaced, reads normally hide the other.
@@ -123,10 +123,10 @@ def hidden_puts(state: State) -> set[bytes]:
     if not replaced:
         return replaced
     held = {version.put_id for version in state.versions}
-    return set() if held <= replaced else held & replaced - kept_in_sight(state.clock)
+    return set() if held <= replaced else held & replaced - shown_puts(state.clock)
 
 
-def shown(state: bytes, now_ms: int) -> bytes:
+def visible_state(state: bytes, now_ms: int) -> bytes:
     """Return `state` for a read, with the values that a client must not see replaced by hashes.
 
     Those are values that have expired by the wall time `now_ms`, and duplicates of a retried put
@@ -143,7 +143,7 @@ def with_mark(state: bytes, mark: Dot) -> bytes:
     return encode(State(Clock(vector, before.clock.beyond), before.versions))
 
 
-def settled(state: bytes) -> bytes:
+def normalize_marks(state: bytes) -> bytes:
     """Return a freshly merged `state` with the marks in its clock cleaned up.
 
     Marks record puts that may have been minted twice. The cleanup limits their number, and ensures
@@ -155,7 +155,7 @@ def settled(state: bytes) -> bytes:
     if held and held <= replaced_puts(before.clock):
         vector |= {MARK + put + _SHOWN: vector[MARK + put + _REPLACED] for put in held}
     idle = [one for one in vector if is_mark(one) and one[_PUT_ID] not in held]
-    for one in sorted(idle, key=lambda one: (vector[one], one))[:-MOST]:
+    for one in sorted(idle, key=lambda one: (vector[one], one))[:-MAX_IDLE_MARKS]:
         del vector[one]
     if vector == before.clock.vector:
         return state

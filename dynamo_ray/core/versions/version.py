@@ -28,7 +28,7 @@ from dynamo_ray.core.values import value
 from dynamo_ray.core.versions.clock import EMPTY, WRITER_BYTES, Clock, Dot
 from dynamo_ray.core.versions.clock import clock as compact
 
-FORM = 1
+FORMAT = 1
 HEAD = struct.Struct(">BIII")
 WRITER = struct.Struct(">30sQ")
 BEYOND = struct.Struct(">IQ")
@@ -38,9 +38,9 @@ VERSION = struct.Struct(">IQBQQ16sI")
 # the dot's counter, the kind and the payload's length.
 CANONICAL = struct.Struct(">QIQB32xI")
 
-SIMPLE_HEAD = HEAD.pack(FORM, 1, 0, 1)
-CLOCK_HEAD = HEAD.pack(FORM, 1, 0, 0)
-EMPTY_CLOCK = HEAD.pack(FORM, 0, 0, 0)
+SIMPLE_HEAD = HEAD.pack(FORMAT, 1, 0, 1)
+CLOCK_HEAD = HEAD.pack(FORMAT, 1, 0, 0)
+EMPTY_CLOCK = HEAD.pack(FORMAT, 0, 0, 0)
 WRITER_AT, COUNTER_AT, INDEX_AT, DOT_COUNTER_AT = 13, 43, 51, 55
 KIND_AT, WALL_AT, EXPIRY_AT, PUT_ID_AT, LENGTH_AT, PAYLOAD_AT = 63, 64, 72, 80, 96, 100
 # Slices of a simple state. SIMPLE_EVENT is its only vector entry: the writer id and the counter.
@@ -102,7 +102,7 @@ def encode(state: State) -> bytes:
     vector, beyond = state.clock.vector, sorted(state.clock.beyond)
     writers = sorted({*vector, *(dot.writer for dot in beyond)})
     index = {writer: i for i, writer in enumerate(writers)}
-    parts = [HEAD.pack(FORM, len(writers), len(beyond), len(state.versions))]
+    parts = [HEAD.pack(FORMAT, len(writers), len(beyond), len(state.versions))]
     parts += [WRITER.pack(writer, vector.get(writer, 0)) for writer in writers]
     parts += [BEYOND.pack(index[dot.writer], dot.counter) for dot in beyond]
     for dot, kind, wall_ms, expiry_ms, put_id, payload in state.versions:
@@ -134,7 +134,7 @@ def decode_strict(data: bytes) -> State:
     """Decode a state. Raises MalformedStateError unless the encoding is canonical."""
     state = decode(data)
     is_compact = compact(state.clock.vector, state.clock.beyond) == state.clock
-    if not is_compact or not all(map(_fits, state.versions)) or encode(state) != data:
+    if not is_compact or not all(map(_is_valid, state.versions)) or encode(state) != data:
         raise MalformedStateError(
             f"a key's state is corrupt: its {len(data)} bytes are not in canonical form; if it came"
             " from a node, check the node's files with `dynamo-ray data verify`"
@@ -166,16 +166,16 @@ def decode_clock(data: bytes) -> Clock:
     return state.clock
 
 
-def _fits(version: Version) -> bool:
+def _is_valid(version: Version) -> bool:
     fits = PAYLOADS[version.kind] in (None, len(version.payload))
     return version.dot.counter > 0 and fits
 
 
 def _decode(data: bytes) -> State:
     form, n_writers, n_beyond, n_versions = HEAD.unpack_from(data)
-    if form != FORM:
+    if form != FORMAT:
         raise MalformedStateError(
-            f"a key's state is corrupt: its format byte is {form} instead of {FORM}; if it came"
+            f"a key's state is corrupt: its format byte is {form} instead of {FORMAT}; if it came"
             " from a node, check the node's files with `dynamo-ray data verify`"
         )
     end_of_clock = HEAD.size + n_writers * WRITER.size + n_beyond * BEYOND.size
@@ -219,7 +219,7 @@ def clock_of(state: bytes) -> bytes:
     return HEAD.pack(form, n_writers, n_beyond, 0) + state[HEAD.size : end]
 
 
-def places_of(state: bytes) -> list[int]:
+def version_offsets(state: bytes) -> list[int]:
     """Return the start offset of each version in `state`, followed by the length of `state`."""
     _, n_writers, n_beyond, count = HEAD.unpack_from(state)
     at = HEAD.size + n_writers * WRITER.size + n_beyond * BEYOND.size
@@ -240,7 +240,7 @@ def places_of(state: bytes) -> list[int]:
 
 def versions_of(state: bytes) -> list[bytes]:
     """Split an encoded state into its encoded versions. Raises MalformedStateError."""
-    return [state[start:end] for start, end in pairwise(places_of(state))]
+    return [state[start:end] for start, end in pairwise(version_offsets(state))]
 
 
 def purged(version: Version) -> Version:
@@ -264,13 +264,13 @@ def hide_expired(state: bytes, now_ms: int) -> bytes:
     if never_expires(state):
         return state
     versions, now = versions_of(state), max(0, now_ms).to_bytes(8, "big")
-    shown = [_hidden(one) if NEVER < one[EXPIRY] <= now else one for one in versions]
+    shown = [_purged_cached(one) if NEVER < one[EXPIRY] <= now else one for one in versions]
     return state if shown == versions else _with_versions(state, shown)
 
 
 def hide_puts(state: bytes, puts: Collection[bytes]) -> bytes:
     versions = versions_of(state)
-    return _with_versions(state, [_hidden(x) if x[PUT_ID] in puts else x for x in versions])
+    return _with_versions(state, [_purged_cached(x) if x[PUT_ID] in puts else x for x in versions])
 
 
 def digest(state: bytes) -> bytes:
@@ -297,7 +297,7 @@ def _purged(version: bytes) -> bytes:
     return version[:KIND_IN_VERSION] + PURGED_KIND + stamp + HASH_LENGTH + hashed
 
 
-_hidden = lru_cache(maxsize=8)(_purged)  # the same expired value may be read many times
+_purged_cached = lru_cache(maxsize=8)(_purged)  # the same expired value may be read many times
 
 
 def _purged_simple(state: bytes) -> bytes:
@@ -318,7 +318,7 @@ def siblings(state: bytes) -> int:
 
 
 def dot_of(state: bytes, put_id: bytes) -> Dot | None:
-    for at in places_of(state)[:-1]:
+    for at in version_offsets(state)[:-1]:
         if state[at + PUT_ID.start : at + PUT_ID.stop] == put_id:
             number, counter = BEYOND.unpack_from(state, at)
             writer_at = HEAD.size + number * WRITER.size
@@ -327,8 +327,8 @@ def dot_of(state: bytes, put_id: bytes) -> Dot | None:
 
 
 def put_ids_of(state: bytes) -> list[bytes]:
-    return [state[at + PUT_ID.start : at + PUT_ID.stop] for at in places_of(state)[:-1]]
+    return [state[at + PUT_ID.start : at + PUT_ID.stop] for at in version_offsets(state)[:-1]]
 
 
-def dot_from(data: bytes) -> Dot:
+def decode_dot(data: bytes) -> Dot:
     return Dot(data[:WRITER_BYTES], int.from_bytes(data[WRITER_BYTES:], "big"))

@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dynamo_ray.storage import rehearsal as rehearsals
+from dynamo_ray.storage import dry_run as dry_runs
+from dynamo_ray.storage.dry_run import DryRunDisk, FileChange
 from dynamo_ray.storage.errors import MissingFileError, ReadFailedError, WriteFailedError
-from dynamo_ray.storage.rehearsal import Act, Rehearsal
 from tests.storage.disks import MemoryDisk
 
 PATHS = st.sampled_from(["a", "b", "sub/c", "sub/d"])
@@ -50,7 +50,7 @@ def apply_step(disk: Any, step: tuple[Any, ...]) -> None:
 def test_dry_run_disk_behaves_like_a_disk_and_changes_nothing(steps: list[tuple[Any, ...]]) -> None:
     underlying, twin = base(), base()
     before = underlying.contents()
-    dry_run = Rehearsal(underlying)
+    dry_run = DryRunDisk(underlying)
     for step in steps:
         apply_step(dry_run, step)
         apply_step(twin, step)
@@ -68,7 +68,7 @@ def test_dry_run_disk_behaves_like_a_disk_and_changes_nothing(steps: list[tuple[
 
 
 def test_dry_run_disk_lists_the_changes() -> None:
-    dry_run = Rehearsal(base())
+    dry_run = DryRunDisk(base())
     dry_run.truncate("a", 4)
     dry_run.append("a", b"xy")
     dry_run.make_dir("sub")
@@ -77,28 +77,28 @@ def test_dry_run_disk_lists_the_changes() -> None:
     dry_run.rename("new/e", "new/f")
     dry_run.remove("sub/c")
     dry_run.remove("nothing")
-    assert dry_run.acts == [
-        Act("cut", "a", 4),
-        Act("add", "a", 6),
-        Act("make", "new"),
-        Act("write", "new/e", 3),
-        Act("move", "new/e", to="new/f"),
-        Act("remove", "sub/c"),
+    assert dry_run.changes == [
+        FileChange("cut", "a", 4),
+        FileChange("add", "a", 6),
+        FileChange("make", "new"),
+        FileChange("write", "new/e", 3),
+        FileChange("move", "new/e", to="new/f"),
+        FileChange("remove", "sub/c"),
     ]
     assert dry_run.names("") == ["a", "new", "sub"] and dry_run.names("new") == ["f"]
 
 
 def test_dry_run_disk_keeps_only_the_size_of_a_large_file(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(rehearsals, "KEPT_BYTES", 10)
-    dry_run = Rehearsal(base())
+    monkeypatch.setattr(dry_runs, "KEPT_BYTES", 10)
+    dry_run = DryRunDisk(base())
     dry_run.write("b", [b"12345678", b"9abc", b"d"])
-    assert dry_run.size("b") == 13 and dry_run.acts == [Act("write", "b", 13)]
+    assert dry_run.size("b") == 13 and dry_run.changes == [FileChange("write", "b", 13)]
     with pytest.raises(ReadFailedError, match="dry run"):
         dry_run.read("b")
 
 
 def test_dry_run_change_of_a_missing_file_fails() -> None:
-    dry_run = Rehearsal(base())
+    dry_run = DryRunDisk(base())
     for change in (
         lambda: dry_run.append("b", b"x"),
         lambda: dry_run.truncate("b", 0),
@@ -106,4 +106,4 @@ def test_dry_run_change_of_a_missing_file_fails() -> None:
     ):
         with pytest.raises(WriteFailedError):
             change()
-    assert dry_run.acts == []
+    assert dry_run.changes == []

@@ -18,11 +18,11 @@ from dynamo_ray.wire.keys import PEER
 from dynamo_ray.wire.peers import Peer
 
 EVERY_S = 1.0
-TELL_S = 5.0
+TIMEOUT_S = 5.0
 UNREADABLE = Refused(
     Code.BAD_REQUEST, "the gossip message does not contain a valid membership view"
 )
-STRANGER = Refused(
+MEMBERS_ONLY = Refused(
     Code.FORBIDDEN, "only cluster members may exchange membership views, not clients"
 )
 
@@ -30,7 +30,7 @@ _log = logging.getLogger("dynamo_ray.server")
 OnReply = Callable[[int, list[Any]], None]
 
 
-class Gossiping:
+class GossipDriver:
     """Exchanges one member's view with other members by gossip."""
 
     def __init__(
@@ -38,17 +38,17 @@ class Gossiping:
         view: View,
         peers: dict[bytes, Peer],
         incoming: Callable[[], Sequence[Connection]],
-        chance: Random,
+        rng: Random,
         learn: Callable[[View], None],
-        on_told: Callable[[bytes, View | None], None],
+        on_gossip_done: Callable[[bytes, View | None], None],
     ) -> None:
         self._machine = Gossip(view)
         self._view = view
         self._peers = peers
         self._incoming = incoming
-        self._chance = chance
+        self._rng = rng
         self._learn = learn
-        self._on_told = on_told
+        self._on_gossip_done = on_gossip_done
         self._next_s = 0.0
 
     def on_view(self, view: View) -> None:
@@ -67,35 +67,35 @@ class Gossiping:
             rows, incoming = news.view.to_rows(), self._incoming()
             for node in self._random_peers(FAN_OUT):
                 self._call(node, NEWS, (rows,), lambda kind, fields: None)
-            for one in self._chance.sample(incoming, min(FAN_OUT, len(incoming))):
+            for one in self._rng.sample(incoming, min(FAN_OUT, len(incoming))):
                 one.send(NEWS, (rows,))
 
     def exchange(self, node: bytes) -> None:
         shown = self._view
 
         def on_failure() -> None:
-            self._on_told(node, None)
+            self._on_gossip_done(node, None)
 
         def on_entries(kind: int, fields: list[Any]) -> None:
-            known = _known(fields) if kind == KNOWN else None
+            known = _parse_entries(fields) if kind == KNOWN else None
             if known is None:
                 return on_failure()
             self._learn(known.view)
             missing = self._machine.on_entries(known)
             if missing is None:
-                self._on_told(node, shown)
+                self._on_gossip_done(node, shown)
             else:
                 self._call(node, NEWS, (missing.view.to_rows(),), on_heard, on_failure)
 
         def on_heard(kind: int, fields: list[Any]) -> None:
-            self._on_told(node, shown if kind == HEARD else None)
+            self._on_gossip_done(node, shown if kind == HEARD else None)
 
         fields = (self._machine.digests.digests,)
         self._call(node, DIGESTS, fields, on_entries, on_failure)
 
     def handle(self, connection: Any, call: int, kind: int, fields: list[Any]) -> None:
         if connection.role != PEER:
-            connection.reply(call, Refused.KIND, to_fields(STRANGER))
+            connection.reply(call, Refused.KIND, to_fields(MEMBERS_ONLY))
         elif kind == NEWS:
             view = _view(fields[0]) if len(fields) == 1 else None
             if view is None:
@@ -110,7 +110,7 @@ class Gossiping:
 
     def _random_peers(self, count: int) -> list[bytes]:
         up = [node for node, peer in self._peers.items() if peer.connected]
-        return self._chance.sample(up, min(count, len(up)))
+        return self._rng.sample(up, min(count, len(up)))
 
     def _call(
         self,
@@ -127,10 +127,10 @@ class Gossiping:
         if peer is None:
             on_failure()
         else:
-            peer.call(kind, fields, on_reply, failed, timeout_s=TELL_S)
+            peer.call(kind, fields, on_reply, failed, timeout_s=TIMEOUT_S)
 
 
-def _known(fields: list[Any]) -> BucketEntries | None:
+def _parse_entries(fields: list[Any]) -> BucketEntries | None:
     if len(fields) != 2 or type(fields[0]) is not bytes:
         return None
     view = _view(fields[1])

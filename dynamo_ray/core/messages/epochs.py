@@ -5,7 +5,7 @@ exchange views before a retry. Which epoch a request carries depends on its kind
 
 - Most requests carry the epoch of one partition's owners.
 - Requests that remove tombstones or span all partitions carry the epoch of the whole ring.
-- Hinted handoff uses the wildcard epoch OWNERS, which any current owner accepts.
+- Hinted handoff uses the wildcard epoch ANY_EPOCH, which any current owner accepts.
 - A node's requests to itself, and requests that do not depend on the owners, carry None.
 """
 
@@ -21,7 +21,7 @@ from dynamo_ray.core.messages.ranges import Range
 from dynamo_ray.core.messages.upkeep import Confirm, Reap
 from dynamo_ray.core.values import value
 
-OWNERS = b""
+ANY_EPOCH = b""
 OTHER_EPOCH = Refused(
     Code.OTHER_EPOCH,
     "the sender and this node disagree on who owns the partition; exchange views and retry",
@@ -33,7 +33,7 @@ CLOSED = Refused(
 
 
 @value
-class Exchange:
+class ExchangeViews:
     """Effect: exchange views with `node`, because it disagrees about a partition's owners."""
 
     node: bytes
@@ -43,12 +43,12 @@ def epoch_for(ring: Ring, message: Any) -> bytes:
     if isinstance(message, Confirm | Reap):
         return ring.epoch
     if isinstance(message, Merge) and message.durable:
-        return OWNERS
+        return ANY_EPOCH
     partition = message.partitions[0] if hasattr(message, "partitions") else message.partition
     return ring.epoch_of(partition)
 
 
-def judge(
+def check_epoch(
     ring: Ring, owned: frozenset[int], closed: frozenset[int], message: Any, epoch: bytes | None
 ) -> Refused | None:
     """Return a refusal if this node must not serve a request with this `epoch`, else None.
@@ -69,7 +69,7 @@ def judge(
         partitions = (message.partition,)
         if not (type(message.partition) is int and 0 <= message.partition < ring.partitions):
             return None  # an invalid partition number, which repair/compare.py refuses
-    if epoch == OWNERS and isinstance(message, Merge):
+    if epoch == ANY_EPOCH and isinstance(message, Merge):
         if not owned.issuperset(partitions):
             return OTHER_EPOCH
     elif any(partition_epoch != epoch for partition_epoch in map(ring.epoch_of, partitions)):

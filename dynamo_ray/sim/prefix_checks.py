@@ -13,21 +13,27 @@ from itertools import pairwise
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.messages.exact import End, Kind
 from dynamo_ray.core.versions.clock import Dot
-from dynamo_ray.sim.checkers import KeyTruth, Truth, Verdict, is_of_ousted, is_out_of_sight, ms
-from dynamo_ray.sim.exact import ExactHistory, OwnerRequest
+from dynamo_ray.sim.checkers import KeyOracle, Oracle, Verdict, is_excused_miss, is_zombie_read, ms
+from dynamo_ray.sim.exact import ExactCall, ExactHistory
 from dynamo_ray.sim.history import OK, History, Read, Write, decode
-from dynamo_ray.sim.linearizable import NoEnd
-from dynamo_ray.sim.prefixes import Page
+from dynamo_ray.sim.linearizable import NoResult
+from dynamo_ray.sim.prefixes import PageRequest
 
 
-def on_prefixes(
-    history: History, exact: ExactHistory, pages: Iterable[Page], silent: Iterable[str], q: int
+def check_prefixes(
+    history: History,
+    exact: ExactHistory,
+    pages: Iterable[PageRequest],
+    failures: Iterable[str],
+    q: int,
 ) -> tuple[Verdict, ...]:
-    return _keys_found(history, exact, pages, q), Verdict("prefixes_answered", tuple(silent))
+    return _keys_found(history, exact, pages, q), Verdict("prefixes_answered", tuple(failures))
 
 
-def _keys_found(history: History, exact: ExactHistory, pages: Iterable[Page], q: int) -> Verdict:
-    ordinary = Ordinary(Truth(history))
+def _keys_found(
+    history: History, exact: ExactHistory, pages: Iterable[PageRequest], q: int
+) -> Verdict:
+    ordinary = PageChecker(Oracle(history))
     evidence: list[str] = []
     for page in pages:
         if page.done is None:
@@ -35,7 +41,7 @@ def _keys_found(history: History, exact: ExactHistory, pages: Iterable[Page], q:
         evidence += (f"{_name(page)} {text}" for text in _shape_errors(page))
         if not page.exact:
             evidence += (f"{_name(page)} {text}" for text in ordinary.wrong(page))
-        elif exact.is_promised:
+        elif exact.must_hold:
             evidence += (
                 f"{_name(page)} {text}"
                 for key, text in _wrong_exact(page, exact.of)
@@ -44,103 +50,103 @@ def _keys_found(history: History, exact: ExactHistory, pages: Iterable[Page], q:
     return Verdict("keys_found", tuple(evidence[:20]))
 
 
-def _name(page: Page) -> str:
+def _name(page: PageRequest) -> str:
     kind = "exact keys" if page.exact else "keys"
     return f"{page.client}'s page of {kind} after {page.after!r}, at {page.ended / 1e6:.6f} s,"
 
 
-def _shape_errors(page: Page) -> Iterator[str]:
+def _shape_errors(page: PageRequest) -> Iterator[str]:
     done = page.done
     assert done is not None
     if any(one >= other for one, other in pairwise([page.after, *done.keys])):
         yield f"has unsorted or duplicate keys: {done.keys}"
-    if any(not page.follows(key) for key in done.keys) or len(done.keys) > page.most:
+    if any(not page.covers(key) for key in done.keys) or len(done.keys) > page.limit:
         yield f"has too many keys, or keys outside the requested range: {done.keys}"
     if not done.last and done.end <= page.after:
         yield "makes no progress: the next page would not start after this one"
 
 
-class Ordinary:
-    def __init__(self, truth: Truth) -> None:
-        self._truth = truth
-        self._below: dict[bytes, dict[Dot, set[Dot]]] = {}
+class PageChecker:
+    def __init__(self, oracle: Oracle) -> None:
+        self._oracle = oracle
+        self._closures: dict[bytes, dict[Dot, set[Dot]]] = {}
 
-    def wrong(self, page: Page) -> Iterator[str]:
+    def wrong(self, page: PageRequest) -> Iterator[str]:
         assert page.done is not None
-        for key in sorted({*self._truth.keys, *page.done.keys}):
-            if page.follows(key):
+        for key in sorted({*self._oracle.keys, *page.done.keys}):
+            if page.covers(key):
                 is_listed = key in page.done.keys
                 if not is_listed and (numbers := self._required_writes(page, key)):
                     yield f"omits {key!r}, which held the values of writes {numbers}"
                 if is_listed and not self._may_be_listed(page, key):
                     yield f"lists {key!r}, which had no value"
 
-    def _required_writes(self, page: Page, key: bytes) -> list[int]:
+    def _required_writes(self, page: PageRequest, key: bytes) -> list[int]:
         """Return the ids of the writes that prove that `key` had a value throughout this query.
 
         If there is such a write, the result `page` of the prefix query must list the key.
         """
-        of, below = self._truth.of(key), self._replaced(key)
+        of, below = self._oracle.of(key), self._replaced(key)
         minted_dots = [dot for dot, minted in of.mints.items() if minted.at <= page.ended]
         dead = [dot for dot in minted_dots if not self._is_live(of, dot, page, surely=True)]
         return [
             write.number
             for write in self._visible_writes(page, key)
-            if (dots := of.of_write.get(write.number))
+            if (dots := of.by_write.get(write.number))
             and not any(dot in below[one] for one in dead for dot in dots)
         ]
 
-    def _may_be_listed(self, page: Page, key: bytes) -> bool:
-        of, below = self._truth.of(key), self._replaced(key)
+    def _may_be_listed(self, page: PageRequest, key: bytes) -> bool:
+        of, below = self._oracle.of(key), self._replaced(key)
         gone: set[Dot] = set()
         for write in self._visible_writes(page, key):
-            dots = of.of_write.get(write.number, [])
+            dots = of.by_write.get(write.number, [])
             gone |= set.intersection(*(below[dot] - {dot} for dot in dots)) if dots else set()
         minted_dots = [dot for dot, minted in of.mints.items() if minted.at <= page.ended]
         return any(
             dot not in gone and self._is_live(of, dot, page, surely=False) for dot in minted_dots
         )
 
-    def _visible_writes(self, page: Page, key: bytes) -> Iterator[Write]:
+    def _visible_writes(self, page: PageRequest, key: bytes) -> Iterator[Write]:
         """Yield the acknowledged writes of `key` that the query for `page` must have seen."""
-        history = self._truth.history
+        history = self._oracle.history
         assert page.done is not None
         read = Read(page.client, key, page.done.needed, True, page.sent_at, page.ended)
-        if is_of_ousted(history, read):
+        if is_zombie_read(history, read):
             return
         for write in history.writes:
             is_before = write.outcome == OK and write.strict and write.ended < page.sent_at
-            if write.key == key and is_before and write.w + read.r > history.terms.n:
-                if not is_out_of_sight(history, write, read):
+            if write.key == key and is_before and write.w + read.r > history.config.n:
+                if not is_excused_miss(history, write, read):
                     yield write
 
-    def _is_live(self, of: KeyTruth, dot: Dot, page: Page, surely: bool) -> bool:
+    def _is_live(self, of: KeyOracle, dot: Dot, page: PageRequest, surely: bool) -> bool:
         """Return whether the version `dot` was an unexpired value while `page` was being fetched.
 
         If `surely` is True, that must hold for the whole request, and otherwise for any one moment.
         """
         minted = of.mints[dot]
-        if self._truth.writes[minted.write].value is None:
+        if self._oracle.writes[minted.write].value is None:
             return False
         (expiry_ms,) = (v.expiry_ms for v in decode(minted.after).versions if v.dot == dot)
-        if not expiry_ms or self._truth.history.terms.skew_ms:
+        if not expiry_ms or self._oracle.history.config.skew_ms:
             return not (expiry_ms and surely)
         return expiry_ms > ms(page.ended) + 1 if surely else expiry_ms >= ms(page.sent_at)
 
     def _replaced(self, key: bytes) -> Mapping[Dot, set[Dot]]:
-        if key not in self._below:
-            of = self._truth.of(key)
-            self._below[key] = {dot: of.closure([dot]) for dot in of.mints}
-        return self._below[key]
+        if key not in self._closures:
+            of = self._oracle.of(key)
+            self._closures[key] = {dot: of.closure([dot]) for dot in of.mints}
+        return self._closures[key]
 
 
 def _wrong_exact(
-    page: Page, history: Mapping[bytes, Sequence[OwnerRequest]]
+    page: PageRequest, history: Mapping[bytes, Sequence[ExactCall]]
 ) -> Iterator[tuple[bytes, str]]:
     """Yield (key, error message) for each exact key that `page` wrongly lists or omits."""
     assert page.done is not None
     for key in sorted({*history, *page.done.keys}):
-        if not page.follows(key):
+        if not page.covers(key):
             continue
         begun = [one for one in history.get(key, ()) if _may_be_done(one, page)]
         puts = [one for one in begun if one.kind in (Kind.PUT, Kind.ADD)]
@@ -153,11 +159,11 @@ def _wrong_exact(
             yield key, f"lists {key!r}, which had no value"
 
 
-def _may_be_done(one: OwnerRequest, page: Page) -> bool:
-    return one.called <= page.ended and one.end in (End.DONE, NoEnd.UNKNOWN, NoEnd.IN_TIME)
+def _may_be_done(one: ExactCall, page: PageRequest) -> bool:
+    return one.called <= page.ended and one.end in (End.DONE, NoResult.UNKNOWN, NoResult.IN_TIME)
 
 
-def _is_last(one: OwnerRequest, others: Iterable[OwnerRequest], page: Page) -> bool:
+def _is_last(one: ExactCall, others: Iterable[ExactCall], page: PageRequest) -> bool:
     if not one.is_done or one.answered is None or one.answered >= page.sent_at:
         return False
     return all(

@@ -17,20 +17,20 @@ from heapq import merge
 from itertools import islice, takewhile
 from typing import Any
 
-KEPT_MS = 600_000
-KEYS_A_SLICE = 10_000  # about a millisecond
+MAX_IDLE_MS = 600_000
+KEYS_PER_SLICE = 10_000  # about a millisecond
 
 
-class Orders:
+class KeyIndex:
     def __init__(self, maps: Sequence[Mapping[bytes, bytes]]) -> None:
         self._maps = maps
         self._tables: Any = [] if isinstance(maps[0], dict) else maps
-        self._of: dict[int, list[bytes]] = {}
-        self._was_used = self._has_lists = False
+        self._sorted_keys: dict[int, list[bytes]] = {}
+        self._was_used = self._is_built = False
         self._used_ms = 0
 
     def mark(self, partitions: Sequence[int], keys: Sequence[bytes]) -> None:
-        of = self._of
+        of = self._sorted_keys
         if not of or of.keys().isdisjoint(partitions):
             return  # the usual case: no reader needs these partitions
         for partition, key in zip(partitions, keys, strict=True):
@@ -44,16 +44,16 @@ class Orders:
                 elif is_there and not is_held:
                     del in_order[at]
 
-    def settle(self) -> bool:
+    def build_step(self) -> bool:
         """Build the sorted key index of a few more partitions. Return True once it is complete."""
         self._was_used = True
-        left = KEYS_A_SLICE
+        left = KEYS_PER_SLICE
         if not self._tables:
             for partition, of in enumerate(self._maps):
-                if partition not in self._of:
+                if partition not in self._sorted_keys:
                     if left <= 0:
                         return False
-                    self._of[partition] = sorted(of)
+                    self._sorted_keys[partition] = sorted(of)
                     left -= len(of)
         for table in self._tables:
             missing = table.arrange(0)
@@ -83,19 +83,19 @@ class Orders:
 
     def on_tick(self, now_ms: int) -> None:
         if self._was_used:
-            self._was_used, self._has_lists, self._used_ms = False, True, now_ms
-        elif self._has_lists and now_ms - self._used_ms >= KEPT_MS:
-            self._has_lists = False
-            self._of.clear()
+            self._was_used, self._is_built, self._used_ms = False, True, now_ms
+        elif self._is_built and now_ms - self._used_ms >= MAX_IDLE_MS:
+            self._is_built = False
+            self._sorted_keys.clear()
             for table in self._tables:
                 table.unarranged()
 
     def _keys_in_order(
         self, partition: int, prefix: bytes, after: bytes
     ) -> Iterator[tuple[bytes, int]]:
-        in_order = self._of.get(partition)
+        in_order = self._sorted_keys.get(partition)
         if in_order is None:
-            in_order = self._of[partition] = sorted(self._maps[partition])
+            in_order = self._sorted_keys[partition] = sorted(self._maps[partition])
         is_behind = after >= prefix
         at = bisect_right(in_order, after) if is_behind else bisect_left(in_order, prefix)
         keys = (in_order[place] for place in range(at, len(in_order)))

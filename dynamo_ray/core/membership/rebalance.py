@@ -16,13 +16,15 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from fractions import Fraction
 
-from dynamo_ray.core.membership.claim import Path, Row, deal, shares
+from dynamo_ray.core.membership.claim import Path, Row, distribute, shares
 
 HOLE = -1  # marks a slot without an owner in a row
 Move = tuple[list[int], int, int]  # row, copy, taker
 
 
-def settle(rows: Sequence[Row], paths: Sequence[Path], weights: Sequence[Fraction]) -> list[Row]:
+def rebalance_slots(
+    rows: Sequence[Row], paths: Sequence[Path], weights: Sequence[Fraction]
+) -> list[Row]:
     """Reassign few slots so that each node owns a share in proportion to its weight.
 
     Each partition's copies are also spread over zones and machines. `rows` lists each partition's
@@ -68,7 +70,7 @@ class _Layout:
             if row[copy] == HOLE:
                 holes.setdefault(tuple(row), []).append(row)
         arcs = [(len(same), self._least_crowded(row, copy)) for row, same in holes.items()]
-        dealt = deal(arcs, [-excess for excess in self.excess])
+        dealt = distribute(arcs, [-excess for excess in self.excess])
         for same, takers in zip(holes.values(), dealt, strict=True):
             for taker, units in takers.items():
                 for _ in range(units):
@@ -92,7 +94,7 @@ class _Layout:
             for row in self.rows:
                 if self.excess[giver := row[copy]] > 0:
                     crowd = self._crowd(row, copy, giver)
-                    for taker in self._takers(giver):
+                    for taker in self._receivers(giver):
                         if taker not in row and wanted(giver, taker, copy):
                             if self._crowd(row, copy, taker) <= crowd:
                                 self._move(row, copy, taker)
@@ -132,7 +134,7 @@ class _Layout:
                             queue.append(taker)
         return chains
 
-    def _takers(self, giver: int) -> list[int]:
+    def _receivers(self, giver: int) -> list[int]:
         most = min(self.excess[giver] - 1, Fraction(0))
         able = [(lack, member) for member, lack in enumerate(self.excess) if lack < most]
         return [member for _, member in sorted(able)]

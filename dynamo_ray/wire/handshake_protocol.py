@@ -14,15 +14,15 @@ from typing import Any, cast
 from dynamo_ray import runtime
 from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.encryption import (
-    DOUBTED,
-    TLS_ENDS,
-    channel_of,
-    connecting_by,
-    in_words,
-    is_of_tls,
+    REJECTED_HINT,
+    TLS_ERRORS,
+    channel_binding,
+    client_context,
+    is_tls_error,
     known_encryption,
     remember,
-    shows_certificate,
+    sends_certificate,
+    tls_error,
 )
 from dynamo_ray.wire.errors import (
     BusyError,
@@ -35,12 +35,12 @@ from dynamo_ray.wire.errors import (
     UnreachableError,
     WireError,
 )
-from dynamo_ray.wire.flush_scheduler import turn_of
-from dynamo_ray.wire.frames import STRANGER_FRAME_BYTES, STRANGER_LIST_ITEMS, FrameReader, pack
+from dynamo_ray.wire.flush_scheduler import scheduler_for
+from dynamo_ray.wire.frames import PREAUTH_FRAME_BYTES, PREAUTH_LIST_ITEMS, FrameReader, pack
 from dynamo_ray.wire.handshake import (
     NONCE_BYTES,
     AcceptingHandshake,
-    Admitted,
+    ClientInfo,
     ConnectingHandshake,
     EncryptionInfo,
     Welcome,
@@ -50,29 +50,29 @@ from dynamo_ray.wire.keys import Credentials
 from dynamo_ray.wire.options import DEFAULTS, Handler, Options, ignore
 
 CLOSED = "the other side closed the connection during the handshake"
-Build = Callable[[Welcome | Admitted], Connection]
-Ended = Callable[["Greeting", Connection | WireError], None]
+ConnectionFactory = Callable[[Welcome | ClientInfo], Connection]
+OnDone = Callable[["HandshakeProtocol", Connection | WireError], None]
 # A server's handshake messages may be larger, because one of them can contain CA certificates.
 _SERVER_FRAME_BYTES = 128 << 10
 # With these settings, the kernel detects an unreachable machine after 25 s.
 _KEEPALIVE = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 3}
 
 
-class Greeting(asyncio.Protocol):
+class HandshakeProtocol(asyncio.Protocol):
     def __init__(
         self,
         handshake: ConnectingHandshake | AcceptingHandshake,
-        build: Build,
-        ended: Ended,
+        build: ConnectionFactory,
+        ended: OnDone,
         limit_s: float,
-        max_frame_bytes: int = STRANGER_FRAME_BYTES,
+        max_frame_bytes: int = PREAUTH_FRAME_BYTES,
     ) -> None:
         self._handshake = handshake
         self._build = build
-        self._ended: Ended | None = ended
+        self._ended: OnDone | None = ended
         self._limit_s = limit_s
         self.lost: WireError = UnreachableError(CLOSED)
-        self._reader = FrameReader(max_frame_bytes, STRANGER_LIST_ITEMS)
+        self._reader = FrameReader(max_frame_bytes, PREAUTH_LIST_ITEMS)
 
     @property
     def address(self) -> object:
@@ -84,7 +84,7 @@ class Greeting(asyncio.Protocol):
         _keep_alive(transport)
         self._timer = asyncio.get_running_loop().call_later(self._limit_s, self._on_timeout)
         if isinstance(self._handshake, ConnectingHandshake):
-            self._handshake.channel = channel_of(transport)
+            self._handshake.channel = channel_binding(transport)
             transport.write(pack(self._handshake.hello))
 
     def data_received(self, chunk: bytes) -> None:
@@ -189,22 +189,22 @@ class _Attempt:
     async def connection(self) -> Connection:
         encryption = known_encryption(self._credentials)
         if encryption is not None:  # time in the handshake queue is outside the time limit
-            await turn_of(asyncio.get_running_loop()).connecting.turn()
+            await scheduler_for(asyncio.get_running_loop()).connecting.turn()
         try:
             async with asyncio.timeout(self._options.connect_s) as self._limit:
-                return await self._connect_by(encryption)
+                return await self._negotiate(encryption)
         except TimeoutError:
             waited_s = self._patience_s if self._is_reached else self._options.connect_s
             message = f"{self._where} did not answer within {waited_s:g} s"
             kind = BusyError if self._is_reached else UnreachableError
             raise kind(message) from None
 
-    async def _connect_by(self, encryption: EncryptionInfo | None) -> Connection:
+    async def _negotiate(self, encryption: EncryptionInfo | None) -> Connection:
         if encryption is not None:
             try:
                 return await self._connect(encryption)
             except WireError as error:
-                if encryption.is_fixed or not is_of_tls(error):
+                if encryption.is_fixed or not is_tls_error(error):
                     raise
             remember(self._credentials, None)  # the method may have changed, so retry in plaintext
         try:
@@ -222,7 +222,7 @@ class _Attempt:
         try:
             tls: dict[str, Any] = {}
             if encryption is not None:
-                context = connecting_by(encryption, self._credentials)
+                context = client_context(encryption, self._credentials)
                 tls = {"ssl": context, "server_hostname": self._address[0]}
             tcp_socket = await runtime.connect(*self._address)
             self._on_reached()
@@ -236,8 +236,8 @@ class _Attempt:
         except (WireError, TimeoutError):
             raise
         except OSError as error:
-            if encryption is not None and isinstance(error, TLS_ENDS):
-                raise in_words(error, self._where, encryption) from error
+            if encryption is not None and isinstance(error, TLS_ERRORS):
+                raise tls_error(error, self._where, encryption) from error
             raise UnreachableError(f"cannot connect to {self._where}: {error}") from error
         finally:
             if connection is None:
@@ -250,15 +250,15 @@ class _Attempt:
 
     def _protocol_factory(
         self, future: asyncio.Future[Connection], encryption: EncryptionInfo | None
-    ) -> Callable[[], Greeting]:
+    ) -> Callable[[], HandshakeProtocol]:
         role, options = self._credentials.role, self._options
 
-        def build(welcome: Welcome | Admitted) -> Connection:
+        def build(welcome: Welcome | ClientInfo) -> Connection:
             return Connection(welcome, role, self._handler, options=options)
 
-        def ended(greeting: Greeting, result: Connection | WireError) -> None:
+        def ended(protocol: HandshakeProtocol, result: Connection | WireError) -> None:
             if future.done():
-                greeting.transport.abort()
+                protocol.transport.abort()
             elif isinstance(result, Connection):
                 future.set_result(result)
             else:
@@ -270,11 +270,11 @@ class _Attempt:
             max_frame_bytes=options.max_frame_bytes,
         )
         limit_s = max(options.connect_s, self._patience_s)
-        greeting = Greeting(handshake, build, ended, limit_s, _SERVER_FRAME_BYTES)
-        if encryption is not None and shows_certificate(encryption, self._credentials):
+        protocol = HandshakeProtocol(handshake, build, ended, limit_s, _SERVER_FRAME_BYTES)
+        if encryption is not None and sends_certificate(encryption, self._credentials):
             # With TLS 1.3, a rejected client certificate shows up only as a closed connection.
-            greeting.lost = UnacceptedError(CLOSED + DOUBTED)
-        return lambda: greeting
+            protocol.lost = UnacceptedError(CLOSED + REJECTED_HINT)
+        return lambda: protocol
 
 
 def _cancel_attempt(

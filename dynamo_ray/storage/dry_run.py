@@ -12,7 +12,7 @@ from dynamo_ray.storage.errors import ReadFailedError, WriteFailedError, missing
 KEPT_BYTES = 16 << 20
 
 
-class Act(NamedTuple):
+class FileChange(NamedTuple):
     """A file change that a dry run recorded instead of making it."""
 
     verb: str
@@ -21,29 +21,29 @@ class Act(NamedTuple):
     to: str = ""
 
 
-class Shown(NamedTuple):
+class OverlayFile(NamedTuple):
     """The content that a file would have if the changes of a dry run had been made."""
 
     base: str  # the real file with which the content starts
     kept: int | None  # how many bytes of `base` remain, or None for all
     more: bytes  # the bytes that the dry run wrote after those
-    unkept: int = 0  # the number of further written bytes, which are only counted to save memory
+    discarded: int = 0  # the number of further written bytes, which are only counted to save memory
 
 
-class Rehearsal:
-    writes_whole = False
+class DryRunDisk:
+    atomic_writes = False
 
     def __init__(self, disk: Disk) -> None:
         self.name = disk.name
-        self.acts: list[Act] = []
+        self.changes: list[FileChange] = []
         self._disk = disk
-        self._files: dict[str, Shown | None] = {}  # None: the file would be removed
+        self._files: dict[str, OverlayFile | None] = {}  # None: the file would be removed
         self._directories: set[str] = set()
 
     def read(self, path: str, start: int = 0, size: int | None = None) -> bytes:
-        file = self._simulated(path)
+        file = self._overlay(path)
         stop = self.size(path) if size is None else start + size
-        if file.unkept:
+        if file.discarded:
             reason = f"a dry run keeps only the first {KEPT_BYTES >> 20} MiB of a file it writes"
             advice = "the disk is not at fault; start the node, which repairs its files itself"
             raise ReadFailedError(f"{self.name}/{path}", reason, advice)
@@ -54,8 +54,8 @@ class Rehearsal:
         return content + file.more[max(0, start - kept) : max(0, stop - kept)]
 
     def size(self, path: str) -> int:
-        file = self._simulated(path)
-        return self._kept(file) + len(file.more) + file.unkept
+        file = self._overlay(path)
+        return self._kept(file) + len(file.more) + file.discarded
 
     def exists(self, path: str) -> bool:
         if path in self._files:
@@ -73,29 +73,29 @@ class Rehearsal:
     def make_dir(self, path: str) -> None:
         if not self.exists(path):
             self._directories.add(path)
-            self.acts.append(Act("make", path))
+            self.changes.append(FileChange("make", path))
 
     def write(self, path: str, parts: Iterable[bytes]) -> None:
-        content, unkept = bytearray(), 0
+        content, discarded = bytearray(), 0
         for part in parts:
-            if unkept or len(content) + len(part) > KEPT_BYTES:
-                unkept += len(part)
+            if discarded or len(content) + len(part) > KEPT_BYTES:
+                discarded += len(part)
             else:
                 content += part
-        self._files[path] = Shown("", 0, bytes(content), unkept)
-        self.acts.append(Act("write", path, len(content) + unkept))
+        self._files[path] = OverlayFile("", 0, bytes(content), discarded)
+        self.changes.append(FileChange("write", path, len(content) + discarded))
 
     def append(self, path: str, content: bytes) -> None:
-        file = self._changing(path)
+        file = self._existing(path)
         self._files[path] = file._replace(kept=self._kept(file), more=file.more + content)
-        self.acts.append(Act("add", path, self.size(path)))
+        self.changes.append(FileChange("add", path, self.size(path)))
 
     def truncate(self, path: str, size: int) -> None:
-        file = self._changing(path)
+        file = self._existing(path)
         kept = self._kept(file)
         more = file.more[: max(0, size - kept)]
-        self._files[path] = Shown(file.base, min(kept, size), more)
-        self.acts.append(Act("cut", path, size))
+        self._files[path] = OverlayFile(file.base, min(kept, size), more)
+        self.changes.append(FileChange("cut", path, size))
 
     def sync(self, path: str) -> None:
         """Do nothing, because a dry run writes nothing."""
@@ -104,15 +104,15 @@ class Rehearsal:
         """Do nothing, because a dry run writes nothing."""
 
     def rename(self, before: str, after: str) -> None:
-        self._files[after] = self._changing(before)
+        self._files[after] = self._existing(before)
         self._files[before] = None
-        self.acts.append(Act("move", before, to=after))
+        self.changes.append(FileChange("move", before, to=after))
 
     def remove(self, path: str) -> None:
         if self.exists(path):
             self._directories.discard(path)
             self._files[path] = None
-            self.acts.append(Act("remove", path))
+            self.changes.append(FileChange("remove", path))
 
     def lock(self, path: str) -> None:
         """Do nothing. The caller is responsible for locking the real disk."""
@@ -120,15 +120,15 @@ class Rehearsal:
     def close(self) -> None:
         """Do nothing. The caller is responsible for closing the real disk."""
 
-    def _simulated(self, path: str) -> Shown:
+    def _overlay(self, path: str) -> OverlayFile:
         if path not in self._files:
-            return Shown(path, None, b"")
+            return OverlayFile(path, None, b"")
         file = self._files[path]
         if file is None:
             raise missing_file(f"{self.name}/{path}")
         return file
 
-    def _changing(self, path: str) -> Shown:
+    def _existing(self, path: str) -> OverlayFile:
         if not self.exists(path):
             raise WriteFailedError(
                 f"{self.name}/{path}",
@@ -136,7 +136,7 @@ class Rehearsal:
                 "the dry run tried to change a file that does not exist",
                 "make sure that no process is changing the directory, and run the command again",
             )
-        return self._simulated(path)
+        return self._overlay(path)
 
-    def _kept(self, file: Shown) -> int:
+    def _kept(self, file: OverlayFile) -> int:
         return self._disk.size(file.base) if file.kept is None else file.kept

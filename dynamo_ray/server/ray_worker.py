@@ -15,7 +15,7 @@ from dynamo_ray.server.ray_settings import missing
 RAYLET = "RAY_RAYLET_PID"
 
 
-def settle_in() -> None:
+def lower_oom_score() -> None:
     """Lower this process's OOM score to the raylet's, so that the kernel does not kill it first.
 
     Ray gives its workers a high score, because it assumes that their tasks can be rerun. Does
@@ -27,7 +27,7 @@ def settle_in() -> None:
     with suppress(OSError):
         wanted = _score_of(raylet)
         if _score_of("self") > wanted:
-            _score("self").write_text(str(wanted))
+            _score_path("self").write_text(str(wanted))
 
 
 def advice() -> list[str]:
@@ -47,8 +47,8 @@ def _is_open() -> bool:
 
 
 def _score_of(process: str) -> int:
-    return int(_score(process).read_text())
+    return int(_score_path(process).read_text())
 
 
-def _score(process: str) -> Path:
+def _score_path(process: str) -> Path:
     return Path("/proc", process, "oom_score_adj")

@@ -21,7 +21,7 @@ from dynamo_ray.storage.errors import (
     missing_file,
 )
 
-PROBLEMS = (pa.ArrowException, OSError)
+IO_ERRORS = (pa.ArrowException, OSError)
 OBJECT_STORES = {"s3", "gcs", "abfs"}
 # In these stores, creating a folder writes an object for each parent and needs extra permissions.
 NO_FOLDERS = {"s3", "gcs"}
@@ -35,21 +35,21 @@ class RefusedWriteError(WriteFailedError):
         self.written = 0
 
 
-class NoPlaceError(StorageError):
+class BadLocationError(StorageError):
     def __init__(self, where: str, reason: str) -> None:
         super().__init__(f"{where} cannot hold backups: {reason}")
 
 
-def open_place(where: str, *, new: bool = False) -> Folder:
-    """Open a backup location, creating it if `new`. Raises MissingFileError, NoPlaceError."""
+def open_location(where: str, *, new: bool = False) -> Folder:
+    """Open a backup location, creating it if `new`. Raises MissingFileError, BadLocationError."""
     local = where
     if typo := ONE_SLASH.match(where):
-        raise NoPlaceError(where, f"a slash is missing; such a URI begins with {typo[1]}://")
+        raise BadLocationError(where, f"a slash is missing; such a URI begins with {typo[1]}://")
     if "://" in where:
         try:
             system, path = fs.FileSystem.from_uri(where)
-        except (*PROBLEMS, ValueError) as error:
-            raise NoPlaceError(where, str(error)) from error
+        except (*IO_ERRORS, ValueError) as error:
+            raise BadLocationError(where, str(error)) from error
         if not isinstance(system, fs.LocalFileSystem):
             return RemoteFolder(system, path, where)
         local = path
@@ -61,14 +61,14 @@ def open_place(where: str, *, new: bool = False) -> Folder:
                 " another volume, mount that volume"
             )
         if os.path.lexists(local):
-            raise NoPlaceError(local, "it is not a folder; choose a folder")
+            raise BadLocationError(local, "it is not a folder; choose a folder")
     return RealDisk(local)
 
 
 class RemoteFolder:
     def __init__(self, system: Any, path: str, name: str) -> None:
         self.name = name
-        self.writes_whole = system.type_name in OBJECT_STORES
+        self.atomic_writes = system.type_name in OBJECT_STORES
         self._has_folders = system.type_name not in NO_FOLDERS
         # GCS omits folders that have no marker object, so they are found by a recursive listing.
         self._lists_all = system.type_name == "gcs"
@@ -144,12 +144,12 @@ class RemoteFolder:
             yield
         except FileNotFoundError as error:
             raise missing_file(f"{self.name}/{path}") from error
-        except PROBLEMS as error:
+        except IO_ERRORS as error:
             raise ReadFailedError(f"{self.name}/{path}", str(error), ADVICE) from error
 
     @contextmanager
     def _writing(self, path: str) -> Iterator[None]:
         try:
             yield
-        except PROBLEMS as error:
+        except IO_ERRORS as error:
             raise RefusedWriteError(f"{self.name}/{path}", str(error)) from error

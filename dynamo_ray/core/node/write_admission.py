@@ -30,28 +30,28 @@ from dynamo_ray.core.messages.messages import (
     Reply,
     with_rows,
 )
-from dynamo_ray.core.node.memory import Memory
-from dynamo_ray.core.node.space import Disk
+from dynamo_ray.core.node.memory import MemoryUsage
+from dynamo_ray.core.node.space import DiskMonitor
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.replica.unpersisted import size_of
 from dynamo_ray.core.versions.mint import CONCURRENT
 from dynamo_ray.core.versions.version import KIND_AT, PAYLOAD_AT, Kind, decode, is_simple
 
 READ_ONLY = Refused(Code.READ_ONLY, "the node cannot write to its log now; try another node")
-NOT_YET = Refused(
+COMPACTING = Refused(
     Code.OVERLOADED, "the node is low on disk space until it has compacted its log; try again later"
 )
-NO_ROOM = frozenset({Code.NO_MEMORY, Code.READ_ONLY, Code.OVERLOADED})
-REST_MS = 1000
-# Check the free space again once 1/LOOKS of it has been logged, but not before LEAST_LOGGED bytes.
-LOOKS = 4
-LEAST_LOGGED = 64 * 1024
+NO_SPACE_CODES = frozenset({Code.NO_MEMORY, Code.READ_ONLY, Code.OVERLOADED})
+PAUSE_MS = 1000
+# Check the free space again after logging this fraction of it, but at least MIN_RECHECK_BYTES.
+RECHECK_DIVISOR = 4
+MIN_RECHECK_BYTES = 64 * 1024
 
 
-class Room:
+class WriteAdmission:
     def __init__(self, replica: Replica) -> None:
-        self.memory = Memory()
-        self.disk = Disk()
+        self.memory = MemoryUsage()
+        self.disk = DiskMonitor()
         self._replica = replica
         replica.queue.held = size_of(replica.maps)
         self._paused: dict[bytes, int] = {}
@@ -63,24 +63,24 @@ class Room:
 
     @property
     def shortage(self) -> str:
-        if self.log_failed or (self.disk.is_short and not self.disk.is_passing):
+        if self.log_failed or (self.disk.is_low and not self.disk.is_temporary):
             return "disk"
         return "memory" if self.memory.is_full else ""
 
     @property
-    def is_ample(self) -> bool:
-        return not self.disk.is_short and not self.memory.is_full and self._replica.lives.begun
+    def has_capacity(self) -> bool:
+        return not self.disk.is_low and not self.memory.is_full and self._replica.lives.begun
 
     @property
-    def trusted_bytes(self) -> int:
+    def recheck_bytes(self) -> int:
         """How many bytes the node may log before it must measure free memory and disk again."""
         left = [self.memory.bound - self.memory.used] if self.memory.bound else []
         if (space := self.disk.space) is not None:
             left.append(space.free - space.reserve)
-        return max(LEAST_LOGGED, min(left, default=1 << 40) // LOOKS)
+        return max(MIN_RECHECK_BYTES, min(left, default=1 << 40) // RECHECK_DIVISOR)
 
     def on_mint(self, to: Any, message: Mint, wall_ms: int) -> Sequence[Effect]:
-        if self.is_ample:
+        if self.has_capacity:
             return self._replica.on_mint(to, message, wall_ms)
         rows = [] if self.log_failed else self._rows(message)
         if not rows:
@@ -89,48 +89,48 @@ class Room:
             return self._replica.on_mint(to, message, wall_ms)
         effects = self._replica.on_mint(to, with_rows(message, COLUMNS[Mint], rows), wall_ms)
         code, count = self._refusal().code, len(message.keys)
-        return [_widened(effect, rows, count, code) for effect in effects]
+        return [_expanded(effect, rows, count, code) for effect in effects]
 
-    def refuses(self, message: Any) -> Refused | None:
+    def merge_refusal(self, message: Any) -> Refused | None:
         if not isinstance(message, Merge):
             return None
         is_for_other, memory, disk = bool(message.hint_for), self.memory, self.disk
-        is_short = disk.is_over or (is_for_other and disk.is_short)
-        if not is_short and not memory.is_over and not (is_for_other and memory.is_full):
+        is_low = disk.is_critical or (is_for_other and disk.is_low)
+        if not is_low and not memory.is_critical and not (is_for_other and memory.is_full):
             return None
         rows = zip(message.keys, message.partitions, message.states, strict=True)
         for key, partition, state in rows:
             held = self._replica.maps[partition].get(key, b"")
-            if (is_short or len(state) > len(held)) and held != state and _has_value(state):
+            if (is_low or len(state) > len(held)) and held != state and _has_value(state):
                 return self._refusal()
         return None
 
-    def refusal_for(self, message: Any) -> Refused | None:
+    def exact_refusal(self, message: Any) -> Refused | None:
         memory, disk = self.memory, self.disk
-        is_short = memory.is_over or disk.is_over
+        is_low = memory.is_critical or disk.is_critical
         if isinstance(message, Operate):
-            is_short = memory.is_full or disk.is_short
-        return self._refusal() if is_short else None
+            is_low = memory.is_full or disk.is_low
+        return self._refusal() if is_low else None
 
     def on_not_delivered(self, node: bytes, reply: Any, now_ms: int) -> None:
         self._replica.on_not_delivered(node)
-        if isinstance(reply, Refused) and reply.code in NO_ROOM:
-            self._paused[node] = now_ms + REST_MS
+        if isinstance(reply, Refused) and reply.code in NO_SPACE_CODES:
+            self._paused[node] = now_ms + PAUSE_MS
 
-    def resting(self, now_ms: int) -> frozenset[bytes]:
+    def paused_peers(self, now_ms: int) -> frozenset[bytes]:
         if self._paused:
             self._paused = {n: until for n, until in self._paused.items() if until > now_ms}
         return frozenset(self._paused)
 
     def _refusal(self) -> Refused:
-        if self.log_failed or self.disk.is_short:
-            return NOT_YET if self.disk.is_passing and not self.log_failed else READ_ONLY
+        if self.log_failed or self.disk.is_low:
+            return COMPACTING if self.disk.is_temporary and not self.log_failed else READ_ONLY
         used, bound = self.memory.used / 1e6, self.memory.bound / 1e6
         text = f"a node is at its memory limit ({used:,.0f} MB used, limit {bound:,.0f} MB)"
         return Refused(Code.NO_MEMORY, text)
 
     def _rows(self, message: Mint) -> list[int]:
-        if self.disk.is_short:
+        if self.disk.is_low:
             return [row for row, value in enumerate(message.values) if value is None]
         maps, rows = self._replica.maps, []
         columns = message.keys, message.partitions, message.values, message.contexts
@@ -147,7 +147,7 @@ def _has_value(state: bytes) -> bool:
     return any(version.kind == Kind.VALUE for version in decode(state).versions)
 
 
-def _widened(effect: Effect, rows: Sequence[int], count: int, code: int) -> Effect:
+def _expanded(effect: Effect, rows: Sequence[int], count: int, code: int) -> Effect:
     if not isinstance(effect, Reply) or not isinstance(effect.message, Minted):
         return effect
     minted = effect.message

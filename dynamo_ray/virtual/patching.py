@@ -13,7 +13,7 @@ from dynamo_ray import runtime
 from dynamo_ray.client import rows
 from dynamo_ray.server import host, housekeeping, process_metrics
 from dynamo_ray.storage import disk as disks
-from dynamo_ray.virtual.computers import Computer, OpenFolder, opened
+from dynamo_ray.virtual.computers import Computer, FolderHandle, open_folder
 from dynamo_ray.virtual.network import Stream
 from dynamo_ray.virtual.threads import Answer, Event, Executor, KilledError, Lock, call_in_loop
 from dynamo_ray.virtual.world import EPOCH_S, Process, World
@@ -61,8 +61,8 @@ def _runtime(world: World) -> dict[str, Any]:
         process = world.current
         return EPOCH_S + world.now + (0.0 if process is None else process.wall_offset_s)
 
-    def chance() -> Random:
-        return world.stream("nobody") if world.current is None else world.current.chance
+    def rng() -> Random:
+        return world.stream("nobody") if world.current is None else world.current.rng
 
     async def connect(host: str, port: int) -> Stream:
         process = _running(world)
@@ -73,9 +73,9 @@ def _runtime(world: World) -> dict[str, Any]:
         "wall_s": wall_s,
         "wall_ms": lambda: int(wall_s() * 1000),
         "thread_s": lambda: 0.0,
-        "random_bytes": lambda size: chance().randbytes(size),
+        "random_bytes": lambda size: rng().randbytes(size),
         "process_id": lambda: 1 if world.current is None else world.current.pid,
-        "chance": chance,
+        "rng": rng,
         "call_in_loop": partial(call_in_loop, threads),
         "connect": connect,
         "Executor": lambda *_: Executor(threads),
@@ -93,8 +93,8 @@ def _end_process(world: World, why: str) -> NoReturn:
 
 
 def _disks(world: World, computers: dict[str, Computer]) -> dict[str, Any]:
-    def disk_at(folder: Path) -> OpenFolder:
-        return opened(computers, _running(world), folder)
+    def disk_at(folder: Path) -> FolderHandle:
+        return open_folder(computers, _running(world), folder)
 
     return {"disk_at": disk_at, "boot_id": lambda: computers[_running(world).host].boot_id()}
 

@@ -9,30 +9,30 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import cast
 
-from dynamo_ray.core.versions.deltas import DELTA, state_in, taken, taken_into
+from dynamo_ray.core.versions.deltas import DELTA, apply_record, merge_record, state_in
 from dynamo_ray.native import new_map
 from dynamo_ray.storage.codec import Columns
 
 # The result of a replay in C: (frames read, records applied, end offset, last position applied,
 # last position read).
-Replayed = tuple[int, int, int, int, int]
+ReplayResult = tuple[int, int, int, int, int]
 # Called with (key, old state, new state). The new state is None if the key was dropped.
-Replaced = Callable[[bytes, bytes, bytes | None], None]
+OnReplaced = Callable[[bytes, bytes, bytes | None], None]
 
 
-class Filling:
+class StateLoader:
     """Rebuilds a node's in-memory data from the records in its snapshot and log."""
 
-    def __init__(self, partitions: int, on_replaced: Replaced | None) -> None:
+    def __init__(self, partitions: int, on_replaced: OnReplaced | None) -> None:
         self.maps = [new_map() for _ in range(partitions)]
         self.hints: dict[bytes, bytes] = {}
         self._on_replaced = on_replaced
         # Each key's (partition, state) according to the log records that the snapshot already
         # covers.
-        self._older: dict[bytes, tuple[int, bytes]] = {}
+        self._covered: dict[bytes, tuple[int, bytes]] = {}
 
     def apply(self, columns: Columns) -> None:
-        maps, hints, older, on_replaced = self.maps, self.hints, self._older, self._on_replaced
+        maps, hints, older, on_replaced = self.maps, self.hints, self._covered, self._on_replaced
         for partition, key, state, owner_ids in zip(*columns, strict=True):
             states = maps[partition]
             if state is not None and state.startswith(DELTA):
@@ -52,16 +52,16 @@ class Filling:
                 on_replaced(key, before, state)
 
     def _apply_delta(self, partition: int, key: bytes, delta: bytes, owner_ids: bytes) -> None:
-        states, logged = self.maps[partition], self._older.get(key)
+        states, logged = self.maps[partition], self._covered.get(key)
         current = states.get(key)
         before = current if logged is None else logged[1]
-        after, replaces = taken_into(before, delta)
+        after, replaces = merge_record(before, delta)
         if logged is None or current == before:
             states[key] = after
         else:
-            states[key] = taken(current, delta)
+            states[key] = apply_record(current, delta)
         if logged is not None:
-            self._older[key] = partition, after
+            self._covered[key] = partition, after
         if owner_ids:
             self.hints[key] = owner_ids
         else:
@@ -73,20 +73,22 @@ class Filling:
         elif replaces:
             self._on_replaced(key, before, after)
 
-    def replay(self, replay: Callable[..., Replayed], *where: bytes | int | None) -> Replayed:
+    def replay(
+        self, replay: Callable[..., ReplayResult], *where: bytes | int | None
+    ) -> ReplayResult:
         """Apply consecutive log frames to the in-memory states, using the C function `replay`.
 
         `where` is passed on to that function, and selects the frames. Returns how many frames and
         records were replayed, and where the replay stopped.
         """
         changes: list[tuple[bytes, bytes, bytes]] | None = None if self._on_replaced is None else []
-        replayed = replay(*where, self.maps, self.hints, self._older, changes)
+        replayed = replay(*where, self.maps, self.hints, self._covered, changes)
         if self._on_replaced is not None:
             for change in changes or ():
                 self._on_replaced(*change)
         return replayed
 
-    def take_whole(self, partition: int, columns: Columns) -> bool:
+    def load_columns(self, partition: int, columns: Columns) -> bool:
         """Load a partition's snapshot records in one step, which is faster than `apply`.
 
         Returns False without loading anything if the records have to be applied one by one.
@@ -95,14 +97,14 @@ class Filling:
             return False
         states = new_map()
         states.update(zip(columns.keys, cast("list[bytes]", columns.states), strict=True))
-        return len(states) == len(columns.keys) and self.take_map(partition, states)
+        return len(states) == len(columns.keys) and self.load_map(partition, states)
 
-    def take_map(self, partition: int, whole: dict[bytes, bytes]) -> bool:
+    def load_map(self, partition: int, whole: dict[bytes, bytes]) -> bool:
         if not self.hints:
             self.maps[partition] = whole
         return not self.hints
 
-    def look_at(self, columns: Columns) -> None:
+    def scan_covered(self, columns: Columns) -> None:
         """Report overwritten states from old log records, without changing the in-memory data.
 
         The snapshot already includes these records. They are read only so that the node can collect
@@ -111,21 +113,21 @@ class Filling:
         if self._on_replaced is None:
             return
         for partition, key, record, _ in zip(*columns, strict=True):
-            before = self._older.pop(key, None)
+            before = self._covered.pop(key, None)
             logged = before and before[1]
-            state, replaces = taken_into(logged, record) if record is not None else (None, True)
+            state, replaces = merge_record(logged, record) if record is not None else (None, True)
             if state is not None:
-                self._older[key] = partition, state
+                self._covered[key] = partition, state
             if before is not None and replaces:
                 self._on_replaced(key, before[1], state)
 
-    def leave_covered(self) -> None:
+    def flush_covered(self) -> None:
         """Pass each logged state that the snapshot has overwritten to the `on_replaced` callback.
 
         Call this once, after the whole log has been replayed.
         """
-        for key, (partition, state) in self._older.items():
+        for key, (partition, state) in self._covered.items():
             current = self.maps[partition].get(key)
             if current != state and self._on_replaced is not None:
                 self._on_replaced(key, state, current)
-        self._older.clear()
+        self._covered.clear()

@@ -11,51 +11,53 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from dynamo_ray.storage import quarantine
-from dynamo_ray.storage.codec import Columns, Record, decode_columns, encode_columns, without
-from dynamo_ray.storage.damage import Judge
+from dynamo_ray.storage.codec import Columns, Record, decode_columns, drop_rows, encode_columns
+from dynamo_ray.storage.damage import Validator
 from dynamo_ray.storage.disk import Disk
 from dynamo_ray.storage.errors import MalformedBatchError
-from dynamo_ray.storage.examine import damages_to_view, judge_of
+from dynamo_ray.storage.examine import validator_for, view_damages
 from dynamo_ray.storage.frames import (
     CLOSED,
     SEGMENT_BYTES,
     Frame,
-    Owner,
+    StoreId,
     first_position,
     frame,
     scan,
     segment_header,
 )
-from dynamo_ray.storage.log import segment_path, segments_on
-from dynamo_ray.storage.ownership import Opening
+from dynamo_ray.storage.log import list_segments, segment_path
+from dynamo_ray.storage.ownership import OpenOptions
 from dynamo_ray.storage.recovered import Recovery
-from dynamo_ray.storage.recovery import SEGMENT_BYTES_READ
-from dynamo_ray.storage.sealed import ASIDE as BESIDE
+from dynamo_ray.storage.recovery import READ_BYTES_MAX
+from dynamo_ray.storage.sealed import TEMP_SUFFIX as BESIDE
 from dynamo_ray.storage.store import Store
 from dynamo_ray.storage.unsynced import REACHED
 from dynamo_ray.storage.views import PATH as VIEW
 
 
-def mend(disk: Disk, opening: Opening, random8: bytes, judge: Judge | None = None) -> Recovery:
+def repair_store(
+    disk: Disk, options: OpenOptions, random8: bytes, validator: Validator | None = None
+) -> Recovery:
     """Repair a data directory, and return the recovered data and the damage that was found.
 
-    `random8` is 8 random bytes for the node's next incarnation id, and `judge` replaces the default
+    `random8` is 8 random bytes for the next incarnation id, and `validator` replaces the default
     validator of records. An interrupted repair is safe to run again. Raises StorageError.
     """
-    judge = judge or judge_of(opening.partitions)
-    store = Store.open(disk, opening)
+    validator = validator or validator_for(options.partitions)
+    store = Store.open(disk, options)
     try:
-        found = store.recover(judge=judge)
+        found = store.recover(validator=validator)
         _save_damaged_files(disk, found)
-        store.new_incarnation(opening.now_ms, random8)
+        store.new_incarnation(options.now_ms, random8)
         _take_snapshot(store, found)
-        damaged = {damage.path for damage in [*found.damages, *damages_to_view(disk)]}
+        damaged = {damage.path for damage in [*found.damages, *view_damages(disk)]}
         for path in (REACHED, VIEW):  # close() recreates REACHED; a running node recreates VIEW
             if path in damaged and disk.exists(path):
                 quarantine.replace(disk, path, "")
-        for number in segments_on(disk):
+        for number in list_segments(disk):
             if segment_path(number) in damaged:
-                _replace(disk, store.owner, number, opening.partitions, judge)
+                _replace(disk, store.owner, number, options.partitions, validator)
     finally:
         store.close()
     return found
@@ -65,7 +67,7 @@ def _save_damaged_files(disk: Disk, found: Recovery) -> None:
     disk.make_dir(quarantine.FOLDER)
     for damage in found.damages:
         if "/" in damage.path and disk.exists(damage.path):  # a partly valid snapshot file
-            disk.write(quarantine.place_of(damage.path), [disk.read(damage.path)])
+            disk.write(quarantine.path_for(damage.path), [disk.read(damage.path)])
     quarantine.make_durable(disk)
 
 
@@ -80,11 +82,13 @@ def _take_snapshot(store: Store, found: Recovery) -> None:
     snapshot.finish()
 
 
-def _replace(disk: Disk, owner: Owner, number: int, partitions: int, judge: Judge) -> None:
+def _replace(
+    disk: Disk, owner: StoreId, number: int, partitions: int, validator: Validator
+) -> None:
     path = segment_path(number)
-    later = [one for one in segments_on(disk) if one > number]
+    later = [one for one in list_segments(disk) if one > number]
     stop = _first(disk, owner, later[0]) if later else None
-    content = disk.read(path, 0, SEGMENT_BYTES_READ)
+    content = disk.read(path, 0, READ_BYTES_MAX)
     first = _first(disk, owner, number)
     rewritten: list[bytes] = []
     if first is not None:
@@ -92,15 +96,15 @@ def _replace(disk: Disk, owner: Owner, number: int, partitions: int, judge: Judg
         pieces = scan(content, owner.seed, number)
         frames = [one for one in pieces if isinstance(one, Frame)]
         kept = [one for one in frames if stop is None or one.position < stop]
-        rewritten += _rewritten(kept, owner, number, partitions, judge)
+        rewritten += _rewritten(kept, owner, number, partitions, validator)
     if rewritten:
         disk.write(path + BESIDE, rewritten)
         disk.sync(path + BESIDE)
     quarantine.replace(disk, path, path + BESIDE if rewritten else "")
 
 
-def _first(disk: Disk, owner: Owner, number: int) -> int | None:
-    content = disk.read(segment_path(number), 0, SEGMENT_BYTES_READ)
+def _first(disk: Disk, owner: StoreId, number: int) -> int | None:
+    content = disk.read(segment_path(number), 0, READ_BYTES_MAX)
     first = first_position(content[:SEGMENT_BYTES], owner, number)
     if first is not None:
         return first
@@ -109,13 +113,13 @@ def _first(disk: Disk, owner: Owner, number: int) -> int | None:
 
 
 def _rewritten(
-    frames: list[Frame], owner: Owner, number: int, partitions: int, judge: Judge
+    frames: list[Frame], owner: StoreId, number: int, partitions: int, validator: Validator
 ) -> Iterator[bytes]:
     offset = SEGMENT_BYTES
     for one in frames:
         payload, places = one.payload, one.partitions
         if one.kind != CLOSED:
-            columns = _valid_records(payload, partitions, judge)
+            columns = _valid_records(payload, partitions, validator)
             if columns is None:
                 continue
             payload, places = encode_columns(columns), tuple(sorted(set(columns.partitions)))
@@ -126,12 +130,12 @@ def _rewritten(
         yield encoded
 
 
-def _valid_records(payload: bytes | None, partitions: int, judge: Judge) -> Columns | None:
+def _valid_records(payload: bytes | None, partitions: int, validator: Validator) -> Columns | None:
     try:
         columns = decode_columns(payload or b"")
     except MalformedBatchError:
         return None
     if max(columns.partitions) >= partitions:
         return None
-    valid = without(columns, {misfit.row for misfit in judge(columns)})
+    valid = drop_rows(columns, {invalid.row for invalid in validator(columns)})
     return valid if valid.keys else None

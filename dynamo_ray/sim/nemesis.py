@@ -12,17 +12,17 @@ from dynamo_ray.sim.plan import DISK_FAULTS
 from dynamo_ray.virtual.times import SECOND
 
 if TYPE_CHECKING:
-    from dynamo_ray.sim.cluster import Cluster
+    from dynamo_ray.sim.cluster import SimCluster
 
 CALLBACK_S = 0.0003, 0.001, 0.003  # possible mean durations of a callback on a busy machine
-Mend = Callable[[], None]
+Undo = Callable[[], None]
 
 
-class Storm:
-    def __init__(self, cluster: Cluster, tape: Iterable[Fault]) -> None:
+class Nemesis:
+    def __init__(self, cluster: SimCluster, tape: Iterable[Fault]) -> None:
         self.cluster = cluster
-        self.happened: list[tuple[int, Fault]] = []
-        self._over = False
+        self.injected: list[tuple[int, Fault]] = []
+        self._is_stopped = False
         self._points: dict[tuple[str, str], list[tuple[int, Fault]]] = {}
         self._counts: dict[tuple[str, str], int] = {}
         for fault in tape:
@@ -35,9 +35,9 @@ class Storm:
             cluster.on_event = self._on_event
 
     def end(self) -> None:
-        self._over = True
+        self._is_stopped = True
         self.cluster.on_event = None
-        self.cluster.mend_all()
+        self.cluster.undo_faults()
 
     def _on_event(self, host: str, kind: str) -> None:
         points = self._points.get((host, kind))
@@ -51,27 +51,27 @@ class Storm:
                 self._begin(fault)
 
     def _begin(self, fault: Fault) -> None:
-        if self._over:
+        if self._is_stopped:
             return
-        undo = perform(self.cluster, fault)
+        undo = inject(self.cluster, fault)
         if undo is not None:
-            self.happened.append((self.cluster.now_us, fault))
+            self.injected.append((self.cluster.now_us, fault))
             self.cluster.world.after(fault.for_us / SECOND, None, self._undo, undo)
 
-    def _undo(self, undo: Mend) -> None:
-        if not self._over:
+    def _undo(self, undo: Undo) -> None:
+        if not self._is_stopped:
             undo()
 
 
-def perform(cluster: Cluster, fault: Fault) -> Mend | None:
+def inject(cluster: SimCluster, fault: Fault) -> Undo | None:
     """Inject a fault. Return a function that undoes it, or None if it cannot be injected now."""
     if fault.kind == "join":
         return _join(cluster)
     if fault.kind == "upgrade":
-        cluster.upgrading.begin()
+        cluster.upgrade.begin()
         return _no_undo
     if fault.kind == "take back":
-        return _no_undo if cluster.upgrading.take_back() else None
+        return _no_undo if cluster.upgrade.roll_back() else None
     host = cluster.members.get(fault.host)
     if host is None or host.ended:
         return None
@@ -102,8 +102,8 @@ def perform(cluster: Cluster, fault: Fault) -> Mend | None:
         host.fill(True)
         return partial(host.fill, False)
     if fault.kind == "crowded":
-        host.crowd(fault.other)
-        return partial(host.crowd, "")
+        host.set_shortage(fault.other)
+        return partial(host.set_shortage, "")
     assert fault.kind in DISK_FAULTS, fault
     undo = _stop(host, False) if fault.kind in ("unreadable", "wipe") else None
     host.damage(fault.kind, fault.other)
@@ -114,14 +114,14 @@ def _no_undo() -> None:
     """Serve as the undo function of a fault that needs no undoing."""
 
 
-def _join(cluster: Cluster) -> Mend | None:
+def _join(cluster: SimCluster) -> Undo | None:
     if not cluster.newcomers or not cluster.operator.join(cluster.newcomers[0]):
         return None
     del cluster.newcomers[0]
     return _no_undo
 
 
-def _replace(cluster: Cluster, host: NodeHost) -> Mend | None:
+def _replace(cluster: SimCluster, host: NodeHost) -> Undo | None:
     if not cluster.newcomers:
         return None
     before = host.kept
@@ -136,18 +136,18 @@ def _replace(cluster: Cluster, host: NodeHost) -> Mend | None:
     return _no_undo
 
 
-def _oust(cluster: Cluster, host: NodeHost) -> Mend | None:
+def _oust(cluster: SimCluster, host: NodeHost) -> Undo | None:
     if not cluster.newcomers or not host.up:
         return None
     if not cluster.operator.join(cluster.newcomers[0], instead_of=host):
         return None
     del cluster.newcomers[0]
-    host.ousted = True
+    host.is_zombie = True
     host.witness.record_lost(host.kept)
     return _no_undo
 
 
-def _stop(host: Host, power_loss: bool) -> Mend | None:
+def _stop(host: Host, power_loss: bool) -> Undo | None:
     if not host.up:
         return None
     if isinstance(host, NodeHost):
@@ -157,14 +157,14 @@ def _stop(host: Host, power_loss: bool) -> Mend | None:
     return host.start_again
 
 
-def _stop_gracefully(host: Host, away_s: float) -> Mend | None:
-    if not host.serves:
+def _stop_gracefully(host: Host, away_s: float) -> Undo | None:
+    if not host.is_serving:
         return None
     host.restart(away_s)
     return _no_undo
 
 
-def _pause(host: Host) -> Mend | None:
+def _pause(host: Host) -> Undo | None:
     process = host.process
     if process is None or not host.up or host.paused:
         return None
@@ -172,7 +172,7 @@ def _pause(host: Host) -> Mend | None:
     return process.resume
 
 
-def _slow_down(host: Host) -> Mend | None:
+def _slow_down(host: Host) -> Undo | None:
     process = host.process
     if process is None or not host.up:
         return None
@@ -184,7 +184,7 @@ def _slow_down(host: Host) -> Mend | None:
     return undo
 
 
-def _cut(cluster: Cluster, pairs: Sequence[tuple[str, str]]) -> Mend:
+def _cut(cluster: SimCluster, pairs: Sequence[tuple[str, str]]) -> Undo:
     for pair in pairs:
         cluster.network.cut(*pair)
 

@@ -1,4 +1,4 @@
-"""An owner's per-partition metadata for exact keys (class Memory), stored beside the registers.
+"""An owner's per-partition metadata for exact keys, stored beside the registers.
 
     lines     the partition's lines (vote histories), as far as this node knows them
     held      the slot, generation and line for which this node has all votes, or b"" if none
@@ -19,7 +19,7 @@ from dynamo_ray.core.exact.ballots import NO_BALLOT, line_of, merged_lines
 from dynamo_ray.core.exact.content import NO_ID, Content
 from dynamo_ray.core.membership.membership import Slot
 
-KEY = b""
+META_KEY = b""
 """The key under which a partition's metadata is stored. Clients cannot use an empty key."""
 SIZES = struct.Struct(">HHHH")
 SLOT = struct.Struct(">BIQ")
@@ -41,7 +41,7 @@ class Floor(NamedTuple):
         return Floor(promised, id_, max(self.version, other.version))
 
     def to_bytes(self) -> bytes:
-        if self == NOTHING_FORGOTTEN:
+        if self == EMPTY_FLOOR:
             return b""
         return self.id + self.version.to_bytes(8, "big") + self.promised
 
@@ -50,16 +50,16 @@ class Floor(NamedTuple):
         return Content(version=self.version, forgotten=self.id)
 
 
-NOTHING_FORGOTTEN = Floor()
+EMPTY_FLOOR = Floor()
 
 
-def floor_from(given: bytes) -> Floor:
+def decode_floor(given: bytes) -> Floor:
     if not given:
-        return NOTHING_FORGOTTEN
+        return EMPTY_FLOOR
     return Floor(given[24:], given[:16], int.from_bytes(given[16:24], "big"))
 
 
-class Memory(NamedTuple):
+class PartitionMeta(NamedTuple):
     lines: bytes
     held: bytes = b""
     floor: Floor = Floor()
@@ -70,9 +70,9 @@ class Memory(NamedTuple):
         return b"".join((SIZES.pack(*map(len, parts)), *parts))
 
     def holds(self, slot: int, generation: int, copy: int) -> bool:
-        return self.held == held_of(slot, generation, line_of(self.lines, copy))
+        return self.held == encode_held(slot, generation, line_of(self.lines, copy))
 
-    def kept(self, slot: int, generation: int, copy: int) -> Memory:
+    def kept(self, slot: int, generation: int, copy: int) -> PartitionMeta:
         """Return a copy of this metadata that lets the node vote in `generation` of its `slot`.
 
         If the node lacks any of the slot's earlier votes, the metadata is returned unchanged.
@@ -80,12 +80,12 @@ class Memory(NamedTuple):
         """
         # The node has them if it had them in the previous generation, or received them in a move.
         line = line_of(self.lines, copy)
-        before = held_of(slot, generation - 1, line) if generation else b""
-        if self.held in (before, held_of(slot, generation, line, SEALED)) and self.held:
-            return self._replace(held=held_of(slot, generation, line))
+        before = encode_held(slot, generation - 1, line) if generation else b""
+        if self.held in (before, encode_held(slot, generation, line, SEALED)) and self.held:
+            return self._replace(held=encode_held(slot, generation, line))
         return self
 
-    def given(self, me: bytes, slots: Mapping[int, Slot]) -> Memory:
+    def given(self, me: bytes, slots: Mapping[int, Slot]) -> PartitionMeta:
         """Return this metadata, without the right to vote if the node has given its slot away.
 
         `me` is this node's id, and `slots` holds each slot's current owner and generation.
@@ -97,17 +97,17 @@ class Memory(NamedTuple):
                 return self._replace(held=b"")
         return self
 
-    def with_lines(self, lines: bytes) -> Memory:
+    def with_lines(self, lines: bytes) -> PartitionMeta:
         merged = merged_lines(self.lines, lines)
         return self if merged == self.lines else self._replace(lines=merged)
 
 
-def held_of(slot: int, generation: int, line: bytes, how: int = HELD) -> bytes:
+def encode_held(slot: int, generation: int, line: bytes, how: int = HELD) -> bytes:
     return SLOT.pack(how, slot, generation) + line
 
 
-def memory_from(given: bytes) -> Memory:
+def decode_meta(given: bytes) -> PartitionMeta:
     """Decode a partition's metadata from bytes. Raises struct.error if they are truncated."""
     ends = list(accumulate(SIZES.unpack_from(given), initial=SIZES.size))
     lines, held, floor, reserved = (given[start:end] for start, end in pairwise(ends))
-    return Memory(lines, held, floor_from(floor), reserved)
+    return PartitionMeta(lines, held, decode_floor(floor), reserved)

@@ -18,27 +18,27 @@ from dynamo_ray.wire.errors import RefusalCode
 from dynamo_ray.wire.frames import pack
 from dynamo_ray.wire.handshake import refusal
 
-AT_ONCE = 64  # sockets accepted in one loop iteration
+ACCEPT_BATCH = 64  # sockets accepted in one loop iteration
 BACKLOG = 512
 PAUSE_S = 1.0  # how long to stop accepting after running out of file descriptors or memory
 _OUT_OF_RESOURCES = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 
 
-class Arrival:
+class PendingSocket:
     """An accepted socket that is waiting for its first byte."""
 
     def __init__(
         self,
         accepted: socket.socket,
         limit_s: float,
-        on_heard: Callable[[Arrival, int], None],
-        on_gone: Callable[[Arrival, str], None],
+        on_heard: Callable[[PendingSocket, int], None],
+        on_gone: Callable[[PendingSocket, str], None],
     ) -> None:
         self._socket = accepted
-        self._on_heard = on_heard
+        self._on_first_byte = on_heard
         self._on_gone = on_gone
         self._loop = loop = asyncio.get_running_loop()
-        self._is_over = self._is_taken = False
+        self._is_done = self._is_taken = False
         self._timer = loop.call_later(limit_s, self._on_timeout)
         loop.add_reader(accepted, self._on_byte)
 
@@ -50,7 +50,7 @@ class Arrival:
             return None
 
     @property
-    def has_hung_up(self) -> bool:
+    def is_disconnected(self) -> bool:
         poller = select.poll()
         poller.register(self._socket, getattr(select, "POLLRDHUP", 0))
         return bool(poller.poll(0))
@@ -64,14 +64,14 @@ class Arrival:
     def refuse(self, code: RefusalCode, sentence: str) -> None:
         """Send the client a refusal with this code and error message, and close its socket."""
         if not self._is_taken:
-            hang_up(self.take(), b"" if self._is_over else pack(refusal(code, sentence)))
+            send_and_close(self.take(), b"" if self._is_done else pack(refusal(code, sentence)))
 
     def leave(self) -> None:
         if not self._is_taken:
             self.take().close()
 
     def _on_byte(self) -> None:
-        if self._is_over:
+        if self._is_done:
             return
         try:
             first = self._socket.recv(1, socket.MSG_PEEK)
@@ -83,31 +83,31 @@ class Arrival:
         if first:
             self._loop.remove_reader(self._socket)  # the peeked byte would keep the socket readable
             self._timer.cancel()
-            self._is_over = True
-            self._on_heard(self, first[0])
+            self._is_done = True
+            self._on_first_byte(self, first[0])
         else:
             self._end("the client closed the connection without sending any data")
 
     def _on_timeout(self) -> None:
         self._on_byte()  # data may have arrived while the event loop was blocked
-        if not self._is_over:
+        if not self._is_done:
             self._end("the client sent no data within the handshake timeout")
 
     def _end(self, reason: str) -> None:
-        self._is_over = True
+        self._is_done = True
         address = self.address
         self.take().close()
         self._on_gone(self, f"{address}: {reason}")
 
 
-def hang_up(one: socket.socket, last_words: bytes) -> None:
+def send_and_close(one: socket.socket, final_frame: bytes) -> None:
     with suppress(OSError):
-        one.send(last_words)
+        one.send(final_frame)
         one.recv(1 << 16)  # closing with unread input would discard the data just sent
     one.close()
 
 
-class Entrance:
+class SocketAcceptor:
     def __init__(self, on_socket: Callable[[socket.socket], None]) -> None:
         self._on_socket = on_socket
         self._sockets: list[socket.socket] = []
@@ -146,7 +146,7 @@ class Entrance:
             self._loop.add_reader(one, self._accept, one)
 
     def _accept(self, listening: socket.socket) -> None:
-        for _ in range(AT_ONCE):
+        for _ in range(ACCEPT_BATCH):
             try:
                 accepted, _ = listening.accept()
             except OSError as error:

@@ -17,8 +17,8 @@ from dynamo_ray.errors import BadRequestError
 HEAD_S, WRITE_S = 5.0, 10.0
 IDLE_S = 120.0  # longer than most pauses between two scrapes
 HEAD_BYTES = 16_384
-CONNECTIONS = 64
-SMALL_BYTES = 1_000  # not worth compressing
+MAX_CONNECTIONS = 64
+MIN_GZIP_BYTES = 1_000  # not worth compressing
 TEXT = "text/plain; charset=utf-8"
 # Security headers: forbid external resources, inline scripts, and framing by other pages.
 HEADERS = {
@@ -45,28 +45,28 @@ class Request:
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class HttpReply:
     body: bytes
     kind: str = TEXT
     status: int = HTTPStatus.OK
     headers: Mapping[str, str] = field(default_factory=dict)
 
 
-def sentence(status: int, text: str, **headers: str) -> Answer:
+def text_reply(status: int, text: str, **headers: str) -> HttpReply:
     named = {name.replace("_", "-"): value for name, value in headers.items()}
-    return Answer(f"{text}\n".encode(), status=status, headers=named)
+    return HttpReply(f"{text}\n".encode(), status=status, headers=named)
 
 
-class _Bad(Exception):
+class _HttpError(Exception):
     def __init__(self, status: int, text: str) -> None:
         super().__init__(text)
-        self.answer = sentence(status, text)
+        self.answer = text_reply(status, text)
 
 
 class Server:
     """An asyncio HTTP server that passes each request to the non-blocking handler `site`."""
 
-    def __init__(self, site: Callable[[Request], Answer]) -> None:
+    def __init__(self, site: Callable[[Request], HttpReply]) -> None:
         self._site = site
         self._listening: asyncio.Server | None = None
         self._connections: set[asyncio.Task[None]] = set()
@@ -77,7 +77,7 @@ class Server:
         try:
             self._listening = await asyncio.start_server(self._serve, host, port, limit=HEAD_BYTES)
         except OSError as error:
-            raise BadRequestError(why_not(host, port, error)) from error
+            raise BadRequestError(bind_error(host, port, error)) from error
         return int(self._listening.sockets[0].getsockname()[1])
 
     async def close(self) -> None:
@@ -92,11 +92,11 @@ class Server:
         assert task is not None
         self._connections.add(task)
         writer.transport.set_write_buffer_limits(0)  # `drain` waits until all is sent
-        if len(self._connections) > CONNECTIONS and self._idle:
+        if len(self._connections) > MAX_CONNECTIONS and self._idle:
             next(iter(self._idle)).close()
         try:
-            if len(self._connections) > CONNECTIONS + 1:
-                busy = sentence(HTTPStatus.SERVICE_UNAVAILABLE, "too many connections; try again")
+            if len(self._connections) > MAX_CONNECTIONS + 1:
+                busy = text_reply(HTTPStatus.SERVICE_UNAVAILABLE, "too many connections; try again")
                 await _write(writer, busy, Request("GET", "/"), keep_alive=False)
             else:
                 while await self._handle(reader, writer):
@@ -122,42 +122,46 @@ class Server:
                     head = first + await reader.readuntil(b"\r\n\r\n")
             except asyncio.LimitOverrunError as error:
                 text = f"the request headers exceed the limit of {HEAD_BYTES:,} bytes"
-                raise _Bad(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE, text) from error
+                raise _HttpError(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE, text) from error
             request, keep_alive = _read(head)
             answer = self._answer(request)
-        except _Bad as error:
+        except _HttpError as error:
             answer = error.answer
         await _write(writer, answer, request, keep_alive)
         return keep_alive
 
-    def _answer(self, request: Request) -> Answer:
+    def _answer(self, request: Request) -> HttpReply:
         if request.method not in ("GET", "HEAD"):
             text = f"{request.method} is not supported, because this server is read-only; use GET"
-            return sentence(HTTPStatus.METHOD_NOT_ALLOWED, text, Allow="GET, HEAD")
+            return text_reply(HTTPStatus.METHOD_NOT_ALLOWED, text, Allow="GET, HEAD")
         return self._site(request)
 
 
 def _read(head: bytes) -> tuple[Request, bool]:
-    """Parse the request line and headers into (request, keep-alive). Raises _Bad if malformed."""
+    """Parse an HTTP request's head into (request, keep-alive). Raises _HttpError if malformed."""
     first, *lines = head.decode("latin-1").removesuffix("\r\n\r\n").split("\r\n")
     method, _, rest = first.partition(" ")
     target, _, version = rest.partition(" ")
     if not (method.isalpha() and target) or version not in ("HTTP/1.1", "HTTP/1.0"):
-        raise _Bad(HTTPStatus.BAD_REQUEST, "malformed request line; expected METHOD PATH HTTP/1.1")
+        raise _HttpError(
+            HTTPStatus.BAD_REQUEST, "malformed request line; expected METHOD PATH HTTP/1.1"
+        )
     headers: dict[str, str] = {}
     for line in lines:
         name, colon, value = line.partition(":")
         if not colon or not name or name != name.strip():
-            raise _Bad(HTTPStatus.BAD_REQUEST, "malformed header line; expected 'Name: value'")
+            raise _HttpError(
+                HTTPStatus.BAD_REQUEST, "malformed header line; expected 'Name: value'"
+            )
         if name.lower() in headers and name.lower() in ("host", "authorization"):
-            raise _Bad(HTTPStatus.BAD_REQUEST, f"the {name} header must occur only once")
+            raise _HttpError(HTTPStatus.BAD_REQUEST, f"the {name} header must occur only once")
         headers[name.lower()] = value.strip()
     if version == "HTTP/1.1" and "host" not in headers:
-        raise _Bad(HTTPStatus.BAD_REQUEST, "the Host header is required in HTTP/1.1")
+        raise _HttpError(HTTPStatus.BAD_REQUEST, "the Host header is required in HTTP/1.1")
     try:
         parts = urlsplit(target)
     except ValueError as error:
-        raise _Bad(HTTPStatus.BAD_REQUEST, "the request target is not a valid URL") from error
+        raise _HttpError(HTTPStatus.BAD_REQUEST, "the request target is not a valid URL") from error
     query = dict(parse_qsl(parts.query))
     has_body = headers.get("content-length", "0") != "0" or "transfer-encoding" in headers
     wants_more = headers.get("connection", "").lower() != "close" and version == "HTTP/1.1"
@@ -166,11 +170,11 @@ def _read(head: bytes) -> tuple[Request, bool]:
 
 
 async def _write(
-    writer: asyncio.StreamWriter, answer: Answer, request: Request, keep_alive: bool
+    writer: asyncio.StreamWriter, answer: HttpReply, request: Request, keep_alive: bool
 ) -> None:
     headers = {"Date": formatdate(usegmt=True), "Content-Type": answer.kind, **HEADERS}
     body = answer.body
-    if len(body) > SMALL_BYTES and _accepts_gzip(request.headers.get("accept-encoding", "")):
+    if len(body) > MIN_GZIP_BYTES and _accepts_gzip(request.headers.get("accept-encoding", "")):
         packer = zlib.compressobj(1, wbits=16 + zlib.MAX_WBITS)
         body = packer.compress(body) + packer.flush()
         headers["Content-Encoding"] = "gzip"
@@ -194,7 +198,7 @@ def _accepts_gzip(accepted: str) -> bool:
     return False
 
 
-def why_not(host: str, port: int, error: OSError) -> str:
+def bind_error(host: str, port: int, error: OSError) -> str:
     if error.errno == errno.EADDRINUSE:
         return f"port {port} of {host} is in use by another program; choose another one"
     if error.errno == errno.EACCES:

@@ -28,7 +28,7 @@ _VALUE = bytes((Kind.VALUE,))
 _KIND, _EXPIRY = slice(KIND_AT, WALL_AT), slice(EXPIRY_AT, EXPIRY_AT + len(NEVER))
 
 
-def is_alive(state: bytes) -> bool:
+def is_plain_value(state: bytes) -> bool:
     """Return True if `state` is a single value without an expiry, and has only one writer.
 
     Garbage collection uses this quick check to skip such states without decoding them.
@@ -50,7 +50,7 @@ def dead_since_ms(state: State) -> int:
     return max(ends) if ends and all(ends) else 0
 
 
-def may_leave(state: State, limit_ms: int) -> bool:
+def is_collectable(state: State, limit_ms: int) -> bool:
     """Return whether `state` has garbage that is old enough to collect.
 
     Garbage is a deleted or expired key, or a clock entry of a writer that has no version left. It

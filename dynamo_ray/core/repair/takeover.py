@@ -22,10 +22,10 @@ from collections.abc import Mapping
 
 from dynamo_ray.core.membership.membership import Slot, View
 from dynamo_ray.core.membership.slots import Placement
-from dynamo_ray.core.messages.agreeing import Exchange
+from dynamo_ray.core.messages.epochs import ExchangeViews
 
 
-class Inheriting:
+class SlotTakeover:
     def __init__(self, me: bytes) -> None:
         self._me = me
         self._copies = 1
@@ -56,7 +56,7 @@ class Inheriting:
             self._others[slot] = frozenset(ring.owners(partition)) - {self._me}
             step = self._step(slot)
             self._aware[step] = before.get(step, set())
-        self._open()
+        self._drop_confirmed()
 
     def on_peer_view(self, node: bytes, view: View) -> None:
         is_aware_of_ends = self._ends.items() <= view.ends.items()
@@ -67,11 +67,11 @@ class Inheriting:
                 is_aware = is_aware_of_ends
             if is_aware:
                 self._aware[self._step(slot)].add(node)
-        self._open()
+        self._drop_confirmed()
 
-    def exchanges_due(self, unreachable: frozenset[bytes]) -> list[Exchange]:
+    def exchanges_due(self, unreachable: frozenset[bytes]) -> list[ExchangeViews]:
         unaware: set[bytes] = set().union(*map(self._unaware, self.slots))
-        return [Exchange(node) for node in sorted(unaware - unreachable)]
+        return [ExchangeViews(node) for node in sorted(unaware - unreachable)]
 
     def to_publish(self) -> dict[int, Slot]:
         return {
@@ -80,7 +80,7 @@ class Inheriting:
             if not self._is_published(slot, own_slot) and not self._unaware(slot)
         }
 
-    def _open(self) -> None:
+    def _drop_confirmed(self) -> None:
         for slot, own_slot in list(self.slots.items()):
             if self._is_published(slot, own_slot) and not self._unaware(slot):
                 del self.slots[slot]

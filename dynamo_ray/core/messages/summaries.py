@@ -1,7 +1,7 @@
 """The encoding of an exact key's summary, which nodes send in place of its value in listings.
 
 A summary consists of the version number (u64, 0 if the key is absent), the size of the value (u32)
-and the accepted ballot. Its class is named Mark, but is unrelated to the marks in a clock.
+and the accepted ballot.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import NamedTuple
 HEAD = struct.Struct(">QI")
 
 
-class Mark(NamedTuple):
+class KeySummary(NamedTuple):
     ballot: bytes
     version: int
     size: int
@@ -21,7 +21,7 @@ class Mark(NamedTuple):
         return HEAD.pack(self.version, self.size) + self.ballot
 
 
-def mark_from(given: bytes) -> Mark:
+def summary_from(given: bytes) -> KeySummary:
     """Decode an exact key's summary from bytes. Raises struct.error if they are truncated."""
     version, size = HEAD.unpack_from(given)
-    return Mark(given[HEAD.size :], version, size)
+    return KeySummary(given[HEAD.size :], version, size)
