@@ -76,11 +76,11 @@ def new_map() -> dict[bytes, bytes]:
     return table
 
 
-def keys_of(of: dict[bytes, bytes]) -> Sequence[bytes]:
-    """Return the keys that the map `of` holds now, unaffected by later changes to the map."""
+def keys_of(states: dict[bytes, bytes]) -> Sequence[bytes]:
+    """Return a snapshot of the keys of `states`, unaffected by later changes to the map."""
     # A C table creates the key objects lazily.
-    listed: Callable[[], Sequence[bytes]] | None = getattr(of, "listed", None)
-    return list(of) if listed is None else listed()
+    listed: Callable[[], Sequence[bytes]] | None = getattr(states, "listed", None)
+    return list(states) if listed is None else listed()
 
 
 class CompiledNode:
@@ -136,7 +136,7 @@ class CompiledNode:
         return True
 
     def _epochs(self, ring: Ring) -> tuple[bytes | None, ...]:
-        """Return each partition's epoch, or None for a partition that is closed for a move."""
+        """Return each partition's epoch, or None where a move is blocking writes."""
         # The C code leaves requests for a partition without an epoch to the slow path.
         closed = self._node.handover.closed
         if self._epochs_key != (ring.epochs, closed):
@@ -158,30 +158,31 @@ class CompiledHasher(Hasher):
     def mark_stale(self, stale: dict[int, bytearray], marks: list[DirtyKeys]) -> None:
         self._compiled.mark_stale(stale, marks)
 
-    def keys_of(self, of: dict[bytes, bytes]) -> Sequence[bytes]:
-        return keys_of(of)
+    def keys_of(self, states: dict[bytes, bytes]) -> Sequence[bytes]:
+        return keys_of(states)
 
     def find_stale(
-        self, keys: Sequence[bytes], at: int, taken: bytearray
+        self, keys: Sequence[bytes], start: int, stale: bytearray
     ) -> tuple[Sequence[tuple[int, bytes]], int]:
-        """Scan a batch of `keys`, from index `at`, for keys whose Merkle bucket is out of date.
+        """Scan a batch of `keys` from index `start` for keys whose Merkle bucket needs rehashing.
 
-        `taken[bucket]` is nonzero if that bucket is out of date. Returns a list of (bucket, key)
-        pairs, and an estimate of the CPU cost of this call.
+        `stale[bucket]` is nonzero for such buckets. Return (the (bucket, key) pairs found, the
+        estimated CPU cost of the scan).
         """
-        found = self._compiled.find_stale(keys, at, at + self.slice_keys, taken)
+        found = self._compiled.find_stale(keys, start, start + self.slice_keys, stale)
         return found, COST_PER_SLICE + len(found) // 10
 
-    def entries(self, of: dict[bytes, bytes], keys: list[bytes], at: int) -> tuple[bytes, int, int]:
+    def entries(
+        self, states: dict[bytes, bytes], keys: list[bytes], start: int
+    ) -> tuple[bytes, int, int]:
         """Serialise a batch of keys and their states, as input for a Merkle bucket's hash.
 
-        The batch starts at `keys[at]`, and `of` maps keys to states. Returns the serialised bytes,
-        the index of the first key after the batch, and an estimate of the CPU cost of this call.
+        The batch begins at `keys[start]`. Return (bytes, next index, estimated CPU cost).
         """
-        entries, stop, size = self._compiled.entries(of, keys, at, self.BYTES_PER_CALL)
-        if stop == at:
-            return super().entries(of, keys, at)  # this state is too complex or large for C
-        return entries, stop, 1 + size // self.BYTES_PER_COST + (stop - at) // 2
+        entries, stop, size = self._compiled.entries(states, keys, start, self.BYTES_PER_CALL)
+        if stop == start:
+            return super().entries(states, keys, start)  # this state is too complex or large for C
+        return entries, stop, 1 + size // self.BYTES_PER_COST + (stop - start) // 2
 
 
 def compiled_coordinator(routing: RoutingContext) -> Any:

@@ -126,13 +126,13 @@ class Acceptor:
                 self.promise_reserved(partition, memory)
         return memory
 
-    def promise_reserved(self, partition: int, memory: PartitionMeta) -> None:
-        """Treat the ballot `memory.reserved` as promised for every exact key of the partition.
+    def promise_reserved(self, partition: int, meta: PartitionMeta) -> None:
+        """Make the acceptor refuse ballots below `meta.reserved` for the partition's exact keys.
 
-        That ballot is an upper limit for the promises that this node made before a restart, or that
-        the slot's previous owner made.
+        Promises are not logged one by one, so they are lost in a restart or a move. `meta.reserved`
+        is a logged ballot that is at least as high as all of them.
         """
-        self._promised[partition] = max(memory.reserved, self._promised.get(partition, NO_BALLOT))
+        self._promised[partition] = max(meta.reserved, self._promised.get(partition, NO_BALLOT))
 
     def mark_incomplete(self, partitions: Iterable[int]) -> list[PersistVotes]:
         """Stop voting in these partitions, because this node may have lost some of its votes there.
@@ -179,22 +179,22 @@ class Acceptor:
         return [] if merged is memory else [self.store(partition, merged)]
 
     def on_vote(self, to: Any, message: Vote, now_ms: int) -> list[PersistVotes | Reply]:
-        """Vote on each key of a request. The reply is held back until the votes are fsynced."""
+        """Vote on a Paxos prepare or accept, and reply to `to` once the votes are fsynced."""
         rows: list[Row] = []
         votes: list[KeyVote] = []
         columns = message.ballots, message.contents, message.following, message.accepted
         for key, partition, lines, *request in zip(
             message.keys, message.partitions, message.lines, *columns, strict=True
         ):
-            memory = self.memory(partition)
-            if memory.lines != lines:
+            meta = self.memory(partition)
+            if meta.lines != lines:
                 rows += self.merge_lines(partition, lines)
-                memory = self.memory(partition)
-            if not self.votes_for(partition) or memory.lines != lines:
-                votes.append(KeyVote(False, lines=memory.lines))
+                meta = self.memory(partition)
+            if not self.votes_for(partition) or meta.lines != lines:
+                votes.append(KeyVote(False, lines=meta.lines))
             else:
                 place = partition, key
-                votes.append(self._vote(place, memory, BallotRequest(*request), rows, now_ms))
+                votes.append(self._vote(place, meta, BallotRequest(*request), rows, now_ms))
         changed = [self.registers.put(rows)] if rows else []
         shown = chain(
             ((partition, META_KEY) for partition in set(message.partitions)),

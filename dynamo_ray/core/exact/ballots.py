@@ -41,14 +41,11 @@ def merged_lines(one: bytes, other: bytes) -> bytes:
     return one if both == one else both
 
 
-def with_new_line(lines: bytes, copy: int, id_: bytes) -> bytes:
-    """Return a partition's `lines` (vote histories) with a new line begun for one slot.
-
-    `copy` is the slot's index within the partition, and `id_` is the new line's unique 8-byte id.
-    """
-    (number,) = NUMBER.unpack_from(line_of(lines, copy))
-    start = LINE_BYTES * copy
-    return lines[:start] + NUMBER.pack(number + 1) + id_ + lines[start + LINE_BYTES :]
+def with_new_line(lines: bytes, index: int, line_id: bytes) -> bytes:
+    """Return a partition's `lines` (vote history ids) with a new line for its `index`-th slot."""
+    (number,) = NUMBER.unpack_from(line_of(lines, index))
+    start = LINE_BYTES * index
+    return lines[:start] + NUMBER.pack(number + 1) + line_id + lines[start + LINE_BYTES :]
 
 
 def make_ballot(lines: bytes, number: int, node: bytes) -> bytes:
@@ -77,18 +74,18 @@ class Register(NamedTuple):
 EMPTY_REGISTER = Register()
 
 
-def decode_register(given: bytes) -> Register:
+def decode_register(data: bytes) -> Register:
     """Decode a register from bytes. Raises struct.error if they are truncated."""
-    middle = LENGTH.size + LENGTH.unpack_from(given)[0]
-    end = middle + LENGTH.size + LENGTH.unpack_from(given, middle)[0]
-    return Register(given[LENGTH.size : middle], given[middle + LENGTH.size : end], given[end:])
+    middle = LENGTH.size + LENGTH.unpack_from(data)[0]
+    end = middle + LENGTH.size + LENGTH.unpack_from(data, middle)[0]
+    return Register(data[LENGTH.size : middle], data[middle + LENGTH.size : end], data[end:])
 
 
-def content_in(given: bytes) -> bytes:
-    middle = LENGTH.size + LENGTH.unpack_from(given)[0]
-    return given[middle + LENGTH.size + LENGTH.unpack_from(given, middle)[0] :]
+def content_in(data: bytes) -> bytes:
+    middle = LENGTH.size + LENGTH.unpack_from(data)[0]
+    return data[middle + LENGTH.size + LENGTH.unpack_from(data, middle)[0] :]
 
 
-def accepted_in(given: bytes) -> bytes:
-    middle = LENGTH.size + LENGTH.unpack_from(given)[0]
-    return given[middle + LENGTH.size : middle + LENGTH.size + LENGTH.unpack_from(given, middle)[0]]
+def accepted_in(data: bytes) -> bytes:
+    middle = LENGTH.size + LENGTH.unpack_from(data)[0]
+    return data[middle + LENGTH.size : middle + LENGTH.size + LENGTH.unpack_from(data, middle)[0]]

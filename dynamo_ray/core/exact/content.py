@@ -18,9 +18,7 @@ TIME = struct.Struct(">Q")
 ID_RETENTION_MS = 60_000
 MAX_RECENT_IDS = 1024
 MAX_AHEAD_MS = 86_400_000
-VERSION_GAP = (
-    1 << 40
-)  # exceeds the number of versions that can be used between a backup and a restore
+VERSION_GAP = 1 << 40  # more versions than can be used between a backup and a restore
 NO_SUM = -(1 << 63)
 MIN_SUM, MAX_SUM = NO_SUM + 1, (1 << 63) - 1  # the range of a sum
 # A content is encoded as a HEAD, one ENTRY per stored id, and the value.
@@ -81,21 +79,21 @@ class Content(NamedTuple):
         return b"".join((head, self.done, self.value or b""))
 
 
-def decode_content(given: bytes) -> Content:
+def decode_content(data: bytes) -> Content:
     """Decode an exact key's content; b"" gives an empty one. Raises struct.error if truncated."""
-    if not given:
+    if not data:
         return Content()
-    has_value, version, ttl_ms, since, forgotten, count = HEAD.unpack_from(given)
+    has_value, version, ttl_ms, since, forgotten, count = HEAD.unpack_from(data)
     end = HEAD.size + count * ENTRY.size
-    value = given[end:] if has_value else None
-    return Content(value, version, ttl_ms, since, forgotten, given[HEAD.size : end])
+    value = data[end:] if has_value else None
+    return Content(value, version, ttl_ms, since, forgotten, data[HEAD.size : end])
 
 
-def lifetime_of(given: bytes) -> tuple[int, bytes]:
-    """Return a value's lifetime in ms (0 if none), and the id of the write that set it."""
-    if not given:
+def lifetime_of(content: bytes) -> tuple[int, bytes]:
+    """Return an exact key's TTL in ms (0 if none), and the id of the write that set the TTL."""
+    if not content:
         return 0, NO_ID
-    has_value, _, ttl_ms, since, _, _ = HEAD.unpack_from(given)
+    has_value, _, ttl_ms, since, _, _ = HEAD.unpack_from(content)
     return (ttl_ms, since) if has_value and ttl_ms else (0, NO_ID)
 
 
@@ -198,7 +196,7 @@ def _with_result(content: Content, operation: ExactOperation, result: Result) ->
 
 
 def pruned(content: Content) -> Content:
-    """Drop the ids of finished or old writes from an exact key's content, and return the result."""
+    """Return an exact key's content without the ids of writes that have finished or are too old."""
     if len(content.done) <= ENTRY.size:
         return content
     settled: dict[bytes, int] = {}

@@ -79,11 +79,7 @@ class VoteRecovery:
         return self._ring.copies - (self._ring.copies // 2 + 1) + 1
 
     def on_incarnation(self, incarnation: bytes) -> None:
-        """Enable the recovery of lost votes, now that the node has an incarnation id.
-
-        Each recovery begins a new line (vote history), whose id is taken from `incarnation`.
-        """
-        self._id = incarnation[-8:]
+        self._id = incarnation[-8:]  # the id of each line that a recovery begins
 
     def on_ring(self, ring: Ring) -> None:
         before, self._ring = self._ring, ring
@@ -92,9 +88,9 @@ class VoteRecovery:
                 del self._heirs[partition]
 
     def accept_loss(self, partitions: Iterable[int]) -> set[int]:
-        """Permit a rebuild of this node's lost votes in `partitions`, even if it loses writes.
+        """Allow this node to recover its lost votes in `partitions` even if writes are lost.
 
-        Returns the subset of `partitions` in which the node has lost votes.
+        Returns those of `partitions` in which the node has lost votes.
         """
         lost = self._acceptor.without_votes.intersection(partitions)
         self._accepts_loss |= lost

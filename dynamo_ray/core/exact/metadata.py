@@ -53,10 +53,10 @@ class Floor(NamedTuple):
 EMPTY_FLOOR = Floor()
 
 
-def decode_floor(given: bytes) -> Floor:
-    if not given:
+def decode_floor(data: bytes) -> Floor:
+    if not data:
         return EMPTY_FLOOR
-    return Floor(given[24:], given[:16], int.from_bytes(given[16:24], "big"))
+    return Floor(data[24:], data[:16], int.from_bytes(data[16:24], "big"))
 
 
 class PartitionMeta(NamedTuple):
@@ -72,21 +72,21 @@ class PartitionMeta(NamedTuple):
     def holds(self, slot: int, generation: int, copy: int) -> bool:
         return self.held == encode_held(slot, generation, line_of(self.lines, copy))
 
-    def kept(self, slot: int, generation: int, copy: int) -> PartitionMeta:
-        """Return a copy of this metadata that lets the node vote in `generation` of its `slot`.
+    def kept(self, slot: int, generation: int, index: int) -> PartitionMeta:
+        """Return this metadata with the node's right to vote extended to `generation` of `slot`.
 
         If the node lacks any of the slot's earlier votes, the metadata is returned unchanged.
-        `copy` is the slot's index within the partition.
+        `index` is the slot's position among the partition's N slots.
         """
         # The node has them if it had them in the previous generation, or received them in a move.
-        line = line_of(self.lines, copy)
+        line = line_of(self.lines, index)
         before = encode_held(slot, generation - 1, line) if generation else b""
         if self.held in (before, encode_held(slot, generation, line, SEALED)) and self.held:
             return self._replace(held=encode_held(slot, generation, line))
         return self
 
     def given(self, me: bytes, slots: Mapping[int, Slot]) -> PartitionMeta:
-        """Return this metadata, without the right to vote if the node has given its slot away.
+        """Return this metadata, with the right to vote revoked if the slot has a new owner.
 
         `me` is this node's id, and `slots` holds each slot's current owner and generation.
         """
@@ -106,8 +106,8 @@ def encode_held(slot: int, generation: int, line: bytes, how: int = HELD) -> byt
     return SLOT.pack(how, slot, generation) + line
 
 
-def decode_meta(given: bytes) -> PartitionMeta:
+def decode_meta(data: bytes) -> PartitionMeta:
     """Decode a partition's metadata from bytes. Raises struct.error if they are truncated."""
-    ends = list(accumulate(SIZES.unpack_from(given), initial=SIZES.size))
-    lines, held, floor, reserved = (given[start:end] for start, end in pairwise(ends))
+    ends = list(accumulate(SIZES.unpack_from(data), initial=SIZES.size))
+    lines, held, floor, reserved = (data[start:end] for start, end in pairwise(ends))
     return PartitionMeta(lines, held, decode_floor(floor), reserved)

@@ -85,7 +85,8 @@ class ExactOwner:
     ) -> list[Out]:
         """Handle a request about exact keys, and return the effects. `to` is the reply address.
 
-        If the node is out of space, `no_room` is the refusal for writes that would enlarge a value.
+        If the node is out of memory or disk space, the caller passes `no_room`: the error with
+        which to refuse writes that would enlarge a value.
         """
         if isinstance(message, Operate):
             if self._proposer.in_flight >= self._max_in_flight:

@@ -103,9 +103,7 @@ class Proposer:
         self._number = 0
         self._queues: dict[KeyRef, deque[PendingOperation]] = {}
         self._rounds: dict[KeyRef, PaxosRound] = {}
-        self._prepared: dict[
-            KeyRef, tuple[bytes, bytes]
-        ] = {}  # promised next ballot, accepted ballot
+        self._prepared: dict[KeyRef, tuple[bytes, bytes]] = {}  # (next promised, accepted) ballots
         self._backoffs: dict[KeyRef, int] = {}
         self._open_requests: dict[
             int, tuple[Vote, list[PaxosRound], list[PaxosPhase], set[bytes]]

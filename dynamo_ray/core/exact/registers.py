@@ -20,7 +20,7 @@ KeyRef = tuple[int, bytes]  # partition and key
 
 @value
 class PersistVotes:
-    """Effect: log and fsync these registers, then call `on_synced`.
+    """Effect: log and fsync changed registers of exact keys, then call `Registers.on_synced`.
 
     `states` holds the encoded register of each key, or None to delete it.
     """
@@ -66,15 +66,15 @@ class Registers:
         self._queue.append((self._position, before))
         return PersistVotes(self._position, partitions, keys, states)
 
-    def promise(self, place: KeyRef, register: bytes) -> bool:
-        """Try to store a register with a raised Paxos promise in memory only, to save a log write.
+    def promise(self, ref: KeyRef, register: bytes) -> bool:
+        """Store a register whose only change is a higher Paxos promise, without logging it.
 
-        `place` is (partition, key). Returns False, and changes nothing, if the caller must log it.
+        `ref` is (partition, key). Returns False, and stores nothing, if skipping the log is unsafe.
         """
-        partition, key = place
+        partition, key = ref
         # The promise must be logged if the key has an unsynced record, or if a failed append is
         # still in the log: a restart could then revive an accept with a lower ballot.
-        if place in self._pending or self._is_torn:
+        if ref in self._pending or self._is_torn:
             return False
         self.maps[partition][key] = register
         self.mark((partition,), (key,))
@@ -92,13 +92,13 @@ class Registers:
     def unwatch(self, partition: int) -> None:
         self._watched.pop(partition, None)
 
-    def reply(self, to: Any, message: Any, shown: Iterable[KeyRef]) -> list[Reply]:
-        """Reply with `message` once the registers that it reveals (`shown`) are fsynced.
+    def reply(self, to: Any, message: Any, refs: Iterable[KeyRef]) -> list[Reply]:
+        """Send `message` to `to` once the registers of the keys `refs` are fsynced.
 
-        Returns [reply] if they already are. Otherwise returns [], and `on_synced` returns it later.
+        Returns the reply in a list if it can be sent now. Otherwise queues it and returns [].
         """
         pending = self._pending
-        after = max([pending.get(place, 0) for place in shown], default=0) if pending else 0
+        after = max([pending.get(ref, 0) for ref in refs], default=0) if pending else 0
         reply = Reply(to, message)
         if not after:
             return [reply]
@@ -106,9 +106,9 @@ class Registers:
         return []
 
     def reply_after_all(self, to: Any, message: Any) -> list[Reply]:
-        """Reply with `message` once all changes to registers so far are fsynced.
+        """Send `message` to `to` once all changes to registers so far are fsynced.
 
-        Returns [reply] if they already are. Otherwise returns [], and `on_synced` returns it later.
+        Returns the reply in a list if it can be sent now. Otherwise queues it and returns [].
         """
         if not self._queue:
             return [Reply(to, message)]

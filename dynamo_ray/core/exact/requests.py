@@ -75,8 +75,9 @@ class PendingOperation:
     ) -> None:
         """Report the operation as failed with `code`, or as UNKNOWN if it may still take effect.
 
-        `required` and `received` count the owners for the quorum. `clock` is a timestamp in ms that
-        the client uses to correct the timestamps in its operation ids.
+        `required` is the quorum size, and `received` is the number of owners that could vote.
+        `clock` is this node's wall time in ms, sent to a client whose system clock is too far
+        ahead.
         """
         if self.is_finished:
             return
@@ -85,18 +86,18 @@ class PendingOperation:
             code = Code.UNKNOWN
         self.request.on_failure(self.row, (code, required, received, text), clock)
 
-    def end(self, answer: Result, left_ms: int, forgotten: bytes) -> None:
-        """Record `answer` as the operation's result, for the reply to the client.
+    def end(self, result: Result, left_ms: int, forgotten: bytes) -> None:
+        """Finish the operation, and add its `result` to the reply for the client.
 
         `left_ms` is the value's remaining lifetime. `forgotten` is the newest operation id that the
-        key has discarded. The reply tells the client to use later ids than that.
+        key no longer stores for detecting retries; the client is told to use later ids.
         """
         if self.is_finished:
             return
         self.is_finished = True
         (clock,) = TIME.unpack_from(max(forgotten, self.operation.id or forgotten))
-        if answer.end is not None:
-            self.request.on_result(self.row, answer, left_ms, clock)
+        if result.end is not None:
+            self.request.on_result(self.row, result, left_ms, clock)
             return
         code = Code.UNKNOWN if self.is_proposed else Code.EXPIRED
         self.request.on_failure(self.row, (code, 0, 0, TOO_OLD), clock)

@@ -60,7 +60,6 @@ class ExactSweeper:
         return expired, tombstones
 
     def _may_try(self, key: bytes, now_ms: int) -> bool:
-        """Decide pseudo-randomly whether to try to remove the key's tombstone at this tick."""
         # With skewed system clocks, all owners may want to remove a tombstone at once. If they all
         # tried at every tick, their ballots would block each other and clients' writes.
         return crc32(self._me + key + now_ms.to_bytes(8, "big")) % RETRY_TICKS == 0

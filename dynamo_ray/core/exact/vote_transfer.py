@@ -39,9 +39,10 @@ class VoteTransfer:
         return not self._is_first and len(self._left) <= MAX_LAG_KEYS
 
     def next(self, token: bytes, is_closed: bool) -> Entrust:
-        """Return the next page of registers to send to the receiver of the move that `token` names.
+        """Return the next page of exact keys' registers to send to the receiver of a move.
 
-        `is_closed` is True once the giver has stopped voting. Only then can a page be the last one.
+        `token` is the move's id. `is_closed` is True once the giver has stopped voting; until then,
+        no page is flagged as the last one.
         """
         stored, keys = self._acceptor.registers.maps[self._partition], list[bytes]()
         registers, size = list[bytes | None](), 0
@@ -75,9 +76,9 @@ class VoteTransfer:
 def on_entrust(
     acceptor: Acceptor, to: Any, page: Entrust, slot: int, generation: int, copies: int
 ) -> list[Any]:
-    """Store a page of registers at the receiver of a move, and acknowledge it after the fsync.
+    """Store a page of registers at the receiver of a move, and reply to `to` after the fsync.
 
-    `generation` is the one that `slot` will have after the move, and `copies` is N.
+    `generation` is the slot's generation after the move, and `copies` is the replication factor N.
     """
     partition, stored = page.partition, acceptor.registers.maps[page.partition]
     memory, incoming = acceptor.memory(partition), dict(zip(page.keys, page.registers, strict=True))

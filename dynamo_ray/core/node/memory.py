@@ -37,7 +37,7 @@ def estimate_memory(replica: Replica, registers: Sequence[Mapping[bytes, bytes]]
 
 
 class MemoryUsage:
-    """A node's memory usage and limit, in bytes. A `bound` of 0 means no limit."""
+    """A node's memory usage (`used`) and limit (`bound`, or 0 for none), in bytes."""
 
     def __init__(self) -> None:
         self.bound = 0
@@ -57,16 +57,16 @@ class MemoryUsage:
     def max_put_ids(self) -> int:
         return int(self.bound / 10 / PUT_ID_OVERHEAD) if self.bound else 1 << 40
 
-    def on_sample(self, count: int, resident: int, bound: int) -> None:
+    def on_sample(self, estimate: int, resident: int, limit: int) -> None:
         """Record a new measurement of memory usage, and update `is_full`.
 
-        `count` is the estimated size of the node's data, `resident` is the process's resident size
-        (0 if unknown), and `bound` is the memory limit. All are in bytes.
+        `estimate` is the estimated size of the node's data, `resident` is the process's resident
+        size (0 if unknown), and `limit` is the memory limit. All are in bytes.
         """
         if not self._peak_estimate:
             self._peak_estimate = resident  # memory needed only during startup will be reused
-        self._peak_estimate = max(self._peak_estimate, count)
-        freed = self._peak_estimate - count
-        self.bound, self.used = bound, max(count, resident - freed)
-        threshold = bound * RESUME_RATIO if self.is_full else bound
+        self._peak_estimate = max(self._peak_estimate, estimate)
+        freed = self._peak_estimate - estimate
+        self.bound, self.used = limit, max(estimate, resident - freed)
+        threshold = limit * RESUME_RATIO if self.is_full else limit
         self.is_full = 0 < threshold <= self.used

@@ -47,7 +47,7 @@ class DiskSpace:
 
     @property
     def is_tight(self) -> bool:
-        """Whether the disk is filling up: less is free per node than this node's log plus data."""
+        """Whether the free disk space per node is at most the size of this node's log plus data."""
         return self.nodes * (self.log + self.held) >= self.free
 
     @property

@@ -19,11 +19,11 @@ class Trend:
         while now_s - self._seen[0][0] > DAY_S:
             self._seen.popleft()
 
-    def time_left_s(self, now_s: float, used: int, most: int) -> float | None:
-        """Estimate the seconds until usage grows from `used` to `most`, or None if not growing."""
+    def time_left_s(self, now_s: float, used: int, limit: int) -> float | None:
+        """Estimate the seconds until usage grows from `used` to `limit`, or None if not growing."""
         if not self._seen:
             return None
         since, before = self._seen[0]
         if now_s - since < SAMPLE_INTERVAL_S or used <= before:
             return None
-        return max(0.0, (most - used) * (now_s - since) / (used - before))
+        return max(0.0, (limit - used) * (now_s - since) / (used - before))

@@ -37,7 +37,7 @@ class LogBacklog:
 
     @property
     def due(self) -> int:
-        """The log position of the append that retries the writes of a failed append.
+        """The log position at which the writes of a failed append were logged again.
 
         The node confirms no write as durable until the log is fsynced up to this position.
         """

@@ -58,7 +58,7 @@ class WriteAdmission:
 
     @property
     def log_failed(self) -> bool:
-        """True from a failed log append until a new incarnation has been written to disk."""
+        """Whether a log append has failed and the node has not yet begun a new incarnation."""
         return not self._replica.lives.begun
 
     @property

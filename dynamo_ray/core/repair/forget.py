@@ -32,10 +32,10 @@ def purge(replica: Replica, partition: int, purged: Mapping[bytes, bytes]) -> li
 
 
 def confirm(replica: Replica, to: Any, message: Confirm, limit_ms: int) -> list[Effect]:
-    """Reply, for each key in `message`, whether this node agrees to its garbage collection.
+    """Reply, for each key in `message`, whether this node agrees to collect the key's garbage.
 
-    An owner agrees if it has the same state as the sender, and the key was deleted, expired or last
-    changed by the wall time `limit_ms`. Any other node agrees if it does not hold the key.
+    An owner agrees if its state of the key equals the sender's, and the garbage dates from before
+    the wall time `limit_ms`. A node that is not an owner agrees if it does not hold the key.
     """
     # The reply waits for an fsync, so that a power loss cannot bring back an older state afterwards
     # (rule durable-release).

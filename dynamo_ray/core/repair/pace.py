@@ -33,8 +33,8 @@ def pause_after(took_s: float, cpu_s: float, size: int) -> float:
 class RateLimiter:
     """A rate limiter for background requests to other nodes.
 
-    It limits the bytes per second, and it limits the time spent waiting for replies to the fraction
-    `share` of the elapsed time. Up to `burst_ms` of idle time carry over to allow a later burst.
+    Requests may transfer `bytes_per_s` bytes per second, and may be in flight for the fraction
+    `share` of the time. Up to `burst_ms` of unused time can be saved for a later burst.
     """
 
     def __init__(self, bytes_per_s: int, share: float, burst_ms: int = 1000) -> None:
@@ -62,10 +62,7 @@ class RateLimiter:
             self._next_send_ms = began_ms + took / self._share
 
     def allows(self, is_urgent: bool) -> bool:
-        """Return whether the rate limits allow another request now.
-
-        If `is_urgent` is true, the request is urgent, and only the limit on bytes applies.
-        """
+        """Return whether another request may be sent now. Urgent ones obey only the byte limit."""
         return self._bytes > 0 and (is_urgent or self._next_send_ms <= self._now_ms)
 
     @property

@@ -126,7 +126,7 @@ class Reaper:
         return []
 
     def on_refused(self, request: Confirm) -> None:
-        """Handle a failed `request`: leave its keys for a later round of garbage collection."""
+        """Postpone garbage collection of the keys in `request`, because the request failed."""
         if request is self._request:
             self._request = None
             self._forget(self._confirming)

@@ -111,9 +111,9 @@ class Receiver:
             session.active_ms = now_ms
 
     def offered(self, partition: int, token: bytes) -> tuple[int, int] | None:
-        """Return the (slot, generation) of the move that is bringing `partition` to this node.
+        """Return the (slot, generation) that this node is receiving in the move with id `token`.
 
-        Return None unless that move has the id `token`, which this node chose when the move began.
+        Return None if no such move of `partition` is in progress.
         """
         session = self._sessions.get(partition)
         if session is None or session.token != token or partition in self._replica.owned:

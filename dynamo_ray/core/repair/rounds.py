@@ -17,9 +17,7 @@ from typing import Any, NamedTuple
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.repair.pace import NEVER
 
-REJOIN_DELAY_S = (
-    2.0  # delay before comparing with a node that is back, so that it gets its hints first
-)
+REJOIN_DELAY_S = 2.0  # lets a node that is back get its hints before it is compared
 RETRY_S = 10.0
 
 
@@ -44,7 +42,7 @@ class _Peer:
     def __init__(self, now_ms: int) -> None:
         self.leads: deque[tuple[int, int]] = deque()
         self.follows: deque[tuple[int, int]] = deque()
-        self.retries: deque[tuple[int, int, bool]] = deque()  # retries: partition, due time, leads
+        self.retries: deque[tuple[int, int, bool]] = deque()  # partition, due time, leads
         self.demanded: dict[int, None] = {}
         self.last_down_ms = now_ms
         self.reachable = False
@@ -143,7 +141,7 @@ class RepairSchedule:
 
     @property
     def oldest_ms(self) -> int:
-        """The monotonic time at which the most overdue partition was last compared with a peer."""
+        """The monotonic time of the most overdue partition's last anti-entropy comparison."""
         oldest = self._now_ms
         for other in self._others.values():
             if any(leads for _, _, leads in other.retries):

@@ -60,7 +60,7 @@ class Comparison:
 class Schedule(Protocol):
     @property
     def is_urgent(self) -> bool:
-        """Whether comparisons are urgent and should run without pauses."""
+        """Whether to run comparisons without pauses, e.g. because an operator requested them."""
 
     def next(self) -> ComparisonTask | None: ...
 

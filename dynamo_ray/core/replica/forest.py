@@ -19,7 +19,7 @@ from zlib import crc32
 from dynamo_ray.core.replica.merkle import BUCKETS, WIDTH, MerkleTree, bucket_of, entry
 from dynamo_ray.core.versions.version import HASH_BYTES
 
-# A unit of effort takes a few microseconds. Hashing may use a tenth of the event loop's time.
+# A unit of cost takes a few microseconds. Hashing may use a tenth of the event loop's time.
 COST_PER_TICK = 10_000
 COST_PER_STEP = 3000  # so that hashing never blocks the event loop for over 5 ms
 COST_PER_KEY = 5  # for hashing a small state
@@ -30,9 +30,7 @@ MAX_DIRTY_KEYS = 4096
 READY_TICKS = 50
 
 
-DirtyKeys = tuple[
-    Sequence[int], Sequence[bytes]
-]  # the partitions and keys that one message changed
+DirtyKeys = tuple[Sequence[int], Sequence[bytes]]  # partitions and keys that a message changed
 
 
 class Hasher:
@@ -47,30 +45,31 @@ class Hasher:
                     # `bucket_of`, inlined because it runs for every put.
                     stale[partition][crc32(key) % BUCKETS] = 1
 
-    def keys_of(self, of: dict[bytes, bytes]) -> Sequence[bytes]:
-        return list(of)
+    def keys_of(self, states: dict[bytes, bytes]) -> Sequence[bytes]:
+        return list(states)
 
     def find_stale(
-        self, keys: Sequence[bytes], at: int, taken: bytearray
+        self, keys: Sequence[bytes], start: int, stale: bytearray
     ) -> tuple[Sequence[tuple[int, bytes]], int]:
-        """Scan a batch of `keys`, starting at index `at`, for keys in stale Merkle buckets.
+        """Scan a batch of `keys` from index `start` for keys whose Merkle bucket needs rehashing.
 
-        `taken[bucket]` is non-zero if that bucket is stale. Return the (bucket, key) pairs found,
-        and an estimate of the CPU cost of the scan.
+        `stale[bucket]` is nonzero for such buckets. Return (the (bucket, key) pairs found, the
+        estimated CPU cost of the scan).
         """
-        buckets = [(bucket_of(key), key) for key in keys[at : at + self.slice_keys]]
-        return [one for one in buckets if taken[one[0]]], COST_PER_SLICE
+        buckets = [(bucket_of(key), key) for key in keys[start : start + self.slice_keys]]
+        return [one for one in buckets if stale[one[0]]], COST_PER_SLICE
 
-    def entries(self, of: dict[bytes, bytes], keys: list[bytes], at: int) -> tuple[bytes, int, int]:
-        """Return the bytes that the key `keys[at]` contributes to its Merkle bucket's digest.
+    def entries(
+        self, states: dict[bytes, bytes], keys: list[bytes], start: int
+    ) -> tuple[bytes, int, int]:
+        """Serialise `keys[start]` and its state, as input for a Merkle bucket's hash.
 
-        `of` maps keys to states. The result is (those bytes, the index of the next key to process,
-        an estimate of the CPU cost).
+        Return (the bytes, the index of the next key, the estimated CPU cost).
         """
-        key, state = keys[at], of.get(keys[at])
+        key, state = keys[start], states.get(keys[start])
         if state is None:
-            return b"", at + 1, 0
-        return entry(key, state), at + 1, COST_PER_KEY + len(state) // BYTES_PER_COST
+            return b"", start + 1, 0
+        return entry(key, state), start + 1, COST_PER_KEY + len(state) // BYTES_PER_COST
 
 
 class MerkleForest:

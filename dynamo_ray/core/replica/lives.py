@@ -49,10 +49,10 @@ class DotAllocator:
         return self.last[0].to_bytes(LIFE_BYTES, "big")
 
     def watch(self, key: bytes, before: bytes | None, after: bytes) -> None:
-        """Check a change to `key`, and give the key's next mint a new writer id if necessary.
+        """Make the next mint for `key` use a new writer id if a change brought back an old one.
 
-        That is necessary if the change from the state `before` to `after` brought back a writer id
-        that this node used earlier, because minting with it could repeat a dot.
+        `before` and `after` are the key's states around the change. Minting under a writer id that
+        this node had stopped using could repeat a dot.
         """
         # The node forgot that writer's counter when it deleted its copy of the key, and the merged
         # counter may be outdated.

@@ -37,14 +37,14 @@ class MerkleTree:
         self.stale[:] = bytes(BUCKETS)
         return taken
 
-    def on_hashed(self, taken: bytearray, digests: Mapping[int, bytes]) -> None:
-        """Store the new `digests` of rehashed buckets, and update the digests of their branches.
+    def on_hashed(self, rehashed: bytearray, digests: Mapping[int, bytes]) -> None:
+        """Store the new `digests` of Merkle buckets, and update the digests of their branches.
 
-        `taken[bucket]` is non-zero if that bucket was rehashed. Empty buckets are not in `digests`.
+        `rehashed[bucket]` is nonzero for each bucket to update. `digests` omits empty buckets.
         """
         changed: Collection[int] = digests
-        if 0 in taken:
-            changed = _marked(taken)
+        if 0 in rehashed:
+            changed = _marked(rehashed)
         else:  # a new tree, most of whose buckets may be empty
             self._buckets, self._branches = bytearray(BUCKETS * HASH_BYTES), bytearray(WIDTH)
         for bucket in changed:

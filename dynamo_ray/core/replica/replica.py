@@ -319,10 +319,10 @@ class Replica:
         return bool(self._corrected)
 
     def corrections(self, ring: Ring, unreachable: frozenset[bytes]) -> list[Effect]:
-        """Tell the other owners about outdated duplicate versions that this node has detected.
+        """Return effects that send the other owners the keys found to have an outdated duplicate.
 
         A retried put can be minted at two nodes, which gives it two versions. Once one of them is
-        overwritten, the other is outdated too. The effects send the affected keys' states.
+        overwritten, the other is an outdated duplicate, which every owner must hide from reads.
         """
         # Failed sends are not retried, because anti-entropy repairs these keys as well.
         effects: list[Effect] = []
@@ -343,7 +343,7 @@ class Replica:
         if not dots:
             return set()
         here = decode(held)
-        # A remembered put may not be replaced: its copy may have been handed off and come back.
+        # A put in `self.puts` was not always overwritten: its copy may have left and come back.
         alive = {version.put_id for version in here.versions} | replaced_puts(here.clock)
         there = {version.dot for version in decode(state).versions}
         gone = {one: decode_dot(dot) for one, dot in dots.items() if one not in alive}

@@ -73,8 +73,7 @@ class Changes:
         """Record that `key` changed from the state `before` to the state `after`.
 
         `owners` has the ids of the nodes for which the key has hints. If `delta` is given, it is
-        logged instead of `after`. `keeps_all` says that the change removed no version, which allows
-        it to be combined with the key's previous change.
+        logged instead of `after`. `keeps_all` is True if the change removed no version.
         """
         row = self._last_row.get(key, -1)
         if row >= 0 and keeps_all and self.after[row] == before:

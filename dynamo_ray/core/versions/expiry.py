@@ -3,7 +3,7 @@
     0                   the value never expires
     up to TTL_MAX_MS    a duration in ms, counted from the wall time at the minting node
     above TTL_MAX_MS    TTL_MAX_MS plus an absolute expiry time
-    KEEP_TTL             (exact keys only) keep the remaining lifetime of the replaced value
+    KEEP_TTL            (exact keys only) keep the remaining lifetime of the replaced value
 
 A client normally sends a duration, because its system clock may differ from the nodes'. It sends an
 absolute time only to rewrite a value without changing its expiry.
@@ -32,6 +32,5 @@ def expiry_of(ttl_ms: int, now_ms: int) -> int:
 
 
 def has_absolute_ttl(ttls_ms: Sequence[int]) -> bool:
-    """Return whether any of these puts keeps the expiry time of the value that it overwrites."""
-    # Such a put sends that time in its TTL field, as a number above every valid lifetime.
+    """Return whether any of these TTL fields holds an absolute expiry time, not a duration."""
     return max(ttls_ms, default=0) > TTL_MAX_MS

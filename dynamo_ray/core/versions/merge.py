@@ -58,8 +58,8 @@ def merge_into(
 ) -> tuple[bytes, list[RemovedVersion]]:
     """Merge the states `held` and `other`. Return (merged state, versions removed from `held`).
 
-    `replaced_here` has the ids of puts that were already overwritten in `held`. The merged state
-    marks those puts as overwritten, so that reads skip any duplicates of them from `other`.
+    `replaced_here` has the ids of puts that were already overwritten in `held`. If a retry left
+    another version of such a put in `other`, the merged state hides that version from reads.
     """
     if held == other:
         return held, []

@@ -52,11 +52,10 @@ def split_state(state: bytes) -> Pieces:
 
 
 def by_dot(pieces: Pieces, table: list[bytes]) -> dict[bytes, bytes]:
-    """Return a dict from encoded dot to encoded version, for all versions of one state.
+    """Return a dict from encoded dot to encoded version, for the versions in `pieces`.
 
-    `pieces` holds that state's clock and encoded versions. Each version stores its writer as an
-    index into a list of writer ids. The result is renumbered to use the list `table`, so that two
-    states can be compared byte by byte if both are given the same `table`.
+    An encoded dot names its writer by an index. In the result, these indexes refer to the list of
+    writer ids `table`, so that two states can be compared as bytes.
     """
     own, versions = writer_table(pieces.clock), pieces.versions
     if own != table:
@@ -92,29 +91,31 @@ def assemble(clock: Clock, versions: dict[bytes, bytes]) -> bytes:
     return b"".join([head, seen[HEAD.size :], *[versions[dot] for dot in sorted(versions)]])
 
 
-def with_sibling(state: bytes, event: bytes) -> bytes | None:
-    """Return `state` with the version from the delta `event` added as a new sibling.
+def with_sibling(state: bytes, delta: bytes) -> bytes | None:
+    """Return `state` with the version in `delta` added as a new sibling.
 
     This is a shortcut for the most common merge. Return None if a full merge is needed.
     """
     # The version must be new, replace nothing, and come from a writer in the state's clock.
-    if not event.startswith(SIBLING_HEAD):
+    if not delta.startswith(SIBLING_HEAD):
         return None
     if has_marks(state):  # a mark may refer to this put, and only a full merge handles that
         return None
-    writer, last = WRITER.unpack_from(event, HEAD.size)
-    _, counter = BEYOND.unpack_from(event, HEAD.size + WRITER.size)
+    writer, last = WRITER.unpack_from(delta, HEAD.size)
+    _, counter = BEYOND.unpack_from(delta, HEAD.size + WRITER.size)
     dot, seen = Dot(writer, counter), decode(clock_of(state)).clock
     numbers = _writer_indexes(writer_table(seen))
     if last or writer not in numbers or seen.covers(dot):
         return None
-    (start, end), places = version_offsets(event), version_offsets(state)
-    piece = numbers[writer] + event[start + WRITER_BYTES : end]
-    at = places[bisect(places, piece[DOT], hi=len(places) - 1, key=lambda at: state[at : at + 12])]
+    (start, end), offsets = version_offsets(delta), version_offsets(state)
+    piece = numbers[writer] + delta[start + WRITER_BYTES : end]
+    at = offsets[
+        bisect(offsets, piece[DOT], hi=len(offsets) - 1, key=lambda at: state[at : at + 12])
+    ]
     whole, clock = memoryview(state), encode_clock(seen.with_dot(dot))
     form, n_writers, n_beyond, _ = HEAD.unpack_from(clock)
-    head = HEAD.pack(form, n_writers, n_beyond, len(places))
-    return b"".join([head, clock[HEAD.size :], whole[places[0] : at], piece, whole[at:]])
+    head = HEAD.pack(form, n_writers, n_beyond, len(offsets))
+    return b"".join([head, clock[HEAD.size :], whole[offsets[0] : at], piece, whole[at:]])
 
 
 def removed_versions(versions: Mapping[bytes, bytes], table: list[bytes]) -> list[RemovedVersion]:

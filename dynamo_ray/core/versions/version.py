@@ -131,7 +131,7 @@ def decode(data: bytes) -> State:
 
 
 def decode_strict(data: bytes) -> State:
-    """Decode a state. Raises MalformedStateError unless the encoding is canonical."""
+    """Decode a state. Raises MalformedStateError unless it is valid and in canonical form."""
     state = decode(data)
     is_compact = compact(state.clock.vector, state.clock.beyond) == state.clock
     if not is_compact or not all(map(_is_valid, state.versions)) or encode(state) != data:
@@ -239,7 +239,7 @@ def version_offsets(state: bytes) -> list[int]:
 
 
 def versions_of(state: bytes) -> list[bytes]:
-    """Split an encoded state into its encoded versions. Raises MalformedStateError."""
+    """Split an encoded state into its encoded versions. Raises MalformedStateError if corrupt."""
     return [state[start:end] for start, end in pairwise(version_offsets(state))]
 
 
