@@ -167,7 +167,7 @@ class _Decoder:
         if not _is_bytes(data):
             raise WrongTypeError(
                 f'codec("{self.name}"): the input must be bytes, not {type(data).__name__};'
-                " pass the stored value to decode"
+                " pass the bytes that were read, such as `client.get(key).value`"
             )
         return self._decode(bytes(data))
 

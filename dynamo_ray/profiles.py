@@ -128,8 +128,8 @@ def forget(name: str) -> None:
 def access_to(ray_address: str, name: str) -> dict[str, Any]:
     """Return the saved connection details of the Ray cluster at `ray_address`, or {} if unknown.
 
-    The result has the key `started_here` only if that Ray cluster was launched for the cluster
-    `name`, and so should be shut down with it.
+    The result has the key `started_here` only if Ray was launched for the dynamo_ray cluster
+    `name`, which must then shut it down.
     """
     for profile in sorted(_load_all(), key=lambda profile: profile.name != name):
         ray = dict(profile.ray)

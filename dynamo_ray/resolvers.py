@@ -33,14 +33,14 @@ def resolver_of(given: Any) -> Resolver | None:
     return cast(Resolver, given)
 
 
-def resolved_bytes(made: Any) -> bytes:
+def resolved_bytes(result: Any) -> bytes:
     """Convert a resolver's result to bytes. Raises WrongTypeError if it is not bytes-like."""
-    if isinstance(made, bytes):
-        return made
-    if isinstance(made, bytearray | memoryview):
-        return bytes(made)
-    advice = "; is a `return` missing?" if made is None else ""
-    raise WrongTypeError(f"a resolver must return bytes, not {type(made).__name__}{advice}")
+    if isinstance(result, bytes):
+        return result
+    if isinstance(result, bytearray | memoryview):
+        return bytes(result)
+    advice = "; is a `return` missing?" if result is None else ""
+    raise WrongTypeError(f"a resolver must return bytes, not {type(result).__name__}{advice}")
 
 
 def last_write_wins(siblings: Sequence[Sibling]) -> bytes:

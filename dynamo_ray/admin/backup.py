@@ -74,7 +74,7 @@ async def create(
 
 
 def listing(where: str) -> list[Listed]:
-    """List the backups at the path or URI `where`. Raises BackupError, BackupNotFoundError."""
+    """List the backups at the path or URI `where`. Raises BackupError if it cannot be read."""
     with _converting_errors():
         folder = open_location(where)
         return [_entry(folder, name) for name in archive.backup_names(folder)]

@@ -115,8 +115,8 @@ async def keys_of(
 ) -> AsyncGenerator[list[bytes], None]:
     """Yield a partition's exact keys, in batches small enough to read in one request.
 
-    Raises UnavailableError unless a majority of the owners can list the keys. If the caller passes
-    a set as `lost`, a partition whose votes are lost is added to that set instead of raising.
+    Raises UnavailableError unless a majority of the owners can list the keys. If the reason is that
+    they have lost their votes, and `lost` is given, adds the partition to `lost` instead.
     """
     # Every key whose write was acknowledged before the call is included. Some may have been deleted
     # or have expired since.

@@ -271,7 +271,7 @@ class _Restorer:
         return sorted(member.name for member in members if member.node in self._failed)
 
     async def _merge(self, batch: _Batch) -> None:
-        """Send a batch to its owners. Raises RestoreStoppedError unless W of them fsync it."""
+        """Send keys to their owners. Raises RestoreStoppedError unless W owners fsync them."""
         # New dots cannot collide with restored ones, because nodes never mint under a writer id
         # from a backup (core/replica/lives.py).
         message = Merge(batch.keys, batch.partitions, batch.states, b"", True)
@@ -306,7 +306,7 @@ class _Restorer:
         return answers
 
     async def _ask(self, node: bytes, epoch: bytes, message: Any) -> Any:
-        """Send a message to a node and return its reply, retrying transient failures."""
+        """Send a message to a node, with retries. Return the reply, or None if there is none."""
         loop = asyncio.get_running_loop()
         deadline, wait_s = loop.time() + RETRY_FOR_S, RETRY_FIRST_S
         while node not in self._failed:
@@ -330,9 +330,8 @@ def _is_too_long(answer: Any) -> bool:
     return isinstance(answer, Refused) and answer.code == Code.TOO_LONG
 
 
-async def _limit_pending(most: int, tasks: set[asyncio.Task[None]]) -> set[asyncio.Task[None]]:
-    """Wait until at most `most` tasks are unfinished, and return those. Raises if a task fails."""
-    while len(tasks) > most:
+async def _limit_pending(limit: int, tasks: set[asyncio.Task[None]]) -> set[asyncio.Task[None]]:
+    while len(tasks) > limit:
         done, tasks = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         for task in done:
             task.result()

@@ -61,7 +61,7 @@ class Reader:
             yield rows
 
     async def keys(self, partition: int) -> AsyncGenerator[Sequence[bytes], None]:
-        """Yield pages of a partition's keys, including deleted ones. Raises UnavailableError."""
+        """Yield the keys of a partition in pages, including deleted keys."""
         async for rows in self._read(Scan.KIND, partition):
             yield rows.keys
 
@@ -150,7 +150,6 @@ class Reader:
     async def _page_within(
         self, partition: int, ask: RequestPage, prefix: bytes
     ) -> Page | EpochMismatch | Unsupported | None:
-        """Fetch from one node the next page of a partition's keys that begin with `prefix`."""
         if ask.node not in self._old:
             fields = partition, ask.after, ask.epoch, prefix
             answer = message_in(await self._nodes.ask(ask.node, Copy.KIND, fields))
@@ -182,18 +181,18 @@ async def open_reader(session: Session, credentials: Credentials) -> AsyncIterat
 
 
 async def scan(session: Session, credentials: Credentials) -> AsyncGenerator[list[bytes], None]:
-    """Yield all keys of the cluster in pages, each key once. Raises UnavailableError."""
+    """Yield each key of the cluster once, in pages. Raises UnavailableError if W nodes fail."""
     async with open_reader(session, credentials) as reader:
         for partition in range(reader.charter.settings.partitions):
             async for keys in reader.keys(partition):
                 yield list(keys)
 
 
-def key_before(prefix: bytes, most: int) -> bytes:
-    """Return the greatest key of up to `most` bytes that sorts before `prefix`, or b"" if none."""
+def key_before(prefix: bytes, max_len: int) -> bytes:
+    """Return the greatest key of up to `max_len` bytes that sorts before `prefix`, or else b""."""
     if not prefix or not prefix[-1]:
         return prefix[:-1]
-    return (prefix[:-1] + bytes((prefix[-1] - 1,))).ljust(most, b"\xff")
+    return (prefix[:-1] + bytes((prefix[-1] - 1,))).ljust(max_len, b"\xff")
 
 
 def trim_page(page: Page, prefix: bytes) -> Page:

@@ -33,7 +33,7 @@ Metrics = dict[str, dict[str, Rows]]
 
 @dataclass(frozen=True, slots=True)
 class NodeStatus:
-    """The status that a storage node reports. docs/operating.md lists the values of `state`."""
+    """The status that a storage node reports: its health, key count, memory, disk and so on."""
 
     name: str
     state: str

@@ -174,7 +174,7 @@ async def verify(
     session: Session,
     credentials: Credentials,
     partitions: Sequence[int] | None = None,
-    moved: OnVerifyProgress = lambda done, of: None,
+    moved: OnVerifyProgress = lambda done, total: None,
 ) -> VerifyResult:
     semaphore = asyncio.Semaphore(CONCURRENCY)
     results: dict[int, _Comparison] = {}

@@ -204,9 +204,8 @@ def enter(user: User) -> BackgroundLoop:
 
 
 def is_exiting() -> bool:
-    """Return whether the program is exiting, so that a call must run in a temporary event loop."""
-    # The background loop is unusable during exit. Daemon threads get False, because their calls
-    # must block instead.
+    """Return whether the program is exiting, which makes the background event loop unusable."""
+    # Calls then run in a temporary loop. Daemon threads get False, because they must block instead.
     return _state.is_ending and not threading.current_thread().daemon
 
 
@@ -220,8 +219,7 @@ def run_in_new_loop(work: Coroutine[Any, Any, Any]) -> Any:
 
 
 def closed_error(text: str) -> ClosedError:
-    """Return a ClosedError with the message `text`."""
-    # While the program exits, a daemon thread blocks forever here instead.
+    # While the program exits, a daemon thread blocks forever instead of getting an error.
     if _state.is_ending and threading.current_thread().daemon:
         _block_forever()
     return ClosedError(text)

@@ -66,7 +66,7 @@ class BatchSender(Protocol):
     def release(self, rows: Rows) -> None: ...
 
     def unsent(self, since: float) -> Refused:
-        """Return the error reply for operations that timed out in the queue, without being sent."""
+        """Return the error reply for operations queued at time `since` that timed out unsent."""
 
     def left_s(self, since: float, timeout_s: float) -> float:
         """Return the remaining time-out, in seconds, of an operation submitted at time `since`."""

@@ -53,7 +53,7 @@ class _InnerClient:
         return self.background.run(work, self)
 
     async def connected(self, operation: Operation, limit_s: float | None) -> Any:
-        """Wait up to `limit_s` seconds for the client to connect, then run `operation` on it."""
+        """Wait up to `limit_s` seconds for the client to connect; return `operation(client)`."""
         if self._opening is None:
             self._opening = asyncio.get_running_loop().create_task(self._open())
         try:

@@ -220,10 +220,9 @@ class _BulkWrite:
         request = asyncio.create_task(self._write(batch, self._before_batch, runtime.monotonic()))
         self._in_flight[request] = self._before_batch
 
-    async def _settle(self, most: int) -> None:
-        """Wait until at most `most` write requests are in flight."""
-        # With `most` == 0, also wait for the retries that run in separate tasks.
-        while len(self._in_flight) > most or (most == 0 and self._retries):
+    async def _settle(self, max_in_flight: int) -> None:
+        # With a limit of 0, also wait for the retries that run in separate tasks.
+        while len(self._in_flight) > max_in_flight or (max_in_flight == 0 and self._retries):
             every = {*self._in_flight, *self._retries}
             done, _ = await asyncio.wait(every, return_when=asyncio.FIRST_COMPLETED)
             for task in done:
@@ -238,25 +237,25 @@ class _BulkWrite:
         self._tally.passed = count if self._resume_at is None else min(count, self._resume_at)
 
     async def _write(
-        self, left: dict[bytes, Item], before: int, begun: float, is_retry: bool = False
+        self, pending: dict[bytes, Item], offset: int, started_at: float, is_retry: bool = False
     ) -> None:
         """Write a batch of items, retrying temporary failures for up to RETRY_FOR_S seconds."""
         # As long as other writes succeed, retries run in a separate task, so that later batches are
         # not delayed. If no write succeeds, all batches wait until the bulk write is aborted.
-        wait_s, checked_at = RETRY_FIRST_S, begun
-        while left:
+        wait_s, checked_at = RETRY_FIRST_S, started_at
+        while pending:
             if is_retry:
                 await asyncio.sleep(wait_s)
-            failures = await self._try(left)
-            self._count(left, failures)
+            failures = await self._try(pending)
+            self._count(pending, failures)
             to_retry = {key for key, error in failures.items() if _is_temporary(error)}
             is_quiet = self._written_at < checked_at
             is_stuck = bool(to_retry) and is_quiet and not is_retry
             split_off = not is_stuck and not is_retry and self._can_retry_separately(failures)
             now = runtime.monotonic()
             if is_stuck:
-                self._on_nothing_written(failures, before, max(begun, self._written_at))
-            elif now > begun + RETRY_FOR_S and not (is_retry and is_quiet and self._in_flight):
+                self._on_nothing_written(failures, offset, max(started_at, self._written_at))
+            elif now > started_at + RETRY_FOR_S and not (is_retry and is_quiet and self._in_flight):
                 # Give up on these keys. If no write succeeds at all, keep retrying instead, and let
                 # the other requests in flight decide when to abort.
                 to_retry = set()
@@ -265,15 +264,17 @@ class _BulkWrite:
                 # only replace values and so need no free space.
                 to_retry -= {key for key, error in failures.items() if _is_full(error)}
             for key in failures.keys() - to_retry:
-                self._fail(key, failures[key], before)
-            self._keys_in_flight -= left.keys() - to_retry
-            left = {key: left[key] for key in left if key in to_retry}
-            self._tally.retried += len(left)
-            if left and split_off:
-                request = asyncio.create_task(self._write(left, before, begun, is_retry=True))
-                self._retries[request] = before
+                self._fail(key, failures[key], offset)
+            self._keys_in_flight -= pending.keys() - to_retry
+            pending = {key: pending[key] for key in pending if key in to_retry}
+            self._tally.retried += len(pending)
+            if pending and split_off:
+                request = asyncio.create_task(
+                    self._write(pending, offset, started_at, is_retry=True)
+                )
+                self._retries[request] = offset
                 return
-            if left and not is_retry:
+            if pending and not is_retry:
                 await asyncio.sleep(wait_s)
             checked_at, wait_s = now, min(2 * wait_s, RETRY_MAX_S)
 
@@ -290,22 +291,21 @@ class _BulkWrite:
         is_load = any(isinstance(error, OverloadedError) for error in failures.values())
         return not is_load and len(self._retries) < MAX_RETRY_TASKS
 
-    def _fail(self, key: bytes, error: DynamoError, before: int) -> None:
-        # `before` is the number of input items that precede the key's batch.
+    def _fail(self, key: bytes, error: DynamoError, offset: int) -> None:
+        # `offset` is the number of input items that precede the key's batch.
         self._tally.fail(key, error)
         if _is_temporary(error):
             self._tally.left += 1
-            self._resume_at = before if self._resume_at is None else min(self._resume_at, before)
+            self._resume_at = offset if self._resume_at is None else min(self._resume_at, offset)
 
     def _on_nothing_written(
-        self, failures: dict[bytes, DynamoError], before: int, since: float
+        self, failures: dict[bytes, DynamoError], offset: int, since: float
     ) -> None:
-        """Report that all writes are failing. Raise _StuckError if that has lasted RETRY_FOR_S."""
         key, error = max(
             failures.items(), key=lambda one: (_is_full(one[1]), _is_temporary(one[1]))
         )
         if runtime.monotonic() - since > RETRY_FOR_S:
-            self._fail(key, error, before)
+            self._fail(key, error, offset)
             raise _StuckError(error)
         self._tally.waits_for = error
         self._on_progress(self._tally)

@@ -202,11 +202,11 @@ class AsyncExactKeys:
         ttl_s: float | None,
         budget: TimeBudget,
     ) -> ExactWritten | ExactFound:
-        """Do the second half of an `update`: store `changed` if the key is still as in `found`.
+        """Do the second half of an `update`: store `changed` unless the key was written meanwhile.
 
-        Returns an ExactWritten on success. If another write came first, returns a fresh read of the
-        key, so that the caller can try again. Raises ConditionFailedError instead if `tries`, the
-        number of attempts so far, has reached the limit, or if `budget` has no time left.
+        `found` is the update's read of the key, and `tries` counts its attempts so far. Returns an
+        ExactWritten on success. On a conflict, returns a fresh read for the next attempt, or raises
+        ConditionFailedError if the attempts or the time in `budget` are used up.
         """
         value = None if changed is None else value_bytes(changed)
         kind = Kind.DELETE if value is None else Kind.PUT
@@ -364,7 +364,7 @@ class AsyncExactKeys:
     async def _write(
         self, row: tuple[Any, ...], timeout_s: float | None, is_repeated: bool = False
     ) -> ExactResult:
-        """Send one write to an exact key, and return its outcome."""
+        """Write an exact key and return the outcome. With `is_repeated`, retry time-outs."""
         shared, in_flight, options = self._prepare(timeout_s)
         writes = shared.exact_writes
         # Batch puts that keep their expiry separately, because older releases reject any request
@@ -396,12 +396,12 @@ class AsyncExactKeys:
         row: tuple[Any, ...],
         options: BatchOptions,
         client: Any,
-        unknown: OperationTimeoutError,
+        first_error: OperationTimeoutError,
         budget: TimeBudget,
     ) -> ExactResult:
         """Resend a timed-out write with the same operation id, and return its outcome.
 
-        If the retries fail too, raises `unknown`, the original time-out error.
+        If the retries fail too, raises `first_error`.
         """
         shared, _, _ = self._prepare(None)
         for _ in range(UNKNOWN_TRIES):
@@ -415,7 +415,7 @@ class AsyncExactKeys:
                 except (BadRequestError, OperationTimeoutError, OverloadedError, UnavailableError):
                     # A failed retry says nothing about the first try (rule known-outcomes).
                     await asyncio.sleep(UNKNOWN_PAUSE_S)
-        raise unknown
+        raise first_error
 
     async def _write_many(self, writes: Writes, timeout_s: float | None) -> list[Any]:
         shared, in_flight, options = self._prepare(timeout_s)

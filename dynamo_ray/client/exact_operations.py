@@ -61,7 +61,7 @@ class ExactGets(GetOperations):
 
 
 class ExactWrites(OperationKind):
-    """Sends writes to exact keys. Each row is (key, value, kind, condition, TTL in ms, id)."""
+    """Sends writes to exact keys. A write is (key, value, kind, condition, TTL in ms, id)."""
 
     is_write = True
     key_weight = EXACT_KEY_COST * KEY_WEIGHT

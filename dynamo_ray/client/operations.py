@@ -114,7 +114,7 @@ class OperationKind(ABC):
         return batch
 
     def check(self, row: Row) -> None:
-        """Raise KeyTooLargeError or ValueTooLargeError if the row violates a size limit."""
+        """Raise KeyTooLargeError or ValueTooLargeError if an operation violates a size limit."""
         limits = self._settings.limits
         value = row[1] if self.is_write else None
         if not 0 < len(row[0]) <= limits.key_bytes:
@@ -375,7 +375,7 @@ class _Part:
 
 
 class PutOperations(OperationKind):
-    """Sends puts and deletes. Each row is (key, value, context, put id, TTL in ms)."""
+    """Sends puts and deletes, each given as a tuple (key, value, context, put id, TTL in ms)."""
 
     is_write = True
     answer: type = PutDone

@@ -96,7 +96,7 @@ class ScanCursor:
     async def rows(
         self, next_keys: Callable[[], Awaitable[list[bytes]]], get_many: GetMany
     ) -> list[tuple[bytes, Any]]:
-        """Fetch the next (key, read result) pairs. Return an empty list when there are no more."""
+        """Return a scan's next (key, read result) pairs, or an empty list if there are no more."""
         while True:
             self._keys = self._keys or await next_keys()
             if not self._keys:

@@ -83,16 +83,16 @@ def outcomes_of(
     keys: Collection[Key],
     results: list[Any],
     convert: Callable[[list[Any]], Iterable[T]],
-    wrong: dict[Any, DynamoError],
+    invalid: dict[Any, DynamoError],
 ) -> dict[Key, T]:
     """Return the result of a multi-key call: a dict that maps each key to its result.
 
     `convert` converts the raw `results` to the public result type. Raises BatchError if any result
-    is an error, or if `wrong` (the errors of keys that failed validation) is not empty.
+    is an error, or if `invalid` (the errors of keys that failed validation) is not empty.
     """
-    if not wrong and not any(issubclass(kind, DynamoError) for kind in types_of(results)):
+    if not invalid and not any(issubclass(kind, DynamoError) for kind in types_of(results)):
         return dict(zip(keys, convert(results), strict=True))
-    failures = wrong | {
+    failures = invalid | {
         key: result
         for key, result in zip(keys, results, strict=True)
         if isinstance(result, DynamoError)

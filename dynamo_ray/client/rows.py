@@ -137,16 +137,19 @@ def size_of(columns: Columns) -> int:
 
 
 def rows_that_fit(
-    columns: Columns, start: int = 0, keys: int = KEYS_PER_BATCH, most: int = BYTES_PER_REQUEST
+    columns: Columns,
+    start: int = 0,
+    max_keys: int = KEYS_PER_BATCH,
+    max_bytes: int = BYTES_PER_REQUEST,
 ) -> int:
     """Return how many operations, from index `start` on, fit in one request (at least one)."""
-    some = rows_from(columns, start, keys)
-    if size_of(some) <= most:
+    some = rows_from(columns, start, max_keys)
+    if size_of(some) <= max_bytes:
         return len(some[0])
     sizes = list(map(len, some[0]))
     if len(some) > 1:
         sizes = list(map(add, sizes, [len(value or b"") for value in some[1]]))
-    return max(1, bisect_right(list(accumulate(sizes)), most))
+    return max(1, bisect_right(list(accumulate(sizes)), max_bytes))
 
 
 def distinct_keys(keys: Iterable[Key]) -> dict[Key, None]:
@@ -206,7 +209,7 @@ def valid_puts(items: Mapping[Key, Any]) -> Checked:
     return valid, invalid | unusable
 
 
-def check_change(change: Any, seen: str) -> None:
+def check_change(change: Any, condition_hint: str) -> None:
     """Raise WrongTypeError unless `change`, the callback of `update`, is a synchronous function."""
     if not callable(change):
         raise WrongTypeError(
@@ -216,15 +219,15 @@ def check_change(change: Any, seen: str) -> None:
     if iscoroutinefunction(change):
         raise WrongTypeError(
             "the function passed to update must not be async; use a plain function, or else get"
-            f" the key, change the value yourself, and put it back with {seen}"
+            f" the key, change the value yourself, and put it back with {condition_hint}"
         )
 
 
 def quorum_of(name: str, wanted: int) -> int:
-    """Validate an `r` or `w` argument and return it as an int. Raises BadRequestError."""
+    """Return an `r` or `w` argument as an int. Raises BadRequestError if it is out of range."""
     count = int_of(f"{name} must be an integer", wanted)
     if not 1 <= count < 2**31:
-        raise BadRequestError(f"{name} must be at least 1, not {wanted}")
+        raise BadRequestError(f"{name} must be at least 1 and below 2^31, not {wanted}")
     return count
 
 
@@ -242,7 +245,7 @@ def bool_of(name: str, given: Any) -> bool:
 
 
 def timeout_of(timeout_s: float, name: str = "timeout_s") -> float:
-    """Validate a `timeout_s` argument and return it as a float. Raises BadRequestError."""
+    """Return a time-out as a float. Raises BadRequestError unless it is between 0 and 3600 s."""
     # Add a microsecond, so that an explicit time-out never equals the default. traffic.py must tell
     # them apart, because only an explicit time-out includes the time spent in the queue.
     wanted_s = seconds_of(name, timeout_s)
@@ -278,7 +281,7 @@ def int_of(what: str, given: Any) -> int:
 
 
 def seconds_of(name: str, given: Any) -> float:
-    """Convert the argument `name`, a number of seconds, to a float. Raises WrongTypeError."""
+    """Convert the argument called `name` to a float. Raises WrongTypeError for a non-number."""
     kind = type(given).__name__
     if isinstance(given, SupportsFloat) and not isinstance(given, str) and "bool" not in kind:
         try:

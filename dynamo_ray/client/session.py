@@ -269,7 +269,7 @@ class Session:
         return self._charter
 
     def placement(self) -> Placement:
-        """Return the owners of all slots according to this session's view. Raises CharterError."""
+        """Return the owners of all slots according to this session's view of the cluster."""
         return placed(self.charter, self.view)
 
     def _forget_seeds(self) -> None:

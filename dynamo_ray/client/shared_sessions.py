@@ -35,15 +35,15 @@ class SharedSession:
         self._users = 1
 
     async def turn(
-        self, turns: UpdateQueue, key: bytes, timeout_s: float, budget: TimeBudget
+        self, locks: UpdateQueue, key: bytes, timeout_s: float, budget: TimeBudget
     ) -> UpdateLock:
         """Acquire and return the lock that serializes this process's `update` calls of `key`.
 
-        `turns` holds the per-key locks. The wait counts against `budget`, the update's time limit.
+        `locks` holds the per-key locks. The wait counts against `budget`, the update's time limit.
         """
         budget.begin(self.traffic.overall_s(timeout_s))
         with budget.step(self.traffic.patience_s(timeout_s)) as left_s:
-            return await turns.take(key, left_s)
+            return await locks.take(key, left_s)
 
     def merge(self, other: SharedSession) -> None:
         self._users += 1

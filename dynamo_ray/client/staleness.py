@@ -252,10 +252,10 @@ async def _error_of(work: Awaitable[Any]) -> DynamoError | None:
     return None
 
 
-async def _sleep_until(at: float) -> None:
+async def _sleep_until(deadline: float) -> None:
     # Spin at the end, because timers have only 1 ms precision.
     loop = asyncio.get_running_loop()
-    while (left_s := at - loop.time()) > 0:
+    while (left_s := deadline - loop.time()) > 0:
         await asyncio.sleep(left_s - TIMER_S if left_s > 2 * TIMER_S else 0)
 
 

@@ -183,13 +183,13 @@ class _Timeline:
         bar[begin] = ends[0]
         return bar
 
-    def _row(self, label: str, bar: list[str], end_ms: float | None, said: str) -> list[str]:
+    def _row(self, label: str, bar: list[str], end_ms: float | None, outcome: str) -> list[str]:
         if self._decided_ms is not None:
             at = self._at(self._decided_ms)
             bar[at] = {" ": "╎", "━": "┿"}.get(bar[at], bar[at])
         time = "" if end_ms is None else f"{_ms(end_ms)} ms"
         row = f"{label:<{self._label}} {''.join(bar)} {time:>9}  "
-        words = _wrapped(said, self._text_width)
+        words = _wrapped(outcome, self._text_width)
         return [(row + words[0]).rstrip(), *(" " * len(row) + more for more in words[1:])]
 
     def _at(self, ms: float) -> int:

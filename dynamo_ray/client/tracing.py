@@ -257,31 +257,33 @@ class _TracedChannel:
         message = (expires, kind, arguments)
         return self.channel.call(ClientTraced.KIND, message, replied, failed, timeout_s)
 
-    def note(self, said: str) -> None:
+    def note(self, outcome: str) -> None:
         attempts = self._record.attempts
-        for at in range(len(attempts)):
-            if attempts[at].coordinator == self._name and attempts[at].until_ms is None:
-                attempts[at] = replace(attempts[at], said=said)
+        for index in range(len(attempts)):
+            if attempts[index].coordinator == self._name and attempts[index].until_ms is None:
+                attempts[index] = replace(attempts[index], said=outcome)
 
-    def _replied(self, at: int, on_reply: OnReply, said: str, kind: int, fields: list[Any]) -> None:
+    def _replied(
+        self, index: int, on_reply: OnReply, outcome: str, kind: int, fields: list[Any]
+    ) -> None:
         if kind == Refused.KIND:
-            said = f"refused: {fields[1] if len(fields) > 1 else Code(fields[0]).name.lower()}"
-        self._end(at, said)
+            outcome = f"refused: {fields[1] if len(fields) > 1 else Code(fields[0]).name.lower()}"
+        self._end(index, outcome)
         on_reply(kind, fields)
 
-    def _end(self, at: int, said: str, **more: Any) -> None:
+    def _end(self, index: int, outcome: str, **more: Any) -> None:
         attempts = self._record.attempts
         until_ms = self._record.now_ms()
-        attempts[at] = replace(attempts[at], until_ms=until_ms, said=said, **more)
+        attempts[index] = replace(attempts[index], until_ms=until_ms, said=outcome, **more)
 
-    def _record_steps(self, at: int, said: str, report: dict[str, Any]) -> None:
+    def _record_steps(self, index: int, outcome: str, report: dict[str, Any]) -> None:
         # Convert the coordinator's times to the client's, assuming equal delay in both directions.
-        one, now_ms = self._record.attempts[at], self._record.now_ms()
+        one, now_ms = self._record.attempts[index], self._record.now_ms()
         network_ms = max(0.0, now_ms - one.from_ms - report["ended_ms"])
         begun_ms = one.from_ms + network_ms / 2
         self._end(
-            at,
-            said,
+            index,
+            outcome,
             decided_ms=round(begun_ms + report["answered_ms"], 3),
             answered_ms=round(one.from_ms + network_ms + report["answered_ms"], 3),
             passed_by=names_of(report),

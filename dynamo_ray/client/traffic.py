@@ -79,7 +79,7 @@ class FlowControl:
 
     @property
     def retry_after_s(self) -> float:
-        """The retry delay to suggest after overload, based on the last request's queueing time."""
+        """The seconds to wait before a retry after overload, estimated from recent queueing."""
         return max(MIN_RETRY_S, round(self._waited_s, 1))
 
     def hold(self, size: int) -> None:
@@ -154,10 +154,10 @@ class FlowControl:
         return min(max(since, self._answered_at) + patience_s, since + max(patience_s, MAX_WAIT_S))
 
     def since(self, begun: float, timeout_s: float) -> float:
-        """Return when the time-out starts for the next request of a multi-key call.
+        """Return the time from which the time-out of a multi-key call's next request is measured.
 
-        An explicit time-out starts at `begun`, the start of the call. The default time-out restarts
-        with every reply from the cluster.
+        If the user set `timeout_s`, this is `begun`, the start of the call. With the default
+        time-out, it is the time of the cluster's last reply, if that is later.
         """
         return max(begun, self._answered_at) if self._is_default(timeout_s) else begun
 

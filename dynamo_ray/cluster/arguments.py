@@ -67,7 +67,7 @@ def plain_list(name: str, given: Any, what: str, item: Callable[[str, Any], T]) 
 
 
 def plain_dict(name: str, given: Any) -> dict[Any, Any]:
-    """Convert a mapping, a pandas Series or None to a dict. Raises WrongTypeError."""
+    """Convert a mapping, pandas Series or None to a dict. Other types raise WrongTypeError."""
     if given is None:
         return {}
     if isinstance(given, Mapping) or (hasattr(given, "items") and getattr(given, "ndim", 0) == 1):

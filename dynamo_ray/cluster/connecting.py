@@ -239,7 +239,7 @@ def connect_args(
 async def _connect_first(
     way: Way, members_only: bool = False, known: Location | None = None
 ) -> tuple[Session, Location]:
-    """Try the cluster's possible addresses in turn, and return (open session, location used)."""
+    """Connect to the first location of the cluster that answers; return (session, location)."""
     if way.transport == "ray" and parents_ray():
         raise BadRequestError(
             "transport='ray' does not work in a process that was forked after connecting to Ray;"
@@ -318,8 +318,8 @@ class Location:
 def locations_of(way: Way, remembered: bool = True, by_ray: bool = True) -> Iterator[Location]:
     """Yield the locations (addresses and token) at which a named cluster may be, likeliest first.
 
-    `remembered` allows trying cached locations first. `by_ray` allows querying Ray, which can take
-    seconds. Raises ClusterNotFoundError or AuthenticationError if no location is found.
+    `way` holds the arguments of `connect`. `remembered` allows cached locations, and `by_ray` a
+    slow query to Ray. Raises ClusterNotFoundError or AuthenticationError if none is found.
     """
     name = check_name(way.name or "")
     needs_ray = way.coordination == "client" or way.transport == "ray"
@@ -372,7 +372,7 @@ def _query_ray(name: str, ray_address: str) -> dict[str, Any]:
 
 
 def with_address(way: Way) -> Way:
-    """Look up the cluster by name, and return `way` with the address and client token filled in."""
+    """Look up the cluster by name, and add its address and token to the `connect` arguments."""
     location = next(locations_of(way, remembered=False))
     return replace(way, address=",".join(location.addresses), token=location.token)
 

@@ -103,7 +103,7 @@ class StartArguments:
         return count
 
     def charter(self, name: str) -> Charter:
-        """Return the charter of a new cluster. Raises SettingsError."""
+        """Build a new cluster's charter from these arguments. Raises SettingsError if invalid."""
         usual = Settings()
         nodes = usual.n if self.nodes is None else max(1, self.nodes)
         copies = self.settings.get("n", min(usual.n, nodes))
@@ -228,7 +228,7 @@ class StoredCluster:
 
 
 def check_encrypt(given: str) -> None:
-    """Validate the `encrypt` argument of `start`. Raises WrongTypeError or SettingsError."""
+    """Raise SettingsError or WrongTypeError unless `given` is an encryption mode or a path."""
     if not isinstance(given, str):
         raise WrongTypeError(wrong_type_text("encrypt", given, ENCRYPTIONS))
     if given not in ("", OFF, SECRET, RAY) and os.sep not in given:
@@ -244,7 +244,7 @@ def encryption_mode(given: str) -> str:
 
 
 def check_memory(given: str) -> None:
-    """Validate the `node_memory` argument of `start`. Raises WrongTypeError or SettingsError."""
+    """Raise SettingsError or WrongTypeError unless `given` is a valid `node_memory` setting."""
     if not isinstance(given, str):
         raise WrongTypeError(wrong_type_text("node_memory", given, 'text, as "2GB" or "50%"'))
     if not given:
@@ -324,7 +324,7 @@ def check_writable(folder: Path) -> None:
 
 
 def create_or_read(folder: Path, name: str, arguments: StartArguments) -> StoredCluster:
-    """Read the cluster in `folder`, creating it if there is none. Raises DataDirectoryError.
+    """Return the settings and secrets of the cluster in `folder`, creating it if there is none.
 
     If several processes create it at once, all get the cluster that the first one created.
     """
@@ -358,7 +358,7 @@ def keep_encryption(folder: Path, cluster_id: bytes, encrypt: str) -> bool:
 
 
 def read_stored(folder: Path, name: str = "") -> StoredCluster | None:
-    """Read CLUSTER.json in `folder`, or return None if there is none. Raises DataDirectoryError."""
+    """Return the cluster settings and secrets saved in `folder`, or None if there are none."""
     path = folder / CHARTER_FILE
     return _read(path, name) if _exists(path) else None
 
@@ -386,10 +386,10 @@ def check_encryption(folder: Path, arguments: StartArguments, host: str) -> None
         raise SettingsError(problem) from error
 
 
-def absent_nodes(placement: Placement, machines: Sequence[Machine], ray: str) -> list[str]:
+def absent_nodes(placement: Placement, machines: Sequence[Machine], ray_address: str) -> list[str]:
     """Return the names of the storage nodes whose machines are not among `machines`.
 
-    Raises SettingsError if no node's machine is there. `ray` is the Ray address for that message.
+    Raises SettingsError if that is true of all nodes. `ray_address` is only for the error message.
     """
     present = {machine.name for machine in machines}
     homes = {m.name: m.machine for m in placement.ring.members if m.machine}
@@ -398,15 +398,15 @@ def absent_nodes(placement: Placement, machines: Sequence[Machine], ray: str) ->
         raise SettingsError(
             f"cluster {name!r} was created on one machine without the Ray label {MACHINE}, so its"
             f" data cannot be located among the {len(machines)} machines of the Ray cluster at"
-            f" {ray}; use a Ray cluster that consists only of the original machine"
+            f" {ray_address}; use a Ray cluster that consists only of the original machine"
         )
     away = [node for node, machine in homes.items() if machine not in present]
     if away and len(away) == len(homes):
         raise SettingsError(
             f"the data of cluster {name!r} is on the machines"
-            f" {', '.join(sorted({*homes.values()}))}, but the Ray cluster at {ray} has none of"
-            f" them; start Ray on each with --labels={MACHINE}=NAME, where NAME is the machine's"
-            " name in this list"
+            f" {', '.join(sorted({*homes.values()}))}, but the Ray cluster at {ray_address} has"
+            f" none of them; start Ray on each with --labels={MACHINE}=NAME, where NAME is the"
+            " machine's name in this list"
         )
     return away
 
@@ -535,7 +535,6 @@ def _write(cluster: StoredCluster, overwrite: bool = True) -> bool:
 
 
 def _read(path: Path, name: str = "") -> StoredCluster:
-    """Parse the CLUSTER.json at `path`. Raises DataDirectoryError."""
     try:
         content = json.loads(path.read_text())
         version = content["format"]

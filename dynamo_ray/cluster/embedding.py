@@ -32,7 +32,7 @@ class EmbeddedCoordinator(EmbeddedChannel):
         self._watching = asyncio.get_running_loop().create_task(self._watch())
 
     def close(self) -> None:
-        """Close the connections, without cancelling a cluster lookup that is in progress."""
+        """Close the embedded coordinator's connections, and stop checking that nodes answer."""
         self._closed = True
         super().close()
         if not self._looking:

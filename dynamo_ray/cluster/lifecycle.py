@@ -509,7 +509,7 @@ def _launch(
 
 
 def internals(name: str, ray_address: str | None = None) -> ClusterInternals:
-    """Fetch a running cluster's charter, view and secrets from Ray. Raises ClusterNotFoundError."""
+    """Fetch the charter, view and secrets of the running cluster `name` from Ray."""
     from dynamo_ray.actors import fleet
 
     fleet.attach_ray(ray_address)

@@ -104,11 +104,11 @@ def settle(
 def _wait_while(remaining: Callable[[], str], timeout_s: float, spent_s: float = 0.0) -> None:
     # `remaining` describes the work that is left, or returns "" when there is none.
     began = time.monotonic()
-    while copies := remaining():
+    while work_left := remaining():
         passed_s = time.monotonic() - began
         if spent_s + passed_s > timeout_s:
             raise TimeoutError(
-                f"the node change did not finish within {timeout_s:g} s ({copies}); copying"
+                f"the node change did not finish within {timeout_s:g} s ({work_left}); copying"
                 " continues in the background, but if it stalls, check whether a node is down"
             )
         time.sleep(min(POLL_S_MAX, max(POLL_S, passed_s / 20)))

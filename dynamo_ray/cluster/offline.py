@@ -222,7 +222,7 @@ def plan(place: NodeDir) -> list[FileChange]:
 
 
 def repair(place: NodeDir) -> DirectoryCheck:
-    """Repair a node's directory, then verify it and return the result. Raises DynamoError."""
+    """Repair the damaged files in a node's directory, then verify it and return the result."""
     with _opened(place) as disk:
         disk.lock(LOCK)
         opening = _opening(disk, place)

@@ -90,9 +90,9 @@ def clusters_sharing(name: str, instance: dict[str, Any]) -> list[Profile]:
 
 
 def transfer_ray(name: str, instance: dict[str, Any]) -> bool:
-    """Pass the duty to shut down the Ray `instance` from the store `name` to another store in it.
+    """Make another cluster responsible for shutting down the Ray `instance` when `name` stops.
 
-    Call this when `name` stops. Returns False if no other store uses that Ray instance.
+    Returns False if no other dynamo_ray cluster runs in that Ray instance.
     """
     others = clusters_sharing(name, instance)
     if others:

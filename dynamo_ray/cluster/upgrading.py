@@ -263,7 +263,6 @@ class _Rollout:
         return time.monotonic() - began
 
     def _wait_for(self, member: MemberState, encrypt: str, old_pid: int | None) -> None:
-        """Wait until a member is back with the new release and encryption. Raises TimeoutError."""
         from dynamo_ray.actors import rolling_restart
 
         began = progress_at = time.monotonic()
