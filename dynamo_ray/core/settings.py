@@ -35,13 +35,13 @@ class Durability(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """Size limits for client requests, and rate limits for background work.
+    """A cluster's size limits for client requests, and its rate limits for background work.
 
-    `repair_bytes` is the rate of anti-entropy, and `transfer_bytes` is the rate at which a node
-    sends slots to other nodes, both in bytes per second (rule background-budget). The size limits
-    do not apply to data that nodes copy among themselves (rule bounded-resources).
+    `repair_bytes` limits anti-entropy and `transfer_bytes` limits a node's outgoing moves, both in
+    bytes per second (rule background-budget).
     """
 
+    # Size limits do not apply to data that nodes copy among themselves (rule bounded-resources).
     key_bytes: int = 1024
     value_bytes: int = MIB
     sibling_bytes: int = 8 * MIB
@@ -172,26 +172,26 @@ class Settings:
         return plain
 
 
-def check_names(kind: type[Settings | Limits | Times], what: str, given: Any) -> None:
-    """Raise SettingsError if the mapping `given` has a key that is not a field of `kind`.
+def check_names(kind: type[Settings | Limits | Times], group: str, values: Any) -> None:
+    """Raise SettingsError if the mapping `values` has a key that is not a field of `kind`.
 
-    `what` names the group of settings in the error message, for example "limits".
+    `group` names the group of settings in the error message, for example "limits".
     """
     known = [one.name for one in fields(kind)]
-    for name in given if isinstance(given, Mapping) else ():
+    for name in values if isinstance(values, Mapping) else ():
         if name not in known:
-            raise SettingsError(f"{what} has no setting {name!r}; use one of {', '.join(known)}")
+            raise SettingsError(f"{group} has no setting {name!r}; use one of {', '.join(known)}")
 
 
-def settings_from(given: dict[str, Any]) -> Settings:
+def settings_from(values: dict[str, Any]) -> Settings:
     """Build Settings from a dict. Raises SettingsError for unknown names or invalid values."""
-    check_names(Settings, "a cluster", given)
-    check_names(Limits, "limits", given.get("limits"))
-    check_names(Times, "times", given.get("times"))
-    given = dict(given)
+    check_names(Settings, "a cluster", values)
+    check_names(Limits, "limits", values.get("limits"))
+    check_names(Times, "times", values.get("times"))
+    values = dict(values)
     try:
-        limits, times = Limits(**given.pop("limits", {})), Times(**given.pop("times", {}))
-        return Settings(**given, limits=limits, times=times)
+        limits, times = Limits(**values.pop("limits", {})), Times(**values.pop("times", {}))
+        return Settings(**values, limits=limits, times=times)
     except TypeError as error:
         raise SettingsError(
             f"a cluster setting has the wrong type ({error}); use a string for durability, dicts"

@@ -1,4 +1,4 @@
-"""The `value` decorator, for dataclasses that only the type checker treats as frozen."""
+"""The `value` decorator, which defines the immutable data classes of this package."""
 
 from __future__ import annotations
 
@@ -10,5 +10,5 @@ T = TypeVar("T")
 
 @dataclass_transform(frozen_default=True, field_specifiers=(field,))
 def value(cls: type[T]) -> type[T]:
-    """Make a slotted dataclass that is compared and hashed by its fields, and frozen for mypy."""
+    """Make `cls` a hashable dataclass with slots. Only the type checker enforces immutability."""
     return dataclass(slots=True, unsafe_hash=True)(cls)

@@ -280,14 +280,13 @@ def count_of(reply: Any) -> int:
     return len(getattr(reply, COLUMNS[type(reply)][0]))
 
 
-def mask_rejections(reply: ExactDone, is_sure: bool) -> ExactDone:
-    """Return `reply` with each rejected write to an exact key reported as "outcome unknown".
+def mask_rejections(reply: ExactDone, are_final: bool) -> ExactDone:
+    """Mark the rejected exact-key writes in `reply` as "outcome unknown", unless `are_final`.
 
     A rejection, such as a failed condition, is not final while a duplicate of the write is in
-    flight and could succeed. Pass `is_sure=True` if it is known to be final, to get `reply`
-    unchanged.
+    flight and could still succeed.
     """
-    rows = () if is_sure else [row for row, end in enumerate(reply.ends) if end != End.DONE]
+    rows = () if are_final else [row for row, end in enumerate(reply.ends) if end != End.DONE]
     failed = {failure.index for failure in reply.failures}
     open_ends = [Failure(row, Code.UNKNOWN, 0, 0) for row in rows if row not in failed]
     if not open_ends:
@@ -301,19 +300,19 @@ def is_final(reply: Any) -> bool:
     return not reply.failures or all(f.code in ALWAYS_REFUSED for f in reply.failures)
 
 
-def merge_replies(one: Any, other: Any) -> Any:
+def merge_replies(first: Any, second: Any) -> Any:
     """Combine two answers to the same request. A key succeeds if it succeeded in either."""
-    if isinstance(one, Refused) or isinstance(other, Refused):
-        return other if isinstance(one, Refused) else one
-    failed = {failure.index for failure in one.failures}
-    failures = tuple(failure for failure in other.failures if failure.index in failed)
-    again = {failure.index for failure in other.failures} - failed
-    theirs, with_retried = columns_of(other), {}
-    for name, mine in columns_of(one).items():
-        pairs = enumerate(zip(mine, theirs[name], strict=True))
-        with_retried[name] = [here if row in again else there for row, (here, there) in pairs]
-    clock = {"clock": max(one.clock, other.clock)} if isinstance(other, ExactDone) else {}
-    return with_columns(other, failures, with_retried, **clock)
+    if isinstance(first, Refused) or isinstance(second, Refused):
+        return second if isinstance(first, Refused) else first
+    failed = {failure.index for failure in first.failures}
+    failures = tuple(failure for failure in second.failures if failure.index in failed)
+    only_first = {failure.index for failure in second.failures} - failed
+    second_columns, columns = columns_of(second), {}
+    for name, column in columns_of(first).items():
+        pairs = enumerate(zip(column, second_columns[name], strict=True))
+        columns[name] = [a if row in only_first else b for row, (a, b) in pairs]
+    clock = {"clock": max(first.clock, second.clock)} if isinstance(second, ExactDone) else {}
+    return with_columns(second, failures, columns, **clock)
 
 
 def unavailable_rows(reply: Any) -> list[int]:
@@ -328,22 +327,22 @@ def select_rows(message: Any, rows: Sequence[int]) -> Any:
     return with_rows(message, COLUMNS[type(message)], rows)
 
 
-def with_retried(reply: Any, rows: Sequence[int], part: Any, strict: bool) -> Any:
-    """Return `reply` with the results at the indexes `rows` replaced by those of a retry.
+def with_retried(reply: Any, rows: Sequence[int], retry_reply: Any, strict: bool) -> Any:
+    """Return `reply` with the results at the indexes `rows` replaced by those in `retry_reply`.
 
-    `part` is the reply to that retry. `strict` is True if the request did not count stand-ins.
+    `strict` is True if the request did not count stand-ins towards its quorum.
     """
     affected = set(rows)
     failures = [failure for failure in reply.failures if failure.index not in affected]
-    failures += [failure._replace(index=rows[failure.index]) for failure in part.failures]
+    failures += [failure._replace(index=rows[failure.index]) for failure in retry_reply.failures]
     if strict and isinstance(reply, GetDone):
         # Earlier releases flag the whole reply as degraded if any key failed.
         reply = replace(reply, degraded=False)
     columns = {name: list(column) for name, column in columns_of(reply).items()}
-    for name, cells in columns_of(part).items():
+    for name, cells in columns_of(retry_reply).items():
         for row, cell in zip(rows, cells, strict=True):
             columns[name][row] = cell
-    clock = {"clock": max(reply.clock, part.clock)} if isinstance(reply, ExactDone) else {}
+    clock = {"clock": max(reply.clock, retry_reply.clock)} if isinstance(reply, ExactDone) else {}
     return with_columns(reply, tuple(sorted(failures)), columns, **clock)
 
 

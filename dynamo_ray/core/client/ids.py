@@ -45,10 +45,10 @@ class IdGenerator:
         return min(self._open, default=self._latest_ms)
 
     def learn(self, cluster_ms: int, wall_ms: int, is_refused: bool = False) -> None:
-        """Correct the timestamps of future operation ids, using the cluster's time `cluster_ms`.
+        """Adjust the timestamps of future operation ids to the cluster's time, `cluster_ms`.
 
-        `wall_ms` is the client's own wall time. The timestamps are set back only if the cluster has
-        refused an id because of its timestamp (`is_refused`).
+        `wall_ms` is the client's own wall time. Timestamps only move forward, unless the cluster
+        has refused an id because of its timestamp (`is_refused`).
         """
         if cluster_ms > self._latest_ms:
             self._ahead_ms = max(self._ahead_ms, cluster_ms + 1 - wall_ms)

@@ -49,7 +49,7 @@ class CongestionWindow:
     def on_answer(self, weight: int, sent_at: float, now: float, is_load: bool = False) -> None:
         """Grow or shrink the congestion window after a request of size `weight` has finished.
 
-        The window shrinks if the reply was slow, or reported overload or a time-out (`is_load`).
+        It shrinks if the reply was slow, or if `is_load` reports overload or a time-out.
         """
         was_full = 2 * self.in_flight >= self.size
         self.in_flight -= weight

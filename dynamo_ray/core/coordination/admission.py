@@ -16,9 +16,8 @@ def refusal(
 ) -> Refused | None:
     """Return the reason to refuse a client's request, or None if the request is accepted.
 
-    `is_late` is True if the request has already timed out. `waiting` is the number of unanswered
-    requests at the coordinator. If that has reached `limits.in_flight`, the request is refused,
-    unless its client is using less than its fair share of that limit (`has_share`).
+    `is_late` is True if the request has timed out. `waiting` counts the coordinator's unanswered
+    requests. A client within its fair share (`has_share`) is exempt from `limits.in_flight`.
     """
     if is_late:
         return EXPIRED

@@ -28,16 +28,16 @@ class CombinedReply:
     def add(self, parts: Sequence[Part]) -> None:
         self._open += len(parts) - 1
 
-    def on_end(self, part: Part, end: Any) -> Any:
-        """Record `end`, the reply or failure of one part of a message that was split across nodes.
+    def on_end(self, part: Part, result: Any) -> Any:
+        """Record the reply or failure of one part of a message that was split across nodes.
 
         Returns the combined result once all parts have finished, and None before that.
         """
-        self._ends.append((part, end))
+        self._ends.append((part, result))
         self._open -= 1
         if self._open:
             return None
-        bad = [end for _, end in self._ends if not isinstance(end, Merged | Fetched)]
+        bad = [result for _, result in self._ends if not isinstance(result, Merged | Fetched)]
         if bad:
             return bad[0] if len(bad) == len(self._ends) else Failed(True)
         if isinstance(self._ends[0][1], Merged):

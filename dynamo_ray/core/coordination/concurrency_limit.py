@@ -45,17 +45,17 @@ class ConcurrencyLimit:
     def begin(self, weight: int) -> None:
         self.in_progress += weight
 
-    def on_answer(self, weight: int, way: Any, took_s: float) -> None:
+    def on_answer(self, weight: int, kind: Any, took_s: float) -> None:
         """Count a request as finished, and adapt the concurrency limit to its latency `took_s`.
 
-        `weight` is the request's estimated work, and `way` says whether it was a read or a write.
+        `weight` is the request's estimated work, and `kind` distinguishes reads from writes.
         """
         in_progress, self.in_progress = self.in_progress, self.in_progress - weight
         if took_s <= 0:
             return  # no node was involved, so there is no latency sample
-        quickest_s = self._min_rtt_s.get(way)
+        quickest_s = self._min_rtt_s.get(kind)
         if quickest_s is None or took_s < quickest_s:
-            self._min_rtt_s[way] = quickest_s = took_s
+            self._min_rtt_s[kind] = quickest_s = took_s
         self.took_s += (took_s - self.took_s) / EWMA_SAMPLES
         if in_progress < self.size / 2:
             return  # the limit was far from reached, so this sample says nothing about it

@@ -71,11 +71,11 @@ class OwnerRequest:
         following.pauses = self.pauses
         return following
 
-    def on_refused(self, why: Failure) -> None:
+    def on_refused(self, failure: Failure) -> None:
         """Record why an owner refused, keeping the most serious reason to report to the client."""
-        self.may_retry = self.may_retry or why.code in TEMPORARY
-        if self.reason is None or _severity(why) > _severity(self.reason):
-            self.reason = why
+        self.may_retry = self.may_retry or failure.code in TEMPORARY
+        if self.reason is None or _severity(failure) > _severity(self.reason):
+            self.reason = failure
 
 
 def _severity(why: Failure) -> tuple[bool, int, int]:

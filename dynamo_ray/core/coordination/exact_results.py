@@ -14,10 +14,10 @@ from dynamo_ray.core.settings import Limits
 
 
 class ExactResults(RowResults):
-    """The results so far of a client's operations on exact keys, indexed as in the request.
+    """Collects the result of each operation in a client's request for exact keys.
 
-    `copies[i]` is the number of attempts of operation i that may still take effect. After the
-    monotonic time `retry_until`, the coordinator starts no new attempts.
+    `copies[i]` counts the attempts to run operation i that may still take effect. No new attempt
+    starts after the monotonic time `retry_until`.
     """
 
     def __init__(

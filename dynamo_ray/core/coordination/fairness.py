@@ -70,15 +70,15 @@ class FairQueue:
             self._last = (client,)
         return now < self._shared_until
 
-    def has_share(self, client: Hashable, most: int) -> bool:
+    def has_share(self, client: Hashable, limit: int) -> bool:
         """True if `client` may start another request without exceeding its fair share.
 
-        The share is the coordinator's limit of `most` requests, split evenly among active clients.
+        The coordinator allows `limit` requests in all, and each active client gets an equal share.
         """
         clients = len(self._in_progress.keys() | self._queues.keys() | {client})
         queue = self._queues.get(client)
         count = self._in_progress.get(client, 0) + (len(queue.waiting) if queue else 0)
-        return (count + 1) * clients <= most
+        return (count + 1) * clients <= limit
 
     def is_light(self, request: QueuedRequest) -> bool:
         """True if the request may skip the queue: it is small, and its client is nearly idle."""

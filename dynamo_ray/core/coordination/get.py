@@ -1,10 +1,8 @@
 """The state machine of a get: read from the owners, answer after R replies, then read repair.
 
-Only replies from owners whose partition is not doubted count towards R. With fewer than R of them,
-a strict get fails. A sloppy get then reads from stand-ins too, and flags the values that it finds
-as possibly stale ("degraded"). It fails for the other keys, because it cannot prove them absent.
-
-Read repair waits for all replies, so that each outdated owner gets one message (Dynamo §4.5, §5).
+An owner's reply counts towards R only if its partition is not doubted. If fewer than R count, a
+strict get fails. A sloppy get then reads from stand-ins too, and flags the values as possibly stale
+("degraded"). Keys that it does not find fail, as they may exist elsewhere (Dynamo §4.5, §5).
 """
 
 from __future__ import annotations

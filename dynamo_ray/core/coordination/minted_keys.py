@@ -36,16 +36,16 @@ class MintedKeys:
         self._mint = mint
         self.live: Sequence[int] = range(len(mint.keys))
 
-    def on_minted(self, minted: Minted, w: int, doubtful: bool) -> bool:
+    def on_minted(self, minted: Minted, w: int, may_repeat: bool) -> bool:
         """Store the per-key results of `minted`, the first reply to a mint request.
 
-        Returns True if the minting node must be sent updated states. `w` is the write quorum, for
-        error reports. `doubtful` is True if a second node may mint the same puts.
+        Returns True if marks were added to the states, which the minting node then needs too. `w`
+        is the write quorum. `may_repeat` is True if a second node may mint the same puts.
         """
         # A put that may be minted twice gets a mark in its state's clock, which the minting node's
         # copy may lack.
         states, self._contexts = minted.states, minted.clocks
-        if doubtful or self._mint.again:
+        if may_repeat or self._mint.again:
             dots = _marks(self._mint)
             states = [one and with_mark(one, dot) for one, dot in zip(states, dots, strict=True)]
             clocks = zip(minted.clocks, dots, strict=True)
@@ -55,7 +55,9 @@ class MintedKeys:
             self.live = [row for row, code in enumerate(codes) if code == Code.OK]
             # A refusal is not final if another node may have applied the put (rule known-outcomes).
             self._failures = [
-                _failure(row, Code.UNKNOWN if doubtful and code not in ALWAYS_REFUSED else code, w)
+                _failure(
+                    row, Code.UNKNOWN if may_repeat and code not in ALWAYS_REFUSED else code, w
+                )
                 for row, code in enumerate(codes)
                 if code != Code.OK
             ]

@@ -40,7 +40,7 @@ class MintAttempts:
         return was
 
     def requeue(self, node: bytes) -> None:
-        """Record that the mint request for `node` was never sent, so that `node` is tried next."""
+        """Try `node` again for the next mint, because its mint request was never sent."""
         if self.on_end(node):
             self._candidates = (node, *self._candidates[self._tried :])
             self._tried = 0

@@ -152,7 +152,7 @@ def calls_of(send: Send, parts: Sequence[Part], before: Call | None = None) -> l
 
 
 def _held_by(sent: Iterable[Part | Send]) -> set[bytes]:
-    """Return the nodes that these messages go to, and the owners for which they stand in."""
+    """Return the messages' recipients, plus the owners that any of them stand in for."""
     return {
         node for one in sent for node in (one.node, getattr(one.message, "hint_for", b"")) if node
     }

@@ -208,7 +208,10 @@ class BaseCoordinator(ABC, Generic[G]):
 
     @abstractmethod
     def _handle(self, group: G, call: int, sent: Any, end: Any) -> None:
-        """Handle a finished call to a node. `end` is the reply, or a Failed if none came."""
+        """Handle a finished call to a node. `end` is the node's reply, or a Failed if none came.
+
+        `call` is the call's number, and `sent` is the coordinator's record of what it sent.
+        """
 
     @abstractmethod
     def _resume(self, group: G, sent: Any) -> None:

@@ -125,8 +125,7 @@ class Put:
     def on_split(self, node: bytes) -> bool:
         """Cancel the mint request for `node` after a ring change gave the keys different owners.
 
-        Returns True if the coordinator may now start one new batch per set of owners, and False if
-        another node is still minting this batch.
+        Returns True if no other node is minting these puts, so that they can be regrouped by owner.
         """
         self._minting.requeue(node)
         return not self._minting.in_progress
@@ -286,7 +285,7 @@ class Put:
     def _replace(self, node: bytes) -> list[OperationEffect] | None:
         """Send the put to a stand-in, because `node` has not stored it.
 
-        Returns None if no request to `node` was outstanding.
+        Returns the effects, or None if no request to `node` was outstanding.
         """
         if node in self._silent:  # a stand-in was already tried when it was suspected
             self._silent.discard(node)

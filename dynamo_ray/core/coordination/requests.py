@@ -100,7 +100,7 @@ class PutRequest(RowResults):
         """Retry the puts of `group` that the minting node refused, preferably at another node.
 
         `outcome` has that node's result for each put, and `slow` holds nodes to try last. Returns
-        new groups for the retried puts, or [] if the node refused all puts or none.
+        the new groups. Nothing is retried if the node refused none of the puts or all of them.
         """
         refused = {f.index for f in outcome.failures if f.code in RETRIED_ELSEWHERE}
         if not 0 < len(refused) < len(group.rows):

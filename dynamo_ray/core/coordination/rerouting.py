@@ -36,10 +36,10 @@ def reroute(
     message: Any,
     rows: Sequence[int] | None = None,
 ) -> list[Part] | None:
-    """Redirect a message for the node `meant_for` to the nodes that replace it in `ring`.
+    """Readdress `message` after a ring change, to the nodes that now replace node `meant_for`.
 
-    `owners` are the keys' original owners. `rows`, if given, selects keys of the message by index.
-    Returns one part per destination, or None if one node could count twice towards the quorum.
+    `owners` are the keys' owners before the change, and `rows` optionally selects keys by index.
+    Returns one part per new recipient, or None if a node could then count twice towards the quorum.
     """
     if type(message) not in COLUMNS:
         return None

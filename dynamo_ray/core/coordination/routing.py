@@ -13,7 +13,7 @@ from dataclasses import field
 from dynamo_ray.core.membership.ring import NodeId, Ring
 from dynamo_ray.core.values import value
 
-Place = tuple[str, str]  # zone, computer
+Place = tuple[str, str]  # zone, machine
 
 
 @value

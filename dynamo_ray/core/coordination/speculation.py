@@ -1,10 +1,8 @@
 """Speculative mints: if a mint takes unusually long, another owner is asked to mint as well.
 
-If both nodes mint, the put has two versions. To make that rare, the first node must start the mint
-within twice its p99 latency or drop it. The second node is asked only after that deadline has
-passed and a reply has had time to arrive.
-
-Times are in seconds of the coordinator's monotonic time.
+If both nodes mint, the put has two versions. To make that rare, the first node gets a deadline of
+twice its p99 latency, and drops the request if it has not started by then. The second node is asked
+only after that deadline. Times are in seconds of the coordinator's monotonic time.
 """
 
 from __future__ import annotations

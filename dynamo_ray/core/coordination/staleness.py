@@ -41,25 +41,24 @@ class Probe:
 class Lag:
     """Estimates a node's lag: the time from sending it a write until reads there see the write.
 
-    `merges` holds the node's sorted write latencies, and `lags` holds the quantiles of its lag.
+    `merges` holds the node's sorted write latencies, and `lags` the quantiles of its lag, in ms.
     """
 
     merges: Sequence[float]
     lags: Sequence[float]
 
-    def of(self, took: float) -> float:
-        """Estimate the ms until reads at this node see a write whose latency was `took` ms."""
+    def of(self, latency_ms: float) -> float:
+        """Estimate the ms until reads at this node see a write that was acked in `latency_ms`."""
         # Assume that a write is at the same quantile of the lags as of the latencies.
-        rank = bisect_left(self.merges, took) * QUANTILES // len(self.merges)
-        return min(took, self.lags[min(rank, QUANTILES - 1)])
+        rank = bisect_left(self.merges, latency_ms) * QUANTILES // len(self.merges)
+        return min(latency_ms, self.lags[min(rank, QUANTILES - 1)])
 
 
 def lags(reads: Iterable[tuple[float, bool]]) -> list[float]:
-    """Estimate the distribution of a node's lag: the ms until reads see a write sent to the node.
+    """Estimate how many ms pass from sending a write to a node until reads there see it.
 
     Each item of `reads` is (ms from sending a write to sending a read, whether the read missed the
-    write). Returns 200 evenly spaced quantiles of the lag, from 0.25 % to 99.75 %. A lag that is
-    too short for any read to miss the write is reported as -inf.
+    write). Returns 200 evenly spaced quantiles of that time; -inf means too short to measure.
     """
     # Fit the miss rate as a non-increasing function of the delay (pool adjacent violators).
     in_order = sorted(reads)

@@ -67,27 +67,27 @@ class Charter:
         }
 
 
-def charter_from(given: dict[str, Any]) -> Charter:
+def charter_from(data: dict[str, Any]) -> Charter:
     """Build a Charter from the output of `Charter.to_dict`.
 
     Raises CharterError if a field is missing or invalid, or if the format is from a newer release.
     """
-    name = given.get("name", "?") if isinstance(given, dict) else "?"
+    name = data.get("name", "?") if isinstance(data, dict) else "?"
     try:
-        if given["format"] > FORMAT:
+        if data["format"] > FORMAT:
             raise CharterError(
-                f"the charter of cluster {name!r} has format {given['format']}, but this release"
+                f"the charter of cluster {name!r} has format {data['format']}, but this release"
                 f" reads only formats up to {FORMAT}; upgrade dynamo-ray"
             )
         members = tuple(
             Member(
                 bytes.fromhex(m["node"]), m["name"], m["zone"], m["weight"], m.get("machine", "")
             )
-            for m in given["members"]
+            for m in data["members"]
         )
-        settings = settings_from(given["settings"])
-        each = str(given.get("nodes_per_machine", ""))
-        return Charter(bytes.fromhex(given["cluster_id"]), given["name"], settings, members, each)
+        settings = settings_from(data["settings"])
+        each = str(data.get("nodes_per_machine", ""))
+        return Charter(bytes.fromhex(data["cluster_id"]), data["name"], settings, members, each)
     except (KeyError, TypeError, AttributeError) as error:
         raise CharterError(
             f"the charter of cluster {name!r} is corrupt: a field is missing or invalid ({error});"

@@ -106,16 +106,16 @@ def distribute(arcs: Sequence[tuple[int, Row]], due: Sequence[Fraction]) -> list
     dealt: list[dict[int, int]] = []
     excess = [-share for share in due]
     for units, candidates in arcs:
-        taker = min(candidates, key=lambda member: (excess[member], member))
-        dealt.append({taker: units})
-        excess[taker] += units
+        receiver = min(candidates, key=lambda member: (excess[member], member))
+        dealt.append({receiver: units})
+        excess[receiver] += units
     while chain := _augmenting_path(arcs, dealt, excess):
         start, end = chain[0][0], chain[-1][2]
         half = max(1, floor((excess[start] - excess[end]) / 2))
         units = min(half, *(dealt[arc][giver] for giver, arc, _ in chain))
-        for giver, arc, taker in chain:
+        for giver, arc, receiver in chain:
             dealt[arc][giver] -= units
-            dealt[arc][taker] = dealt[arc].get(taker, 0) + units
+            dealt[arc][receiver] = dealt[arc].get(receiver, 0) + units
         excess[start] -= units
         excess[end] += units
     return [{member: units for member, units in each.items() if units} for each in dealt]
@@ -134,7 +134,7 @@ def _augmenting_path(
             for arc, (_, candidates) in enumerate(arcs):
                 if dealt[arc].get(giver):
                     new = [m for m in candidates if m != start and m not in steps]
-                    steps.update((taker, (giver, arc, taker)) for taker in new)
+                    steps.update((receiver, (giver, arc, receiver)) for receiver in new)
                     queue += new
         end = min(queue, key=lambda member: (excess[member], member))
         if excess[start] - excess[end] > 1:

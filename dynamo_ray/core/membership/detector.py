@@ -88,7 +88,7 @@ class FailureDetector:
         self.suspected &= wanted
 
     def on_heard(self, node: bytes, at: float) -> bool:
-        """Record that `node` was heard from at time `at`. Return True if that ends a suspicion."""
+        """Record a message from `node` at time `at`. Return True if that ends its suspicion."""
         history = self._histories.get(node)
         if history is None or at < history.last:
             return False

@@ -31,11 +31,11 @@ class Machine:
     cores: int = field(default=1, compare=False)
 
 
-def zone_from(given: str) -> str:
-    """Strip whitespace from a zone name. Raises ValueError if it has unprintable characters."""
-    zone = given.strip()
+def zone_from(name: str) -> str:
+    """Return a zone name without surrounding whitespace. Raises ValueError if unprintable."""
+    zone = name.strip()
     if not zone.isprintable():
-        raise ValueError(f"{given!r} cannot be a zone's name; use only printable characters")
+        raise ValueError(f"{name!r} cannot be a zone's name; use only printable characters")
     return zone
 
 
@@ -96,21 +96,20 @@ def assign_machines(
     return on
 
 
-def local_node_count(cores: int, copies: int, each: int | str) -> int:
+def local_node_count(cores: int, copies: int, requested: int | str) -> int:
     """Return how many storage nodes to start for a cluster that runs on a single machine.
 
-    `each` is the requested number. If it is "cores", the result is the larger of the machine's
-    number of `cores` and the replication factor `copies`.
+    `requested` is a number, or "cores" for one node per CPU core but at least `copies` nodes.
     """
-    return max(cores, copies) if each == CORES else int(each)
+    return max(cores, copies) if requested == CORES else int(requested)
 
 
-def partitions_for(nodes: int, least: int) -> int:
-    """Return the number of partitions for a new cluster of `nodes` nodes.
+def partitions_for(nodes: int, minimum: int) -> int:
+    """Return the number of partitions for a new cluster of `nodes` nodes, at least `minimum`.
 
-    That is the smallest power of two that gives 8 partitions per node, or `least` if that is more.
+    The target is 8 per node, rounded up to a power of two.
     """
-    return max(least, 1 << (nodes * PARTITIONS_PER_NODE - 1).bit_length())
+    return max(minimum, 1 << (nodes * PARTITIONS_PER_NODE - 1).bit_length())
 
 
 def least_loaded(

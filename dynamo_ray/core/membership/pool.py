@@ -5,8 +5,8 @@ record with an empty host, which tells clients to stop using it. A later coordin
 name overrides that record by publishing a newer one.
 """
 
-# The record with the empty host is called `leave_record` here. A command may also publish it for an
-# unresponsive coordinator, which stops serving when it sees that record.
+# A command may also publish such a record for an unresponsive coordinator, which stops serving when
+# it sees the record.
 
 from __future__ import annotations
 
@@ -82,14 +82,14 @@ def find_leave_record(name: str, view: View) -> MemberRecord | None:
 
 
 def refutation(
-    record: MemberRecord, word: MemberRecord, wall_ms: int, chance: bytes
+    record: MemberRecord, claim: MemberRecord, wall_ms: int, random_bytes: bytes
 ) -> MemberRecord:
-    """Return a newer copy of `record`, with which a coordinator announces that it is running.
+    """Return a newer copy of `record`, to refute a claim that its coordinator has left.
 
-    The copy overrides `word`, a record which says that a coordinator of this name has left. Its new
-    incarnation id is made from the time `wall_ms` and the random bytes `chance`.
+    The copy gets an incarnation id, made from `wall_ms` and `random_bytes`, that is greater than
+    the one in `claim`. It therefore wins when views are merged.
     """
-    return replace(record, incarnation=_next_incarnation(word.incarnation, wall_ms, chance))
+    return replace(record, incarnation=_next_incarnation(claim.incarnation, wall_ms, random_bytes))
 
 
 def with_leave_records(view: View, staying: Collection[str], wall_ms: int) -> View:

@@ -44,7 +44,7 @@ class MemberState:
 
 
 def restart_order(
-    found: Iterable[MemberState], wanted: str, also: Collection[str] = frozenset()
+    members: Iterable[MemberState], wanted: str, also: Collection[str] = frozenset()
 ) -> tuple[str, ...]:
     """Return the names of the members that need a restart, in the order in which to restart them.
 
@@ -52,7 +52,7 @@ def restart_order(
     or if its name is in `also`.
     """
     waiting = [
-        one for one in found if one.runs != wanted or one.state in INTERRUPTED or one.name in also
+        one for one in members if one.runs != wanted or one.state in INTERRUPTED or one.name in also
     ]
     waiting.sort(key=lambda one: (one.state not in INTERRUPTED, *_sort_key(one.role, one.name)))
     return tuple(one.name for one in waiting)
@@ -94,10 +94,10 @@ def restart_blockers(statuses: Mapping[str, Mapping[str, Any]], moving: int) -> 
 def sole_blocker(
     statuses: Mapping[str, Mapping[str, Any]], moving: int, waiting: Iterable[str]
 ) -> str:
-    """Return the name of the member that is the cluster's only problem, or "" if there is none.
+    """Return the name of the member whose failure is all that blocks a rolling restart, or "".
 
-    That member must be in `waiting`, the members still to be restarted, and must be failed or
-    unreachable. `statuses` maps names to status reports, and `moving` counts the moves in progress.
+    Only the members in `waiting`, which are still to be restarted, are considered. `statuses` maps
+    names to status reports, and `moving` counts the moves in progress.
     """
     for name in waiting:
         own = statuses.get(name, {"state": GONE})

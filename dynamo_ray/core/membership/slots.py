@@ -85,10 +85,10 @@ class Placement:
         return found
 
     def unclaimed(self, node: NodeId) -> frozenset[int]:
-        """Return the partitions that `node` owns provisionally, until their real owner is known.
+        """Return the partitions that `node` owns only provisionally, in place of an unknown node.
 
-        This happens when the view assigns a slot to a new node whose membership record has not
-        arrived yet. Until the record arrives, the ring assigns that slot to a known node instead.
+        The view may assign a slot to a new node whose membership record has not arrived yet. Until
+        it arrives, the ring gives that slot to a known node.
         """
         return frozenset(
             slot // self.ring.copies

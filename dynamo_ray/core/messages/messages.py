@@ -141,7 +141,7 @@ class Fetched:
 class Frames:
     """Replies that the fast path has already encoded for the wire.
 
-    `calls` holds the call numbers of the requests, which are refused instead if logging fails.
+    `calls` holds their call numbers, so that refusals can be sent instead if the log append fails.
     """
 
     frames: bytes
@@ -190,7 +190,7 @@ class ClientGet:
 
 
 def is_too_new(code: int, request: Any) -> bool:
-    """True if a member may have refused `request` with `code` because its release is too old."""
+    """True if the error `code` may mean that `request` uses an option too new for the member."""
     if code != Code.BAD_REQUEST:
         return False
     if isinstance(request, ClientPut | ClientGet):
@@ -226,7 +226,7 @@ class GetDone:
     """The reply to a client's gets: each key's state, or None if it is absent or the get failed.
 
     `seals` holds a MAC for each key's causal context, so that clients cannot forge contexts.
-    `degraded` lists the indexes of the keys that missed the read quorum, or is a bool for all keys.
+    `degraded` flags keys that missed the read quorum, as a list of indexes or one bool for all.
     """
 
     KIND: ClassVar[int] = 51

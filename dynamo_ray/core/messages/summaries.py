@@ -21,7 +21,7 @@ class KeySummary(NamedTuple):
         return HEAD.pack(self.version, self.size) + self.ballot
 
 
-def summary_from(given: bytes) -> KeySummary:
+def summary_from(data: bytes) -> KeySummary:
     """Decode an exact key's summary from bytes. Raises struct.error if they are truncated."""
-    version, size = HEAD.unpack_from(given)
-    return KeySummary(given[HEAD.size :], version, size)
+    version, size = HEAD.unpack_from(data)
+    return KeySummary(data[HEAD.size :], version, size)

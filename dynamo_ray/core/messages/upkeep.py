@@ -46,7 +46,7 @@ class Copy:
 
 @value
 class CopyWithin(Copy):
-    """A node's internal request for a page of a partition's keys and states, filtered by prefix."""
+    """A request for a page of a partition's keys that start with `prefix`, with their states."""
 
     prefix: bytes
 
@@ -89,7 +89,7 @@ class Enumerate:
 
 @value
 class Offer:
-    """A giver's offer to move a slot to the receiver."""
+    """A request with which a giver starts a move: it asks the receiver to accept the slot."""
 
     KIND: ClassVar[int] = 18
     partition: int

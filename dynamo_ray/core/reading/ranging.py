@@ -121,7 +121,10 @@ class PrefixListing:
         return partition not in page.doubted and node in self._ring.owners(partition)
 
     def _coverage(self, pages: Mapping[bytes, Ranged]) -> tuple[int, int]:
-        """Return (fewest owner replies for any partition, number of partitions below quorum)."""
+        """Count the owners that replied for each partition, ignoring those where it is doubted.
+
+        Returns (the lowest count, the number of partitions whose count is below the read quorum).
+        """
         ring = self._ring
         doubted = {node: frozenset(page.doubted) for node, page in pages.items()}
         if len(pages) == len(ring.members) and not any(doubted.values()):
