@@ -56,15 +56,15 @@ def detach_ray() -> None:
 def attach_ray(address: str | None = None) -> bool:
     """Connect this process to the Ray cluster at `address`, by default the one at RAY_ADDRESS.
 
-    Returns True if it connected, and False if it was connected already. Raises AuthenticationError,
-    ClusterNotFoundError or its subclass RayMismatchError.
+    Returns False if it was connected already. Raises AuthenticationError if Ray rejects the token,
+    and ClusterNotFoundError if no compatible Ray cluster answers.
     """
     check_fork()
     if ray.is_initialized():
         keep_token_private()
         return False
-    if given := os.environ.get("RAY_ADDRESS"):
-        os.environ["RAY_ADDRESS"] = given.strip()  # Ray reads it, too
+    if configured := os.environ.get("RAY_ADDRESS"):
+        os.environ["RAY_ADDRESS"] = configured.strip()  # Ray reads it, too
     wanted = (address or os.environ.get("RAY_ADDRESS") or "").strip()
     if not wanted:
         raise ClusterNotFoundError(

@@ -73,8 +73,8 @@ def dataset_of(
 ) -> Any:
     """Return a Ray Dataset whose read tasks each call `read` on a share of the partitions.
 
-    `tasks` is the number of tasks. By default Ray Data chooses it. If little data is expected
-    (`is_small`), the default is one task per CPU.
+    `tasks` is the number of read tasks. If it is None, there is one task per CPU when little data
+    is expected (`is_small`); otherwise Ray Data chooses the number.
     """
     attach_ray()
     if tasks is None and is_small:

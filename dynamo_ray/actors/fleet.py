@@ -86,29 +86,29 @@ class ClusterInfo:
 
 
 def create_node(
-    place: ClusterInfo, member: Member, data_dir: str, host: str = "", is_new: bool = False
+    info: ClusterInfo, member: Member, data_dir: str, host: str = "", is_new: bool = False
 ) -> Any:
     """Create the Ray actor of a storage node, and return its handle.
 
     Set `is_new` if the whole cluster is new, so that the node does not mistake its empty data
     directory for data loss. Raises ClusterExistsError if the actor already exists.
     """
-    where, founding = placement.pinned(member.machine), {**place.founding(), "first_start": is_new}
+    where, founding = placement.pinned(member.machine), {**info.founding(), "first_start": is_new}
     return create(
-        place.charter.name, NODE, member.name, where, founding, row_of(member), data_dir, host
+        info.charter.name, NODE, member.name, where, founding, row_of(member), data_dir, host
     )
 
 
 def create_coordinator(
-    place: ClusterInfo, name: str, machines: Sequence[Machine], host: str = ""
+    info: ClusterInfo, name: str, machines: Sequence[Machine], host: str = ""
 ) -> Any:
-    """Create the Ray actor of a coordinator on one of `machines`, and return its handle.
+    """Create the Ray actor of a coordinator, preferably on one of `machines`; return its handle.
 
     The coordinator listens at `host`, by default its machine's address. Raises ClusterExistsError
     if the actor already exists.
     """
     where = placement.preferred(int(name[1:]) - 1, machines)
-    return create(place.charter.name, COORDINATOR, name, where, place.founding(), name, host)
+    return create(info.charter.name, COORDINATOR, name, where, info.founding(), name, host)
 
 
 def recreate(place: ClusterInfo, role: str, name: str, folder: Path, host: str = "") -> None:
@@ -188,7 +188,7 @@ def _members() -> list[list[str]]:
 
 
 def locate(cluster: str) -> ClusterInfo:
-    """Fetch a cluster's charter, view and secrets from any member. Raises ClusterNotFoundError."""
+    """Return a cluster's charter, view and secrets, as reported by the first member to answer."""
     members = [(role, name) for role in (COORDINATOR, NODE) for name in member_names(cluster, role)]
     calls: list[Any] = []
     deadline = time.monotonic() + CALL_S
@@ -239,7 +239,7 @@ def publish(cluster: str, view: View) -> None:
 
 
 def join(cluster: str, member: Member, data_dir: str, view: View) -> None:
-    """Start a new node in a running cluster, and wait until it is up. Raises UnavailableError."""
+    """Start a new node in a running cluster and wait until it is up. Stop it if startup fails."""
     place, _ = survey(cluster)
     view = placed(place.charter, place.view).learn(view).view
     hosts = [record.host for record in place.view.nodes().values()]

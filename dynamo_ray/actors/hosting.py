@@ -75,7 +75,7 @@ class HostedServer:
         return {"state": "up", "view": self.server.view.to_rows(), **self.server.status()}
 
     def run(self, work: Coroutine[Any, Any, Any], timeout_s: float = REQUEST_S) -> Any:
-        """Run a coroutine in the server's event loop and return its result. Raises TimeoutError."""
+        """Run a coroutine in the server's event loop, and wait up to `timeout_s` for its result."""
         return asyncio.run_coroutine_threadsafe(work, self._loop).result(timeout_s)
 
     def call(self, function: Callable[..., T], *args: Any) -> T:
@@ -104,7 +104,7 @@ class HostedServer:
             caller.fail(error)
 
     def close(self, timeout_s: float = REQUEST_S) -> None:
-        """Stop the server and its thread, unless already stopped. Raises TimeoutError."""
+        """Stop the server and its thread. Raises TimeoutError if the server takes too long."""
         self._is_closing = True
         with self._close_lock:
             if not self._thread.is_alive():

@@ -33,7 +33,7 @@ def ask(cluster: str, ray_address: str) -> dict[str, Any]:
     """Look up a cluster in the Ray cluster at `ray_address`, using a subprocess with a timeout.
 
     Returns a dict with the cluster's `charter`, `secrets`, `view`, member `addresses` and client
-    `token`. Raises ClusterNotFoundError or AuthenticationError.
+    `token`. Raises AuthenticationError if Ray refuses access, else ClusterNotFoundError on failure.
     """
     paths = json.dumps(list(map(str, sys.path)))
     output, problem = b"", f"it did not answer within {ANSWER_S:g} s"

@@ -58,7 +58,7 @@ def tried(actor: Any, encrypt: str, host: str, others: dict[str, str]) -> dict[s
     """Test in a new process whether this member's machine can use the encryption mode `encrypt`.
 
     `host` is the member's address, and `others` maps the other machines to their CA certificates.
-    Returns `problem` (an error message or "") and `authority` (this machine's CA certificate).
+    Returns {"problem": error message or "", "authority": this machine's CA certificate}.
     """
     arguments = {"encrypt": encrypt, "host": host, "others": others}
     output, problem = _run_python(_PREFLIGHT_CODE, json.dumps(arguments))

@@ -73,7 +73,7 @@ def _with_retry(start: Callable[[], T]) -> Callable[[], T]:
 
 @_with_retry
 def start_here() -> None:
-    """Start a local Ray cluster that lasts until this process exits. Raises UnavailableError."""
+    """Start a local Ray cluster that lasts until this process exits, and connect to it."""
     for name, value in RAY_SETTINGS.items():
         os.environ.setdefault(name, value)
     import ray  # imported late, because Ray reads these variables on import
@@ -97,7 +97,7 @@ def start_here() -> None:
         if STARTUP_TIMEOUT not in str(error):
             raise
         end({"temp_dir": temp_dir})
-        why = f"Ray did not start in time because this machine is overloaded ({error})"
+        why = f"Ray did not start in time ({error}); check whether this machine is overloaded"
         raise UnavailableError(1, 0, why) from error
 
 
@@ -132,7 +132,7 @@ def reachable(address: str) -> str:
 def keep_token_private(make: bool = False) -> None:
     """Make Ray's token file ~/.ray/auth_token readable only by its owner.
 
-    With `make`, a missing file is created, because Ray would create it world-readable.
+    If `make` is True, a missing file is created now, since Ray would make it world-readable.
     """
     if os.environ.get("RAY_AUTH_TOKEN_PATH") or os.environ.get(TOKEN):
         return
@@ -233,7 +233,10 @@ def _run(command: list[str], instance: dict[str, Any]) -> None:
     if done.returncode:
         lines = (done.stderr or done.stdout).strip().splitlines() or ["no reason"]
         raise UnavailableError(
-            1, 0, f"`ray start` could not start a local Ray cluster ({lines[-1]}); fix that cause"
+            1,
+            0,
+            f"could not start a local Ray cluster, because `ray start` failed ({lines[-1]});"
+            " fix the problem that Ray reports and try again",
         )
 
 

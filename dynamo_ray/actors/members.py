@@ -155,7 +155,7 @@ class MemberActor:
         raise NotImplementedError
 
     async def _begin(self) -> Member:
-        """Start the server. Raises GoingInCirclesError while backing off from a crash loop."""
+        """Start the server, or raise GoingInCirclesError during the backoff after a crash loop."""
         if time.monotonic() < self._begin_at:
             raise GoingInCirclesError(self._run.describe())
         self._run.begin()
@@ -199,7 +199,7 @@ class MemberActor:
         return os.getpid()
 
     def stop(self, timeout_s: float = REQUEST_S) -> bool:
-        """Stop the server gracefully; a node also fsyncs its log. Raises TimeoutError."""
+        """Stop the server gracefully and return True. Raises TimeoutError after `timeout_s`."""
         self._run.forget()
         self.hosted.close(timeout_s)
         return True

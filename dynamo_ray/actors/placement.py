@@ -168,20 +168,23 @@ def own_address() -> str:
     return str(labels.get(ADDRESS) or own)
 
 
-def do_on(machine: str, act: Callable[..., Any], *args: Any) -> Any:
-    """Return `act(*args)`, run in a Ray task on `machine`, or in this process if `machine` is "".
+def do_on(machine: str, func: Callable[..., Any], *args: Any) -> Any:
+    """Call `func(*args)` in a Ray task on `machine` (locally if it is ""), and return the result.
 
-    A DynamoError of `act` is raised as it is. Any other failure raises UnavailableError.
+    If the task raises a DynamoError, that is re-raised. Other failures become UnavailableError.
     """
     if not machine:
-        return act(*args)
+        return func(*args)
     try:
-        return ray.get(_task(pinned(machine), act).remote(*args), timeout=TASK_S)
+        return ray.get(_task(pinned(machine), func).remote(*args), timeout=TASK_S)
     except ray.exceptions.RayTaskError as error:
         if isinstance(error.cause, DynamoError):
             raise error.cause from None
         raise UnavailableError(
-            1, 0, f"a Ray task on machine {machine!r} failed with {error.cause!r}"
+            1,
+            0,
+            f"a Ray task on machine {machine!r} failed with {error.cause!r}; fix the problem on"
+            " that machine and try again",
         ) from error
     except (ray.exceptions.RayError, TimeoutError) as error:
         raise UnavailableError(

@@ -24,23 +24,23 @@ LEAVE_S = 5.0
 _log = logging.getLogger("dynamo_ray.pool")
 
 
-def begin(place: ClusterInfo, names: Sequence[str], host: str) -> tuple[list[Any], View]:
+def begin(info: ClusterInfo, names: Sequence[str], host: str) -> tuple[list[Any], View]:
     """Start coordinators and wait until they are up. Return (actor handles, updated view).
 
-    If one fails to start, all are stopped and ClusterExistsError or UnavailableError is raised.
+    If one of them fails to start, this stops them all and raises the error.
     """
     handles: dict[str, Any] = {}
     try:
         named = machines()
         for name in names:
-            handles[name] = fleet.create_coordinator(place, name, named, "" if named else host)
-        described = fleet.wait_until_up(handles)
+            handles[name] = fleet.create_coordinator(info, name, named, "" if named else host)
+        statuses = fleet.wait_until_up(handles)
     except BaseException:
         fleet.stop(list(handles.values()))
         raise
     for name in names:
-        _log.info("%s is up at %s", name, described[name]["address"])
-    return list(handles.values()), fleet.merged(place.view, described.values())
+        _log.info("%s is up at %s", name, statuses[name]["address"])
+    return list(handles.values()), fleet.merged(info.view, statuses.values())
 
 
 def plan(cluster: str, count: int) -> Scaling:

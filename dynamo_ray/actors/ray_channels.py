@@ -113,7 +113,7 @@ class RayChannel(Channel):
 
 
 def ray_channels(name: str) -> dict[str, Any]:
-    """Return a channel to each coordinator of a cluster, by name. Raises ClusterNotFoundError."""
+    """Return {coordinator name: channel} for the cluster `name`, which must be running in Ray."""
     names = member_names(name, COORDINATOR)
     if not names:
         raise ClusterNotFoundError(

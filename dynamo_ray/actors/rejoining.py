@@ -18,7 +18,7 @@ _log = logging.getLogger("dynamo_ray.pool")
 
 
 def introduce_members(cluster: str, me: str) -> None:
-    """Send all members their merged views, and repeat until the node `me` can rely on gossip."""
+    """Exchange views among all members through Ray, until the node named `me` can use gossip."""
     pause_s = FIRST_PAUSE_S
     while True:
         sleep(pause_s)

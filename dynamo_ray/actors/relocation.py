@@ -43,8 +43,7 @@ def watch_machines(cluster: str, me: str) -> None:
 def relocate(cluster: str, me: str, lost: Collection[str]) -> None:
     """Restart the members that ran on the dead Ray nodes `lost`, on the replacement machines.
 
-    `me` is the name of the calling coordinator. Only one coordinator may act, so this does nothing
-    unless `me` sorts first among the coordinators that are not on those Ray nodes.
+    Only the surviving coordinator whose name sorts first does this; `me` is the caller's name.
     """
     names = [
         one["Name"].split("/")

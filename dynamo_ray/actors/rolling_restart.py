@@ -53,7 +53,7 @@ class ObservedCluster:
 
 
 def observe(cluster: str) -> ObservedCluster:
-    """Query the status and release of all members in parallel. Raises ClusterNotFoundError."""
+    """Query all members of a cluster in parallel for their status and the release they run."""
     place = fleet.locate(cluster)
     nodes, coordinators = fleet.members(cluster, NODE), fleet.members(cluster, COORDINATOR)
     handles = nodes | coordinators

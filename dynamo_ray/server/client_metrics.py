@@ -73,13 +73,13 @@ class ClientMetrics:
             for end in outcomes_of(message, reply):
                 ends[end] += 1
 
-    def on_too_long(self, op: str, keys: int) -> None:
-        """Recount a request's `keys` keys as failed, because its reply was too long to send.
+    def on_too_long(self, op: str, key_count: int) -> None:
+        """Correct the metrics of the operation `op` after a reply turned out too long to send.
 
-        They had already been counted as successful in the metrics of the operation `op`.
+        The request's `key_count` keys had been counted as successful, and now count as failed.
         """
-        self._outcomes[op, OK] -= keys
-        self._outcomes[op, _outcome(op, Code.TOO_LONG)] += keys
+        self._outcomes[op, OK] -= key_count
+        self._outcomes[op, _outcome(op, Code.TOO_LONG)] += key_count
 
     def metrics(self, front: CoordinatorFastPath | None) -> dict[str, Rows]:
         ends, took = self._outcomes.copy(), dict(self._latencies)

@@ -99,10 +99,7 @@ class CoordinatorServer(Member):
         return None if self._fast_path is None else self._fast_path.interceptor_for(connection)
 
     def to(self, connection: Any, call: int) -> Callable[[Any], Any]:
-        """Return a callback that sends the reply to request number `call` on `connection`.
-
-        If the reply is too long, the callback sends a Refused message instead and returns it.
-        """
+        """Return a callback that sends the reply to request number `call` on `connection`."""
         return partial(_answer, connection, call)
 
     def submit(
@@ -180,25 +177,22 @@ class CoordinatorServer(Member):
         self.exact.on_suspicion(new)
 
     def on_view(self, ring_changed: bool) -> None:
-        """Handle a changed view. `ring_changed` is True if the ring changed too.
-
-        If the view says that this coordinator has shut down, it stops accepting requests.
-        """
+        """Apply a changed view. Stop accepting requests if it says this coordinator has left."""
         if ring_changed:
             self._reset_fast_path()
             self.exact.on_ring(self.ring)
             self.ordinary.on_ring(self.ring)
-        farewell = (
+        leave_record = (
             find_leave_record(self.record.name, self.view) if self.record is not None else None
         )
-        if self.record is None or farewell is None:
+        if self.record is None or leave_record is None:
             return
-        if farewell.member == self.me:
+        if leave_record.member == self.me:
             self.leaving = True
         else:
             # The notice is from an earlier process of this name, so publish a newer record.
             self.record = refutation(
-                self.record, farewell, wall_ms(), runtime.random_bytes(RANDOM_BYTES)
+                self.record, leave_record, wall_ms(), runtime.random_bytes(RANDOM_BYTES)
             )
             self.placement = self.placement.learn(View().with_records([self.record]))
 

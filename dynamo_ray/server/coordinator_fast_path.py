@@ -62,9 +62,9 @@ class CoordinatorFastPath:
         return int(self._compiled.under_way)
 
     def ends(self) -> tuple[Any, Any]:
-        """Return statistics of the gets and of the puts that the fast path has completed.
+        """Return the fast path's statistics as (completed gets, completed puts).
 
-        Each of the two is a pair: the number of keys served, and the data of a latency histogram.
+        Each item is a pair: the number of keys served, and the data of a latency histogram.
         """
         ends: tuple[Any, Any] = self._compiled.ends()
         return ends
@@ -102,16 +102,16 @@ class CoordinatorFastPath:
         self.end()
         return bool(weight)
 
-    def begin(self, now: float, wall: int) -> bool:
-        """Start a batch of fast-path requests, which the caller must finish by calling `end`.
+    def begin(self, now: float, wall_time_ms: int) -> bool:
+        """Start a batch of fast-path requests and return True. The caller must then call `end`.
 
-        Returns False, and starts no batch, while the fast path's routes are being invalidated.
+        Returns False, without starting a batch, while outdated routes are being discarded.
         """
         if self._is_draining:
             return False
         if not self._has_routes:
             self._load_routes()
-        self._compiled.begin(now, wall)
+        self._compiled.begin(now, wall_time_ms)
         return True
 
     def end(self) -> None:

@@ -69,14 +69,15 @@ class EffectRunner:
         if wakes_at is not None and wakes_at < self._wakes_at:
             self._wake_at(wakes_at)
 
-    def await_call(self, connection: Connection, call: int, own: int, timeout_s: float) -> None:
-        """Wait for a node's reply on behalf of a request that moved from the fast to the slow path.
+    def await_call(
+        self, connection: Connection, call: int, local_id: int, timeout_s: float
+    ) -> None:
+        """Wait for a node's reply to a request that the fast path has handed to the slow path.
 
-        The fast path has already sent the message to the node, as call number `call` on
-        `connection`. The reply is passed to the state machine, which knows that call by the number
-        `own`.
+        `call` is the request's id on `connection`, and `local_id` is its id in the coordinator's
+        state machine, which receives the reply.
         """
-        on_end = partial(self._on_end, own)
+        on_end = partial(self._on_end, local_id)
         connection.await_call(call, reading(on_end), on_end, timeout_s + STRAGGLER_S)
 
     def close(self) -> None:

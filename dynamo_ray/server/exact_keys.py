@@ -70,14 +70,14 @@ class ExactKeyDriver:
         if not self._has_begun:
             self._ensure_marker()
 
-    def page(self, to: Any, request: Copy) -> list[Reply]:
+    def page(self, requester: Any, request: Copy) -> list[Reply]:
         """Answer a request to copy a partition's exact keys with one page of registers.
 
-        The reply is returned as an effect, and is addressed to `to`.
+        Returns the effect that sends the page to `requester`.
         """
         if self.owner is None:  # the empty page is complete only if the node has never voted
-            return [Reply(to, Copied([], [], PAGE_KEYS, self._registers.is_new))]
-        return page(self.owner, to, request)
+            return [Reply(requester, Copied([], [], PAGE_KEYS, self._registers.is_new))]
+        return page(self.owner, requester, request)
 
     def status(self) -> dict[str, Any]:
         without = len(self.owner.acceptor.without_votes) if self.owner is not None else 0

@@ -36,13 +36,12 @@ DAEMONIZE = 'exec 3<&0; "$@" <&3 3<&- & echo $!'
 class LogSyncWatchdog:
     """Starts and stops the watchdog process, which fsyncs a node's log if the node is killed.
 
-    `lock` is the name of the lock file in `data_dir`. `earlier` is the node's previous incarnation
-    id, in hex. The watchdog never declares the log of that incarnation complete.
+    `lock` is the name of the lock file in `data_dir`. `earlier` is the id of the node's previous
+    incarnation, in hex.
     """
 
-    # The previous incarnation may have left a torn log, which a later fsync cannot repair.
-
     def __init__(self, data_dir: str, lock: str, earlier: str = "") -> None:
+        # The log of `earlier` is never recorded as complete: it may be torn, despite the fsync.
         # With -S, the watchdog skips site-packages, so that it is small and starts fast.
         package = str(Path(__file__).parents[2])
         # The child inherits the signal mask, so it cannot be killed before it installs SIG_IGN.
@@ -72,7 +71,8 @@ class LogSyncWatchdog:
 def finalize_log(data_dir: str, lock: str, earlier: str = "") -> bool:
     """Fsync the log of a node that has exited, and record on disk that the log is complete.
 
-    Returns False if another process, such as the restarted node, holds the lock file `lock`.
+    Nothing is recorded for the incarnation `earlier`, which ran before the one that exited. Returns
+    False if another process, such as the restarted node, holds the lock file `lock`.
     """
     disk = RealDisk(data_dir, create=False)
     try:

@@ -244,12 +244,12 @@ class Member:
         self.handle(connection, call, kind, fields)
         self.record_stall(begun)
 
-    def record_stall(self, begun: float) -> float:
-        """Return how many seconds the caller has blocked the event loop since the time `begun`."""
-        held = runtime.monotonic() - begun
-        if held > self.longest_stall_s:
-            self.longest_stall_s = held
-        return held
+    def record_stall(self, blocked_since: float) -> float:
+        """Return the seconds that the event loop has been blocked, and track the longest stall."""
+        stall_s = runtime.monotonic() - blocked_since
+        if stall_s > self.longest_stall_s:
+            self.longest_stall_s = stall_s
+        return stall_s
 
     def handle(self, connection: Any, call: int, kind: int, fields: list[Any]) -> None:
         """Handle an incoming request, by passing it to the handler for its message kind."""

@@ -175,8 +175,7 @@ class NodeServer(Member):
     def on_fast_path(self, connection: Connection, done: FastResults) -> bytes:
         """Log the writes of a batch of fast-path requests as one record, and send the replies.
 
-        Returns the reply frames that were sent, or b"" if the replies cannot be sent yet, for
-        example because they must wait for a log append.
+        Returns the encoded replies if they were sent at once, or b"" if they will be sent later.
         """
         if reads := self.node.ready_replies(done):
             connection.reply_now(reads)
@@ -268,13 +267,13 @@ class NodeServer(Member):
             status["without_votes"] = sorted(self.node.exact.accept_loss(wanted))
         reply_to(connection, call, REPAIRED, (json.dumps(status),))
 
-    def submit_local(self, to: Any, message: Any, epoch: bytes | None = None) -> None:
+    def submit_local(self, sender: Any, message: Any, epoch: bytes | None = None) -> None:
         """Pass a request that has no deadline to the node's state machine, and perform its effects.
 
-        The reply is sent to `to`, which is a pair of a connection and a call number.
+        `sender` is the pair (connection, call id) to which the reply is sent.
         """
-        asked = self.request_metrics.asked(to[0], to[1], message)
-        self.perform(self.node.on_request(asked, message, 0, monotonic_ms(), wall_ms(), epoch))
+        timed = self.request_metrics.asked(sender[0], sender[1], message)
+        self.perform(self.node.on_request(timed, message, 0, monotonic_ms(), wall_ms(), epoch))
 
     # ---- effects
 

@@ -66,22 +66,19 @@ class SnapshotSchedule:
     def begin(self) -> None:
         self._taken_at = runtime.monotonic()
 
-    def is_due(self, space: DiskSpace | None, log_bytes: int, has_more: bool) -> bool:
-        """Return whether to take a snapshot now, given the disk space and the size of the log.
-
-        `has_more` is True if records were logged since the last snapshot.
-        """
-        held = space.held if space is not None else 0
-        if space is not None and space.free <= held:
+    def is_due(self, space: DiskSpace | None, log_bytes: int, has_new_records: bool) -> bool:
+        """Return whether to take a snapshot now, given the disk space and the size of the log."""
+        snapshot_bytes = space.held if space is not None else 0
+        if space is not None and space.free <= snapshot_bytes:
             return False
         if self._was_damaged:
             self._was_damaged = False
             return True
-        if has_more and runtime.monotonic() - self._taken_at >= self._snapshot_s:
+        if has_new_records and runtime.monotonic() - self._taken_at >= self._snapshot_s:
             return True
         if space is not None and space.wants_snapshot:
             return True
-        return log_bytes > max(SNAPSHOT_BYTES, held)
+        return log_bytes > max(SNAPSHOT_BYTES, snapshot_bytes)
 
 
 class NodeStorage:
@@ -245,8 +242,8 @@ class NodeStorage:
     def release_log(self, puts: Mapping[bytes, bytes]) -> int:
         """Delete all log segments whose data is in the last snapshot, and return their number.
 
-        Those segments also hold recent put ids, which a restarted node needs to recognise retried
-        puts. So this method saves the ids (`puts`) to a separate file.
+        A restarted node would read recent put ids from those segments to recognise retried puts, so
+        these ids (`puts`) are saved to a separate file.
         """
         self._puts_saved_at = runtime.monotonic()
         try:
@@ -366,7 +363,7 @@ def size_of(record: Persist | PersistVotes) -> int:
 def open_storage(
     charter: Charter, member: Member, data_dir: str, first_start: bool, recovering: RecoveryProgress
 ) -> NodeStorage:
-    """Open a node's data directory and recover its data. Raises StorageError on failure."""
+    """Open a node's data directory and recover its data. Raises StorageError if that fails."""
     warm_up()
     disk = disks.disk_at(Path(data_dir))
     mark_legacy(disk, first_start)

@@ -40,9 +40,9 @@ class RebuildDriver:
         self._machine.on_ring(ring)
 
     def reply(self, call: int, kind: int, fields: Sequence[Any]) -> None:
-        """Handle the local node's reply after it was asked to merge a page of fetched states.
+        """Continue rebuilding a partition after this node has answered a request to merge its data.
 
-        `call` is the number of the partition that is being rebuilt.
+        `call` is the partition's number. `kind` shows whether the fetched states were merged.
         """
         # The driver submits each page to the local node as if the driver were a connection.
         self._perform(self._machine.on_merged(call, kind == Merged.KIND))

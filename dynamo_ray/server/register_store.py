@@ -112,7 +112,7 @@ class RegisterStore:
         # A restarted node that finds the marker but no registers knows that it has lost votes.
         if self._folder is None and not self._reopen():
             path = f"{self._home.name}/{FOLDER}"
-            raise WriteFailedError(path, 0, "the disk was too full to open the store of exact keys")
+            raise WriteFailedError(path, 0, "the disk is full", "free some disk space")
         try:
             mark_voted(self._disk)
             mark_voted(self._home)

@@ -91,9 +91,9 @@ class Writer(Generic[Record]):
     def drop(self) -> None:
         self._dequeue()
 
-    async def run(self, act: Callable[..., Result], *args: Any) -> Result:
-        """Call `act` in the log's thread after all work queued so far, and return its result."""
-        _, result = await self.run_prepared(lambda: None, lambda _: act(*args))
+    async def run(self, func: Callable[..., Result], *args: Any) -> Result:
+        """Call `func` in the log's thread after all work queued so far, and return its result."""
+        _, result = await self.run_prepared(lambda: None, lambda _: func(*args))
         return result
 
     async def run_prepared(

@@ -92,7 +92,7 @@ class PendingCalls:
         return self._deadlines[0][0] if self._deadlines else None
 
     def take_all(self) -> list[tuple[Callbacks, Failure]]:
-        """Remove all pending calls, and return a (callbacks, failure code) pair for each."""
+        """Remove and return all pending calls as (callbacks, Failure.LOST or Failure.UNSENT)."""
         ended = [
             (waiting, Failure.LOST if call <= self.sent else Failure.UNSENT)
             for call, waiting in self.waiting.items()

@@ -116,7 +116,7 @@ class Certificates:
 def load_certificates(place: str) -> Certificates:
     """Load the TLS certificate, key and CA files in the folder `place`. The result is cached.
 
-    If `place` is "ray", Ray's own TLS files are used. Raises CertificateError.
+    If `place` is "ray", Ray's TLS files are used. Raises CertificateError if a file is unusable.
     """
     return Certificates(place)
 
@@ -140,7 +140,7 @@ def cert_paths(place: str) -> CertPaths:
 
 
 def load(files: CertPaths) -> LoadedCerts:
-    """Load the certificate files and test them with a handshake. Raises CertificateError."""
+    """Load the TLS files and run a test handshake. Raises CertificateError if either fails."""
     authority = _read(files.authority)
     if len(authority) > MAX_CA_BYTES:
         raise CertificateError(
@@ -185,7 +185,7 @@ def key_warnings(path: str) -> Iterator[str]:
 
 
 def read_authority(path: str) -> bytes:
-    """Return the current content of a CA certificate file. Raises CertificateError."""
+    """Return the content of a CA certificate file. Raises CertificateError if it is unreadable."""
     return _read(path)
 
 

@@ -195,10 +195,9 @@ class Connection(asyncio.Protocol):
             self._pause_reading()
 
     def open_calls(self) -> tuple[int, int] | None:
-        """Return the values that the fast path needs to encode calls for this connection.
+        """Return (last call id used, remote monotonic time in ms), for encoding fast-path calls.
 
-        They are the last call id used, and the current time on the other side's monotonic clock in
-        ms. Returns None if the connection is closed, or has too many pending calls or unsent bytes.
+        Returns None if the connection is closed, or has too many pending calls or unsent bytes.
         """
         is_busy = self._paused or self._out_bytes > self._busy_bytes
         if self.closed_by is not None or is_busy or len(self._waiting) >= self._max_in_flight:
@@ -207,10 +206,9 @@ class Connection(asyncio.Protocol):
         return self._calls.last, clock_ms
 
     def open_now(self) -> tuple[int, int] | None:
-        """Return the values needed to encode a call, provided that it can be written immediately.
+        """Return (last call id used, remote monotonic time in ms), for encoding a call to send now.
 
-        They are the last call id used, and the current time on the other side's monotonic clock in
-        ms. Returns None if the call would have to be queued, or if the connection is closed.
+        Returns None if the connection is closed, or if the call would have to wait in the queue.
         """
         return None if self._flusher.receiving or self._out else self.open_calls()
 
@@ -257,7 +255,7 @@ class Connection(asyncio.Protocol):
     async def request(
         self, kind: int, fields: Sequence[Any], timeout_s: float | None = None
     ) -> tuple[int, list[Any]]:
-        """Send a request and await its reply as (kind, fields). Raises CallError."""
+        """Send a request and return its reply as (kind, fields). Raises CallError if none comes."""
         result: asyncio.Future[tuple[int, list[Any]]] = asyncio.get_running_loop().create_future()
 
         def on_reply(kind: int, fields: list[Any]) -> None:

@@ -79,7 +79,7 @@ def check_method(how: str, host: str = "") -> None:
 
 
 def client_context(encryption: EncryptionInfo, credentials: Credentials) -> ssl.SSLContext:
-    """Return the TLS context for connecting to a member. Raises CertificateError."""
+    """Return the TLS context for connecting to a member with the given encryption method."""
     if encryption.how == SECRET:
         if not HAS_TLS_PSK:
             raise CertificateError(

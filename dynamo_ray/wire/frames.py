@@ -76,11 +76,11 @@ class FrameReader:
         take: Callable[[memoryview], bool] | None = None,
         in_order: bool = True,
     ) -> list[Message]:
-        """Consume a chunk of bytes, and return up to `most` complete messages. Raises FrameError.
+        """Add received bytes to the stream, and return up to `most` complete, decoded messages.
 
-        `take` is an optional hook that is offered each message before decoding. If it returns True,
-        it has handled the message, which is then not returned. With `in_order`, the hook is offered
-        no more of this chunk once it has declined a message.
+        The hook `take` sees each message first, and consumes it by returning True. With `in_order`,
+        the first message that it declines ends its use for this chunk. Invalid data raises
+        FrameError.
         """
         if self._fault:
             raise self._fault

@@ -158,11 +158,9 @@ async def connect(
 ) -> Connection:
     """Connect to a member, authenticate, and return the Connection.
 
-    `handler` receives the member's requests. If `patience_s` is not 0, the handshake gets a
-    separate timeout of that many seconds, after which BusyError is raised.
-
-    Raises UnreachableError if the member cannot be reached within `options.connect_s`, RefusedError
-    if either side rejects the other, and FrameError if the member sends invalid data.
+    `handler` receives the member's requests. A nonzero `patience_s` is a separate timeout for the
+    handshake. Raises UnreachableError if the member does not answer in time, and RefusedError if
+    either side rejects the other.
     """
     attempt = _Attempt(host, port, credentials, handler, options, patience_s)
     return await attempt.connection()
@@ -238,7 +236,9 @@ class _Attempt:
         except OSError as error:
             if encryption is not None and isinstance(error, TLS_ERRORS):
                 raise tls_error(error, self._where, encryption) from error
-            raise UnreachableError(f"cannot connect to {self._where}: {error}") from error
+            raise UnreachableError(
+                f"cannot connect to {self._where}: {error}; check that a member listens there"
+            ) from error
         finally:
             if connection is None:
                 _cancel_attempt(future, transport)

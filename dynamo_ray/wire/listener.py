@@ -252,7 +252,7 @@ async def serve(
     """Listen for connections, and pass the requests of authenticated clients to `handler`.
 
     `config` holds the server's identity and the secrets that it accepts. Port 0 picks a free port.
-    Raises PortInUseError, CertificateError.
+    Raises PortInUseError if the port is taken, and CertificateError if TLS cannot be set up.
     """
     listener = Listener(handler, config, options)
     await listener.open(host, port)

@@ -33,9 +33,7 @@ Address = tuple[str, int]
 MIN_MISSED_PINGS = 3  # tolerate at least this many missed pings, however long the interval
 PASSIVE_INTERVALS = 2  # resume pinging if the other side has not pinged for this many intervals
 MAX_HANDSHAKE_S = 30.0  # the upper limit of the handshake timeout, which doubles on overload
-MAX_SKIPPED_PINGS = (
-    5  # skip at most this many pings in a row, so that our own connection is tested too
-)
+MAX_SKIPPED_PINGS = 5  # in a row; the limit ensures that our own connection is tested too
 
 
 @dataclass(frozen=True)
@@ -111,14 +109,13 @@ class Peer(Channel):
         return None if self.connection is None else self.connection.round_trip_s
 
     def ping_every(self, interval_s: float) -> None:
-        """Set the interval between pings."""
         options = self._options
         self._interval_s = interval_s
         most = round(options.missed_pings * options.interval_s / interval_s)
         self._max_missed = max(most, min(MIN_MISSED_PINGS, options.missed_pings))
 
     def delegate_pings(self, incoming: Connection) -> None:
-        """Send fewer pings to a member for as long as it pings us on its connection `incoming`."""
+        """Ping the member less often while its own pings arrive on the connection `incoming`."""
         incoming.on_pinged = self._on_pinged
 
     def start(self) -> None:

@@ -61,10 +61,10 @@ class PendingSocket:
         self._loop.remove_reader(self._socket)
         return self._socket
 
-    def refuse(self, code: RefusalCode, sentence: str) -> None:
+    def refuse(self, code: RefusalCode, message: str) -> None:
         """Send the client a refusal with this code and error message, and close its socket."""
         if not self._is_taken:
-            send_and_close(self.take(), b"" if self._is_done else pack(refusal(code, sentence)))
+            send_and_close(self.take(), b"" if self._is_done else pack(refusal(code, message)))
 
     def leave(self) -> None:
         if not self._is_taken:
@@ -114,18 +114,18 @@ class SocketAcceptor:
         self._pause: asyncio.TimerHandle | None = None
 
     async def open(self, host: str, port: int) -> int:
-        """Listen on all addresses of the host, and return the port. Raises OSError."""
+        """Listen on all addresses of `host`, and return the port. Port 0 picks a free one."""
         self._loop = loop = asyncio.get_running_loop()
         found = await loop.getaddrinfo(
             host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
         )
         try:
             for family, _, _, _, address in dict.fromkeys(found):
-                at = (address[0], port, *address[2:])
-                one = socket.create_server(at, family=family, backlog=BACKLOG)
-                self._sockets.append(one)
-                one.setblocking(False)
-                port = port or one.getsockname()[1]
+                endpoint = (address[0], port, *address[2:])
+                sock = socket.create_server(endpoint, family=family, backlog=BACKLOG)
+                self._sockets.append(sock)
+                sock.setblocking(False)
+                port = port or sock.getsockname()[1]
         except OSError:
             self.close()
             raise
