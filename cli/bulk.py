@@ -347,7 +347,7 @@ async def dump(
         outcome = f"{file} is unchanged" if path else "the output is incomplete"
         raise CommandError(
             Exit.INTERRUPTED,
-            f"interrupted after {counts['keys']:,} keys were read, so {outcome}; "
+            f"the dump was interrupted after {counts['keys']:,} keys, and {outcome}; "
             "run the same command again to repeat the dump",
         ) from None
     if as_json and path is not None:
@@ -372,9 +372,9 @@ class Selection(NamedTuple):
 async def _dump_to(
     path: Path | None, connection: Connection, counts: dict[str, int], selection: Selection
 ) -> int:
-    """Write a dump to `path`, or to stdout if `path` is None.
+    """Dump the selected keys to `path` (None for stdout), adding the totals to `counts`.
 
-    Returns the approximate number of exact keys that were left out of a dump of ordinary keys.
+    Returns roughly how many exact keys were skipped because only ordinary keys were selected.
     """
     if path is None:
         return await _write_dump(

@@ -220,9 +220,9 @@ class _Bar(render.Progress):
 
 @contextmanager
 def _progress_bar(advice: str) -> Iterator[Callable[[Transfers], None]]:
-    """Yield a callback that draws the progress of slot moves.
+    """Yield a callback that draws a progress bar for the slots that are moving between nodes.
 
-    If the block is interrupted or times out, raises a CommandError that ends with `advice`.
+    Turns Ctrl-C or a timeout into a CommandError, with `advice` as the user's next step.
     """
     try:
         with _Bar("moving", 1.0) as bar:

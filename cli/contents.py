@@ -14,18 +14,17 @@ if TYPE_CHECKING:
 STANDARD_INPUT = "-"
 
 
-async def read_value(typed: str | None, file: Path | None, client: AsyncClient) -> bytes:
-    """Return the value that `put` should write.
+async def read_value(argument: str | None, file: Path | None, client: AsyncClient) -> bytes:
+    """Return the value for `put`: the command-line `argument`, stdin (for "-"), or `file`.
 
-    The value is `typed`, the command-line argument. If that is "-", the value is read from stdin,
-    and if it is None, from `file`. Raises CommandError if the value exceeds the cluster's limit.
+    Raises CommandError if the value exceeds the cluster's size limit.
     """
     from dynamo_ray.client.bulk_write import in_daemon_thread
 
     limit = client.session.settings.limits.value_bytes
-    if typed is not None and typed != STANDARD_INPUT:
+    if argument is not None and argument != STANDARD_INPUT:
         # The argument may contain bytes that are not UTF-8; store them unchanged.
-        value = typed.encode(errors="surrogateescape")
+        value = argument.encode(errors="surrogateescape")
     else:
         # In a thread, because a pipe may block before its first byte, and Ctrl-C must still work.
         value = await in_daemon_thread(lambda: _first_bytes(file, limit + 1))

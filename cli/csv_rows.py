@@ -46,10 +46,8 @@ class Dialect(NamedTuple):
 class RowReader:
     """An iterator that parses CSV lines into rows, each a list of cells.
 
-    The first row is read at once and stored in `header`. These attributes describe the latest row:
-
-    - `first`, `last`: its first and last line number in the file.
-    - `fault`: why the row is invalid, or "" if it is valid.
+    The first row is stored in `header`. After each row, `first` and `last` hold its range of line
+    numbers, and `fault` holds its parse error, or "" if it is valid.
     """
 
     def __init__(
@@ -211,7 +209,7 @@ class CsvSource(TextSource):
         found = columns.resolve(heads)
         if reader.fault and columns.value is None:  # the column names may be split wrongly
             fault = NOT_DOUBLED if reader.fault == NEVER_CLOSED else reader.fault
-            raise UsageError(f"the CSV header cannot be read: {fault}; correct the header row")
+            raise self._header_error(fault)
         is_spaced = len(heads) > 1 and all(head[:1] == " " for head in heads[1:])
         others = {found.key, found.value} - {columns.key, columns.value}
         is_padded = any(name != name.strip() for name in others if name)
@@ -230,6 +228,10 @@ class CsvSource(TextSource):
         self._converter.columns = columns.resolve(heads)
         return reader, heads
 
+    def _header_error(self, fault: str) -> UsageError:
+        name = self._text.opened.name
+        return UsageError(f"the CSV header cannot be read: {fault}; correct the header in {name}")
+
     def _lines(self) -> Iterator[str]:
         while line := self._text.line():
             yield line if len(line) < self._text.max_line else line + self._text.rest_of(line)
@@ -238,7 +240,7 @@ class CsvSource(TextSource):
         def tried(dialect: Dialect) -> RowReader:
             reader = RowReader(lines(), self._text, dialect)
             if reader.fault and not reader.header:
-                raise UsageError(f"the CSV header cannot be read: {reader.fault}; correct that row")
+                raise self._header_error(reader.fault)
             return reader
 
         usual = tried(self._dialect or Dialect(self._default_delimiter))

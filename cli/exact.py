@@ -24,14 +24,15 @@ if TYPE_CHECKING:
 PROBE_S = 1.0
 
 
-def check_kind(exact: bool, only_exact: Mapping[str, Any], others: Mapping[str, Any]) -> bool:
-    """Raise UsageError if an option does not suit the kind of key; otherwise return `exact`.
+def check_kind(
+    exact: bool, only_exact: Mapping[str, Any], only_ordinary: Mapping[str, Any]
+) -> bool:
+    """Check that the command's options are compatible with the --exact flag, and return `exact`.
 
-    - `exact`: whether --exact was given.
-    - `only_exact`: the values of the options that require --exact, by option name.
-    - `others`: the values of the options that cannot be used with --exact, by option name.
+    Both mappings hold option values by option name. Raises UsageError if an `only_exact` option is
+    set without --exact, or an `only_ordinary` option is set with it.
     """
-    options = (others if exact else only_exact).items()
+    options = (only_ordinary if exact else only_exact).items()
     # An absent option is None or False. Compare by identity, because --if-version may be 0.
     wrong = [name for name, value in options if value is not None and value is not False]
     if wrong and exact:
@@ -52,9 +53,9 @@ async def has_value(client: AsyncClient, key: str, exact: bool, timeout_s: float
 
 
 async def other_kind_advice(client: AsyncClient, key: str, exact: bool, timeout_s: float) -> str:
-    """Return advice for a "key not found" error if the user may have meant the other kind of key.
+    """Return advice to add or omit --exact, for appending to a "key not found" error.
 
-    The result is "" unless a key of the other kind (exact or ordinary) has the same name.
+    Returns "" unless `key` exists in the other namespace (ordinary if `exact`, otherwise exact).
     """
     if not await has_value(client, key, not exact, timeout_s):
         return ""
@@ -149,10 +150,9 @@ class ExactWriter:
 
 @contextmanager
 def refusal_as_json(key: str, as_json: bool) -> Iterator[None]:
-    """Print a failed write condition as JSON on stdout, if `as_json` is true.
+    """If a conditional write in the block is refused, print the key's version and value as JSON.
 
-    This context manager catches ConditionFailedError, prints the key's current version and value,
-    and re-raises the error.
+    Prints only if `as_json` is true. The ConditionFailedError is always re-raised.
     """
     from dynamo_ray.errors import ConditionFailedError
 

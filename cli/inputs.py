@@ -68,10 +68,9 @@ class TextSource(Source):
         return self._text.opened.done
 
     def again(self, command: str, options: dict[str, str]) -> str:
-        """Return a shell command line to suggest to the user for loading this file another way.
+        """Return a shell command that filters this file through `command` and pipes it to `load`.
 
-        It pipes the file through the filter `command` (such as `tail -n +3`) into `load`, which
-        gets the extra command-line `options`.
+        Error messages suggest it as a fix. `options` are extra command-line options for `load`.
         """
         text, columns = self._text, self._columns
         steps = ["gzip -dc"] * text.opened.is_gzip

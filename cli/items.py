@@ -76,13 +76,12 @@ class Columns:
     is_dump: bool = False
     exact: bool = field(default=False, compare=False)  # whether the rows become exact keys
 
-    def of_dump(self, is_exact: bool) -> Columns:
-        """Return the key and value columns to use for a file that `dump` wrote.
+    def of_dump(self, has_exact_keys: bool) -> Columns:
+        """Return the columns for loading a file that `dump` wrote: by default "key" and "value".
 
-        These are the columns named "key" and "value", unless the user chose others. `is_exact` says
-        whether the file holds exact keys; if so, UsageError is raised unless --exact was given.
+        Raises UsageError if the file `has_exact_keys` but the user did not pass --exact.
         """
-        if is_exact and not self.exact:
+        if has_exact_keys and not self.exact:
             raise UsageError("this is a dump of exact keys; add --exact to the `load` command")
         is_usual = self.key in (None, "key") and self.value in (None, "value")
         return replace(self, key="key", value="value", is_dump=True) if is_usual else self
@@ -97,10 +96,7 @@ class Columns:
         return replace(self, key=key, value=self.value and _match_column(self.value, names))
 
     def check_unique(self, names: Sequence[str]) -> None:
-        """Raise UsageError if the header `names` contains the same column name twice.
-
-        Duplicates are allowed with --value, because rows are then not stored as JSON objects.
-        """
+        """Raise UsageError if rows are to be stored as JSON and the header repeats a name."""
         name, times = Counter(filter(None, names)).most_common(1)[0] if any(names) else ("", 1)
         if times > 1 and self.value is None:
             raise UsageError(
@@ -140,7 +136,7 @@ def _folded(name: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Number:
-    """A JSON number kept as text, because Python's float would print it differently."""
+    """A JSON number kept as its original text, such as `1.50`, which a float would reformat."""
 
     text: str
 
@@ -239,7 +235,8 @@ class Converter:
                     f"the field {column}_base64 is not valid base64; correct it"
                 ) from None
         if found is None or (is_key and found != found):  # pandas writes NaN for a missing value
-            raise ValueError(f"the row has no value in the column {column!r}")
+            advice = "add one, or check --key and --value"
+            raise ValueError(f"the row has no value in the column {column!r}; {advice}")
         if isinstance(found, bytes):
             return found
         if is_key and _is_whole_column(found):
@@ -278,12 +275,12 @@ class Converter:
 
 
 def is_decomposed(text: str) -> bool:
-    """Return whether `text` is not in Unicode NFC form, like accented file names on macOS."""
+    """Return whether `text` differs from its Unicode NFC form, as macOS file names can."""
     return not text.isascii() and not is_normalized("NFC", text)
 
 
 def _is_whole_column(found: Any) -> bool:
-    """Return whether `found` looks like a whole column from pandas' `to_json`: `{"0": …, …}`."""
+    # By default, pandas' `to_json` writes each column as {"0": …, "1": …}.
     return isinstance(found, dict) and list(found) == [str(i) for i in range(len(found))] != []
 
 

@@ -203,7 +203,10 @@ class Lease:
 
 
 async def _run(argv: Sequence[str], lease: Lease) -> int:
-    """Run the command and return its exit code. If the lock is lost, kill the command and raise."""
+    """Run a command while renewing the lock, and return the command's exit code.
+
+    If the lock is lost, kills the command and raises CommandError.
+    """
     # On a terminal, the command stays in the foreground process group to get input and Ctrl-C.
     # Otherwise it gets its own group, so that its children can be terminated with it.
     has_group = not sys.stdin.isatty()

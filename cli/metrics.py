@@ -52,12 +52,12 @@ async def metrics(
         await _print(target)
 
 
-def parse_listen(given: str) -> tuple[str, int]:
-    host, _, port = given.strip().rpartition(":")
+def parse_listen(address: str) -> tuple[str, int]:
+    host, _, port = address.strip().rpartition(":")
     if not (port.isascii() and port.isdigit() and int(port) < 65_536) or any(
         map(str.isspace, host)
     ):
-        raise UsageError(f"invalid listen address {given!r}; expected HOST:PORT")
+        raise UsageError(f"invalid listen address {address!r}; expected HOST:PORT")
     return host.strip("[]") or "127.0.0.1", int(port)
 
 

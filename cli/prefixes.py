@@ -91,9 +91,9 @@ def no_keys_text(prefix: str, exact: bool) -> str:
 async def delete(
     prefix: str, target: Target, change: Change, options: dict[str, Any], exact: bool, as_json: bool
 ) -> None:
-    """List the keys that start with `prefix`, ask for confirmation, and delete them.
+    """List the keys that start with `prefix`, ask for confirmation, and delete the listed keys.
 
-    Keys created after the listing are kept. Raises CommandError if some deletes fail.
+    `options` are passed to the client's `delete_many`. Raises CommandError if some deletes fail.
     """
     async with connected(target) as connection:
         listing = _space(connection, exact).keys(key_bytes(prefix), timeout_s=options["timeout_s"])
@@ -163,7 +163,7 @@ async def _delete(
             except asyncio.CancelledError:
                 raise CommandError(
                     Exit.INTERRUPTED,
-                    f"interrupted after {at:,} of {len(found):,} keys; "
+                    f"the deletion was interrupted after {at:,} of {len(found):,} keys; "
                     "run the same command again to delete the rest",
                 ) from None
             progress.at(at, f"{at:,} keys")

@@ -161,18 +161,18 @@ def preview(value: bytes, width: int = 60) -> str:
 
 
 def seconds_left(
-    seen: deque[tuple[float, float]], total: float, done: float, now_s: float
+    samples: deque[tuple[float, float]], total: float, done: float, now_s: float
 ) -> float | None:
     """Estimate a task's remaining seconds from its recent speed, or return None if unknown.
 
-    `seen` holds earlier (time, amount done) samples. This call appends the current sample.
+    `samples` holds earlier (time, amount done) pairs. This call appends (`now_s`, `done`).
     """
-    if done < seen[-1][1]:  # the task began again, or has more to do than expected
-        seen.clear()
-    seen.append((now_s, done))
-    while len(seen) > 2 and seen[1][0] <= now_s - WINDOW_S:
-        seen.popleft()
-    passed_s, moved = now_s - seen[0][0], done - seen[0][1]
+    if done < samples[-1][1]:  # the task began again, or has more to do than expected
+        samples.clear()
+    samples.append((now_s, done))
+    while len(samples) > 2 and samples[1][0] <= now_s - WINDOW_S:
+        samples.popleft()
+    passed_s, moved = now_s - samples[0][0], done - samples[0][1]
     if passed_s < MIN_ELAPSED_S or moved <= 0:
         return None
     return max(0.0, total - done) * passed_s / moved
@@ -193,7 +193,7 @@ class Progress:
         self._cells = BAR_CELLS
 
     def at(self, done: float, text: str, *, now: bool = False) -> None:
-        """Report that `done` units are complete. Redraws are rate-limited unless `now` is true."""
+        """Show the amount `done`, followed by `text`. Output is throttled unless `now` is true."""
         time_now = time.monotonic()
         if time_now < self._next and not now:
             return
@@ -240,8 +240,8 @@ class Progress:
 
 
 @contextmanager
-def elapsed_timer(what: str) -> Iterator[None]:
-    """Show the elapsed time on stderr while the block runs, labelled with `what`."""
+def elapsed_timer(label: str) -> Iterator[None]:
+    """Show `label` and the elapsed time on stderr while the block runs."""
     is_done = threading.Event()
 
     def tick() -> None:
@@ -249,7 +249,7 @@ def elapsed_timer(what: str) -> Iterator[None]:
             progress.at(0, f"for {progress.seconds:.0f} s")
 
     ticker = threading.Thread(target=tick, daemon=True)
-    with Progress(what, 0) as progress:
+    with Progress(label, 0) as progress:
         ticker.start()
         try:
             yield

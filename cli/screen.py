@@ -91,30 +91,30 @@ MIN_COLUMNS = 2
 
 
 class Axis(NamedTuple):
-    """A time axis, `width` characters wide, that covers the `shown_s` seconds before `end`."""
+    """A chart's time axis: `width` characters that span `shown_s` seconds, up to the time `end`."""
 
     end: float
     width: int
     shown_s: float
 
-    def place(self, at: float) -> int:
-        """Return the character position of the time `at`, negative if it is before the axis."""
+    def place(self, time_s: float) -> int:
+        """Return the character position of a time on the axis, negative if left of the axis."""
         return min(
-            self.width - 1, math.floor((at - self.end) / self.shown_s * self.width) + self.width
+            self.width - 1, math.floor((time_s - self.end) / self.shown_s * self.width) + self.width
         )
 
     def spread(
-        self, columns: Columns, name: str, join: Callable[[list[float]], float]
+        self, columns: Columns, name: str, aggregate: Callable[[list[float]], float]
     ) -> list[float | None]:
         """Resample the time series `columns[name]` to one value per character of the axis.
 
-        `join` combines the samples that fall on one character. None stands for a gap in the data.
+        `aggregate` combines the samples that fall on one character. Gaps in the data become None.
         """
         found: list[list[float]] = [[] for _ in range(self.width)]
         for at, number in zip(columns["at"], columns[name], strict=True):
             if at is not None and number is not None and (place := self.place(at)) >= 0:
                 found[place].append(number)
-        joined = [join(numbers) if numbers else None for numbers in found]
+        joined = [aggregate(numbers) if numbers else None for numbers in found]
         late = math.ceil(LATE_S / self.shown_s * self.width)
         for place, numbers in enumerate(found):  # fill short gaps with the previous value
             if not numbers:

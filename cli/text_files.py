@@ -172,20 +172,19 @@ class TextReader:
         self._file = io.TextIOWrapper(opened.file, self.encoding, errors, newline=self.line_end)
 
     def begin_row(self) -> None:
-        """Signal that a new row begins, which resets the count towards the row length limit."""
+        """Start a new row: reset the character count that is checked against the row size limit."""
         self._row_chars = 0
 
     def line(self) -> str:
-        """Return the next line with its line ending, truncated to the line limit; "" at EOF."""
+        """Read one line, including its newline, but at most `max_line` characters; "" at EOF."""
         return self._checked(self._file.readline(self.max_line), self.max_line)
 
     def rest_of(self, line: str) -> str:
-        """Consume the rest of an overlong line, of which `line` is the part already read.
+        """Read the remainder of `line`, if it was truncated at the length limit; else return "".
 
-        Returns that rest in shortened form, or "" if `line` was already complete.
+        To save memory, each word in the result is replaced by "x".
         """
-        # Replace each word by "x" to save memory. Quotes are kept, so that the caller can still
-        # find the end of a CSV row.
+        # Quotes are kept, so that the caller can still find the end of a CSV row.
         rest = [line]
         while len(line) >= self.max_line and rest[-1] and not rest[-1].endswith(self.line_end):
             part = self._checked(self._file.readline(BUFFER_BYTES), BUFFER_BYTES)
@@ -214,9 +213,9 @@ def empty_input_error(name: str) -> CommandError:
 
 def check_text(opened: InputFile) -> None:
     """Raise UsageError if the file starts like a known binary format, such as Parquet or zip."""
-    for magic, what in BINARY_FORMATS.items():
+    for magic, format_and_advice in BINARY_FORMATS.items():
         if opened.head.startswith(magic):
-            raise UsageError(f"{opened.name} is not a text file but {what}")
+            raise UsageError(f"{opened.name} is not a text file but {format_and_advice}")
 
 
 def check_encoding(name: str) -> None:

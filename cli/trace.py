@@ -40,16 +40,15 @@ class Traces:
         self._requests.clear()
         return {"traces": traces}
 
-    def report(self, sentence: str, key: str, fields: dict[str, Any], as_json: bool) -> None:
-        """Print the result of a write to `key`.
+    def report(self, message: str, key: str, fields: dict[str, Any], as_json: bool) -> None:
+        """Print the result of a write to `key`, by default as `message` on stderr.
 
-        With `as_json`, prints a JSON object with the key, `fields` and the collected traces.
-        Otherwise prints the message `sentence` on stderr.
+        With `as_json`, prints the key, `fields` and the collected traces as JSON instead.
         """
         if as_json:
             render.show_json({**render.named("key", key_bytes(key)), **fields, **self.as_json()})
         else:
-            render.log(sentence)
+            render.log(message)
 
     def draw(self) -> None:
         width = shutil.get_terminal_size().columns if sys.stderr.isatty() else WIDTH

@@ -61,21 +61,23 @@ def _open_in_browser(link: str) -> bool:
 
 
 async def start_server(
-    stack: AsyncExitStack, opens: Connector, place: tuple[str, int] | None = None, token: str = ""
+    stack: AsyncExitStack,
+    connect: Connector,
+    address: tuple[str, int] | None = None,
+    token: str = "",
 ) -> Service:
     """Start the web server of the monitoring page. The server runs until `stack` is closed.
 
-    `opens` connects to the cluster. `place` is the (host, port) to listen on, by default a free
-    port on localhost.
+    It listens on `address` (host, port), by default on a free port of localhost.
     """
     from dynamo_ray.errors import BadRequestError
     from dynamo_ray.watch.site import serve_site
 
-    if place is not None:
-        return await stack.enter_async_context(serve_site(opens, *place, token))
+    if address is not None:
+        return await stack.enter_async_context(serve_site(connect, *address, token))
     for port in range(PORT, PORT + PORTS):
         try:
-            return await stack.enter_async_context(serve_site(opens, LOOPBACK, port, token))
+            return await stack.enter_async_context(serve_site(connect, LOOPBACK, port, token))
         except BadRequestError:  # the port is in use
             continue
-    return await stack.enter_async_context(serve_site(opens, LOOPBACK, 0, token))
+    return await stack.enter_async_context(serve_site(connect, LOOPBACK, 0, token))

@@ -1,7 +1,7 @@
 """Collects the status of all members repeatedly, over persistent connections.
 
 Each poll has a deadline, and each member has at most one request in flight. A member that misses
-the deadline is reported as `silent_status`, or as `down` if its port accepts no connections.
+the deadline is reported as "silent", or as "down" if its port accepts no connections.
 """
 
 from __future__ import annotations

@@ -11,7 +11,7 @@ from array import array
 from collections.abc import Iterator, Mapping
 from typing import Any, TypeAlias
 
-SUM = -1  # the place of a histogram's sum, and of a plain number
+SUM = -1  # the pseudo-bucket for a histogram's sum, a counter or a gauge
 Series = tuple[str, str]  # family, member
 ColumnKey = tuple[tuple[str, ...], int]  # (label values, histogram bucket or SUM)
 Column: TypeAlias = "array[Any] | float"
@@ -33,7 +33,7 @@ class Block:
         self.times.append(at)
 
     def put(self, series: Series, numbers: Mapping[ColumnKey, float]) -> None:
-        """Add values to one metric of one member (`series`) in the current sample."""
+        """Add `numbers` to the latest poll's values of `series`, a (metric, member) pair."""
         count = len(self.times)
         known = self._known.setdefault(series, bytearray())
         assert isinstance(known, bytearray)
@@ -58,19 +58,21 @@ class Block:
                 columns[place] = _packed(self._padded(column))
 
     def known(self, series: Series) -> bytes:
-        """Return one byte per sample: 1 if the sample has data for `series`, else 0."""
+        """Return one byte per poll: 1 if it has data for `series` (metric, member), else 0."""
         known = self._known.get(series, b"")
         return bytes(known) + bytes(len(self.times) - len(known))
 
-    def columns(self, series: Series, fits: Mapping[int, str]) -> Iterator[tuple[int, array[Any]]]:
+    def columns(
+        self, series: Series, label_filter: Mapping[int, str]
+    ) -> Iterator[tuple[int, array[Any]]]:
         """Yield (histogram bucket, values over time) for one metric of one member (`series`).
 
-        The bucket is SUM for a histogram's sum, and for a counter or gauge. `fits` filters by
-        label: {0: "get"} selects the values whose first label is "get".
+        Counters, gauges and histogram sums use the pseudo-bucket SUM. `label_filter` maps label
+        positions to required values, such as {0: "get"}.
         """
-        for (labels, place), column in self._columns.get(series, {}).items():
-            if all(labels[at] == value for at, value in fits.items()):
-                yield place, self._padded(column)
+        for (labels, bucket), column in self._columns.get(series, {}).items():
+            if all(labels[index] == value for index, value in label_filter.items()):
+                yield bucket, self._padded(column)
 
     def _padded(self, column: Column) -> array[Any]:
         if isinstance(column, float):

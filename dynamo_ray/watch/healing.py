@@ -22,7 +22,7 @@ Numbers = Sequence[float | None]
 
 
 class Heal(NamedTuple):
-    """An outage or repair in progress, as a row of texts for display."""
+    """The texts that the monitoring page shows for one ongoing outage or repair."""
 
     what: str
     much: str  # its extent, such as "12 partitions left"
@@ -68,12 +68,12 @@ def compared(history: History) -> str:
     return f"all within the last {duration(max(known))}"
 
 
-def estimate_of(times: Sequence[float], numbers: Numbers) -> Estimate:
+def estimate_of(times: Sequence[float], work_left: Numbers) -> Estimate:
     """Return the fraction of a repair that is done, and an estimate of the seconds that remain.
 
-    `numbers[i]` is the amount of work that was left at `times[i]`.
+    `work_left[i]` is the amount of work that remained at `times[i]`.
     """
-    known = [(at, left) for at, left in zip(times, numbers, strict=True) if left is not None]
+    known = [(at, left) for at, left in zip(times, work_left, strict=True) if left is not None]
     for place in range(len(known) - 1, -1, -1):
         if not known[place][1]:  # an earlier repair ended here
             known = known[place + 1 :]

@@ -38,11 +38,7 @@ class Run(NamedTuple):
 
 
 class History:
-    """The last hour of a cluster's metrics and member states.
-
-    `copies_up` tracks how many partitions have 0, 1, 2, ... owners up. It gets a new entry,
-    (time, {number of owners up: number of partitions}), whenever those counts change.
-    """
+    """The last hour of a cluster's metrics and member states, built from one reading per poll."""
 
     def __init__(self, keep_s: float = HOUR_S) -> None:
         self._keep_s = keep_s
@@ -51,13 +47,14 @@ class History:
     def _reset(self) -> None:
         self.latest: Reading | None = None
         self.runs: dict[str, deque[Run]] = {}
+        # (time, {number of owners up: number of partitions}), appended whenever the counts change
         self.copies_up: deque[tuple[float, dict[int, int]]] = deque()
         self._parts: deque[Block] = deque()
         self._processes: dict[str, ProcessId] = {}  # the processes that answered the last poll
         self._counters: dict[tuple[str, str], dict[ColumnKey, float]] = {}
 
     def add(self, reading: Reading) -> None:
-        """Append a reading. Start over if the cluster id has changed or time went backwards."""
+        """Record one poll. Clears the history first if the cluster id changed or time went back."""
         before = self.latest
         if before is not None and (
             reading.at <= before.at or reading.status.cluster_id != before.status.cluster_id
@@ -97,16 +94,16 @@ class History:
     def gauge(
         self, family: str, since: float = 0.0, member: str = CLUSTER, **labels: str
     ) -> list[float | None]:
-        """Return the values of the gauge `family`, one per poll since the Unix time `since`.
+        """Return the value of the gauge metric `family` at each poll since the Unix time `since`.
 
-        The values are those of `member`, by default summed over all members. `labels` filters them.
+        Values are summed over all members and labels, unless `member` or `labels` selects some.
         """
         return list(self._numbers(family, since, member, labels))
 
     def rate(
         self, family: str, since: float = 0.0, member: str = CLUSTER, **labels: str
     ) -> list[float | None]:
-        """Return the per-second rate of the counter `family` at each poll from time `since`."""
+        """Return a counter metric's per-second rate at each poll since the Unix time `since`."""
         numbers = self._numbers(family, since, member, labels)
         found: list[float | None] = []
         for part, first in self._from(since):
@@ -136,11 +133,11 @@ class History:
         return found
 
     def quantiles(
-        self, family: str, share: float, since: float = 0.0, member: str = CLUSTER, **labels: str
+        self, family: str, quantile: float, since: float = 0.0, member: str = CLUSTER, **labels: str
     ) -> list[float | None]:
-        """Return a quantile of the histogram `family` at each poll since the Unix time `since`.
+        """Return a `quantile` (such as 0.99) of the histogram metric `family`, for each poll.
 
-        `share` selects the quantile, such as 0.99. A poll without observations gives None.
+        Covers the polls since the Unix time `since`. A poll without observations gives None.
         """
         found: list[float | None] = []
         fits = _positions(family, labels)
@@ -150,7 +147,7 @@ class History:
                 for moment, number in zip(moments, column[first:], strict=True):
                     if number:
                         _count(moment, place, number)
-            found += [moment.quantile(share) for moment in moments]
+            found += [moment.quantile(quantile) for moment in moments]
         return found
 
     def _from(self, since: float) -> Iterator[tuple[Block, int]]:

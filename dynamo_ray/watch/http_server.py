@@ -154,14 +154,15 @@ def _read(head: bytes) -> tuple[Request, bool]:
                 HTTPStatus.BAD_REQUEST, "malformed header line; expected 'Name: value'"
             )
         if name.lower() in headers and name.lower() in ("host", "authorization"):
-            raise _HttpError(HTTPStatus.BAD_REQUEST, f"the {name} header must occur only once")
+            raise _HttpError(HTTPStatus.BAD_REQUEST, f"duplicate {name} header; send only one")
         headers[name.lower()] = value.strip()
     if version == "HTTP/1.1" and "host" not in headers:
-        raise _HttpError(HTTPStatus.BAD_REQUEST, "the Host header is required in HTTP/1.1")
+        raise _HttpError(HTTPStatus.BAD_REQUEST, "the request has no Host header; add one")
     try:
         parts = urlsplit(target)
     except ValueError as error:
-        raise _HttpError(HTTPStatus.BAD_REQUEST, "the request target is not a valid URL") from error
+        message = "the request target is not a valid URL; send a path such as /metrics"
+        raise _HttpError(HTTPStatus.BAD_REQUEST, message) from error
     query = dict(parse_qsl(parts.query))
     has_body = headers.get("content-length", "0") != "0" or "transfer-encoding" in headers
     wants_more = headers.get("connection", "").lower() != "close" and version == "HTTP/1.1"

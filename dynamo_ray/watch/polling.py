@@ -30,14 +30,14 @@ class Poller:
     """
 
     def __init__(
-        self, opens: Connector, on_open: Callable[[str], None] = lambda token: None
+        self, connect: Connector, on_open: Callable[[str], None] = lambda token: None
     ) -> None:
         # `on_open` gets the cluster's token each time that the cluster is found.
         self.history = History()
         self.problem = ""
         self.notes: list[tuple[float, str]] = []
         self.ended = ""
-        self._opens = opens
+        self._opens = connect
         self._on_open = on_open
         self._session: Session | None = None
         self._collector: Collector | None = None

@@ -24,16 +24,12 @@ Owners = tuple[tuple[str, ...], ...]
 
 @dataclass(frozen=True)
 class Reading:
-    """The status and metrics of all members of a cluster, collected in one poll.
+    """The status and metrics of all members of a cluster, collected in one poll."""
 
-    at       Unix time of the poll; strictly increasing from one reading to the next
-    owners   the owners' names for each partition; the object is reused while they are unchanged
-    """
-
-    at: float
+    at: float  # Unix time of the poll; strictly increasing from one reading to the next
     took_s: float
     status: Status
-    owners: Owners
+    owners: Owners  # owner names per partition; the object is reused while they are unchanged
     metrics: Metrics
 
     @cached_property
@@ -50,7 +46,7 @@ class Reading:
 
     @cached_property
     def copies_up(self) -> dict[int, int]:
-        """Counts the partitions by how many of their owners can serve reads."""
+        """Return {n: number of partitions that have n owners able to serve reads}."""
         up = {node.name for node in self.status.nodes if node.answers_reads}
         counts: Counter[int] = Counter()
         for owners, partitions in Counter(self.owners).items():  # many have the same owners

@@ -135,19 +135,19 @@ class Service:
 
 @asynccontextmanager
 async def serve_site(
-    opens: Connector, host: str, port: int, token: str = ""
+    connect: Connector, host: str, port: int, token: str = ""
 ) -> AsyncIterator[Service]:
     """Poll a cluster and serve its monitoring pages over HTTP while the context is open.
 
-    `opens` connects to the cluster. Viewers authenticate with `token`, which by default is derived
-    from the cluster's client token. Raises BadRequestError if the address cannot be bound.
+    Viewers authenticate with `token`, which by default is derived from the cluster's client token.
+    Raises BadRequestError if the address cannot be bound.
     """
     access = Access(is_loopback(host), token)
 
     def on_open(cluster_token: str) -> None:
         access.token = token or token_for(cluster_token)
 
-    watch = Poller(opens, on_open)
+    watch = Poller(connect, on_open)
     server = Server(Site(watch, access))
     found = await server.open(host, port)
     running = asyncio.get_running_loop().create_task(watch.run())

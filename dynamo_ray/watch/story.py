@@ -46,20 +46,16 @@ MIN_PEERS, MIN_RATIO, MIN_SPREADS = 3, 3.0, 5.0
 
 @dataclass(frozen=True, slots=True)
 class MemberRow:
-    """A row of the members table, measured over the last ten seconds. None means unknown.
-
-    rate      keys per second at a coordinator, or requests per second at a node
-    busy      the fraction of the time in which the event loop was working
-    odd       {metric: multiple of the median} for each metric in which the member is an outlier
-    """
+    """One member's recent measurements, for the monitoring table. None means unknown."""
 
     name: str
     role: str
     state: str
-    rate: float | None = None
+    # Rates and latencies cover the last ten seconds.
+    rate: float | None = None  # keys per second at a coordinator, requests per second at a node
     p99_s: float | None = None
     fsync_s: float | None = None
-    busy: float | None = None
+    busy: float | None = None  # the fraction of the time in which the event loop was working
     keys: int | None = None
     bytes: int | None = None
     memory: float | None = None
@@ -67,7 +63,7 @@ class MemberRow:
     hints: int | None = None
     zone: str = ""
     machine: str = ""
-    odd: dict[str, float] = field(default_factory=dict)
+    odd: dict[str, float] = field(default_factory=dict)  # outlying metric -> multiple of the median
 
 
 class RecentLoad(NamedTuple):
@@ -259,7 +255,7 @@ def _outlier_inputs(history: History, row: MemberRow) -> dict[str, float]:
 
 
 def _busy(history: History, member: str, since: float) -> float | None:
-    """Return the fraction of the time that a member's event loop ran, excluding CPU waits."""
+    """Return the fraction of time that a member's event loop was working, not idle or preempted."""
     busy = _mean(history.rate(BUSY, since, member=member))
     if busy is None:
         return None
@@ -290,18 +286,18 @@ def _rounded(numbers: Sequence[float | None]) -> list[float | None]:
     return [None if number is None else float(f"{number:.3g}") for number in numbers]
 
 
-def outliers(numbers: Mapping[str, float], least: float) -> dict[str, float]:
-    """Return {member: value / median} for each member whose value is an outlier among `numbers`.
+def outliers(values: Mapping[str, float], min_excess: float) -> dict[str, float]:
+    """Return {member: value / median} for the members whose value is far above the median.
 
-    An outlier is more than three times the median, and exceeds it by more than `least`.
+    The value must exceed both three times the median and the median plus `min_excess`.
     """
-    if len(numbers) < MIN_PEERS:
+    if len(values) < MIN_PEERS:
         return {}
-    typical = median(numbers.values())
-    spread = median(abs(number - typical) for number in numbers.values())
-    bound = typical + max(least, (MIN_RATIO - 1) * typical, MIN_SPREADS * spread)
+    typical = median(values.values())
+    spread = median(abs(number - typical) for number in values.values())
+    bound = typical + max(min_excess, (MIN_RATIO - 1) * typical, MIN_SPREADS * spread)
     return {
         name: number / typical if typical else 0.0
-        for name, number in numbers.items()
+        for name, number in values.items()
         if number > bound
     }

@@ -44,7 +44,7 @@ class ClusterHealth(NamedTuple):
 
 
 def copies_up(history: History) -> dict[int, int]:
-    """Count the partitions by how many of their owners are up."""
+    """Return {n: number of partitions that currently have n owners up}."""
     reading = history.latest
     if reading is None:
         return {}
