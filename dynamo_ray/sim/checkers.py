@@ -58,9 +58,9 @@ class KeyOracle:
     """Ids of the puts that have a mark in some clock. Clocks are allowed to drop old marks."""
 
     def reaped_dots(self, until: int) -> set[Dot]:
-        """Return the dots that reads may miss because a node garbage-collected this key.
+        """Return the dots of this key's versions that were garbage-collected by the time `until`.
 
-        Only garbage collections up to the time `until` count.
+        Reads may miss these versions. The result includes the versions that they had replaced.
         """
         # A removal counts only if the key had been deleted or expired for the whole grace period.
         found: set[Dot] = set()
@@ -80,8 +80,7 @@ class KeyOracle:
     def closure(self, dots: Iterable[Dot], whole: bool = False) -> set[Dot]:
         """Return `dots` plus the dots of all versions that they replace, directly or indirectly.
 
-        A retried put can be minted more than once, and then has several dots. If `whole` is True,
-        the result includes either all dots of such a put or none.
+        If `whole` is True, also add the other dots of each put that a retry minted more than once.
         """
         found: set[Dot] = set()
         todo = list(dots)
@@ -200,7 +199,7 @@ def siblings_sound(oracle: Oracle) -> Iterable[str]:
 def contexts_sound(oracle: Oracle) -> Iterable[str]:
     """Check that a context returned to a client covers no version that the client has not seen.
 
-    A put with such a context would discard that version unread (rule minimal-contexts).
+    A put with such a context would overwrite a version that it never read (rule minimal-contexts).
     """
     # A client has seen the versions that it read or wrote, and the ones that they replaced.
     for read in oracle.history.reads:
@@ -321,7 +320,7 @@ def nothing_revived(oracle: Oracle) -> Iterable[str]:
 
 
 def nothing_reappears(oracle: Oracle) -> Iterable[str]:
-    """Check that an overwritten value does not reappear when a retry mints its put again."""
+    """Check that an overwritten value does not reappear when the put that wrote it is retried."""
     # A duplicate can only be hidden once one node has seen all mints of the put and the overwrite.
     # Reads before that, or within SPREAD_US after it, are exempt. So are reads so late that nodes
     # have discarded the put's id.
@@ -461,7 +460,11 @@ def _observed(history: History) -> Iterable[tuple[str, bytes, bytes]]:
 
 
 def _observed_at(history: History) -> Iterable[tuple[str, bytes, bytes, int]]:
-    """Yield (description, key, state, time) for each read with R + W > N, and each final state."""
+    """Yield each state that should contain all writes acknowledged before it was observed.
+
+    These are the results of reads with R + W > N, and the nodes' states at the end of the run. Each
+    item is (description, key, state, time of observation).
+    """
     for read in history.reads:
         if read.state is not None and read.r + history.config.w > history.config.n:
             yield _reader(read), read.key, read.state, read.invoked

@@ -226,7 +226,7 @@ class SimCluster:
         return self._heirs().keys() == self.lost_votes()
 
     def accept_losses(self) -> None:
-        """Make all nodes accept the loss of exact-key votes, as `repair accept-loss` does."""
+        """Let exact keys resume although votes were lost, as `repair accept-loss` does."""
         for node in self.nodes:
             if node.is_serving and not node.ended and node.node.exact is not None:
                 node.call_inside(node.node.exact.accept_loss, range(self.plan.partitions))
@@ -282,7 +282,7 @@ class SimCluster:
         self.fire_event(stream.host, NAMES.get(frame.kind, ""))
 
     def set_shortage(self, host: NodeHost, housekeeping: Housekeeping) -> None:
-        """Make the node measure low memory or disk space, if a shortage was injected at `host`."""
+        """Report low memory or disk space to the node on `host`, if that fault is active there."""
         if host.shortage:
             used, space = SHORTAGE_READINGS[host.shortage]
             admission = housekeeping._server.node.admission

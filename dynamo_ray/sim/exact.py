@@ -111,7 +111,7 @@ class ExactHistory:
 
     @property
     def counts(self) -> ExactCounts:
-        """Statistics of the operations on exact keys, complete only after the final check."""
+        """Statistics of the operations on exact keys. They are complete only once the run ends."""
         ends = [one.end for requests in self.of.values() for one in requests]
         done = sum(isinstance(end, End) for end in ends)
         return ExactCounts(len(ends), done, self.undecided, len(self.lost))

@@ -84,8 +84,8 @@ class MintEvent(NamedTuple):
 class ReapEvent(NamedTuple):
     """The record of one garbage collection, in which a node removed a key or pruned its clock.
 
-    `before` and `after` are the key's states; `after` is None if the key was removed. `limit_ms` is
-    the node's wall time minus the grace period: only older data may be collected.
+    `before` and `after` are the key's states; `after` is None if the key was removed. Only data
+    that was deleted or had expired by the wall time `limit_ms` may be collected.
     """
 
     at: int
@@ -113,11 +113,7 @@ class RunConfig:
 
 @dataclass(slots=True)
 class History:
-    """Everything that was recorded during a simulated run, as input for the checkers.
-
-    A run ends by reading every key. `finals` holds each node's state of each key after those reads.
-    In runs with anti-entropy, `before_reads` holds the states just before them.
-    """
+    """Everything that was recorded during a simulated run, as input for the checkers."""
 
     config: RunConfig = field(default_factory=RunConfig)
     writes: list[Write] = field(default_factory=list)
@@ -161,9 +157,10 @@ class History:
         before: bytes | None,
         after: bytes | None,
     ) -> MintEvent | None:
-        """Record that `node` minted a version of `key`. Return the record, or None if it did not.
+        """Record the version that `node` minted for a put at time `at`, and return the record.
 
-        `before` and `after` are the node's states of the key before and after the put.
+        `before` and `after` are the node's states of `key` before and after the put. Returns None
+        if the put minted nothing, or if the mint is invalid.
         """
         if after is None or after == before:
             return None
@@ -187,12 +184,14 @@ class History:
         self._check_replaced(minted, seen)
         return minted
 
-    def on_logged(self, node: str, at: int, key: bytes, state: bytes, finds: bool = True) -> None:
+    def on_logged(
+        self, node: str, at: int, key: bytes, state: bytes, recovers: bool = True
+    ) -> None:
         """Record that `node` logged a state, and check that no dot names two different versions.
 
-        If `finds` is True, writes that `state` contains are removed from the set of lost writes.
+        If `recovers` is True, the writes in `state` no longer count as lost.
         """
-        if self.lost and finds:
+        if self.lost and recovers:
             # A write that counted as lost may still have been in flight to this node.
             dots, clocks = self._dots_of(key), [decode(state).clock]
             self.lost -= {
@@ -234,22 +233,20 @@ class History:
         self,
         key: bytes,
         at: int,
-        found: tuple[bytes, bytes | None],
+        states: tuple[bytes, bytes | None],
         at_owners: Iterable[bytes | None],
-        anywhere: Iterable[bytes | None],
+        at_others: Iterable[bytes | None],
     ) -> bool:
         """Record the writes of `key` that a node lost in a restart. Return whether it lost any.
 
-        - `at` is the time at which the node stopped.
-        - `found` holds the node's states of the key before and after the restart.
-        - `at_owners` holds the key's states on the other owners.
-        - `anywhere` holds its states on all other nodes. A write that no node holds is lost for
-          good.
+        `at` is the time at which the node stopped, and `states` are its states of the key before
+        and after the restart. `at_owners` and `at_others` are the key's states on the other owners
+        and on all other nodes.
         """
-        before, after = [decode(found[0]).clock], _clock(found[1])
-        copies = [found[1], *anywhere]
+        before, after = [decode(states[0]).clock], _clock(states[1])
+        copies = [states[1], *at_others]
         owners, all_copies = list(map(_clock, at_owners)), list(map(_clock, copies))
-        # the last copy also represented versions removed earlier
+        # If no copy is left, the versions that were garbage-collected earlier count as lost too.
         if copies.count(None) == len(copies):
             before += [decode(one.before).clock for one in self.reaped.get(key, ())]
         has_forgotten = False
@@ -264,14 +261,14 @@ class History:
                 self.lost.add(number)
         return has_forgotten
 
-    def on_zombie_ack(self, write: Write, at: int, there: Iterable[bytes | None]) -> None:
+    def on_zombie_ack(self, write: Write, at: int, states: Iterable[bytes | None]) -> None:
         """Record an acknowledged write as lost if only nodes that were replaced hold it.
 
         This can happen with W = 1, if a node acknowledges a write before it learns that it was
-        replaced. `there` holds the key's states on the nodes that were not replaced.
+        replaced. `states` are the key's states on the nodes that were not replaced.
         """
         dots = self._dots_of(write.key).get(write.number, [])
-        if write.w == 1 and not _covers_any(list(map(_clock, there)), dots):
+        if write.w == 1 and not _covers_any(list(map(_clock, states)), dots):
             self.forgotten.setdefault(write.number, []).append(at)
             self.unowned.setdefault(write.number, at)
             self.lost.add(write.number)
@@ -298,7 +295,7 @@ class History:
             del self.known_at[where]
 
     def on_acknowledged(self, write: Write, at: int, states: Iterable[bytes | None]) -> None:
-        """Check that an acknowledged write is in at least W of the nodes' logged `states`."""
+        """Check that a write acknowledged at time `at` is in at least W of the nodes' `states`."""
         # A delete is exempt if its tombstone was removed before a late acknowledgement arrived,
         # because removal requires that all owners held the tombstone (rule joint-removal).
         clocks = [decode(state).clock for state in states if state is not None]

@@ -205,7 +205,7 @@ class NodeHost(Host):
             self._rejoin(self.server)
 
     def _rejoin(self, server: NodeServer) -> None:
-        """Give the merged view to all running members, and repeat that until every member is up."""
+        """Share the cluster's view among all running members, repeatedly until all are up."""
         # This imitates actors/rejoining.py.
         if self.server is not server:
             return
@@ -316,10 +316,7 @@ class NodeHost(Host):
 
     @property
     def kept(self) -> dict[bytes, bytes]:
-        """The {key: state} map of the data that this node must not lose at its durability level.
-
-        Depending on the level, that is the data in its memory, in its log, or in its fsynced log.
-        """
+        """The {key: state} map of the data that this node must not lose at its durability level."""
         durability = self.cluster.durability
         if not durability.survives_process:
             return {key: state for of in self.replica.maps for key, state in of.items()}

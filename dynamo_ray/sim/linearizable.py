@@ -241,7 +241,7 @@ def _is_blind(operation: Operation) -> bool:
 
 
 def _latest(operation: Operation) -> float:
-    """Return the highest version number that the key can have just before this operation."""
+    """Return an upper bound on the key's version number just before `operation` took effect."""
     if isinstance(operation.end, NoResult):
         return inf
     if not operation.version:
@@ -259,7 +259,7 @@ def _latest(operation: Operation) -> float:
 
 
 class _SearchNode(NamedTuple):
-    """A state of the search: the operations that are linearized so far, and the key's content."""
+    """A node of the search tree: the operations linearized so far, and the key's content."""
 
     first: int  # the index of the first operation that is not linearized yet
     ahead: int  # a bit mask of the operations from `first` on that are linearized already
@@ -356,10 +356,9 @@ class _Search:
         return _SearchNode(first, ahead, place.used, state, is_unseen)
 
     def _spontaneous(self, place: _SearchNode, until: float) -> Iterator[_SearchNode]:
-        """Yield the search states that can follow `place` through a change that no reply reports.
+        """Yield the successors of the search state `place` that no client's reply accounts for.
 
-        Such a change is the expiry of the value, or a write with an unknown outcome. It must be
-        possible by the time `until`.
+        In each, the value expires or a write with an unknown outcome takes effect by time `until`.
         """
         if place.state.ends <= until:
             gone = _changed(place.state, None, None)
@@ -494,7 +493,8 @@ class _Shrinker:
     def _begin_at(self, start: int) -> bool:
         """Try to shorten the counterexample by dropping the answered operations before `start`.
 
-        Returns False, and changes nothing, if the shorter history no longer shows a violation.
+        `start` is an index into the history. Returns False, and changes nothing, if the shorter
+        history no longer shows a violation.
         """
         before = self.operations, self.originals, self.kept
         first = _equivalent_write(self.operations[start], any(one.ttl for one in self.operations))
@@ -533,7 +533,7 @@ class _Shrinker:
         return finding is Finding.WRONG
 
     def _relaxed(self, kept: Sequence[int]) -> list[Operation]:
-        """Return the history with replies only for the operations at the indexes `kept`."""
+        """Return the history, discarding the replies of operations whose index is not in `kept`."""
         end = max(_until(self.operations[index]) for index in kept)
         answered = set(kept)
         return [
@@ -544,10 +544,10 @@ class _Shrinker:
 
 
 def _equivalent_write(operation: Operation, may_vanish: bool) -> Operation | None:
-    """Return an unconditional put or delete that leaves the key as it was after `operation`.
+    """Return an unconditional put or delete that gives the key its content after `operation`.
 
-    Returns None if the operation's reply does not reveal the key's content. If `may_vanish` is
-    True, a value that the operation merely read is assumed to have a TTL.
+    Returns None if the operation's reply does not reveal that content. If `may_vanish` is True, a
+    value whose TTL is unknown may expire at any time.
     """
     is_put = operation.kind is Kind.PUT and operation.end is End.DONE
     is_deletion = operation.kind is Kind.DELETE and operation.end is End.DONE
@@ -563,10 +563,10 @@ def _equivalent_write(operation: Operation, may_vanish: bool) -> Operation | Non
 
 
 def _with_optional_writes(answers: Sequence[Operation]) -> list[Operation]:
-    """Return the operations `answers`, plus hypothetical writes of any value that they need.
+    """Return the operations `answers`, plus optional writes that could explain their replies.
 
-    The added writes may take effect at any time or never. So if the result is not linearizable, the
-    replies in `answers` contradict each other, whatever other clients wrote.
+    The added writes stand for all other clients, and may take effect at any time or never. If the
+    result is still not linearizable, the replies in `answers` contradict each other.
     """
     values = {one.shown for one in answers} | {b"0", b"no number"}
     values |= {

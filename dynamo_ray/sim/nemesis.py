@@ -111,7 +111,7 @@ def inject(cluster: SimCluster, fault: Fault) -> Undo | None:
 
 
 def _no_undo() -> None:
-    """Serve as the undo function of a fault that needs no undoing."""
+    """Do nothing. This is the undo function of faults that need no undoing."""
 
 
 def _join(cluster: SimCluster) -> Undo | None:

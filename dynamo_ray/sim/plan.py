@@ -98,7 +98,7 @@ class Plan:
 
     @property
     def work_us(self) -> int:
-        """The worst-case duration of a client's workload in µs, if every operation times out."""
+        """The duration of a client's workload in µs if all of its operations time out."""
         longest_ms = max(self.timeout_ms, int(self.timeout_max_s * 1000)) * (self.repeats + 1)
         return self.operations * (longest_ms * 1000 + self.think_us)
 

@@ -82,29 +82,27 @@ class PageChecker:
                     yield f"lists {key!r}, which had no value"
 
     def _required_writes(self, page: PageRequest, key: bytes) -> list[int]:
-        """Return the ids of the writes that prove that `key` had a value throughout this query.
-
-        If there is such a write, the result `page` of the prefix query must list the key.
-        """
-        of, below = self._oracle.of(key), self._replaced(key)
-        minted_dots = [dot for dot, minted in of.mints.items() if minted.at <= page.ended]
-        dead = [dot for dot in minted_dots if not self._is_live(of, dot, page, surely=True)]
+        """Return the ids of the writes of `key` whose values existed throughout this query."""
+        oracle, below = self._oracle.of(key), self._replaced(key)
+        minted_dots = [dot for dot, minted in oracle.mints.items() if minted.at <= page.ended]
+        dead = [dot for dot in minted_dots if not self._is_live(oracle, dot, page, throughout=True)]
         return [
             write.number
             for write in self._visible_writes(page, key)
-            if (dots := of.by_write.get(write.number))
+            if (dots := oracle.by_write.get(write.number))
             and not any(dot in below[one] for one in dead for dot in dots)
         ]
 
     def _may_be_listed(self, page: PageRequest, key: bytes) -> bool:
-        of, below = self._oracle.of(key), self._replaced(key)
+        oracle, below = self._oracle.of(key), self._replaced(key)
         gone: set[Dot] = set()
         for write in self._visible_writes(page, key):
-            dots = of.by_write.get(write.number, [])
+            dots = oracle.by_write.get(write.number, [])
             gone |= set.intersection(*(below[dot] - {dot} for dot in dots)) if dots else set()
-        minted_dots = [dot for dot, minted in of.mints.items() if minted.at <= page.ended]
+        minted_dots = [dot for dot, minted in oracle.mints.items() if minted.at <= page.ended]
         return any(
-            dot not in gone and self._is_live(of, dot, page, surely=False) for dot in minted_dots
+            dot not in gone and self._is_live(oracle, dot, page, throughout=False)
+            for dot in minted_dots
         )
 
     def _visible_writes(self, page: PageRequest, key: bytes) -> Iterator[Write]:
@@ -120,23 +118,23 @@ class PageChecker:
                 if not is_excused_miss(history, write, read):
                     yield write
 
-    def _is_live(self, of: KeyOracle, dot: Dot, page: PageRequest, surely: bool) -> bool:
+    def _is_live(self, oracle: KeyOracle, dot: Dot, page: PageRequest, throughout: bool) -> bool:
         """Return whether the version `dot` was an unexpired value while `page` was being fetched.
 
-        If `surely` is True, that must hold for the whole request, and otherwise for any one moment.
+        With `throughout`, that must hold for the whole request. Otherwise one moment is enough.
         """
-        minted = of.mints[dot]
+        minted = oracle.mints[dot]
         if self._oracle.writes[minted.write].value is None:
             return False
         (expiry_ms,) = (v.expiry_ms for v in decode(minted.after).versions if v.dot == dot)
         if not expiry_ms or self._oracle.history.config.skew_ms:
-            return not (expiry_ms and surely)
-        return expiry_ms > ms(page.ended) + 1 if surely else expiry_ms >= ms(page.sent_at)
+            return not (expiry_ms and throughout)
+        return expiry_ms > ms(page.ended) + 1 if throughout else expiry_ms >= ms(page.sent_at)
 
     def _replaced(self, key: bytes) -> Mapping[Dot, set[Dot]]:
         if key not in self._closures:
-            of = self._oracle.of(key)
-            self._closures[key] = {dot: of.closure([dot]) for dot in of.mints}
+            oracle = self._oracle.of(key)
+            self._closures[key] = {dot: oracle.closure([dot]) for dot in oracle.mints}
         return self._closures[key]
 
 

@@ -101,7 +101,7 @@ class Witness:
             self._host.violation("storage", text)
 
     def _unlogged_keys(self, in_memory: dict[bytes, bytes]) -> set[bytes]:
-        """Return the keys whose changes may be in a snapshot although they are not in the log."""
+        """Return the keys whose state in memory differs from the log because an append failed."""
         # Only durability `memory` keeps a change whose append failed.
         if not self._append_failed or self._host.cluster.durability.survives_process:
             return set()
@@ -117,9 +117,9 @@ class Witness:
             self._host.violation("storage", text)
 
     def _record_losses(self, before: dict[bytes, bytes], may_forget: bool, disk_lost: bool) -> None:
-        """Record the writes that the node lost in a restart, and report any unexcused loss.
+        """Record the writes that the node lost in a restart, and check that the loss was allowed.
 
-        `before` maps keys to their states before the restart. A loss is excused only if an injected
+        `before` maps keys to their states before the restart. A loss is allowed only if an injected
         fault explains it (`may_forget`) and the node doubts the key's partition.
         """
         host = self._host
@@ -143,7 +143,7 @@ class Witness:
                 host.violation("recovery", f"{host.name} lost writes of {key!r} {why}")
 
     def record_lost(self, before: dict[bytes, bytes]) -> None:
-        """Record that this node is gone for good, along with its {key: state} map `before`."""
+        """Record the permanent loss of this node and of its data, the {key: state} map `before`."""
         host = self._host
         host.history.clear_known(host.name)
         for key, state in before.items():
@@ -249,9 +249,9 @@ class Witness:
         host.violation("let go", text)
 
     def hinted_copy(self, key: bytes) -> bytes | None:
-        """Return the copy that this node kept as a stand-in, if it became an owner before delivery.
+        """Return the state of `key` that this node stored as a stand-in, if it now owns the key.
 
-        The node then holds two of a write's W copies in one, until the hint is delivered.
+        Returns None if the node is not an owner, or has already delivered that state.
         """
         host = self._host
         partition = partition_of(key, host.settings.partitions)

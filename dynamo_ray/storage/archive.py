@@ -114,7 +114,7 @@ class BackupWriter:
     """Writes a new backup. Partitions may be written from any thread; call `finish` last."""
 
     def __init__(self, folder: Folder, name: str) -> None:
-        """Create the backup's directory. Raises WriteFailedError, SyncFailedError."""
+        """Create the directory `name` in `folder` for the new backup."""
         self.name = name
         self._folder = folder
         self._files: dict[int, FileSeal] = {}
@@ -259,8 +259,8 @@ def _read(folder: Folder, path: str, backup: Backup, partition: int, seal: FileS
     columns = read_sealed_arrow(folder, path, partition, seal)
     if any(columns.hints) or None in columns.states:
         raise DamagedFileError(
-            f"the backup file {path} is damaged: it has a record without data or with a hint,"
-            " which valid backups never contain; take a new backup if you can"
+            f"the backup file {path} is damaged: one of its records has no data, or has a hint,"
+            " which is not allowed in a backup; take a new backup if you can"
         )
     if not all(a < b for a, b in pairwise(columns.keys)):
         raise DamagedFileError(

@@ -116,7 +116,7 @@ def encode(records: Sequence[Record]) -> bytes:
 
 
 def encode_columns(columns: Columns) -> bytes:
-    """Encode one or more records as an Arrow record batch message. Raises RecordTooLargeError."""
+    """Encode one or more records as an Arrow record batch message."""
     partitions, keys, states, hints = columns
     rows = len(partitions)
     assert rows and rows == len(keys) == len(states) and len(hints) in (0, rows)
@@ -164,10 +164,10 @@ def warm_up() -> None:
 def checked_hints(
     hints: Sequence[bytes | None], name: str = "a batch of log records"
 ) -> list[bytes]:
-    """Validate a column of hints, and return it with each None replaced by b"".
+    """Return a batch's hints column with each None replaced by b"".
 
-    Each entry must consist of whole 8-byte node ids. Otherwise, this raises MalformedBatchError, in
-    which `name` says where the column came from.
+    Raises MalformedBatchError, which names the batch as `name`, unless each entry is a
+    concatenation of 8-byte node ids.
     """
     lists = [ids or b"" for ids in hints]
     if any(len(ids) % NODE_ID_BYTES for ids in lists):
@@ -180,7 +180,7 @@ def checked_hints(
 
 @lru_cache(maxsize=1024)
 def _fields(head: bytes) -> tuple[Any, ...]:
-    """Validate and unpack a record batch header. Raises MalformedBatchError if it is invalid."""
+    """Unpack a record batch header. Raises MalformedBatchError if it is invalid."""
     if len(head) < HEAD.size:
         raise MalformedBatchError(
             f"a batch of log records is corrupt: it has only {len(head)} bytes, but its header"

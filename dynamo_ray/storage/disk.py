@@ -47,7 +47,11 @@ NO_FULL_SYNC = {errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOTTY}
 
 
 class Folder(Protocol):
-    """The interface to a local or remote directory. It writes whole files and cannot append."""
+    """The interface to a local or remote directory. It writes whole files and cannot append.
+
+    I/O errors raise ReadFailedError, WriteFailedError or SyncFailedError. Reading a file that does
+    not exist raises MissingFileError.
+    """
 
     @property
     def name(self) -> str: ...
@@ -57,44 +61,41 @@ class Folder(Protocol):
         """True if a file becomes visible only when it is complete, as in an object store."""
 
     def read(self, path: str, start: int = 0, size: int | None = None) -> bytes:
-        """Return up to `size` bytes from `start`. Raises MissingFileError, ReadFailedError."""
+        """Return up to `size` bytes of the file from offset `start`, or all if `size` is None."""
 
     def size(self, path: str) -> int:
-        """Return the file's size in bytes. Raises MissingFileError, ReadFailedError."""
+        """Return the file's size in bytes. Raises MissingFileError if it does not exist."""
 
     def exists(self, path: str) -> bool: ...
 
     def names(self, path: str) -> list[str]:
-        """Return the sorted names in a directory, [] if it is missing. Raises ReadFailedError."""
+        """Return the sorted names in a directory, or [] if the directory does not exist."""
 
     def make_dir(self, path: str) -> None:
-        """Create a directory unless it exists. Raises WriteFailedError."""
+        """Create a directory unless it exists."""
 
     def write(self, path: str, parts: Iterable[bytes]) -> None:
-        """Create or replace a whole file. Raises WriteFailedError."""
+        """Create or replace a file, with the concatenated `parts` as its content."""
 
     def sync(self, path: str) -> None:
-        """Make the file's content durable. Raises SyncFailedError, which must not be retried."""
+        """Fsync the file. A failure raises SyncFailedError, and must not be retried."""
 
     def sync_dir(self, path: str) -> None:
-        """Make the directory's entries durable. Raises SyncFailedError."""
+        """Fsync a directory, to make the creation, renaming and removal of its files durable."""
 
     def rename(self, before: str, after: str) -> None:
-        """Rename a file atomically, replacing `after` if it exists. Raises WriteFailedError."""
+        """Rename the file `before` to `after` atomically, replacing `after` if it exists."""
 
     def remove(self, path: str) -> None:
-        """Remove a file or an empty directory, if it exists. Raises WriteFailedError."""
+        """Remove a file or an empty directory, if it exists."""
 
 
 class Disk(Folder, Protocol):
     def append(self, path: str, content: bytes) -> None:
-        """Append to an existing file.
-
-        Raises WriteFailedError, whose `written` attribute is the number of bytes that were written.
-        """
+        """Append to an existing file. If this fails, part of `content` may have been written."""
 
     def truncate(self, path: str, size: int) -> None:
-        """Truncate the file to `size` bytes. Raises WriteFailedError."""
+        """Truncate the file to `size` bytes."""
 
     def lock(self, path: str) -> None:
         """Lock the directory until `close`, using `path` as the lock file.
@@ -259,7 +260,7 @@ class RealDisk:
             os.pwrite(handle.fd, b"%d\n" % os.getpid(), 0)
 
     def share(self, path: str) -> None:
-        """Take a shared lock on a lock file. Raises DirectoryInUseError, ReadFailedError."""
+        """Take a shared lock on the file `path`. Raises DirectoryInUseError if a node holds it."""
         try:
             self._flock(self._handle(path, os.O_RDONLY), fcntl.LOCK_SH)
         except FileNotFoundError:
@@ -268,7 +269,7 @@ class RealDisk:
             raise ReadFailedError(self._where(path), _reason(error)) from error
 
     def mtime_ms(self, path: str) -> int:
-        """Return the file's mtime in Unix ms. Raises MissingFileError, ReadFailedError."""
+        """Return the file's modification time in milliseconds since the Unix epoch."""
         try:
             with self._opened(path, os.O_RDONLY) as fd:
                 return os.fstat(fd).st_mtime_ns // 1_000_000
@@ -364,7 +365,7 @@ class RealDisk:
 
 
 def check_path(path: str) -> None:
-    """Raise UnsafePathError unless `path` is relative and has only safe names (no "..")."""
+    """Raise UnsafePathError if `path` is absolute, or contains ".." or unsafe characters."""
     if not all(map(SAFE_PART.match, path.split("/"))):
         raise UnsafePathError(
             f"unsafe path {path!r}; use a relative path whose names consist of 1 to 128 ASCII"

@@ -37,10 +37,7 @@ def is_legacy(disk: Disk) -> bool:
 
 
 def is_legacy_joiner(disk: Disk) -> bool:
-    """Return whether the node is new and still assumes that others may run a release before 0.3.
-
-    "New" means that the node joined an existing cluster with an empty disk.
-    """
+    """Return whether this new node joined a cluster that may still run releases before 0.3."""
     with suppress(StorageError):
         return disk.read(EARLIER) == JOINED
     return False

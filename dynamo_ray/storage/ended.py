@@ -43,8 +43,8 @@ def sync_log(disk: Disk) -> dict[str, Any]:
 def mark_ended(disk: Disk, synced: dict[str, Any], earlier: str = "") -> None:
     """Record on disk that the log of an exited node is fully synced, for its next startup to see.
 
-    `synced` is the result of `sync_log`. `earlier` is the incarnation id (in hex) of the run before
-    the one that exited. The caller must hold the directory's lock.
+    `synced` is the result of `sync_log`. Nothing is recorded if the node never replaced its
+    previous incarnation id, `earlier` (in hex). The caller must hold the directory's lock.
     """
     # Record nothing if the log or the incarnation has changed since the sync. Nor if the log still
     # belongs to the earlier incarnation, because it may have been torn before this run.

@@ -68,12 +68,15 @@ def next_incarnation(last: bytes, now_ms: int, random8: bytes) -> bytes:
 
 
 def save(disk: Disk, identity: Identity) -> None:
-    """Write IDENTITY durably. Raises WriteFailedError, SyncFailedError."""
+    """Write the identity durably to the data directory's IDENTITY file."""
     write_sealed(disk, PATH, _to_json(identity))
 
 
 def load(disk: Disk) -> Identity | None:
-    """Read IDENTITY, or return None if missing. Raises DamagedIdentityError, NewerFormatError."""
+    """Read the data directory's IDENTITY file, or return None if it does not exist.
+
+    Raises DirectoryRefusedError if the file is corrupt or needs a newer release.
+    """
     try:
         content = read_sealed(disk, PATH)
         stored = content["format"]

@@ -74,24 +74,24 @@ class StateLoader:
             self._on_replaced(key, before, after)
 
     def replay(
-        self, replay: Callable[..., ReplayResult], *where: bytes | int | None
+        self, replay: Callable[..., ReplayResult], *args: bytes | int | None
     ) -> ReplayResult:
         """Apply consecutive log frames to the in-memory states, using the C function `replay`.
 
-        `where` is passed on to that function, and selects the frames. Returns how many frames and
+        `args` are passed on to that function, and select the frames. Returns how many frames and
         records were replayed, and where the replay stopped.
         """
         changes: list[tuple[bytes, bytes, bytes]] | None = None if self._on_replaced is None else []
-        replayed = replay(*where, self.maps, self.hints, self._covered, changes)
+        replayed = replay(*args, self.maps, self.hints, self._covered, changes)
         if self._on_replaced is not None:
             for change in changes or ():
                 self._on_replaced(*change)
         return replayed
 
     def load_columns(self, partition: int, columns: Columns) -> bool:
-        """Load a partition's snapshot records in one step, which is faster than `apply`.
+        """Load a partition's snapshot records in bulk, and return whether that was possible.
 
-        Returns False without loading anything if the records have to be applied one by one.
+        If this returns False, nothing was loaded, and the caller must apply the records one by one.
         """
         if None in columns.states or any(columns.hints):
             return False
@@ -105,10 +105,10 @@ class StateLoader:
         return not self.hints
 
     def scan_covered(self, columns: Columns) -> None:
-        """Report overwritten states from old log records, without changing the in-memory data.
+        """Scan log records that the snapshot already includes, to find overwritten states.
 
-        The snapshot already includes these records. They are read only so that the node can collect
-        the put ids of overwritten versions, and recognise retries of those puts.
+        Each such state is passed to the `on_replaced` callback, so that the node can recognise
+        retries of its puts. The in-memory data does not change.
         """
         if self._on_replaced is None:
             return
@@ -122,7 +122,7 @@ class StateLoader:
                 self._on_replaced(key, before[1], state)
 
     def flush_covered(self) -> None:
-        """Pass each logged state that the snapshot has overwritten to the `on_replaced` callback.
+        """Pass each logged state that the snapshot supersedes to the `on_replaced` callback.
 
         Call this once, after the whole log has been replayed.
         """

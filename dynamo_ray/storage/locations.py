@@ -41,10 +41,10 @@ class BadLocationError(StorageError):
 
 
 def open_location(where: str, *, new: bool = False) -> Folder:
-    """Open a backup location, creating it if `new`. Raises MissingFileError, BadLocationError."""
+    """Open the backup location `where`, a path or URI. If `new` is True, it need not exist yet."""
     local = where
     if typo := ONE_SLASH.match(where):
-        raise BadLocationError(where, f"a slash is missing; such a URI begins with {typo[1]}://")
+        raise BadLocationError(where, f"add the missing slash: such a URI begins with {typo[1]}://")
     if "://" in where:
         try:
             system, path = fs.FileSystem.from_uri(where)
@@ -61,7 +61,7 @@ def open_location(where: str, *, new: bool = False) -> Folder:
                 " another volume, mount that volume"
             )
         if os.path.lexists(local):
-            raise BadLocationError(local, "it is not a folder; choose a folder")
+            raise BadLocationError(local, "the path exists but is not a folder; choose a folder")
     return RealDisk(local)
 
 

@@ -121,7 +121,7 @@ class Log:
 
     @property
     def written(self) -> int:
-        """The log's size at startup plus all bytes appended since. Deletions do not reduce it."""
+        """The total bytes logged: the log's size at startup, plus all bytes appended since."""
         return self._written_before + self._size
 
     @property
@@ -135,8 +135,7 @@ class Log:
     def append(self, records: Records) -> int:
         """Append all of the records or none, and return the sequence number of the last frame.
 
-        The records are not synced. Raises AppendFailedError or RecordTooLargeError. Raises
-        SyncFailedError if a new segment is needed and an fsync for it fails.
+        The records are not synced. Raises AppendFailedError if the write fails.
         """
         if self.starts_segment:
             self._start()
@@ -154,7 +153,7 @@ class Log:
         self._write(iter([([], b"")]), CLOSED)
 
     def sync(self) -> int:
-        """Fsync the log, and return its last frame's sequence number. Raises SyncFailedError."""
+        """Fsync the log, and return the sequence number of the last frame that is now durable."""
         path, position = self._tail
         if position > self._synced:
             self._disk.sync(path)
@@ -164,8 +163,7 @@ class Log:
     def rewrite_tail(self) -> None:
         """Rewrite the newest log segment, to make it durable after an fsync of it has failed.
 
-        Repeating the fsync is not enough, because the OS may report success without writing the
-        data. Raises WriteFailedError, SyncFailedError.
+        Repeating the fsync is not enough, because the OS may report success without writing data.
         """
         path = self._tail[0]
         with suppress(MissingFileError, ReadFailedError):  # recovery could not read it either
@@ -174,10 +172,7 @@ class Log:
                 replace_file(self._disk, path, content)
 
     def rotate(self) -> int:
-        """Sync the log and end its current segment, so that the next append starts a new one.
-
-        Returns the sequence number of the last frame. Raises SyncFailedError.
-        """
+        """Sync the log and end its current segment. Return the last frame's sequence number."""
         self.sync()
         if self.position >= self._first:
             self._end_segment()
@@ -189,17 +184,14 @@ class Log:
         return last <= through and self.held > SEGMENT_BYTES
 
     def begin_segment(self) -> None:
-        """If the next append would have to create a new segment file, create that file now.
-
-        Raises AppendFailedError, SyncFailedError.
-        """
+        """If the next append would have to create a new segment file, create that file now."""
         if self.starts_segment:
             self._start()
 
     def cut(self, through: int) -> int:
-        """Delete the log segments that hold no frame with a sequence number above `through`.
+        """Delete the log segments that end at or before the sequence number `through`.
 
-        The newest segment is always kept. Returns the number deleted. Raises WriteFailedError.
+        The newest segment is always kept. Returns the number of segments deleted.
         """
         removed = 0
         # Delete the oldest segment first, so that a crash leaves no gap in the log.

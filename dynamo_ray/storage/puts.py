@@ -21,7 +21,7 @@ BYTES_MAX = 256 * 1024 * 1024
 
 
 def save_puts(disk: Disk, puts: Mapping[bytes, bytes]) -> None:
-    """Save put ids and their dots durably. Raises WriteFailedError, SyncFailedError."""
+    """Durably save recent put ids and their dots, to recognise retries after a restart."""
     rows = b"".join([put_id + dot for put_id, dot in puts.items()])
     replace_file(disk, PATH, seal_bytes(rows))
 

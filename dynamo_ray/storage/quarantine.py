@@ -47,7 +47,6 @@ def replace(disk: Disk, path: str, successor: str) -> None:
     """Durably move a file to quarantine, and rename the file `successor` to take its place.
 
     The caller must have synced `successor`. If `successor` is "", nothing takes the file's place.
-    Raises WriteFailedError, SyncFailedError.
     """
     disk.make_dir(FOLDER)
     place, copies = path_for(path), 1
@@ -62,7 +61,7 @@ def replace(disk: Disk, path: str, successor: str) -> None:
 
 
 def make_durable(disk: Disk) -> None:
-    """Sync the quarantine folder and its files. Raises WriteFailedError, SyncFailedError."""
+    """Fsync the quarantine folder and all files in it."""
     disk.make_dir(FOLDER)
     for name in disk.names(FOLDER):
         with suppress(UnsafePathError):  # a quarantined symlink or pipe has nothing to sync

@@ -42,7 +42,7 @@ def repair_store(
     """Repair a data directory, and return the recovered data and the damage that was found.
 
     `random8` is 8 random bytes for the next incarnation id, and `validator` replaces the default
-    validator of records. An interrupted repair is safe to run again. Raises StorageError.
+    validator of records. An interrupted repair is safe to run again.
     """
     validator = validator or validator_for(options.partitions)
     store = Store.open(disk, options)

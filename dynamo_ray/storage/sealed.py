@@ -26,7 +26,7 @@ def seal(content: dict[str, Any]) -> bytes:
 
 
 def unseal(sealed: bytes, name: str = "the file") -> dict[str, Any]:
-    """Verify and decode the checksummed JSON of the file `name`. Raises DamagedFileError."""
+    """Decode the checksummed JSON of the file `name`. Raises DamagedFileError if it is corrupt."""
     try:
         content = json.loads(sealed)
         content.pop("checksum")
@@ -63,12 +63,12 @@ def unseal_bytes(sealed: bytes, name: str = "the file") -> bytes:
 
 
 def write_sealed(disk: Folder, path: str, content: dict[str, Any]) -> None:
-    """Write a checksummed JSON file durably. Raises WriteFailedError, SyncFailedError."""
+    """Write `content` to a JSON file with a checksum, atomically and durably."""
     replace_file(disk, path, seal(content))
 
 
 def replace_file(disk: Folder, path: str, content: bytes) -> None:
-    """Replace a file atomically and durably. Raises WriteFailedError, SyncFailedError."""
+    """Create or replace a file atomically and durably."""
     if disk.atomic_writes:
         disk.write(path, [content])
         return
@@ -84,7 +84,7 @@ def replace_file(disk: Folder, path: str, content: bytes) -> None:
 
 
 def read_sealed(disk: Folder, path: str) -> dict[str, Any]:
-    """Read a checksummed JSON file. Raises DamagedFileError, MissingFileError, ReadFailedError."""
+    """Read a checksummed JSON file. Raises DamagedFileError if it is corrupt."""
     if (size := disk.size(path)) > BYTES_MAX:
         raise DamagedFileError(
             f"{disk.name}/{path} is corrupt: it is too long for a metadata file ({size:,} bytes,"

@@ -75,9 +75,9 @@ def list_snapshots(disk: Disk) -> list[int]:
 class SnapshotWriter:
     """Writes a new snapshot. Call `write` for each partition, then `finish` or `abandon`.
 
-    The snapshot may be written in another thread while the node keeps accepting writes. Every
-    change that it includes must be in the log before `finish` is called. If a log append fails
-    meanwhile, `finish` raises an error, because the snapshot may include a rolled-back change.
+    This may run in another thread while the node keeps accepting writes. Every change that the
+    snapshot includes must be in the log before `finish` is called. I/O errors raise
+    SnapshotFailedError.
     """
 
     def __init__(
@@ -101,13 +101,13 @@ class SnapshotWriter:
         self._files: dict[int, FileSeal] = {}
 
     def begin(self) -> None:
-        """Create the snapshot's directory. Raises SnapshotFailedError."""
+        """Create the snapshot's directory."""
         with _snapshot_errors(self._disk, self.number):
             self._disk.make_dir(directory(self.number))
             self._disk.sync_dir("")
 
     def write(self, partition: int, records: Iterable[Record]) -> None:
-        """Write and sync a partition's file, if it has records. Raises SnapshotFailedError."""
+        """Write a partition's records to its snapshot file and fsync it, unless there are none."""
         self.write_columns(partition, _slices(records))
 
     def write_columns(self, partition: int, slices: Iterable[Columns]) -> None:
@@ -122,12 +122,12 @@ class SnapshotWriter:
         return list(self._files.values())
 
     def finish(self) -> None:
-        """Write the manifest, then remove all other snapshots. Raises SnapshotFailedError."""
+        """Complete the snapshot by writing its manifest, then remove all other snapshots."""
         if self.is_aborted:
             raise SnapshotFailedError(
                 f"the snapshot {self._disk.name}/{directory(self.number)} was abandoned because"
-                " an append failed in the log while the snapshot was being written; take another"
-                " one"
+                " an append failed in the log while the snapshot was being written; check the"
+                " disk's free space, then take another one"
             )
         with _snapshot_errors(self._disk, self.number):
             self._disk.sync_dir(directory(self.number))
@@ -442,9 +442,9 @@ def _is_compressed(metadata: pa.Buffer) -> bool:
     return _field(table, header, 3) != 0
 
 
-def _field(table: memoryview, at: int, number: int) -> int:
-    """Return the offset of field `number` in the FlatBuffers table at `at`, or 0 if absent."""
-    fields = at - struct.unpack_from("<i", table, at)[0]
+def _field(table: memoryview, start: int, number: int) -> int:
+    """Return a field's offset in the FlatBuffers table at byte `start`, or 0 if it is absent."""
+    fields = start - struct.unpack_from("<i", table, start)[0]
     size: int = struct.unpack_from("<H", table, fields)[0]
     place = 4 + 2 * number
     return int(struct.unpack_from("<H", table, fields + place)[0]) if place < size else 0

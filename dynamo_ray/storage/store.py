@@ -167,7 +167,7 @@ class Store:
     def new_incarnation(self, now_ms: int, random8: bytes) -> bytes:
         """Create a new, unique incarnation id, save it durably, and return it (rule fresh-ids).
 
-        Also syncs the log. Raises WriteFailedError, SyncFailedError.
+        `random8` is 8 random bytes for the id. This also syncs the log.
         """
         options, last = self._options, max(self.identity.incarnation, self._unsaved_incarnation)
         incarnation = identities.next_incarnation(last, now_ms, random8)
@@ -191,10 +191,7 @@ class Store:
         return renewed.incarnation
 
     def _open_log(self) -> None:
-        """Start a new log segment, so that the log no longer ends with a clean-shutdown marker.
-
-        Raises WriteFailedError, SyncFailedError.
-        """
+        """Start a new log segment, so that the log no longer ends with a clean-shutdown marker."""
         # Durability `memory` acknowledges writes before it appends them. If they were lost in a
         # crash, a log that still ended with the old marker would look complete.
         try:
@@ -206,8 +203,7 @@ class Store:
     def passing_incarnation(self, now_ms: int, random8: bytes) -> bytes:
         """Return a temporary incarnation id, which is not saved, for a node whose disk is full.
 
-        The node may use this id to serve reads, but not to mint. Also syncs the log. Raises
-        SyncFailedError, WriteFailedError.
+        The node may use this id to serve reads, but not to mint. This also syncs the log.
         """
         if self._disk.exists(UNSYNCED):
             reason = "an earlier fsync failed, so the log must be rewritten first"
@@ -225,9 +221,8 @@ class Store:
     def append(self, records: Sequence[Record]) -> int:
         """Append all of the records to the log or none. Return the last frame's sequence number.
 
-        The records are not synced. After an AppendFailedError, the caller must roll back its
-        in-memory changes and start a new incarnation (rule persist-first). Also raises
-        RecordTooLargeError, SyncFailedError.
+        The records are not synced. If the write fails, this raises AppendFailedError, and the
+        caller must undo its in-memory changes and start a new incarnation (rule persist-first).
         """
         return self.append_columns(columns_of(records)) if records else self.position
 
@@ -238,8 +233,8 @@ class Store:
             if not self._is_renewed:
                 raise AppendFailedError(
                     True,
-                    "the node cannot write yet, because no incarnation id for its current run has"
-                    f" been saved in {self._disk.name}; if that disk is full, free some space",
+                    "the node cannot write until it has saved a new incarnation id in"
+                    f" {self._disk.name}; if that disk is full, free some space",
                 )
             return self._ready.append(columns)
         except AppendFailedError:
@@ -253,8 +248,7 @@ class Store:
     def sync(self) -> int:
         """Make all appended records durable, and return the sequence number of the last log frame.
 
-        A SyncFailedError is fatal. Later writes raise it again, and the node must be restarted,
-        after which all its partitions are doubted.
+        Raises SyncFailedError if the fsync fails. The node must then be restarted.
         """
         with self._sync_guard():
             return self._ready.sync()
@@ -262,7 +256,7 @@ class Store:
     def begin_snapshot(self) -> SnapshotWriter:
         """Start a snapshot that covers the whole log so far, and return its writer.
 
-        Invalidates any snapshot in progress. Raises SnapshotFailedError, SyncFailedError.
+        Any snapshot that is still in progress is aborted.
         """
         if self._snapshot is not None:
             self._snapshot.is_aborted = True
@@ -286,7 +280,6 @@ class Store:
         """Delete the log segments whose records are all in the last snapshot. Return their count.
 
         If `through` is given, segments that hold a frame with a higher sequence number are kept.
-        Raises WriteFailedError.
         """
         # `through` lets the caller keep recent put ids, which a restarted node reads from the log
         # to recognise retried puts (rule known-outcomes).
@@ -297,9 +290,8 @@ class Store:
     def release_log(self) -> int:
         """Free disk space by deleting every log segment whose records are in the last snapshot.
 
-        Returns the number deleted. The put ids in those segments are lost unless the caller saves
-        them with `save_puts`. Must not run during an append. Raises AppendFailedError,
-        SyncFailedError, WriteFailedError.
+        Returns the number deleted. Must not run during an append. To recognise retried puts after a
+        restart, the caller must save the recent put ids with `save_puts`.
         """
         self._update_covered()
         with self._sync_guard():
@@ -322,7 +314,7 @@ class Store:
         return not self.identity.level and is_legacy(self._disk)
 
     def begin_level(self, level: int) -> None:
-        """Stop keeping the data directory readable by releases before 0.3.
+        """Record that the data directory may now hold data that releases before 0.3 cannot read.
 
         `level` is the feature level that a release will need in order to open the directory.
         """

@@ -18,7 +18,7 @@ REACHED = "REACHED"
 
 
 def mark_unsynced(disk: Disk, error: Exception) -> None:
-    """Record a failed fsync in the marker file UNSYNCED, even on a full disk. Ignores errors."""
+    """Try to record a failed fsync in the marker file UNSYNCED, for the next startup to see."""
     with suppress(StorageError):
         disk.write(UNSYNCED, [str(error).encode()])
     with suppress(StorageError):

@@ -21,7 +21,7 @@ BYTES_MAX = 64 * 1024 * 1024
 
 
 def save_view(disk: Disk, view: View) -> None:
-    """Save the view durably. Raises WriteFailedError, SyncFailedError."""
+    """Save the node's view of the cluster durably in its data directory."""
     replace_file(disk, PATH, seal_bytes(msgpack.packb(view.to_rows())))
 
 

@@ -17,10 +17,9 @@ VOTED = "VOTED"
 
 
 def mark_voted(disk: Disk) -> None:
-    """Durably create the marker file VOTED. Raises WriteFailedError, SyncFailedError."""
+    """Durably create the marker file VOTED, to record that the node may vote on exact keys."""
     write_sealed(disk, VOTED, {"format": 1})
 
 
 def has_voted(disk: Disk) -> bool:
-    """Return whether the marker file VOTED exists. Raises ReadFailedError."""
     return VOTED in disk.names("")

@@ -6,12 +6,12 @@ Likewise, only a random prefix of the unsynced creations, renames and removals s
 
 These members of `SimulatedDisk` inject faults:
 
-    room         the free bytes: a write that exceeds them is cut short, and later writes fail
-    jammed       truncation fails, so a partial write cannot be rolled back
-    flip         flips a bit of a file, in both its cached and its durable content
-    unreadable   reads of these files fail, or return too few bytes
-    failing      the next fsync fails, and its bytes never become durable, even if a later fsync
-                 succeeds; reads may still return them from the cache
+    room            the free bytes: a write that exceeds them is cut short, and later writes fail
+    truncate_fails  truncation fails, so a partial write cannot be rolled back
+    flip            flips a bit of a file, in both its cached and its durable content
+    unreadable      reads of these files fail, or return too few bytes
+    failing         the next fsync fails, and its bytes never become durable, even if a later fsync
+                    succeeds; reads may still return them from the cache
 """
 
 from __future__ import annotations
@@ -246,7 +246,9 @@ class SimulatedDisk:
     def _file(self, path: str) -> _File:
         file = self._names.get(path)
         if file is None:
-            raise MissingFileError(f"{path} does not exist on the simulated disk {self.name}")
+            raise MissingFileError(
+                f"{path} is not on the simulated disk {self.name}; check the path"
+            )
         return file
 
     def _bytes_that_fit(self, content: bytes) -> int:

@@ -59,14 +59,14 @@ class Network:
     def new_stream(self, process: Process, here: Address, there: Address) -> Stream:
         return Stream(self, process, here, there)
 
-    def cut(self, source: str, to: str) -> None:
-        """Block traffic from host `source` to host `to`. Each call needs its own call to `heal`."""
-        self._cuts[source, to] += 1
+    def cut(self, source: str, target: str) -> None:
+        """Block traffic from host `source` to host `target`, until a matching call to `heal`."""
+        self._cuts[source, target] += 1
 
-    def heal(self, source: str, to: str) -> None:
+    def heal(self, source: str, target: str) -> None:
         """Undo one call to `cut`. When the last cut is undone, the blocked data is delivered."""
-        self._cuts[source, to] -= 1
-        if not self._cuts[source, to]:
+        self._cuts[source, target] -= 1
+        if not self._cuts[source, target]:
             self._release()
 
     def heal_all(self) -> None:
@@ -154,12 +154,9 @@ class Network:
         if not self.hold(source, to, lambda: self.deliver(source, to, process, action, *args)):
             self.world.after(self.delay_s(), process, action, *args)
 
-    def hold(self, source: str, to: str, action: Callable[[], None]) -> bool:
-        """If the link from `source` to `to` is down, defer `action` until it is up; return True.
-
-        Otherwise return False without calling `action`.
-        """
-        if not self._cuts.get((source, to)):
+    def hold(self, source: str, target: str, action: Callable[[], None]) -> bool:
+        """If the link is blocked, defer `action` until it heals. Return whether it is blocked."""
+        if not self._cuts.get((source, target)):
             return False
         self._held.append(action)
         return True
