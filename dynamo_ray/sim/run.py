@@ -151,23 +151,29 @@ class Run:
         if plan.repairs:
             cluster.run(SETTLE_S_MAX, self._is_converged)
             self.history.before_reads = self._held()
-        reads = [Read("reader", key, plan.n, False, 0) for key in self.keys]
-        reader = Worker(cluster, "reader")
-        reader.timeout_s = 1.5
-        reader.start(reader.get(reads))
-        cluster.run(5.0, lambda: not reader.is_busy)
-        run(0.2)
-        quiet = self._until_quiet() and quiet
-        run(0.2)  # let the messages of the last tick arrive
+        quiet = self._read_all("reader") and quiet
+        # Read repair may have restored a tombstone or clock entry at one owner during its removal.
         if plan.repairs:
-            # Wait again, because read repair may have restored a tombstone during its removal.
             cluster.run(SETTLE_S_MAX, self._is_converged)
+        elif plan.reaps and not self._is_converged():
+            quiet = self._read_all("rereader") and quiet
         quiet = self._until_quiet() and quiet  # the last tick may have removed tombstones
-        answered = all(read.outcome == OK and not read.degraded for read in reads)
-        self.history.has_settled = quiet and answered
+        self.history.has_settled = quiet
         self._collect()
         self.exact.final_check()
         self.prefixes.final_check()
+
+    def _read_all(self, name: str) -> bool:
+        """Read every key from all its owners. Return whether that worked and the cluster idles."""
+        reads = [Read("reader", key, self.plan.n, False, 0) for key in self.keys]
+        reader = Worker(self.cluster, name)
+        reader.timeout_s = 1.5
+        reader.start(reader.get(reads))
+        self.cluster.run(5.0, lambda: not reader.is_busy)
+        self.world.run(0.2)
+        quiet = self._until_quiet()
+        self.world.run(0.2)  # let the messages of the last tick arrive
+        return quiet and all(read.outcome == OK and not read.degraded for read in reads)
 
     def result(self, ladder: bool = False) -> Result:
         for text in self.world.problems:

@@ -107,12 +107,18 @@ class Witness:
             return set()
         return {key for key, _ in in_memory.items() ^ self.logged.items()}
 
+    def _owns_alone(self, key: bytes) -> bool:
+        """Return whether this node is the key's only owner, in which case it drops its hints."""
+        host = self._host
+        return host.placement.ring.owners(partition_of(key, host.settings.partitions)) == (host.id,)
+
     def _compare(
         self, found: dict[bytes, bytes], hints: dict[bytes, bytes], excused: set[bytes]
     ) -> None:
         changed = {key for key, _ in found.items() ^ self.logged.items()}
         # Compare only which keys have hints, because membership changes may alter their owners.
-        if differ := sorted((changed | (hints.keys() ^ self._hinted.keys())) - excused):
+        changed |= {key for key in hints.keys() ^ self._hinted.keys() if not self._owns_alone(key)}
+        if differ := sorted(changed - excused):
             text = f"{self._host.name} recovered states or hints that differ from its log: {differ}"
             self._host.violation("storage", text)
 
