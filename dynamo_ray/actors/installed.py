@@ -34,9 +34,7 @@ def running(actor: Any, label: str) -> dict[str, Any]:
     `label` is the Ray label that holds the machine's name.
     """
     machine = ray.get_runtime_context().get_node_labels().get(label) or socket.gethostname()
-    class_names = {
-        each.__name__ for each in type(actor).__mro__
-    }  # see lasting.py for `Restartable`
+    class_names = {each.__name__ for each in type(actor).__mro__}
     version = str(getattr(sys.modules.get("dynamo_ray"), "__version__", ""))
     encrypt = os.environ.get("DYNAMO_RAY_ENCRYPT", "")
     return {

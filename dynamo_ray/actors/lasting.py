@@ -24,7 +24,7 @@ PAUSE_S = 10.0
 MEMBERS = "dynamo_ray.actors.members"
 
 
-class Restartable:
+class Lasting:  # installed.py of every release recognises such actors by this class name
     def __init__(self, *args: Any) -> None:
         self.member: Any = None
         self.problem = ""
@@ -44,7 +44,7 @@ def _exit_later() -> None:
 
 
 def _forwarder(name: str) -> Callable[..., Any]:
-    def call(self: Restartable, *args: Any) -> Any:
+    def call(self: Lasting, *args: Any) -> Any:
         if self.member is not None:
             return getattr(self.member, name)(*args)
         pid = os.getpid()
@@ -65,7 +65,7 @@ def _forwarder(name: str) -> Callable[..., Any]:
 def restartable(member: type) -> type:
     """Wrap the actor class `member` so that its constructor never raises; return the wrapper."""
     methods = {n: _forwarder(n) for n in dir(member) if not n.startswith("_")}
-    return type(member.__name__, (Restartable,), {**methods, "__module__": __name__})
+    return type(member.__name__, (Lasting,), {**methods, "__module__": __name__})
 
 
 cloudpickle.register_pickle_by_value(sys.modules[__name__])  # type: ignore[no-untyped-call]

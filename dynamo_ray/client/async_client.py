@@ -184,7 +184,7 @@ class AsyncClient:
         `change` is called once. It receives None for a missing key, and can return None to delete
         the key. If the key has siblings, `resolver` first merges them into one value. The new value
         keeps the old expiry unless `ttl_s` is given. Within one process, updates of the same key
-        run one at a time. If the write times out, it is retried.
+        take turns, each for up to 5 s. If the write times out, it is retried.
 
         Raises ConflictError if the key has siblings and there is no resolver. Also raises the
         errors of `get` and `put`.

@@ -261,5 +261,5 @@ def draw_weather(rng: Random) -> Weather:
         slow_share=rng.choice((0.0, 0.0, 0.05, 0.2)),
         slow_us=rng.choice((20, 200, 900)) * MILLISECOND,
         loss=rng.choice((0.0, 0.0, 0.02, 0.15)),
-        cut_survival=rng.choice((0.0, 0.5, 1.0)),
+        kept_by_cut=rng.choice((0.0, 0.5, 1.0)),
     )

@@ -23,7 +23,7 @@ class Weather:
     """The latency and reliability of all simulated network links.
 
     - `loss` is the probability that data is delayed by a retransmission.
-    - `cut_survival` is the probability that a connection survives a network partition.
+    - `kept_by_cut` is the probability that a connection survives a network partition.
     - `split_share` is the probability that a write arrives in two chunks.
     """
 
@@ -32,7 +32,7 @@ class Weather:
     slow_share: float = 0.0
     slow_us: int = 50_000
     loss: float = 0.0
-    cut_survival: float = 0.5
+    kept_by_cut: float = 0.5
     split_share: float = 0.02
 
 
@@ -76,7 +76,7 @@ class Network:
     def _release(self) -> None:
         for stream in list(self._streams):
             is_cut = self._cuts[stream.host, stream.other.host]
-            if stream.has_held and not is_cut and self.rng.random() >= self.weather.cut_survival:
+            if stream.has_held and not is_cut and self.rng.random() >= self.weather.kept_by_cut:
                 self._break(stream)
         held, self._held = self._held, []
         for action in held:

@@ -14,7 +14,7 @@ import pytest
 from ray import cloudpickle
 
 from dynamo_ray.actors import members
-from dynamo_ray.actors.lasting import Restartable, restartable
+from dynamo_ray.actors.lasting import Lasting, restartable
 from dynamo_ray.actors.members import CoordinatorActor, NodeActor
 from tests.upgrade.releases import FIRST_RELEASE
 
@@ -87,7 +87,7 @@ def test_actor_recovers_once_broken_installation_is_completed(
     import ray
 
     # Use the method's globals, not the module's: loading the class from Ray replaces them.
-    names = Restartable.__init__.__globals__
+    names = Lasting.__init__.__globals__
     monkeypatch.setitem(names["_exit_later"].__globals__, "PAUSE_S", PAUSE_S)
     monkeypatch.setitem(names, "MEMBERS", "installed_just_now")
     installed = tmp_path / "installed_just_now.py"

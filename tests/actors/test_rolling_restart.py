@@ -49,3 +49,4 @@ def test_version_query_waits_for_slow_member(
     monkeypatch.setattr(rolling_restart, "BUSY_S", 120.0)
     seen = rolling_restart.observe(cluster.name)
     assert {one.runs for one in seen.members if one.state == "up"} == {VERSION}
+    assert seen.lasting == {one.name for one in seen.members if one.state == "up"}

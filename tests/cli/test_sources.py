@@ -896,7 +896,7 @@ def test_column_oriented_json_is_refused_with_advice(tmp_path: Path) -> None:
         ({"all rows": [{"key": "a"}]}, r"jq -c '.\[\"all rows\"\]\[\]' FILE"),
         ({"a": {"n": 1}, "b": {"n": 2}}, r"jq -c 'to_entries\[\]' FILE"),
         ({"id": "a", "n": 1}, "name the key's field with --key; the fields are id, n$"),
-        ({"key": None, "n": 1}, "has no value in the column 'key'$"),
+        ({"key": None, "n": 1}, "has no value in the column 'key'; add one"),
     ],
 )
 def test_object_without_key_is_refused_with_advice(
@@ -1087,12 +1087,11 @@ def test_float32_is_written_with_shortest_digits(tmp_path: Path) -> None:
 def test_nan_key_is_refused(tmp_path: Path) -> None:
     """NaN counts as a missing key. Otherwise all such rows would overwrite each other."""
     file = parquet(tmp_path, {"key": [float("nan"), 1.5, float("nan")], "v": [b"1", b"2", b"3"]})
-    refused = {f"row {row}": "the row has no value in the column 'key'" for row in (1, 3)}
+    why = "the row has no value in the column 'key'; add one, or check --key and --value"
+    refused = {f"row {row}": why for row in (1, 3)}
     assert read(file, None, "v") == ({b"1.5": b"2"}, refused)
     items, found = read(ndjson(tmp_path, '{"key": NaN}', '{"key": NaN, "v": 1}', '{"key": 2.5}'))
-    assert set(items) == {b"2.5"} and set(found.values()) == {
-        "the row has no value in the column 'key'"
-    }
+    assert set(items) == {b"2.5"} and set(found.values()) == {why}
 
 
 def test_parquet_nan_becomes_null_with_note(tmp_path: Path) -> None:
@@ -1129,7 +1128,8 @@ def test_parquet_rows_are_read(tmp_path: Path) -> None:
     file = parquet(tmp_path, {"id": [1, 2, None], "v": [b"\xff", b"", b"x"]})
     items, refused = read(file, "id", "v")
     assert items == {b"1": b"\xff", b"2": b""}
-    assert refused == {"row 3": "the row has no value in the column 'id'"}
+    why = "the row has no value in the column 'id'; add one, or check --key and --value"
+    assert refused == {"row 3": why}
 
 
 def test_whole_parquet_row_can_be_value(tmp_path: Path) -> None:

@@ -165,7 +165,7 @@ LONE = replace(ONE_COPY, nodes=1, repeats=0)
 MANY_KEYS = replace(ONE_COPY, keys=12, styles=("mixed",) * 12)
 LONGER = replace(ONE_COPY, operations=40)
 THREE = replace(HOT, nodes=4)
-LOSSY = Weather(cut_survival=0.0)
+LOSSY = Weather(kept_by_cut=0.0)
 
 
 def no_fault(roles: Roles) -> list[Fault]:
@@ -1065,7 +1065,7 @@ ONCE_EACH = replace(
     context_share=0.9,
     delete_share=0.0,
     odd_quorums=0.0,
-    weather=Weather(cut_survival=1.0),
+    weather=Weather(kept_by_cut=1.0),
 )
 # Put ids are remembered for three seconds.
 FORGETFUL = replace(REPEATED, timeout_ms=300, timeout_max_s=0.3, linger_s=0.1)
@@ -1121,7 +1121,7 @@ BUSILY = replace(
 REPLACING = replace(STRICT, nodes=3, newcomers=1, partitions=1, operations=20, sync_s=5.0)
 OUSTING = replace(REPLACING, operations=25, timeout_ms=300, sync_s=1.0)
 OUSTED_TWICE = replace(ONE_COPY, nodes=4, newcomers=2, partitions=1, operations=25)
-OUSTING_LATE = replace(OUSTING, timeout_ms=1500, suspect_s=1.5, weather=Weather(cut_survival=1.0))
+OUSTING_LATE = replace(OUSTING, timeout_ms=1500, suspect_s=1.5, weather=Weather(kept_by_cut=1.0))
 # Many clients, because most of them soon block on the coordinator that is cut off.
 ASKING_LATE = replace(
     OUSTING_LATE,
@@ -1435,7 +1435,7 @@ GUARDS = (
         "joint-removal",
         "an owner ignores a request to remove a tombstone if the key has since changed",
         changed_state_reaped,
-        replace(BUSY, partitions=1, weather=Weather(cut_survival=1.0)),
+        replace(BUSY, partitions=1, weather=Weather(kept_by_cut=1.0)),
         messages_for_tombstone_removal_are_delayed,
         ("no_breach", "nothing_lost"),
     ),
@@ -1443,7 +1443,7 @@ GUARDS = (
         "joint-removal",
         "a tombstone's removal is confirmed again after delayed writes have expired",
         asked_once,
-        replace(REAPING, operations=60, think_us=100 * MS, weather=Weather(cut_survival=1.0)),
+        replace(REAPING, operations=60, think_us=100 * MS, weather=Weather(kept_by_cut=1.0)),
         writes_to_one_owner_are_delayed,
         ("no_breach", "nothing_revived", "copies_equal"),
     ),
@@ -1467,7 +1467,7 @@ GUARDS = (
         "joint-removal",
         "a coordinator sends no messages for a request after its final deadline",
         operations_never_end,
-        replace(REAPING, operations=20, think_us=700 * MS, weather=Weather(cut_survival=1.0)),
+        replace(REAPING, operations=20, think_us=700 * MS, weather=Weather(kept_by_cut=1.0)),
         coordinator_is_paused_until_a_tombstone_is_removed,
         ("nothing_revived", "no_breach"),
     ),
@@ -1523,7 +1523,7 @@ GUARDS = (
         "single-writer",
         "a giver records a slot's new owner on disk before announcing it",
         new_owner_not_stored,
-        replace(MOVING, operations=100, weather=Weather(cut_survival=1.0)),
+        replace(MOVING, operations=100, weather=Weather(kept_by_cut=1.0)),
         giver_loses_power_after_a_move,
         (
             "reads_see_writes",
