@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import secrets
 import signal
@@ -68,6 +69,13 @@ def seeds(pytestconfig: pytest.Config) -> range:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Run the tests that need Ray last, because the faster tests find most mistakes."""
     items.sort(key=lambda item: item.get_closest_marker("ray") is not None)
+
+
+def pytest_collection_finish() -> None:
+    """Keep the garbage collector from scanning the collected tests and modules again and again."""
+    gc.collect()
+    gc.freeze()
+    gc.set_threshold(50_000, 20, 50)  # as in members
 
 
 # --- shared Ray cluster -----------------------------------------------------------------------

@@ -364,7 +364,9 @@ def test_unclosed_quote_is_refused_at_size_limit(tmp_path: Path) -> None:
 
 @given(
     st.dictionaries(
-        st.text(st.characters(codec="utf-8"), min_size=1, max_size=8),
+        st.text(st.characters(codec="utf-8"), min_size=1, max_size=8).filter(
+            lambda key: key[0] != "\ufeff"  # a byte order mark that begins a row is dropped
+        ),
         st.text(st.characters(codec="utf-8"), max_size=20),
         max_size=8,
     )

@@ -175,7 +175,7 @@ def test_replaced_finds_the_dropped_version_of_a_simple_state(
     old = state(version(dot("a", 1), b"v1"))
     new = state(version(dot("a", 2), b"v2"), also_seen=[dot("a", 1)])
     with monkeypatch.context() as patch:
-        patch.setattr("dynamo_ray.core.versions.merge.cut", None)
+        patch.setattr("dynamo_ray.core.versions.merge.split_state", None)
         assert replaced(old, new) == [(old[PUT_ID_AT : PUT_ID_AT + 16], dot_bytes(dot("a", 1)))]
         assert replaced(old, old) == []
         assert replaced(old, None) == replaced(old, new)

@@ -250,7 +250,7 @@ class Loopback:
         rounds = [server.node.rounds for server in self.nodes.values()]
         others = [other for one in rounds for other in one._others.values()]
         return not any(one._running for one in rounds) and all(
-            not other.again
+            not other.retries
             and all(began > other.last_down_ms for _, began in [*other.leads, *other.follows])
             for other in others
         )

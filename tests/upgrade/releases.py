@@ -50,7 +50,7 @@ def sources(commit: str | None, folder: Path) -> Path:
 def release(place: Path, **more: str) -> dict[str, str]:
     """Return the environment for a process that imports the release in `place`."""
     known = {name: text for name, text in os.environ.items() if name != "RAY_ADDRESS"}
-    return {**known, "PYTHONDONTWRITEBYTECODE": "1", "PYTHONPATH": str(place), **more}
+    return {**known, "PYTHONPATH": str(place), **more}
 
 
 class Installed:
