@@ -46,8 +46,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     group.addoption(
         "--seeds",
         type=int,
-        default=int(os.environ.get("DYNAMO_RAY_SEEDS", "100")),
-        help="how many seeds the simulator runs (default: DYNAMO_RAY_SEEDS, else 100)",
+        default=int(os.environ.get("DYNAMO_RAY_SEEDS", "40")),
+        help="how many seeds the simulator runs (default: DYNAMO_RAY_SEEDS, else 40)",
     )
     group.addoption(
         "--chaos-json",

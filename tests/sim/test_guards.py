@@ -1738,7 +1738,9 @@ def found_by(guard: Guard, seed: int) -> set[str]:
 
 
 @pytest.mark.parametrize("guard", GUARDS, ids=str)
-def test_tape_passes_only_with_its_guard(guard: Guard) -> None:
+def test_tape_passes_only_with_its_guard(guard: Guard, monkeypatch: Patch) -> None:
+    # Without its guard, a cluster may never settle. With it, the shorter limit must be enough.
+    monkeypatch.setattr("dynamo_ray.sim.run.SETTLE_S_MAX", 8.0)
     with pytest.MonkeyPatch.context() as patch:
         guard.remove(patch)
         seed = first_seed(

@@ -16,7 +16,6 @@ from dynamo_ray.core.membership.membership import MemberRecord
 from dynamo_ray.server.feature_levels import NodeFeatureNegotiation
 from dynamo_ray.server.node import NodeServer
 from dynamo_ray.server.node_storage import NodeStorage
-from dynamo_ray.sim import exact, run
 from dynamo_ray.sim.faults import Fault
 from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.run import Run
@@ -86,10 +85,7 @@ def votes_at_once(patch: Patch) -> None:
 
 
 def longer_rows(patch: Patch) -> None:
-    """Add a field that old nodes cannot read to membership records, and shorten the run."""
-    for limit in ("FAULTS_S_MAX", "SETTLE_S_MAX", "UPGRADE_S_MAX"):
-        patch.setattr(run, limit, 2.0)
-    patch.setattr(exact, "SETTLE_S", 2.0)
+    """Add a field that old nodes cannot read to membership records."""
     to_row = MemberRecord.to_row
     patch.setattr(MemberRecord, "to_row", lambda self: [*to_row(self), "more"])
 
@@ -127,6 +123,8 @@ def violations(guard: Guard, seed: int) -> list[str]:
     """Run the guard's faults with one seed and return the descriptions of all violations."""
     with Run(seed, MIXED, guard.tape) as simulation:
         simulation.begin()
+        if simulation.history.violations:  # a broken cluster would take minutes to time out
+            return [one.text for one in simulation.history.violations]
         simulation.work()
         simulation.calm()
         return [text for verdict in simulation.result().verdicts for text in verdict.evidence]
