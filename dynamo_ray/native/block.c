@@ -2,10 +2,10 @@
 
 #include "prefixes.h"
 
-/* A block's `kind` is AS_IT_IS for a reference to a Python object, A_DOT for a packed dot, or else
- * the version's kind (state.h), with the EXPIRES bit set if the version has an expiry. */
-enum { AS_IT_IS = 3, KIND = 3, EXPIRES = 4, A_DOT = 8 };
-enum { LONG_VALUE = 2048, EXPIRY_SIZE = 8 };
+/* A block's `kind` is BOXED for a reference to a Python object, PACKED_DOT for a packed dot, or
+ * else the version's kind (state.h), with the HAS_EXPIRY bit set if the version has an expiry. */
+enum { BOXED = 3, KIND_MASK = 3, HAS_EXPIRY = 4, PACKED_DOT = 8 };
+enum { MAX_PACKED_VALUE = 2048, EXPIRY_SIZE = 8 };
 
 struct Block {
     uint8_t kind, key_size[4], key[]; /* then the packed state, or a PyObject pointer */
@@ -27,30 +27,28 @@ enum { DOT_LIFE_END = PREFIX_SIZE + 8, DOT_END = DOT_SIZE };
 
 /* Field offsets in an unpacked simple state. */
 enum {
-    LIFE_END = LIFE_AT + 8,
-    COUNTER_END = COUNTER_AT + 8,
-    DOT_COUNTER_END = DOT_COUNTER_AT + 8,
-    INDEX_AT = COUNTER_END,
-    WALL_END = WALL_AT + 8,
-    EXPIRY_AT = WALL_END,
+    LIFE_END = LIFE_AT + 8, COUNTER_END = COUNTER_AT + 8, DOT_COUNTER_END = DOT_COUNTER_AT + 8,
+    INDEX_AT = COUNTER_END, WALL_END = WALL_AT + 8, EXPIRY_AT = WALL_END,
 };
 
 static const uint8_t ZEROS[EXPIRY_SIZE];
 
-static bool is_zero(const uint8_t *at, size_t size) { return memcmp(at, ZEROS, size) == 0; }
+static bool is_zero(const uint8_t *pos, size_t size) { return memcmp(pos, ZEROS, size) == 0; }
 
 /* Return whether the state can be packed without losing information. */
-static bool may_pack(Piece state) {
-    const uint8_t *at = state.at;
-    return is_simple(at, state.size) && state.size - PAYLOAD_AT <= LONG_VALUE &&
-           read_u32(at + LENGTH_AT) == state.size - PAYLOAD_AT && at[KIND_AT] <= PURGED &&
-           is_zero(at + INDEX_AT, 4) && is_zero(at + LIFE_AT, 2) && is_zero(at + COUNTER_AT, 4) &&
-           is_zero(at + WALL_AT, 2);
+static bool can_pack(Slice state) {
+    const uint8_t *pos = state.ptr;
+    return is_simple(pos, state.size) && state.size - PAYLOAD_AT <= MAX_PACKED_VALUE &&
+           read_u32(pos + LENGTH_AT) == state.size - PAYLOAD_AT && pos[KIND_AT] <= PURGED &&
+           is_zero(pos + INDEX_AT, 4) && is_zero(pos + LIFE_AT, 2) &&
+           is_zero(pos + COUNTER_AT, 4) && is_zero(pos + WALL_AT, 2);
 }
 
-static const uint8_t *after_key(const Block *block) { return block->key + read_u32(block->key_size); }
+static const uint8_t *after_key(const Block *block) {
+    return block->key + read_u32(block->key_size);
+}
 
-static Block *begin_block(Piece key, uint8_t kind, size_t rest) {
+static Block *alloc_block(Slice key, uint8_t kind, size_t rest) {
     Block *block = PyMem_Malloc(sizeof(Block) + key.size + rest);
     if (block == NULL) {
         PyErr_NoMemory();
@@ -58,15 +56,16 @@ static Block *begin_block(Piece key, uint8_t kind, size_t rest) {
     }
     block->kind = kind;
     write_u32(block->key_size, (uint32_t)key.size);
-    memcpy(block->key, key.at, key.size);
+    memcpy(block->key, key.ptr, key.size);
     return block;
 }
 
-static Block *packed_block(Piece key, Piece state, uint16_t prefix) {
-    const uint8_t *from = state.at;
-    size_t value_size = state.size - PAYLOAD_AT, expiry = is_zero(from + EXPIRY_AT, EXPIRY_SIZE) ? 0 : EXPIRY_SIZE;
-    uint8_t kind = (uint8_t)(from[KIND_AT] | (expiry ? EXPIRES : 0));
-    Block *block = begin_block(key, kind, sizeof(Packed) + expiry + value_size);
+static Block *packed_block(Slice key, Slice state, uint16_t prefix) {
+    const uint8_t *from = state.ptr;
+    size_t value_size = state.size - PAYLOAD_AT,
+        expiry = is_zero(from + EXPIRY_AT, EXPIRY_SIZE) ? 0 : EXPIRY_SIZE;
+    uint8_t kind = (uint8_t)(from[KIND_AT] | (expiry ? HAS_EXPIRY : 0));
+    Block *block = alloc_block(key, kind, sizeof(Packed) + expiry + value_size);
     if (block == NULL) return NULL;
     Packed packed = {.prefix = {(uint8_t)(prefix >> 8), (uint8_t)prefix},
                      .value_size = {(uint8_t)(value_size >> 8), (uint8_t)value_size}};
@@ -74,179 +73,179 @@ static Block *packed_block(Piece key, Piece state, uint16_t prefix) {
     memcpy(packed.counter, from + COUNTER_END - sizeof packed.counter, sizeof packed.counter);
     memcpy(packed.wall_ms, from + WALL_END - sizeof packed.wall_ms, sizeof packed.wall_ms);
     memcpy(packed.put_id, from + PUT_ID_AT, sizeof packed.put_id);
-    uint8_t *at = block->key + key.size;
-    memcpy(at, &packed, sizeof packed);
-    memcpy(at + sizeof packed, from + EXPIRY_AT, expiry);
-    memcpy(at + sizeof packed + expiry, from + PAYLOAD_AT, value_size);
+    uint8_t *pos = block->key + key.size;
+    memcpy(pos, &packed, sizeof packed);
+    memcpy(pos + sizeof packed, from + EXPIRY_AT, expiry);
+    memcpy(pos + sizeof packed + expiry, from + PAYLOAD_AT, value_size);
     return block;
 }
 
-static bool may_pack_dot(Piece dot) {
-    return dot.size == DOT_SIZE && is_zero(dot.at + PREFIX_SIZE, 8 - DOT_LIFE) &&
-           is_zero(dot.at + DOT_LIFE_END, 8 - DOT_COUNTER);
+static bool can_pack_dot(Slice dot) {
+    return dot.size == DOT_SIZE && is_zero(dot.ptr + PREFIX_SIZE, 8 - DOT_LIFE) &&
+           is_zero(dot.ptr + DOT_LIFE_END, 8 - DOT_COUNTER);
 }
 
-static Block *dot_block(Piece key, Piece dot, uint16_t prefix) {
-    Block *block = begin_block(key, A_DOT, sizeof(PackedDot));
+static Block *dot_block(Slice key, Slice dot, uint16_t prefix) {
+    Block *block = alloc_block(key, PACKED_DOT, sizeof(PackedDot));
     if (block == NULL) return NULL;
     PackedDot packed = {.prefix = {(uint8_t)(prefix >> 8), (uint8_t)prefix}};
-    memcpy(packed.life, dot.at + DOT_LIFE_END - DOT_LIFE, DOT_LIFE);
-    memcpy(packed.counter, dot.at + DOT_END - DOT_COUNTER, DOT_COUNTER);
+    memcpy(packed.life, dot.ptr + DOT_LIFE_END - DOT_LIFE, DOT_LIFE);
+    memcpy(packed.counter, dot.ptr + DOT_END - DOT_COUNTER, DOT_COUNTER);
     memcpy(block->key + key.size, &packed, sizeof packed);
     return block;
 }
 
-Block *new_block(Piece key, Piece state, PyObject *object) {
+Block *new_block(Slice key, Slice state, PyObject *object) {
     if (key.size > UINT32_MAX) {
         PyErr_SetString(PyExc_OverflowError, "a key must be smaller than 4 GiB");
         return NULL;
     }
-    bool is_dot = may_pack_dot(state);
-    uint16_t prefix = is_dot            ? hold_prefix(state.at)
-                      : may_pack(state) ? hold_prefix(state.at + WRITER_AT)
-                                        : NO_PREFIX;
+    bool is_dot = can_pack_dot(state);
+    uint16_t prefix = is_dot            ? intern_prefix(state.ptr)
+                      : can_pack(state) ? intern_prefix(state.ptr + WRITER_AT) : NO_PREFIX;
     if (prefix != NO_PREFIX) {
         Block *block = is_dot ? dot_block(key, state, prefix) : packed_block(key, state, prefix);
         if (block == NULL) release_prefix(prefix);
         return block;
     }
     object = object != NULL ? Py_NewRef(object)
-                            : PyBytes_FromStringAndSize((const char *)state.at, (Py_ssize_t)state.size);
+                            : PyBytes_FromStringAndSize((const char *)state.ptr,
+                                                        (Py_ssize_t)state.size);
     if (object == NULL) return NULL;
-    Block *block = begin_block(key, AS_IT_IS, sizeof object);
-    if (block == NULL)
-        Py_DECREF(object);
-    else
-        memcpy(block->key + key.size, &object, sizeof object);
+    Block *block = alloc_block(key, BOXED, sizeof object);
+    if (block == NULL) Py_DECREF(object);
+    else memcpy(block->key + key.size, &object, sizeof object);
     return block;
 }
 
-static PyObject *object_in(const Block *block) {
+static PyObject *boxed_object(const Block *block) {
     PyObject *object;
     memcpy(&object, after_key(block), sizeof object);
     return object;
 }
 
-static Packed packed_in(const Block *block) {
+static Packed load_packed(const Block *block) {
     Packed packed;
     memcpy(&packed, after_key(block), sizeof packed);
     return packed;
 }
 
-static uint16_t number_in(const uint8_t *at) { return (uint16_t)(at[0] << 8 | at[1]); }
+static uint16_t read_u16(const uint8_t *pos) { return (uint16_t)(pos[0] << 8 | pos[1]); }
 
-static size_t size_of_block(const Block *block) {
+static size_t block_size(const Block *block) {
     size_t head = sizeof(Block) + read_u32(block->key_size);
-    if (block->kind == AS_IT_IS) return head + sizeof(PyObject *);
-    if (block->kind == A_DOT) return head + sizeof(PackedDot);
-    size_t value = number_in(packed_in(block).value_size), expiry = block->kind & EXPIRES ? EXPIRY_SIZE : 0;
+    if (block->kind == BOXED) return head + sizeof(PyObject *);
+    if (block->kind == PACKED_DOT) return head + sizeof(PackedDot);
+    size_t value = read_u16(load_packed(block).value_size),
+        expiry = block->kind & HAS_EXPIRY ? EXPIRY_SIZE : 0;
     return head + sizeof(Packed) + expiry + value;
 }
 
 Block *copy_block(const Block *block) {
-    size_t size = size_of_block(block);
+    size_t size = block_size(block);
     Block *copy = PyMem_Malloc(size);
     if (copy == NULL) {
         PyErr_NoMemory();
         return NULL;
     }
     memcpy(copy, block, size);
-    if (block->kind == AS_IT_IS) Py_INCREF(object_in(block));
-    else hold_again(number_in(after_key(block)));
+    if (block->kind == BOXED) Py_INCREF(boxed_object(block));
+    else retain_prefix(read_u16(after_key(block)));
     return copy;
 }
 
 void free_block(Block *block) {
-    if (block->kind == AS_IT_IS)
-        Py_DECREF(object_in(block));
+    if (block->kind == BOXED) Py_DECREF(boxed_object(block));
     else
-        release_prefix(number_in(after_key(block))); /* packed data starts with the prefix number */
+        release_prefix(read_u16(after_key(block))); /* packed data starts with the prefix number */
     PyMem_Free(block);
 }
 
-Piece key_in(const Block *block) { return (Piece){block->key, read_u32(block->key_size)}; }
+Slice block_key(const Block *block) { return (Slice){block->key, read_u32(block->key_size)}; }
 
-static void read_dot(const Block *block, Held *held) {
+static void read_dot(const Block *block, StateView *view) {
     PackedDot packed;
-    uint8_t *to = held->unpacked;
+    uint8_t *to = view->unpacked;
     memcpy(&packed, after_key(block), sizeof packed);
     memset(to, 0, DOT_SIZE);
-    memcpy(to, prefix_of(number_in(packed.prefix)), PREFIX_SIZE);
+    memcpy(to, prefix_bytes(read_u16(packed.prefix)), PREFIX_SIZE);
     memcpy(to + DOT_LIFE_END - DOT_LIFE, packed.life, DOT_LIFE);
     memcpy(to + DOT_END - DOT_COUNTER, packed.counter, DOT_COUNTER);
-    held->head = held->rest = to;
-    held->head_size = DOT_SIZE;
-    held->rest_size = 0;
+    view->head = view->rest = to;
+    view->head_size = DOT_SIZE;
+    view->rest_size = 0;
 }
 
-void read_state(const Block *block, Held *held) {
-    if (block->kind == A_DOT) {
-        read_dot(block, held);
+void read_state(const Block *block, StateView *view) {
+    if (block->kind == PACKED_DOT) {
+        read_dot(block, view);
         return;
     }
-    if (block->kind == AS_IT_IS) {
-        PyObject *object = object_in(block);
+    if (block->kind == BOXED) {
+        PyObject *object = boxed_object(block);
         size_t size = (size_t)PyBytes_GET_SIZE(object);
-        held->head = (const uint8_t *)PyBytes_AS_STRING(object);
-        held->head_size = size < PAYLOAD_AT ? size : PAYLOAD_AT;
-        held->rest = held->head + held->head_size;
-        held->rest_size = size - held->head_size;
+        view->head = (const uint8_t *)PyBytes_AS_STRING(object);
+        view->head_size = size < PAYLOAD_AT ? size : PAYLOAD_AT;
+        view->rest = view->head + view->head_size;
+        view->rest_size = size - view->head_size;
         return;
     }
-    Packed packed = packed_in(block);
-    uint8_t *to = held->unpacked;
+    Packed packed = load_packed(block);
+    uint8_t *to = view->unpacked;
     const uint8_t *rest = after_key(block) + sizeof packed;
     memset(to, 0, PAYLOAD_AT);
     memcpy(to, SIMPLE_HEAD, sizeof SIMPLE_HEAD);
-    memcpy(to + WRITER_AT, prefix_of(number_in(packed.prefix)), PREFIX_SIZE);
+    memcpy(to + WRITER_AT, prefix_bytes(read_u16(packed.prefix)), PREFIX_SIZE);
     memcpy(to + LIFE_END - sizeof packed.life, packed.life, sizeof packed.life);
     memcpy(to + COUNTER_END - sizeof packed.counter, packed.counter, sizeof packed.counter);
     memcpy(to + DOT_COUNTER_END - sizeof packed.counter, packed.counter, sizeof packed.counter);
-    to[KIND_AT] = block->kind & KIND;
+    to[KIND_AT] = block->kind & KIND_MASK;
     memcpy(to + WALL_END - sizeof packed.wall_ms, packed.wall_ms, sizeof packed.wall_ms);
-    if (block->kind & EXPIRES) {
+    if (block->kind & HAS_EXPIRY) {
         memcpy(to + EXPIRY_AT, rest, EXPIRY_SIZE);
         rest += EXPIRY_SIZE;
     }
     memcpy(to + PUT_ID_AT, packed.put_id, sizeof packed.put_id);
-    held->rest_size = number_in(packed.value_size);
-    write_u32(to + LENGTH_AT, (uint32_t)held->rest_size);
-    held->head = to;
-    held->head_size = PAYLOAD_AT;
-    held->rest = rest;
+    view->rest_size = read_u16(packed.value_size);
+    write_u32(to + LENGTH_AT, (uint32_t)view->rest_size);
+    view->head = to;
+    view->head_size = PAYLOAD_AT;
+    view->rest = rest;
 }
 
-Piece put_id_of(const Block *block) {
-    if (block->kind == AS_IT_IS || block->kind == A_DOT) return (Piece){NULL, 0};
-    return (Piece){after_key(block) + offsetof(Packed, put_id), sizeof ((Packed *)NULL)->put_id};
+Slice block_put_id(const Block *block) {
+    if (block->kind == BOXED || block->kind == PACKED_DOT) return (Slice){NULL, 0};
+    return (Slice){after_key(block) + offsetof(Packed, put_id), sizeof ((Packed *)NULL)->put_id};
 }
 
 PyObject *key_object(const Block *block) {
-    return PyBytes_FromStringAndSize((const char *)block->key, (Py_ssize_t)read_u32(block->key_size));
+    return PyBytes_FromStringAndSize((const char *)block->key,
+                                     (Py_ssize_t)read_u32(block->key_size));
 }
 
 PyObject *state_object(const Block *block) {
-    if (block->kind == AS_IT_IS) return Py_NewRef(object_in(block));
-    Held held;
-    read_state(block, &held);
-    PyObject *state = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)size_of(&held));
+    if (block->kind == BOXED) return Py_NewRef(boxed_object(block));
+    StateView view;
+    read_state(block, &view);
+    PyObject *state = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)state_size(&view));
     if (state == NULL) return NULL;
-    memcpy(PyBytes_AS_STRING(state), held.head, held.head_size);
-    memcpy(PyBytes_AS_STRING(state) + held.head_size, held.rest, held.rest_size);
+    memcpy(PyBytes_AS_STRING(state), view.head, view.head_size);
+    memcpy(PyBytes_AS_STRING(state) + view.head_size, view.rest, view.rest_size);
     return state;
 }
 
-size_t content_of(const Block *block) {
+size_t block_data_size(const Block *block) {
     size_t key = read_u32(block->key_size);
-    if (block->kind == AS_IT_IS) return key + (size_t)PyBytes_GET_SIZE(object_in(block));
-    if (block->kind == A_DOT) return key + DOT_SIZE;
-    return key + PAYLOAD_AT + number_in(packed_in(block).value_size);
+    if (block->kind == BOXED) return key + (size_t)PyBytes_GET_SIZE(boxed_object(block));
+    if (block->kind == PACKED_DOT) return key + DOT_SIZE;
+    return key + PAYLOAD_AT + read_u16(load_packed(block).value_size);
 }
 
 /* Python rounds allocations up to 16 bytes. Above 512 bytes, malloc adds an 8-byte header. */
-static size_t allocated(size_t size) { return (size + (size > 512 ? 8 : 0) + 15) & ~(size_t)15; }
+static size_t alloc_size(size_t size) { return (size + (size > 512 ? 8 : 0) + 15) & ~(size_t)15; }
 
-size_t memory_of(const Block *block) {
-    size_t object = block->kind != AS_IT_IS ? 0 : sizeof(PyBytesObject) + (size_t)PyBytes_GET_SIZE(object_in(block));
-    return allocated(size_of_block(block)) + (object ? allocated(object) : 0);
+size_t block_memory(const Block *block) {
+    size_t object = block->kind != BOXED ? 0 :
+        sizeof(PyBytesObject) + (size_t)PyBytes_GET_SIZE(boxed_object(block));
+    return alloc_size(block_size(block)) + (object ? alloc_size(object) : 0);
 }

@@ -11,9 +11,6 @@
 #ifndef DYNAMO_RAY_BLOCK_H
 #define DYNAMO_RAY_BLOCK_H
 
-#define PY_SSIZE_T_CLEAN
-#include <Python.h>
-
 #include "state.h"
 
 typedef struct Block Block;
@@ -24,34 +21,34 @@ typedef struct {
     const uint8_t *head, *rest;
     size_t head_size, rest_size;
     uint8_t unpacked[PAYLOAD_AT];
-} Held;
+} StateView;
 
 /* Create a block, or return NULL and set an exception. `object` is `state` as bytes, or NULL. */
-Block *new_block(Piece key, Piece state, PyObject *object);
+Block *new_block(Slice key, Slice state, PyObject *object);
 Block *copy_block(const Block *block);
 void free_block(Block *block);
 
-Piece key_in(const Block *block);
-void read_state(const Block *block, Held *held);
+Slice block_key(const Block *block);
+void read_state(const Block *block, StateView *view);
 
-/* Return the put id of a packed state. For any other block, the result's `at` is NULL. */
-Piece put_id_of(const Block *block);
+/* Return the put id of a packed state. For any other block, the result's `ptr` is NULL. */
+Slice block_put_id(const Block *block);
 
 /* Return the block's key or state as a new bytes object, or NULL with an exception set. */
 PyObject *key_object(const Block *block);
 PyObject *state_object(const Block *block);
 
 /* Return the combined size of the key and the unpacked state, in bytes. */
-size_t content_of(const Block *block);
+size_t block_data_size(const Block *block);
 
 /* Estimate the bytes that a block uses, including its Python object and allocator overhead. */
-size_t memory_of(const Block *block);
+size_t block_memory(const Block *block);
 
-static inline size_t size_of(const Held *held) { return held->head_size + held->rest_size; }
+static inline size_t state_size(const StateView *view) { return view->head_size + view->rest_size; }
 
-static inline bool is_same(const Held *held, Piece state) {
-    return size_of(held) == state.size && memcmp(held->head, state.at, held->head_size) == 0 &&
-           memcmp(held->rest, state.at + held->head_size, held->rest_size) == 0;
+static inline bool state_equals(const StateView *view, Slice state) {
+    return state_size(view) == state.size && memcmp(view->head, state.ptr, view->head_size) == 0 &&
+           memcmp(view->rest, state.ptr + view->head_size, view->rest_size) == 0;
 }
 
 #endif

@@ -14,51 +14,51 @@
 /* Inputs larger than this are left to Python, whose zlib and hashlib are faster for them. */
 enum { LONG_BYTES = 1 << 14 };
 
-/* A borrowed range of bytes. `at` is NULL for an absent value. */
+/* A borrowed range of bytes. `ptr` is NULL for an absent value. */
 typedef struct {
-    const uint8_t *at;
+    const uint8_t *ptr;
     size_t size;
-} Piece;
+} Slice;
 
-static inline uint32_t read_u32(const uint8_t *at) {
-    return (uint32_t)at[0] << 24 | (uint32_t)at[1] << 16 | (uint32_t)at[2] << 8 | at[3];
+static inline uint32_t read_u32(const uint8_t *pos) {
+    return (uint32_t)pos[0] << 24 | (uint32_t)pos[1] << 16 | (uint32_t)pos[2] << 8 | pos[3];
 }
 
-static inline uint64_t read_u64(const uint8_t *at) {
-    return (uint64_t)read_u32(at) << 32 | read_u32(at + 4);
+static inline uint64_t read_u64(const uint8_t *pos) {
+    return (uint64_t)read_u32(pos) << 32 | read_u32(pos + 4);
 }
 
-static inline void write_u32(uint8_t *at, uint32_t number) {
-    for (int i = 3; i >= 0; i--, number >>= 8) at[i] = (uint8_t)number;
+static inline void write_u32(uint8_t *pos, uint32_t number) {
+    for (int i = 3; i >= 0; i--, number >>= 8) pos[i] = (uint8_t)number;
 }
 
-static inline void write_u64(uint8_t *at, uint64_t number) {
-    write_u32(at, (uint32_t)(number >> 32));
-    write_u32(at + 4, (uint32_t)number);
+static inline void write_u64(uint8_t *pos, uint64_t number) {
+    write_u32(pos, (uint32_t)(number >> 32));
+    write_u32(pos + 4, (uint32_t)number);
 }
 
 /* A growable buffer. Once an allocation fails, `failed` stays set and writes are ignored. */
 typedef struct {
-    uint8_t *at;
-    size_t size, room;
+    uint8_t *ptr;
+    size_t size, cap;
     bool failed;
 } Buffer;
 
 /* Reserve `size` bytes at the end of the buffer and return a pointer to them, or NULL if out of
  * memory. After writing, the caller must advance `buffer->size`. */
-static inline uint8_t *room_for(Buffer *buffer, size_t size) {
+static inline uint8_t *reserve(Buffer *buffer, size_t size) {
     if (buffer->failed) return NULL;
-    if (buffer->room - buffer->size < size) {
-        size_t room = buffer->room * 2 > buffer->size + size ? buffer->room * 2 : buffer->size + size;
-        uint8_t *at = PyMem_Realloc(buffer->at, room);
-        if (at == NULL) {
+    if (buffer->cap - buffer->size < size) {
+        size_t cap = buffer->cap * 2 > buffer->size + size ? buffer->cap * 2 : buffer->size + size;
+        uint8_t *pos = PyMem_Realloc(buffer->ptr, cap);
+        if (pos == NULL) {
             buffer->failed = true;
             return NULL;
         }
-        buffer->at = at;
-        buffer->room = room;
+        buffer->ptr = pos;
+        buffer->cap = cap;
     }
-    return buffer->at + buffer->size;
+    return buffer->ptr + buffer->size;
 }
 
 #endif

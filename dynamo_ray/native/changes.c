@@ -8,60 +8,61 @@ Changes *new_changes(PyObject *hints) {
     Changes *changes = PyObject_New(Changes, &ChangesType);
     if (changes == NULL) return NULL;
     changes->rows = NULL;
-    changes->count = changes->room = 0;
+    changes->count = changes->cap = 0;
     changes->keys = changes->states = (Buffer){NULL, 0, 0, false};
     changes->growth = 0;
     changes->hints = Py_NewRef(hints);
     return changes;
 }
 
-static PyObject *object_of(Piece bytes) {
-    return PyBytes_FromStringAndSize((const char *)bytes.at, (Py_ssize_t)bytes.size);
+static PyObject *to_bytes(Slice bytes) {
+    return PyBytes_FromStringAndSize((const char *)bytes.ptr, (Py_ssize_t)bytes.size);
 }
 
-static PyObject *owners_of(const Changes *changes, size_t row) {
+static PyObject *hint_owners(const Changes *changes, size_t row) {
     if (PyDict_GET_SIZE(changes->hints) == 0) return PyBytes_FromStringAndSize(NULL, 0);
-    PyObject *key = object_of(changed_key(changes, row));
+    PyObject *key = to_bytes(changed_key(changes, row));
     PyObject *owners = key == NULL ? NULL : PyDict_GetItemWithError(changes->hints, key);
     Py_XDECREF(key);
     if (owners != NULL) return Py_NewRef(owners);
     return PyErr_Occurred() ? NULL : PyBytes_FromStringAndSize(NULL, 0);
 }
 
-static PyObject *item_of(const Changes *changes, ChangePart part, size_t row) {
+static PyObject *build_item(const Changes *changes, ChangeField field, size_t row) {
     const Block *before = changes->rows[row].before;
-    switch (part) {
+    switch (field) {
     case PARTITIONS: return PyLong_FromUnsignedLong(changes->rows[row].partition);
-    case KEYS: return object_of(changed_key(changes, row));
+    case KEYS: return to_bytes(changed_key(changes, row));
     case BEFORE: return before != NULL ? state_object(before) : Py_NewRef(Py_None);
-    case AFTER: return object_of(changed_state(changes, row));
-    default: return owners_of(changes, row);
+    case AFTER: return to_bytes(changed_state(changes, row));
+    default: return hint_owners(changes, row);
     }
 }
 
-static PyObject *list_of(PyObject *of, int part) {
-    const Changes *changes = (const Changes *)of;
+static PyObject *build_list(PyObject *owner, int field) {
+    const Changes *changes = (const Changes *)owner;
     PyObject *list = PyList_New((Py_ssize_t)changes->count);
     for (size_t row = 0; list != NULL && row < changes->count; row++) {
-        PyObject *item = item_of(changes, (ChangePart)part, row);
+        PyObject *item = build_item(changes, (ChangeField)field, row);
         if (item == NULL) Py_CLEAR(list);
         else PyList_SET_ITEM(list, (Py_ssize_t)row, item);
     }
     return list;
 }
 
-const Changes *changes_in(PyObject *column, ChangePart part) {
+const Changes *column_changes(PyObject *column, ChangeField field) {
     if (!Py_IS_TYPE(column, &ColumnType)) return NULL;
-    const Column *known = (const Column *)column;
-    return known->list_of == list_of && known->part == (int)part ? (const Changes *)known->of : NULL;
+    const Column *col = (const Column *)column;
+    return col->build_list == build_list &&
+        col->field == (int)field ? (const Changes *)col->owner : NULL;
 }
 
-static PyObject *changes_column(PyObject *changes, void *part) {
-    return new_column(changes, (int)(intptr_t)part, (Py_ssize_t)((Changes *)changes)->count, list_of);
+static PyObject *changes_column(PyObject *changes, void *field) {
+    return new_column(changes, (int)(intptr_t)field, (Py_ssize_t)((Changes *)changes)->count,
+                      build_list);
 }
 
-static PyObject *changes_size(Changes *changes, void *unused) {
-    (void)unused;
+static PyObject *changes_size(Changes *changes, void *Py_UNUSED(unused)) {
     return PyLong_FromSize_t(changes->states.size);
 }
 
@@ -71,12 +72,12 @@ static void changes_dealloc(Changes *changes) {
     for (size_t row = 0; row < changes->count; row++) {
         Change *change = &changes->rows[row];
         if (change->before != NULL) free_block(change->before);
-        if (change->dot_before != NULL) free_block(change->dot_before);
+        if (change->old_dot != NULL) free_block(change->old_dot);
         Py_DECREF(change->table);
     }
     PyMem_Free(changes->rows);
-    PyMem_Free(changes->keys.at);
-    PyMem_Free(changes->states.at);
+    PyMem_Free(changes->keys.ptr);
+    PyMem_Free(changes->states.ptr);
     Py_DECREF(changes->hints);
     PyObject_Free(changes);
 }

@@ -10,45 +10,47 @@
 
 typedef struct {
     Table *table;
-    Block *before;              /* the replaced block, or NULL if the key is new */
-    Block *dot_before;          /* the dot previously stored under `before`'s put id, or NULL */
-    size_t key_end, state_end;  /* end offsets in Changes.keys and Changes.states */
-    uint32_t partition, hash;   /* of the key */
-    bool is_remembered, was_ended;
+    Block *before;             /* the replaced block, or NULL if the key is new */
+    Block *old_dot;            /* the dot previously stored under `before`'s put id, or NULL */
+    size_t key_end, state_end; /* end offsets in Changes.keys and Changes.states */
+    uint32_t partition, hash;  /* of the key */
+    bool dot_saved, was_deleted;
 } Change;
 
 typedef struct {
     PyObject_HEAD
     Change *rows;
-    size_t count, room;
+    size_t count, cap;
     Buffer keys, states; /* the concatenated keys, and the concatenated new states */
     int64_t growth;      /* net change in the size of the stored keys and states, in bytes */
     PyObject *hints;     /* maps a key to the owners for which this node is a stand-in */
 } Changes;
 
-typedef enum { PARTITIONS, KEYS, BEFORE, AFTER, OWNERS } ChangePart;
+typedef enum { PARTITIONS, KEYS, BEFORE, AFTER, OWNERS } ChangeField;
 
 extern PyTypeObject ChangesType;
 
 /* Create an empty Changes object. Returns NULL with an exception set on failure. */
 Changes *new_changes(PyObject *hints);
 
-/* If `column` is the column `part` of a Changes object, return that object. Else return NULL. */
-const Changes *changes_in(PyObject *column, ChangePart part);
+/* If `column` is the column `field` of a Changes object, return that object. Else return NULL. */
+const Changes *column_changes(PyObject *column, ChangeField field);
 
-static inline size_t key_start(const Changes *changes, size_t row) { return row ? changes->rows[row - 1].key_end : 0; }
+static inline size_t key_start(const Changes *changes, size_t row) {
+    return row ? changes->rows[row - 1].key_end : 0;
+}
 static inline size_t state_start(const Changes *changes, size_t row) {
     return row ? changes->rows[row - 1].state_end : 0;
 }
 
-static inline Piece changed_key(const Changes *changes, size_t row) {
+static inline Slice changed_key(const Changes *changes, size_t row) {
     size_t start = key_start(changes, row);
-    return (Piece){changes->keys.at + start, changes->rows[row].key_end - start};
+    return (Slice){changes->keys.ptr + start, changes->rows[row].key_end - start};
 }
 
-static inline Piece changed_state(const Changes *changes, size_t row) {
+static inline Slice changed_state(const Changes *changes, size_t row) {
     size_t start = state_start(changes, row);
-    return (Piece){changes->states.at + start, changes->rows[row].state_end - start};
+    return (Slice){changes->states.ptr + start, changes->rows[row].state_end - start};
 }
 
 #endif

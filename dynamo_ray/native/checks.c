@@ -5,11 +5,11 @@
 
 static uint32_t table[8][256];
 
-static bool can_fold(void), can_fold_wide(void), is_wide;
+static bool can_fold(void), can_fold_wide(void), use_wide;
 
-void prepare_crc32(void) {
-    is_crc32_quick = can_fold();
-    is_wide = is_crc32_quick && can_fold_wide();
+void crc32_init(void) {
+    has_fast_crc32 = can_fold();
+    use_wide = has_fast_crc32 && can_fold_wide();
     for (uint32_t i = 0; i < 256; i++) {
         uint32_t crc = i;
         for (int bit = 0; bit < 8; bit++) crc = crc >> 1 ^ (crc & 1 ? 0xEDB88320u : 0);
@@ -20,8 +20,8 @@ void prepare_crc32(void) {
             table[t][i] = table[t - 1][i] >> 8 ^ table[0][table[t - 1][i] & 0xFF];
 }
 
-static inline uint32_t read_little(const uint8_t *at) {
-    return (uint32_t)at[3] << 24 | (uint32_t)at[2] << 16 | (uint32_t)at[1] << 8 | at[0];
+static inline uint32_t read_le32(const uint8_t *pos) {
+    return (uint32_t)pos[3] << 24 | (uint32_t)pos[2] << 16 | (uint32_t)pos[1] << 8 | pos[0];
 }
 
 #if defined(__x86_64__)
@@ -29,55 +29,56 @@ static inline uint32_t read_little(const uint8_t *at) {
  * "Fast CRC Computation for Generic Polynomials Using PCLMULQDQ Instruction", Intel 2009. */
 #include <immintrin.h>
 
-#define BY_FOLDING __attribute__((target("pclmul,sse4.1")))
-enum { FOLDED = 16, LEAST = 64 };
+#define TARGET_CLMUL __attribute__((target("pclmul,sse4.1")))
+enum { CHUNK = 16, MIN_FOLD = 64 };
 
-BY_FOLDING static inline __m128i folded(__m128i before, __m128i keys, __m128i next) {
+TARGET_CLMUL static inline __m128i fold_step(__m128i before, __m128i keys, __m128i next) {
     __m128i low = _mm_clmulepi64_si128(before, keys, 0x00);
     __m128i high = _mm_clmulepi64_si128(before, keys, 0x11);
     return _mm_xor_si128(_mm_xor_si128(low, high), next);
 }
 
-/* Fold `size` more bytes (a multiple of FOLDED) into the accumulator `all`, and reduce it to the
+/* Fold `size` more bytes (a multiple of CHUNK) into the accumulator `acc`, and reduce it to the
  * CRC. The result still needs its final bit inversion. */
-BY_FOLDING static uint32_t fold_rest(__m128i all, const uint8_t *at, size_t size) {
+TARGET_CLMUL static uint32_t fold_rest(__m128i acc, const uint8_t *pos, size_t size) {
     const __m128i by_one = _mm_set_epi64x(0x00CCAA009E, 0x01751997D0);
     const __m128i to_64 = _mm_set_epi64x(0, 0x0163CD6124);
     const __m128i to_32 = _mm_set_epi64x(0x01F7011641, 0x01DB710641);
     const __m128i low_words = _mm_setr_epi32(~0, 0, ~0, 0);
-    for (; size; at += FOLDED, size -= FOLDED)
-        all = folded(all, by_one, _mm_loadu_si128((const __m128i *)at));
-    all = _mm_xor_si128(_mm_srli_si128(all, 8), _mm_clmulepi64_si128(all, by_one, 0x10));
-    __m128i rest = _mm_clmulepi64_si128(_mm_and_si128(all, low_words), to_64, 0x00);
-    all = _mm_xor_si128(rest, _mm_srli_si128(all, 4));
-    rest = _mm_clmulepi64_si128(_mm_and_si128(all, low_words), to_32, 0x10);
+    for (; size; pos += CHUNK, size -= CHUNK)
+        acc = fold_step(acc, by_one, _mm_loadu_si128((const __m128i *)pos));
+    acc = _mm_xor_si128(_mm_srli_si128(acc, 8), _mm_clmulepi64_si128(acc, by_one, 0x10));
+    __m128i rest = _mm_clmulepi64_si128(_mm_and_si128(acc, low_words), to_64, 0x00);
+    acc = _mm_xor_si128(rest, _mm_srli_si128(acc, 4));
+    rest = _mm_clmulepi64_si128(_mm_and_si128(acc, low_words), to_32, 0x10);
     rest = _mm_clmulepi64_si128(_mm_and_si128(rest, low_words), to_32, 0x00);
-    return (uint32_t)_mm_extract_epi32(_mm_xor_si128(all, rest), 1);
+    return (uint32_t)_mm_extract_epi32(_mm_xor_si128(acc, rest), 1);
 }
 
-/* Update `crc` with `size` bytes, which must be at least LEAST and a multiple of FOLDED. The caller
- * inverts the bits of the CRC before and after the call. */
-BY_FOLDING static uint32_t fold(uint32_t crc, const uint8_t *at, size_t size) {
+/* Update `crc` with `size` bytes, which must be at least MIN_FOLD and a multiple of CHUNK. The
+ * caller inverts the bits of the CRC before and after the call. */
+TARGET_CLMUL static uint32_t fold(uint32_t crc, const uint8_t *pos, size_t size) {
     const __m128i by_four = _mm_set_epi64x(0x01C6E41596, 0x0154442BD4);
     const __m128i by_one = _mm_set_epi64x(0x00CCAA009E, 0x01751997D0);
     __m128i lanes[4];
-    for (int i = 0; i < 4; i++) lanes[i] = _mm_loadu_si128((const __m128i *)(at + FOLDED * i));
+    for (int i = 0; i < 4; i++) lanes[i] = _mm_loadu_si128((const __m128i *)(pos + CHUNK * i));
     lanes[0] = _mm_xor_si128(lanes[0], _mm_cvtsi32_si128((int)crc));
-    for (at += LEAST, size -= LEAST; size >= LEAST; at += LEAST, size -= LEAST)
+    for (pos += MIN_FOLD, size -= MIN_FOLD; size >= MIN_FOLD; pos += MIN_FOLD, size -= MIN_FOLD)
         for (int i = 0; i < 4; i++)
-            lanes[i] = folded(lanes[i], by_four, _mm_loadu_si128((const __m128i *)(at + FOLDED * i)));
-    __m128i all = lanes[0];
-    for (int i = 1; i < 4; i++) all = folded(all, by_one, lanes[i]);
-    return fold_rest(all, at, size);
+            lanes[i] =
+                fold_step(lanes[i], by_four, _mm_loadu_si128((const __m128i *)(pos + CHUNK * i)));
+    __m128i acc = lanes[0];
+    for (int i = 1; i < 4; i++) acc = fold_step(acc, by_one, lanes[i]);
+    return fold_rest(acc, pos, size);
 }
 
 static bool can_fold(void) {
     return __builtin_cpu_supports("pclmul") && __builtin_cpu_supports("sse4.1");
 }
 #else
-enum { FOLDED = 16, LEAST = 64 };
-static uint32_t fold(uint32_t crc, const uint8_t *at, size_t size) {
-    (void)at;
+enum { CHUNK = 16, MIN_FOLD = 64 };
+static uint32_t fold(uint32_t crc, const uint8_t *pos, size_t size) {
+    (void)pos;
     (void)size;
     return crc;
 }
@@ -85,58 +86,62 @@ static bool can_fold(void) { return false; }
 #endif
 
 #if defined(__x86_64__) && (defined(__clang__) || __GNUC__ >= 8) /* for vpclmulqdq */
-/* Folds 32 bytes at a time on CPUs with VPCLMULQDQ. The input needs at least LEAST_WIDE bytes. */
-enum { WIDE = 2 * FOLDED, LEAST_WIDE = 4 * WIDE };
-#define BY_WIDE __attribute__((target("avx2,pclmul,vpclmulqdq")))
+/* Folds 32 bytes at a time on CPUs with VPCLMULQDQ. The input needs at least MIN_WIDE bytes. */
+enum { WIDE = 2 * CHUNK, MIN_WIDE = 4 * WIDE };
+#define TARGET_VPCLMUL __attribute__((target("avx2,pclmul,vpclmulqdq")))
 
-BY_WIDE static uint32_t fold_wide(uint32_t crc, const uint8_t *at, size_t size) {
-    const __m256i by_eight = _mm256_set_epi64x(0x014A7FE880, 0x01E88EF372, 0x014A7FE880, 0x01E88EF372);
+TARGET_VPCLMUL static uint32_t fold_wide(uint32_t crc, const uint8_t *pos, size_t size) {
+    const __m256i by_eight =
+        _mm256_set_epi64x(0x014A7FE880, 0x01E88EF372, 0x014A7FE880, 0x01E88EF372);
     const __m128i by_one = _mm_set_epi64x(0x00CCAA009E, 0x01751997D0);
     __m256i lanes[4];
-    for (int i = 0; i < 4; i++) lanes[i] = _mm256_loadu_si256((const __m256i *)(at + WIDE * i));
-    lanes[0] = _mm256_xor_si256(lanes[0], _mm256_inserti128_si256(_mm256_setzero_si256(), _mm_cvtsi32_si128((int)crc), 0));
-    for (at += LEAST_WIDE, size -= LEAST_WIDE; size >= LEAST_WIDE; at += LEAST_WIDE, size -= LEAST_WIDE)
+    for (int i = 0; i < 4; i++) lanes[i] = _mm256_loadu_si256((const __m256i *)(pos + WIDE * i));
+    lanes[0] = _mm256_xor_si256(lanes[0], _mm256_inserti128_si256(_mm256_setzero_si256(),
+                                                                  _mm_cvtsi32_si128((int)crc), 0));
+    for (pos += MIN_WIDE, size -= MIN_WIDE; size >= MIN_WIDE; pos += MIN_WIDE, size -= MIN_WIDE)
         for (int i = 0; i < 4; i++) {
-            __m256i next = _mm256_loadu_si256((const __m256i *)(at + WIDE * i));
+            __m256i next = _mm256_loadu_si256((const __m256i *)(pos + WIDE * i));
             __m256i low = _mm256_clmulepi64_epi128(lanes[i], by_eight, 0x00);
             __m256i high = _mm256_clmulepi64_epi128(lanes[i], by_eight, 0x11);
             lanes[i] = _mm256_xor_si256(_mm256_xor_si256(low, high), next);
         }
-    __m128i all = _mm256_castsi256_si128(lanes[0]);
-    all = folded(all, by_one, _mm256_extracti128_si256(lanes[0], 1));
+    __m128i acc = _mm256_castsi256_si128(lanes[0]);
+    acc = fold_step(acc, by_one, _mm256_extracti128_si256(lanes[0], 1));
     for (int i = 1; i < 4; i++) {
-        all = folded(all, by_one, _mm256_castsi256_si128(lanes[i]));
-        all = folded(all, by_one, _mm256_extracti128_si256(lanes[i], 1));
+        acc = fold_step(acc, by_one, _mm256_castsi256_si128(lanes[i]));
+        acc = fold_step(acc, by_one, _mm256_extracti128_si256(lanes[i], 1));
     }
-    return fold_rest(all, at, size);
+    return fold_rest(acc, pos, size);
 }
 
 static bool can_fold_wide(void) {
     return __builtin_cpu_supports("avx2") && __builtin_cpu_supports("vpclmulqdq");
 }
 #else
-enum { LEAST_WIDE = LEAST };
-static uint32_t fold_wide(uint32_t crc, const uint8_t *at, size_t size) { return fold(crc, at, size); }
+enum { MIN_WIDE = MIN_FOLD };
+static uint32_t fold_wide(uint32_t crc, const uint8_t *pos, size_t size) {
+    return fold(crc, pos, size);
+}
 static bool can_fold_wide(void) { return false; }
 #endif
 
-bool is_crc32_quick;
+bool has_fast_crc32;
 
-uint32_t crc32_of(uint32_t before, const uint8_t *at, size_t size) {
+uint32_t crc32_update(uint32_t before, const uint8_t *pos, size_t size) {
     uint32_t crc = ~before;
-    if (is_crc32_quick && size >= LEAST) {
-        size_t most = size - size % FOLDED;
-        crc = is_wide && most >= LEAST_WIDE ? fold_wide(crc, at, most) : fold(crc, at, most);
-        at += most;
-        size -= most;
+    if (has_fast_crc32 && size >= MIN_FOLD) {
+        size_t bulk = size - size % CHUNK;
+        crc = use_wide && bulk >= MIN_WIDE ? fold_wide(crc, pos, bulk) : fold(crc, pos, bulk);
+        pos += bulk;
+        size -= bulk;
     }
-    for (; size >= 8; at += 8, size -= 8) {
-        uint32_t low = read_little(at) ^ crc, high = read_little(at + 4);
+    for (; size >= 8; pos += 8, size -= 8) {
+        uint32_t low = read_le32(pos) ^ crc, high = read_le32(pos + 4);
         crc = table[7][low & 0xFF] ^ table[6][low >> 8 & 0xFF] ^ table[5][low >> 16 & 0xFF] ^
               table[4][low >> 24] ^ table[3][high & 0xFF] ^ table[2][high >> 8 & 0xFF] ^
               table[1][high >> 16 & 0xFF] ^ table[0][high >> 24];
     }
-    while (size--) crc = crc >> 8 ^ table[0][(crc ^ *at++) & 0xFF];
+    while (size--) crc = crc >> 8 ^ table[0][(crc ^ *pos++) & 0xFF];
     return ~crc;
 }
 
@@ -144,12 +149,12 @@ uint32_t crc32_of(uint32_t before, const uint8_t *at, size_t size) {
 
 enum { BLOCK = 128 };
 
-static const uint64_t START[8] = {
+static const uint64_t IV[8] = {
     0x6A09E667F3BCC908u, 0xBB67AE8584CAA73Bu, 0x3C6EF372FE94F82Bu, 0xA54FF53A5F1D36F1u,
     0x510E527FADE682D1u, 0x9B05688C2B3E6C1Fu, 0x1F83D9ABFB41BD6Bu, 0x5BE0CD19137E2179u,
 };
 
-static const uint8_t ORDER[10][16] = {
+static const uint8_t SIGMA[10][16] = {
     {0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15},
     {14, 10, 4, 8, 9, 15, 13, 6, 1, 12, 0, 2, 11, 7, 5, 3},
     {11, 8, 12, 0, 5, 2, 15, 13, 10, 14, 3, 6, 7, 1, 9, 4},
@@ -162,52 +167,44 @@ static const uint8_t ORDER[10][16] = {
     {10, 2, 8, 4, 7, 6, 1, 5, 15, 11, 9, 14, 3, 12, 13, 0},
 };
 
-static inline uint64_t turned(uint64_t word, int bits) { return word >> bits | word << (64 - bits); }
+static inline uint64_t rotr64(uint64_t word, int bits) {
+    return word >> bits | word << (64 - bits);
+}
 
 static inline void mix(uint64_t *a, uint64_t *b, uint64_t *c, uint64_t *d, uint64_t x, uint64_t y) {
     *a += *b + x;
-    *d = turned(*d ^ *a, 32);
+    *d = rotr64(*d ^ *a, 32);
     *c += *d;
-    *b = turned(*b ^ *c, 24);
+    *b = rotr64(*b ^ *c, 24);
     *a += *b + y;
-    *d = turned(*d ^ *a, 16);
+    *d = rotr64(*d ^ *a, 16);
     *c += *d;
-    *b = turned(*b ^ *c, 63);
+    *b = rotr64(*b ^ *c, 63);
 }
 
 static void compress(uint64_t state[8], const uint8_t block[BLOCK], uint64_t hashed, int is_last) {
     uint64_t m[16], v[16];
     for (int i = 0; i < 16; i++)
-        m[i] = (uint64_t)read_little(block + 8 * i + 4) << 32 | read_little(block + 8 * i);
+        m[i] = (uint64_t)read_le32(block + 8 * i + 4) << 32 | read_le32(block + 8 * i);
     for (int i = 0; i < 8; i++) {
         v[i] = state[i];
-        v[i + 8] = START[i];
+        v[i + 8] = IV[i];
     }
     v[12] ^= hashed;
     if (is_last) v[14] = ~v[14];
 /* The rounds are unrolled so that each word index is a compile-time constant. */
-#define WORD(round, i) m[ORDER[(round) % 10][i]]
-#define ROUND(r)                                                       \
-    mix(&v[0], &v[4], &v[8], &v[12], WORD(r, 0), WORD(r, 1));          \
-    mix(&v[1], &v[5], &v[9], &v[13], WORD(r, 2), WORD(r, 3));          \
-    mix(&v[2], &v[6], &v[10], &v[14], WORD(r, 4), WORD(r, 5));         \
-    mix(&v[3], &v[7], &v[11], &v[15], WORD(r, 6), WORD(r, 7));         \
-    mix(&v[0], &v[5], &v[10], &v[15], WORD(r, 8), WORD(r, 9));         \
-    mix(&v[1], &v[6], &v[11], &v[12], WORD(r, 10), WORD(r, 11));       \
-    mix(&v[2], &v[7], &v[8], &v[13], WORD(r, 12), WORD(r, 13));        \
+#define WORD(round, i) m[SIGMA[(round) % 10][i]]
+#define ROUND(r)                                                        \
+    mix(&v[0], &v[4], &v[8], &v[12], WORD(r, 0), WORD(r, 1));           \
+    mix(&v[1], &v[5], &v[9], &v[13], WORD(r, 2), WORD(r, 3));           \
+    mix(&v[2], &v[6], &v[10], &v[14], WORD(r, 4), WORD(r, 5));          \
+    mix(&v[3], &v[7], &v[11], &v[15], WORD(r, 6), WORD(r, 7));          \
+    mix(&v[0], &v[5], &v[10], &v[15], WORD(r, 8), WORD(r, 9));          \
+    mix(&v[1], &v[6], &v[11], &v[12], WORD(r, 10), WORD(r, 11));        \
+    mix(&v[2], &v[7], &v[8], &v[13], WORD(r, 12), WORD(r, 13));         \
     mix(&v[3], &v[4], &v[9], &v[14], WORD(r, 14), WORD(r, 15))
-    ROUND(0);
-    ROUND(1);
-    ROUND(2);
-    ROUND(3);
-    ROUND(4);
-    ROUND(5);
-    ROUND(6);
-    ROUND(7);
-    ROUND(8);
-    ROUND(9);
-    ROUND(10);
-    ROUND(11);
+    ROUND(0); ROUND(1); ROUND(2); ROUND(3); ROUND(4); ROUND(5);
+    ROUND(6); ROUND(7); ROUND(8); ROUND(9); ROUND(10); ROUND(11);
     for (int i = 0; i < 8; i++) state[i] ^= v[i] ^ v[i + 8];
 }
 
@@ -216,14 +213,14 @@ void blake2b_16(uint8_t out[16], const uint8_t *head, size_t head_size, const ui
     uint64_t state[8], hashed = 0;
     uint8_t block[BLOCK];
     size_t filled = head_size;
-    memcpy(state, START, sizeof state);
+    memcpy(state, IV, sizeof state);
     state[0] ^= 0x01010000u ^ 16; /* no key, 16 bytes of digest */
     if (head_size) memcpy(block, head, head_size);
     while (filled + body_size > BLOCK) { /* the last block, full or not, is compressed below */
-        size_t taken = BLOCK - filled;
-        memcpy(block + filled, body, taken);
-        body += taken;
-        body_size -= taken;
+        size_t n = BLOCK - filled;
+        memcpy(block + filled, body, n);
+        body += n;
+        body_size -= n;
         hashed += BLOCK;
         compress(state, block, hashed, 0);
         filled = 0;
@@ -235,51 +232,54 @@ void blake2b_16(uint8_t out[16], const uint8_t *head, size_t head_size, const ui
     for (int i = 0; i < 16; i++) out[i] = (uint8_t)(state[i / 8] >> 8 * (i % 8));
 }
 
-void prepare_sealing(Sealing *sealing, const uint8_t *key, size_t size) {
+void mac_init(MacKey *mac, const uint8_t *key, size_t size) {
     uint8_t block[BLOCK] = {0};
-    memcpy(sealing->state, START, sizeof sealing->state);
-    sealing->state[0] ^= 0x01010000u ^ size << 8 ^ 16;
+    memcpy(mac->state, IV, sizeof mac->state);
+    mac->state[0] ^= 0x01010000u ^ size << 8 ^ 16;
     memcpy(block, key, size);
-    compress(sealing->state, block, BLOCK, 0);
+    compress(mac->state, block, BLOCK, 0);
 }
 
-void seal_16(uint8_t out[16], const Sealing *sealing, const uint8_t *const *pieces,
-             const size_t *sizes, int count) {
+void mac_16(uint8_t out[16], const MacKey *mac, const uint8_t *const *slices,
+            const size_t *sizes, int count) {
     uint64_t state[8], hashed = BLOCK;
     uint8_t block[BLOCK];
     size_t filled = 0;
-    memcpy(state, sealing->state, sizeof state);
+    memcpy(state, mac->state, sizeof state);
     for (int i = 0; i < count; i++)
-        for (size_t at = 0; at < sizes[i];) {
+        for (size_t pos = 0; pos < sizes[i];) {
             if (filled == BLOCK) {
                 hashed += BLOCK;
                 compress(state, block, hashed, 0);
                 filled = 0;
             }
-            size_t left = sizes[i] - at, taken = left < BLOCK - filled ? left : BLOCK - filled;
-            memcpy(block + filled, pieces[i] + at, taken);
-            filled += taken;
-            at += taken;
+            size_t left = sizes[i] - pos, n = left < BLOCK - filled ? left : BLOCK - filled;
+            memcpy(block + filled, slices[i] + pos, n);
+            filled += n;
+            pos += n;
         }
     memset(block + filled, 0, BLOCK - filled);
     compress(state, block, hashed + filled, 1);
     for (int i = 0; i < 16; i++) out[i] = (uint8_t)(state[i / 8] >> 8 * (i % 8));
 }
 
-static void hash_one(uint8_t out[16], const Sealing *sealing, const uint8_t block[HASH_BLOCK], size_t size) {
-    if (sealing != NULL) seal_16(out, sealing, &block, &size, 1);
+static void hash_one(uint8_t out[16], const MacKey *mac, const uint8_t block[HASH_BLOCK],
+                     size_t size) {
+    if (mac != NULL) mac_16(out, mac, &block, &size, 1);
     else blake2b_16(out, NULL, 0, block, size);
 }
 
 #if defined(__x86_64__)
-#define BY_FOUR __attribute__((target("avx2")))
+#define TARGET_X4 __attribute__((target("avx2")))
 
 /* One 64-bit word from each of four messages. x86 is little-endian, like BLAKE2b. */
-typedef __m256i Words;
+typedef __m256i U64x4;
 
-BY_FOUR static inline void mix_four(Words *a, Words *b, Words *c, Words *d, Words x, Words y) {
-    const Words by_24 = _mm256_set_epi64x(0x0A09080F0E0D0C0B, 0x0201000706050403, 0x0A09080F0E0D0C0B, 0x0201000706050403);
-    const Words by_16 = _mm256_set_epi64x(0x09080F0E0D0C0B0A, 0x0100070605040302, 0x09080F0E0D0C0B0A, 0x0100070605040302);
+TARGET_X4 static inline void mix_x4(U64x4 *a, U64x4 *b, U64x4 *c, U64x4 *d, U64x4 x, U64x4 y) {
+    const U64x4 by_24 = _mm256_set_epi64x(0x0A09080F0E0D0C0B, 0x0201000706050403,
+                                          0x0A09080F0E0D0C0B, 0x0201000706050403);
+    const U64x4 by_16 = _mm256_set_epi64x(0x09080F0E0D0C0B0A, 0x0100070605040302,
+                                          0x09080F0E0D0C0B0A, 0x0100070605040302);
     *a = _mm256_add_epi64(_mm256_add_epi64(*a, *b), x);
     *d = _mm256_shuffle_epi32(_mm256_xor_si256(*d, *a), 0xB1);
     *c = _mm256_add_epi64(*c, *d);
@@ -292,64 +292,58 @@ BY_FOUR static inline void mix_four(Words *a, Words *b, Words *c, Words *d, Word
 }
 
 /* Hash the final block of four messages. `state` already covers the first `hashed` bytes. */
-BY_FOUR static void finish_four(uint8_t out[HASH_LANES][16], const uint64_t state[8], uint64_t hashed,
-                                const uint8_t blocks[HASH_LANES][HASH_BLOCK], const size_t size[HASH_LANES]) {
+TARGET_X4 static void finish_x4(uint8_t out[HASH_LANES][16], const uint64_t state[8],
+                                uint64_t hashed, const uint8_t blocks[HASH_LANES][HASH_BLOCK],
+                                const size_t size[HASH_LANES]) {
     uint64_t words[16][HASH_LANES], digests[2][HASH_LANES];
-    Words m[16], v[16];
+    U64x4 m[16], v[16];
     for (int lane = 0; lane < HASH_LANES; lane++)
         for (int i = 0; i < 16; i++) memcpy(&words[i][lane], blocks[lane] + 8 * i, 8);
     memcpy(m, words, sizeof m);
     for (int i = 0; i < 8; i++) {
         v[i] = _mm256_set1_epi64x((long long)state[i]);
-        v[i + 8] = _mm256_set1_epi64x((long long)START[i]);
+        v[i + 8] = _mm256_set1_epi64x((long long)IV[i]);
     }
-    for (int lane = 0; lane < HASH_LANES; lane++) digests[0][lane] = START[4] ^ (hashed + size[lane]);
+    for (int lane = 0; lane < HASH_LANES; lane++) digests[0][lane] = IV[4] ^ (hashed + size[lane]);
     memcpy(&v[12], digests[0], sizeof v[12]);
-    v[14] = _mm256_set1_epi64x((long long)~START[6]);
-#define ROUND_OF_FOUR(r)                                                       \
-    mix_four(&v[0], &v[4], &v[8], &v[12], WORD(r, 0), WORD(r, 1));          \
-    mix_four(&v[1], &v[5], &v[9], &v[13], WORD(r, 2), WORD(r, 3));          \
-    mix_four(&v[2], &v[6], &v[10], &v[14], WORD(r, 4), WORD(r, 5));         \
-    mix_four(&v[3], &v[7], &v[11], &v[15], WORD(r, 6), WORD(r, 7));         \
-    mix_four(&v[0], &v[5], &v[10], &v[15], WORD(r, 8), WORD(r, 9));         \
-    mix_four(&v[1], &v[6], &v[11], &v[12], WORD(r, 10), WORD(r, 11));       \
-    mix_four(&v[2], &v[7], &v[8], &v[13], WORD(r, 12), WORD(r, 13));        \
-    mix_four(&v[3], &v[4], &v[9], &v[14], WORD(r, 14), WORD(r, 15))
-    ROUND_OF_FOUR(0);
-    ROUND_OF_FOUR(1);
-    ROUND_OF_FOUR(2);
-    ROUND_OF_FOUR(3);
-    ROUND_OF_FOUR(4);
-    ROUND_OF_FOUR(5);
-    ROUND_OF_FOUR(6);
-    ROUND_OF_FOUR(7);
-    ROUND_OF_FOUR(8);
-    ROUND_OF_FOUR(9);
-    ROUND_OF_FOUR(10);
-    ROUND_OF_FOUR(11);
+    v[14] = _mm256_set1_epi64x((long long)~IV[6]);
+#define ROUND_X4(r)                                                     \
+    mix_x4(&v[0], &v[4], &v[8], &v[12], WORD(r, 0), WORD(r, 1));        \
+    mix_x4(&v[1], &v[5], &v[9], &v[13], WORD(r, 2), WORD(r, 3));        \
+    mix_x4(&v[2], &v[6], &v[10], &v[14], WORD(r, 4), WORD(r, 5));       \
+    mix_x4(&v[3], &v[7], &v[11], &v[15], WORD(r, 6), WORD(r, 7));       \
+    mix_x4(&v[0], &v[5], &v[10], &v[15], WORD(r, 8), WORD(r, 9));       \
+    mix_x4(&v[1], &v[6], &v[11], &v[12], WORD(r, 10), WORD(r, 11));     \
+    mix_x4(&v[2], &v[7], &v[8], &v[13], WORD(r, 12), WORD(r, 13));      \
+    mix_x4(&v[3], &v[4], &v[9], &v[14], WORD(r, 14), WORD(r, 15))
+    ROUND_X4(0); ROUND_X4(1); ROUND_X4(2); ROUND_X4(3); ROUND_X4(4); ROUND_X4(5);
+    ROUND_X4(6); ROUND_X4(7); ROUND_X4(8); ROUND_X4(9); ROUND_X4(10); ROUND_X4(11);
     for (int i = 0; i < 2; i++) {
-        Words digest = _mm256_xor_si256(_mm256_set1_epi64x((long long)state[i]), _mm256_xor_si256(v[i], v[i + 8]));
+        U64x4 digest = _mm256_xor_si256(_mm256_set1_epi64x((long long)state[i]),
+                                        _mm256_xor_si256(v[i], v[i + 8]));
         memcpy(digests[i], &digest, sizeof digest);
     }
     for (int lane = 0; lane < HASH_LANES; lane++)
         for (int i = 0; i < 2; i++) memcpy(out[lane] + 8 * i, &digests[i][lane], 8);
 }
 
-void hash_16_of_4(uint8_t out[HASH_LANES][16], const Sealing *sealing, const uint8_t blocks[HASH_LANES][HASH_BLOCK],
-                  const size_t size[HASH_LANES]) {
+void blake2b_16_x4(uint8_t out[HASH_LANES][16], const MacKey *mac,
+                   const uint8_t blocks[HASH_LANES][HASH_BLOCK], const size_t size[HASH_LANES]) {
     uint64_t state[8];
     if (!__builtin_cpu_supports("avx2")) {
-        for (int lane = 0; lane < HASH_LANES; lane++) hash_one(out[lane], sealing, blocks[lane], size[lane]);
+        for (int lane = 0; lane < HASH_LANES; lane++)
+            hash_one(out[lane], mac, blocks[lane], size[lane]);
         return;
     }
-    memcpy(state, sealing != NULL ? sealing->state : START, sizeof state);
-    if (sealing == NULL) state[0] ^= 0x01010000u ^ 16;
-    finish_four(out, state, sealing != NULL ? BLOCK : 0, blocks, size);
+    memcpy(state, mac != NULL ? mac->state : IV, sizeof state);
+    if (mac == NULL) state[0] ^= 0x01010000u ^ 16;
+    finish_x4(out, state, mac != NULL ? BLOCK : 0, blocks, size);
 }
 #else
-void hash_16_of_4(uint8_t out[HASH_LANES][16], const Sealing *sealing, const uint8_t blocks[HASH_LANES][HASH_BLOCK],
-                  const size_t size[HASH_LANES]) {
-    for (int lane = 0; lane < HASH_LANES; lane++) hash_one(out[lane], sealing, blocks[lane], size[lane]);
+void blake2b_16_x4(uint8_t out[HASH_LANES][16], const MacKey *mac,
+                   const uint8_t blocks[HASH_LANES][HASH_BLOCK], const size_t size[HASH_LANES]) {
+    for (int lane = 0; lane < HASH_LANES; lane++)
+        hash_one(out[lane], mac, blocks[lane], size[lane]);
 }
 #endif
 
@@ -367,11 +361,12 @@ static const uint32_t SINES[64] = {
     0x6FA87E4Fu, 0xFE2CE6E0u, 0xA3014314u, 0x4E0811A1u, 0xF7537E82u, 0xBD3AF235u, 0x2AD7D2BBu,
     0xEB86D391u,
 };
-static const uint8_t TURNS[4][4] = {{7, 12, 17, 22}, {5, 9, 14, 20}, {4, 11, 16, 23}, {6, 10, 15, 21}};
+static const uint8_t SHIFTS[4][4] =
+    {{7, 12, 17, 22}, {5, 9, 14, 20}, {4, 11, 16, 23}, {6, 10, 15, 21}};
 
-static void digest_block(uint32_t state[4], const uint8_t *block) {
+static void md5_block(uint32_t state[4], const uint8_t *block) {
     uint32_t m[16], a = state[0], b = state[1], c = state[2], d = state[3];
-    for (int i = 0; i < 16; i++) m[i] = read_little(block + 4 * i);
+    for (int i = 0; i < 16; i++) m[i] = read_le32(block + 4 * i);
     for (int i = 0; i < 64; i++) {
         uint32_t f;
         int word;
@@ -392,7 +387,7 @@ static void digest_block(uint32_t state[4], const uint8_t *block) {
         a = d;
         d = c;
         c = b;
-        b += f << TURNS[i / 16][i % 4] | f >> (32 - TURNS[i / 16][i % 4]);
+        b += f << SHIFTS[i / 16][i % 4] | f >> (32 - SHIFTS[i / 16][i % 4]);
     }
     state[0] += a;
     state[1] += b;
@@ -400,79 +395,82 @@ static void digest_block(uint32_t state[4], const uint8_t *block) {
     state[3] += d;
 }
 
-void md5_16(uint8_t out[16], const uint8_t *at, size_t size) {
+void md5_16(uint8_t out[16], const uint8_t *pos, size_t size) {
     enum { MD5_BLOCK = 64, LENGTH_BYTES = 8 };
     uint32_t state[4] = {0x67452301u, 0xEFCDAB89u, 0x98BADCFEu, 0x10325476u};
     uint8_t last[2 * MD5_BLOCK] = {0};
     uint64_t bits = (uint64_t)size * 8;
-    for (; size >= MD5_BLOCK; at += MD5_BLOCK, size -= MD5_BLOCK) digest_block(state, at);
-    if (size) memcpy(last, at, size);
+    for (; size >= MD5_BLOCK; pos += MD5_BLOCK, size -= MD5_BLOCK) md5_block(state, pos);
+    if (size) memcpy(last, pos, size);
     last[size] = 0x80;
     size_t end = size + 1 + LENGTH_BYTES <= MD5_BLOCK ? MD5_BLOCK : 2 * MD5_BLOCK;
     for (int i = 0; i < LENGTH_BYTES; i++) last[end - LENGTH_BYTES + i] = (uint8_t)(bits >> 8 * i);
-    for (size_t i = 0; i < end; i += MD5_BLOCK) digest_block(state, last + i);
+    for (size_t i = 0; i < end; i += MD5_BLOCK) md5_block(state, last + i);
     for (int i = 0; i < 16; i++) out[i] = (uint8_t)(state[i / 4] >> 8 * (i % 4));
 }
 
 #if defined(__x86_64__)
 /* One 32-bit word from each of eight messages. x86 is little-endian, like MD5. */
-typedef uint32_t Eight __attribute__((vector_size(4 * MD5_LANES)));
+typedef uint32_t U32x8 __attribute__((vector_size(4 * MD5_LANES)));
 
-#define BY_EIGHT __attribute__((target("avx2")))
-#define TURNED(words, bits) ((words) << (bits) | (words) >> (32 - (bits)))
+#define TARGET_X8 __attribute__((target("avx2")))
+#define ROTL32(words, bits) ((words) << (bits) | (words) >> (32 - (bits)))
 
-BY_EIGHT static void digest_eight(uint8_t out[MD5_LANES][16], const uint8_t blocks[MD5_LANES][64]) {
-    const Eight start[4] = {(Eight){0} + 0x67452301u, (Eight){0} + 0xEFCDAB89u, (Eight){0} + 0x98BADCFEu,
-                            (Eight){0} + 0x10325476u};
-    Eight m[16], a = start[0], b = start[1], c = start[2], d = start[3], f;
+TARGET_X8 static void md5_x8(uint8_t out[MD5_LANES][16], const uint8_t blocks[MD5_LANES][64]) {
+    const U32x8 start[4] =
+        {(U32x8){0} + 0x67452301u, (U32x8){0} + 0xEFCDAB89u, (U32x8){0} + 0x98BADCFEu,
+                            (U32x8){0} + 0x10325476u};
+    U32x8 m[16], a = start[0], b = start[1], c = start[2], d = start[3], f;
     uint32_t words[16][MD5_LANES], digests[4][MD5_LANES];
     for (int lane = 0; lane < MD5_LANES; lane++)
-        for (int i = 0; i < 16; i++) words[i][lane] = read_little(blocks[lane] + 4 * i);
+        for (int i = 0; i < 16; i++) words[i][lane] = read_le32(blocks[lane] + 4 * i);
     memcpy(m, words, sizeof m);
 /* The steps are unrolled so that word indexes and rotations are compile-time constants. */
-#define STEP(i, mixed, word)                                     \
-    f = (mixed) + a + SINES[i] + m[(word) % 16];                 \
-    a = d;                                                       \
-    d = c;                                                       \
-    c = b;                                                       \
-    b += TURNED(f, TURNS[(i) / 16][(i) % 4])
-#define FOUR(i, mixed, word, by)       \
-    STEP(i, mixed, word);              \
-    STEP((i) + 1, mixed, (word) + (by)); \
-    STEP((i) + 2, mixed, (word) + 2 * (by)); \
+#define STEP(i, mixed, word)                                            \
+    f = (mixed) + a + SINES[i] + m[(word) % 16];                        \
+    a = d;                                                              \
+    d = c;                                                              \
+    c = b;                                                              \
+    b += ROTL32(f, SHIFTS[(i) / 16][(i) % 4])
+#define STEP4(i, mixed, word, by)                                       \
+    STEP(i, mixed, word);                                               \
+    STEP((i) + 1, mixed, (word) + (by));                                \
+    STEP((i) + 2, mixed, (word) + 2 * (by));                            \
     STEP((i) + 3, mixed, (word) + 3 * (by))
-#define SIXTEEN(i, mixed, word, by)        \
-    FOUR(i, mixed, word, by);              \
-    FOUR((i) + 4, mixed, (word) + 4 * (by), by); \
-    FOUR((i) + 8, mixed, (word) + 8 * (by), by); \
-    FOUR((i) + 12, mixed, (word) + 12 * (by), by)
-    SIXTEEN(0, d ^ (b & (c ^ d)), 0, 1);
-    SIXTEEN(16, c ^ (d & (b ^ c)), 1, 5);
-    SIXTEEN(32, b ^ c ^ d, 5, 3);
-    SIXTEEN(48, c ^ (b | ~d), 0, 7);
-    const Eight state[4] = {start[0] + a, start[1] + b, start[2] + c, start[3] + d};
+#define STEP16(i, mixed, word, by)                                      \
+    STEP4(i, mixed, word, by);                                          \
+    STEP4((i) + 4, mixed, (word) + 4 * (by), by);                       \
+    STEP4((i) + 8, mixed, (word) + 8 * (by), by);                       \
+    STEP4((i) + 12, mixed, (word) + 12 * (by), by)
+    STEP16(0, d ^ (b & (c ^ d)), 0, 1);
+    STEP16(16, c ^ (d & (b ^ c)), 1, 5);
+    STEP16(32, b ^ c ^ d, 5, 3);
+    STEP16(48, c ^ (b | ~d), 0, 7);
+    const U32x8 state[4] = {start[0] + a, start[1] + b, start[2] + c, start[3] + d};
     memcpy(digests, state, sizeof digests);
     for (int lane = 0; lane < MD5_LANES; lane++)
         for (int i = 0; i < 4; i++) memcpy(out[lane] + 4 * i, &digests[i][lane], 4);
 }
 
-void md5_16_of_8(uint8_t out[MD5_LANES][16], const uint8_t *const at[MD5_LANES], const size_t size[MD5_LANES]) {
+void md5_16_x8(uint8_t out[MD5_LANES][16], const uint8_t *const pos[MD5_LANES],
+               const size_t size[MD5_LANES]) {
     uint8_t blocks[MD5_LANES][64] = {{0}};
     if (!__builtin_cpu_supports("avx2")) {
-        for (int lane = 0; lane < MD5_LANES; lane++) md5_16(out[lane], at[lane], size[lane]);
+        for (int lane = 0; lane < MD5_LANES; lane++) md5_16(out[lane], pos[lane], size[lane]);
         return;
     }
     for (int lane = 0; lane < MD5_LANES; lane++) {
         uint8_t *block = blocks[lane];
-        if (size[lane]) memcpy(block, at[lane], size[lane]);
+        if (size[lane]) memcpy(block, pos[lane], size[lane]);
         block[size[lane]] = 0x80;
         block[56] = (uint8_t)(size[lane] << 3);
         block[57] = (uint8_t)(size[lane] >> 5);
     }
-    digest_eight(out, blocks);
+    md5_x8(out, blocks);
 }
 #else
-void md5_16_of_8(uint8_t out[MD5_LANES][16], const uint8_t *const at[MD5_LANES], const size_t size[MD5_LANES]) {
-    for (int lane = 0; lane < MD5_LANES; lane++) md5_16(out[lane], at[lane], size[lane]);
+void md5_16_x8(uint8_t out[MD5_LANES][16], const uint8_t *const pos[MD5_LANES],
+               const size_t size[MD5_LANES]) {
+    for (int lane = 0; lane < MD5_LANES; lane++) md5_16(out[lane], pos[lane], size[lane]);
 }
 #endif

@@ -3,9 +3,6 @@
 #ifndef DYNAMO_RAY_CLIENTS_H
 #define DYNAMO_RAY_CLIENTS_H
 
-#define PY_SSIZE_T_CLEAN
-#include <Python.h>
-
 #include "requests.h"
 
 enum { CLIENT_PUT = 40, CLIENT_GET = 41, PUT_DONE = 50, GET_DONE = 51 };
@@ -13,20 +10,20 @@ enum { CLIENT_PUT = 40, CLIENT_GET = 41, PUT_DONE = 50, GET_DONE = 51 };
 /* The size limits for client requests, from core/settings.py. */
 typedef struct {
     uint64_t key_bytes, value_bytes, batch_keys, batch_bytes;
-} Bounds;
+} Limits;
 
 typedef struct {
     uint64_t call, expires_ms; /* set only if the request was parsed from a frame */
     bool is_put, is_strict;
-    uint32_t wanted; /* the quorum size (R or W), or 0 for the default */
+    uint32_t quorum; /* the quorum size (R or W), or 0 for the default */
     Row *rows;       /* reused for the next request */
-    size_t count, room;
+    size_t count, cap;
 } ClientRequest;
 
 /* Parse a request into rows that point into the input. Both return false if it needs the slow path:
  * it is invalid, exceeds a limit, or has a delete, a context, a TTL or a large value. */
-bool read_client_frame(ClientRequest *request, const Bounds *bounds, const uint8_t *payload,
+bool read_client_frame(ClientRequest *request, const Limits *limits, const uint8_t *payload,
                        size_t size);
-bool read_client_columns(ClientRequest *request, const Bounds *bounds, PyObject *columns);
+bool read_client_columns(ClientRequest *request, const Limits *limits, PyObject *columns);
 
 #endif

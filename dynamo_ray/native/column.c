@@ -1,57 +1,57 @@
 #include "column.h"
 
-PyObject *new_column(PyObject *of, int part, Py_ssize_t count, ListOf list_of) {
+PyObject *new_column(PyObject *owner, int field, Py_ssize_t count, ListBuilder build_list) {
     Column *column = PyObject_New(Column, &ColumnType);
     if (column == NULL) return NULL;
-    column->of = Py_NewRef(of);
+    column->owner = Py_NewRef(owner);
     column->list = NULL;
-    column->list_of = list_of;
-    column->part = part;
+    column->build_list = build_list;
+    column->field = field;
     column->count = count;
     return (PyObject *)column;
 }
 
 /* Build the list on first use, and return a borrowed reference to it, or NULL on error. */
-static PyObject *list_in(Column *column) {
-    if (column->list == NULL) column->list = column->list_of(column->of, column->part);
+static PyObject *column_list(Column *column) {
+    if (column->list == NULL) column->list = column->build_list(column->owner, column->field);
     return column->list;
 }
 
 static Py_ssize_t column_length(Column *column) { return column->count; }
 
-static PyObject *column_item(Column *column, Py_ssize_t at) {
-    PyObject *list = list_in(column);
-    return list == NULL ? NULL : PySequence_GetItem(list, at);
+static PyObject *column_item(Column *column, Py_ssize_t pos) {
+    PyObject *list = column_list(column);
+    return list == NULL ? NULL : PySequence_GetItem(list, pos);
 }
 
-static PyObject *column_part(Column *column, PyObject *which) {
-    PyObject *list = list_in(column);
-    return list == NULL ? NULL : PyObject_GetItem(list, which);
+static PyObject *column_subscript(Column *column, PyObject *index) {
+    PyObject *list = column_list(column);
+    return list == NULL ? NULL : PyObject_GetItem(list, index);
 }
 
-static int column_contains(Column *column, PyObject *one) {
-    PyObject *list = list_in(column);
-    return list == NULL ? -1 : PySequence_Contains(list, one);
+static int column_contains(Column *column, PyObject *item) {
+    PyObject *list = column_list(column);
+    return list == NULL ? -1 : PySequence_Contains(list, item);
 }
 
 static PyObject *column_iterate(Column *column) {
-    PyObject *list = list_in(column);
+    PyObject *list = column_list(column);
     return list == NULL ? NULL : PyObject_GetIter(list);
 }
 
-static PyObject *column_compare(Column *column, PyObject *other, int operation) {
-    PyObject *list = list_in(column);
-    if (list != NULL && Py_IS_TYPE(other, &ColumnType)) other = list_in((Column *)other);
-    return list == NULL || other == NULL ? NULL : PyObject_RichCompare(list, other, operation);
+static PyObject *column_compare(Column *column, PyObject *other, int op) {
+    PyObject *list = column_list(column);
+    if (list != NULL && Py_IS_TYPE(other, &ColumnType)) other = column_list((Column *)other);
+    return list == NULL || other == NULL ? NULL : PyObject_RichCompare(list, other, op);
 }
 
 static PyObject *column_repr(Column *column) {
-    PyObject *list = list_in(column);
+    PyObject *list = column_list(column);
     return list == NULL ? NULL : PyObject_Repr(list);
 }
 
 static void column_dealloc(Column *column) {
-    Py_DECREF(column->of);
+    Py_DECREF(column->owner);
     Py_XDECREF(column->list);
     PyObject_Free(column);
 }
@@ -63,7 +63,7 @@ static PySequenceMethods column_sequence = {
 };
 static PyMappingMethods column_mapping = {
     .mp_length = (lenfunc)column_length,
-    .mp_subscript = (binaryfunc)column_part,
+    .mp_subscript = (binaryfunc)column_subscript,
 };
 
 PyTypeObject ColumnType = {

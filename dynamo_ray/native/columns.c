@@ -1,33 +1,32 @@
 /* Helpers that process a client's whole batch of keys or values in one call. They give the same
  * results as the slower Python code in client/rows.py and wire/frames.py. */
 #include "functions.h"
-
 #include "frames.h"
 
-enum { SEED_SIZE = 16, COUNTED = 4, DEEPEST = 8 };
+enum { SEED_SIZE = 16, COUNTER_SIZE = 4, MAX_DEPTH = 8 };
 
-static PyObject *types_of(PyObject *module, PyObject *some) {
-    PyObject *types = PySet_New(NULL), *each = types == NULL ? NULL : PyObject_GetIter(some), *one;
+static PyObject *types_of(PyObject *Py_UNUSED(module), PyObject *iterable) {
+    PyObject *types = PySet_New(NULL), *iter = types == NULL ? NULL : PyObject_GetIter(iterable),
+        *item;
     PyTypeObject *last = NULL; /* skips the set insertion while the type repeats */
-    (void)module;
-    while (each != NULL && (one = PyIter_Next(each)) != NULL) {
-        PyTypeObject *type = Py_TYPE(one);
-        if (type != last && PySet_Add(types, (PyObject *)type)) Py_CLEAR(each);
+    while (iter != NULL && (item = PyIter_Next(iter)) != NULL) {
+        PyTypeObject *type = Py_TYPE(item);
+        if (type != last && PySet_Add(types, (PyObject *)type)) Py_CLEAR(iter);
         last = type;
-        Py_DECREF(one);
+        Py_DECREF(item);
     }
-    if (each == NULL || PyErr_Occurred()) Py_CLEAR(types);
-    Py_XDECREF(each);
+    if (iter == NULL || PyErr_Occurred()) Py_CLEAR(types);
+    Py_XDECREF(iter);
     return types;
 }
 
-static PyObject *length_of(PyObject *module, PyObject *column) {
+static PyObject *length_of(PyObject *Py_UNUSED(module), PyObject *column) {
     Py_ssize_t size = 0;
-    (void)module;
     PyObject *items = PySequence_Fast(column, "a column must be a sequence");
     for (Py_ssize_t i = 0; items != NULL && i < PySequence_Fast_GET_SIZE(items); i++) {
         PyObject *item = PySequence_Fast_GET_ITEM(items, i);
-        Py_ssize_t length = PyBytes_CheckExact(item) ? PyBytes_GET_SIZE(item) : item == Py_None ? 0 : PyObject_Size(item);
+        Py_ssize_t length = PyBytes_CheckExact(item) ? PyBytes_GET_SIZE(item)
+                                                     : item == Py_None ? 0 : PyObject_Size(item);
         if (length < 0) Py_CLEAR(items);
         else size += length;
     }
@@ -36,17 +35,16 @@ static PyObject *length_of(PyObject *module, PyObject *column) {
 }
 
 /* put_ids(seed, count): derive each id by adding its index to the seed's last four bytes. */
-static PyObject *put_ids(PyObject *module, PyObject *args) {
+static PyObject *put_ids(PyObject *Py_UNUSED(module), PyObject *args) {
     const char *seed;
     Py_ssize_t size, count;
-    (void)module;
     if (!PyArg_ParseTuple(args, "y#n", &seed, &size, &count)) return NULL;
     if (size != SEED_SIZE || count < 0 || count > UINT32_MAX) {
         PyErr_SetString(PyExc_ValueError,
             "put_ids() needs a 16-byte seed and a count from 0 to 2**32 - 1");
         return NULL;
     }
-    uint32_t first = read_u32((const uint8_t *)seed + SEED_SIZE - COUNTED);
+    uint32_t first = read_u32((const uint8_t *)seed + SEED_SIZE - COUNTER_SIZE);
     PyObject *ids = PyList_New(count);
     for (Py_ssize_t i = 0; ids != NULL && i < count; i++) {
         PyObject *id = PyBytes_FromStringAndSize(seed, SEED_SIZE);
@@ -54,7 +52,7 @@ static PyObject *put_ids(PyObject *module, PyObject *args) {
             Py_CLEAR(ids);
             break;
         }
-        write_u32((uint8_t *)PyBytes_AS_STRING(id) + SEED_SIZE - COUNTED, first + (uint32_t)i);
+        write_u32((uint8_t *)PyBytes_AS_STRING(id) + SEED_SIZE - COUNTER_SIZE, first + (uint32_t)i);
         PyList_SET_ITEM(ids, i, id);
     }
     return ids;
@@ -66,20 +64,20 @@ static void put_text(Buffer *out, const char *text, size_t size) {
     if (size < 32) {
         put_byte(out, (uint8_t)(0xA0 | size));
     } else {
-        int form = size < 1u << 8 ? 0 : size < 1u << 16 ? 1 : 2;
-        put_byte(out, (uint8_t)(0xD9 + form));
-        put_number(out, size, (size_t)1 << form);
+        int tag = size < 1u << 8 ? 0 : size < 1u << 16 ? 1 : 2;
+        put_byte(out, (uint8_t)(0xD9 + tag));
+        put_number(out, size, (size_t)1 << tag);
     }
-    uint8_t *at = room_for(out, size);
-    if (at == NULL) return;
-    memcpy(at, text, size);
+    uint8_t *pos = reserve(out, size);
+    if (pos == NULL) return;
+    memcpy(pos, text, size);
     out->size += size;
 }
 
 static bool put_int(Buffer *out, PyObject *number) {
-    int is_over;
-    long long value = PyLong_AsLongLongAndOverflow(number, &is_over);
-    if (is_over || value < 0) return false; /* negative numbers are never sent */
+    int overflow;
+    long long value = PyLong_AsLongLongAndOverflow(number, &overflow);
+    if (overflow || value < 0) return false; /* negative numbers are never sent */
     put_uint(out, (uint64_t)value);
     return true;
 }
@@ -103,7 +101,7 @@ static bool put_item(Buffer *out, PyObject *item, int depth) {
         put_text(out, text, (size_t)size);
         return true;
     }
-    if ((!PyList_CheckExact(item) && !PyTuple_CheckExact(item)) || depth == DEEPEST) return false;
+    if ((!PyList_CheckExact(item) && !PyTuple_CheckExact(item)) || depth == MAX_DEPTH) return false;
     Py_ssize_t count = PySequence_Fast_GET_SIZE(item);
     if (count > UINT32_MAX) return false;
     put_array(out, (size_t)count);
@@ -112,13 +110,15 @@ static bool put_item(Buffer *out, PyObject *item, int depth) {
     return true;
 }
 
-static PyObject *pack(PyObject *module, PyObject *fields) {
+static PyObject *pack(PyObject *Py_UNUSED(module), PyObject *fields) {
     static Buffer out; /* safe to share: no Python code runs while it is in use */
-    (void)module;
-    if (room_for(&out, FRAME_HEAD) != NULL) out.size = FRAME_HEAD;
-    bool is_packed = put_item(&out, fields, 0) && out.size - FRAME_HEAD <= UINT32_MAX && end_frame(&out, 0);
+    if (reserve(&out, FRAME_HEAD) != NULL) out.size = FRAME_HEAD;
+    bool is_packed = put_item(&out, fields, 0) && out.size - FRAME_HEAD <= UINT32_MAX &&
+        end_frame(&out, 0);
     PyErr_Clear(); /* the Python packer will raise its own error for the item */
-    PyObject *frame = is_packed ? PyBytes_FromStringAndSize((const char *)out.at, (Py_ssize_t)out.size) : Py_NewRef(Py_None);
+    PyObject *frame = is_packed
+        ? PyBytes_FromStringAndSize((const char *)out.ptr, (Py_ssize_t)out.size)
+        : Py_NewRef(Py_None);
     clear_buffer(&out);
     return frame;
 }
@@ -131,12 +131,12 @@ static PyMethodDef functions[] = {
 };
 
 /* `pack` is exported only if the C checksum is fast. Otherwise Python's packer is faster. */
-static PyMethodDef if_quick[] = {
+static PyMethodDef fast_crc_functions[] = {
     {"pack", pack, METH_O, "Encode a message as a frame, or return None if Python must do it."},
     {NULL, NULL, 0, NULL},
 };
 
 int add_columns(PyObject *module) {
     if (PyModule_AddFunctions(module, functions)) return -1;
-    return is_crc32_quick ? PyModule_AddFunctions(module, if_quick) : 0;
+    return has_fast_crc32 ? PyModule_AddFunctions(module, fast_crc_functions) : 0;
 }

@@ -2,9 +2,6 @@
 #ifndef DYNAMO_RAY_FUNCTIONS_H
 #define DYNAMO_RAY_FUNCTIONS_H
 
-#define PY_SSIZE_T_CLEAN
-#include <Python.h>
-
 #include "bytes.h"
 
 /* Merkle tree hashing for core/replica/forest.py. The docstrings are in node.c. */

@@ -9,161 +9,161 @@ typedef struct {
     PyObject_HEAD
     PyObject *state, *seal, *resolver;
     char degraded;
-} Kept;
+} FoundBase;
 
-static PyObject *chosen; /* name of the Python method that decodes non-simple states */
+static PyObject *resolve_name; /* name of the Python method that decodes non-simple states */
 
-static void keep(Kept *kept, PyObject *state, PyObject *seal, PyObject *resolver, bool degraded) {
-    Py_XSETREF(kept->state, Py_NewRef(state));
-    Py_XSETREF(kept->seal, Py_NewRef(seal));
-    Py_XSETREF(kept->resolver, Py_NewRef(resolver));
-    kept->degraded = degraded;
+static void set_fields(FoundBase *self, PyObject *state, PyObject *seal, PyObject *resolver,
+                       bool degraded) {
+    Py_XSETREF(self->state, Py_NewRef(state));
+    Py_XSETREF(self->seal, Py_NewRef(seal));
+    Py_XSETREF(self->resolver, Py_NewRef(resolver));
+    self->degraded = degraded;
 }
 
-static int kept_init(Kept *kept, PyObject *args, PyObject *names) {
-    static char *known[] = {"state", "seal", "degraded", "resolver", NULL};
+static int found_init(FoundBase *self, PyObject *args, PyObject *kwargs) {
+    static char *kwlist[] = {"state", "seal", "degraded", "resolver", NULL};
     PyObject *state, *seal, *resolver = Py_None;
     int degraded;
-    if (!PyArg_ParseTupleAndKeywords(args, names, "OOp|O", known, &state, &seal, &degraded, &resolver))
+    if (!PyArg_ParseTupleAndKeywords(args, kwargs, "OOp|O", kwlist, &state, &seal, &degraded,
+                                     &resolver))
         return -1;
-    keep(kept, state, seal, resolver, degraded);
+    set_fields(self, state, seal, resolver, degraded);
     return 0;
 }
 
 /* all_of(results, resolver): `results` is a list of (state, seal, degraded) tuples. */
-static PyObject *kept_all_of(PyObject *type, PyObject *args) {
+static PyObject *found_from_list(PyObject *type, PyObject *args) {
     PyObject *results, *resolver;
     if (!PyArg_ParseTuple(args, "O!O", &PyList_Type, &results, &resolver)) return NULL;
-    PyObject *all = PyList_New(PyList_GET_SIZE(results));
-    for (Py_ssize_t i = 0; all != NULL && i < PyList_GET_SIZE(results); i++) {
-        PyObject *one = PyList_GET_ITEM(results, i);
-        if (!PyTuple_CheckExact(one) || PyTuple_GET_SIZE(one) != 3) {
+    PyObject *list = PyList_New(PyList_GET_SIZE(results));
+    for (Py_ssize_t i = 0; list != NULL && i < PyList_GET_SIZE(results); i++) {
+        PyObject *entry = PyList_GET_ITEM(results, i);
+        if (!PyTuple_CheckExact(entry) || PyTuple_GET_SIZE(entry) != 3) {
             PyErr_SetString(PyExc_TypeError, "each result must be a tuple (state, seal, degraded)");
-            Py_CLEAR(all);
+            Py_CLEAR(list);
             break;
         }
-        Kept *kept = (Kept *)((PyTypeObject *)type)->tp_alloc((PyTypeObject *)type, 0);
-        if (kept == NULL) {
-            Py_CLEAR(all);
+        FoundBase *self = (FoundBase *)((PyTypeObject *)type)->tp_alloc((PyTypeObject *)type, 0);
+        if (self == NULL) {
+            Py_CLEAR(list);
             break;
         }
-        keep(kept, PyTuple_GET_ITEM(one, 0), PyTuple_GET_ITEM(one, 1), resolver,
-             PyTuple_GET_ITEM(one, 2) == Py_True);
-        if (resolver == Py_None) PyObject_GC_UnTrack(kept); /* bytes cannot be part of a cycle */
-        PyList_SET_ITEM(all, i, (PyObject *)kept);
+        set_fields(self, PyTuple_GET_ITEM(entry, 0), PyTuple_GET_ITEM(entry, 1), resolver,
+                   PyTuple_GET_ITEM(entry, 2) == Py_True);
+        if (resolver == Py_None) PyObject_GC_UnTrack(self); /* bytes cannot be part of a cycle */
+        PyList_SET_ITEM(list, i, (PyObject *)self);
     }
-    return all;
+    return list;
 }
 
-static PyObject *kept_value(Kept *kept, void *unused) {
-    (void)unused;
-    if (kept->state == NULL || kept->state == Py_None) Py_RETURN_NONE;
-    if (PyBytes_CheckExact(kept->state)) {
-        const uint8_t *state = (const uint8_t *)PyBytes_AS_STRING(kept->state);
-        size_t size = (size_t)PyBytes_GET_SIZE(kept->state);
+static PyObject *found_value(FoundBase *self, void *Py_UNUSED(unused)) {
+    if (self->state == NULL || self->state == Py_None) Py_RETURN_NONE;
+    if (PyBytes_CheckExact(self->state)) {
+        const uint8_t *state = (const uint8_t *)PyBytes_AS_STRING(self->state);
+        size_t size = (size_t)PyBytes_GET_SIZE(self->state);
         if (is_simple(state, size)) {
             if (state[KIND_AT] != VALUE) Py_RETURN_NONE;
             return PyBytes_FromStringAndSize((const char *)state + PAYLOAD_AT,
                                              (Py_ssize_t)(size - PAYLOAD_AT));
         }
     }
-    return PyObject_CallMethodNoArgs((PyObject *)kept, chosen);
+    return PyObject_CallMethodNoArgs((PyObject *)self, resolve_name);
 }
 
-static int kept_traverse(Kept *kept, visitproc visit, void *arg) {
-    Py_VISIT(kept->state);
-    Py_VISIT(kept->seal);
-    Py_VISIT(kept->resolver);
+static int found_traverse(FoundBase *self, visitproc visit, void *arg) {
+    Py_VISIT(self->state);
+    Py_VISIT(self->seal);
+    Py_VISIT(self->resolver);
     return 0;
 }
 
-static int kept_clear(Kept *kept) {
-    Py_CLEAR(kept->state);
-    Py_CLEAR(kept->seal);
-    Py_CLEAR(kept->resolver);
+static int found_clear(FoundBase *self) {
+    Py_CLEAR(self->state);
+    Py_CLEAR(self->seal);
+    Py_CLEAR(self->resolver);
     return 0;
 }
 
-static void kept_dealloc(Kept *kept) {
-    PyObject_GC_UnTrack(kept);
-    kept_clear(kept);
-    Py_TYPE(kept)->tp_free(kept);
+static void found_dealloc(FoundBase *self) {
+    PyObject_GC_UnTrack(self);
+    found_clear(self);
+    Py_TYPE(self)->tp_free(self);
 }
 
-static PyMethodDef kept_methods[] = {
-    {"all_of", kept_all_of, METH_VARARGS | METH_CLASS,
+static PyMethodDef found_methods[] = {
+    {"all_of", found_from_list, METH_VARARGS | METH_CLASS,
      "Return a list with one instance per (state, seal, degraded) tuple."},
     {NULL, NULL, 0, NULL},
 };
 
-static PyMemberDef kept_members[] = {
-    {"_state", T_OBJECT, offsetof(Kept, state), 0, NULL},
-    {"_seal", T_OBJECT, offsetof(Kept, seal), 0, NULL},
-    {"_resolver", T_OBJECT, offsetof(Kept, resolver), 0, NULL},
-    {"degraded", T_BOOL, offsetof(Kept, degraded), 0, NULL},
+static PyMemberDef found_members[] = {
+    {"_state", T_OBJECT, offsetof(FoundBase, state), 0, NULL},
+    {"_seal", T_OBJECT, offsetof(FoundBase, seal), 0, NULL},
+    {"_resolver", T_OBJECT, offsetof(FoundBase, resolver), 0, NULL},
+    {"degraded", T_BOOL, offsetof(FoundBase, degraded), 0, NULL},
     {NULL, 0, 0, 0, NULL},
 };
 
-static PyGetSetDef kept_properties[] = {
-    {"value", (getter)kept_value, NULL, 
+static PyGetSetDef found_getset[] = {
+    {"value", (getter)found_value, NULL, 
      "The key's value, or None if the key does not exist.\n\nConcurrent values are merged by the "
      "client's resolver. Without one, raises ConflictError.",
      NULL},
     {NULL, NULL, NULL, NULL, NULL},
 };
 
-static PyTypeObject KeptType = {
+static PyTypeObject FoundBaseType = {
     PyVarObject_HEAD_INIT(NULL, 0)
     .tp_name = "dynamo_ray.native._compiled.Kept",
     .tp_doc = "The result of a get.",
-    .tp_basicsize = sizeof(Kept),
+    .tp_basicsize = sizeof(FoundBase),
     .tp_flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_HAVE_GC | Py_TPFLAGS_BASETYPE,
     .tp_new = PyType_GenericNew,
-    .tp_init = (initproc)kept_init,
-    .tp_dealloc = (destructor)kept_dealloc,
-    .tp_traverse = (traverseproc)kept_traverse,
-    .tp_clear = (inquiry)kept_clear,
-    .tp_methods = kept_methods,
-    .tp_members = kept_members,
-    .tp_getset = kept_properties,
+    .tp_init = (initproc)found_init,
+    .tp_dealloc = (destructor)found_dealloc,
+    .tp_traverse = (traverseproc)found_traverse,
+    .tp_clear = (inquiry)found_clear,
+    .tp_methods = found_methods,
+    .tp_members = found_members,
+    .tp_getset = found_getset,
 };
 
 /* Create a one-item instance of a tuple subclass. Since Python 3.14 this must go through
  * tuple.__new__, which initializes the cached hash. */
-static PyObject *single_of(PyTypeObject *type, PyObject *item) {
+static PyObject *new_single(PyTypeObject *type, PyObject *item) {
 #if PY_VERSION_HEX >= 0x030E0000
-    PyObject *items = PyTuple_Pack(1, item), *made = NULL;
+    PyObject *items = PyTuple_Pack(1, item), *result = NULL;
     PyObject *args = items == NULL ? NULL : PyTuple_Pack(1, items);
-    if (args != NULL) made = PyTuple_Type.tp_new(type, args, NULL);
+    if (args != NULL) result = PyTuple_Type.tp_new(type, args, NULL);
     Py_XDECREF(args);
     Py_XDECREF(items);
 #else
-    PyObject *made = type->tp_alloc(type, 1);
-    if (made != NULL) PyTuple_SET_ITEM(made, 0, Py_NewRef(item));
+    PyObject *result = type->tp_alloc(type, 1);
+    if (result != NULL) PyTuple_SET_ITEM(result, 0, Py_NewRef(item));
 #endif
-    if (made != NULL && PyBytes_CheckExact(item)) PyObject_GC_UnTrack(made); /* no cycle possible */
-    return made;
+    if (result != NULL && PyBytes_CheckExact(item)) PyObject_GC_UnTrack(result); /* no cycle */
+    return result;
 }
 
-static PyObject *written_of(PyObject *module, PyObject *args) {
+static PyObject *written_of(PyObject *Py_UNUSED(module), PyObject *args) {
     PyTypeObject *type;
     PyObject *contexts;
-    (void)module;
     if (!PyArg_ParseTuple(args, "O!O!", &PyType_Type, &type, &PyList_Type, &contexts)) return NULL;
     if (!PyType_IsSubtype(type, &PyTuple_Type)) {
         PyErr_SetString(PyExc_TypeError, "written_of() needs a subclass of tuple");
         return NULL;
     }
-    PyObject *all = PyList_New(PyList_GET_SIZE(contexts));
-    for (Py_ssize_t i = 0; all != NULL && i < PyList_GET_SIZE(contexts); i++) {
-        PyObject *written = single_of(type, PyList_GET_ITEM(contexts, i));
+    PyObject *list = PyList_New(PyList_GET_SIZE(contexts));
+    for (Py_ssize_t i = 0; list != NULL && i < PyList_GET_SIZE(contexts); i++) {
+        PyObject *written = new_single(type, PyList_GET_ITEM(contexts, i));
         if (written == NULL) {
-            Py_CLEAR(all);
+            Py_CLEAR(list);
             break;
         }
-        PyList_SET_ITEM(all, i, written);
+        PyList_SET_ITEM(list, i, written);
     }
-    return all;
+    return list;
 }
 
 static PyMethodDef functions[] = {
@@ -173,7 +173,8 @@ static PyMethodDef functions[] = {
 };
 
 int add_kept(PyObject *module) {
-    chosen = PyUnicode_InternFromString("_chosen");
-    if (chosen == NULL || PyType_Ready(&KeptType) || PyModule_AddFunctions(module, functions)) return -1;
-    return PyModule_AddObjectRef(module, "Kept", (PyObject *)&KeptType);
+    resolve_name = PyUnicode_InternFromString("_chosen");
+    if (resolve_name == NULL || PyType_Ready(&FoundBaseType) ||
+        PyModule_AddFunctions(module, functions)) return -1;
+    return PyModule_AddObjectRef(module, "Kept", (PyObject *)&FoundBaseType);
 }

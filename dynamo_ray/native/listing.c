@@ -1,22 +1,22 @@
 #include "listing.h"
 
-PyObject *listing_of(const Table *table) {
+PyObject *new_listing(const Table *table) {
     Listing *listing = PyObject_New(Listing, &ListingType);
     if (listing == NULL) return NULL;
     listing->keys = (Buffer){NULL, 0, 0, false};
     listing->count = 0;
     listing->ends = PyMem_Malloc((table->count + 1) * sizeof *listing->ends);
-    uint32_t place = 0;
-    for (Block *block; listing->ends != NULL && (block = next_block(table, &place)) != NULL; place++) {
-        Piece key = key_in(block);
-        size_t wanted = key.size + 1; /* at least one byte, even for an empty key */
+    uint32_t idx = 0;
+    for (Block *block; listing->ends != NULL && (block = next_block(table, &idx)) != NULL; idx++) {
+        Slice key = block_key(block);
+        size_t needed = key.size + 1; /* at least one byte, even for an empty key */
         if (listing->count == 0) { /* reserve for all keys, assuming they are this long */
-            wanted *= table->count;
-            if (wanted > table->content) wanted = table->content + 1;
+            needed *= table->count;
+            if (needed > table->content) needed = table->content + 1;
         }
-        uint8_t *at = room_for(&listing->keys, wanted);
-        if (at == NULL) break;
-        memcpy(at, key.at, key.size);
+        uint8_t *pos = reserve(&listing->keys, needed);
+        if (pos == NULL) break;
+        memcpy(pos, key.ptr, key.size);
         listing->keys.size += key.size;
         listing->ends[listing->count++] = listing->keys.size;
     }
@@ -28,31 +28,31 @@ PyObject *listing_of(const Table *table) {
 }
 
 static void listing_dealloc(Listing *listing) {
-    PyMem_Free(listing->keys.at);
+    PyMem_Free(listing->keys.ptr);
     PyMem_Free(listing->ends);
     PyObject_Free(listing);
 }
 
 static Py_ssize_t listing_length(Listing *listing) { return (Py_ssize_t)listing->count; }
 
-static PyObject *listing_item(Listing *listing, Py_ssize_t at) {
-    if (at < 0 || at >= (Py_ssize_t)listing->count) {
+static PyObject *listing_item(Listing *listing, Py_ssize_t pos) {
+    if (pos < 0 || pos >= (Py_ssize_t)listing->count) {
         PyErr_SetString(PyExc_IndexError, "key index out of range");
         return NULL;
     }
-    Piece key = key_at(listing, (size_t)at);
-    return PyBytes_FromStringAndSize((const char *)key.at, (Py_ssize_t)key.size);
+    Slice key = key_at(listing, (size_t)pos);
+    return PyBytes_FromStringAndSize((const char *)key.ptr, (Py_ssize_t)key.size);
 }
 
 /* Return one key, or a list of keys for a slice. */
-static PyObject *listing_part(Listing *listing, PyObject *which) {
+static PyObject *listing_subscript(Listing *listing, PyObject *index) {
     Py_ssize_t start, stop, step;
-    if (!PySlice_Check(which)) {
-        Py_ssize_t at = PyNumber_AsSsize_t(which, PyExc_IndexError);
-        if (at == -1 && PyErr_Occurred()) return NULL;
-        return listing_item(listing, at < 0 ? at + (Py_ssize_t)listing->count : at);
+    if (!PySlice_Check(index)) {
+        Py_ssize_t pos = PyNumber_AsSsize_t(index, PyExc_IndexError);
+        if (pos == -1 && PyErr_Occurred()) return NULL;
+        return listing_item(listing, pos < 0 ? pos + (Py_ssize_t)listing->count : pos);
     }
-    if (PySlice_Unpack(which, &start, &stop, &step)) return NULL;
+    if (PySlice_Unpack(index, &start, &stop, &step)) return NULL;
     Py_ssize_t count = PySlice_AdjustIndices((Py_ssize_t)listing->count, &start, &stop, step);
     PyObject *keys = PyList_New(count);
     for (Py_ssize_t i = 0; keys != NULL && i < count; i++) {
@@ -69,7 +69,7 @@ static PySequenceMethods listing_sequence = {
 };
 static PyMappingMethods listing_mapping = {
     .mp_length = (lenfunc)listing_length,
-    .mp_subscript = (binaryfunc)listing_part,
+    .mp_subscript = (binaryfunc)listing_subscript,
 };
 
 PyTypeObject ListingType = {

@@ -14,11 +14,11 @@ typedef struct {
 extern PyTypeObject ListingType;
 
 /* Take a snapshot of the table's keys. Returns NULL with an exception set on failure. */
-PyObject *listing_of(const Table *table);
+PyObject *new_listing(const Table *table);
 
-static inline Piece key_at(const Listing *listing, size_t at) {
-    size_t start = at ? listing->ends[at - 1] : 0;
-    return (Piece){listing->keys.at + start, listing->ends[at] - start};
+static inline Slice key_at(const Listing *listing, size_t pos) {
+    size_t start = pos ? listing->ends[pos - 1] : 0;
+    return (Slice){listing->keys.ptr + start, listing->ends[pos] - start};
 }
 
 #endif

@@ -5,20 +5,20 @@
 #include "listing.h"
 #include "order.h"
 
-typedef enum { KEYS, VALUES, ITEMS } Part;
+typedef enum { KEYS, VALUES, ITEMS } ViewKind;
 
 /* The object that keys(), values() and items() return. */
 typedef struct {
     PyObject_HEAD
     Table *table;
-    Part part;
+    ViewKind kind;
 } View;
 
 typedef struct {
     PyObject_HEAD
     Table *table; /* NULL once the iterator is exhausted */
-    Part part;
-    uint32_t place, count, moves;
+    ViewKind kind;
+    uint32_t idx, count, compactions;
 } Iterator;
 
 static PyTypeObject ViewType, IteratorType;
@@ -29,14 +29,15 @@ static bool are_bytes(PyObject *key, PyObject *state) {
     return false;
 }
 
-static Piece piece_of(PyObject *bytes) {
-    return (Piece){(const uint8_t *)PyBytes_AS_STRING(bytes), (size_t)PyBytes_GET_SIZE(bytes)};
+static Slice as_slice(PyObject *bytes) {
+    return (Slice){(const uint8_t *)PyBytes_AS_STRING(bytes), (size_t)PyBytes_GET_SIZE(bytes)};
 }
 
-static PyObject *object_of(const Block *block, Part part) {
-    PyObject *key = part == VALUES ? NULL : key_object(block), *state = part == KEYS ? NULL : state_object(block);
-    if (part == KEYS) return key;
-    if (part == VALUES) return state;
+static PyObject *block_item(const Block *block, ViewKind kind) {
+    PyObject *key = kind == VALUES ? NULL : key_object(block),
+        *state = kind == KEYS ? NULL : state_object(block);
+    if (kind == KEYS) return key;
+    if (kind == VALUES) return state;
     PyObject *item = key != NULL && state != NULL ? PyTuple_Pack(2, key, state) : NULL;
     Py_XDECREF(key);
     Py_XDECREF(state);
@@ -47,7 +48,7 @@ static PyObject *object_of(const Block *block, Part part) {
 
 static PyObject *table_item(Table *table, PyObject *key) {
     if (!are_bytes(key, NULL)) return NULL;
-    Block *block = find_block(table, key_of(piece_of(key)));
+    Block *block = find_block(table, hash_key(as_slice(key)));
     if (block != NULL) return state_object(block);
     PyErr_SetObject(PyExc_KeyError, key);
     return NULL;
@@ -55,73 +56,74 @@ static PyObject *table_item(Table *table, PyObject *key) {
 
 static int set_item(Table *table, PyObject *key, PyObject *state) {
     if (!are_bytes(key, state)) return -1;
-    Key found = key_of(piece_of(key));
+    Key hashed = hash_key(as_slice(key));
     Block *before = NULL;
     if (state == NULL) {
-        before = take_block(table, found);
+        before = remove_block(table, hashed);
         if (before == NULL) PyErr_SetObject(PyExc_KeyError, key);
     } else {
-        Block *block = new_block(found.bytes, piece_of(state), state);
-        if (block != NULL && !put_block(table, found, block, &before)) free_block(block);
+        Block *block = new_block(hashed.bytes, as_slice(state), state);
+        if (block != NULL && !put_block(table, hashed, block, &before)) free_block(block);
     }
     if (before != NULL) free_block(before);
     return PyErr_Occurred() ? -1 : 0;
 }
 
 static int table_contains(Table *table, PyObject *key) {
-    return are_bytes(key, NULL) ? find_block(table, key_of(piece_of(key))) != NULL : -1;
+    return are_bytes(key, NULL) ? find_block(table, hash_key(as_slice(key))) != NULL : -1;
 }
 
 static Py_ssize_t table_length(Table *table) { return table->count; }
 
 /* Read the arguments of `get`, `pop` and `setdefault`: a key and an optional default. */
-static bool read_arguments(const char *name, PyObject *const *given, Py_ssize_t count, PyObject **otherwise) {
+static bool read_arguments(const char *name, PyObject *const *args, Py_ssize_t count,
+                           PyObject **fallback) {
     if (count < 1 || count > 2) {
         PyErr_Format(PyExc_TypeError, "%s takes a key and an optional default", name);
         return false;
     }
-    if (count == 2) *otherwise = given[1];
-    return are_bytes(given[0], NULL);
+    if (count == 2) *fallback = args[1];
+    return are_bytes(args[0], NULL);
 }
 
-static PyObject *table_get(Table *table, PyObject *const *given, Py_ssize_t count) {
-    PyObject *otherwise = Py_None;
-    if (!read_arguments("get", given, count, &otherwise)) return NULL;
-    Block *block = find_block(table, key_of(piece_of(given[0])));
-    return block != NULL ? state_object(block) : Py_NewRef(otherwise);
+static PyObject *table_get(Table *table, PyObject *const *args, Py_ssize_t count) {
+    PyObject *fallback = Py_None;
+    if (!read_arguments("get", args, count, &fallback)) return NULL;
+    Block *block = find_block(table, hash_key(as_slice(args[0])));
+    return block != NULL ? state_object(block) : Py_NewRef(fallback);
 }
 
-static PyObject *table_pop(Table *table, PyObject *const *given, Py_ssize_t count) {
-    PyObject *otherwise = NULL;
-    if (!read_arguments("pop", given, count, &otherwise)) return NULL;
-    Key key = key_of(piece_of(given[0]));
+static PyObject *table_pop(Table *table, PyObject *const *args, Py_ssize_t count) {
+    PyObject *fallback = NULL;
+    if (!read_arguments("pop", args, count, &fallback)) return NULL;
+    Key key = hash_key(as_slice(args[0]));
     Block *block = find_block(table, key);
     if (block == NULL) {
-        if (otherwise == NULL) PyErr_SetObject(PyExc_KeyError, given[0]);
-        return Py_XNewRef(otherwise);
+        if (fallback == NULL) PyErr_SetObject(PyExc_KeyError, args[0]);
+        return Py_XNewRef(fallback);
     }
     PyObject *state = state_object(block);
-    if (state != NULL) free_block(take_block(table, key));
+    if (state != NULL) free_block(remove_block(table, key));
     return state;
 }
 
-static PyObject *table_setdefault(Table *table, PyObject *const *given, Py_ssize_t count) {
-    PyObject *otherwise = Py_None;
-    if (!read_arguments("setdefault", given, count, &otherwise)) return NULL;
-    Block *block = find_block(table, key_of(piece_of(given[0])));
+static PyObject *table_setdefault(Table *table, PyObject *const *args, Py_ssize_t count) {
+    PyObject *fallback = Py_None;
+    if (!read_arguments("setdefault", args, count, &fallback)) return NULL;
+    Block *block = find_block(table, hash_key(as_slice(args[0])));
     if (block != NULL) return state_object(block);
-    return set_item(table, given[0], otherwise) ? NULL : Py_NewRef(otherwise);
+    return set_item(table, args[0], fallback) ? NULL : Py_NewRef(fallback);
 }
 
 /* ---- all keys */
 
 /* Copy all entries of another table, without creating Python objects. */
-static int take_blocks(Table *table, const Table *from) {
-    uint32_t place = 0;
-    for (Block *block; from != table && (block = next_block(from, &place)) != NULL; place++) {
+static int copy_blocks(Table *table, const Table *from) {
+    uint32_t idx = 0;
+    for (Block *block; from != table && (block = next_block(from, &idx)) != NULL; idx++) {
         Block *copy = copy_block(block), *before = NULL;
         if (copy == NULL) return -1;
-        if (!put_block(table, (Key){key_in(copy), from->hashes[place]}, copy, &before)) {
+        if (!put_block(table, (Key){block_key(copy), from->hashes[idx]}, copy, &before)) {
             free_block(copy);
             return -1;
         }
@@ -130,16 +132,18 @@ static int take_blocks(Table *table, const Table *from) {
     return 0;
 }
 
-static int take_all(Table *table, PyObject *given) {
-    if (Py_IS_TYPE(given, &TableType)) return take_blocks(table, (const Table *)given);
-    PyObject *items = PyObject_HasAttrString(given, "keys") ? PyMapping_Items(given) : PySequence_List(given);
+static int update_from(Table *table, PyObject *arg) {
+    if (Py_IS_TYPE(arg, &TableType)) return copy_blocks(table, (const Table *)arg);
+    PyObject *items = PyObject_HasAttrString(arg, "keys") ? PyMapping_Items(arg)
+                                                          : PySequence_List(arg);
     for (Py_ssize_t i = 0; items != NULL && i < PyList_GET_SIZE(items); i++) {
         PyObject *item = PySequence_Fast(PyList_GET_ITEM(items, i),
             "each item must be a (key, state) pair");
         bool is_pair = item != NULL && PySequence_Fast_GET_SIZE(item) == 2;
         if (item != NULL && !is_pair) PyErr_SetString(PyExc_ValueError,
             "each item must be a (key, state) pair");
-        if (!is_pair || set_item(table, PySequence_Fast_GET_ITEM(item, 0), PySequence_Fast_GET_ITEM(item, 1)))
+        if (!is_pair ||
+            set_item(table, PySequence_Fast_GET_ITEM(item, 0), PySequence_Fast_GET_ITEM(item, 1)))
             Py_CLEAR(items);
         Py_XDECREF(item);
     }
@@ -147,132 +151,137 @@ static int take_all(Table *table, PyObject *given) {
     return items != NULL ? 0 : -1;
 }
 
-static PyObject *table_update(Table *table, PyObject *given) {
-    return take_all(table, given) ? NULL : Py_NewRef(Py_None);
+static PyObject *table_update(Table *table, PyObject *arg) {
+    return update_from(table, arg) ? NULL : Py_NewRef(Py_None);
 }
 
-static PyObject *table_clear(Table *table, PyObject *unused) {
-    (void)unused;
+static PyObject *table_clear(Table *table, PyObject *Py_UNUSED(unused)) {
     clear_table(table);
     Py_RETURN_NONE;
 }
 
-static PyObject *table_unarranged(Table *table, PyObject *unused) {
-    (void)unused;
-    forget_order(table);
+static PyObject *table_drop_order(Table *table, PyObject *Py_UNUSED(unused)) {
+    order_clear(table);
     Py_RETURN_NONE;
 }
 
-static PyObject *table_copy(Table *table, PyObject *unused) {
-    (void)unused;
+static PyObject *table_copy(Table *table, PyObject *Py_UNUSED(unused)) {
     return PyObject_CallOneArg((PyObject *)&TableType, (PyObject *)table);
 }
 
 /* Return 1 if `other` has the same keys and states as the table, 0 if not, and -1 on error. */
 static int is_equal(Table *table, PyObject *other) {
-    uint32_t place = 0;
-    int is_same = PyObject_Size(other) == (Py_ssize_t)table->count;
-    for (Block *block; is_same == 1 && (block = next_block(table, &place)) != NULL; place++) {
+    uint32_t idx = 0;
+    int equal = PyObject_Size(other) == (Py_ssize_t)table->count;
+    for (Block *block; equal == 1 && (block = next_block(table, &idx)) != NULL; idx++) {
         PyObject *key = key_object(block), *state = key != NULL ? state_object(block) : NULL;
         PyObject *theirs = state != NULL ? PyObject_GetItem(other, key) : NULL;
-        is_same = theirs != NULL ? PyObject_RichCompareBool(state, theirs, Py_EQ) : -1;
+        equal = theirs != NULL ? PyObject_RichCompareBool(state, theirs, Py_EQ) : -1;
         if (theirs == NULL && PyErr_ExceptionMatches(PyExc_KeyError)) {
             PyErr_Clear();
-            is_same = 0;
+            equal = 0;
         }
         Py_XDECREF(key);
         Py_XDECREF(state);
         Py_XDECREF(theirs);
     }
-    return is_same;
+    return equal;
 }
 
-static PyObject *told(int is_same, int operation) {
-    return is_same < 0 ? NULL : PyBool_FromLong(is_same == (operation == Py_EQ));
+static PyObject *compare_result(int equal, int op) {
+    return equal < 0 ? NULL : PyBool_FromLong(equal == (op == Py_EQ));
 }
 
-static PyObject *table_compare(PyObject *table, PyObject *other, int operation) {
-    bool can_be = PyDict_Check(other) || Py_IS_TYPE(other, &TableType);
-    if (!can_be || (operation != Py_EQ && operation != Py_NE)) Py_RETURN_NOTIMPLEMENTED;
-    return told(is_equal((Table *)table, other), operation);
+static PyObject *table_compare(PyObject *table, PyObject *other, int op) {
+    bool comparable = PyDict_Check(other) || Py_IS_TYPE(other, &TableType);
+    if (!comparable || (op != Py_EQ && op != Py_NE)) Py_RETURN_NOTIMPLEMENTED;
+    return compare_result(is_equal((Table *)table, other), op);
 }
 
 static PyObject *table_repr(Table *table) {
-    PyObject *same = PyDict_New(), *text = NULL;
-    if (same != NULL && PyDict_Update(same, (PyObject *)table) == 0) text = PyUnicode_FromFormat("Table(%R)", same);
-    Py_XDECREF(same);
+    PyObject *dict = PyDict_New(), *text = NULL;
+    if (dict != NULL && PyDict_Update(dict, (PyObject *)table) == 0)
+        text = PyUnicode_FromFormat("Table(%R)", dict);
+    Py_XDECREF(dict);
     return text;
 }
 
 /* ---- views and iterators */
 
-static PyObject *new_view(Table *table, Part part) {
+static PyObject *new_view(Table *table, ViewKind kind) {
     View *view = PyObject_New(View, &ViewType);
     if (view == NULL) return NULL;
     view->table = (Table *)Py_NewRef((PyObject *)table);
-    view->part = part;
+    view->kind = kind;
     return (PyObject *)view;
 }
 
-static PyObject *new_iterator(Table *table, Part part) {
+static PyObject *new_iterator(Table *table, ViewKind kind) {
     Iterator *iterator = PyObject_New(Iterator, &IteratorType);
     if (iterator == NULL) return NULL;
     iterator->table = (Table *)Py_NewRef((PyObject *)table);
-    iterator->part = part;
-    iterator->place = 0;
+    iterator->kind = kind;
+    iterator->idx = 0;
     iterator->count = table->count;
-    iterator->moves = table->moves;
+    iterator->compactions = table->compactions;
     return (PyObject *)iterator;
 }
 
-static PyObject *table_keys(Table *table, PyObject *unused) { return (void)unused, new_view(table, KEYS); }
-static PyObject *table_values(Table *table, PyObject *unused) { return (void)unused, new_view(table, VALUES); }
-static PyObject *table_items(Table *table, PyObject *unused) { return (void)unused, new_view(table, ITEMS); }
-static PyObject *table_listed(Table *table, PyObject *unused) { return (void)unused, listing_of(table); }
+static PyObject *table_keys(Table *table, PyObject *unused) {
+    return (void)unused, new_view(table, KEYS);
+}
+static PyObject *table_values(Table *table, PyObject *unused) {
+    return (void)unused, new_view(table, VALUES);
+}
+static PyObject *table_items(Table *table, PyObject *unused) {
+    return (void)unused, new_view(table, ITEMS);
+}
+static PyObject *table_snapshot(Table *table, PyObject *unused) {
+    return (void)unused, new_listing(table);
+}
 static PyObject *table_iterate(Table *table) { return new_iterator(table, KEYS); }
 
-static PyObject *view_iterate(View *view) { return new_iterator(view->table, view->part); }
+static PyObject *view_iterate(View *view) { return new_iterator(view->table, view->kind); }
 static Py_ssize_t view_length(View *view) { return view->table->count; }
 
-static int view_contains(View *view, PyObject *one) {
-    if (view->part == KEYS) return table_contains(view->table, one);
+static int view_contains(View *view, PyObject *item) {
+    if (view->kind == KEYS) return table_contains(view->table, item);
     PyObject *iterator = view_iterate(view);
-    int is_there = iterator != NULL ? PySequence_Contains(iterator, one) : -1;
+    int found = iterator != NULL ? PySequence_Contains(iterator, item) : -1;
     Py_XDECREF(iterator);
-    return is_there;
+    return found;
 }
 
 /* Views of keys and items are compared like sets. */
-static PyObject *view_compare(PyObject *view, PyObject *other, int operation) {
-    if (((View *)view)->part == VALUES) Py_RETURN_NOTIMPLEMENTED;
-    PyObject *ours = PySet_New(view), *theirs = NULL, *compared = NULL;
+static PyObject *view_compare(PyObject *view, PyObject *other, int op) {
+    if (((View *)view)->kind == VALUES) Py_RETURN_NOTIMPLEMENTED;
+    PyObject *ours = PySet_New(view), *theirs = NULL, *result = NULL;
     if (ours != NULL) theirs = Py_IS_TYPE(other, &ViewType) ? PySet_New(other) : Py_NewRef(other);
-    if (theirs != NULL) compared = PyObject_RichCompare(ours, theirs, operation);
+    if (theirs != NULL) result = PyObject_RichCompare(ours, theirs, op);
     Py_XDECREF(ours);
     Py_XDECREF(theirs);
-    return compared;
+    return result;
 }
 
 static PyObject *iterator_next(Iterator *iterator) {
     Table *table = iterator->table;
     if (table == NULL) return NULL;
-    if (table->count != iterator->count || table->moves != iterator->moves) {
+    if (table->count != iterator->count || table->compactions != iterator->compactions) {
         PyErr_SetString(PyExc_RuntimeError, "dictionary changed size during iteration");
         iterator->count = UINT32_MAX; /* all further calls fail, too */
         return NULL;
     }
-    Block *block = next_block(table, &iterator->place);
+    Block *block = next_block(table, &iterator->idx);
     if (block == NULL) {
         Py_CLEAR(iterator->table);
         return NULL;
     }
-    iterator->place++;
-    return object_of(block, iterator->part);
+    iterator->idx++;
+    return block_item(block, iterator->kind);
 }
 
-static PyObject *iterator_hint(Iterator *iterator, PyObject *unused) {
-    (void)unused;
-    bool is_new = iterator->table != NULL && iterator->place == 0;
+static PyObject *iterator_hint(Iterator *iterator, PyObject *Py_UNUSED(unused)) {
+    bool is_new = iterator->table != NULL && iterator->idx == 0;
     return PyLong_FromUnsignedLong(is_new ? iterator->count : 0);
 }
 
@@ -288,24 +297,22 @@ static void iterator_dealloc(Iterator *iterator) {
 
 /* ---- the types */
 
-static PyObject *table_sizeof(Table *table, PyObject *unused) {
-    (void)unused;
-    return PyLong_FromSize_t(memory_of_table(table));
+static PyObject *table_sizeof(Table *table, PyObject *Py_UNUSED(unused)) {
+    return PyLong_FromSize_t(table_memory(table));
 }
 
-static PyObject *table_content(Table *table, void *unused) {
-    (void)unused;
+static PyObject *table_content(Table *table, void *Py_UNUSED(unused)) {
     return PyLong_FromSize_t(table->content);
 }
 
-static int table_init(Table *table, PyObject *given, PyObject *names) {
-    PyObject *all = NULL;
-    if (names != NULL && PyDict_GET_SIZE(names)) {
+static int table_init(Table *table, PyObject *args, PyObject *kwargs) {
+    PyObject *source = NULL;
+    if (kwargs != NULL && PyDict_GET_SIZE(kwargs)) {
         PyErr_SetString(PyExc_TypeError, "Table() takes no keyword arguments");
         return -1;
     }
-    if (!PyArg_ParseTuple(given, "|O:Table", &all)) return -1;
-    return all != NULL ? take_all(table, all) : 0;
+    if (!PyArg_ParseTuple(args, "|O:Table", &source)) return -1;
+    return source != NULL ? update_from(table, source) : 0;
 }
 
 static void table_dealloc(Table *table) {
@@ -314,8 +321,10 @@ static void table_dealloc(Table *table) {
 }
 
 static PyMethodDef table_methods[] = {
-    {"get", (PyCFunction)(void (*)(void))table_get, METH_FASTCALL, "Return the state of a key, or a default."},
-    {"pop", (PyCFunction)(void (*)(void))table_pop, METH_FASTCALL, "Remove a key and return its state."},
+    {"get", (PyCFunction)(void (*)(void))table_get, METH_FASTCALL,
+     "Return the state of a key, or a default."},
+    {"pop", (PyCFunction)(void (*)(void))table_pop, METH_FASTCALL,
+     "Remove a key and return its state."},
     {"setdefault", (PyCFunction)(void (*)(void))table_setdefault, METH_FASTCALL,
      "Insert the default if the key is absent, and return the key's state."},
     {"update", (PyCFunction)table_update, METH_O,
@@ -325,12 +334,13 @@ static PyMethodDef table_methods[] = {
     {"keys", (PyCFunction)table_keys, METH_NOARGS, "Return a view of the keys."},
     {"values", (PyCFunction)table_values, METH_NOARGS, "Return a view of the states."},
     {"items", (PyCFunction)table_items, METH_NOARGS, "Return a view of the (key, state) pairs."},
-    {"listed", (PyCFunction)table_listed, METH_NOARGS, "Return an immutable snapshot of the keys."},
-    {"arrange", (PyCFunction)table_arrange, METH_O,
+    {"listed", (PyCFunction)table_snapshot, METH_NOARGS,
+     "Return an immutable snapshot of the keys."},
+    {"arrange", (PyCFunction)table_sort, METH_O,
      "Extend the sorted index by roughly the given number of keys. Return how many remain."},
-    {"unarranged", (PyCFunction)table_unarranged, METH_NOARGS,
+    {"unarranged", (PyCFunction)table_drop_order, METH_NOARGS,
      "Free the sorted index. The next range query rebuilds it."},
-    {"ranged", tables_ranged, METH_VARARGS | METH_STATIC,
+    {"ranged", table_range, METH_VARARGS | METH_STATIC,
      "ranged(tables, prefix, after, most, with_states): return (keys, states) for up to `most` "
      "keys that start with `prefix` and sort after `after`, in key order."},
     {"__sizeof__", (PyCFunction)table_sizeof, METH_NOARGS, "Return the memory used, in bytes."},

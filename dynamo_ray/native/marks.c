@@ -1,27 +1,26 @@
-/* Marks the Merkle tree buckets of changed keys as stale, exactly as core/replica/forest.py
- * does. */
+/* Marks the Merkle tree buckets of changed keys as stale, like core/replica/forest.py. */
 #include "functions.h"
-
 #include "changes.h"
 #include "checks.h"
 
 enum { BUCKETS = 1024 };
 
 /* Mark a key's bucket as stale if its partition has a tree. Returns false on error. */
-static bool mark(PyObject *stale, PyObject *partition, Piece key) {
+static bool mark(PyObject *stale, PyObject *partition, Slice key) {
     PyObject *buckets = PyDict_GetItemWithError(stale, partition);
     if (buckets == NULL) return !PyErr_Occurred();
     if (!PyByteArray_CheckExact(buckets) || PyByteArray_GET_SIZE(buckets) != BUCKETS) {
         PyErr_SetString(PyExc_ValueError, "stale flags must be a bytearray of 1024 bytes");
         return false;
     }
-    PyByteArray_AS_STRING(buckets)[crc32_of(0, key.at, key.size) % BUCKETS] = 1;
+    PyByteArray_AS_STRING(buckets)[crc32_update(0, key.ptr, key.size) % BUCKETS] = 1;
     return true;
 }
 
 static bool mark_object(PyObject *stale, PyObject *partition, PyObject *key) {
     if (PyLong_CheckExact(partition) && PyBytes_CheckExact(key))
-        return mark(stale, partition, (Piece){(const uint8_t *)PyBytes_AS_STRING(key), (size_t)PyBytes_GET_SIZE(key)});
+        return mark(stale, partition, (Slice){(const uint8_t *)PyBytes_AS_STRING(key),
+                                              (size_t)PyBytes_GET_SIZE(key)});
     PyErr_SetString(PyExc_TypeError, "partitions must be int and keys must be bytes");
     return false;
 }
@@ -29,9 +28,9 @@ static bool mark_object(PyObject *stale, PyObject *partition, PyObject *key) {
 static bool mark_changes(PyObject *stale, const Changes *changes) {
     for (size_t row = 0; row < changes->count; row++) {
         PyObject *partition = PyLong_FromUnsignedLong(changes->rows[row].partition);
-        bool is_done = partition != NULL && mark(stale, partition, changed_key(changes, row));
+        bool ok = partition != NULL && mark(stale, partition, changed_key(changes, row));
         Py_XDECREF(partition);
-        if (!is_done) return false;
+        if (!ok) return false;
     }
     return true;
 }
@@ -43,34 +42,34 @@ static bool mark_columns(PyObject *stale, PyObject *partitions, PyObject *keys) 
         return false;
     }
     for (Py_ssize_t i = 0; i < count; i++)
-        if (!mark_object(stale, PySequence_Fast_GET_ITEM(partitions, i), PySequence_Fast_GET_ITEM(keys, i)))
+        if (!mark_object(stale, PySequence_Fast_GET_ITEM(partitions, i),
+                         PySequence_Fast_GET_ITEM(keys, i)))
             return false;
     return true;
 }
 
-PyObject *mark_stale(PyObject *module, PyObject *args) {
+PyObject *mark_stale(PyObject *Py_UNUSED(module), PyObject *args) {
     PyObject *stale, *marks;
-    bool is_done = true;
-    (void)module;
+    bool ok = true;
     if (!PyArg_ParseTuple(args, "O!O!", &PyDict_Type, &stale, &PyList_Type, &marks)) return NULL;
-    for (Py_ssize_t i = 0; is_done && i < PyList_GET_SIZE(marks); i++) {
+    for (Py_ssize_t i = 0; ok && i < PyList_GET_SIZE(marks); i++) {
         PyObject *columns = PyList_GET_ITEM(marks, i);
         if (!PyTuple_Check(columns) || PyTuple_GET_SIZE(columns) != 2) {
             PyErr_SetString(PyExc_TypeError, "each change must be a tuple (partitions, keys)");
             return NULL;
         }
-        const Changes *changes = changes_in(PyTuple_GET_ITEM(columns, 0), PARTITIONS);
-        if (changes != NULL && changes_in(PyTuple_GET_ITEM(columns, 1), KEYS) == changes) {
-            is_done = mark_changes(stale, changes);
+        const Changes *changes = column_changes(PyTuple_GET_ITEM(columns, 0), PARTITIONS);
+        if (changes != NULL && column_changes(PyTuple_GET_ITEM(columns, 1), KEYS) == changes) {
+            ok = mark_changes(stale, changes);
             continue;
         }
         PyObject *partitions = PySequence_Fast(PyTuple_GET_ITEM(columns, 0),
             "a column must be a sequence");
         PyObject *keys = PySequence_Fast(PyTuple_GET_ITEM(columns, 1),
             "a column must be a sequence");
-        is_done = partitions != NULL && keys != NULL && mark_columns(stale, partitions, keys);
+        ok = partitions != NULL && keys != NULL && mark_columns(stale, partitions, keys);
         Py_XDECREF(partitions);
         Py_XDECREF(keys);
     }
-    return is_done ? Py_NewRef(Py_None) : NULL;
+    return ok ? Py_NewRef(Py_None) : NULL;
 }

@@ -1,107 +1,101 @@
 /* Reads and writes the subset of msgpack that the fast path needs.
  *
- * Unsupported or truncated input sets the reader's `bad` flag. Further reads are then harmless, so
- * callers need to check the flag only once, at the end. Lengths are validated before use. */
+ * Unsupported or truncated input sets the reader's `failed` flag. Further reads are then harmless,
+ * so callers need to check the flag only once, at the end. Lengths are validated before use. */
 #ifndef DYNAMO_RAY_MSGPACK_H
 #define DYNAMO_RAY_MSGPACK_H
 
 #include "bytes.h"
 
 typedef struct {
-    const uint8_t *at, *end;
-    bool bad;
+    const uint8_t *ptr, *end;
+    bool failed;
 } Reader;
 
-static inline size_t left(const Reader *reader) { return (size_t)(reader->end - reader->at); }
+static inline size_t remaining(const Reader *reader) { return (size_t)(reader->end - reader->ptr); }
 
 static inline uint8_t read_byte(Reader *reader) {
-    if (reader->bad || reader->at == reader->end) {
-        reader->bad = true;
+    if (reader->failed || reader->ptr == reader->end) {
+        reader->failed = true;
         return 0;
     }
-    return *reader->at++;
+    return *reader->ptr++;
 }
 
 /* Read a big-endian number that is `bytes` bytes long. */
 static inline uint64_t read_number(Reader *reader, size_t bytes) {
     uint64_t number = 0;
-    if (reader->bad || left(reader) < bytes) {
-        reader->bad = true;
+    if (reader->failed || remaining(reader) < bytes) {
+        reader->failed = true;
         return 0;
     }
-    while (bytes--) number = number << 8 | *reader->at++;
+    while (bytes--) number = number << 8 | *reader->ptr++;
     return number;
 }
 
 /* Read an array header and return its item count, which cannot exceed the remaining bytes. */
 static inline size_t read_array(Reader *reader) {
-    uint8_t form = read_byte(reader);
+    uint8_t tag = read_byte(reader);
     size_t items = 0;
-    if (form >> 4 == 0x9)
-        items = form & 0x0F;
-    else if (form == 0xDC)
-        items = read_number(reader, 2);
-    else if (form == 0xDD)
-        items = read_number(reader, 4);
-    else
-        reader->bad = true;
-    if (reader->bad || items > left(reader)) {
-        reader->bad = true;
+    if (tag >> 4 == 0x9) items = tag & 0x0F;
+    else if (tag == 0xDC) items = read_number(reader, 2);
+    else if (tag == 0xDD) items = read_number(reader, 4);
+    else reader->failed = true;
+    if (reader->failed || items > remaining(reader)) {
+        reader->failed = true;
         return 0;
     }
     return items;
 }
 
-/* Read a bytes field. The result's `at` is NULL if the field is nil. */
-static inline Piece read_bytes(Reader *reader) {
-    Piece piece = {NULL, 0};
-    uint8_t form = read_byte(reader);
+/* Read a bytes field. The result's `ptr` is NULL if the field is nil. */
+static inline Slice read_bytes(Reader *reader) {
+    Slice slice = {NULL, 0};
+    uint8_t tag = read_byte(reader);
     size_t size = 0;
-    if (reader->bad || form == 0xC0) return piece;
-    if (form >= 0xC4 && form <= 0xC6)
-        size = read_number(reader, (size_t)1 << (form - 0xC4));
-    else
-        reader->bad = true;
-    if (reader->bad || size > left(reader)) {
-        reader->bad = true;
-        return piece;
+    if (reader->failed || tag == 0xC0) return slice;
+    if (tag >= 0xC4 && tag <= 0xC6) size = read_number(reader, (size_t)1 << (tag - 0xC4));
+    else reader->failed = true;
+    if (reader->failed || size > remaining(reader)) {
+        reader->failed = true;
+        return slice;
     }
-    piece.at = reader->at;
-    piece.size = size;
-    reader->at += size;
-    return piece;
+    slice.ptr = reader->ptr;
+    slice.size = size;
+    reader->ptr += size;
+    return slice;
 }
 
 static inline uint64_t read_uint(Reader *reader) {
-    uint8_t form = read_byte(reader);
-    if (form < 0x80) return form;
-    if (form >= 0xCC && form <= 0xCF) return read_number(reader, (size_t)1 << (form - 0xCC));
-    reader->bad = true;
+    uint8_t tag = read_byte(reader);
+    if (tag < 0x80) return tag;
+    if (tag >= 0xCC && tag <= 0xCF) return read_number(reader, (size_t)1 << (tag - 0xCC));
+    reader->failed = true;
     return 0;
 }
 
 static inline bool read_bool(Reader *reader) {
-    uint8_t form = read_byte(reader);
-    if (form != 0xC2 && form != 0xC3) reader->bad = true;
-    return form == 0xC3;
+    uint8_t tag = read_byte(reader);
+    if (tag != 0xC2 && tag != 0xC3) reader->failed = true;
+    return tag == 0xC3;
 }
 
 /* ---- writing: always use the shortest encoding, as Python's msgpack does */
 
 static inline void put_byte(Buffer *buffer, uint8_t byte) {
-    uint8_t *at = room_for(buffer, 1);
-    if (at != NULL) {
-        *at = byte;
+    uint8_t *pos = reserve(buffer, 1);
+    if (pos != NULL) {
+        *pos = byte;
         buffer->size++;
     }
 }
 
 static inline void put_number(Buffer *buffer, uint64_t number, size_t bytes) {
-    uint8_t *at = room_for(buffer, bytes);
-    if (at == NULL) return;
+    uint8_t *pos = reserve(buffer, bytes);
+    if (pos == NULL) return;
     buffer->size += bytes;
     while (bytes--) {
-        at[bytes] = (uint8_t)number;
+        pos[bytes] = (uint8_t)number;
         number >>= 8;
     }
 }
@@ -121,18 +115,20 @@ static inline void put_uint(Buffer *buffer, uint64_t number) {
         put_byte(buffer, (uint8_t)number);
         return;
     }
-    int form = number < 1u << 8 ? 0 : number < 1u << 16 ? 1 : number >> 32 == 0 ? 2 : 3;
-    put_byte(buffer, (uint8_t)(0xCC + form));
-    put_number(buffer, number, (size_t)1 << form);
+    int tag = number < 1u << 8 ? 0 : number < 1u << 16 ? 1 : number >> 32 == 0 ? 2 : 3;
+    put_byte(buffer, (uint8_t)(0xCC + tag));
+    put_number(buffer, number, (size_t)1 << tag);
 }
 
-static inline void put_bool(Buffer *buffer, bool is_true) { put_byte(buffer, is_true ? 0xC3 : 0xC2); }
+static inline void put_bool(Buffer *buffer, bool is_true) {
+    put_byte(buffer, is_true ? 0xC3 : 0xC2);
+}
 
 /* Write only the header of a bytes field. The caller appends the `size` bytes. */
 static inline void put_bytes_head(Buffer *buffer, size_t size) {
-    int form = size < 1u << 8 ? 0 : size < 1u << 16 ? 1 : 2;
-    put_byte(buffer, (uint8_t)(0xC4 + form));
-    put_number(buffer, size, (size_t)1 << form);
+    int tag = size < 1u << 8 ? 0 : size < 1u << 16 ? 1 : 2;
+    put_byte(buffer, (uint8_t)(0xC4 + tag));
+    put_number(buffer, size, (size_t)1 << tag);
 }
 
 /* Write bytes, or nil if `bytes` is NULL. */
@@ -142,9 +138,9 @@ static inline void put_bytes(Buffer *buffer, const uint8_t *bytes, size_t size) 
         return;
     }
     put_bytes_head(buffer, size);
-    uint8_t *at = room_for(buffer, size);
-    if (at != NULL) {
-        memcpy(at, bytes, size);
+    uint8_t *pos = reserve(buffer, size);
+    if (pos != NULL) {
+        memcpy(pos, bytes, size);
         buffer->size += size;
     }
 }

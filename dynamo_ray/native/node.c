@@ -16,14 +16,14 @@
 typedef struct {
     uint64_t call;
     size_t end, keys; /* end offset of its reply in Node.reads; number of keys read */
-} ShownRequest;
+} ReadRequest;
 
 typedef struct {
     PyObject_HEAD
-    ShownRequest *requests;
-    size_t count, room;
+    ReadRequest *requests;
+    size_t count, cap;
     Buffer keys; /* each key is preceded by its 4-byte length */
-} Shown;
+} ReadBatch;
 
 /* A put id as it is stored (operation_id in core/versions/mint.py), and its hash. */
 typedef struct {
@@ -35,48 +35,50 @@ typedef struct {
     PyObject_HEAD
     PyObject *maps, *results; /* `results` is the class FastResults */
     /* The following fields are valid only between `begin` and `end`. */
-    PyObject *ended, *owned, *doubted, *epochs, *hints;
+    PyObject *deleted, *owned, *doubted, *epochs, *hints;
     Table *young, *old; /* two generations of {put id: dot}, for recognising retries */
     Py_buffer lives;
-    uint64_t now_ms, wall_ms, mint_most_ms, batch_bytes;
-    uint8_t own[LIFE_AT]; /* the prefix of every state that this incarnation mints */
-    bool has_begun, may_mint;
+    uint64_t now_ms, wall_ms, max_mint_ms, batch_bytes;
+    uint8_t own_head[LIFE_AT]; /* the prefix of every state that this incarnation mints */
+    bool in_batch, may_mint;
     Request request;
-    PyObject *sure_owned, *sure_doubted; /* the frozensets that `sure` was computed from */
-    uint8_t *sure;                       /* caches `is_sure` per partition, across batches */
+    PyObject *cached_owned, *cached_doubted; /* the frozensets that `complete` was computed from */
+    uint8_t *complete; /* caches `has_all_data` per partition, across batches */
     Operation *operations; /* one for each row of a mint */
-    size_t operation_room;
+    size_t op_cap;
     Changes *changes;      /* NULL until the first write request */
-    Shown *read_keys;      /* the requests answered in `reads`, or NULL */
+    ReadBatch *read_keys;  /* the requests answered in `reads`, or NULL */
     PyObject *write_calls; /* the ids of the calls answered in `writes` */
     Buffer reads, writes;  /* replies to requests that changed nothing; all other replies */
-    Times took[3];         /* latencies of mints, merges and fetches */
+    Histogram latency[3];  /* latencies of mints, merges and fetches */
 } Node;
 
-static PyTypeObject ShownType;
+static PyTypeObject ReadBatchType;
 
 static uint64_t *last_life(Node *node) { return node->lives.buf; }
 
 /* ---- changes */
 
-static size_t change_count(const Node *node) { return node->changes != NULL ? node->changes->count : 0; }
+static size_t change_count(const Node *node) {
+    return node->changes != NULL ? node->changes->count : 0;
+}
 
 /* Reserve space for `rows` more changes with `bytes` bytes of states. Returns false on error. */
-static bool may_change(Node *node, size_t rows, size_t bytes) {
+static bool reserve_changes(Node *node, size_t rows, size_t bytes) {
     if (node->changes == NULL) node->changes = new_changes(node->hints);
     Changes *changes = node->changes;
     if (changes == NULL) return false;
-    if (changes->count + rows > changes->room) {
-        size_t room = changes->count + rows + changes->room;
-        Change *grown = PyMem_Realloc(changes->rows, room * sizeof(Change));
+    if (changes->count + rows > changes->cap) {
+        size_t cap = changes->count + rows + changes->cap;
+        Change *grown = PyMem_Realloc(changes->rows, cap * sizeof(Change));
         if (grown == NULL) {
             PyErr_NoMemory();
             return false;
         }
         changes->rows = grown;
-        changes->room = room;
+        changes->cap = cap;
     }
-    if (room_for(&changes->states, bytes + 1) != NULL) return true; /* 0 bytes could return NULL */
+    if (reserve(&changes->states, bytes + 1) != NULL) return true; /* 0 bytes could return NULL */
     PyErr_NoMemory();
     return false;
 }
@@ -86,23 +88,24 @@ static Key key_at(const Changes *changes, size_t row) {
 }
 
 /* Return the put id of a simple state. */
-static Piece put_id_in(const Held *held) { return (Piece){held->head + PUT_ID_AT, PUT_ID_SIZE}; }
+static Slice state_put_id(const StateView *view) {
+    return (Slice){view->head + PUT_ID_AT, PUT_ID_SIZE};
+}
 
-/* Undo `remember`: restore the dot, if any, that was stored under the replaced state's put id. */
-static void forget(Node *node, const Change *change) {
-    Held held;
-    read_state(change->before, &held);
-    Key id = key_of(put_id_in(&held));
+/* Undo `save_dot`: restore the dot, if any, that was stored under the replaced state's put id. */
+static void restore_dot(Node *node, const Change *change) {
+    StateView view;
+    read_state(change->before, &view);
+    Key id = hash_key(state_put_id(&view));
     Block *dot;
-    if (change->dot_before != NULL)
-        put_block(node->young, id, change->dot_before, &dot); /* no malloc */
-    else
-        dot = take_block(node->young, id);
+    if (change->old_dot != NULL)
+        put_block(node->young, id, change->old_dot, &dot); /* no malloc */
+    else dot = remove_block(node->young, id);
     if (dot != NULL) free_block(dot);
 }
 
-static PyObject *object_of(Piece bytes) {
-    return PyBytes_FromStringAndSize((const char *)bytes.at, (Py_ssize_t)bytes.size);
+static PyObject *to_bytes(Slice bytes) {
+    return PyBytes_FromStringAndSize((const char *)bytes.ptr, (Py_ssize_t)bytes.size);
 }
 
 /* Roll back the changes from row `first` on, newest first. Preserves a pending exception. */
@@ -119,13 +122,13 @@ static void undo(Node *node, size_t first) {
         if (change->before != NULL)
             put_block(change->table, key_at(changes, row), change->before, &after); /* no malloc */
         else
-            after = take_block(change->table, key_at(changes, row));
+            after = remove_block(change->table, key_at(changes, row));
         if (after != NULL) free_block(after);
         changes->growth += (int64_t)change->table->content - (int64_t)content;
-        if (change->is_remembered) forget(node, change);
-        if (change->was_ended) {
-            PyObject *key = object_of(changed_key(changes, row));
-            if (key != NULL) PySet_Add(node->ended, key);
+        if (change->dot_saved) restore_dot(node, change);
+        if (change->was_deleted) {
+            PyObject *key = to_bytes(changed_key(changes, row));
+            if (key != NULL) PySet_Add(node->deleted, key);
             Py_XDECREF(key);
             PyErr_Clear();
         }
@@ -143,114 +146,115 @@ static Table *table_at(Node *node, uint32_t partition) {
 
 /* Return 1 if this node deleted the key, so that its next mint needs a new writer id
  * (core/replica/lives.py). Returns 0 if not, and -1 on error. */
-static int is_ended(Node *node, Piece key) {
-    if (PySet_GET_SIZE(node->ended) == 0) return 0;
-    PyObject *object = object_of(key);
-    int is_there = object == NULL ? -1 : PySet_Contains(node->ended, object);
+static int is_deleted(Node *node, Slice key) {
+    if (PySet_GET_SIZE(node->deleted) == 0) return 0;
+    PyObject *object = to_bytes(key);
+    int found = object == NULL ? -1 : PySet_Contains(node->deleted, object);
     Py_XDECREF(object);
-    return is_there;
+    return found;
 }
 
-static bool begin_again(Node *node, Piece key) {
-    PyObject *object = object_of(key);
-    int is_done = object == NULL ? -1 : PySet_Discard(node->ended, object);
+static bool clear_deleted(Node *node, Slice key) {
+    PyObject *object = to_bytes(key);
+    int rc = object == NULL ? -1 : PySet_Discard(node->deleted, object);
     Py_XDECREF(object);
-    return is_done >= 0;
+    return rc >= 0;
 }
 
 /* Store the replaced state's dot under its put id, so that a retry of that put is recognised. */
-static bool remember(Node *node, Change *change, const Held *before) {
-    Piece id = put_id_in(before);
-    Block *dot = new_block(id, (Piece){before->head + WRITER_AT, DOT_SIZE}, NULL);
+static bool save_dot(Node *node, Change *change, const StateView *before) {
+    Slice id = state_put_id(before);
+    Block *dot = new_block(id, (Slice){before->head + WRITER_AT, DOT_SIZE}, NULL);
     if (dot == NULL) return false;
-    change->is_remembered = put_block(node->young, key_of(id), dot, &change->dot_before);
-    if (!change->is_remembered) free_block(dot);
-    return change->is_remembered;
+    change->dot_saved = put_block(node->young, hash_key(id), dot, &change->old_dot);
+    if (!change->dot_saved) free_block(dot);
+    return change->dot_saved;
 }
 
-/* Store a key's new state, which the caller wrote just past the end of `changes->states`. `place`
+/* Store a key's new state, which the caller wrote just past the end of `changes->states`. `entry`
  * and `before` are the old table entry and state, or NULL for a new key. On error, returns false,
  * and the caller must call `undo`. */
-static bool change(Node *node, const Row *row, Key key, Block **place, const Held *before, size_t size) {
+static bool store_state(Node *node, const Row *row, Key key, Block **entry, const StateView *before,
+                        size_t size) {
     Changes *changes = node->changes;
     Table *table = table_at(node, row->partition);
-    Piece state = {changes->states.at + changes->states.size, size};
-    int was_ended = before == NULL ? is_ended(node, row->key) : 0;
-    uint8_t *copy = was_ended < 0 ? NULL : room_for(&changes->keys, row->key.size + 1);
+    Slice state = {changes->states.ptr + changes->states.size, size};
+    int was_deleted = before == NULL ? is_deleted(node, row->key) : 0;
+    uint8_t *copy = was_deleted < 0 ? NULL : reserve(&changes->keys, row->key.size + 1);
     if (copy == NULL) {
         if (!PyErr_Occurred()) PyErr_NoMemory();
         return false;
     }
-    Block *block = new_block(row->key, state, NULL), *was = NULL;
+    Block *block = new_block(row->key, state, NULL), *old = NULL;
     if (block == NULL) return false;
     size_t content = table->content;
-    if (place != NULL) {
-        was = change_block(table, place, block);
+    if (entry != NULL) {
+        old = replace_block(table, entry, block);
     } else if (!add_block(table, key, block)) {
         free_block(block);
         return false;
     }
-    memcpy(copy, row->key.at, row->key.size);
+    memcpy(copy, row->key.ptr, row->key.size);
     changes->keys.size += row->key.size;
     changes->states.size += size;
     changes->growth += (int64_t)table->content - (int64_t)content;
-    Change *made = &changes->rows[changes->count++];
-    *made = (Change){(Table *)Py_NewRef((PyObject *)table), was, NULL, changes->keys.size, changes->states.size,
-                     row->partition, key.hash, false, was_ended == 1};
-    if (before != NULL) return remember(node, made, before);
-    return was_ended == 0 || begin_again(node, row->key);
+    Change *rec = &changes->rows[changes->count++];
+    *rec = (Change){(Table *)Py_NewRef((PyObject *)table), old, NULL, changes->keys.size,
+                    changes->states.size, row->partition, key.hash, false, was_deleted == 1};
+    if (before != NULL) return save_dot(node, rec, before);
+    return was_deleted == 0 || clear_deleted(node, row->key);
 }
 
 /* ---- reply frames */
 
-static size_t begin_answer(Buffer *buffer, size_t fields, const Request *request, uint64_t kind) {
+static size_t begin_reply(Buffer *buffer, size_t fields, const Request *request, uint64_t kind) {
     return begin_frame(buffer, fields, request->call, kind);
 }
 
-static bool end_answer(Buffer *buffer, size_t start) {
+static bool end_reply(Buffer *buffer, size_t start) {
     if (end_frame(buffer, start)) return true;
     PyErr_NoMemory();
     return false;
 }
 
 /* Append a state that was read from a block to a reply, as a msgpack bytes field. */
-static void put_held(Buffer *buffer, const Held *held) {
-    size_t size = size_of(held);
+static void put_state(Buffer *buffer, const StateView *view) {
+    size_t size = state_size(view);
     put_bytes_head(buffer, size);
-    uint8_t *at = room_for(buffer, size);
-    if (at == NULL) return;
-    memcpy(at, held->head, held->head_size);
-    memcpy(at + held->head_size, held->rest, held->rest_size);
+    uint8_t *pos = reserve(buffer, size);
+    if (pos == NULL) return;
+    memcpy(pos, view->head, view->head_size);
+    memcpy(pos + view->head_size, view->rest, view->rest_size);
     buffer->size += size;
 }
 
-static bool note_call(Node *node, const Request *request) {
+static bool record_write(Node *node, const Request *request) {
     PyObject *call = PyLong_FromUnsignedLongLong(request->call);
-    bool is_noted = call != NULL && PyList_Append(node->write_calls, call) == 0;
+    bool ok = call != NULL && PyList_Append(node->write_calls, call) == 0;
     Py_XDECREF(call);
-    return is_noted;
+    return ok;
 }
 
 /* ---- Mint, Merge and Fetch: return 1 if done, 0 if the slow path is needed, and -1 on error */
 
-static Key key_of_row(const Row *row) { return (Key){row->key, row->hash}; }
+static Key row_key(const Row *row) { return (Key){row->key, row->hash}; }
 
 /* Hash each row's key and prefetch its index cell, to overlap the cache misses. */
-static void expect_rows(Node *node, Request *request) {
+static void prefetch_rows(Node *node, Request *request) {
     for (size_t i = 0; i < request->count; i++) {
         Row *row = &request->rows[i];
-        row->hash = key_of(row->key).hash;
-        expect_key(table_at(node, row->partition), row->hash);
+        row->hash = hash_key(row->key).hash;
+        prefetch_key(table_at(node, row->partition), row->hash);
     }
 }
 
-/* Prefetch the index cells that `remember` will need for the put ids of the replaced states. */
-static void expect_to_remember(Node *node, const Request *request) {
+/* Prefetch the index cells that `save_dot` will need for the put ids of the replaced states. */
+static void prefetch_put_ids(Node *node, const Request *request) {
     for (size_t i = 0; i < request->count; i++) {
         const Row *row = &request->rows[i];
-        const Block *block = find_block(table_at(node, row->partition), key_of_row(row));
-        Piece id = block != NULL ? put_id_of(block) : (Piece){NULL, 0};
-        if (id.at != NULL) expect_key(node->young, key_of(id).hash);
+        const Block *block = find_block(table_at(node, row->partition), row_key(row));
+        Slice id = block != NULL ? block_put_id(block) : (Slice){NULL, 0};
+        if (id.ptr != NULL) prefetch_key(node->young, hash_key(id).hash);
     }
 }
 
@@ -258,90 +262,90 @@ enum { OPERATION_HEAD = PUT_ID_SIZE + 7 };
 
 /* Write the header that operation_id (core/versions/mint.py) hashes before a put's value. */
 static void write_head(uint8_t head[OPERATION_HEAD], const Row *row) {
-    memcpy(head, row->put_id.at, PUT_ID_SIZE);
+    memcpy(head, row->put_id.ptr, PUT_ID_SIZE);
     memcpy(head + PUT_ID_SIZE, "0.0.-1.", 7); /* kind VALUE, no TTL, no context */
 }
 
-/* Compute the stored put id of the first row, or of the first four rows if their values are small.
- * Returns the number of rows done. */
+/* Compute the stored put ids of one row, or four if their values are small. Returns how many. */
 static size_t hash_puts(Operation *operations, const Row *rows, size_t count) {
-    uint8_t blocks[HASH_LANES][HASH_BLOCK], made[HASH_LANES][PUT_ID_SIZE], head[OPERATION_HEAD];
+    uint8_t blocks[HASH_LANES][HASH_BLOCK], result[HASH_LANES][PUT_ID_SIZE], head[OPERATION_HEAD];
     size_t sizes[HASH_LANES];
-    bool are_short = count >= HASH_LANES;
-    for (size_t i = 0; are_short && i < HASH_LANES; i++) {
-        Piece value = rows[i].value;
+    bool all_short = count >= HASH_LANES;
+    for (size_t i = 0; all_short && i < HASH_LANES; i++) {
+        Slice value = rows[i].value;
         sizes[i] = OPERATION_HEAD + value.size;
-        are_short = sizes[i] <= HASH_BLOCK;
-        if (!are_short) break;
+        all_short = sizes[i] <= HASH_BLOCK;
+        if (!all_short) break;
         write_head(blocks[i], &rows[i]);
-        memcpy(blocks[i] + OPERATION_HEAD, value.at, value.size);
+        memcpy(blocks[i] + OPERATION_HEAD, value.ptr, value.size);
         memset(blocks[i] + sizes[i], 0, HASH_BLOCK - sizes[i]);
     }
-    if (!are_short) {
+    if (!all_short) {
         write_head(head, rows);
-        blake2b_16(operations->id, head, sizeof head, rows->value.at, rows->value.size);
+        blake2b_16(operations->id, head, sizeof head, rows->value.ptr, rows->value.size);
         return 1;
     }
-    hash_16_of_4(made, NULL, (const uint8_t(*)[HASH_BLOCK])blocks, sizes);
-    for (size_t i = 0; i < HASH_LANES; i++) memcpy(operations[i].id, made[i], PUT_ID_SIZE);
+    blake2b_16_x4(result, NULL, (const uint8_t(*)[HASH_BLOCK])blocks, sizes);
+    for (size_t i = 0; i < HASH_LANES; i++) memcpy(operations[i].id, result[i], PUT_ID_SIZE);
     return HASH_LANES;
 }
 
-static bool find_operations(Node *node, const Request *request) {
-    if (request->count > node->operation_room) {
+static bool hash_put_ids(Node *node, const Request *request) {
+    if (request->count > node->op_cap) {
         Operation *grown = PyMem_Realloc(node->operations, request->count * sizeof(Operation));
         if (grown == NULL) return PyErr_NoMemory() != NULL;
         node->operations = grown;
-        node->operation_room = request->count;
+        node->op_cap = request->count;
     }
     for (size_t i = 0; i < request->count;)
         i += hash_puts(&node->operations[i], &request->rows[i], request->count - i);
     for (size_t i = 0; i < request->count; i++) {
-        Operation *operation = &node->operations[i];
-        operation->hash = key_of((Piece){operation->id, PUT_ID_SIZE}).hash;
-        expect_key(node->young, operation->hash);
-        expect_key(node->old, operation->hash);
+        Operation *op = &node->operations[i];
+        op->hash = hash_key((Slice){op->id, PUT_ID_SIZE}).hash;
+        prefetch_key(node->young, op->hash);
+        prefetch_key(node->old, op->hash);
     }
     return true;
 }
 
-/* Encode the state that a put creates. Its dot is the successor of the dot in the old state `held`.
- * If `held` is NULL, the dot gets a new writer id and counter 1. */
-static void write_state(Node *node, uint8_t *state, const Row *row, const Held *held,
-                        const uint8_t operation[PUT_ID_SIZE]) {
+/* Encode the state that a put creates. Its dot is the successor of the dot in the old state `view`.
+ * If `view` is NULL, the dot gets a new writer id and counter 1. */
+static void write_state(Node *node, uint8_t *state, const Row *row, const StateView *view,
+                        const uint8_t op[PUT_ID_SIZE]) {
     uint64_t counter = 1;
     memset(state, 0, PAYLOAD_AT);
-    if (held != NULL) {
-        memcpy(state, held->head, COUNTER_AT);
-        counter = read_u64(held->head + COUNTER_AT) + 1;
+    if (view != NULL) {
+        memcpy(state, view->head, COUNTER_AT);
+        counter = read_u64(view->head + COUNTER_AT) + 1;
     } else {
-        memcpy(state, node->own, LIFE_AT);
+        memcpy(state, node->own_head, LIFE_AT);
         write_u64(state + LIFE_AT, ++*last_life(node));
     }
     write_u64(state + COUNTER_AT, counter);
     write_u64(state + DOT_COUNTER_AT, counter);
     write_u64(state + KIND_AT + 1, node->wall_ms);
-    memcpy(state + PUT_ID_AT, operation, PUT_ID_SIZE);
+    memcpy(state + PUT_ID_AT, op, PUT_ID_SIZE);
     write_u32(state + LENGTH_AT, (uint32_t)row->value.size);
-    memcpy(state + PAYLOAD_AT, row->value.at, row->value.size);
+    memcpy(state + PAYLOAD_AT, row->value.ptr, row->value.size);
 }
 
-static int mint_row(Node *node, const Row *row, const Operation *operation) {
-    Key id = {{operation->id, PUT_ID_SIZE}, operation->hash}, key = key_of_row(row);
-    if (find_place(node->young, id) != NULL || find_place(node->old, id) != NULL) return 0;
-    Block **place = find_place(table_at(node, row->partition), key);
-    Held held;
-    if (place != NULL) {
-        read_state(*place, &held);
-        bool is_own = is_simple(held.head, size_of(&held)) && memcmp(held.head, node->own, LIFE_AT) == 0;
-        if (!is_own || memcmp(held.head + PUT_ID_AT, operation->id, PUT_ID_SIZE) == 0) return 0;
-        int is_over = is_ended(node, row->key);
-        if (is_over) return is_over < 0 ? -1 : 0;
+static int mint_row(Node *node, const Row *row, const Operation *op) {
+    Key id = {{op->id, PUT_ID_SIZE}, op->hash}, key = row_key(row);
+    if (find_entry(node->young, id) != NULL || find_entry(node->old, id) != NULL) return 0;
+    Block **entry = find_entry(table_at(node, row->partition), key);
+    StateView view;
+    if (entry != NULL) {
+        read_state(*entry, &view);
+        bool is_own = is_simple(view.head, state_size(&view)) &&
+            memcmp(view.head, node->own_head, LIFE_AT) == 0;
+        if (!is_own || memcmp(view.head + PUT_ID_AT, op->id, PUT_ID_SIZE) == 0) return 0;
+        int deleted = is_deleted(node, row->key);
+        if (deleted) return deleted < 0 ? -1 : 0;
     }
     Buffer *states = &node->changes->states;
-    const Held *before = place != NULL ? &held : NULL;
-    write_state(node, states->at + states->size, row, before, operation->id);
-    return change(node, row, key, place, before, PAYLOAD_AT + row->value.size) ? 1 : -1;
+    const StateView *before = entry != NULL ? &view : NULL;
+    write_state(node, states->ptr + states->size, row, before, op->id);
+    return store_state(node, row, key, entry, before, PAYLOAD_AT + row->value.size) ? 1 : -1;
 }
 
 static size_t values_size(const Request *request) {
@@ -351,219 +355,225 @@ static size_t values_size(const Request *request) {
 }
 
 /* Write the reply to a mint whose changes start at row `first`. Returns false on error. */
-static bool answer_mint(Node *node, const Request *request, size_t first) {
+static bool reply_mint(Node *node, const Request *request, size_t first) {
     const Changes *changes = node->changes;
-    size_t start = begin_answer(&node->writes, 5, request, MINTED);
+    size_t start = begin_reply(&node->writes, 5, request, MINTED);
     put_array(&node->writes, request->count);
     for (size_t i = first; i < changes->count; i++) {
-        Piece state = changed_state(changes, i);
-        put_bytes(&node->writes, state.at, state.size);
+        Slice state = changed_state(changes, i);
+        put_bytes(&node->writes, state.ptr, state.size);
     }
     put_array(&node->writes, 0); /* no contexts: each is the clock of its state */
     put_array(&node->writes, 0); /* no error codes: all keys succeeded */
-    return end_answer(&node->writes, start) && note_call(node, request);
+    return end_reply(&node->writes, start) && record_write(node, request);
 }
 
 static int mint(Node *node, Request *request) {
-    if (!may_change(node, request->count, values_size(request) + request->count * PAYLOAD_AT)) return -1;
-    expect_rows(node, request);
-    if (!find_operations(node, request)) return -1;
-    expect_to_remember(node, request);
+    if (!reserve_changes(node, request->count, values_size(request) + request->count * PAYLOAD_AT))
+        return -1;
+    prefetch_rows(node, request);
+    if (!hash_put_ids(node, request)) return -1;
+    prefetch_put_ids(node, request);
     size_t first = node->changes->count;
     uint64_t life = *last_life(node);
-    int done = 1;
-    for (size_t i = 0; done == 1 && i < request->count; i++)
-        done = mint_row(node, &request->rows[i], &node->operations[i]);
-    if (done == 1 && !answer_mint(node, request, first)) done = -1;
-    if (done != 1) { /* roll back, so that only answered requests are logged */
+    int rc = 1;
+    for (size_t i = 0; rc == 1 && i < request->count; i++)
+        rc = mint_row(node, &request->rows[i], &node->operations[i]);
+    if (rc == 1 && !reply_mint(node, request, first)) rc = -1;
+    if (rc != 1) { /* roll back, so that only answered requests are logged */
         undo(node, first);
         *last_life(node) = life;
     }
-    return done;
+    return rc;
 }
 
 /* Merge one key. Returns 1 if stored, 2 if already present, 0 for the slow path, -1 on error. */
 static int merge_row(Node *node, const Row *row) {
-    const uint8_t *state = row->value.at;
+    const uint8_t *state = row->value.ptr;
     size_t size = row->value.size;
     if (size < PAYLOAD_AT) return 0;
-    Key key = key_of_row(row);
-    Block **place = find_place(table_at(node, row->partition), key);
-    Held held;
-    if (place == NULL) {
-        if (node->may_mint && memmem(state, size, node->own + WRITER_AT, PREFIX_SIZE) != NULL) return 0;
+    Key key = row_key(row);
+    Block **entry = find_entry(table_at(node, row->partition), key);
+    StateView view;
+    if (entry == NULL) {
+        if (node->may_mint && memmem(state, size, node->own_head + WRITER_AT, PREFIX_SIZE) != NULL)
+            return 0;
     } else {
-        read_state(*place, &held);
-        if (is_same(&held, row->value)) return 2;
-        if (!is_simple(state, size) || !is_simple(held.head, size_of(&held))) return 0;
-        if (memcmp(state, held.head, COUNTER_AT) != 0) return 0;
-        if (read_u64(state + COUNTER_AT) <= read_u64(held.head + COUNTER_AT)) return 0;
+        read_state(*entry, &view);
+        if (state_equals(&view, row->value)) return 2;
+        if (!is_simple(state, size) || !is_simple(view.head, state_size(&view))) return 0;
+        if (memcmp(state, view.head, COUNTER_AT) != 0) return 0;
+        if (read_u64(state + COUNTER_AT) <= read_u64(view.head + COUNTER_AT)) return 0;
     }
     Buffer *states = &node->changes->states;
-    memcpy(states->at + states->size, state, size);
-    return change(node, row, key, place, place != NULL ? &held : NULL, size) ? 1 : -1;
+    memcpy(states->ptr + states->size, state, size);
+    return store_state(node, row, key, entry, entry != NULL ? &view : NULL, size) ? 1 : -1;
 }
 
 /* Record the call id and keys of the request whose reply was just appended to `node->reads`. */
-static bool note_shown(Node *node, const Request *request) {
-    Shown *asked = node->read_keys;
-    if (asked == NULL) {
-        asked = node->read_keys = PyObject_New(Shown, &ShownType);
-        if (asked == NULL) return false;
-        asked->requests = NULL;
-        asked->count = asked->room = 0;
-        asked->keys = (Buffer){NULL, 0, 0, false};
+static bool record_read(Node *node, const Request *request) {
+    ReadBatch *batch = node->read_keys;
+    if (batch == NULL) {
+        batch = node->read_keys = PyObject_New(ReadBatch, &ReadBatchType);
+        if (batch == NULL) return false;
+        batch->requests = NULL;
+        batch->count = batch->cap = 0;
+        batch->keys = (Buffer){NULL, 0, 0, false};
     }
-    if (asked->count == asked->room) {
-        size_t room = 2 * asked->room + 4;
-        ShownRequest *grown = PyMem_Realloc(asked->requests, room * sizeof(ShownRequest));
+    if (batch->count == batch->cap) {
+        size_t cap = 2 * batch->cap + 4;
+        ReadRequest *grown = PyMem_Realloc(batch->requests, cap * sizeof(ReadRequest));
         if (grown == NULL) return PyErr_NoMemory() != NULL;
-        asked->requests = grown;
-        asked->room = room;
+        batch->requests = grown;
+        batch->cap = cap;
     }
     size_t size = 0;
     for (size_t i = 0; i < request->count; i++) size += 4 + request->rows[i].key.size;
-    uint8_t *at = room_for(&asked->keys, size);
-    if (at == NULL) return PyErr_NoMemory() != NULL;
+    uint8_t *pos = reserve(&batch->keys, size);
+    if (pos == NULL) return PyErr_NoMemory() != NULL;
     for (size_t i = 0; i < request->count; i++) {
-        Piece key = request->rows[i].key;
-        write_u32(at, (uint32_t)key.size);
-        memcpy(at + 4, key.at, key.size);
-        at += 4 + key.size;
+        Slice key = request->rows[i].key;
+        write_u32(pos, (uint32_t)key.size);
+        memcpy(pos + 4, key.ptr, key.size);
+        pos += 4 + key.size;
     }
-    asked->keys.size += size;
-    asked->requests[asked->count++] = (ShownRequest){request->call, node->reads.size, request->count};
+    batch->keys.size += size;
+    batch->requests[batch->count++] =
+        (ReadRequest){request->call, node->reads.size, request->count};
     return true;
 }
 
-/* Decode `count` length-prefixed keys at `*at` into a list, and advance `*at` past them. */
-static PyObject *next_keys(const uint8_t **at, size_t count) {
+/* Decode `count` length-prefixed keys at `*pos` into a list, and advance `*pos` past them. */
+static PyObject *next_keys(const uint8_t **pos, size_t count) {
     PyObject *keys = PyList_New((Py_ssize_t)count);
     for (size_t i = 0; keys != NULL && i < count; i++) {
-        Piece key = {*at + 4, read_u32(*at)};
-        PyObject *object = object_of(key);
+        Slice key = {*pos + 4, read_u32(*pos)};
+        PyObject *object = to_bytes(key);
         if (object == NULL) Py_CLEAR(keys);
         else PyList_SET_ITEM(keys, (Py_ssize_t)i, object);
-        *at = key.at + key.size;
+        *pos = key.ptr + key.size;
     }
     return keys;
 }
 
-static PyObject *shown_list(PyObject *of, int part) {
-    const Shown *asked = (const Shown *)of;
-    const uint8_t *at = asked->keys.at;
-    PyObject *list = PyList_New((Py_ssize_t)asked->count);
-    (void)part;
-    for (size_t i = 0; list != NULL && i < asked->count; i++) {
-        const ShownRequest *request = &asked->requests[i];
-        PyObject *keys = next_keys(&at, request->keys), *one = NULL;
-        if (keys != NULL) one = Py_BuildValue("KnN", (unsigned long long)request->call, (Py_ssize_t)request->end, keys);
-        if (one == NULL) Py_CLEAR(list);
-        else PyList_SET_ITEM(list, (Py_ssize_t)i, one);
+static PyObject *build_read_list(PyObject *owner, int field) {
+    const ReadBatch *batch = (const ReadBatch *)owner;
+    const uint8_t *pos = batch->keys.ptr;
+    PyObject *list = PyList_New((Py_ssize_t)batch->count);
+    (void)field;
+    for (size_t i = 0; list != NULL && i < batch->count; i++) {
+        const ReadRequest *request = &batch->requests[i];
+        PyObject *keys = next_keys(&pos, request->keys), *item = NULL;
+        if (keys != NULL) item = Py_BuildValue("KnN", (unsigned long long)request->call,
+                                               (Py_ssize_t)request->end, keys);
+        if (item == NULL) Py_CLEAR(list);
+        else PyList_SET_ITEM(list, (Py_ssize_t)i, item);
     }
     return list;
 }
 
-static void shown_dealloc(Shown *asked) {
-    PyMem_Free(asked->requests);
-    PyMem_Free(asked->keys.at);
-    PyObject_Free(asked);
+static void read_batch_dealloc(ReadBatch *batch) {
+    PyMem_Free(batch->requests);
+    PyMem_Free(batch->keys.ptr);
+    PyObject_Free(batch);
 }
 
-static PyTypeObject ShownType = {
+static PyTypeObject ReadBatchType = {
     PyVarObject_HEAD_INIT(NULL, 0)
     .tp_name = "dynamo_ray.native._compiled.Shown",
-    .tp_basicsize = sizeof(Shown),
+    .tp_basicsize = sizeof(ReadBatch),
     .tp_flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_DISALLOW_INSTANTIATION,
-    .tp_dealloc = (destructor)shown_dealloc,
+    .tp_dealloc = (destructor)read_batch_dealloc,
 };
 
 /* Write the reply to a merge whose changes start at row `first`. Returns false on error. */
-static bool answer_merge(Node *node, const Request *request, size_t first) {
+static bool reply_merge(Node *node, const Request *request, size_t first) {
     bool has_changed = node->changes->count > first;
-    Buffer *answers = has_changed ? &node->writes : &node->reads;
-    if (!end_answer(answers, begin_answer(answers, 2, request, MERGED))) return false;
-    return has_changed ? note_call(node, request) : note_shown(node, request);
+    Buffer *replies = has_changed ? &node->writes : &node->reads;
+    if (!end_reply(replies, begin_reply(replies, 2, request, MERGED))) return false;
+    return has_changed ? record_write(node, request) : record_read(node, request);
 }
 
 static int merge(Node *node, Request *request) {
-    if (!may_change(node, request->count, values_size(request))) return -1;
-    expect_rows(node, request);
-    expect_to_remember(node, request);
+    if (!reserve_changes(node, request->count, values_size(request))) return -1;
+    prefetch_rows(node, request);
+    prefetch_put_ids(node, request);
     size_t first = node->changes->count;
-    int done = 1;
-    for (size_t i = 0; done > 0 && i < request->count; i++) done = merge_row(node, &request->rows[i]);
-    if (done > 0) done = answer_merge(node, request, first) ? 1 : -1;
-    if (done < 1) undo(node, first);
-    return done;
+    int rc = 1;
+    for (size_t i = 0; rc > 0 && i < request->count; i++) rc = merge_row(node, &request->rows[i]);
+    if (rc > 0) rc = reply_merge(node, request, first) ? 1 : -1;
+    if (rc < 1) undo(node, first);
+    return rc;
 }
 
 /* Return 1 if the node owns the partition and does not doubt it, 0 if not, and -1 on error. */
-static int is_sure(Node *node, uint32_t partition) {
+static int has_all_data(Node *node, uint32_t partition) {
     enum { UNKNOWN, NO, YES };
-    uint8_t *known = node->sure != NULL ? &node->sure[partition] : NULL;
-    if (known != NULL && *known != UNKNOWN) return *known == YES;
+    uint8_t *cached = node->complete != NULL ? &node->complete[partition] : NULL;
+    if (cached != NULL && *cached != UNKNOWN) return *cached == YES;
     PyObject *number = PyLong_FromUnsignedLong(partition);
     if (number == NULL) return -1;
-    int is_owned = PySet_Contains(node->owned, number), is_doubted = PySet_Contains(node->doubted, number);
+    int is_owned = PySet_Contains(node->owned, number),
+        is_doubted = PySet_Contains(node->doubted, number);
     Py_DECREF(number);
     if (is_owned < 0 || is_doubted < 0) return -1;
-    int is_so = is_owned && !is_doubted;
-    if (known != NULL) *known = is_so ? YES : NO;
-    return is_so;
+    int result = is_owned && !is_doubted;
+    if (cached != NULL) *cached = result ? YES : NO;
+    return result;
 }
 
-/* Clear the cache of `is_sure` if the owned or doubted set has changed or is mutable. */
-static void forget_sure(Node *node) {
+/* Clear the cache of `has_all_data` if the owned or doubted set has changed or is mutable. */
+static void refresh_cache(Node *node) {
     size_t partitions = (size_t)PyList_GET_SIZE(node->maps);
-    if (node->sure != NULL && node->sure_owned == node->owned && node->sure_doubted == node->doubted) return;
-    PyMem_Free(node->sure);
-    node->sure = NULL;
-    Py_CLEAR(node->sure_owned);
-    Py_CLEAR(node->sure_doubted);
+    if (node->complete != NULL && node->cached_owned == node->owned &&
+        node->cached_doubted == node->doubted) return;
+    PyMem_Free(node->complete);
+    node->complete = NULL;
+    Py_CLEAR(node->cached_owned);
+    Py_CLEAR(node->cached_doubted);
     if (!PyFrozenSet_CheckExact(node->owned) || !PyFrozenSet_CheckExact(node->doubted)) return;
-    node->sure = PyMem_Calloc(partitions + 1, 1);
-    node->sure_owned = Py_NewRef(node->owned);
-    node->sure_doubted = Py_NewRef(node->doubted);
+    node->complete = PyMem_Calloc(partitions + 1, 1);
+    node->cached_owned = Py_NewRef(node->owned);
+    node->cached_doubted = Py_NewRef(node->doubted);
 }
 
 static int fetch(Node *node, Request *request) {
-    Buffer *answers = &node->reads;
-    expect_rows(node, request);
-    size_t start = begin_answer(answers, 4, request, FETCHED), size = 0;
+    Buffer *replies = &node->reads;
+    prefetch_rows(node, request);
+    size_t start = begin_reply(replies, 4, request, FETCHED), size = 0;
     bool is_complete = true;
-    put_array(answers, request->count);
+    put_array(replies, request->count);
     for (size_t i = 0; i < request->count; i++) {
         uint32_t partition = request->rows[i].partition;
-        const Block *block = find_block(table_at(node, partition), key_of_row(&request->rows[i]));
-        Held held;
+        const Block *block = find_block(table_at(node, partition), row_key(&request->rows[i]));
+        StateView view;
         if (block != NULL) {
-            read_state(block, &held);
-            size += size_of(&held);
-            if (size_of(&held) > LONG_BYTES || size > node->batch_bytes) return 0;
-            put_held(answers, &held);
+            read_state(block, &view);
+            size += state_size(&view);
+            if (state_size(&view) > LONG_BYTES || size > node->batch_bytes) return 0;
+            put_state(replies, &view);
         } else {
-            put_bytes(answers, NULL, 0);
+            put_bytes(replies, NULL, 0);
         }
         if (is_complete) {
-            int is_known = is_sure(node, partition);
-            if (is_known < 0) return -1;
-            is_complete = is_known;
+            int has_all = has_all_data(node, partition);
+            if (has_all < 0) return -1;
+            is_complete = has_all;
         }
     }
-    put_bool(answers, is_complete);
-    return end_answer(answers, start) && note_shown(node, request) ? 1 : -1;
+    put_bool(replies, is_complete);
+    return end_reply(replies, start) && record_read(node, request) ? 1 : -1;
 }
 
 /* ---- the interface for Python */
 
 /* Return whether a request passes the checks for deadline, partitions and epochs. */
-static bool is_welcome(Node *node, const Request *request) {
+static bool can_serve(Node *node, const Request *request) {
     uint64_t expires_ms = request->expires_ms;
     if (request->call % 2 == 0) return false; /* a one-way message, or a reply: wire/calls.py */
     if (expires_ms && expires_ms < node->now_ms) return false;
     if (request->kind == MINT) {
-        if (!expires_ms || expires_ms > node->now_ms + node->mint_most_ms) return false;
+        if (!expires_ms || expires_ms > node->now_ms + node->max_mint_ms) return false;
         if (!node->may_mint) return false;
     }
     size_t partitions = (size_t)PyList_GET_SIZE(node->maps);
@@ -573,32 +583,30 @@ static bool is_welcome(Node *node, const Request *request) {
         if (!Py_IS_TYPE(PyList_GET_ITEM(node->maps, partition), &TableType)) return false;
         PyObject *epoch = PyTuple_GET_ITEM(node->epochs, partition);
         if (epoch == Py_None) return false; /* a slot of this partition is moving */
-        if (memcmp(PyBytes_AS_STRING(epoch), request->epoch.at, EPOCH_SIZE) != 0) return false;
+        if (memcmp(PyBytes_AS_STRING(epoch), request->epoch.ptr, EPOCH_SIZE) != 0) return false;
     }
     return true;
 }
 
 /* Process one request. Returns 1 if done, 0 if it needs the slow path, and -1 on error. */
-static int take(Node *node, const uint8_t *payload, size_t size) {
+static int handle_request(Node *node, const uint8_t *payload, size_t size) {
     Request *request = &node->request;
     size_t reads = node->reads.size, writes = node->writes.size;
-    int done = 0;
-    /* Once the buffered replies exceed `batch_bytes`, leave further requests to the slow path,
-     * which applies flow control. */
+    int rc = 0;
+    /* Once the buffered replies exceed `batch_bytes`, the slow path applies flow control. */
     if (reads + writes <= node->batch_bytes &&
-        read_request(request, payload, size) && is_welcome(node, request))
-        done = request->kind == MINT    ? mint(node, request)
-               : request->kind == MERGE ? merge(node, request)
-                                        : fetch(node, request);
-    if (done != 1) { /* remove a partial answer */
+        read_request(request, payload, size) && can_serve(node, request))
+        rc = request->kind == MINT    ? mint(node, request)
+               : request->kind == MERGE ? merge(node, request) : fetch(node, request);
+    if (rc != 1) { /* remove a partial answer */
         node->reads.size = reads;
         node->writes.size = writes;
     }
-    return done;
+    return rc;
 }
 
-static bool get_buffer(Node *node, PyObject *given, Py_buffer *bytes) {
-    if (node->has_begun) return PyObject_GetBuffer(given, bytes, PyBUF_SIMPLE) == 0;
+static bool get_buffer(Node *node, PyObject *arg, Py_buffer *bytes) {
+    if (node->in_batch) return PyObject_GetBuffer(arg, bytes, PyBUF_SIMPLE) == 0;
     PyErr_SetString(PyExc_RuntimeError, "take() must be called between begin() and end()");
     return false;
 }
@@ -606,29 +614,29 @@ static bool get_buffer(Node *node, PyObject *given, Py_buffer *bytes) {
 static PyObject *node_take(Node *node, PyObject *payload) {
     Py_buffer bytes;
     if (!get_buffer(node, payload, &bytes)) return NULL;
-    int done = take(node, bytes.buf, (size_t)bytes.len);
+    int rc = handle_request(node, bytes.buf, (size_t)bytes.len);
     PyBuffer_Release(&bytes);
-    return done < 0 ? NULL : PyBool_FromLong(done);
+    return rc < 0 ? NULL : PyBool_FromLong(rc);
 }
 
 static PyObject *node_take_frames(Node *node, PyObject *chunk) {
     Py_buffer bytes;
     if (!get_buffer(node, chunk, &bytes)) return NULL;
-    const uint8_t *at = bytes.buf, *end = at + bytes.len;
-    Piece payload;
-    int done = 1;
-    while (done == 1 && (payload = payload_at(at, (size_t)(end - at))).at != NULL) {
-        done = take(node, payload.at, payload.size);
-        if (done == 1) at = payload.at + payload.size;
+    const uint8_t *pos = bytes.buf, *end = pos + bytes.len;
+    Slice payload;
+    int rc = 1;
+    while (rc == 1 && (payload = frame_payload(pos, (size_t)(end - pos))).ptr != NULL) {
+        rc = handle_request(node, payload.ptr, payload.size);
+        if (rc == 1) pos = payload.ptr + payload.size;
     }
-    size_t taken = (size_t)(at - (const uint8_t *)bytes.buf);
+    size_t consumed = (size_t)(pos - (const uint8_t *)bytes.buf);
     PyBuffer_Release(&bytes);
-    return done < 0 ? NULL : PyLong_FromSize_t(taken);
+    return rc < 0 ? NULL : PyLong_FromSize_t(consumed);
 }
 
-static void drop_all(Node *node) {
-    node->has_begun = false;
-    Py_CLEAR(node->ended);
+static void clear_batch(Node *node) {
+    node->in_batch = false;
+    Py_CLEAR(node->deleted);
     Py_CLEAR(node->young);
     Py_CLEAR(node->old);
     Py_CLEAR(node->changes);
@@ -644,74 +652,74 @@ static void drop_all(Node *node) {
 }
 
 static PyObject *node_begin(Node *node, PyObject *args) {
-    PyObject *lives, *ended, *young, *old, *owned, *doubted, *epochs, *hints;
+    PyObject *lives, *deleted, *young, *old, *owned, *doubted, *epochs, *hints;
     const char *prefix;
     Py_ssize_t prefix_size;
-    unsigned long long now_ms, wall_ms, mint_most_ms, batch_bytes;
+    unsigned long long now_ms, wall_ms, max_mint_ms, batch_bytes;
     if (!PyArg_ParseTuple(args, "y#OO!O!O!OOO!O!KKKK", &prefix, &prefix_size, &lives, &PySet_Type,
-                          &ended, &TableType, &young, &TableType, &old, &owned, &doubted,
+                          &deleted, &TableType, &young, &TableType, &old, &owned, &doubted,
                           &PyTuple_Type, &epochs, &PyDict_Type, &hints, &now_ms, &wall_ms,
-                          &mint_most_ms, &batch_bytes))
+                          &max_mint_ms, &batch_bytes))
         return NULL;
-    bool fits = (prefix_size == 0 || prefix_size == PREFIX_SIZE) && PyAnySet_Check(owned) &&
+    bool valid = (prefix_size == 0 || prefix_size == PREFIX_SIZE) && PyAnySet_Check(owned) &&
                 PyAnySet_Check(doubted) &&
                 PyTuple_GET_SIZE(epochs) == PyList_GET_SIZE(node->maps);
-    if (!fits) {
+    if (!valid) {
         PyErr_SetString(PyExc_ValueError,
             "begin() needs an empty or 22-byte writer prefix, sets of owned and doubted "
             "partitions, and one epoch per partition");
         return NULL;
     }
-    drop_all(node);
+    clear_batch(node);
     if (PyObject_GetBuffer(lives, &node->lives, PyBUF_WRITABLE)) return NULL;
     node->write_calls = PyList_New(0);
     if (node->write_calls == NULL || node->lives.len != sizeof(uint64_t)) {
-        drop_all(node);
+        clear_batch(node);
         if (!PyErr_Occurred()) PyErr_SetString(PyExc_ValueError,
             "the life counter must be a buffer of 64 bits");
         return NULL;
     }
-    node->ended = Py_NewRef(ended);
+    node->deleted = Py_NewRef(deleted);
     node->young = (Table *)Py_NewRef(young);
     node->old = (Table *)Py_NewRef(old);
     node->owned = Py_NewRef(owned);
     node->doubted = Py_NewRef(doubted);
     node->epochs = Py_NewRef(epochs);
-    forget_sure(node);
+    refresh_cache(node);
     node->hints = Py_NewRef(hints);
     node->now_ms = now_ms;
     node->wall_ms = wall_ms;
-    node->mint_most_ms = mint_most_ms;
+    node->max_mint_ms = max_mint_ms;
     node->batch_bytes = batch_bytes;
     node->may_mint = prefix_size > 0;
-    memcpy(node->own, SIMPLE_HEAD, WRITER_AT);
-    memcpy(node->own + WRITER_AT, prefix, (size_t)prefix_size);
-    node->has_begun = true;
+    memcpy(node->own_head, SIMPLE_HEAD, WRITER_AT);
+    memcpy(node->own_head + WRITER_AT, prefix, (size_t)prefix_size);
+    node->in_batch = true;
     Py_RETURN_NONE;
 }
 
-static PyObject *bytes_of(const Buffer *buffer) {
-    return PyBytes_FromStringAndSize((const char *)buffer->at, (Py_ssize_t)buffer->size);
+static PyObject *buffer_bytes(const Buffer *buffer) {
+    return PyBytes_FromStringAndSize((const char *)buffer->ptr, (Py_ssize_t)buffer->size);
 }
 
-static PyObject *node_end(Node *node, PyObject *unused) {
-    (void)unused;
-    if (!node->has_begun) {
+static PyObject *node_end(Node *node, PyObject *Py_UNUSED(unused)) {
+    if (!node->in_batch) {
         PyErr_SetString(PyExc_RuntimeError, "end() was called without begin()");
         return NULL;
     }
     PyObject *read_keys = node->read_keys == NULL
                               ? PyList_New(0)
-                              : new_column((PyObject *)node->read_keys, 0, (Py_ssize_t)node->read_keys->count, shown_list);
-    PyObject *results = PyObject_CallFunction(node->results, "NNNOO", bytes_of(&node->reads), read_keys,
-                                              bytes_of(&node->writes), node->write_calls,
-                                              change_count(node) ? (PyObject *)node->changes : Py_None);
+                              : new_column((PyObject *)node->read_keys, 0,
+                                           (Py_ssize_t)node->read_keys->count, build_read_list);
+    PyObject *results = PyObject_CallFunction(
+        node->results, "NNNOO", buffer_bytes(&node->reads), read_keys, buffer_bytes(&node->writes),
+        node->write_calls, change_count(node) ? (PyObject *)node->changes : Py_None);
     if (results == NULL) undo(node, 0); /* the maps must not keep unlogged changes */
-    drop_all(node);
+    clear_batch(node);
     return results;
 }
 
-static PyObject *node_note_left(Node *node, PyObject *const *args, Py_ssize_t count) {
+static PyObject *node_record_latency(Node *node, PyObject *const *args, Py_ssize_t count) {
     uint64_t counts[3] = {0, 0, 0};
     if (count != 2 || !PyBytes_CheckExact(args[0])) {
         PyErr_SetString(PyExc_TypeError,
@@ -720,30 +728,30 @@ static PyObject *node_note_left(Node *node, PyObject *const *args, Py_ssize_t co
     }
     double seconds = PyFloat_AsDouble(args[1]);
     if (PyErr_Occurred()) return NULL;
-    const uint8_t *at = (const uint8_t *)PyBytes_AS_STRING(args[0]), *end = at + PyBytes_GET_SIZE(args[0]);
-    while (end - at > FRAME_HEAD) {
-        size_t size = read_u32(at + 4);
-        if (size > (size_t)(end - at) - FRAME_HEAD) break;
-        Reader reader = {at + FRAME_HEAD, at + FRAME_HEAD + size, false};
+    const uint8_t *pos = (const uint8_t *)PyBytes_AS_STRING(args[0]),
+        *end = pos + PyBytes_GET_SIZE(args[0]);
+    while (end - pos > FRAME_HEAD) {
+        size_t size = read_u32(pos + 4);
+        if (size > (size_t)(end - pos) - FRAME_HEAD) break;
+        Reader reader = {pos + FRAME_HEAD, pos + FRAME_HEAD + size, false};
         read_array(&reader);
         read_uint(&reader); /* the call */
         uint64_t kind = read_uint(&reader);
         if (kind >= MINTED && kind <= FETCHED) counts[kind - MINTED]++;
-        at += FRAME_HEAD + size;
+        pos += FRAME_HEAD + size;
     }
     for (int i = 0; i < 3; i++)
-        if (counts[i]) note_times(&node->took[i], seconds, counts[i]);
+        if (counts[i]) hist_record(&node->latency[i], seconds, counts[i]);
     Py_RETURN_NONE;
 }
 
-static PyObject *node_took(Node *node, PyObject *unused) {
-    (void)unused;
-    return Py_BuildValue("NNN", told_times(&node->took[0]), told_times(&node->took[1]), told_times(&node->took[2]));
+static PyObject *node_latencies(Node *node, PyObject *Py_UNUSED(unused)) {
+    return Py_BuildValue("NNN", hist_to_tuple(&node->latency[0]), hist_to_tuple(&node->latency[1]),
+                         hist_to_tuple(&node->latency[2]));
 }
 
-static int node_init(Node *node, PyObject *args, PyObject *names) {
+static int node_init(Node *node, PyObject *args, PyObject *Py_UNUSED(kwargs)) {
     PyObject *maps, *results;
-    (void)names;
     if (!PyArg_ParseTuple(args, "O!O", &PyList_Type, &maps, &results)) return -1;
     for (Py_ssize_t i = 0; i < PyList_GET_SIZE(maps); i++)
         if (!Py_IS_TYPE(PyList_GET_ITEM(maps, i), &TableType)) {
@@ -756,16 +764,16 @@ static int node_init(Node *node, PyObject *args, PyObject *names) {
 }
 
 static void node_dealloc(Node *node) {
-    drop_all(node);
+    clear_batch(node);
     Py_CLEAR(node->maps);
     Py_CLEAR(node->results);
     PyMem_Free(node->request.rows);
-    Py_CLEAR(node->sure_owned);
-    Py_CLEAR(node->sure_doubted);
-    PyMem_Free(node->sure);
+    Py_CLEAR(node->cached_owned);
+    Py_CLEAR(node->cached_doubted);
+    PyMem_Free(node->complete);
     PyMem_Free(node->operations);
-    PyMem_Free(node->reads.at);
-    PyMem_Free(node->writes.at);
+    PyMem_Free(node->reads.ptr);
+    PyMem_Free(node->writes.ptr);
     Py_TYPE(node)->tp_free(node);
 }
 
@@ -778,9 +786,9 @@ static PyMethodDef node_methods[] = {
      "Process request frames until one needs the slow path. Return the bytes consumed."},
     {"end", (PyCFunction)node_end, METH_NOARGS,
      "Finish the batch, and return its replies and changes as FastResults."},
-    {"note_left", (PyCFunction)(void (*)(void))node_note_left, METH_FASTCALL,
+    {"note_left", (PyCFunction)(void (*)(void))node_record_latency, METH_FASTCALL,
      "Record the given latency, in seconds, for each of the given reply frames."},
-    {"took", (PyCFunction)node_took, METH_NOARGS,
+    {"took", (PyCFunction)node_latencies, METH_NOARGS,
      "Return the latency histograms of mints, merges and fetches."},
     {NULL, NULL, 0, NULL},
 };
@@ -823,14 +831,14 @@ static PyModuleDef module = {
 };
 
 PyMODINIT_FUNC PyInit__compiled(void) {
-    prepare_crc32();
-    PyTypeObject *types[] = {&NodeType, &ShownType, &ColumnType, &ChangesType};
+    crc32_init();
+    PyTypeObject *types[] = {&NodeType, &ReadBatchType, &ColumnType, &ChangesType};
     for (size_t i = 0; i < sizeof types / sizeof *types; i++)
         if (PyType_Ready(types[i])) return NULL;
-    PyObject *made = PyModule_Create(&module);
-    if (made != NULL &&
-        (PyModule_AddObjectRef(made, "Node", (PyObject *)&NodeType) || add_table(made) || add_front(made) ||
-         PyModule_AddIntConstant(made, "SOURCES", SOURCES)))
-        Py_CLEAR(made);
-    return made;
+    PyObject *result = PyModule_Create(&module);
+    if (result != NULL &&
+        (PyModule_AddObjectRef(result, "Node", (PyObject *)&NodeType) || add_table(result) ||
+         add_front(result) || PyModule_AddIntConstant(result, "SOURCES", SOURCES)))
+        Py_CLEAR(result);
+    return result;
 }

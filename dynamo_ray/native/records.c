@@ -1,13 +1,10 @@
 /* Encodes hint-free records as a log frame, byte for byte like storage/frames.py and codec.py. */
-#define PY_SSIZE_T_CLEAN
-#include <Python.h>
-
 #include "changes.h"
 #include "checks.h"
 #include "functions.h"
 #include "records.h"
 
-enum { MOST_PARTITIONS = 16384 };
+enum { MAX_PARTITIONS = 16384 };
 
 const uint8_t FRAME_MAGIC[4] = {0xD7, 'D', 'R', 0x1E};
 
@@ -19,23 +16,24 @@ static const uint8_t MESSAGE[40] = {
 };
 static const uint8_t BATCH[24] = {0, 0, 0x0A, 0, 0x18, 0, 0x0C, 0, 4, 0, 8, 0,
                                   0x0A, 0, 0, 0, 0xCC, 0, 0, 0, 0x10, 0, 0, 0};
-static const uint8_t BUFFERS[8] = {0, 0, 0, 0, 0x0B, 0, 0, 0}, COLUMNS[8] = {0, 0, 0, 0, 4, 0, 0, 0};
+static const uint8_t BUFFERS[8] = {0, 0, 0, 0, 0x0B, 0, 0, 0},
+    COLUMNS[8] = {0, 0, 0, 0, 4, 0, 0, 0};
 
-static uint8_t *put_little(uint8_t *at, uint64_t number, int bytes) {
-    for (int i = 0; i < bytes; i++, number >>= 8) *at++ = (uint8_t)number;
-    return at;
+static uint8_t *put_le(uint8_t *pos, uint64_t number, int bytes) {
+    for (int i = 0; i < bytes; i++, number >>= 8) *pos++ = (uint8_t)number;
+    return pos;
 }
 
-static uint8_t *put_constant(uint8_t *at, const uint8_t *bytes, size_t size) {
-    memcpy(at, bytes, size);
-    return at + size;
+static uint8_t *put_constant(uint8_t *pos, const uint8_t *bytes, size_t size) {
+    memcpy(pos, bytes, size);
+    return pos + size;
 }
 
 static uint64_t padded(uint64_t size) { return (size + 7) & ~(uint64_t)7; }
 
-Body body_of(uint64_t rows, uint64_t keys_size, uint64_t states_size) {
+BodyLayout body_layout(uint64_t rows, uint64_t keys_size, uint64_t states_size) {
     uint64_t ends = padded(4 * rows + 4);
-    Body body = {.rows = rows, .keys_size = keys_size, .states_size = states_size};
+    BodyLayout body = {.rows = rows, .keys_size = keys_size, .states_size = states_size};
     body.key_ends = padded(4 * rows);
     body.keys = body.key_ends + ends;
     body.state_ends = body.keys + padded(keys_size);
@@ -46,7 +44,7 @@ Body body_of(uint64_t rows, uint64_t keys_size, uint64_t states_size) {
     return body;
 }
 
-void write_message_head(uint8_t *at, const Body *body) {
+void write_message_head(uint8_t *pos, const BodyLayout *body) {
     uint64_t rows = body->rows, ends = 4 * rows + 4;
     const uint64_t buffers[22] = {
         0, 0, 0, 4 * rows, /* partitions; without a null bitmap, because nothing is null */
@@ -55,14 +53,14 @@ void write_message_head(uint8_t *at, const Body *body) {
         body->hint_bits, (rows + 7) / 8, body->hint_ends, ends, body->size, 0,
     };
     const uint64_t columns[8] = {rows, 0, rows, 0, rows, 0, rows, rows}; /* rows, nulls */
-    at = put_constant(at, MESSAGE, sizeof MESSAGE);
-    at = put_little(at, body->size, 8);
-    at = put_constant(at, BATCH, sizeof BATCH);
-    at = put_little(at, rows, 8);
-    at = put_constant(at, BUFFERS, sizeof BUFFERS);
-    for (int i = 0; i < 22; i++) at = put_little(at, buffers[i], 8);
-    at = put_constant(at, COLUMNS, sizeof COLUMNS);
-    for (int i = 0; i < 8; i++) at = put_little(at, columns[i], 8);
+    pos = put_constant(pos, MESSAGE, sizeof MESSAGE);
+    pos = put_le(pos, body->size, 8);
+    pos = put_constant(pos, BATCH, sizeof BATCH);
+    pos = put_le(pos, rows, 8);
+    pos = put_constant(pos, BUFFERS, sizeof BUFFERS);
+    for (int i = 0; i < 22; i++) pos = put_le(pos, buffers[i], 8);
+    pos = put_constant(pos, COLUMNS, sizeof COLUMNS);
+    for (int i = 0; i < 8; i++) pos = put_le(pos, columns[i], 8);
 }
 
 /* The records to encode: either three Python columns, or the fast path's Changes object. */
@@ -73,49 +71,50 @@ typedef struct {
 } Source;
 
 /* Write an Arrow binary column: the offsets to `ends`, and the concatenated items to `content`. */
-static void lay_out(uint8_t *ends, uint8_t *content, PyObject *column, size_t rows) {
+static void write_column(uint8_t *ends, uint8_t *content, PyObject *column, size_t rows) {
     uint64_t end = 0;
-    ends = put_little(ends, 0, 4);
+    ends = put_le(ends, 0, 4);
     for (size_t i = 0; i < rows; i++) {
         PyObject *bytes = PySequence_Fast_GET_ITEM(column, (Py_ssize_t)i);
         size_t size = (size_t)PyBytes_GET_SIZE(bytes);
         memcpy(content + end, PyBytes_AS_STRING(bytes), size);
         end += size;
-        ends = put_little(ends, end, 4);
+        ends = put_le(ends, end, 4);
     }
 }
 
 /* Zero the alignment padding after each buffer, and the all-null hints column. */
-static void clear_gaps(uint8_t *content, const Body *body) {
-    const uint64_t ends[] = {body->key_ends, body->keys, body->state_ends, body->states, body->hint_bits};
+static void clear_gaps(uint8_t *content, const BodyLayout *body) {
+    const uint64_t ends[] =
+        {body->key_ends, body->keys, body->state_ends, body->states, body->hint_bits};
     for (size_t i = 0; i < sizeof ends / sizeof *ends; i++) memset(content + ends[i] - 8, 0, 8);
     memset(content + body->hint_bits, 0, body->size - body->hint_bits);
 }
 
 /* Write all columns at the offsets in `body`. */
-static void lay_out_all(uint8_t *content, const Body *body, const Source *from) {
-    const Changes *changes = from->changes;
+static void write_body(uint8_t *content, const BodyLayout *body, const Source *src) {
+    const Changes *changes = src->changes;
     clear_gaps(content, body);
     uint8_t *key_ends = content + body->key_ends, *state_ends = content + body->state_ends;
     if (changes == NULL) {
-        for (size_t i = 0; i < from->rows; i++) {
-            PyObject *partition = PySequence_Fast_GET_ITEM(from->partitions, (Py_ssize_t)i);
-            put_little(content + 4 * i, PyLong_AsUnsignedLong(partition), 4);
+        for (size_t i = 0; i < src->rows; i++) {
+            PyObject *partition = PySequence_Fast_GET_ITEM(src->partitions, (Py_ssize_t)i);
+            put_le(content + 4 * i, PyLong_AsUnsignedLong(partition), 4);
         }
-        lay_out(key_ends, content + body->keys, from->keys, from->rows);
-        lay_out(state_ends, content + body->states, from->states, from->rows);
+        write_column(key_ends, content + body->keys, src->keys, src->rows);
+        write_column(state_ends, content + body->states, src->states, src->rows);
         return;
     }
-    put_little(key_ends, 0, 4);
-    put_little(state_ends, 0, 4);
-    for (size_t i = 0; i < from->rows; i++) {
+    put_le(key_ends, 0, 4);
+    put_le(state_ends, 0, 4);
+    for (size_t i = 0; i < src->rows; i++) {
         const Change *change = &changes->rows[i];
-        put_little(content + 4 * i, change->partition, 4);
-        put_little(key_ends + 4 * i + 4, change->key_end, 4); /* skip the leading 0 */
-        put_little(state_ends + 4 * i + 4, change->state_end, 4);
+        put_le(content + 4 * i, change->partition, 4);
+        put_le(key_ends + 4 * i + 4, change->key_end, 4); /* skip the leading 0 */
+        put_le(state_ends + 4 * i + 4, change->state_end, 4);
     }
-    memcpy(content + body->keys, changes->keys.at, changes->keys.size);
-    memcpy(content + body->states, changes->states.at, changes->states.size);
+    memcpy(content + body->keys, changes->keys.ptr, changes->keys.size);
+    memcpy(content + body->states, changes->states.ptr, changes->states.size);
 }
 
 /* Return the total size of a column's items, or -1 if any item is not a bytes object. */
@@ -128,105 +127,107 @@ static int64_t size_of_column(PyObject *column) {
     return size;
 }
 
-static Piece state_at(const Source *from, size_t row) {
-    if (from->changes != NULL) return changed_state(from->changes, row);
-    PyObject *state = PySequence_Fast_GET_ITEM(from->states, (Py_ssize_t)row);
-    return (Piece){(const uint8_t *)PyBytes_AS_STRING(state), (size_t)PyBytes_GET_SIZE(state)};
+static Slice state_at(const Source *src, size_t row) {
+    if (src->changes != NULL) return changed_state(src->changes, row);
+    PyObject *state = PySequence_Fast_GET_ITEM(src->states, (Py_ssize_t)row);
+    return (Slice){(const uint8_t *)PyBytes_AS_STRING(state), (size_t)PyBytes_GET_SIZE(state)};
 }
 
 /* Return the frame's kind byte: 2 if any state is a delta (core/versions/deltas.py), else 0. */
-static uint8_t kind_of(const Source *from) {
-    for (size_t i = 0; i < from->rows; i++) {
-        Piece state = state_at(from, i);
-        if (state.size > 0 && state.at[0] == 2) return 2;
+static uint8_t frame_kind(const Source *src) {
+    for (size_t i = 0; i < src->rows; i++) {
+        Slice state = state_at(src, i);
+        if (state.size > 0 && state.ptr[0] == 2) return 2;
     }
     return 0;
 }
 
-/* Write the rows' distinct partitions to `places` in ascending order. Returns their count, or -1 if
- * a partition is invalid or too large. */
-static int64_t places_of(const Source *from, uint32_t *places) {
-    uint64_t seen[MOST_PARTITIONS / 64] = {0};
+/* Write the sorted distinct partitions to `parts`. Returns their count, or -1 if invalid. */
+static int64_t list_partitions(const Source *src, uint32_t *parts) {
+    uint64_t seen[MAX_PARTITIONS / 64] = {0};
     int64_t count = 0;
-    for (size_t i = 0; i < from->rows; i++) {
+    for (size_t i = 0; i < src->rows; i++) {
         unsigned long partition =
-            from->changes != NULL ? from->changes->rows[i].partition
-                                  : PyLong_AsUnsignedLong(PySequence_Fast_GET_ITEM(from->partitions, (Py_ssize_t)i));
-        if (partition >= MOST_PARTITIONS) return -1; /* a failed conversion also ends up here */
+            src->changes != NULL ? src->changes->rows[i].partition
+                                 : PyLong_AsUnsignedLong(PySequence_Fast_GET_ITEM(src->partitions,
+                                                                                  (Py_ssize_t)i));
+        if (partition >= MAX_PARTITIONS) return -1; /* a failed conversion also ends up here */
         seen[partition / 64] |= (uint64_t)1 << partition % 64;
     }
-    for (uint32_t word = 0; word < MOST_PARTITIONS / 64; word++)
+    for (uint32_t word = 0; word < MAX_PARTITIONS / 64; word++)
         for (uint32_t bit = 0; bit < 64 && seen[word] >> bit; bit++)
-            if (seen[word] >> bit & 1) places[count++] = 64 * word + bit;
+            if (seen[word] >> bit & 1) parts[count++] = 64 * word + bit;
     return count;
 }
 
-/* Encode the log frame. Returns None if the rows exceed `most` bytes or Python must encode them. */
-static PyObject *frame_of(const Source *from, uint32_t seed, uint64_t segment, uint64_t offset, uint64_t position,
-                          int64_t most) {
-    const Changes *changes = from->changes;
-    size_t rows = from->rows;
-    int64_t keys_size = changes != NULL ? (int64_t)changes->keys.size : size_of_column(from->keys);
-    int64_t states_size = changes != NULL ? (int64_t)changes->states.size : size_of_column(from->states);
-    if (rows == 0 || keys_size < 0 || states_size < 0 || keys_size + states_size + 32 * (int64_t)rows > most)
+/* Encode the log frame. Returns None if the rows exceed `limit` bytes or need the slow path. */
+static PyObject *encode_frame(const Source *src, uint32_t seed, uint64_t segment, uint64_t offset,
+                              uint64_t position, int64_t limit) {
+    const Changes *changes = src->changes;
+    size_t rows = src->rows;
+    int64_t keys_size = changes != NULL ? (int64_t)changes->keys.size : size_of_column(src->keys);
+    int64_t states_size = changes != NULL ? (int64_t)changes->states.size
+                                          : size_of_column(src->states);
+    if (rows == 0 || keys_size < 0 || states_size < 0 ||
+        keys_size + states_size + 32 * (int64_t)rows > limit)
         Py_RETURN_NONE;
-    uint32_t *places = PyMem_Malloc(rows * sizeof *places);
-    if (places == NULL) return PyErr_NoMemory();
-    int64_t count = places_of(from, places);
+    uint32_t *parts = PyMem_Malloc(rows * sizeof *parts);
+    if (parts == NULL) return PyErr_NoMemory();
+    int64_t count = list_partitions(src, parts);
     if (count < 0) {
-        PyMem_Free(places);
+        PyMem_Free(parts);
         return PyErr_Occurred() ? NULL : Py_NewRef(Py_None);
     }
-    Body body = body_of(rows, (uint64_t)keys_size, (uint64_t)states_size);
+    BodyLayout body = body_layout(rows, (uint64_t)keys_size, (uint64_t)states_size);
     size_t head = FRAME_SIZE + 4 + 4 * (size_t)count, size = MESSAGE_HEAD + body.size;
     PyObject *frame = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)(head + size));
     if (frame != NULL) {
-        uint8_t *at = (uint8_t *)PyBytes_AS_STRING(frame), *message = at + head;
-        uint8_t *list = at + FRAME_SIZE + 4;
-        memset(at, 0, head + MESSAGE_HEAD);
-        for (int64_t i = 0; i < count; i++) write_u32(list + 4 * i, places[i]);
+        uint8_t *pos = (uint8_t *)PyBytes_AS_STRING(frame), *message = pos + head;
+        uint8_t *list = pos + FRAME_SIZE + 4;
+        memset(pos, 0, head + MESSAGE_HEAD);
+        for (int64_t i = 0; i < count; i++) write_u32(list + 4 * i, parts[i]);
         write_message_head(message, &body);
-        lay_out_all(message + MESSAGE_HEAD, &body, from);
-        memcpy(at, FRAME_MAGIC, sizeof FRAME_MAGIC);
-        at[5] = kind_of(from);
-        write_u64(at + 6, segment);
-        write_u64(at + 14, offset);
-        write_u64(at + 22, position);
-        write_u32(at + 30, (uint32_t)size);
-        write_u32(at + 34, crc32_of(seed, message, size));
-        write_u32(at + 38, (uint32_t)count);
-        write_u32(at + 42, crc32_of(seed, list, 4 * (size_t)count));
-        write_u32(at + 46, crc32_of(seed, at, FRAME_SIZE));
+        write_body(message + MESSAGE_HEAD, &body, src);
+        memcpy(pos, FRAME_MAGIC, sizeof FRAME_MAGIC);
+        pos[5] = frame_kind(src);
+        write_u64(pos + 6, segment);
+        write_u64(pos + 14, offset);
+        write_u64(pos + 22, position);
+        write_u32(pos + 30, (uint32_t)size);
+        write_u32(pos + 34, crc32_update(seed, message, size));
+        write_u32(pos + 38, (uint32_t)count);
+        write_u32(pos + 42, crc32_update(seed, list, 4 * (size_t)count));
+        write_u32(pos + 46, crc32_update(seed, pos, FRAME_SIZE));
     }
-    PyMem_Free(places);
+    PyMem_Free(parts);
     return frame;
 }
 
-PyObject *record_frame(PyObject *module, PyObject *args) {
-    PyObject *given[3], *columns[3] = {NULL, NULL, NULL}, *frame = NULL;
+PyObject *record_frame(PyObject *Py_UNUSED(module), PyObject *args) {
+    PyObject *inputs[3], *columns[3] = {NULL, NULL, NULL}, *frame = NULL;
     unsigned int seed;
     unsigned long long segment, offset, position;
-    Py_ssize_t most;
-    (void)module;
-    if (!PyArg_ParseTuple(args, "OOOIKKKn", &given[0], &given[1], &given[2], &seed, &segment,
-                          &offset, &position, &most))
+    Py_ssize_t limit;
+    if (!PyArg_ParseTuple(args, "OOOIKKKn", &inputs[0], &inputs[1], &inputs[2], &seed, &segment,
+                          &offset, &position, &limit))
         return NULL;
-    Source from = {.changes = changes_in(given[0], PARTITIONS)};
-    if (from.changes != NULL && changes_in(given[1], KEYS) == from.changes &&
-        changes_in(given[2], AFTER) == from.changes) {
-        from.rows = from.changes->count;
-        return frame_of(&from, seed, segment, offset, position, most);
+    Source src = {.changes = column_changes(inputs[0], PARTITIONS)};
+    if (src.changes != NULL && column_changes(inputs[1], KEYS) == src.changes &&
+        column_changes(inputs[2], AFTER) == src.changes) {
+        src.rows = src.changes->count;
+        return encode_frame(&src, seed, segment, offset, position, limit);
     }
-    bool are_there = true;
-    for (int i = 0; i < 3 && are_there; i++) {
-        columns[i] = PySequence_Fast(given[i], "a column must be a sequence");
-        are_there = columns[i] != NULL;
+    bool ok = true;
+    for (int i = 0; i < 3 && ok; i++) {
+        columns[i] = PySequence_Fast(inputs[i], "a column must be a sequence");
+        ok = columns[i] != NULL;
     }
-    if (are_there) {
+    if (ok) {
         Py_ssize_t rows = PySequence_Fast_GET_SIZE(columns[1]);
-        bool is_even = rows == PySequence_Fast_GET_SIZE(columns[0]) && rows == PySequence_Fast_GET_SIZE(columns[2]);
-        from = (Source){columns[0], columns[1], columns[2], NULL, is_even ? (size_t)rows : 0};
-        frame = frame_of(&from, seed, segment, offset, position, most);
+        bool same_len = rows == PySequence_Fast_GET_SIZE(columns[0]) &&
+            rows == PySequence_Fast_GET_SIZE(columns[2]);
+        src = (Source){columns[0], columns[1], columns[2], NULL, same_len ? (size_t)rows : 0};
+        frame = encode_frame(&src, seed, segment, offset, position, limit);
     }
     for (int i = 0; i < 3; i++) Py_XDECREF(columns[i]);
     return frame;

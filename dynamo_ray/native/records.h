@@ -11,13 +11,13 @@ extern const uint8_t FRAME_MAGIC[4];
 
 /* The offsets and sizes of the column buffers in the body of the Arrow message. */
 typedef struct {
-    uint64_t rows, places, key_ends, keys, keys_size, state_ends, states, states_size, hint_bits,
-        hint_ends, size;
-} Body;
+    uint64_t rows, partitions, key_ends, keys, keys_size, state_ends, states, states_size,
+        hint_bits, hint_ends, size;
+} BodyLayout;
 
-Body body_of(uint64_t rows, uint64_t keys_size, uint64_t states_size);
+BodyLayout body_layout(uint64_t rows, uint64_t keys_size, uint64_t states_size);
 
 /* Write the Arrow message's header (MESSAGE_HEAD bytes), which precedes the body. */
-void write_message_head(uint8_t *at, const Body *body);
+void write_message_head(uint8_t *pos, const BodyLayout *body);
 
 #endif

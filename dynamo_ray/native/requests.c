@@ -1,24 +1,24 @@
 #include "requests.h"
 
-enum { MOST_ROWS = 1 << 16 }; /* far more than coordinators send; limits the memory for rows */
+enum { MAX_ROWS = 1 << 16 }; /* far more than coordinators send; limits the memory for rows */
 
-bool make_rows(Row **rows, size_t *room, size_t count) {
-    if (count <= *room) return true;
+bool reserve_rows(Row **rows, size_t *cap, size_t count) {
+    if (count <= *cap) return true;
     Row *larger = PyMem_Realloc(*rows, count * sizeof(Row));
     if (larger == NULL) return false;
     *rows = larger;
-    *room = count;
+    *cap = count;
     return true;
 }
 
 static bool read_keys(Request *request, Reader *reader) {
     size_t count = read_array(reader);
-    if (reader->bad || count == 0 || count > MOST_ROWS) return false;
-    if (!make_rows(&request->rows, &request->room, count)) return false;
+    if (reader->failed || count == 0 || count > MAX_ROWS) return false;
+    if (!reserve_rows(&request->rows, &request->cap, count)) return false;
     request->count = count;
     for (size_t i = 0; i < count; i++) {
         request->rows[i].key = read_bytes(reader);
-        if (request->rows[i].key.at == NULL) return false;
+        if (request->rows[i].key.ptr == NULL) return false;
     }
     return true;
 }
@@ -30,14 +30,14 @@ static bool read_partitions(Request *request, Reader *reader) {
         if (partition > UINT32_MAX) return false;
         request->rows[i].partition = (uint32_t)partition;
     }
-    return !reader->bad;
+    return !reader->failed;
 }
 
 static bool read_values(Request *request, Reader *reader) {
     if (read_array(reader) != request->count) return false;
     for (size_t i = 0; i < request->count; i++) {
         request->rows[i].value = read_bytes(reader);
-        if (request->rows[i].value.at == NULL) return false;
+        if (request->rows[i].value.ptr == NULL) return false;
         if (request->rows[i].value.size > LONG_BYTES) return false;
     }
     return true;
@@ -47,7 +47,7 @@ static bool read_values(Request *request, Reader *reader) {
 static bool read_simple_puts(Request *request, Reader *reader) {
     if (read_array(reader) != request->count) return false;
     for (size_t i = 0; i < request->count; i++)
-        if (read_bytes(reader).at != NULL) return false;
+        if (read_bytes(reader).ptr != NULL) return false;
     if (read_array(reader) != request->count) return false;
     for (size_t i = 0; i < request->count; i++) {
         request->rows[i].put_id = read_bytes(reader);
@@ -56,7 +56,7 @@ static bool read_simple_puts(Request *request, Reader *reader) {
     if (read_array(reader) != request->count) return false;
     for (size_t i = 0; i < request->count; i++)
         if (read_uint(reader) != 0) return false;
-    return !reader->bad;
+    return !reader->failed;
 }
 
 bool read_request(Request *request, const uint8_t *payload, size_t size) {
@@ -64,7 +64,7 @@ bool read_request(Request *request, const uint8_t *payload, size_t size) {
     size_t fields = read_array(&reader);
     request->call = read_uint(&reader);
     request->kind = read_uint(&reader);
-    if (reader.bad) return false;
+    if (reader.failed) return false;
     bool is_mint = request->kind == MINT, is_merge = request->kind == MERGE;
     if (fields != (is_mint ? 11 : is_merge ? 9 : request->kind == FETCH ? 6 : 0)) return false;
     request->expires_ms = read_uint(&reader);
@@ -74,9 +74,9 @@ bool read_request(Request *request, const uint8_t *payload, size_t size) {
     if (is_mint || is_merge) {
         if (!read_values(request, &reader)) return false;
         if (is_mint && !read_simple_puts(request, &reader)) return false;
-        Piece hint_for = read_bytes(&reader);
-        if (hint_for.at == NULL || hint_for.size != 0) return false;
+        Slice hint_for = read_bytes(&reader);
+        if (hint_for.ptr == NULL || hint_for.size != 0) return false;
         if (is_merge && read_bool(&reader)) return false; /* the merge requests an fsync */
     }
-    return !reader.bad && reader.at == reader.end;
+    return !reader.failed && reader.ptr == reader.end;
 }

@@ -9,24 +9,23 @@ enum { MINT = 10, MERGE = 11, FETCH = 12, MINTED = 20, MERGED = 21, FETCHED = 22
 enum { PUT_ID_SIZE = 16, EPOCH_SIZE = 8 };
 
 typedef struct {
-    Piece key, value, put_id; /* `value` is the value to mint, or the state to merge */
+    Slice key, value, put_id; /* `value` is the value to mint, or the state to merge */
     uint32_t partition;
     uint32_t hash; /* the key's hash (table.h), set only on storage nodes */
 } Row;
 
 typedef struct {
     uint64_t call, kind, expires_ms;
-    Piece epoch;
+    Slice epoch;
     Row *rows; /* reused for the next request */
-    size_t count, room;
+    size_t count, cap;
 } Request;
 
 /* Parse a frame's payload. Returns false if the message needs the slow path: it is invalid or of
  * another kind, or it has a context, delete, TTL, hint, large value or request for an fsync. */
 bool read_request(Request *request, const uint8_t *payload, size_t size);
 
-/* Grow `rows` to hold `count` rows, and update its capacity `room`. Returns false and changes
- * nothing if out of memory. */
-bool make_rows(Row **rows, size_t *room, size_t count);
+/* Grow `rows` and `cap` to hold `count` rows. If out of memory, keep both and return false. */
+bool reserve_rows(Row **rows, size_t *cap, size_t count);
 
 #endif

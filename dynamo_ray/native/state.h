@@ -6,21 +6,15 @@
 #include "bytes.h"
 
 enum {
-    WRITER_AT = 13,
-    COUNTER_AT = 43,
-    DOT_COUNTER_AT = 55,
-    KIND_AT = 63,
-    WALL_AT = 64,
-    PUT_ID_AT = 80,
-    LENGTH_AT = 96,
-    PAYLOAD_AT = 100,
+    WRITER_AT = 13, COUNTER_AT = 43, DOT_COUNTER_AT = 55, KIND_AT = 63, WALL_AT = 64,
+    PUT_ID_AT = 80, LENGTH_AT = 96, PAYLOAD_AT = 100,
     LIFE_AT = 35, /* the life number, which is the last part of the writer id */
     DOT_SIZE = 38,
     PREFIX_SIZE = LIFE_AT - WRITER_AT,
 };
 enum { VALUE = 0, PURGED = 2 }; /* kinds of versions */
 /* These constants apply to every state, whereas the offsets above are for simple states only. */
-enum { VERSIONS_AT = 9, CLOCK_AT = 13, WRITER_SIZE = 38, BEYOND_SIZE = 12 };
+enum { VERSIONS_AT = 9, CLOCK_AT = 13, WRITER_SIZE = 38, EXTRA_DOT_SIZE = 12 };
 enum { VERSION_SIZE = 49, EXPIRY_IN_VERSION = 21, LENGTH_IN_VERSION = 45 };
 
 static const uint8_t SIMPLE_HEAD[WRITER_AT] = {1, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 1};
@@ -34,7 +28,7 @@ static inline bool is_simple(const uint8_t *state, size_t size) {
 static inline size_t clock_end(const uint8_t *state, size_t size) {
     if (size < CLOCK_AT || state[0] != SIMPLE_HEAD[0]) return 0;
     uint64_t end = CLOCK_AT + (uint64_t)read_u32(state + 1) * WRITER_SIZE +
-                   (uint64_t)read_u32(state + 5) * BEYOND_SIZE;
+                   (uint64_t)read_u32(state + 5) * EXTRA_DOT_SIZE;
     return end <= size ? (size_t)end : 0;
 }
 

@@ -2,18 +2,19 @@
 #include "checks.h"
 #include "functions.h"
 
-static PyObject *crc32_in(PyObject *module, PyObject *data) {
+static PyObject *py_crc32(PyObject *Py_UNUSED(module), PyObject *data) {
     Py_buffer bytes;
-    (void)module;
     if (PyObject_GetBuffer(data, &bytes, PyBUF_SIMPLE)) return NULL;
-    uint32_t sum = crc32_of(0, bytes.buf, (size_t)bytes.len);
+    uint32_t sum = crc32_update(0, bytes.buf, (size_t)bytes.len);
     PyBuffer_Release(&bytes);
     return PyLong_FromUnsignedLong(sum);
 }
 
 static PyMethodDef functions[] = {
-    {"crc32", crc32_in, METH_O, "Return the CRC-32 of a bytes-like object."},
+    {"crc32", py_crc32, METH_O, "Return the CRC-32 of a bytes-like object."},
     {NULL, NULL, 0, NULL},
 };
 
-int add_sums(PyObject *module) { return is_crc32_quick ? PyModule_AddFunctions(module, functions) : 0; }
+int add_sums(PyObject *module) {
+    return has_fast_crc32 ? PyModule_AddFunctions(module, functions) : 0;
+}

@@ -11,15 +11,15 @@ enum { MOST_BOUNDS = 63 };
 typedef struct {
     uint64_t counts[MOST_BOUNDS + 1];
     double total_s;
-} Times;
+} Histogram;
 
 /* Load the bucket boundaries from Python. Returns -1 with an exception set on failure. */
-int prepare_timing(void);
+int timing_init(void);
 
 /* Record `count` events that took `seconds` each. */
-void note_times(Times *times, double seconds, uint64_t count);
+void hist_record(Histogram *hist, double seconds, uint64_t count);
 
 /* Return the histogram as a Python tuple: (count per bucket, total seconds). */
-PyObject *told_times(const Times *times);
+PyObject *hist_to_tuple(const Histogram *hist);
 
 #endif
