@@ -544,10 +544,10 @@ class _Shrinker:
 
 
 def _equivalent_write(operation: Operation, may_vanish: bool) -> Operation | None:
-    """Return an unconditional put or delete that gives the key its content after `operation`.
+    """Return an unconditional put or delete that leaves the same content as `operation` did.
 
-    Returns None if the operation's reply does not reveal that content. If `may_vanish` is True, a
-    value whose TTL is unknown may expire at any time.
+    Returns None if the operation's reply does not reveal that content. If `may_vanish` is True and
+    the value's TTL is unknown, the returned put allows the value to expire at any time.
     """
     is_put = operation.kind is Kind.PUT and operation.end is End.DONE
     is_deletion = operation.kind is Kind.DELETE and operation.end is End.DONE

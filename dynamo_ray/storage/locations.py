@@ -44,7 +44,7 @@ def open_location(where: str, *, new: bool = False) -> Folder:
     """Open the backup location `where`, a path or URI. If `new` is True, it need not exist yet."""
     local = where
     if typo := ONE_SLASH.match(where):
-        raise BadLocationError(where, f"add the missing slash: such a URI begins with {typo[1]}://")
+        raise BadLocationError(where, f"the URI lacks a slash; begin it with {typo[1]}://")
     if "://" in where:
         try:
             system, path = fs.FileSystem.from_uri(where)

@@ -20,7 +20,7 @@ from dynamo_ray.cluster.lifecycle import client_at
 from dynamo_ray.profiles import Profile, data_dir_of, save_profile
 from tests.cli.conftest import IN_A_PROCESS, ROOT, Command, known_as
 from tests.server.loopback import Threaded
-from tests.server.test_room import little_memory
+from tests.server.test_capacity import little_memory
 
 
 @pytest.fixture

@@ -19,9 +19,9 @@ from dynamo_ray.core.settings import Settings
 from dynamo_ray.native import new_map
 from tests.core.histories import placement
 from tests.core.test_exact_pages import DELETED, HELD, owner
+from tests.core.test_key_index import native
 from tests.core.test_node import HELD as STATE
 from tests.core.test_node import NOW, B, answers, ask, code_of, node
-from tests.core.test_orders import native
 from tests.core.test_replica import mint
 
 SETTINGS = Settings(partitions=2)
