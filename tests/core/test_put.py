@@ -470,8 +470,29 @@ def test_stand_in_for_the_minter_is_not_a_second_copy() -> None:
     put.on_late(A)
     assert Send(A, MARKED_MERGE) in put.on_minted(A, MINTED)
     assert put.on_failure(A, True, MARKED_MERGE) == [Send(D, hinted(MARKED_MERGE, A))]
-    assert put.on_merged(D) == put.on_failure(B, True, MARKED_MERGE) == []
-    assert put.on_failure(C, True, MARKED_MERGE) == [ended(Code.UNKNOWN, 1)]
+    assert put.on_failure(B, True, MARKED_MERGE) == put.on_failure(C, True, MARKED_MERGE) == []
+    assert put.on_merged(D) == [Send(D, hinted(MARKED_MERGE, B))]
+    assert put.on_merged(D) == [MARKED_OK]
+
+
+@pytest.mark.parametrize("event", [Put.on_failure, Put.on_suspected])
+def test_stand_in_whose_owner_answered_is_reassigned(event: Any) -> None:
+    put = new_put(w=3, spares=(D,))
+    put.start()
+    put.on_minted(A, MINTED)
+    put.on_suspected(B)
+    assert put.on_merged(D) == put.on_merged(B) == []
+    assert event(put, C) == [Send(D, hinted(MERGE, C))]
+    assert put.on_merged(D) == [OK]
+
+
+def test_timeout_reports_an_owner_and_its_stand_in_as_one_copy() -> None:
+    put = new_put(w=3)
+    put.start()
+    put.on_minted(A, MINTED)
+    put.on_suspected(B)
+    assert put.on_merged(D) == put.on_merged(B) == []
+    assert put.on_deadline() == [ended(Code.UNKNOWN, 2, w=3)]
 
 
 def test_stand_in_that_refuses_is_followed_by_the_next_stand_in() -> None:
@@ -546,7 +567,10 @@ class Driver:
                 self.open.append((effect.node, effect.message))
                 if effect.node in (D, E):
                     # A late mint may cause a second merge for the same owner.
-                    self.spares.setdefault(effect.node, set()).add(effect.message.hint_for)
+                    hints = self.spares.setdefault(effect.node, set())
+                    earlier = hints - {effect.message.hint_for}
+                    assert earlier <= self.acked, "a stand-in holds the only copy for two owners"
+                    hints.add(effect.message.hint_for)
                     assert effect.message.hint_for in (A, B, C)
 
     def judge(self, outcome: PutOutcome) -> None:
@@ -627,8 +651,6 @@ def test_put_is_answered_once_and_truthfully_in_any_event_order(
     assert len(driver.done) == 1
     driver.step("deadline", 0)
     assert driver.machine.closed and driver.machine.answered
-    kept_for = driver.spares.values()
-    assert all(len(owners) == 1 for owners in kept_for), "a stand-in was used for two owners"
 
 
 @given(_steps, st.integers(1, 3))

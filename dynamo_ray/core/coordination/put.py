@@ -68,6 +68,8 @@ class Put:
     answered = False
     _reason = ""
     _failure_code = Code.UNAVAILABLE
+    _uncovered: tuple[bytes, ...] = ()  # owners for which no stand-in was free
+    _was_resent = False  # a late mint has sent the nodes a second state
 
     def __init__(
         self,
@@ -222,7 +224,7 @@ class Put:
         if self.answered:
             self._phase = Phase.CLOSED
             return []
-        return self._end(Code.UNKNOWN, len(self._acks), close=self._phase is Phase.MINTING)
+        return self._end(Code.UNKNOWN, self._counted(self._acks), self._phase is Phase.MINTING)
 
     def _reachable(self) -> int:
         owners = len(self._route.healthy_owners)
@@ -298,9 +300,24 @@ class Put:
     def _stand_in_for(self, owner: bytes) -> list[OperationEffect]:
         node = self._stand_ins.next_for(owner)
         if node is None:
+            self._uncovered += (owner,)
             return []
         self._hint_for[node] = owner
         return self._send(node)
+
+    def _reassign_stand_ins(self) -> list[OperationEffect]:
+        """Give owners that have no stand-in one whose own owner has stored the put after all."""
+        if self._was_resent:  # a reply to the earlier request could pass for the new one
+            return []
+        idle = sorted(n for n in self._acks - self._pending if self._hint_for.get(n) in self._acks)
+        owners = [owner for owner in dict.fromkeys(self._uncovered) if owner not in self._acks]
+        self._uncovered = tuple(owners[len(idle) :])
+        effects: list[OperationEffect] = []
+        for node, owner in zip(idle, owners, strict=False):
+            self._acks.remove(node)
+            self._hint_for[node] = owner
+            effects += self._send(node)
+        return effects
 
     def _send(self, node: bytes) -> list[OperationEffect]:
         self._pending.add(node)
@@ -309,22 +326,25 @@ class Put:
     def _late_minted(self, node: bytes, minted: Minted) -> list[OperationEffect]:
         if self._phase is Phase.CLOSED or not self._results.on_late(minted):
             return []
+        self._was_resent = True
         behind = sorted(self._acks | self._pending | {node})
         return [effect for one in behind for effect in self._send(one)]
 
     def _check_quorum(self) -> list[OperationEffect]:
         if self._phase is not Phase.REPLICATING:
             return []
-        effects: list[OperationEffect] = []
+        effects = self._reassign_stand_ins() if self._uncovered else []
         if not self.answered:
             received = self._counted(self._acks)
             outstanding = self._pending | self._silent | self._deferred
             possible = self._counted(outstanding | self._acks)
+            if outstanding and not self._strict:  # a stand-in may yet be reassigned
+                possible = len(outstanding | self._acks)
             now = quorum_state(self._w, received, possible)
             if now is QuorumState.MET:
-                effects = self._end(Code.OK, received)
+                effects += self._end(Code.OK, received)
             elif now is QuorumState.LOST:
-                effects = self._end(Code.UNKNOWN, received)
+                effects += self._end(Code.UNKNOWN, received)
         if self.answered and not self._pending and not self._minting.in_progress:
             self._phase = Phase.CLOSED
         return effects
