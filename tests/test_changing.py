@@ -76,6 +76,21 @@ def test_node_replacement_publishes_view_to_members(
     assert sent_views[-1] == placement.view
 
 
+def test_node_removal_publishes_the_view_with_the_end(
+    monkeypatch: pytest.MonkeyPatch, sent_views: list[Any]
+) -> None:
+    """The leaving node may be cut off, and be the only member that knows its slots' new owners."""
+    other = MemberRecord(b"i" * 16, 1, MEMBERS[0].node, NODE_ROLE, "n1", "127.0.0.1", 7301)
+    placement = unbalanced().learn(View().with_records([other]))
+    mock_observation(monkeypatch, placement)
+    monkeypatch.setattr(NodeChanges, "drain_node", lambda *given, **more: None)
+    monkeypatch.setattr(fleet, "end", lambda *given: None)
+    cluster = NodeChanges()
+    cluster.name = "carts"
+    cluster.remove_node("n6")
+    assert sent_views == [placement.learn(View(ends={b"\x06" * 8: b""})).view]
+
+
 CALLS: list[Callable[..., Any]] = [
     lambda cluster, **given: cluster.add_node(**given),
     lambda cluster, **given: cluster.drain_node("n1", **given),

@@ -330,8 +330,10 @@ class NodeChanges:
             return f"{name} still holds copies for other nodes"
 
         _wait_while(remaining, timeout_s, spent_s=time.monotonic() - began)
-        node = member_of(observe(self.name)[0].ring, name).node
-        fleet.publish(self.name, View(ends={node: b""}))
+        placement = observe(self.name)[0]
+        # Send the whole view, because only the leaving node may know its slots' new owners yet.
+        end = View(ends={member_of(placement.ring, name).node: b""})
+        fleet.publish(self.name, placement.learn(end).view)
         time.sleep(1.0)  # let the node redirect late requests to the new owners
         fleet.end(self.name, name)
 

@@ -97,10 +97,13 @@ class Operator:
 
     def _remove_empty(self) -> None:
         for node in list(self._leaving):
+            others = [one for one in self._up() if one.is_active and one.weight > 0]
             if node.ended:
                 self._leaving.remove(node)
-            elif node.is_drained:
+            elif node.is_drained and others:
                 self._leaving.remove(node)
-                node.learn(View(ends={node.id: b""}))
+                view = node.placement.learn(View(ends={node.id: b""})).view
+                others[0].learn(view)  # `node remove` sends it through Ray, not by gossip
+                node.learn(view)
             else:
                 node.leave()
