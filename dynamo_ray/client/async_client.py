@@ -196,13 +196,14 @@ class AsyncClient:
             return await self.write_back(key, changed, found, budget, ttl_s)
 
     async def begin_update(
-        self, key: Key, change: Any, ttl_s: float | None, budget: TimeBudget
+        self, key: Key, change: Any, ttl_s: float | None, timeout_s: float | TimeBudget | None
     ) -> tuple[UpdateLock, Found]:
         """Do the first half of an `update`: lock the key within this process, and read it.
 
         Returns (lock, result of the read). The caller must release the lock. `change` and `ttl_s`
         are only validated here.
         """
+        budget = TimeBudget.of(timeout_s)
         check_change(change, "found.context")
         ttl_ms_of(ttl_s)
         options = self._options(self._get_options, timeout_s=budget.timeout_s)
@@ -221,7 +222,7 @@ class AsyncClient:
         key: Key,
         changed: Any,
         found: Found,
-        budget: TimeBudget,
+        timeout_s: float | TimeBudget | None = None,
         ttl_s: float | None = None,
     ) -> Written:
         """Do the second half of an `update`: replace the values read (`found`) with `changed`.
@@ -229,6 +230,7 @@ class AsyncClient:
         If `changed` is None, the key is deleted. A write that times out is retried with the same
         put id.
         """
+        budget = TimeBudget.of(timeout_s)
         value = None if changed is None else value_bytes(changed)
         row = put_row(key, value, found.context, None if value is None else ttl_s)
         keeps_expiry = value is not None and ttl_s is None and found.expiry_ms > 0

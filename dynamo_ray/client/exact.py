@@ -175,13 +175,14 @@ class AsyncExactKeys:
                 found, tries = outcome, tries + 1
 
     async def begin_update(
-        self, key: Key, change: Any, ttl_s: float | None, budget: TimeBudget
+        self, key: Key, change: Any, ttl_s: float | None, timeout_s: float | TimeBudget | None
     ) -> tuple[UpdateLock, ExactFound]:
         """Do the first half of an `update`: lock the key within this process, and read it.
 
         Returns (lock, result of the read). The caller must release the lock. `change` and `ttl_s`
         are only validated here.
         """
+        budget = TimeBudget.of(timeout_s)
         check_change(change, "found.version")
         ttl_ms_of(ttl_s)
         shared, _, options = self._prepare(budget.timeout_s)
@@ -200,7 +201,7 @@ class AsyncExactKeys:
         found: ExactFound,
         tries: int,
         ttl_s: float | None,
-        budget: TimeBudget,
+        timeout_s: float | TimeBudget | None,
     ) -> ExactWritten | ExactFound:
         """Do the second half of an `update`: store `changed` unless the key was written meanwhile.
 
@@ -208,6 +209,7 @@ class AsyncExactKeys:
         ExactWritten on success. On a conflict, returns a fresh read for the next attempt, or raises
         ConditionFailedError if the attempts or the time in `budget` are used up.
         """
+        budget = TimeBudget.of(timeout_s)
         value = None if changed is None else value_bytes(changed)
         kind = Kind.DELETE if value is None else Kind.PUT
         keeps_expiry = value is not None and ttl_s is None and found.left_s is not None

@@ -23,6 +23,15 @@ class TimeBudget:
         self.timeout_s = timeout_s
         self._left_s: float | None = None
 
+    @staticmethod
+    def of(timeout_s: float | TimeBudget | None) -> TimeBudget:
+        """Return `timeout_s` if it is a budget, or else a new budget of that many seconds."""
+        if isinstance(timeout_s, TimeBudget):
+            return timeout_s
+        budget = TimeBudget(timeout_s)
+        budget.begin(timeout_s)
+        return budget
+
     def begin(self, timeout_s: float | None) -> None:
         self._left_s = timeout_s
 

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from pathlib import Path
 
 import pytest
 
 from dynamo_ray.client import update_queue
 from dynamo_ray.client.update_queue import SyncUpdateLock, UpdateLock, UpdateQueue
 from tests.client.test_many import story
+from tests.server.loopback import Loopback, run
 
 
 def test_updates_of_one_key_queue_while_other_keys_proceed() -> None:
@@ -98,3 +100,19 @@ def test_turn_granted_to_interrupted_thread_is_released() -> None:
         assert not turns._waiting
 
     story(scenario)
+
+
+def test_halves_of_an_update_take_a_plain_timeout(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with Loopback(tmp_path, nodes=3) as cluster:
+            client = await cluster.connect()
+            lock, found = await client.begin_update("k", bytes, None, timeout_s=5.0)
+            with lock:
+                await client.write_back("k", b"ordinary", found)
+            lock, exact = await client.exact.begin_update("k", bytes, None, timeout_s=None)
+            with lock:
+                await client.exact.write_back("k", b"exact", exact, 1, None, timeout_s=5.0)
+            assert (await client.get("k")).value == b"ordinary"
+            assert (await client.exact.get("k")).value == b"exact"
+
+    run(scenario())
