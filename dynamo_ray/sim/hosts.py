@@ -348,8 +348,8 @@ class NodeHost(Host):
     @property
     def has_lost_votes(self) -> bool:
         """True if this node's votes on exact keys may be missing."""
-        is_lost = self.was_damaged or self.is_zombie or (self.ended and self.weight > 0)
-        return is_lost or self.joined_early
+        had_slots = self.weight > 0 or (self.has_started and bool(self.replica.owned))
+        return self.was_damaged or self.is_zombie or self.joined_early or (self.ended and had_slots)
 
     @property
     def is_busy(self) -> bool:

@@ -18,7 +18,7 @@ from dynamo_ray.core.node.node import Node, Out
 from dynamo_ray.core.replica import replica as replicas
 from dynamo_ray.native import compiled_node
 from dynamo_ray.server import coordinator as coordinators
-from dynamo_ray.server import feature_levels
+from dynamo_ray.server import feature_levels, snapshots
 from dynamo_ray.server import node as nodes
 from dynamo_ray.server.coordinator_fast_path import fast_path_for
 from dynamo_ray.server.exact_keys import ExactKeyDriver
@@ -66,6 +66,7 @@ def _instruments(cluster: SimCluster) -> Iterator[tuple[Any, dict[str, Any]]]:
     yield Node, _machine(cluster)
     yield NodeStorage, _log(cluster)
     yield NodeServer, _servers(cluster)
+    yield snapshots, _snapshots(cluster)
     yield Housekeeping, _housekeeping(cluster)
     yield ExactKeyDriver, _votes(cluster)
     yield RegisterStore, _registers(cluster)
@@ -247,6 +248,16 @@ def _registers(cluster: SimCluster) -> dict[str, Any]:
         cluster.fire_event(_current_node(cluster).name, "noted")
 
     return {"begin": begin}
+
+
+def _snapshots(cluster: SimCluster) -> dict[str, Any]:
+    original = snapshots.copy_slice
+
+    def copy_slice(source: Any, partition: int, keys: list[bytes]) -> Any:
+        _current_node(cluster).witness.on_snapshot_slice(partition)
+        return original(source, partition, keys)
+
+    return {"copy_slice": copy_slice}
 
 
 def _housekeeping(cluster: SimCluster) -> dict[str, Any]:

@@ -52,7 +52,8 @@ class Witness:
         self._stopped_at = 0
         self._is_intact = True
         """True if the next startup must recover exactly the states that were logged."""
-        self._append_failed = False  # since the last startup
+        self._unlogged: set[tuple[bytes, bytes | None]] = set()
+        """The (key, state) pairs that a snapshot may hold although their append failed."""
         self._has_deltas = False
         self._notes: list[str] = []  # the last recovery's warnings about the log
         self._submitted: set[tuple[bytes, bytes | None]] = set()
@@ -72,7 +73,7 @@ class Witness:
         found = {key: state for of in replica.maps for key, state in of.items()}
         hints = {key: hint for key in found if (hint := bytes(replica.hints.of(key)))}
         if self._is_intact and not host.was_damaged:
-            self._compare(found, hints, self._unlogged_keys(before))
+            self._compare(found, hints)
             # On a full disk, even a graceful shutdown may fail to log some records.
             if host.was_closed and not host.was_full:
                 self._check_complete(server.storage.recovery, bool(doubted))
@@ -92,7 +93,7 @@ class Witness:
         host.has_bad_sync = host.computer.disk.failing
         host.is_damaged = host.has_bad_sync and not durability.survives_power
         host.was_full = host.computer.disk.room is not None
-        self._is_intact, self._append_failed = True, False
+        self._is_intact, self._unlogged = True, set()
 
     def _check_complete(self, recovery: dict[str, Any], was_in_doubt: bool) -> None:
         notes = [note for note in recovery["notes"] if note not in self._notes]
@@ -100,25 +101,17 @@ class Witness:
             text = f"{self._host.name} found log problems after a graceful shutdown: {notes}"
             self._host.violation("storage", text)
 
-    def _unlogged_keys(self, in_memory: dict[bytes, bytes]) -> set[bytes]:
-        """Return the keys whose state in memory differs from the log because an append failed."""
-        # Only durability `memory` keeps a change whose append failed.
-        if not self._append_failed or self._host.cluster.durability.survives_process:
-            return set()
-        return {key for key, _ in in_memory.items() ^ self.logged.items()}
-
     def _owns_alone(self, key: bytes) -> bool:
         """Return whether this node is the key's only owner, in which case it drops its hints."""
         host = self._host
         return host.placement.ring.owners(partition_of(key, host.settings.partitions)) == (host.id,)
 
-    def _compare(
-        self, found: dict[bytes, bytes], hints: dict[bytes, bytes], excused: set[bytes]
-    ) -> None:
+    def _compare(self, found: dict[bytes, bytes], hints: dict[bytes, bytes]) -> None:
         changed = {key for key, _ in found.items() ^ self.logged.items()}
         # Compare only which keys have hints, because membership changes may alter their owners.
-        changed |= {key for key in hints.keys() ^ self._hinted.keys() if not self._owns_alone(key)}
-        if differ := sorted(changed - excused):
+        changed |= hints.keys() - self._hinted.keys()
+        changed |= {key for key in self._hinted.keys() - hints.keys() if not self._owns_alone(key)}
+        if differ := sorted(key for key in changed if (key, found.get(key)) not in self._unlogged):
             text = f"{self._host.name} recovered states or hints that differ from its log: {differ}"
             self._host.violation("storage", text)
 
@@ -199,7 +192,15 @@ class Witness:
 
     def on_append_failed(self, cut_back: bool) -> None:
         """Record a failed log append. `cut_back` is True if it left no partial data in the log."""
-        self._is_intact, self._append_failed = self._is_intact and cut_back, True
+        self._is_intact = self._is_intact and cut_back
+
+    def on_snapshot_slice(self, partition: int) -> None:
+        """Record the states that a snapshot may copy now, but that the log may never get."""
+        # Only durability `memory` keeps a change whose append failed.
+        if not self._host.cluster.durability.survives_process:
+            states, q = self._host.replica.maps[partition], self._host.settings.partitions
+            keys = {*states, *(key for key in self.logged if partition_of(key, q) == partition)}
+            self._unlogged |= {(key, states.get(key)) for key in keys}
 
     def on_logged(self, rows: Iterable[LogRow]) -> None:
         for row in rows:
