@@ -1,7 +1,7 @@
 """Reads CSV, TSV and other delimited files with a header row, for `load`.
 
-Python's `csv` module splits the rows. Like pyarrow, it silently returns wrong cells if a quote
-inside a cell is not doubled, so this module checks the quoting itself.
+This uses Python's `csv` module, because pyarrow's reader gives no line numbers, which `load` needs
+to name a refused row. Both return wrong cells for a stray quote, so the quoting is checked here.
 """
 
 from __future__ import annotations

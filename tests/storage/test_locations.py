@@ -139,7 +139,7 @@ def test_a_place_is_opened_by_path_or_uri(tmp_path: Path) -> None:
     [
         ("nowhere://x", "Unrecognized filesystem"),
         ("file://tmp/x", "hostname"),
-        ("s3:/bucket/x", "a URI begins with s3://"),
+        ("s3:/bucket/x", "begin it with s3://"),
         ("/dev/null", "is not a folder"),
     ],
 )
