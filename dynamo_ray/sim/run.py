@@ -141,7 +141,9 @@ class Run:
         """Run the recovery phase: undo all faults, let the cluster settle, and read every key."""
         run, cluster, plan = self.world.run, self.cluster, self.plan
         self.nemesis.end()
+        delayed_until = cluster.network.last_arrival
         quiet = self._until_quiet()
+        run(max(0.0, delayed_until - self.world.now))  # a delayed packet blocks its connection
         run(plan.suspect_s + 4 * plan.tick_s)
         cluster.run(SETTLE_S_MAX, cluster.is_connected)
         quiet = self._until_quiet() and quiet

@@ -48,6 +48,7 @@ class Network:
         self._streams: dict[Stream, None] = {}
         self._listeners: dict[Address, SimListener] = {}
         self._cuts: Counter[tuple[str, str]] = Counter()
+        self.last_arrival = 0.0  # when all data that has been sent so far will have arrived
         self._held: list[Callable[[], None]] = []
         self._ports: dict[str, int] = {}
 
@@ -146,6 +147,7 @@ class Network:
         delay_s = delay_us / SECOND + size / BYTES_PER_S
         while weather.loss and rng.random() < weather.loss:
             delay_s += RESEND_S * rng.random()
+        self.last_arrival = max(self.last_arrival, self.world.now + delay_s)
         return delay_s
 
     def deliver(
