@@ -193,6 +193,18 @@ def test_second_mint_of_an_already_replaced_put_stays_hidden() -> None:
     assert read(node.maps[OWNED][b"k"]) == {dot("c", 1): b"new"}
 
 
+def test_second_mint_that_overwrote_its_successor_is_visible_beside_a_sibling() -> None:
+    """Hiding the second mint would leave neither its value nor the one that it overwrote."""
+    node = replica(A)
+    successor = replaced_by(FIRST)
+    for one in (FIRST, successor, state(version(dot("d", 1), b"beside"))):
+        node.on_merge("co", merge_of(b"k", one))
+    node.on_persisted(node.queue.last)
+    late = with_mark(state(SAME, also_seen=[dot("a", 1), dot("c", 1)]), MARK)
+    node.on_merge("co", merge_of(b"k", late))
+    assert set(read(node.maps[OWNED][b"k"]).values()) == {b"old", b"beside"}
+
+
 def test_correction_is_sent_once_to_reachable_owners_when_logged() -> None:
     node = replica(A)
     node.on_merge("co", merge_of(b"k", FIRST))

@@ -391,7 +391,7 @@ def test_store_on_a_full_disk_is_read_only_until_there_is_space() -> None:
         store.new_incarnation(2_000, RANDOM8)
     passing = store.passing_incarnation(2_000, RANDOM8)
     assert held(found) == replayed([record(0)])
-    with pytest.raises(AppendFailedError, match="no incarnation") as refused:
+    with pytest.raises(AppendFailedError, match="new incarnation id") as refused:
         store.append([record(1)])
     assert refused.value.cut_back
     disk.room = None
