@@ -11,6 +11,7 @@ import dynamo_ray
 pytestmark = pytest.mark.ray
 
 
+@pytest.mark.slow
 def test_restarted_cluster_has_same_nodes_and_coordinators(ray_here: str, tmp_path: Path) -> None:
     def look(cluster: dynamo_ray.Cluster) -> tuple[dict[str, str], int]:
         status = cluster.status()

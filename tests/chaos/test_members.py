@@ -103,6 +103,7 @@ def test_killed_node_recovers_without_failed_requests(whole: Hurt, keep: Keep) -
     assert after.keys > 0 and after.recovery["records"] > 0
 
 
+@slow
 def test_killed_coordinator_causes_no_failed_requests(whole: Hurt, keep: Keep) -> None:
     assert_nothing_failed(keep(killed(whole, "a coordinator is killed", "c1")))
 

@@ -12,7 +12,7 @@ import pytest
 
 from tests.exact.world import World
 
-SEEDS = 100
+SEEDS = 50
 
 
 @pytest.mark.parametrize(

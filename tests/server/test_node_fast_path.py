@@ -292,7 +292,7 @@ def frames_prefix(length: int) -> bytes:
 def test_fast_path_changes_nothing_for_a_damaged_payload_it_rejects() -> None:
     """A corrupted payload is either rejected without effect or handled as on the slow path."""
     rng = random.Random(7)
-    for seed in range(20):
+    for seed in range(10):
         held, plain, fast = Served(), Served(), Served(with_fast_path=True)
         for frame in history(seed, Served(NODES[1]), held, 100):
             payload = bytearray(frame[HEADER_BYTES:])

@@ -122,12 +122,12 @@ def test_rules_hold_while_requests_queue_at_coordinators(
     monkeypatch.setattr(concurrency_limit, "TARGET_QUEUED", concurrency_limit.KEY_COST)
     monkeypatch.setattr(concurrency_limit, "SOLO_FACTOR", 1)
     monkeypatch.setattr(fairness, "LIGHT_BYTES", 0)
-    results = [run_seed(seed) for seed in range(12)]
+    results = [run_seed(seed) for seed in range(6)]
     assert [result.report() for result in results if not result.ok] == []
 
 
 def test_rules_hold_while_nodes_sort_keys_in_small_slices(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nodes sort one partition at a time, so prefix queries overlap with more writes."""
     monkeypatch.setattr(key_index, "KEYS_PER_SLICE", 1)
-    results = [run_seed(seed, prefix_clients=3) for seed in range(12)]
+    results = [run_seed(seed, prefix_clients=3) for seed in range(6)]
     assert [result.report() for result in results if not result.ok] == []

@@ -94,6 +94,7 @@ def test_client_and_status_report_an_expired_server_certificate(
 
 
 @pytest.mark.ray
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["certificates", SECRET])
 def test_encryption_can_be_changed_at_each_start(
     ray_here: str, tmp_path: Path, folder: Path, how: str

@@ -68,7 +68,12 @@ def worked(place: Path, address: str, token: str) -> dict[str, Any]:
         return dict(json.loads(output))
 
 
-@pytest.mark.parametrize("version", COMMITS)
+FIRST, *BETWEEN, LAST = COMMITS
+
+
+@pytest.mark.parametrize(
+    "version", [FIRST, *(pytest.param(one, marks=pytest.mark.slow) for one in BETWEEN), LAST]
+)
 def test_clients_and_clusters_of_different_releases_work_together(
     version: str, tmp_path: Path
 ) -> None:
