@@ -214,6 +214,8 @@ class SimCluster:
             return False
         if any(len(n.replica.hints) or n.replica.in_doubt or n.is_busy for n in remaining):
             return False
+        if not all(node.replica.lives.begun for node in remaining):  # read-only after a full disk
+            return False
         return self.operator.is_done and self.upgrade.is_done
 
     def lost_votes(self) -> set[int]:
