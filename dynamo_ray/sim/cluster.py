@@ -228,7 +228,7 @@ class SimCluster:
         return self._heirs().keys() == self.lost_votes()
 
     def accept_losses(self) -> None:
-        """Let exact keys resume although votes were lost, as `repair accept-loss` does."""
+        """Run `repair accept-loss` at every node, so exact keys with lost votes work again."""
         for node in self.nodes:
             if node.is_serving and not node.ended and node.node.exact is not None:
                 node.call_inside(node.node.exact.accept_loss, range(self.plan.partitions))

@@ -53,7 +53,7 @@ class Witness:
         self._is_intact = True
         """True if the next startup must recover exactly the states that were logged."""
         self._unlogged: set[tuple[bytes, bytes | None]] = set()
-        """The (key, state) pairs that a snapshot may hold although their append failed."""
+        """The (key, state) pairs that a snapshot saw at durability `memory`, logged or not."""
         self._has_deltas = False
         self._notes: list[str] = []  # the last recovery's warnings about the log
         self._submitted: set[tuple[bytes, bytes | None]] = set()

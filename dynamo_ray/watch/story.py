@@ -46,7 +46,7 @@ MIN_PEERS, MIN_RATIO, MIN_SPREADS = 3, 3.0, 5.0
 
 @dataclass(frozen=True, slots=True)
 class MemberRow:
-    """One member's recent measurements, for the monitoring table. None means unknown."""
+    """A row of the monitoring table: a member's recent measurements, None where unknown."""
 
     name: str
     role: str

@@ -486,6 +486,19 @@ def test_stand_in_whose_owner_answered_is_reassigned(event: Any) -> None:
     assert put.on_merged(D) == [OK]
 
 
+def test_stand_in_is_not_reassigned_while_an_earlier_reply_may_be_due() -> None:
+    """After a late mint D has two merges open. Its second reply must not count as a copy for C."""
+    put = new_put(w=3, spares=(D,))
+    put.start()
+    put.on_late(A)
+    put.on_minted(B, SECOND_MINTED)
+    assert [send.node for send in put.on_suspected(A)] == [D]
+    assert D in [send.node for send in put.on_minted(A, MINTED)]
+    effects = put.on_merged(D) + put.on_merged(A) + put.on_merged(B) + put.on_failure(C)
+    assert not [one for one in effects if isinstance(one, Send)]
+    assert all(one.outcome.failures for one in effects + put.on_merged(D))
+
+
 def test_timeout_reports_an_owner_and_its_stand_in_as_one_copy() -> None:
     put = new_put(w=3)
     put.start()

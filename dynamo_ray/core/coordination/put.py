@@ -306,7 +306,7 @@ class Put:
         return self._send(node)
 
     def _reassign_stand_ins(self) -> list[OperationEffect]:
-        """Give owners that have no stand-in one whose own owner has stored the put after all."""
+        """Reuse stand-ins whose owners have answered, for the owners that still lack a copy."""
         if self._was_resent:  # a reply to the earlier request could pass for the new one
             return []
         idle = sorted(n for n in self._acks - self._pending if self._hint_for.get(n) in self._acks)
