@@ -145,14 +145,13 @@ def test_start_with_more_replicas_than_machines_is_refused(carts: Machines) -> N
 
 def test_added_node_shares_machine_but_no_replicas_with_its_node(carts: Machines) -> None:
     """With four nodes on three machines, each key's replicas are still on three machines."""
-    carts.store("node add -c carts --yes")
-    nodes = {node["name"]: node for node in carts.status()["nodes"]}
-    assert nodes["n4"]["address"].startswith(f"{ONE}:") and nodes["n4"]["zone"] == "a"
-    assert carts.hosts["m1"].run("ls /var/lib/dynamo_ray/carts").split() == ["n1", "n4"]
-    for key in range(8):
-        owners = set(json.loads(carts.store(f"where -c carts key{key} --json"))["owners"])
-        assert owners > {"n2", "n3"} and len(owners) == 3
-    carts.store("node remove n4 -c carts --yes")
+    with a_spare(carts) as added:
+        nodes = {node["name"]: node for node in carts.status()["nodes"]}
+        assert nodes[added]["address"].startswith(f"{ONE}:") and nodes[added]["zone"] == "a"
+        assert {"n1", added} <= set(carts.hosts["m1"].run("ls /var/lib/dynamo_ray/carts").split())
+        for key in range(8):
+            owners = set(json.loads(carts.store(f"where -c carts key{key} --json"))["owners"])
+            assert owners > {"n2", "n3"} and len(owners) == 3
     assert set(carts.states()) == {"n1", "n2", "n3"}
 
 

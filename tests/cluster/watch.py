@@ -27,6 +27,7 @@ from dynamo_ray.wire.options import Options
 
 EACH_S = 0.1
 ASK_S = 1.0
+READY_S = 30.0
 OPTIONS = Options(connect_s=0.5)
 
 
@@ -75,8 +76,9 @@ async def main() -> None:
         view = client.session.view
         members = [*view.nodes().values(), *serving(view)]
     following = [asyncio.create_task(watch.follow(f.name, f.host, f.port)) for f in members]
-    while len({name for _, name, _ in watch.seen}) < len(members):
-        await asyncio.sleep(EACH_S)
+    async with asyncio.timeout(READY_S):
+        while len({name for _, name, _ in watch.seen}) < len(members):
+            await asyncio.sleep(EACH_S)
     print("ready", flush=True)
     await asyncio.to_thread(sys.stdin.read)
     for task in following:
