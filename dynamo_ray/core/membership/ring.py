@@ -17,7 +17,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from fractions import Fraction
-from functools import cached_property
+from functools import cached_property, lru_cache
 from hashlib import blake2b
 from math import isfinite
 
@@ -228,10 +228,14 @@ class Ring:
 
 def claim(members: Iterable[Member], partitions: int = 256, copies: int = 3) -> Ring:
     """Return the ring of a new cluster. Raises ValueError if there are fewer nodes than copies."""
-    all_members = tuple(members)
-    nodes, paths, weights = _claimants(all_members, copies)
+    return _first_ring(tuple(members), partitions, copies)
+
+
+@lru_cache(maxsize=8)  # every call of `placed` needs the charter's ring, which takes long
+def _first_ring(members: tuple[Member, ...], partitions: int, copies: int) -> Ring:
+    nodes, paths, weights = _claimants(members, copies)
     rows = initial_layout(paths, weights, partitions, copies)
-    return Ring(partitions, copies, all_members, tuple(nodes[i] for row in rows for i in row))
+    return Ring(partitions, copies, members, tuple(nodes[i] for row in rows for i in row))
 
 
 def reclaim(ring: Ring, members: Iterable[Member]) -> Ring:
