@@ -41,7 +41,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     group.addoption(
         "--rewrite",
         action="store_true",
-        help="record the actual output in the scenario files instead of comparing; review the diff",
+        help="record the output of scenarios and the failing seeds of guards anew; review the diff",
     )
     group.addoption(
         "--seeds",
@@ -64,6 +64,12 @@ def rewrite(pytestconfig: pytest.Config) -> bool:
 @pytest.fixture(scope="session")
 def seeds(pytestconfig: pytest.Config) -> range:
     return range(pytestconfig.getoption("seeds"))
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_xdist_auto_num_workers() -> int:
+    """Use one worker more than there are cores, because many tests wait for time-outs."""
+    return (os.cpu_count() or 1) + 1
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

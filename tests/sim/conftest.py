@@ -1,14 +1,44 @@
-"""Search for a simulator seed that fails once a safeguard has been removed."""
+"""A search for a simulator seed that fails once a safeguard has been removed."""
 
 from __future__ import annotations
 
+import fcntl
+import json
 from collections.abc import Callable
+from pathlib import Path
 
-MOST = 40  # a number of runs, so that results do not depend on the machine's speed
+import pytest
+
+MAX_SEEDS = 40  # a number of runs, so that results do not depend on the machine's speed
+RECORDED = Path(__file__).with_name("failing_seeds.json")
 
 
-def first_seed(fails: Callable[[int], bool], first: int) -> int:
-    """Return the first seed from `first` on for which `fails` is true."""
-    seed = next((seed for seed in range(first, first + MOST) if fails(seed)), None)
-    assert seed is not None, f"seeds {first} to {first + MOST - 1} all passed without the guard"
-    return seed
+@pytest.fixture
+def first_seed(
+    request: pytest.FixtureRequest, rewrite: bool
+) -> Callable[[Callable[[int], bool]], int]:
+    """A function that returns a seed for which `fails` is true, trying the recorded one first.
+
+    A change to the servers can make the recorded seed pass. The search then takes longer, until
+    `pytest tests/sim --rewrite` records the new seed.
+    """
+    name = request.node.callspec.id if hasattr(request.node, "callspec") else request.node.name
+    first = json.loads(RECORDED.read_text()).get(name, 0)
+
+    def search(fails: Callable[[int], bool]) -> int:
+        seed = next(filter(fails, range(first, first + MAX_SEEDS)), None)
+        assert seed is not None, f"{MAX_SEEDS} seeds from {first} on all passed without the guard"
+        if rewrite and seed != first:
+            _record(name, seed)
+        return seed
+
+    return search
+
+
+def _record(name: str, seed: int) -> None:
+    with RECORDED.open("r+") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)  # pytest workers run in parallel
+        seeds = json.load(file) | {name: seed}
+        file.seek(0)
+        file.write(json.dumps(seeds, indent=2, sort_keys=True) + "\n")
+        file.truncate()

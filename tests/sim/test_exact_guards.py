@@ -24,7 +24,6 @@ from dynamo_ray.sim.faults import Fault
 from dynamo_ray.sim.network import Weather
 from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.run import Run, run_seed
-from tests.sim.seeds import first_seed
 
 MS = 1000
 Roles = tuple[str, ...]
@@ -40,7 +39,6 @@ class Guard:
     remove: Callable[[Patch], None]
     plan: Plan
     tape: Callable[[Roles], list[Fault]]
-    seed: int = 0
 
     def __str__(self) -> str:
         return f"rule {self.rule}: {self.name}"
@@ -123,7 +121,6 @@ GUARDS = (
         one_is_enough,
         replace(HOT, real_storage=True),
         one_owner_misses_writes_and_another_loses_its_disk,
-        seed=2,
     ),
     Guard(
         "one-promise",
@@ -145,7 +142,6 @@ GUARDS = (
         operation_ids_forgotten,
         HOT,
         coordinators_crash,
-        seed=1,
     ),
 )
 
@@ -161,14 +157,14 @@ def found_by(guard: Guard, seed: int) -> set[str]:
 
 
 @pytest.mark.parametrize("guard", GUARDS, ids=str)
-def test_history_is_linearizable_only_with_its_guard(guard: Guard) -> None:
+def test_history_is_linearizable_only_with_its_guard(guard: Guard, first_seed) -> None:
     with pytest.MonkeyPatch.context() as patch:
         guard.remove(patch)
-        seed = first_seed(lambda seed: "linearizable" in found_by(guard, seed), guard.seed)
+        seed = first_seed(lambda seed: "linearizable" in found_by(guard, seed))
     assert found_by(guard, seed) == set()
 
 
-def test_concurrent_removal_of_a_key_does_not_block_writes(monkeypatch: Patch) -> None:
+def test_concurrent_removal_of_a_key_does_not_block_writes(monkeypatch: Patch, first_seed) -> None:
     """With skewed clocks, all owners may try to remove a tombstone at once and block writers."""
     world = replace(
         HOT,
@@ -185,7 +181,7 @@ def test_concurrent_removal_of_a_key_does_not_block_writes(monkeypatch: Patch) -
 
     with monkeypatch.context() as patch:
         patch.setattr(ExactSweeper, "_may_try", lambda self, key, now_ms: True)
-        seed = first_seed(is_stuck, 0)
+        seed = first_seed(is_stuck)
     assert run_seed(seed, world, ()).ok
 
 

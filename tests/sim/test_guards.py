@@ -80,7 +80,6 @@ from dynamo_ray.storage import recovery, snapshot
 from dynamo_ray.storage.errors import StorageError, SyncFailedError
 from dynamo_ray.storage.log import Log, segment_path
 from dynamo_ray.storage.store import Store
-from tests.sim.seeds import first_seed
 
 MS = 1000
 Roles = tuple[str, ...]  # node names: the key's owners, then its stand-ins
@@ -97,8 +96,6 @@ class Guard:
     plan: Plan
     tape: Callable[[Roles], list[Fault]]
     caught_by: tuple[str, ...]
-    # The first seed to try. Set it to a known failing seed if most seeds pass.
-    seed: int = 0
 
     def __str__(self) -> str:
         return f"rule {self.rule}: {self.name}"
@@ -1245,7 +1242,6 @@ GUARDS = (
         LONE,
         coordinator_is_paused_and_the_only_node_crashes,
         ("nothing_invented",),
-        seed=11,
     ),
     Guard(
         "one-event",
@@ -1529,7 +1525,6 @@ GUARDS = (
             "reads_see_writes",
             "nothing_lost",
         ),
-        seed=4,
     ),
     Guard(
         "single-writer",
@@ -1639,7 +1634,6 @@ GUARDS = (
         GIVEN_TWICE,
         network_splits_after_a_replacement_is_announced,
         ("reads_see_writes",),
-        seed=8,
     ),
     Guard(
         "sealed-handover",
@@ -1656,7 +1650,6 @@ GUARDS = (
         replace(OUSTING_LATE, operations=40, think_us=60 * MS, suspect_s=3.0),
         owner_is_replaced_while_a_write_is_delayed,
         ("reads_see_writes",),
-        seed=5,
     ),
     Guard(
         "sealed-handover",
@@ -1705,7 +1698,6 @@ GUARDS = (
         SIBLINGS,
         snapshot_is_damaged,
         ("no_breach",),
-        seed=4,
     ),
     Guard(
         "checked-bytes",
@@ -1738,14 +1730,12 @@ def found_by(guard: Guard, seed: int) -> set[str]:
 
 
 @pytest.mark.parametrize("guard", GUARDS, ids=str)
-def test_tape_passes_only_with_its_guard(guard: Guard, monkeypatch: Patch) -> None:
+def test_tape_passes_only_with_its_guard(guard: Guard, monkeypatch: Patch, first_seed) -> None:
     # Without its guard, a cluster may never settle. With it, the shorter limit must be enough.
     monkeypatch.setattr("dynamo_ray.sim.run.SETTLE_S_MAX", 8.0)
     with pytest.MonkeyPatch.context() as patch:
         guard.remove(patch)
-        seed = first_seed(
-            lambda seed: not found_by(guard, seed).isdisjoint(guard.caught_by), guard.seed
-        )
+        seed = first_seed(lambda seed: not found_by(guard, seed).isdisjoint(guard.caught_by))
     assert found_by(guard, seed) == set()
 
 

@@ -19,7 +19,6 @@ from dynamo_ray.server.node_storage import NodeStorage
 from dynamo_ray.sim.faults import Fault
 from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.run import Run
-from tests.sim.seeds import first_seed
 
 MS = 1000
 Patch = pytest.MonkeyPatch
@@ -33,7 +32,6 @@ class Guard:
     remove: Callable[[Patch], None]
     says: str
     tape: Sequence[Fault]
-    seed: int = 0
 
     def __str__(self) -> str:
         return self.name
@@ -96,7 +94,6 @@ GUARDS = (
         deltas_at_once,
         "deltas",
         UPGRADE_WITH_ROLLBACK,
-        9,
     ),
     Guard(
         "a feature is enabled only when all nodes support it",
@@ -131,10 +128,8 @@ def violations(guard: Guard, seed: int) -> list[str]:
 
 
 @pytest.mark.parametrize("guard", GUARDS, ids=str)
-def test_without_its_guard_an_upgrade_fails_and_with_it_none_does(guard: Guard) -> None:
+def test_without_its_guard_an_upgrade_fails_and_with_it_none_does(guard: Guard, first_seed) -> None:
     with pytest.MonkeyPatch.context() as patch:
         guard.remove(patch)
-        seed = first_seed(
-            lambda seed: any(guard.says in text for text in violations(guard, seed)), guard.seed
-        )
+        seed = first_seed(lambda seed: any(guard.says in text for text in violations(guard, seed)))
     assert violations(guard, seed) == []

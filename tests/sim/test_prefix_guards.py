@@ -20,7 +20,6 @@ from dynamo_ray.core.reading.ranging import PrefixListing
 from dynamo_ray.sim.faults import Fault
 from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.run import Run
-from tests.sim.seeds import first_seed
 
 MS = 1000
 Roles = tuple[str, ...]
@@ -36,7 +35,6 @@ class Guard:
     plan: Plan
     tape: Callable[[Roles], list[Fault]]
     caught_by: str = "keys_found"
-    seed: int = 0
 
     def __str__(self) -> str:
         return self.name
@@ -188,14 +186,12 @@ GUARDS = (
         nothing_doubted,
         HOT,
         two_owners_lose_power,
-        seed=32,
     ),
     Guard(
         "a node refuses a query that assumes a different ring",
         epoch_not_checked,
         MOVING,
         sole_owner_leaves,
-        seed=2,
     ),
     Guard(
         "the owners' states of a key are merged", any_value_counts, HOT, owners_miss_writes_in_turn
@@ -205,7 +201,6 @@ GUARDS = (
         up_to_the_longest_page,
         SPREAD,
         no_fault,
-        seed=4,
     ),
     Guard("no key is skipped between two pages", ends_with_the_limit, SPREAD, no_fault),
     Guard(
@@ -226,14 +221,12 @@ GUARDS = (
         all_have_votes,
         REAL,
         one_owner_misses_writes_and_another_loses_its_disk,
-        seed=5,
     ),
     Guard(
         "if two owners disagree on an exact key, the later vote wins",
         the_earlier_vote,
         EXACT,
         owners_miss_writes_in_turn,
-        seed=6,
     ),
 )
 
@@ -250,8 +243,8 @@ def found_by(guard: Guard, seed: int) -> set[str]:
 
 
 @pytest.mark.parametrize("guard", GUARDS, ids=str)
-def test_without_its_guard_a_page_is_wrong_and_with_it_none_is(guard: Guard) -> None:
+def test_without_its_guard_a_page_is_wrong_and_with_it_none_is(guard: Guard, first_seed) -> None:
     with pytest.MonkeyPatch.context() as patch:
         guard.remove(patch)
-        seed = first_seed(lambda seed: guard.caught_by in found_by(guard, seed), guard.seed)
+        seed = first_seed(lambda seed: guard.caught_by in found_by(guard, seed))
     assert found_by(guard, seed) == set()
