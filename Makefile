@@ -10,6 +10,7 @@ run := .venv/bin/python -m
 # Use at most four workers, because each spends several seconds on imports. With `worksteal`, the
 # tests of a file mostly run in the same worker and share their fixtures.
 spread := -n auto --maxprocesses 4 --dist worksteal
+simulations := tests/sim tests/exact
 seeds ?= 20000
 cut ?= 12
 ray ?= 2.60.0
@@ -19,7 +20,7 @@ python ?= python3.13
 
 help:
 	@echo 'make demo          start a small cluster, break it, and show that no data is lost'
-	@echo 'make test          run the linter, mypy and all but the slow tests (about 20 minutes)'
+	@echo 'make test          run the linter, mypy and all but the slow tests (about 15 minutes)'
 	@echo 'make check         run the linter, mypy and the core and protocol tests (2 minutes)'
 	@echo 'make ray-test      run the tests with Ray actors on another Ray release, ray=$(ray)'
 	@echo 'make python-test   run the tests without Ray actors on another Python, python=$(python)'
@@ -33,10 +34,14 @@ help:
 demo: setup
 	@.venv/bin/dynamo-ray demo
 
-# Tests with Ray run last and one at a time, because their time-outs are sensitive to load.
+# Tests with Ray run one at a time, because their time-outs are sensitive to load. They often wait.
+# Simulations use that idle time, at the lowest priority: no delay can change their results.
 test: lint
-	@$(run) pytest $(spread) -m 'not ray and not slow'
-	@$(run) pytest -m 'ray and not slow'
+	@$(run) pytest $(spread) -m 'not ray and not slow' $(addprefix --ignore ,$(simulations))
+	@mkdir -p build
+	@nice -n 19 $(run) pytest -m 'not slow' --timeout 900 $(simulations) >build/simulations.log 2>&1 & \
+	RAY_worker_niceness=0 $(run) pytest -m 'ray and not slow' || { kill -INT $$!; wait; exit 1; }; \
+	wait $$!; status=$$?; cat build/simulations.log; exit $$status
 
 # A quick subset: the core, the wire protocol, and the simulator without its random seeds.
 check: lint
