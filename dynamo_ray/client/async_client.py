@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Literal, Unpack, overload
 
 from dynamo_ray import runtime
 from dynamo_ray.client.batching import BatchOptions
+from dynamo_ray.client.direct import DirectCalls
 from dynamo_ray.client.exact import AsyncExactKeys
 from dynamo_ray.client.ranges import AsyncRange, ScanCursor, ScanOptions
 from dynamo_ray.client.reply_errors import outcomes_of
@@ -17,14 +18,12 @@ from dynamo_ray.client.results import Found, Written, left_ms, value_to_update, 
 from dynamo_ray.client.rows import (
     Key,
     Row,
-    bool_of,
     check_change,
     distinct_keys,
     key_bytes,
     keys_bytes,
     put_columns,
     put_row,
-    quorum_of,
     seconds_of,
     timeout_of,
     ttl_ms_of,
@@ -34,11 +33,11 @@ from dynamo_ray.client.rows import (
 )
 from dynamo_ray.client.session import Session
 from dynamo_ray.client.shared_sessions import SharedSession, share_session
+from dynamo_ray.client.single_requests import SingleRequests
 from dynamo_ray.client.time_budget import TimeBudget
 from dynamo_ray.client.traces import Trace
 from dynamo_ray.client.tracing import traced
 from dynamo_ray.client.update_queue import UpdateLock
-from dynamo_ray.core.messages.options import RequestOptions
 from dynamo_ray.core.versions.expiry import TTL_MAX_MS, absolute_ttl
 from dynamo_ray.errors import (
     BadRequestError,
@@ -51,6 +50,7 @@ from dynamo_ray.errors import (
 from dynamo_ray.resolvers import Resolver, resolver_of
 
 if TYPE_CHECKING:
+    from dynamo_ray.client.background import BackgroundLoop, User
     from dynamo_ray.client.staleness import Staleness
 
 UPDATE_TRIES = 5
@@ -99,8 +99,8 @@ class AsyncClient:
         """
         other = AsyncClient.__new__(AsyncClient)
         other.__dict__.update(self.__dict__)
-        other._get_options = _override(self._get_options, "r", r, strict, timeout_s)
-        other._put_options = _override(self._put_options, "w", w, strict, timeout_s)
+        other._get_options = self._get_options.overridden("r", r, strict, timeout_s)
+        other._put_options = self._put_options.overridden("w", w, strict, timeout_s)
         other._resolver = self._resolver if resolver is None else resolver_of(resolver)
         other._shared = self._shared if trace is None else traced(self._shared, trace)
         return other
@@ -123,12 +123,9 @@ class AsyncClient:
         Raises UnavailableError, OperationTimeoutError, OverloadedError, KeyTooLargeError.
         """
         options = self._options(self._get_options, "r", r, strict, timeout_s)
-        row, gets, courier = (
-            (key_bytes(key),),
-            self._shared.gets,
-            self._shared.single_requests.courier,
-        )
-        future = None if courier is None else courier.ask(row, options)
+        row, gets = (key_bytes(key),), self._shared.gets
+        sender = self._shared.single_requests.sender
+        future = None if sender is None else sender.submit(row, options)
         with self._in_flight:
             state, seal, degraded = await (future or gets.one(row, options, self._in_flight))
         return Found(state, seal, degraded, self._resolver)
@@ -406,6 +403,13 @@ class AsyncClient:
         answer = await self.session.request(kind, fields, timeout_s)
         return [json.loads(one) if isinstance(one, str) else one for one in answer]
 
+    def _direct_calls(self, background: BackgroundLoop, user: User) -> DirectCalls | None:
+        requests = self._shared.single_requests
+        if not isinstance(requests, SingleRequests):  # spans are recorded in the event loop
+            return None
+        options = self._get_options, self._put_options
+        return DirectCalls(requests, options, self._resolver, background, user)
+
     @property
     def session(self) -> Session:
         """The session that holds this client's connections."""
@@ -442,7 +446,7 @@ class AsyncClient:
             raise ClosedError("the client is closed; connect again")
         if quorum is None and strict is None and timeout_s is None:
             return usual
-        return _override(usual, name, quorum, strict, timeout_s)
+        return usual.overridden(name, quorum, strict, timeout_s)
 
     def _check_loop(self) -> None:
         try:
@@ -456,8 +460,8 @@ class AsyncClient:
             )
 
     async def _write(self, row: Row, options: BatchOptions) -> Written:
-        courier = self._shared.single_requests.courier
-        future = None if courier is None else courier.ask(row, options)
+        sender = self._shared.single_requests.sender
+        future = None if sender is None else sender.submit(row, options)
         # Batch puts that keep their expiry separately, because older releases reject any request
         # that contains such a put.
         client = self._in_flight if row[-1] <= TTL_MAX_MS else None
@@ -478,20 +482,6 @@ class AsyncClient:
         with self._in_flight:
             results = await self._shared.puts.many(columns, options)
         return outcomes_of(good, results, written_of, wrong)
-
-
-def _override(
-    usual: BatchOptions,
-    name: str,
-    quorum: int | None,
-    strict: bool | None,
-    timeout_s: float | None,
-) -> BatchOptions:
-    request = RequestOptions(
-        usual.request.quorum if quorum is None else quorum_of(name, quorum),
-        usual.request.strict if strict is None else bool_of("strict", strict),
-    )
-    return BatchOptions(usual.timeout_s if timeout_s is None else timeout_of(timeout_s), request)
 
 
 class _InFlight:

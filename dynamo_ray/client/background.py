@@ -41,6 +41,9 @@ class User(Protocol):
     def disconnect(self) -> None:
         """Close this client's connections immediately, because the event loop is shutting down."""
 
+    def on_idle(self) -> None:
+        """Called in the event loop when this client's call has ended and no other is running."""
+
 
 class Call:
     __slots__ = ("_ended", "_work", "task", "user")
@@ -59,7 +62,11 @@ class Call:
 
         def end(task: asyncio.Task[Any]) -> None:
             calls.discard(self)
-            self._ended.put(True)
+            try:
+                if self.user is not None and not calls:
+                    self.user.on_idle()
+            finally:
+                self._ended.put(True)
 
         self.task = asyncio.get_running_loop().create_task(self._work)
         self.task.add_done_callback(end)
@@ -91,7 +98,7 @@ class Call:
         return self.task.result()
 
 
-def _discard_error(task: asyncio.Task[Any]) -> None:
+def _discard_error(task: asyncio.Future[Any]) -> None:
     # Retrieve the exception so that asyncio does not log it.
     if not task.cancelled():
         task.exception()
@@ -118,7 +125,9 @@ class BackgroundLoop:
 
         Raises ClosedError if `user`, the calling client, is closed.
         """
-        call = self.begin(work, user)
+        return self.result_of(self.begin(work, user))
+
+    def result_of(self, call: Call) -> Any:
         try:
             call.wait()
         except BaseException:  # raised by a signal handler, for example KeyboardInterrupt
@@ -132,6 +141,25 @@ class BackgroundLoop:
         if not self.soon(call.begin, self._calls) or self._is_stopped:
             self._calls.discard(call)
             call.refuse()
+        return call
+
+    def adopt(self, future: asyncio.Future[Any], user: User) -> Call:
+        """Make an operation that is already running a call of `user`. Runs in the event loop."""
+
+        async def result() -> Any:
+            return await future
+
+        def abandon(_: object = None) -> None:
+            future.add_done_callback(_discard_error)
+            future.cancel()
+
+        call = Call(result(), user)
+        self._calls.add(call)
+        call.begin(self._calls)
+        if call.task is None:
+            abandon()
+        else:
+            call.task.add_done_callback(abandon)  # the task may be cancelled before it has started
         return call
 
     def soon(self, act: Callable[..., Any], *args: Any) -> bool:

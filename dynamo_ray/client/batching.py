@@ -9,6 +9,7 @@ from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple, Protocol
 
+from dynamo_ray.client.rows import bool_of, quorum_of, timeout_of
 from dynamo_ray.core.messages.messages import Refused
 from dynamo_ray.core.messages.options import NO_OPTIONS, RequestOptions
 from dynamo_ray.wire.flush_scheduler import scheduler_for
@@ -32,6 +33,16 @@ class BatchOptions(NamedTuple):
 
     def again(self) -> BatchOptions:
         return self._replace(request=self.request._replace(again=True))
+
+    def overridden(
+        self, name: str, quorum: int | None, strict: bool | None, timeout_s: float | None
+    ) -> BatchOptions:
+        """Return these options with a caller's arguments. `name` is that of the quorum argument."""
+        request = RequestOptions(
+            self.request.quorum if quorum is None else quorum_of(name, quorum),
+            self.request.strict if strict is None else bool_of("strict", strict),
+        )
+        return BatchOptions(self.timeout_s if timeout_s is None else timeout_of(timeout_s), request)
 
 
 class BatchSender(Protocol):

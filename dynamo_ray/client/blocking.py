@@ -22,6 +22,7 @@ from dynamo_ray.client.background import (
 )
 from dynamo_ray.client.blocking_exact import ExactKeys
 from dynamo_ray.client.blocking_methods import BlockingMethods, documented_like, wraps_async
+from dynamo_ray.client.direct import DirectCalls
 from dynamo_ray.client.ranges import Range, ScanCursor, ScanOptions
 from dynamo_ray.client.results import Found, Written, value_to_update
 from dynamo_ray.client.rows import Key, items_of, quorum_of, read_keys, seconds_of, timeout_of
@@ -41,6 +42,7 @@ Operation = Callable[[AsyncClient], Coroutine[Any, Any, Any]]
 class _InnerClient:
     def __init__(self, opener: Opener) -> None:
         self.client: AsyncClient | None = None  # None until connected
+        self.direct: DirectCalls | None = None
         self.is_closed = False
         self._opener = opener
         self._opening: asyncio.Task[AsyncClient] | None = None
@@ -73,6 +75,7 @@ class _InnerClient:
     async def _open(self) -> AsyncClient:
         try:
             self.client = (await self._opener()).share()
+            self.direct = self.client._direct_calls(self.background, self)
             return self.client
         finally:
             self._opening = None
@@ -90,7 +93,14 @@ class _InnerClient:
         if self.client is not None:
             self.client.session.close()
 
+    def on_idle(self) -> None:
+        if self.direct is not None:
+            self.direct.requests.lend()
+
     async def _close(self, wait_s: float) -> None:
+        direct, self.direct = self.direct, None
+        if direct is not None:
+            direct.requests.reclaim()  # an operation in another thread becomes a running call
         self.is_closed = True
         running = self.background.tasks_of(self)
         if running and wait_s > 0:
@@ -137,15 +147,21 @@ class Client(BlockingMethods):
 
     @wraps_async(AsyncClient.get)
     def get(self, key: Key, **options: Any) -> Any:
-        return self._call("get", key, **options)
+        direct = self._direct()
+        found = None if direct is None else direct.get(key, options, self._options)
+        return self._call("get", key, **options) if found is None else found
 
     @wraps_async(AsyncClient.put)
     def put(self, key: Key, value: Any, context: bytes | None = None, **options: Any) -> Any:
-        return self._call("put", key, value, context, **options)
+        direct = self._direct()
+        written = direct and direct.put(key, value, context, options, self._options)
+        return written or self._call("put", key, value, context, **options)
 
     @wraps_async(AsyncClient.delete)
     def delete(self, key: Key, context: bytes | None = None, **options: Any) -> Any:
-        return self._call("delete", key, context, **options)
+        direct = self._direct()
+        written = direct and direct.delete(key, context, options, self._options)
+        return written or self._call("delete", key, context, **options)
 
     def update(
         self,
@@ -287,6 +303,10 @@ class Client(BlockingMethods):
             )
         function, args = self._restore
         return _restored, (function, args, self._options)
+
+    def _direct(self) -> DirectCalls | None:
+        inner = self._shared.held.get(os.getpid())
+        return None if inner is None else inner.direct
 
     def _run(self, operation: Operation, timeout_s: float | None = None) -> Any:
         if is_exiting():

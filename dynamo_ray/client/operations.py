@@ -140,8 +140,8 @@ class OperationKind(ABC):
 
     @property
     def is_used(self) -> bool:
-        courier = self._traffic.courier
-        return courier is not None and courier.is_waiting
+        sender = self._traffic.single_sender
+        return sender is not None and sender.is_waiting
 
     def room_for(self, columns: Columns, on_room: Callable[[], None]) -> tuple[int, int]:
         count = self._fit_count(columns, 0, KEYS_PER_BATCH) if len(columns[0]) > 1 else 1

@@ -1,7 +1,12 @@
-"""The client's fast path: send a single operation from C when nothing else is in flight."""
+"""The client's fast path: send a single operation from C when nothing else is in flight.
+
+Callers in the event loop get a future. Blocking callers (direct.py) send and receive in their own
+threads, on a connection that the event loop lends them until it needs the connection again.
+"""
 
 from __future__ import annotations
 
+import asyncio
 from functools import partial
 from typing import Any
 
@@ -16,53 +21,91 @@ from dynamo_ray.wire.connections import Connection
 
 POLL_S = HEDGE_S / 4
 MIN_TIMEOUT_S = 4 * HEDGE_S  # operations with a shorter time-out take the slow path
+# Concurrent operations are more efficient in batches. So if two threads wanted the connection at
+# the same time, it is not lent again for this long.
+CONTENDED_S = 0.1
 
 
 class SingleRequests:
     """Turns a session's fast path on and off, and chooses the connection that it uses."""
 
     def __init__(self, traffic: FlowControl, puts: OperationKind, gets: OperationKind) -> None:
-        self.courier: Any = None
+        self.sender: Any = None
+        self.wants_loan = False  # a blocking caller is likely to use a lent connection
         self._traffic = traffic
         self._kinds = gets, puts
-        self._channels: dict[Connection, Channel] = {}  # for connections that have a courier
-        self._compiled: Any = getattr(module(), "Courier", None)
+        self._channels: dict[Connection, Channel] = {}  # for connections that have a sender
+        self._compiled: Any = getattr(module(), "Sender", None)
         session = traffic.session
         if self._compiled is not None and isinstance(session, Session):
             traffic.on_busy = self._on_busy
             session.on_lost = self._on_lost
 
-    def _on_busy(self, is_busy: bool) -> None:
-        if self.courier is not None:
-            self.courier.is_open = False
-        self.courier = None if is_busy else self._choose_courier()
+    def lend(self) -> None:
+        """Lend the current connection to blocking callers, if they want it and it is idle."""
+        sender = self.sender
+        if not self.wants_loan or sender is None:
+            return
+        connection = sender.connection
+        if not isinstance(connection, Connection) or not connection.is_idle:
+            return
+        is_in_use = sender.has_loan or sender.is_waiting or sender.has_caller
+        if is_in_use or runtime.monotonic() < sender.contended_at + CONTENDED_S:
+            return
+        if (loan := connection.lend()) is None:
+            return
+        try:
+            sender.borrow(loan)
+        except OSError:  # no file descriptor is left
+            return
+        connection.suspend(partial(self._give_back, connection))
+        if not sender.is_used:
+            sender.is_used = True
+            self._begin(connection, self._channels[connection])
 
-    def _choose_courier(self) -> Any:
+    def reclaim(self) -> None:
+        """Take back all lent connections. Their operations continue on the slow path."""
+        for connection in tuple(self._channels):
+            connection.reclaim()
+
+    def _give_back(self, connection: Connection) -> tuple[bytes, bool]:
+        sender: Any = connection.interceptor
+        reads, unread, is_closed = sender.give_back()
+        self.wants_loan = bool(reads)
+        self._resume(connection)
+        return unread, is_closed
+
+    def _on_busy(self, is_busy: bool) -> None:
+        if self.sender is not None:
+            self.sender.is_open = False
+        self.sender = None if is_busy else self._choose_sender()
+
+    def _choose_sender(self) -> Any:
         channel = self._traffic.session.channels.first()
         connection = getattr(channel, "connection", None)  # a channel through Ray has none
         if connection is None:
             return None
-        courier: Any = connection.interceptor or self._create_courier(connection, channel)
+        sender: Any = connection.interceptor or self._create_sender(connection, channel)
         usual_s = self._traffic.usual_s
-        courier.usual_s = usual_s
-        courier.patience_s = self._traffic.left_s(0.0, usual_s)
-        courier.least_s = MIN_TIMEOUT_S
-        courier.is_open = True
-        self._traffic.courier = courier
-        return courier
+        sender.default_s = usual_s
+        sender.extended_s = self._traffic.left_s(0.0, usual_s)
+        sender.min_timeout_s = MIN_TIMEOUT_S
+        sender.is_open = True
+        self._traffic.single_sender = sender
+        return sender
 
-    def _create_courier(self, connection: Connection, channel: Any) -> Any:
+    def _create_sender(self, connection: Connection, channel: Any) -> Any:
         loop = self._traffic.loop
         self._channels[connection] = channel
-        courier = self._compiled(
+        sender = self._compiled(
             connection,
             loop,
             runtime.monotonic,
             partial(self._begin, connection, channel),
             partial(self._hand_over, connection),
         )
-        connection.interceptor = courier
-        return courier
+        connection.interceptor = sender
+        return sender
 
     def _begin(self, connection: Connection, channel: Channel) -> None:
         # Mark the channel as busy, so that it stays open even if its coordinator leaves.
@@ -73,22 +116,22 @@ class SingleRequests:
         self._traffic.loop.call_later(POLL_S, self._poll, connection, channel)
 
     def _poll(self, connection: Connection, channel: Channel) -> None:
-        courier: Any = connection.interceptor
-        count, *latencies = courier.paces()
+        sender: Any = connection.interceptor
+        count, *latencies = sender.latencies()
         if count:
             self._traffic.on_latencies(*latencies)
-        if courier.is_waiting and courier.sent_at + HEDGE_S <= runtime.monotonic():
+        if sender.is_waiting and sender.sent_at + HEDGE_S <= runtime.monotonic():
             self._hand_over(connection)
-        courier.is_used = bool(count or courier.is_waiting)
-        if courier.is_used:
+        sender.is_used = bool(count or sender.is_waiting or sender.has_loan)
+        if sender.is_used:
             self._schedule_poll(connection, channel)
         else:
             self._traffic.session.channels.ended(channel, 1)
-        if courier is self.courier and not courier.is_waiting:
+        if sender is self.sender and not sender.is_waiting:
             self._traffic.session.channels.rotate()
-            # Choose again, to rotate among coordinators. If this courier is idle and its time-out
+            # Choose again, to rotate among coordinators. If this sender is idle and its time-out
             # was extended, that time-out will be stale by the next operation: use the slow path.
-            self._on_busy(not courier.is_used and courier.patience_s > courier.usual_s)
+            self._on_busy(not sender.is_used and sender.extended_s > sender.default_s)
 
     def _on_lost(self) -> None:
         for connection in [one for one in self._channels if not one.connected]:
@@ -96,12 +139,20 @@ class SingleRequests:
             del self._channels[connection]
 
     def _hand_over(self, connection: Connection) -> None:
-        courier: Any = connection.interceptor
-        pending = courier.left()
+        sender: Any = connection.interceptor
+        if sender.has_loan:
+            connection.reclaim()
+        else:
+            self._resume(connection)
+
+    def _resume(self, connection: Connection) -> None:
+        sender: Any = connection.interceptor
+        pending = sender.detach()
         if pending is None:
             return
         channel = self._channels[connection]
-        is_put, row, options, future, call, sent_at = pending
+        is_put, row, options, waiter, call, sent_at = pending
+        future = waiter if isinstance(waiter, asyncio.Future) else waiter()
         request = self._kinds[is_put].resume(channel, row, options, future, sent_at)
         left_s = max(0.0, self._traffic.left_s(sent_at, options.timeout_s))
         connection.await_call(

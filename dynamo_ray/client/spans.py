@@ -117,11 +117,11 @@ class _SpannedSingleRequests:
         self._single_requests = single_requests
 
     @property
-    def courier(self) -> _SpannedSingleRequests | None:
-        return None if self._single_requests.courier is None else self
+    def sender(self) -> _SpannedSingleRequests | None:
+        return None if self._single_requests.sender is None else self
 
-    def ask(self, row: Sequence[Any], options: BatchOptions) -> Awaitable[Any] | None:
-        future = self._single_requests.courier.ask(row, options)
+    def submit(self, row: Sequence[Any], options: BatchOptions) -> Awaitable[Any] | None:
+        future = self._single_requests.sender.submit(row, options)
         return None if future is None else self._spans.around(name_of(row), lambda: future)
 
 

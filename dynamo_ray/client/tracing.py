@@ -92,7 +92,7 @@ class _ExactWrites(_Unbatched, ExactWrites):
 
 
 class _NoFastPath:
-    courier = None
+    sender = None
 
 
 class _RecordingSession:

@@ -61,7 +61,7 @@ class FlowControl:
         self.calls = 0
         # Called with True when a request is sent, and with False when none is left in flight.
         self.on_busy: Callable[[bool], None] = ignore
-        self.courier: Any = None  # the most recently used fast-path sender
+        self.single_sender: Any = None  # the most recently used fast-path sender
 
     @property
     def usual_s(self) -> float:

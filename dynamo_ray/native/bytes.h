@@ -61,4 +61,14 @@ static inline uint8_t *reserve(Buffer *buffer, size_t size) {
     return buffer->ptr + buffer->size;
 }
 
+/* Append `bytes` to the buffer. Returns false if out of memory. */
+static inline bool append_bytes(Buffer *buffer, Slice bytes) {
+    if (bytes.size == 0) return true;
+    uint8_t *pos = reserve(buffer, bytes.size);
+    if (pos == NULL) return false;
+    memcpy(pos, bytes.ptr, bytes.size);
+    buffer->size += bytes.size;
+    return true;
+}
+
 #endif

@@ -1266,6 +1266,6 @@ int add_front(PyObject *module) {
     if (open_calls == NULL || send_now == NULL || abort_now == NULL || deadline == NULL) return -1;
     if (PyType_Ready(&FrontType) || timing_init()) return -1;
     if (PyModule_AddObjectRef(module, "Front", (PyObject *)&FrontType)) return -1;
-    return add_kept(module) || add_courier(module) || add_sums(module) ||
+    return add_kept(module) || add_sender(module) || add_sums(module) ||
         add_columns(module) ? -1 : 0;
 }

@@ -30,7 +30,7 @@ int add_columns(PyObject *module);
 /* Add crc32, if it is faster than zlib's on this CPU (sums.c). */
 int add_sums(PyObject *module);
 
-/* Add Courier, a client's fast path for single operations (courier.c). */
-int add_courier(PyObject *module);
+/* Add Sender, a client's fast path for single operations (sender.c). */
+int add_sender(PyObject *module);
 
 #endif

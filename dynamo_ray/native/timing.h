@@ -1,9 +1,10 @@
-/* Latency histograms, with the same buckets as core/metrics/histogram.py. */
+/* Clock readings, and latency histograms with the same buckets as core/metrics/histogram.py. */
 #ifndef DYNAMO_RAY_TIMING_H
 #define DYNAMO_RAY_TIMING_H
 
 #define PY_SSIZE_T_CLEAN
 #include <Python.h>
+#include <stdbool.h>
 #include <stdint.h>
 
 enum { MOST_BOUNDS = 63 };
@@ -12,6 +13,14 @@ typedef struct {
     uint64_t counts[MOST_BOUNDS + 1];
     double total_s;
 } Histogram;
+
+/* Call `clock`, a Python function that returns seconds. Returns false on error. */
+static inline bool read_clock(PyObject *clock, double *seconds) {
+    PyObject *now = PyObject_CallNoArgs(clock);
+    *seconds = now == NULL ? -1 : PyFloat_AsDouble(now);
+    Py_XDECREF(now);
+    return *seconds != -1 || !PyErr_Occurred();
+}
 
 /* Load the bucket boundaries from Python. Returns -1 with an exception set on failure. */
 int timing_init(void);

@@ -16,7 +16,7 @@ import asyncio
 import socket
 import sys
 from collections.abc import Callable, Sequence
-from typing import Any, Protocol, cast
+from typing import Any, NamedTuple, Protocol, cast
 
 from dynamo_ray import runtime
 from dynamo_ray.wire.calls import OnFailure, OnReply, PendingCalls
@@ -31,6 +31,18 @@ CLOSED_THERE = "closed by the other side"
 _INTERNET = (socket.AF_INET, socket.AF_INET6)
 _ACKED = slice(120, 128)  # tcpi_bytes_acked in Linux's struct tcp_info
 _LINGER_S = 1.0  # how long a closing connection may take to send its queued data
+
+# Ends a loan to other threads. Returns their unprocessed input, and whether the socket is closed.
+GiveBack = Callable[[], tuple[bytes, bool]]
+
+
+class Loan(NamedTuple):
+    """The state that C code needs to use a connection's socket (native/loan.h)."""
+
+    fd: int
+    last_call: int
+    remote_ms: int
+    heard_at: float
 
 
 class FrameInterceptor(Protocol):
@@ -107,6 +119,9 @@ class Connection(asyncio.Protocol):
         self._unhandled: list[list[Any]] = []  # messages received but deferred by that pause
         self._timer: asyncio.TimerHandle | None = None
         self._stall: asyncio.TimerHandle | None = None
+        self._fd: int | None = None  # None if C code cannot use the socket, as with TLS
+        self._give_back: GiveBack | None = None  # set while other threads use the socket
+        self._unread = b""  # input that they have read but not processed
 
     @property
     def connected(self) -> bool:
@@ -138,6 +153,8 @@ class Connection(asyncio.Protocol):
         timeout_s: float | None = None,
     ) -> int:
         calls = self._calls
+        if self._give_back is not None:
+            self.reclaim()
         if self.closed_by is not None:
             return _refused(on_failure, Failure.UNSENT)
         if len(self._waiting) >= self._max_in_flight:
@@ -158,6 +175,7 @@ class Connection(asyncio.Protocol):
 
     def send(self, kind: int, fields: Sequence[Any]) -> Failure | None:
         """Send a one-way message. Return None if it was queued, or else the reason why not."""
+        self.reclaim()
         if self.closed_by is not None:
             return Failure.UNSENT
         frame = pack((0, kind, *fields))
@@ -210,6 +228,8 @@ class Connection(asyncio.Protocol):
 
         Returns None if the connection is closed, or if the call would have to wait in the queue.
         """
+        if self._give_back is not None:
+            self.reclaim()
         return None if self._flusher.receiving or self._out else self.open_calls()
 
     def send_now(self, frames: bytes, last: int) -> None:
@@ -236,6 +256,55 @@ class Connection(asyncio.Protocol):
         if calls.limit(call, self._clock() + timeout_s):
             self._set_timer(timeout_s)
 
+    def lend(self) -> Loan | None:
+        """Return the terms on which C code may read and write the socket, or None if it may not.
+
+        The connection must not be used until `take_back` has been called.
+        """
+        if self._fd is None or self.closed_by is not None or not self._reader.at_boundary:
+            return None
+        if self._out or self._paused or self._reading_paused or self._unread:
+            return None
+        if self._transport.get_write_buffer_size():
+            return None
+        return Loan(self._fd, self._calls.last, self.remote_ms, self.heard_at)
+
+    def take_back(self, last_call: int, chunks: int, arrived_at: float, unsent: bytes) -> None:
+        """End a loan: record the borrower's calls and reads, and send what it could not send."""
+        self._calls.last = self._calls.sent = last_call
+        if chunks:
+            self.chunks += chunks
+            self.arrived_at = arrived_at
+        if unsent:
+            self._write(unsent)
+            if self._paused and self._accepting:
+                self._pause_reading()
+
+    def suspend(self, give_back: GiveBack) -> None:
+        """Stop reading, because the socket is lent to other threads. Any use calls `reclaim`."""
+        self._give_back = give_back
+        self._transport.pause_reading()
+
+    def reclaim(self) -> None:
+        """Take the socket back from other threads, if they have it."""
+        give_back, self._give_back = self._give_back, None
+        if give_back is None:
+            return
+        self._unread, is_closed = give_back()
+        if is_closed:
+            self.abort(CLOSED_THERE)
+        elif self._unread:
+            self._loop.call_soon(self._read_again)  # the caller does not expect callbacks
+        else:
+            self._read_again()
+
+    def _read_again(self) -> None:
+        unread, self._unread = self._unread, b""
+        if not self._transport.is_closing():
+            self._transport.resume_reading()
+            if unread:
+                self.data_received(unread)
+
     def copy_clock_reading(self, other: Connection) -> None:
         self.remote_ms, self.heard_at = other.remote_ms, other.heard_at
 
@@ -244,6 +313,7 @@ class Connection(asyncio.Protocol):
 
         Returns False without sending if the connection is closed or a ping is still unanswered.
         """
+        self.reclaim()
         if self.closed_by is not None or self._pings:
             return False
         calls = self._calls
@@ -280,6 +350,7 @@ class Connection(asyncio.Protocol):
 
     def close(self, reason: str = CLOSED_HERE) -> None:
         """Fail all pending calls and close the connection."""
+        self.reclaim()
         if self.closed_by is None:
             self._paused = False  # the transport buffers what it cannot send yet
             if self._unwritten:
@@ -301,6 +372,8 @@ class Connection(asyncio.Protocol):
         self._write = self._transport.write
         if transport.get_extra_info("ssl_object") is not None:
             self._write = self._write_pieces
+        elif (plain := transport.get_extra_info("socket")) is not None:
+            self._fd = plain.fileno()
         self._loop = asyncio.get_running_loop()
         self._flusher = scheduler_for(self._loop)
 
@@ -487,6 +560,7 @@ class Connection(asyncio.Protocol):
                 self.abort(f"the other side accepted no data for {self._options.stall_s:g} s")
 
     def _end(self, reason: str) -> None:
+        self.reclaim()
         if self.closed_by is not None:
             return
         self.closed_by = reason

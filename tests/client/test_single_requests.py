@@ -1,4 +1,4 @@
-"""Tests that single operations behave alike on a client's fast path (`Courier`) and slow path."""
+"""Tests that single operations behave alike on a client's fast path (`Sender`) and slow path."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ from tests.server.loopback import Loopback, until
 from tests.server.loopback import run_for_real as run
 
 lane = pytest.mark.skipif(module() is None, reason="the fast path is not built")
-ways = pytest.mark.parametrize("by_courier", [True, False], ids=["courier", "general"])
+ways = pytest.mark.parametrize("is_fast", [True, False], ids=["fast path", "slow path"])
 SECRET = b"s" * 32
 CHARTER = Charter(bytes(16), "alone", Settings(), (Member(b"n" * 8, "n1"),))
 PUT_DONE = PutDone([b"context"])
@@ -80,8 +80,8 @@ class Coordinator:
 
 
 @contextlib.asynccontextmanager
-async def connected(by_courier: bool) -> AsyncIterator[tuple[Coordinator, AsyncClient]]:
-    """Yield a fake coordinator and a client, which uses the fast path if `by_courier`."""
+async def connected(is_fast: bool) -> AsyncIterator[tuple[Coordinator, AsyncClient]]:
+    """Yield a fake coordinator and a client, which uses the fast path if `is_fast`."""
     one = Coordinator()
     identity = Identity(CHARTER.cluster_id, b"c" * 8, bytes(14))
     listener = await serve("127.0.0.1", 0, one.handle, config=Door(identity, [SECRET]))
@@ -96,10 +96,10 @@ async def connected(by_courier: bool) -> AsyncIterator[tuple[Coordinator, AsyncC
     session._learn_charter(json.dumps(CHARTER.to_dict()))
     assert await peer.wait_connected(5)
     client = AsyncClient(session)
-    if not by_courier:
+    if not is_fast:
         client._shared.traffic.on_busy = ignore
     await client.put("before", b"value")
-    assert (client._shared.single_requests.courier is not None) == by_courier
+    assert (client._shared.single_requests.sender is not None) == is_fast
     one.asked.clear()
     try:
         yield one, client
@@ -119,9 +119,9 @@ def story(scenario: Callable[[], Coroutine[Any, Any, None]]) -> None:
 
 @lane
 @ways
-def test_put_and_get_send_expected_requests(by_courier: bool) -> None:
+def test_put_and_get_send_expected_requests(is_fast: bool) -> None:
     async def scenario() -> None:
-        async with connected(by_courier) as (one, client):
+        async with connected(is_fast) as (one, client):
             assert (await client.put("clé", b"value")).context == b"context"
             assert (await client.with_options(w=3, strict=True).put(b"key", b"")).context
             one.answer = lambda message: GetDone([None], [b"seal"], True)
@@ -140,9 +140,9 @@ def test_put_and_get_send_expected_requests(by_courier: bool) -> None:
 
 @lane
 @ways
-def test_put_refused_for_overload_is_retried_with_same_id(by_courier: bool) -> None:
+def test_put_refused_for_overload_is_retried_with_same_id(is_fast: bool) -> None:
     async def scenario() -> None:
-        async with connected(by_courier) as (one, client):
+        async with connected(is_fast) as (one, client):
             replies = [Refused(Code.OVERLOADED, "busy"), Refused(Code.OVERLOADED, "busy"), PUT_DONE]
             one.answer = lambda message: replies.pop(0)
             assert (await client.put("key", b"value")).context == b"context"
@@ -153,9 +153,9 @@ def test_put_refused_for_overload_is_retried_with_same_id(by_courier: bool) -> N
 
 @lane
 @ways
-def test_failure_in_reply_raises_matching_error(by_courier: bool) -> None:
+def test_failure_in_reply_raises_matching_error(is_fast: bool) -> None:
     async def scenario() -> None:
-        async with connected(by_courier) as (one, client):
+        async with connected(is_fast) as (one, client):
             one.answer = lambda message: PutDone([None], [Failure(0, Code.KEY_SIZE, 8, 9)])
             with pytest.raises(KeyTooLargeError):
                 await client.put("key", b"value")
@@ -166,13 +166,13 @@ def test_failure_in_reply_raises_matching_error(by_courier: bool) -> None:
 @lane
 @ways
 def test_put_is_retried_with_same_id_after_connection_loss(
-    by_courier: bool, monkeypatch: pytest.MonkeyPatch
+    is_fast: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The retry happens at once, without waiting for the periodic check for late replies."""
     monkeypatch.setattr(single_requests, "POLL_S", 1000)
 
     async def scenario() -> None:
-        async with connected(by_courier) as (one, client):
+        async with connected(is_fast) as (one, client):
 
             def lose(message: Any) -> None:
                 one.answer = lambda message: PUT_DONE
@@ -192,9 +192,9 @@ def test_put_is_retried_with_same_id_after_connection_loss(
 
 @lane
 @ways
-def test_late_reply_is_accepted_and_missing_reply_times_out(by_courier: bool) -> None:
+def test_late_reply_is_accepted_and_missing_reply_times_out(is_fast: bool) -> None:
     async def scenario() -> None:
-        async with connected(by_courier) as (one, client):
+        async with connected(is_fast) as (one, client):
             one.answer = lambda message: None
             slow = asyncio.create_task(client.put("key", b"value"))
             await asyncio.sleep(HEDGE_S + 4 * POLL_S)
@@ -210,13 +210,13 @@ def test_late_reply_is_accepted_and_missing_reply_times_out(by_courier: bool) ->
 @lane
 @ways
 def test_timeout_is_extended_while_replies_are_slow(
-    by_courier: bool, monkeypatch: pytest.MonkeyPatch
+    is_fast: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for module_of in (single_requests, requesting):
         monkeypatch.setattr(module_of, "LATE_REPLY_S", 0.0)
 
     async def scenario() -> None:
-        async with connected(by_courier) as (one, client):
+        async with connected(is_fast) as (one, client):
             client._shared.traffic._window._patience_s = 3 * client.timeout_s
             one.answer = lambda message: None
             put = asyncio.create_task(client.put("key", b"value"))
@@ -231,7 +231,7 @@ def test_timeout_is_extended_while_replies_are_slow(
 @lane
 def test_fast_path_extends_default_timeout_but_not_explicit_one() -> None:
     async def scenario() -> None:
-        async with connected(by_courier=True) as (one, client):
+        async with connected(is_fast=True) as (one, client):
             line, named = client._shared, client.with_options(timeout_s=3.0)
             connection = one_connection(client)
             vars(connection)["open_now"] = lambda: (connection._calls.last, 1000)
@@ -248,15 +248,15 @@ def test_fast_path_extends_default_timeout_but_not_explicit_one() -> None:
 @lane
 def test_idle_fast_path_discards_its_latency_estimate() -> None:
     async def scenario() -> None:
-        async with connected(by_courier=True) as (_, client):
+        async with connected(is_fast=True) as (_, client):
             line = client._shared
             line.traffic._window._patience_s = 1000.0
             line.single_requests._on_busy(False)
-            assert line.single_requests.courier.patience_s > 2.0
+            assert line.single_requests.sender.extended_s > 2.0
             await client.put("key", b"value")
-            await until(lambda: line.single_requests.courier is None)
+            await until(lambda: line.single_requests.sender is None)
             await client.put("key", b"value")
-            assert line.single_requests.courier is not None
+            assert line.single_requests.sender is not None
 
     story(scenario)
 
@@ -268,11 +268,11 @@ def test_operation_with_short_timeout_avoids_fast_path(monkeypatch: pytest.Monke
     monkeypatch.setattr(single_requests, "POLL_S", 1000)
 
     async def scenario() -> None:
-        async with connected(by_courier=True) as (_, client):
-            courier, carried = client._shared.single_requests.courier, []
+        async with connected(is_fast=True) as (_, client):
+            sender, carried = client._shared.single_requests.sender, []
             for timeout_s in (4.0, 6.0):
                 await client.with_options(timeout_s=timeout_s).put("key", b"value")
-                carried.append(courier.paces()[0])
+                carried.append(sender.latencies()[0])
             assert carried == [0, 1]
 
     story(scenario)
@@ -280,9 +280,9 @@ def test_operation_with_short_timeout_avoids_fast_path(monkeypatch: pytest.Monke
 
 @lane
 @ways
-def test_departing_coordinator_still_answers_pending_put(by_courier: bool) -> None:
+def test_departing_coordinator_still_answers_pending_put(is_fast: bool) -> None:
     async def scenario() -> None:
-        async with connected(by_courier) as (one, client):
+        async with connected(is_fast) as (one, client):
             (channel,) = client.session.channels.values()
             one.answer = lambda message: None
             put = asyncio.create_task(client.put("key", b"value"))
@@ -297,9 +297,9 @@ def test_departing_coordinator_still_answers_pending_put(by_courier: bool) -> No
 
 @lane
 @ways
-def test_cancelled_put_does_not_disturb_next_one(by_courier: bool) -> None:
+def test_cancelled_put_does_not_disturb_next_one(is_fast: bool) -> None:
     async def scenario() -> None:
-        async with connected(by_courier) as (one, client):
+        async with connected(is_fast) as (one, client):
             one.answer = lambda message: None
             gone = asyncio.create_task(client.put("key", b"value"))
             await asyncio.sleep(0.05)
@@ -313,7 +313,7 @@ def test_cancelled_put_does_not_disturb_next_one(by_courier: bool) -> None:
 @lane
 def test_concurrent_puts_after_first_share_one_request() -> None:
     async def scenario() -> None:
-        async with connected(by_courier=True) as (one, client):
+        async with connected(is_fast=True) as (one, client):
             one.answer = lambda message: PutDone([b"context"] * len(message.keys))
             for _ in range(20):
                 await asyncio.gather(*(client.put(b"%d" % i, b"value") for i in range(50)))
@@ -326,7 +326,7 @@ def test_concurrent_puts_after_first_share_one_request() -> None:
 @lane
 def test_client_of_other_event_loop_is_refused() -> None:
     async def scenario() -> None:
-        async with connected(by_courier=True) as (one, client):
+        async with connected(is_fast=True) as (one, client):
 
             async def strange() -> None:
                 await client.put("key", b"value")
@@ -359,9 +359,9 @@ def test_fast_path_encodes_and_decodes_exactly_like_python() -> None:
     async def scenario() -> None:
         rng, line, odd = random.Random(3), FakeConnection(), []
         loop, compiled = asyncio.get_running_loop(), module()
-        on_odd = lambda: odd.append(courier.left())  # noqa: E731
-        courier = compiled.Courier(line, loop, time.monotonic, ignore, on_odd)
-        courier.usual_s, courier.patience_s, courier.is_open = 2.0, 3.0, True
+        on_odd = lambda: odd.append(sender.detach())  # noqa: E731
+        sender = compiled.Sender(line, loop, time.monotonic, ignore, on_odd)
+        sender.default_s, sender.extended_s, sender.is_open = 2.0, 3.0, True
         good = 0
         for _ in range(20_000):
             timeout_s = rng.choice((2.0, 1.0))
@@ -375,7 +375,7 @@ def test_fast_path_encodes_and_decodes_exactly_like_python() -> None:
             if is_put:
                 columns = tuple((item,) for item in row)
                 message, reply = ClientPut(*columns, request), PutDone([b"context"])
-            future = courier.ask(row if is_put else (key,), options)
+            future = sender.submit(row if is_put else (key,), options)
             assert line.frame == pack(
                 (9, message.KIND, 4000 if timeout_s == 2.0 else 2000, *to_fields(message))
             )
@@ -384,7 +384,7 @@ def test_fast_path_encodes_and_decodes_exactly_like_python() -> None:
                 del payload[rng.randint(0, len(payload)) :]
             for _ in range(rng.choice((0, 0, 1, 3)) if payload else 0):
                 payload[rng.randrange(len(payload))] = rng.randrange(256)
-            if courier.take(payload):
+            if sender.take(payload):
                 good += 1
                 call, kind, *fields = msgpack.unpackb(payload)
                 read = from_fields(kind, fields)
@@ -395,8 +395,8 @@ def test_fast_path_encodes_and_decodes_exactly_like_python() -> None:
                 assert future.result() == wanted
             else:
                 assert not future.done()
-                courier.end(line)
-                assert courier.left() or odd.pop()
+                sender.end(line)
+                assert sender.detach() or odd.pop()
         assert 5000 < good < 15_000
 
     story(scenario)
@@ -410,13 +410,13 @@ def test_embedded_coordinator_uses_fast_path(tmp_path: Path) -> None:
             client = AsyncClient(Session([], None, {"here": channel}))
             await client.session.open(5.0)
             await client.put("key", b"first")
-            courier = client._shared.single_requests.courier
+            sender = client._shared.single_requests.sender
             written = await client.put("key", b"second")
             with pytest.raises(KeyTooLargeError):
                 await client.put(b"k" * 5000, b"value")
             found = await client.get("key")
             assert (found.value, found.context) == (b"second", written.context)
-            assert courier.paces()[0] == 2, "expected one put and one get on the fast path"
+            assert sender.latencies()[0] == 2, "expected one put and one get on the fast path"
             fairness = channel._server.coordinator._fairness
             assert not fairness.is_shared(channel.connection, time.monotonic()), "not one client"
             await client.close()
@@ -447,7 +447,7 @@ def test_embedded_coordinator_reconnects_after_cluster_restart(
             await client.session.open(5.0)
             await client.put("key", b"value")
             before = place.connection
-            assert client._shared.single_requests.courier is before.interceptor
+            assert client._shared.single_requests.sender is before.interceptor
             await cluster.stop_all()
             await until(lambda: place._looking)
             await cluster.start_all()
@@ -488,12 +488,12 @@ def test_operation_stays_pending_if_delivering_its_result_fails() -> None:
     future = SimpleNamespace(done=fail)
     connection = SimpleNamespace(open_now=lambda: (0, 5), send_now=ignore)
     loop = SimpleNamespace(create_future=lambda: future)
-    courier = module().Courier(connection, loop, time.monotonic, ignore, ignore)
-    courier.is_open = True
-    assert courier.ask((b"key", b"value", None, bytes(16), 0), BatchOptions(1.0)) is future
+    sender = module().Sender(connection, loop, time.monotonic, ignore, ignore)
+    sender.is_open = True
+    assert sender.submit((b"key", b"value", None, bytes(16), 0), BatchOptions(1.0)) is future
     with pytest.raises(MemoryError):
-        courier.take(pack((2, PUT_DONE.KIND, *to_fields(PUT_DONE)))[HEADER_BYTES:])
-    assert courier.left()[3] is future
+        sender.take(pack((2, PUT_DONE.KIND, *to_fields(PUT_DONE)))[HEADER_BYTES:])
+    assert sender.detach()[3] is future
 
 
 @lane
@@ -502,8 +502,8 @@ def test_unknown_request_option_bypasses_fast_path(later: str) -> None:
     """The C code skips options that it does not know, so adding one needs no change there."""
     connection = SimpleNamespace(open_now=lambda: (0, 5), send_now=ignore)
     loop = SimpleNamespace(create_future=SimpleNamespace)
-    courier = module().Courier(connection, loop, time.monotonic, ignore, ignore)
-    courier.is_open = True
+    sender = module().Sender(connection, loop, time.monotonic, ignore, ignore)
+    sender.is_open = True
     options = RequestOptions(0, False)
-    assert courier.ask((b"key",), BatchOptions(1.0, options._replace(**{later: 1}))) is None
-    assert courier.ask((b"key",), BatchOptions(1.0, options)) is not None
+    assert sender.submit((b"key",), BatchOptions(1.0, options._replace(**{later: 1}))) is None
+    assert sender.submit((b"key",), BatchOptions(1.0, options)) is not None

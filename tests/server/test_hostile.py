@@ -72,16 +72,16 @@ def test_client_fast_path_survives_a_million_damaged_answers() -> None:
             return Future()
 
     rng, answered = random.Random(2), 0
-    courier = module().Courier(Connection(), Loop(), lambda: 1.0, lambda: None, lambda: None)
-    courier.is_open = True
+    sender = module().Sender(Connection(), Loop(), lambda: 1.0, lambda: None, lambda: None)
+    sender.is_open = True
     put = (b"key", b"value", None, bytes(16), 0), PutDone([b"c" * 69])
     get = (b"key",), GetDone([b"s" * 120], [b"c" * 18], False)
     for row, reply in (put, get) * 500:
         payload = pack((101, reply.KIND, *to_fields(reply)))[HEADER_BYTES:]
         for _ in range(1000):
-            if not courier.is_waiting:
-                assert courier.ask(row, (2.0, (0, False))) is not None
-            answered += courier.take(damaged(rng, payload, 30))
+            if not sender.is_waiting:
+                assert sender.submit(row, (2.0, (0, False))) is not None
+            answered += sender.take(damaged(rng, payload, 30))
     assert 10_000 < answered < 900_000
 
 

@@ -1,0 +1,133 @@
+"""A blocking client's fast path: single operations, sent and received in the caller's own thread.
+
+This saves the two thread switches to and from the background loop. If anything unusual happens, the
+loop continues the same request on the same connection (single_requests.py, native/direct.c).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Set
+from functools import partial
+from queue import SimpleQueue
+from typing import TYPE_CHECKING, Any
+
+from dynamo_ray.client.batching import BatchOptions
+from dynamo_ray.client.results import Found, Written
+from dynamo_ray.client.rows import Key, Row, key_bytes, put_row, value_bytes
+from dynamo_ray.client.single_requests import SingleRequests
+from dynamo_ray.resolvers import Resolver, resolver_of
+
+if TYPE_CHECKING:
+    from dynamo_ray.client.background import BackgroundLoop, Call, User
+    from dynamo_ray.wire.connections import Connection
+
+Arguments = dict[str, Any]
+# The keyword arguments that the fast path supports. A call with any other takes the slow path.
+GET_ARGUMENTS = frozenset({"r", "strict", "timeout_s"})
+DELETE_ARGUMENTS = frozenset({"w", "strict", "timeout_s"})
+PUT_ARGUMENTS = DELETE_ARGUMENTS | {"ttl_s"}
+DEFAULTS = GET_ARGUMENTS | DELETE_ARGUMENTS | {"resolver"}
+
+
+class DirectCalls:
+    """The single-key operations of one blocking client. Each returns None if it was not sent.
+
+    `arguments` are a call's keyword arguments, and `defaults` are those of `Client.with_options`.
+    """
+
+    def __init__(
+        self,
+        requests: SingleRequests,
+        options: tuple[BatchOptions, BatchOptions],
+        resolver: Resolver | None,
+        background: BackgroundLoop,
+        user: User,
+    ) -> None:
+        self.requests = requests
+        self._get_options, self._put_options = options
+        self._resolver = resolver
+        self._background = background
+        self._user = user
+
+    def get(self, key: Key, arguments: Arguments, defaults: Arguments) -> Found | None:
+        options, resolver = self._get_options, self._resolver
+        if arguments or defaults:
+            if not _are_supported(arguments, GET_ARGUMENTS, defaults):
+                return None
+            options = _overridden(options, "r", defaults, arguments)
+            resolver = resolver_of(defaults.get("resolver")) or resolver
+        result = self._send((key_bytes(key),), options)
+        if result is None:
+            return None
+        state, seal, degraded = result
+        return Found(state, seal, degraded, resolver)
+
+    def put(
+        self, key: Key, value: Any, context: bytes | None, arguments: Arguments, defaults: Arguments
+    ) -> Written | None:
+        if (arguments or defaults) and not _are_supported(arguments, PUT_ARGUMENTS, defaults):
+            return None
+        row = put_row(key, value_bytes(value), context, arguments.get("ttl_s"))
+        return self._write(row, arguments, defaults)
+
+    def delete(
+        self, key: Key, context: bytes | None, arguments: Arguments, defaults: Arguments
+    ) -> Written | None:
+        if not _are_supported(arguments, DELETE_ARGUMENTS, defaults):
+            return None
+        return self._write(put_row(key, None, context, None), arguments, defaults)
+
+    def _write(self, row: Row, arguments: Arguments, defaults: Arguments) -> Written | None:
+        options = self._put_options
+        if arguments or defaults:
+            options = _overridden(options, "w", defaults, arguments)
+        context = self._send(row, options)
+        return None if context is None else Written(context)
+
+    def _send(self, row: Row, options: BatchOptions) -> Any:
+        sender = self.requests.sender
+        if sender is None:
+            self.requests.wants_loan = True
+            return None
+        adopted: SimpleQueue[Call] = SimpleQueue()
+        waiter = partial(self._adopt, adopted)
+        try:
+            result = sender.call(row, options, waiter)
+            if result is False:
+                self.requests.wants_loan = True
+                return None
+            if result is not waiter:
+                return result
+            if adopted.empty():
+                self._background.soon(sender.connection.reclaim)
+            call = adopted.get()
+        except BaseException:  # raised by a signal handler, for example KeyboardInterrupt
+            self._background.soon(_abandon, sender.connection, adopted)
+            raise
+        return self._background.result_of(call)
+
+    def _adopt(self, adopted: SimpleQueue[Call]) -> asyncio.Future[Any]:
+        """Return the future of an operation that the event loop continues. Runs in that loop."""
+        future = self._background.loop.create_future()
+        adopted.put(self._background.adopt(future, self._user))
+        return future
+
+
+def _abandon(connection: Connection, adopted: SimpleQueue[Call]) -> None:
+    # An abandoned put must not be retried, because it could overwrite a later write.
+    connection.reclaim()
+    if not adopted.empty():
+        adopted.get().cancel()
+
+
+def _are_supported(arguments: Arguments, names: Set[str], defaults: Arguments) -> bool:
+    return arguments.keys() <= names and defaults.keys() <= DEFAULTS
+
+
+def _overridden(options: BatchOptions, quorum: str, *layers: Arguments) -> BatchOptions:
+    for layer in filter(None, layers):
+        options = options.overridden(
+            quorum, layer.get(quorum), layer.get("strict"), layer.get("timeout_s")
+        )
+    return options

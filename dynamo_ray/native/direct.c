@@ -1,0 +1,164 @@
+/* Sends a blocking client's operation and receives its reply in the caller's own thread.
+ *
+ * The event loop lends its connection (`borrow`), and can reclaim it at any moment (`give_back`).
+ * A caller touches the socket only while it holds the GIL, and releases the GIL only to wait in
+ * `poll`. After each wait it checks whether the loan still exists. The event loop also takes over
+ * if the reply is late, so the wait needs no time-out. */
+#include "sender.h"
+
+#include <errno.h>
+#include <fcntl.h>
+#include <poll.h>
+#include <sys/socket.h>
+#include <unistd.h>
+
+#include "frames.h"
+
+enum { READ_BYTES = 1 << 14, MAX_REPLY_BYTES = 1 << 19 };
+/* After a pause of this length, check that the connection is still open before sending. */
+static const double IDLE_S = 0.001;
+
+static bool open_pipe(int ends[2]) {
+    if (pipe(ends) != 0) {
+        ends[0] = ends[1] = -1;
+        return false;
+    }
+    for (int i = 0; i < 2; i++) {
+        fcntl(ends[i], F_SETFD, FD_CLOEXEC);
+        fcntl(ends[i], F_SETFL, O_NONBLOCK);
+    }
+    return true;
+}
+
+static bool would_block(void) { return errno == EAGAIN || errno == EWOULDBLOCK || errno == EINTR; }
+
+typedef enum { QUIET, HAS_DATA, CLOSED } SocketState;
+
+static SocketState peek(int fd) {
+    char byte;
+    ssize_t got = recv(fd, &byte, 1, MSG_PEEK);
+    return got > 0 ? HAS_DATA : got < 0 && would_block() ? QUIET : CLOSED;
+}
+
+/* borrow(loan): must be called in the event loop's thread, with no operation in flight. */
+PyObject *sender_borrow(Sender *sender, PyObject *loan) {
+    if (sender->is_waiting || sender->has_caller || sender->loan.is_active) {
+        PyErr_SetString(PyExc_RuntimeError, "borrow() needs a sender that is not in use");
+        return NULL;
+    }
+    if (sender->wake[0] < 0 && !open_pipe(sender->wake)) return PyErr_SetFromErrno(PyExc_OSError);
+    sender->loop_thread = PyThread_get_thread_ident();
+    return begin_loan(&sender->loan, loan) ? Py_NewRef(Py_None) : NULL;
+}
+
+/* give_back(): an operation in flight stays, for `detach`. */
+PyObject *sender_give_back(Sender *sender, PyObject *Py_UNUSED(unused)) {
+    if (!sender->loan.is_active) {
+        PyErr_SetString(PyExc_RuntimeError, "give_back() was called without borrow()");
+        return NULL;
+    }
+    sender->loan.is_active = false;
+    /* The write fails only if the pipe is full, which wakes the caller too. */
+    if (sender->has_caller && write(sender->wake[1], "", 1) < 0) errno = 0;
+    bool is_closed = sender->in.size == 0 && peek(sender->loan.fd) == CLOSED;
+    PyObject *unread = PyBytes_FromStringAndSize((const char *)sender->in.ptr,
+                                                 (Py_ssize_t)sender->in.size);
+    clear_buffer(&sender->in);
+    uint64_t chunks = sender->loan.chunks;
+    if (unread == NULL || !end_loan(&sender->loan, sender->connection)) {
+        Py_XDECREF(unread);
+        return NULL;
+    }
+    return Py_BuildValue("KNO", (unsigned long long)chunks, unread, is_closed ? Py_True : Py_False);
+}
+
+/* Wait until the socket is readable or the loan has ended. Returns false if a signal handler has
+ * raised an exception. */
+static bool wait_for_input(Sender *sender) {
+    struct pollfd fds[2] = {{sender->loan.fd, POLLIN, 0}, {sender->wake[0], POLLIN, 0}};
+    char drained[64];
+    int ready;
+    Py_BEGIN_ALLOW_THREADS
+    ready = poll(fds, 2, -1);
+    Py_END_ALLOW_THREADS
+    if (fds[1].revents && read(fds[1].fd, drained, sizeof drained) < 0) errno = 0;
+    return ready >= 0 || PyErr_CheckSignals() == 0;
+}
+
+/* Append the socket's input to `sender->in`. Returns false if the event loop must continue. */
+static bool receive(Sender *sender, double now) {
+    Buffer *in = &sender->in;
+    uint8_t *pos = reserve(in, READ_BYTES);
+    ssize_t got = pos == NULL ? 0 : recv(sender->loan.fd, pos, in->cap - in->size, 0);
+    if (got <= 0) return got < 0 && would_block();
+    in->size += (size_t)got;
+    sender->loan.chunks++;
+    sender->loan.arrived_at = now;
+    return true;
+}
+
+static bool needs_more(const Buffer *in) {
+    if (in->size < FRAME_HEAD) return true;
+    size_t length = read_u32(in->ptr + 4);
+    return memcmp(in->ptr, FRAME_PREFIX, sizeof FRAME_PREFIX) == 0 && length <= MAX_REPLY_BYTES &&
+           in->size - FRAME_HEAD < length;
+}
+
+/* Return the result, or NULL if the event loop must continue the operation, or on error. */
+static PyObject *await_reply(Sender *sender) {
+    double now;
+    do {
+        if (!wait_for_input(sender) || !read_clock(sender->clock, &now)) return NULL;
+        if (!sender->loan.is_active || !receive(sender, now)) return NULL;
+    } while (needs_more(&sender->in));
+    Slice payload = frame_payload(sender->in.ptr, sender->in.size);
+    if (payload.ptr == NULL || FRAME_HEAD + payload.size != sender->in.size) return NULL;
+    PyObject *result = decode_reply(sender, payload);
+    /* Creating the result can run the garbage collector, and so let the event loop run. */
+    if (!sender->loan.is_active) Py_CLEAR(result);
+    if (result == NULL) return NULL;
+    record_latency(sender, now);
+    clear_buffer(&sender->in);
+    return result;
+}
+
+static bool can_send(Sender *sender, double now) {
+    const Loan *loan = &sender->loan;
+    if (sender->has_caller) sender->contended_at = now;
+    if (!loan->is_active || !sender->is_open || sender->is_waiting || sender->has_caller)
+        return false;
+    if (sender->in.size || loan->unsent.size || loan->remote_ms < 0) return false;
+    if (PyThread_get_thread_ident() == sender->loop_thread) return false;
+    return now < loan->arrived_at + IDLE_S || peek(loan->fd) == QUIET;
+}
+
+/* call(row, options, waiter) returns one of:
+ * - the result;
+ * - None if this kind of operation needs the slow path;
+ * - False if the connection is not available now;
+ * - `waiter` if the request was sent, but the event loop must continue the operation. */
+PyObject *sender_call(Sender *sender, PyObject *const *args, Py_ssize_t count) {
+    Operation operation;
+    Loan *loan = &sender->loan;
+    double now;
+    if (count != 3) {
+        PyErr_SetString(PyExc_TypeError, "call() takes 3 arguments: row, options and waiter");
+        return NULL;
+    }
+    int is_simple = read_operation(sender, args[0], args[1], &operation);
+    if (is_simple <= 0) return is_simple < 0 ? NULL : Py_NewRef(Py_None);
+    if (!read_clock(sender->clock, &now)) return NULL;
+    if (!can_send(sender, now)) Py_RETURN_FALSE;
+    if (!encode_request(sender, &operation, loan->last + 2, remote_now_ms(loan, now))) return NULL;
+    loan->last += 2;
+    if (!send_on_loan(loan, (Slice){sender->out.ptr, sender->out.size})) return NULL;
+    track_request(sender, &operation, args[2], now);
+    if (loan->unsent.size) return Py_NewRef(args[2]);
+    sender->has_caller = true;
+    PyObject *result = await_reply(sender);
+    sender->has_caller = false;
+    if (result == NULL && !PyErr_Occurred()) return Py_NewRef(args[2]);
+    /* After an exception, the event loop discards the reply as a late one. */
+    if (loan->is_active) clear_request(sender);
+    return result;
+}

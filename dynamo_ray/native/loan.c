@@ -1,0 +1,46 @@
+#include "loan.h"
+
+#include <sys/socket.h>
+
+#ifndef MSG_NOSIGNAL
+#define MSG_NOSIGNAL 0
+#endif
+
+bool begin_loan(Loan *loan, PyObject *terms) {
+    unsigned long long last;
+    long long remote_ms;
+    if (!PyTuple_Check(terms)) {
+        PyErr_SetString(PyExc_TypeError, "a loan must be the tuple that Connection.lend returns");
+        return false;
+    }
+    if (!PyArg_ParseTuple(terms, "iKLd", &loan->fd, &last, &remote_ms, &loan->heard_at))
+        return false;
+    loan->last = last;
+    loan->remote_ms = remote_ms;
+    loan->chunks = 0;
+    loan->is_active = true;
+    return true;
+}
+
+bool end_loan(Loan *loan, PyObject *connection) {
+    Buffer unsent = loan->unsent;
+    loan->unsent = (Buffer){NULL, 0, 0, false};
+    loan->is_active = false;
+    const char *bytes = unsent.size ? (const char *)unsent.ptr : "";
+    PyObject *result = PyObject_CallMethod(
+        connection, "take_back", "KKdy#", (unsigned long long)loan->last,
+        (unsigned long long)loan->chunks, loan->arrived_at, bytes, (Py_ssize_t)unsent.size);
+    PyMem_Free(unsent.ptr);
+    Py_XDECREF(result);
+    return result != NULL;
+}
+
+bool send_on_loan(Loan *loan, Slice bytes) {
+    ssize_t sent = loan->unsent.size ? 0 : send(loan->fd, bytes.ptr, bytes.size, MSG_NOSIGNAL);
+    size_t done = sent > 0 ? (size_t)sent : 0;
+    if (done == bytes.size) return true;
+    if (append_bytes(&loan->unsent, (Slice){bytes.ptr + done, bytes.size - done})) return true;
+    shutdown(loan->fd, SHUT_RDWR); /* the stream has a gap, so nothing may follow */
+    PyErr_NoMemory();
+    return false;
+}

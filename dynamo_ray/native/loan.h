@@ -1,0 +1,34 @@
+/* A connection's socket while C code uses it without Python. See `lend` and `take_back` in
+ * wire/connections.py. */
+#ifndef DYNAMO_RAY_LOAN_H
+#define DYNAMO_RAY_LOAN_H
+
+#include "bytes.h"
+
+typedef struct {
+    char is_active;
+    int fd;
+    uint64_t last;     /* the id of the last call */
+    int64_t remote_ms; /* the other side's monotonic time at the local time `heard_at` */
+    double heard_at;
+    uint64_t chunks; /* the number of reads during the loan */
+    double arrived_at;
+    Buffer unsent; /* bytes that the socket did not accept */
+} Loan;
+
+/* Begin a loan with the tuple that `Connection.lend` returned. Returns false on error. */
+bool begin_loan(Loan *loan, PyObject *terms);
+
+/* End a loan by calling `connection.take_back`. Returns false on error. */
+bool end_loan(Loan *loan, PyObject *connection);
+
+/* Send without blocking, and keep what the socket does not accept in `unsent`. A socket error is
+ * treated alike, because the transport meets it again and closes the connection. Returns false if
+ * out of memory. */
+bool send_on_loan(Loan *loan, Slice bytes);
+
+static inline uint64_t remote_now_ms(const Loan *loan, double now) {
+    return (uint64_t)(loan->remote_ms + (int64_t)((now - loan->heard_at) * 1000));
+}
+
+#endif

@@ -1,0 +1,68 @@
+/* A client's fast path, which has at most one operation in flight on one connection.
+ *
+ * sender.c encodes and decodes the operation, and serves callers in the event loop. direct.c serves
+ * blocking callers in their own threads. The GIL is the only lock. */
+#ifndef DYNAMO_RAY_SENDER_H
+#define DYNAMO_RAY_SENDER_H
+
+#include "bytes.h"
+#include "loan.h"
+#include "timing.h"
+
+/* The arguments of an operation, which Python passes as a row and a BatchOptions tuple. */
+typedef struct {
+    PyObject *row, *options;
+    uint64_t ttl_ms, timeout_ms;
+    uint32_t quorum;
+    bool is_strict;
+} Operation;
+
+typedef struct {
+    PyObject_HEAD
+    PyObject *connection, *loop, *clock;
+    PyObject *on_first, *on_fallback; /* callbacks for the first use and for an unusual reply */
+    double default_s, extended_s;     /* the default time-out, and the one sent in its place */
+    double min_timeout_s;             /* operations with a shorter time-out take the slow path */
+    char is_open;                     /* true if no operation is in flight on the slow path */
+    char in_order;                    /* always false: replies may be processed in any order */
+    char is_used;                     /* true once `on_first` has been called */
+    char is_waiting;                  /* true until the reply to `call` arrives */
+    char needs_fallback;              /* true if the reply has arrived but needs the slow path */
+    char is_put;
+    uint64_t call;
+    PyObject *waiter; /* a future, or the object that a blocking caller passed */
+    PyObject *row, *options;
+    double sent_at, max_rtt_s, min_rtt_s; /* the extremes since the last call of `latencies` */
+    uint64_t replies;
+    Buffer out;
+    /* The remaining fields belong to direct.c. */
+    Loan loan;
+    Buffer in;
+    int wake[2]; /* a pipe that interrupts the caller's wait; -1 until the first loan */
+    unsigned long loop_thread;
+    char has_caller;     /* true while a thread is inside `call` */
+    double contended_at; /* when a second thread last arrived meanwhile */
+} Sender;
+
+/* Return 1 if the fast path can send this operation, 0 if not, and -1 on error. */
+int read_operation(const Sender *sender, PyObject *row, PyObject *options, Operation *operation);
+
+/* Encode the request into `sender->out`. Returns false on error. */
+bool encode_request(Sender *sender, const Operation *operation, uint64_t call, uint64_t clock_ms);
+
+/* Record that the encoded request is in flight, or that it no longer is. */
+void track_request(Sender *sender, const Operation *operation, PyObject *waiter, double now);
+void clear_request(Sender *sender);
+
+/* Decode the awaited reply into a put's context or a get's (state, seal, degraded). Returns NULL
+ * for any other message, and on error, in which case an exception is set. */
+PyObject *decode_reply(Sender *sender, Slice payload);
+
+void record_latency(Sender *sender, double now);
+
+/* The methods in direct.c. */
+PyObject *sender_borrow(Sender *sender, PyObject *loan);
+PyObject *sender_give_back(Sender *sender, PyObject *unused);
+PyObject *sender_call(Sender *sender, PyObject *const *args, Py_ssize_t count);
+
+#endif
