@@ -1,4 +1,4 @@
-"""Runs an actor's server in a uvloop event loop on a dedicated thread.
+"""Runs an actor's server in an event loop on a dedicated thread.
 
 If the server fails to start, the error appears in the actor's status. It is not raised, because Ray
 never restarts an actor whose constructor raises.
@@ -16,9 +16,10 @@ from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, TypeVar, cast
 
 import msgpack
-import uvloop
 
 from dynamo_ray.core.messages.messages import Code, Refused
+from dynamo_ray.wire.encryption import ENVIRONMENT
+from dynamo_ray.wire.event_loop import new_event_loop
 
 T = TypeVar("T")
 ENDING = {"state": "ending"}
@@ -32,7 +33,7 @@ class HostedServer:
         self.problem = ""
         self._is_closing = False
         self._close_lock = threading.RLock()  # reentrant, as a signal handler may interrupt `close`
-        self._loop = uvloop.new_event_loop()
+        self._loop = new_event_loop(is_encrypted=bool(os.environ.get(ENVIRONMENT)))
         self._thread = threading.Thread(target=self._loop.run_forever, name="server", daemon=True)
         self._thread.start()
         self._first_attempt: concurrent.futures.Future[None] = concurrent.futures.Future()

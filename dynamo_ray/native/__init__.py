@@ -91,7 +91,7 @@ class CompiledNode:
 
     def __init__(self, node: Node, settings: Settings, compiled: Any) -> None:
         self._node = node
-        self._compiled = compiled.Node(node.replica.maps, FastResults)
+        self.path = self._compiled = compiled.Node(node.replica.maps, FastResults)
         node.replica.puts.use_map_type(new_map)
         self._mint_ms = int(settings.times.message_s / 2 * 1000)
         self._batch_bytes = settings.limits.batch_bytes

@@ -15,6 +15,31 @@ Changes *new_changes(PyObject *hints) {
     return changes;
 }
 
+bool reserve_change_rows(Changes *changes, size_t rows) {
+    if (changes->count + rows <= changes->cap) return true;
+    size_t cap = changes->count + rows + changes->cap;
+    Change *grown = PyMem_Realloc(changes->rows, cap * sizeof(Change));
+    if (grown == NULL) return PyErr_NoMemory() != NULL;
+    changes->rows = grown;
+    changes->cap = cap;
+    return true;
+}
+
+bool reserve_keys(Changes *to, const Changes *from) {
+    if (!reserve_change_rows(to, from->count)) return false;
+    return reserve(&to->keys, from->keys.size + 1) != NULL || PyErr_NoMemory() != NULL;
+}
+
+void copy_keys(Changes *to, const Changes *from) {
+    for (size_t row = 0; row < from->count; row++) {
+        const Change *change = &from->rows[row];
+        to->rows[to->count++] = (Change){.key_end = to->keys.size + change->key_end,
+                                         .partition = change->partition, .hash = change->hash};
+    }
+    append_bytes(&to->keys, (Slice){from->keys.ptr, from->keys.size});
+    to->growth += from->growth;
+}
+
 static PyObject *to_bytes(Slice bytes) {
     return PyBytes_FromStringAndSize((const char *)bytes.ptr, (Py_ssize_t)bytes.size);
 }
@@ -73,7 +98,7 @@ static void changes_dealloc(Changes *changes) {
         Change *change = &changes->rows[row];
         if (change->before != NULL) free_block(change->before);
         if (change->old_dot != NULL) free_block(change->old_dot);
-        Py_DECREF(change->table);
+        Py_XDECREF(change->table);
     }
     PyMem_Free(changes->rows);
     PyMem_Free(changes->keys.ptr);

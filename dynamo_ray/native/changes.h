@@ -9,7 +9,7 @@
 #include "table.h"
 
 typedef struct {
-    Table *table;
+    Table *table;              /* NULL in a row that `copy_keys` made */
     Block *before;             /* the replaced block, or NULL if the key is new */
     Block *old_dot;            /* the dot previously stored under `before`'s put id, or NULL */
     size_t key_end, state_end; /* end offsets in Changes.keys and Changes.states */
@@ -32,6 +32,14 @@ extern PyTypeObject ChangesType;
 
 /* Create an empty Changes object. Returns NULL with an exception set on failure. */
 Changes *new_changes(PyObject *hints);
+
+/* Reserve space for `rows` more rows. Returns false on error. */
+bool reserve_change_rows(Changes *changes, size_t rows);
+
+/* Append the partitions, keys and growth of `from`, but not its states. Copying cannot fail after
+ * `reserve_keys`, which returns false on error. */
+bool reserve_keys(Changes *to, const Changes *from);
+void copy_keys(Changes *to, const Changes *from);
 
 /* If `column` is the column `field` of a Changes object, return that object. Else return NULL. */
 const Changes *column_changes(PyObject *column, ChangeField field);

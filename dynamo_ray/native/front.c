@@ -6,107 +6,11 @@
  * This replaces core/coordination/coordinator.py while the owners are healthy and reply as
  * expected. Otherwise the request is handed over to the slow path: `end` reports the messages sent
  * and received so far, and the state machines continue from there. */
-#include "functions.h"
+#include "front.h"
 
 #include <structmember.h>
 
-#include "calls.h"
-#include "clients.h"
-#include "frames.h"
-#include "state.h"
-#include "timing.h"
-
-enum { MAX_COPIES = 8, MAX_SAMPLES = 64, MAX_MINT_KEYS = 64, KEY_COST = 1024, SEAL_SIZE = 18 };
-static const uint8_t EMPTY_CLOCK[CLOCK_AT] = {1};
-
-/* The route of a key: its healthy owners, in order. Keys with the same owners share a route. */
-typedef struct {
-    uint8_t epoch[EPOCH_SIZE];
-    uint32_t copies, owners[MAX_COPIES]; /* indexes into Front.peers; the first owner mints */
-    enum { GETS, SLOPPY, ALL } accepts;  /* accepts only gets, sloppy puts too, or all requests */
-} Route;
-
-/* The connection to one node. Messages are buffered, and sent together by `end`. */
-typedef struct {
-    PyObject *connection; /* NULL while disconnected */
-    Buffer out;
-    CallTable calls;
-    uint64_t last;    /* id of the last call; valid while `is_open` */
-    int64_t clock_ms; /* the node's current time */
-    /* The node must start a mint within `start_s` seconds, and the reply counts as late after
-     * `late_s` seconds. core/coordination/speculation.py computes both. */
-    double start_s, late_s;
-    bool is_open;
-    uint32_t mints; /* mints since the last `paces` call; `rtt_s` has the first latencies */
-    float rtt_s[MAX_SAMPLES];
-} Peer;
-
-typedef struct Pending Pending;
-
-/* The keys of a request that share a route. */
-struct Group {
-    Pending *req;
-    const Route *route;
-    const uint32_t *rows;
-    size_t count;
-    PyObject *reply; /* the first reply's payload; the rows' states point into it */
-    size_t body_at;  /* offset in `reply` from which all Fetched replies must be identical */
-    uint32_t sent, replies;
-    struct {
-        uint64_t call;
-        double replied_at;  /* 0 until the reply arrives */
-    } messages[MAX_COPIES]; /* by the owner's index in the route */
-};
-
-struct Pending {
-    Pending *prev, *next;
-    PyObject *handle, *source; /* caller's handle for the request; owner of the rows' bytes */
-    uint64_t call;             /* the client's call id, or 0 if the request was not a frame */
-    Slice payload;             /* the request's encoded payload, if it came as a frame */
-    double start_time, deadline, answered_at;
-    bool is_put, is_answered, handed_over;
-    uint32_t quorum;
-    size_t open, incomplete; /* groups that still lack a quorum; groups that lack any reply */
-    size_t count, group_count;
-    Row *rows; /* each row's `value` is replaced by the state that an owner returns */
-    uint32_t *order;
-    Group groups[];
-};
-
-typedef struct {
-    Pending *first, *last;
-} List;
-
-/* Metrics for either gets or puts. `starts` holds the start times of answered requests until `end`
- * records their latencies in `latency`. */
-typedef struct {
-    uint64_t keys;
-    Histogram latency;
-    Buffer starts;
-} OpStats;
-
-typedef struct {
-    PyObject_HEAD
-    Peer *peers;
-    size_t peer_count;
-    Route *routes;
-    size_t route_count;
-    uint32_t *route_of, partitions;     /* `route_of` maps a partition to its route */
-    uint32_t *route_keys, *used_routes; /* current request: row count per route; routes in use */
-    MacKey mac;
-    uint8_t seal_head[2];
-    Limits limits;
-    uint32_t default_r, default_w; /* default quorum sizes */
-    double linger_s, now;
-    uint64_t wall_ms;
-    List open, handover;
-    size_t in_flight, unanswered;
-    OpStats gets, puts;
-    PyObject *answers;
-    PyObject *clock, *wall, *callback; /* time sources; callback for the result of `end` */
-    ClientRequest parsed;
-    Buffer body, seals;
-} Front;
+#include "functions.h"
 
 static PyObject *send_now, *open_calls, *abort_now; /* methods of wire/connections.py */
 static PyObject *deadline;                         /* attribute of the caller's handle */
@@ -136,7 +40,8 @@ static void free_pending(Front *front, Pending *req) {
                 remove_call(&front->peers[group->route->owners[i]].calls, group->messages[i].call);
         Py_XDECREF(group->reply);
     }
-    Py_DECREF(req->handle);
+    Py_XDECREF(req->handle);
+    Py_XDECREF(req->client);
     Py_DECREF(req->source);
     PyMem_Free(req);
 }
@@ -151,9 +56,17 @@ static void hand_over(Front *front, Pending *req) {
 /* ---- connections to nodes */
 
 /* Prepare a connection for sending. Returns false if it is busy or closed, or on error. */
-static bool open_peer(Peer *peer) {
+static bool open_peer(Front *front, Peer *peer) {
     if (peer->is_open) return true;
     if (peer->connection == NULL) return false;
+    int is_borrowed = front->lease.lease != NULL && peer->link != NULL ? borrow_link(peer->link) : 0;
+    if (is_borrowed) {
+        const Loan *loan = &peer->link->loan;
+        peer->last = loan->last;
+        peer->clock_ms = (int64_t)remote_now_ms(loan, front->now);
+        peer->is_open = is_borrowed == 1 && peer->clock_ms >= 0;
+        return peer->is_open;
+    }
     PyObject *result = PyObject_CallMethodNoArgs(peer->connection, open_calls);
     if (result == NULL) return false;
     if (result != Py_None) {
@@ -301,247 +214,6 @@ static bool send_fetches(Front *front, Group *group) {
     return true;
 }
 
-/* ---- answers */
-
-/* The clock of a key's state: the state without its versions. */
-typedef struct {
-    uint8_t head[CLOCK_AT];
-    Slice rest;
-} Clock;
-
-static Clock clock_of(const Slice *state) {
-    Clock clock = {.rest = {NULL, 0}};
-    memcpy(clock.head, EMPTY_CLOCK, CLOCK_AT);
-    if (state->ptr != NULL) {
-        memcpy(clock.head, state->ptr, VERSIONS_AT);
-        clock.rest.ptr = state->ptr + CLOCK_AT;
-        clock.rest.size = clock_end(state->ptr, state->size) - CLOCK_AT;
-    }
-    return clock;
-}
-
-static void seal_row(uint8_t out[16], const Front *front, const Row *row) {
-    uint8_t length[4];
-    Clock clock = clock_of(&row->value);
-    write_u32(length, (uint32_t)row->key.size);
-    const uint8_t *const slices[4] = {length, row->key.ptr, clock.head, clock.rest.ptr};
-    const size_t sizes[4] = {sizeof length, row->key.size, CLOCK_AT, clock.rest.size};
-    mac_16(out, &front->mac, slices, sizes, 4);
-}
-
-/* Copy the input of a row's seal into a hash block. Returns its size, or 0 if it is too long. */
-static size_t fill_block(uint8_t block[HASH_BLOCK], const Row *row) {
-    Clock clock = clock_of(&row->value);
-    size_t size = 4 + row->key.size + CLOCK_AT + clock.rest.size;
-    if (size > HASH_BLOCK) return 0;
-    write_u32(block, (uint32_t)row->key.size);
-    memcpy(block + 4, row->key.ptr, row->key.size);
-    memcpy(block + 4 + row->key.size, clock.head, CLOCK_AT);
-    if (clock.rest.size) memcpy(block + size - clock.rest.size, clock.rest.ptr, clock.rest.size);
-    memset(block + size, 0, HASH_BLOCK - size);
-    return size;
-}
-
-/* Compute each row's seal, a MAC of its key and clock, into `front->seals`. False on error. */
-static bool seal_rows(Front *front, const Pending *req) {
-    uint8_t blocks[HASH_LANES][HASH_BLOCK], out[HASH_LANES][16];
-    size_t sizes[HASH_LANES];
-    clear_buffer(&front->seals);
-    uint8_t *pos = reserve(&front->seals, req->count * SEAL_SIZE);
-    if (pos == NULL) return PyErr_NoMemory() != NULL;
-    for (size_t first = 0, n; first < req->count; first += n) {
-        bool all_fit = req->count - first >= HASH_LANES;
-        for (size_t i = 0; all_fit && i < HASH_LANES; i++)
-            all_fit = (sizes[i] = fill_block(blocks[i], &req->rows[first + i])) > 0;
-        n = all_fit ? HASH_LANES : 1;
-        if (all_fit) blake2b_16_x4(out, &front->mac, (const uint8_t(*)[HASH_BLOCK])blocks, sizes);
-        else seal_row(out[0], front, &req->rows[first]);
-        for (size_t i = 0; i < n; i++, pos += SEAL_SIZE) {
-            memcpy(pos, front->seal_head, sizeof front->seal_head);
-            memcpy(pos + sizeof front->seal_head, out[i], sizeof out[i]);
-        }
-    }
-    return true;
-}
-
-static const uint8_t *seal_of(const Front *front, size_t row) {
-    return front->seals.ptr + row * SEAL_SIZE;
-}
-
-/* Return the size of the context that a client receives: a seal followed by the clock. */
-static size_t token_size(const Clock *clock) { return SEAL_SIZE + CLOCK_AT + clock->rest.size; }
-
-static void write_token(uint8_t *pos, const uint8_t *seal, const Clock *clock) {
-    memcpy(pos, seal, SEAL_SIZE);
-    memcpy(pos + SEAL_SIZE, clock->head, CLOCK_AT);
-    if (clock->rest.size) memcpy(pos + SEAL_SIZE + CLOCK_AT, clock->rest.ptr, clock->rest.size);
-}
-
-/* Return the whole context (seal and clock) as bytes if `is_whole`, otherwise only the seal. */
-static PyObject *token_object(const uint8_t *seal, const Slice *state, bool is_whole) {
-    if (!is_whole) return PyBytes_FromStringAndSize((const char *)seal, SEAL_SIZE);
-    Clock clock = clock_of(state);
-    PyObject *out = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)token_size(&clock));
-    if (out != NULL) write_token((uint8_t *)PyBytes_AS_STRING(out), seal, &clock);
-    return out;
-}
-
-/* Return the columns of a PutDone (contexts) or a GetDone (states and seals). */
-static PyObject *answer_columns(Front *front, const Pending *req) {
-    PyObject *states = PyList_New(req->is_put ? 0 : (Py_ssize_t)req->count);
-    PyObject *seals = PyList_New((Py_ssize_t)req->count), *columns = NULL;
-    bool ok = states != NULL && seals != NULL && seal_rows(front, req);
-    for (size_t i = 0; ok && i < req->count; i++) {
-        const Slice *state = &req->rows[i].value;
-        PyObject *seal = token_object(seal_of(front, i), state, req->is_put);
-        ok = seal != NULL;
-        if (ok) PyList_SET_ITEM(seals, (Py_ssize_t)i, seal);
-        if (!ok || req->is_put) continue;
-        PyObject *value = state->ptr == NULL ? Py_NewRef(Py_None)
-                                             : PyBytes_FromStringAndSize((const char *)state->ptr,
-                                                                         (Py_ssize_t)state->size);
-        ok = value != NULL;
-        if (ok) PyList_SET_ITEM(states, (Py_ssize_t)i, value);
-    }
-    if (ok) columns = req->is_put ? PyTuple_Pack(1, seals) : PyTuple_Pack(2, states, seals);
-    Py_XDECREF(states);
-    Py_XDECREF(seals);
-    return columns;
-}
-
-/* Return the frame of a PutDone or GetDone, for a request that came in a frame. */
-static PyObject *answer_frame(Front *front, const Pending *req) {
-    Buffer *out = &front->body;
-    if (!seal_rows(front, req)) return NULL;
-    clear_buffer(out);
-    size_t start = begin_frame(out, req->is_put ? 4 : 6, req->call,
-                               req->is_put ? PUT_DONE : GET_DONE);
-    if (!req->is_put) {
-        put_array(out, req->count);
-        for (size_t i = 0; i < req->count; i++)
-            put_bytes(out, req->rows[i].value.ptr, req->rows[i].value.size);
-    }
-    put_array(out, req->count);
-    for (size_t i = 0; i < req->count; i++) {
-        if (!req->is_put) {
-            put_bytes(out, seal_of(front, i), SEAL_SIZE);
-            continue;
-        }
-        Clock clock = clock_of(&req->rows[i].value);
-        size_t size = token_size(&clock);
-        put_bytes_head(out, size);
-        uint8_t *pos = reserve(out, size);
-        if (pos == NULL) break;
-        write_token(pos, seal_of(front, i), &clock);
-        out->size += size;
-    }
-    if (!req->is_put) put_bool(out, false); /* no stand-in was involved */
-    put_array(out, 0);                      /* no failures */
-    if (!end_frame(out, start)) return PyErr_NoMemory();
-    return PyBytes_FromStringAndSize((const char *)out->ptr, (Py_ssize_t)out->size);
-}
-
-/* Return the tuple (caller's handle, bytes of states read, key count, answer) for a request. */
-static PyObject *build_answer(Front *front, const Pending *req) {
-    size_t found = 0;
-    for (size_t i = 0; !req->is_put && i < req->count; i++) found += req->rows[i].value.size;
-    PyObject *body = req->call ? answer_frame(front, req) : answer_columns(front, req);
-    return body == NULL ? NULL
-                        : Py_BuildValue("OnnN", req->handle, (Py_ssize_t)found,
-                                        (Py_ssize_t)req->count, body);
-}
-
-/* Return whether a clock marks a put as replaced, which can hide versions (versions/repeats.py).
- * Marks are encoded as writers with an all-zero node id, so they sort first. */
-static bool may_hide(const uint8_t *state, size_t end) {
-    enum { NODE_SIZE = 8, SUFFIX_AT = 24, SUFFIX_SIZE = 6 };
-    static const uint8_t no_node[NODE_SIZE], replaced[] = {255, 255, 255, 255, 255, 255};
-    for (size_t pos = CLOCK_AT; pos + WRITER_SIZE <= end; pos += WRITER_SIZE) {
-        if (memcmp(state + pos, no_node, NODE_SIZE) != 0) return false;
-        if (memcmp(state + pos + SUFFIX_AT, replaced, SUFFIX_SIZE) == 0) return true;
-    }
-    return false;
-}
-
-/* Return whether a state can go to the client unfiltered: no version is hidden or expired. */
-static bool is_visible(const uint8_t *state, size_t size, uint64_t wall_ms) {
-    size_t pos = clock_end(state, size);
-    if (pos == 0 || may_hide(state, pos)) return false;
-    for (uint32_t count = read_u32(state + VERSIONS_AT); count; count--) {
-        if (size - pos < VERSION_SIZE) return false;
-        uint64_t expiry_ms = read_u64(state + pos + EXPIRY_IN_VERSION);
-        uint32_t length = read_u32(state + pos + LENGTH_IN_VERSION);
-        pos += VERSION_SIZE;
-        if ((expiry_ms && expiry_ms <= wall_ms) || size - pos < length) return false;
-        pos += length;
-    }
-    return pos == size;
-}
-
-static bool all_visible(const Front *front, const Pending *req) {
-    for (size_t i = 0; i < req->count; i++) {
-        const Slice *state = &req->rows[i].value;
-        if (state->ptr != NULL && !is_visible(state->ptr, state->size, front->wall_ms))
-            return false;
-    }
-    return true;
-}
-
-/* Count an answered request. Its latency is measured when the answer is sent. */
-static void count_answer(Front *front, const Pending *req) {
-    OpStats *stats = req->is_put ? &front->puts : &front->gets;
-    uint8_t *pos = reserve(&stats->starts, sizeof req->start_time);
-    stats->keys += req->count;
-    if (pos == NULL) { /* out of memory: record the latency now, which is close enough */
-        stats->starts.failed = false;
-        hist_record(&stats->latency, front->now - req->start_time, 1);
-        return;
-    }
-    memcpy(pos, &req->start_time, sizeof req->start_time);
-    stats->starts.size += sizeof req->start_time;
-}
-
-static void flush_latencies(OpStats *stats, double now) {
-    for (size_t pos = 0; pos < stats->starts.size; pos += sizeof(double)) {
-        double start_time;
-        memcpy(&start_time, stats->starts.ptr + pos, sizeof start_time);
-        hist_record(&stats->latency, now - start_time, 1);
-    }
-    stats->starts.size = 0;
-}
-
-/* Record the latencies of the requests whose answers are about to be sent. */
-static void record_latencies(Front *front) {
-    PyObject *result = front->clock == NULL ? NULL : PyObject_CallNoArgs(front->clock);
-    double now = result == NULL ? front->now : PyFloat_AsDouble(result);
-    Py_XDECREF(result);
-    if (PyErr_Occurred()) {
-        PyErr_Clear();
-        now = front->now;
-    }
-    flush_latencies(&front->gets, now);
-    flush_latencies(&front->puts, now);
-}
-
-/* Record that a group has reached its quorum, and build the answer once all groups have. Returns
- * false if the slow path must answer instead; an exception may then be set. */
-static bool answer(Front *front, Pending *req) {
-    if (--req->open) return true;
-    PyObject *result = NULL;
-    if (req->is_put || all_visible(front, req)) result = build_answer(front, req);
-    if (result == NULL || PyList_Append(front->answers, result)) {
-        Py_XDECREF(result);
-        req->open++;
-        return false;
-    }
-    Py_DECREF(result);
-    req->is_answered = true;
-    req->answered_at = front->now;
-    front->unanswered--;
-    count_answer(front, req);
-    return true;
-}
-
 /* ---- replies: handlers return 1 if done, 0 if the slow path is needed, and -1 on error */
 
 /* Copy a reply's payload, and redirect the rows' state pointers into the copy. */
@@ -567,7 +239,8 @@ static int on_minted(Front *front, Group *group, Reader *reader, const uint8_t *
     if (read_array(reader) != 0 || read_array(reader) != 0) return 0;
     if (reader->failed || reader->ptr != reader->end) return 0;
     for (uint32_t i = 1; i < group->route->copies; i++)
-        if (!open_peer(&front->peers[group->route->owners[i]])) return PyErr_Occurred() ? -1 : 0;
+        if (!open_peer(front, &front->peers[group->route->owners[i]]))
+            return PyErr_Occurred() ? -1 : 0;
     return save_reply(group, payload, (size_t)(reader->end - payload)) ? 1 : -1;
 }
 
@@ -627,7 +300,7 @@ static int on_reply(Front *front, Peer *peer, Call call, size_t fields, Reader *
     return 1;
 }
 
-static int handle_reply(Front *front, Peer *peer, const uint8_t *payload, size_t size) {
+int handle_reply(Front *front, Peer *peer, const uint8_t *payload, size_t size) {
     Reader reader = {payload, payload + size, false};
     size_t fields = read_array(&reader);
     uint64_t id = read_uint(&reader);
@@ -756,8 +429,13 @@ static bool send_all(Front *front, Pending *req) {
     return true;
 }
 
-/* Build the request that was just parsed. Returns NULL if it needs the slow path, or on error. */
-static Pending *prepare(Front *front, uint64_t *weight) {
+uint64_t weight_of(const ClientRequest *request) {
+    uint64_t weight = 0;
+    for (size_t i = 0; i < request->count; i++) weight += KEY_COST + request->rows[i].value.size;
+    return weight;
+}
+
+Pending *prepare(Front *front) {
     const ClientRequest *request = &front->parsed;
     uint32_t fallback = request->is_put ? front->default_w : front->default_r;
     uint32_t quorum = request->quorum ? request->quorum : fallback;
@@ -768,7 +446,7 @@ static Pending *prepare(Front *front, uint64_t *weight) {
         if (request->is_put)
             is_fast = is_fast && route->accepts >= (request->is_strict ? ALL : SLOPPY);
         for (uint32_t i = 0; is_fast && i < (request->is_put ? 1 : route->copies); i++)
-            is_fast = open_peer(&front->peers[route->owners[i]]);
+            is_fast = open_peer(front, &front->peers[route->owners[i]]);
         if (!is_fast) return NULL;
     }
     Pending *req = groups ? new_pending(front, groups) : NULL;
@@ -776,9 +454,32 @@ static Pending *prepare(Front *front, uint64_t *weight) {
     req->is_put = request->is_put;
     req->quorum = quorum;
     req->start_time = front->now;
-    *weight = 0;
-    for (size_t i = 0; i < req->count; i++) *weight += KEY_COST + req->rows[i].value.size;
+    req->weight = weight_of(request);
     return req;
+}
+
+static void move_slice(Slice *slice, const uint8_t *from, const uint8_t *to) {
+    if (slice->ptr != NULL) slice->ptr = to + (slice->ptr - from);
+}
+
+bool copy_payload(Pending *req, Slice payload) {
+    req->source = PyBytes_FromStringAndSize((const char *)payload.ptr, (Py_ssize_t)payload.size);
+    if (req->source == NULL) return false;
+    req->payload = (Slice){(const uint8_t *)PyBytes_AS_STRING(req->source), payload.size};
+    for (size_t i = 0; i < req->count; i++) {
+        move_slice(&req->rows[i].key, payload.ptr, req->payload.ptr);
+        if (!req->is_put) continue;
+        move_slice(&req->rows[i].value, payload.ptr, req->payload.ptr);
+        move_slice(&req->rows[i].put_id, payload.ptr, req->payload.ptr);
+    }
+    return true;
+}
+
+void start_pending(Front *front, Pending *req) {
+    front->in_flight++;
+    front->unanswered++;
+    list_append(&front->open, req);
+    if (!send_all(front, req)) hand_over(front, req); /* out of memory: use the slow path */
 }
 
 /* Send a request's first messages. `handle` is the caller's handle, which is returned with the
@@ -793,15 +494,11 @@ static bool start(Front *front, Pending *req, PyObject *handle, PyObject *source
     }
     req->handle = Py_NewRef(handle);
     req->source = Py_NewRef(source);
-    front->in_flight++;
-    front->unanswered++;
-    list_append(&front->open, req);
-    if (!send_all(front, req)) hand_over(front, req); /* out of memory: use the slow path */
+    start_pending(front, req);
     return true;
 }
 
-/* ask(handle, columns, is_put, is_strict, quorum): the returned weight, for admission control, is
- * KEY_COST per key plus the size of the values. */
+/* ask(handle, columns, is_put, is_strict, quorum): returns the request's weight, or 0. */
 static PyObject *front_submit(Front *front, PyObject *args) {
     PyObject *handle, *columns;
     int is_put, is_strict;
@@ -811,11 +508,9 @@ static PyObject *front_submit(Front *front, PyObject *args) {
         return NULL;
     request->is_put = is_put;
     request->is_strict = is_strict;
-    uint64_t weight = 0;
-    Pending *req = read_client_columns(request, &front->limits, columns) ? prepare(front, &weight)
-                                                                         : NULL;
+    Pending *req = read_client_columns(request, &front->limits, columns) ? prepare(front) : NULL;
     if (req == NULL) return PyErr_Occurred() ? NULL : PyLong_FromLong(0);
-    PyObject *result = PyLong_FromUnsignedLongLong(weight);
+    PyObject *result = PyLong_FromUnsignedLongLong(req->weight);
     if (result == NULL) PyMem_Free(req);
     if (result == NULL || !start(front, req, handle, columns)) {
         Py_XDECREF(result);
@@ -827,15 +522,14 @@ static PyObject *front_submit(Front *front, PyObject *args) {
 /* Start the request in `payload`. Returns 1 if started, 0 for the slow path, and -1 on error. */
 static int submit_frame(Front *front, PyObject *admit, PyObject *source, Slice payload) {
     ClientRequest *request = &front->parsed;
-    uint64_t weight = 0;
     if (!read_client_frame(request, &front->limits, payload.ptr, payload.size)) return 0;
-    Pending *req = prepare(front, &weight);
+    Pending *req = prepare(front);
     if (req == NULL) return PyErr_Occurred() ? -1 : 0;
     req->call = request->call;
     req->payload = payload;
     PyObject *handle = PyObject_CallFunction(
         admit, "KOKK", (unsigned long long)request->call, request->is_put ? Py_True : Py_False,
-        (unsigned long long)weight, (unsigned long long)request->expires_ms);
+        (unsigned long long)req->weight, (unsigned long long)request->expires_ms);
     if (handle == NULL || handle == Py_None) { /* not admitted yet, or expired */
         PyMem_Free(req);
         Py_XDECREF(handle);
@@ -919,10 +613,14 @@ static PyObject *messages_of(const Pending *req) {
 static PyObject *front_end(Front *front, PyObject *Py_UNUSED(unused)) {
     if (!flush_peers(front)) return NULL;
     if (front->handover.first == NULL && PyList_GET_SIZE(front->answers) == 0) Py_RETURN_NONE;
-    record_latencies(front);
+    double now;
+    if (front->clock == NULL || !read_clock(front->clock, &now)) now = front->now;
+    PyErr_Clear();
+    record_latencies(front, now);
     PyObject *fresh = PyList_New(0), *handover = PyList_New(0);
     bool ok = fresh != NULL && handover != NULL;
     for (Pending *req = front->handover.first; ok && req != NULL; req = req->next) {
+        if (!(ok = report_request(req))) break;
         PyObject *item = Py_BuildValue("OONy#", req->handle, req->is_answered ? Py_True : Py_False,
                                        messages_of(req), req->payload.ptr,
                                        (Py_ssize_t)req->payload.size);
@@ -1031,12 +729,12 @@ static PyObject *front_stats(Front *front, PyObject *Py_UNUSED(unused)) {
                          hist_to_tuple(&front->puts.latency));
 }
 
-/* connect(index, connection or None, begin_s, late_s): see Peer for the two time-outs. */
+/* connect(index, connection or None, start_s, late_s, link=None): see Peer. */
 static PyObject *front_connect(Front *front, PyObject *args) {
     unsigned int pos;
-    PyObject *connection;
+    PyObject *connection, *link = Py_None;
     double start_s, late_s;
-    if (!PyArg_ParseTuple(args, "IOdd", &pos, &connection, &start_s, &late_s)) return NULL;
+    if (!PyArg_ParseTuple(args, "IOdd|O", &pos, &connection, &start_s, &late_s, &link)) return NULL;
     if (pos >= 1 << 16) {
         PyErr_SetString(PyExc_ValueError, "the connection index must be below 65536");
         return NULL;
@@ -1054,6 +752,7 @@ static PyObject *front_connect(Front *front, PyObject *args) {
         return NULL;
     }
     Py_XSETREF(peer->connection, connection == Py_None ? NULL : Py_NewRef(connection));
+    Py_XSETREF(peer->link, Py_IS_TYPE(link, &LinkType) ? (Link *)Py_NewRef(link) : NULL);
     peer->start_s = start_s;
     peer->late_s = late_s;
     Py_RETURN_NONE;
@@ -1164,9 +863,17 @@ static void free_list(Front *front, List *list) {
 
 /* Requests in flight refer to their callers, which may refer to this object. */
 static int front_traverse(Front *front, visitproc visit, void *arg) {
-    for (size_t i = 0; i < front->peer_count; i++) Py_VISIT(front->peers[i].connection);
-    for (Pending *req = front->open.first; req != NULL; req = req->next) Py_VISIT(req->handle);
-    for (Pending *req = front->handover.first; req != NULL; req = req->next) Py_VISIT(req->handle);
+    const List *lists[] = {&front->open, &front->handover};
+    for (size_t i = 0; i < front->peer_count; i++) {
+        Py_VISIT(front->peers[i].connection);
+        Py_VISIT(front->peers[i].link);
+    }
+    for (int i = 0; i < 2; i++)
+        for (Pending *req = lists[i]->first; req != NULL; req = req->next) {
+            Py_VISIT(req->handle);
+            Py_VISIT(req->client);
+        }
+    Py_VISIT(front->lease.handler);
     Py_VISIT(front->answers);
     Py_VISIT(front->clock);
     Py_VISIT(front->wall);
@@ -1177,7 +884,11 @@ static int front_traverse(Front *front, visitproc visit, void *arg) {
 static int front_clear(Front *front) {
     free_list(front, &front->open);
     free_list(front, &front->handover);
-    for (size_t i = 0; i < front->peer_count; i++) Py_CLEAR(front->peers[i].connection);
+    for (size_t i = 0; i < front->peer_count; i++) {
+        Py_CLEAR(front->peers[i].connection);
+        Py_CLEAR(front->peers[i].link);
+    }
+    Py_CLEAR(front->lease.handler);
     Py_CLEAR(front->answers);
     Py_CLEAR(front->clock);
     Py_CLEAR(front->wall);
@@ -1199,6 +910,7 @@ static void front_dealloc(Front *front) {
     PyMem_Free(front->puts.starts.ptr);
     PyMem_Free(front->body.ptr);
     PyMem_Free(front->seals.ptr);
+    PyMem_Free(front->replies.ptr);
     Py_TYPE(front)->tp_free(front);
 }
 
@@ -1243,7 +955,7 @@ static PyMemberDef front_members[] = {
     {NULL, 0, 0, 0, NULL},
 };
 
-static PyTypeObject FrontType = {
+PyTypeObject FrontType = {
     PyVarObject_HEAD_INIT(NULL, 0)
     .tp_name = "dynamo_ray.native._compiled.Front",
     .tp_doc = "A coordinator's fast path for simple puts and gets.",
@@ -1264,8 +976,5 @@ int add_front(PyObject *module) {
     abort_now = PyUnicode_InternFromString("abort");
     deadline = PyUnicode_InternFromString("deadline");
     if (open_calls == NULL || send_now == NULL || abort_now == NULL || deadline == NULL) return -1;
-    if (PyType_Ready(&FrontType) || timing_init()) return -1;
-    if (PyModule_AddObjectRef(module, "Front", (PyObject *)&FrontType)) return -1;
-    return add_kept(module) || add_sender(module) || add_sums(module) ||
-        add_columns(module) ? -1 : 0;
+    return PyModule_AddType(module, &FrontType);
 }

@@ -4,7 +4,7 @@
 
 #include "bytes.h"
 
-/* Merkle tree hashing for core/replica/forest.py. The docstrings are in node.c. */
+/* Merkle tree hashing for core/replica/forest.py. The docstrings are in module.c. */
 PyObject *mark_stale(PyObject *module, PyObject *args);
 PyObject *find_stale(PyObject *module, PyObject *args);
 PyObject *entries(PyObject *module, PyObject *args);
@@ -17,6 +17,15 @@ PyObject *fill(PyObject *module, PyObject *args);
 /* Each function below adds to the module, and returns -1 on error.
  * Add Table, the map from keys to states (mapping.c). */
 int add_table(PyObject *module);
+
+/* Add Node, a storage node's fast path (node.c). */
+int add_node(PyObject *module);
+
+/* Add Lease and Link, which serve requests while the event loop waits (lease.c). */
+int add_lease(PyObject *module);
+
+/* Add Poller, that wait itself, if this system has epoll (poller.c). */
+int add_poller(PyObject *module);
 
 /* Add Front, a coordinator's fast path (front.c). */
 int add_front(PyObject *module);

@@ -35,9 +35,22 @@ bool end_loan(Loan *loan, PyObject *connection) {
     return result != NULL;
 }
 
+/* Return the number of bytes sent, or -1 with an exception set. */
+static Py_ssize_t send_some(Loan *loan, Slice bytes) {
+    if (loan->write == NULL) {
+        ssize_t sent = send(loan->fd, bytes.ptr, bytes.size, MSG_NOSIGNAL);
+        return sent > 0 ? sent : 0;
+    }
+    PyObject *result = PyObject_CallFunction(loan->write, "y#", bytes.ptr, (Py_ssize_t)bytes.size);
+    size_t sent = result == NULL ? 0 : PyLong_AsSize_t(result);
+    Py_XDECREF(result);
+    return PyErr_Occurred() ? -1 : (Py_ssize_t)(sent < bytes.size ? sent : bytes.size);
+}
+
 bool send_on_loan(Loan *loan, Slice bytes) {
-    ssize_t sent = loan->unsent.size ? 0 : send(loan->fd, bytes.ptr, bytes.size, MSG_NOSIGNAL);
-    size_t done = sent > 0 ? (size_t)sent : 0;
+    Py_ssize_t sent = loan->unsent.size ? 0 : send_some(loan, bytes);
+    if (sent < 0) return false;
+    size_t done = (size_t)sent;
     if (done == bytes.size) return true;
     if (append_bytes(&loan->unsent, (Slice){bytes.ptr + done, bytes.size - done})) return true;
     shutdown(loan->fd, SHUT_RDWR); /* the stream has a gap, so nothing may follow */

@@ -8,6 +8,7 @@
 typedef struct {
     char is_active;
     int fd;
+    PyObject *write;   /* if not NULL, replaces the socket; returns how many bytes it accepted */
     uint64_t last;     /* the id of the last call */
     int64_t remote_ms; /* the other side's monotonic time at the local time `heard_at` */
     double heard_at;
@@ -23,8 +24,8 @@ bool begin_loan(Loan *loan, PyObject *terms);
 bool end_loan(Loan *loan, PyObject *connection);
 
 /* Send without blocking, and keep what the socket does not accept in `unsent`. A socket error is
- * treated alike, because the transport meets it again and closes the connection. Returns false if
- * out of memory. */
+ * treated alike, because the transport meets it again and closes the connection. Returns false on
+ * error. */
 bool send_on_loan(Loan *loan, Slice bytes);
 
 static inline uint64_t remote_now_ms(const Loan *loan, double now) {

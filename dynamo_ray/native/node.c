@@ -5,53 +5,12 @@
  * The results are byte for byte those of the slow path (core/replica/replica.py), but no Python
  * object is created per message. The code works directly on the state machine's tables (table.h)
  * and dicts. A request that turns out to need the slow path leaves them unchanged. */
-#include "changes.h"
+#include "node.h"
+
+#include <structmember.h>
+
 #include "column.h"
-#include "frames.h"
 #include "functions.h"
-#include "requests.h"
-#include "timing.h"
-
-/* A request that changed nothing: one item of FastResults.read_keys (core/replica/fast_path.py). */
-typedef struct {
-    uint64_t call;
-    size_t end, keys; /* end offset of its reply in Node.reads; number of keys read */
-} ReadRequest;
-
-typedef struct {
-    PyObject_HEAD
-    ReadRequest *requests;
-    size_t count, cap;
-    Buffer keys; /* each key is preceded by its 4-byte length */
-} ReadBatch;
-
-/* A put id as it is stored (operation_id in core/versions/mint.py), and its hash. */
-typedef struct {
-    uint8_t id[PUT_ID_SIZE];
-    uint32_t hash;
-} Operation;
-
-typedef struct {
-    PyObject_HEAD
-    PyObject *maps, *results; /* `results` is the class FastResults */
-    /* The following fields are valid only between `begin` and `end`. */
-    PyObject *deleted, *owned, *doubted, *epochs, *hints;
-    Table *young, *old; /* two generations of {put id: dot}, for recognising retries */
-    Py_buffer lives;
-    uint64_t now_ms, wall_ms, max_mint_ms, batch_bytes;
-    uint8_t own_head[LIFE_AT]; /* the prefix of every state that this incarnation mints */
-    bool in_batch, may_mint;
-    Request request;
-    PyObject *cached_owned, *cached_doubted; /* the frozensets that `complete` was computed from */
-    uint8_t *complete; /* caches `has_all_data` per partition, across batches */
-    Operation *operations; /* one for each row of a mint */
-    size_t op_cap;
-    Changes *changes;      /* NULL until the first write request */
-    ReadBatch *read_keys;  /* the requests answered in `reads`, or NULL */
-    PyObject *write_calls; /* the ids of the calls answered in `writes` */
-    Buffer reads, writes;  /* replies to requests that changed nothing; all other replies */
-    Histogram latency[3];  /* latencies of mints, merges and fetches */
-} Node;
 
 static PyTypeObject ReadBatchType;
 
@@ -59,25 +18,11 @@ static uint64_t *last_life(Node *node) { return node->lives.buf; }
 
 /* ---- changes */
 
-static size_t change_count(const Node *node) {
-    return node->changes != NULL ? node->changes->count : 0;
-}
-
 /* Reserve space for `rows` more changes with `bytes` bytes of states. Returns false on error. */
 static bool reserve_changes(Node *node, size_t rows, size_t bytes) {
     if (node->changes == NULL) node->changes = new_changes(node->hints);
     Changes *changes = node->changes;
-    if (changes == NULL) return false;
-    if (changes->count + rows > changes->cap) {
-        size_t cap = changes->count + rows + changes->cap;
-        Change *grown = PyMem_Realloc(changes->rows, cap * sizeof(Change));
-        if (grown == NULL) {
-            PyErr_NoMemory();
-            return false;
-        }
-        changes->rows = grown;
-        changes->cap = cap;
-    }
+    if (changes == NULL || !reserve_change_rows(changes, rows)) return false;
     if (reserve(&changes->states, bytes + 1) != NULL) return true; /* 0 bytes could return NULL */
     PyErr_NoMemory();
     return false;
@@ -229,6 +174,7 @@ static void put_state(Buffer *buffer, const StateView *view) {
 }
 
 static bool record_write(Node *node, const Request *request) {
+    if (node->write_calls == NULL && (node->write_calls = PyList_New(0)) == NULL) return false;
     PyObject *call = PyLong_FromUnsignedLongLong(request->call);
     bool ok = call != NULL && PyList_Append(node->write_calls, call) == 0;
     Py_XDECREF(call);
@@ -267,7 +213,7 @@ static void write_head(uint8_t head[OPERATION_HEAD], const Row *row) {
 }
 
 /* Compute the stored put ids of one row, or four if their values are small. Returns how many. */
-static size_t hash_puts(Operation *operations, const Row *rows, size_t count) {
+static size_t hash_puts(StoredId *operations, const Row *rows, size_t count) {
     uint8_t blocks[HASH_LANES][HASH_BLOCK], result[HASH_LANES][PUT_ID_SIZE], head[OPERATION_HEAD];
     size_t sizes[HASH_LANES];
     bool all_short = count >= HASH_LANES;
@@ -292,7 +238,7 @@ static size_t hash_puts(Operation *operations, const Row *rows, size_t count) {
 
 static bool hash_put_ids(Node *node, const Request *request) {
     if (request->count > node->op_cap) {
-        Operation *grown = PyMem_Realloc(node->operations, request->count * sizeof(Operation));
+        StoredId *grown = PyMem_Realloc(node->operations, request->count * sizeof(StoredId));
         if (grown == NULL) return PyErr_NoMemory() != NULL;
         node->operations = grown;
         node->op_cap = request->count;
@@ -300,7 +246,7 @@ static bool hash_put_ids(Node *node, const Request *request) {
     for (size_t i = 0; i < request->count;)
         i += hash_puts(&node->operations[i], &request->rows[i], request->count - i);
     for (size_t i = 0; i < request->count; i++) {
-        Operation *op = &node->operations[i];
+        StoredId *op = &node->operations[i];
         op->hash = hash_key((Slice){op->id, PUT_ID_SIZE}).hash;
         prefetch_key(node->young, op->hash);
         prefetch_key(node->old, op->hash);
@@ -329,7 +275,7 @@ static void write_state(Node *node, uint8_t *state, const Row *row, const StateV
     memcpy(state + PAYLOAD_AT, row->value.ptr, row->value.size);
 }
 
-static int mint_row(Node *node, const Row *row, const Operation *op) {
+static int mint_row(Node *node, const Row *row, const StoredId *op) {
     Key id = {{op->id, PUT_ID_SIZE}, op->hash}, key = row_key(row);
     if (find_entry(node->young, id) != NULL || find_entry(node->old, id) != NULL) return 0;
     Block **entry = find_entry(table_at(node, row->partition), key);
@@ -588,8 +534,7 @@ static bool can_serve(Node *node, const Request *request) {
     return true;
 }
 
-/* Process one request. Returns 1 if done, 0 if it needs the slow path, and -1 on error. */
-static int handle_request(Node *node, const uint8_t *payload, size_t size) {
+int handle_request(Node *node, const uint8_t *payload, size_t size) {
     Request *request = &node->request;
     size_t reads = node->reads.size, writes = node->writes.size;
     int rc = 0;
@@ -634,21 +579,30 @@ static PyObject *node_take_frames(Node *node, PyObject *chunk) {
     return rc < 0 ? NULL : PyLong_FromSize_t(consumed);
 }
 
+void clear_results(Node *node) {
+    Py_CLEAR(node->changes);
+    Py_CLEAR(node->read_keys);
+    Py_CLEAR(node->write_calls);
+    clear_buffer(&node->reads);
+    clear_buffer(&node->writes);
+}
+
 static void clear_batch(Node *node) {
     node->in_batch = false;
+    clear_results(node);
     Py_CLEAR(node->deleted);
     Py_CLEAR(node->young);
     Py_CLEAR(node->old);
-    Py_CLEAR(node->changes);
     Py_CLEAR(node->owned);
     Py_CLEAR(node->doubted);
     Py_CLEAR(node->epochs);
     Py_CLEAR(node->hints);
-    Py_CLEAR(node->read_keys);
-    Py_CLEAR(node->write_calls);
     if (node->lives.obj != NULL) PyBuffer_Release(&node->lives);
-    clear_buffer(&node->reads);
-    clear_buffer(&node->writes);
+}
+
+void undo_batch(Node *node) {
+    undo(node, 0);
+    clear_batch(node);
 }
 
 static PyObject *node_begin(Node *node, PyObject *args) {
@@ -672,11 +626,9 @@ static PyObject *node_begin(Node *node, PyObject *args) {
     }
     clear_batch(node);
     if (PyObject_GetBuffer(lives, &node->lives, PyBUF_WRITABLE)) return NULL;
-    node->write_calls = PyList_New(0);
-    if (node->write_calls == NULL || node->lives.len != sizeof(uint64_t)) {
+    if (node->lives.len != sizeof(uint64_t)) {
         clear_batch(node);
-        if (!PyErr_Occurred()) PyErr_SetString(PyExc_ValueError,
-            "the life counter must be a buffer of 64 bits");
+        PyErr_SetString(PyExc_ValueError, "the life counter must be a buffer of 64 bits");
         return NULL;
     }
     node->deleted = Py_NewRef(deleted);
@@ -712,8 +664,9 @@ static PyObject *node_end(Node *node, PyObject *Py_UNUSED(unused)) {
                               : new_column((PyObject *)node->read_keys, 0,
                                            (Py_ssize_t)node->read_keys->count, build_read_list);
     PyObject *results = PyObject_CallFunction(
-        node->results, "NNNOO", buffer_bytes(&node->reads), read_keys, buffer_bytes(&node->writes),
-        node->write_calls, change_count(node) ? (PyObject *)node->changes : Py_None);
+        node->results, "NNNNO", buffer_bytes(&node->reads), read_keys, buffer_bytes(&node->writes),
+        node->write_calls != NULL ? Py_NewRef(node->write_calls) : PyList_New(0),
+        change_count(node) ? (PyObject *)node->changes : Py_None);
     if (results == NULL) undo(node, 0); /* the maps must not keep unlogged changes */
     clear_batch(node);
     return results;
@@ -765,6 +718,7 @@ static int node_init(Node *node, PyObject *args, PyObject *Py_UNUSED(kwargs)) {
 
 static void node_dealloc(Node *node) {
     clear_batch(node);
+    clear_node_lease(&node->lease);
     Py_CLEAR(node->maps);
     Py_CLEAR(node->results);
     PyMem_Free(node->request.rows);
@@ -793,7 +747,12 @@ static PyMethodDef node_methods[] = {
     {NULL, NULL, 0, NULL},
 };
 
-static PyTypeObject NodeType = {
+static PyMemberDef node_members[] = {
+    {"changes", T_OBJECT, offsetof(Node, changes), READONLY, "The current batch's changes."},
+    {NULL, 0, 0, 0, NULL},
+};
+
+PyTypeObject NodeType = {
     PyVarObject_HEAD_INIT(NULL, 0)
     .tp_name = "dynamo_ray.native._compiled.Node",
     .tp_doc = "A storage node's fast path for simple mints, merges and fetches.",
@@ -803,42 +762,12 @@ static PyTypeObject NodeType = {
     .tp_init = (initproc)node_init,
     .tp_dealloc = (destructor)node_dealloc,
     .tp_methods = node_methods,
+    .tp_members = node_members,
 };
 
-static PyMethodDef functions[] = {
-    {"mark_stale", mark_stale, METH_VARARGS, "Mark the Merkle buckets of changed keys as stale."},
-    {"find_stale", find_stale, METH_VARARGS,
-     "Return (bucket, key) for each key in a slice whose Merkle bucket is flagged."},
-    {"entries", entries, METH_VARARGS,
-     "Encode keys and state digests for Merkle hashing, stopping at a large or non-simple state. "
-     "Return (encoded bytes, index of the next key, bytes of states hashed)."},
-    {"record_frame", record_frame, METH_VARARGS,
-     "Encode records without hints as a log frame, or return None if Python must do it."},
-    {"fill", fill, METH_VARARGS,
-     "Load a partition's snapshot columns into a table. Return False if Python must do it."},
-    {"replay", replay, METH_VARARGS,
-     "Replay log frames until one needs Python. Return (frames read, records applied, end offset,"
-     " last position applied, last position read)."},
-    {NULL, NULL, 0, NULL},
-};
-
-static PyModuleDef module = {
-    PyModuleDef_HEAD_INIT,
-    .m_name = "_compiled",
-    .m_doc = "The C implementation of dynamo_ray's fast paths.",
-    .m_size = -1,
-    .m_methods = functions,
-};
-
-PyMODINIT_FUNC PyInit__compiled(void) {
-    crc32_init();
-    PyTypeObject *types[] = {&NodeType, &ReadBatchType, &ColumnType, &ChangesType};
+int add_node(PyObject *module) {
+    PyTypeObject *types[] = {&ReadBatchType, &ColumnType, &ChangesType};
     for (size_t i = 0; i < sizeof types / sizeof *types; i++)
-        if (PyType_Ready(types[i])) return NULL;
-    PyObject *result = PyModule_Create(&module);
-    if (result != NULL &&
-        (PyModule_AddObjectRef(result, "Node", (PyObject *)&NodeType) || add_table(result) ||
-         add_front(result) || PyModule_AddIntConstant(result, "SOURCES", SOURCES)))
-        Py_CLEAR(result);
-    return result;
+        if (PyType_Ready(types[i])) return -1;
+    return PyModule_AddType(module, &NodeType);
 }

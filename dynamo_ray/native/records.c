@@ -203,6 +203,12 @@ static PyObject *encode_frame(const Source *src, uint32_t seed, uint64_t segment
     return frame;
 }
 
+PyObject *changes_frame(const Changes *changes, uint32_t seed, uint64_t segment, uint64_t offset,
+                        uint64_t position, int64_t limit) {
+    Source src = {.changes = changes, .rows = changes->count};
+    return encode_frame(&src, seed, segment, offset, position, limit);
+}
+
 PyObject *record_frame(PyObject *Py_UNUSED(module), PyObject *args) {
     PyObject *inputs[3], *columns[3] = {NULL, NULL, NULL}, *frame = NULL;
     unsigned int seed;
@@ -211,12 +217,10 @@ PyObject *record_frame(PyObject *Py_UNUSED(module), PyObject *args) {
     if (!PyArg_ParseTuple(args, "OOOIKKKn", &inputs[0], &inputs[1], &inputs[2], &seed, &segment,
                           &offset, &position, &limit))
         return NULL;
-    Source src = {.changes = column_changes(inputs[0], PARTITIONS)};
-    if (src.changes != NULL && column_changes(inputs[1], KEYS) == src.changes &&
-        column_changes(inputs[2], AFTER) == src.changes) {
-        src.rows = src.changes->count;
-        return encode_frame(&src, seed, segment, offset, position, limit);
-    }
+    const Changes *changes = column_changes(inputs[0], PARTITIONS);
+    if (changes != NULL && column_changes(inputs[1], KEYS) == changes &&
+        column_changes(inputs[2], AFTER) == changes)
+        return changes_frame(changes, seed, segment, offset, position, limit);
     bool ok = true;
     for (int i = 0; i < 3 && ok; i++) {
         columns[i] = PySequence_Fast(inputs[i], "a column must be a sequence");
@@ -226,7 +230,7 @@ PyObject *record_frame(PyObject *Py_UNUSED(module), PyObject *args) {
         Py_ssize_t rows = PySequence_Fast_GET_SIZE(columns[1]);
         bool same_len = rows == PySequence_Fast_GET_SIZE(columns[0]) &&
             rows == PySequence_Fast_GET_SIZE(columns[2]);
-        src = (Source){columns[0], columns[1], columns[2], NULL, same_len ? (size_t)rows : 0};
+        Source src = {columns[0], columns[1], columns[2], NULL, same_len ? (size_t)rows : 0};
         frame = encode_frame(&src, seed, segment, offset, position, limit);
     }
     for (int i = 0; i < 3; i++) Py_XDECREF(columns[i]);

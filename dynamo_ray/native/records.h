@@ -3,7 +3,7 @@
 #ifndef DYNAMO_RAY_RECORDS_H
 #define DYNAMO_RAY_RECORDS_H
 
-#include <stdint.h>
+#include "changes.h"
 
 enum { FRAME_SIZE = 46, MESSAGE_HEAD = 336 };
 
@@ -19,5 +19,9 @@ BodyLayout body_layout(uint64_t rows, uint64_t keys_size, uint64_t states_size);
 
 /* Write the Arrow message's header (MESSAGE_HEAD bytes), which precedes the body. */
 void write_message_head(uint8_t *pos, const BodyLayout *body);
+
+/* Encode the log frame of `changes`. Returns None if it would exceed `limit` bytes. */
+PyObject *changes_frame(const Changes *changes, uint32_t seed, uint64_t segment, uint64_t offset,
+                        uint64_t position, int64_t limit);
 
 #endif

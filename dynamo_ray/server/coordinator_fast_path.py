@@ -17,7 +17,13 @@ import msgpack
 
 from dynamo_ray import runtime
 from dynamo_ray.core.coordination.routing import Route
-from dynamo_ray.core.coordination.takeover import FastPathRequest, SentCall, SentCalls
+from dynamo_ray.core.coordination.takeover import (
+    Allowance,
+    FastPathRequest,
+    LeaseTotals,
+    SentCall,
+    SentCalls,
+)
 from dynamo_ray.core.messages.encoding import from_fields
 from dynamo_ray.core.messages.messages import (
     ClientGet,
@@ -123,6 +129,21 @@ class CoordinatorFastPath:
         if results is not None:
             self._finish(results)
 
+    def lend(self) -> float | None:
+        """Begin a lease. Return the longest allowed time-out, or None to refuse the lease."""
+        if self._is_draining:
+            return None
+        if not self._has_routes:
+            self._load_routes()
+        return self._server.settings.times.timeout_max_s
+
+    def take_back(self, gets: tuple[Any, ...], puts: tuple[Any, ...]) -> None:
+        """End a lease, given the totals of the requests that it has begun and answered."""
+        read, written = LeaseTotals._make(gets), LeaseTotals._make(puts)
+        self._server.coordinator.on_lease_ended(read, written)
+        self._server.requests += read.requests + written.requests
+        self.end()
+
     def _finish(self, results: tuple[list[Any], list[Any]]) -> None:
         answers, left = results
         now = runtime.monotonic()
@@ -224,15 +245,17 @@ class CoordinatorFastPath:
             self._connections[index] = connection = peer.connection
             self._connect(index)
             if connection is not None:
-                connection.interceptor = NodeFrames(compiled, index)
+                connection.interceptor = NodeFrames(self, compiled, index)
         epochs = routing.ring.route_epochs
         routes = tuple(map(self._encode_route, routing.routes, epochs))
         compiled.know(tuple(routing.ring.route_keys_of(range(routing.ring.partitions))), routes)
         self._has_routes = True
 
     def _connect(self, index: int) -> None:
-        patience_s = self._server.coordinator.speculation.patience_s(self._nodes[index])
-        self._compiled.connect(index, self._connections[index], *patience_s)
+        start_s, late_s = self._server.coordinator.speculation.patience_s(self._nodes[index])
+        connection = self._connections[index]
+        link = None if connection is None else connection.link
+        self._compiled.connect(index, connection, start_s, late_s, link)
 
     def _encode_route(self, route: Route, epoch: bytes) -> tuple[bytes, tuple[int, ...], int]:
         """Encode a route for the C code as (epoch, indexes of the healthy owners, mode).
@@ -259,6 +282,8 @@ class ClientFrames:
         self.take = partial(compiled.ask_payload, self._admit)
         self.take_frames = partial(compiled.ask_frames, self._admit)
         self.end = compiled.end_chunk
+        self.lend, self.take_back = fast_path.lend, fast_path.take_back
+        self._compiled = compiled
         self._fast_path = fast_path
         self._server = server
         self._connection = connection
@@ -279,29 +304,53 @@ class ClientFrames:
         if now >= expires or not machine.allows_fast_path(connection, now):
             return None
         deadline = min(expires, now + self._server.settings.times.timeout_max_s)
-        begun = FastPathRequest(
-            self._server.to(connection, call),
-            None,
-            is_put,
-            connection,
-            deadline,
-            now,
-            self._wall_ms,
-            weight,
-        )
-        machine.on_begun(begun)
-        self._server.requests += 1
+        return self.report(call, is_put, weight, deadline, now, self._wall_ms, False)
+
+    def report(
+        self,
+        call: int,
+        is_put: bool,
+        weight: int,
+        deadline: float,
+        began: float,
+        began_ms: int,
+        is_answered: bool,
+    ) -> FastPathRequest:
+        """Return the handle of a request that C code has begun, and count it as in progress."""
+        server, connection = self._server, self._connection
+        to = server.to(connection, call)
+        begun = FastPathRequest(to, None, is_put, connection, deadline, began, began_ms, weight)
+        if not is_answered:  # otherwise it is part of a lease's totals
+            server.coordinator.on_begun(begun)
+            server.requests += 1
         return begun
+
+    def bind(self, link: Any) -> None:
+        link.bind(self._compiled, self, -1)
+
+    def allowance(self) -> Allowance:
+        if self._server.leaving:
+            return Allowance(0, 0, 0)
+        connection = self._connection
+        allowed = self._server.coordinator.allowance(connection, runtime.monotonic())
+        if allowed.reply_bytes > connection.max_frame_bytes:
+            return allowed._replace(reply_bytes=connection.max_frame_bytes)
+        return allowed
 
 
 class NodeFrames:
     in_order = False  # replies may be processed in any order
 
-    def __init__(self, compiled: Any, index: int) -> None:
+    def __init__(self, fast_path: CoordinatorFastPath, compiled: Any, index: int) -> None:
         self.take = partial(compiled.take, index)
         self.take_frames = partial(compiled.take_frames, index)
         self.begin = compiled.begin_chunk
         self.end = compiled.end_chunk
+        self._bound = compiled, fast_path, index
+
+    def bind(self, link: Any) -> None:
+        compiled, fast_path, index = self._bound
+        link.bind(compiled, fast_path, index)
 
 
 def _unpack(payload: bytes | None) -> Any:

@@ -41,6 +41,11 @@ class Housekeeping:
     def is_tight(self) -> bool:
         return self.space is not None and self.space.is_tight
 
+    @property
+    def trusted_bytes(self) -> int:
+        """How many bytes the node may log before it must check its memory and disk again."""
+        return max(0, self._trusted_bytes)
+
     def on_logged(self, size: int) -> None:
         self._trusted_bytes -= size
         if self._trusted_bytes < 0:

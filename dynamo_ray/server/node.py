@@ -56,7 +56,7 @@ from dynamo_ray.core.metrics.families import Rows
 from dynamo_ray.core.node.node import Fsync, Node, Out, SendReply
 from dynamo_ray.core.repair.handover import Publish
 from dynamo_ray.core.repair.receive import Grant
-from dynamo_ray.core.replica.fast_path import FastResults
+from dynamo_ray.core.replica.fast_path import FastChanges, FastResults
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.native import compiled_node
 from dynamo_ray.server.exact_keys import ExactKeyDriver
@@ -74,12 +74,14 @@ from dynamo_ray.server.recovery_progress import RecoveryProgress
 from dynamo_ray.server.register_store import RegisterStore, open_registers
 from dynamo_ray.server.writer import Writer
 from dynamo_ray.storage.errors import AppendFailedError, StorageError
+from dynamo_ray.storage.log import LogLoan
 from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.errors import Failure, PortInUseError
 from dynamo_ray.wire.handshake import Identity
 from dynamo_ray.wire.keys import PEER
 
 INLINE_BYTES = 1024 * 1024
+LEASE_CHANGES = 1024  # the most that one lease logs, so that recording them takes little time
 RENEW_EVERY_S = SAVE_VIEW_EVERY_S = 1.0
 STOPPING = Refused(Code.NOT_READY, "the node is stopping; try another node")
 # Read-only repair requests. Clients may send them, because they can read all data anyway.
@@ -198,6 +200,17 @@ class NodeServer(Member):
         elif self._appends:
             self._log.process()
         return b""
+
+    def lend_log(self) -> LogLoan | None:
+        """Return the terms on which a lease may append to the log, or None if it may not."""
+        if not self.node.may_log_at_once or not self._may_append_now(1):
+            return None
+        changes = max(0, min(LEASE_CHANGES, self.node.replica.puts.room))
+        return self.storage.lend_log(self.housekeeping.trusted_bytes, changes)
+
+    def on_lease_logged(self, changes: FastChanges, size: int) -> None:
+        self.storage.appended = self.node.on_lease_logged(changes)
+        self.housekeeping.on_logged(size)
 
     def _check_envelope(self, connection: Any, kind: int, fields: list[Any]) -> Refused | None:
         if connection.role != PEER and kind not in _READ_ONLY:

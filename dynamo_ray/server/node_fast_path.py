@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from dynamo_ray import runtime
 from dynamo_ray.native import CompiledNode
 
 if TYPE_CHECKING:
+    from dynamo_ray.core.replica.fast_path import FastChanges
     from dynamo_ray.server.node import NodeServer
+    from dynamo_ray.storage.log import LogLoan
     from dynamo_ray.wire.connections import Connection
 
 
@@ -41,3 +43,36 @@ class NodeFastPath:
             self._compiled.note_left(sent, held)
         if held > self._server.longest_stall_s:
             self._server.longest_stall_s = held
+
+    # ---- leases (native/node_lease.c)
+
+    def bind(self, link: Any) -> None:
+        link.bind(self._compiled.path, self, -1)
+
+    def lend(self) -> bool | None:
+        """Begin a lease. Return whether reads may be answered at once, or None to refuse it."""
+        # The lease reads the clocks itself.
+        is_lent = self._compiled.begin(self._server.placement.ring, 0, 0)
+        return self._server.node.may_reply_at_once if is_lent else None
+
+    def lend_log(self) -> LogLoan | None:
+        return self._server.lend_log()
+
+    def take_back_log(
+        self, changes: FastChanges | None, logged: int, size: int, position: int, is_torn: bool
+    ) -> None:
+        """Record what a lease has logged: `changes`, whose states have `logged` bytes."""
+        self._server.storage.take_back_log(size, position, is_torn)
+        if changes is not None:
+            self._server.on_lease_logged(changes, logged)
+
+    def take_back(self, longest_s: float, deferred: Connection | None, began: float) -> None:
+        """End a lease. `deferred` is the connection whose last batch it could not finish."""
+        server = self._server
+        server.node.on_lease_ended()
+        server.longest_stall_s = max(server.longest_stall_s, longest_s)
+        if deferred is None:
+            self._compiled.end()
+        else:
+            self._began = began
+            self.end(deferred)

@@ -36,6 +36,7 @@ from dynamo_ray.storage.errors import (
     SyncFailedError,
     WriteFailedError,
 )
+from dynamo_ray.storage.log import LogLoan
 from dynamo_ray.storage.ownership import OpenOptions
 from dynamo_ray.storage.puts import PATH as PUTS
 from dynamo_ray.storage.puts import load_puts, save_puts
@@ -139,6 +140,15 @@ class NodeStorage:
             end_process(error)
         self.appended = batch[-1].position
         return None
+
+    def lend_log(self, max_bytes: int, max_changes: int) -> LogLoan | None:
+        return self._store.lend_log(max_bytes, max_changes)
+
+    def take_back_log(self, size: int, position: int, is_torn: bool) -> None:
+        try:
+            self._store.take_back_log(size, position, is_torn)
+        except Exception as error:  # the log's length is unknown now
+            end_process(error)
 
     @property
     def wants_sync(self) -> bool:

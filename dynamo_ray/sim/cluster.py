@@ -22,7 +22,7 @@ from dynamo_ray.server.housekeeping import Housekeeping
 from dynamo_ray.sim.history import History, RunConfig, Write
 from dynamo_ray.sim.hosts import CoordinatorHost, Host, NodeHost
 from dynamo_ray.sim.instruments import installed
-from dynamo_ray.sim.network import NAMES, WatchedNetwork, WatchedStream, WireFrame
+from dynamo_ray.sim.network import NAMES, WatchedNetwork, WatchedStream, WireFrame, mints_in
 from dynamo_ray.sim.operator import Operator
 from dynamo_ray.sim.plan import Plan
 from dynamo_ray.sim.upgrading import RollingUpgrade
@@ -282,6 +282,11 @@ class SimCluster:
             if host.level < LATEST:
                 host.witness.check_request(stream.other.host, frame.kind, frame.fields)
         self.fire_event(stream.host, NAMES.get(frame.kind, ""))
+
+    def on_leased_input(self, stream: WatchedStream, chunk: bytes) -> None:
+        host = self.members.get(stream.host)
+        if isinstance(host, NodeHost):
+            host.witness.mints_in_chunk = mints_in(chunk)
 
     def set_shortage(self, host: NodeHost, housekeeping: Housekeeping) -> None:
         """Report low memory or disk space to the node on `host`, if that fault is active there."""

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, Any, NoReturn
 
@@ -31,7 +32,9 @@ from dynamo_ray.sim.hosts import NodeHost
 from dynamo_ray.sim.network import decode_mint
 from dynamo_ray.sim.releases import Patches, restrictions
 from dynamo_ray.storage.errors import AppendFailedError
+from dynamo_ray.storage.log import LogLoan
 from dynamo_ray.storage.store import Store
+from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.frames import HEADER, HEADER_BYTES
 
 if TYPE_CHECKING:
@@ -137,12 +140,33 @@ def _machine(cluster: SimCluster) -> dict[str, Any]:
 
 def _fast_path(cluster: SimCluster) -> type[NodeFastPath]:
     class WatchedFastPath(NodeFastPath):
-        """A fast path that handles requests one at a time, so that each mint can be recorded."""
+        """A fast path that reports its mints, and the appends of leases, to the node's witness."""
 
         def __init__(self, *args: Any) -> None:
             super().__init__(*args)
             self._take, self.take = self.take, self._take_watched
             self._take_all, self.take_frames = self.take_frames, self._take_each
+
+        def lend_log(self) -> LogLoan | None:
+            loan = super().lend_log()
+            return loan and loan._replace(file=partial(self._append_watched, loan.file))
+
+        def _append_watched(self, append: Any, frame: bytes) -> bool:
+            host, changes = _current_node(cluster), self._compiled.path.changes
+            host.witness.record_leased_mints(changes)
+            record = Persist(0, changes.partitions, changes.keys, changes.after, ())
+            rows = host.witness.on_submit([record])
+            if not append(frame):
+                host.witness.on_append_failed(not host.computer.disk.truncate_fails)
+                return False
+            host.witness.on_logged(rows)
+            cluster.fire_event(host.name, "appended")
+            return True
+
+        def take_back(self, longest_s: float, deferred: Connection | None, began: float) -> None:
+            if (changes := self._compiled.path.changes) is not None:
+                _current_node(cluster).witness.record_leased_mints(changes)
+            super().take_back(longest_s, deferred, began)
 
         def _take_watched(self, payload: memoryview) -> bool:
             message = decode_mint(payload)

@@ -53,6 +53,9 @@ class Watcher(Protocol):
     def on_received(self, stream: WatchedStream, frame: WireFrame) -> None:
         """Called when a process reads a message, before it handles the message."""
 
+    def on_leased_input(self, stream: WatchedStream, chunk: bytes) -> None:
+        """Called before a process passes a chunk of input to its lease."""
+
 
 class WatchedNetwork(Network):
     def __init__(self, world: World, weather: Weather, watcher: Watcher) -> None:
@@ -97,6 +100,11 @@ class WatchedStream(Stream):
                 self._frames.append(frame)
                 self._network.watcher.on_sent(self, frame)
 
+    def _receive(self, chunk: bytes) -> None:
+        if self.link is not None:
+            self._network.watcher.on_leased_input(self, chunk)
+        super()._receive(chunk)
+
     def _on_read(self, size: int) -> None:
         super()._on_read(size)
         self._read_bytes += size
@@ -111,6 +119,16 @@ def decode_mint(payload: memoryview) -> Mint | None:
     return from_fields(kind, fields[HEADER_FIELDS[kind] :]) if kind == Mint.KIND else None
 
 
+def mints_in(chunk: bytes) -> list[Mint]:
+    """Return the mints in the whole frames of `chunk`, or [] if it does not begin with a frame."""
+    try:
+        frames = FrameReader().feed(chunk)
+    except FrameError:
+        return []
+    mints = (message_of(kind, fields) for _, kind, *fields in frames if kind == Mint.KIND)
+    return [mint for mint in mints if mint is not None]
+
+
 __all__ = [
     "DEFAULT_LINKS",
     "WatchedNetwork",
@@ -119,4 +137,5 @@ __all__ = [
     "WireFrame",
     "decode_mint",
     "message_of",
+    "mints_in",
 ]

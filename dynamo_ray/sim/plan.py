@@ -67,6 +67,8 @@ class Plan:
     real_storage: bool = False
     """If True, nodes take frequent snapshots and use short log segments, for faults to damage."""
     native: bool = False
+    leases: bool = False
+    """If True, the fast path also serves requests between callbacks (native/lease.h)."""
     embedded: int = 0
     """How many clients of each type (ordinary, exact, prefix) coordinate their own requests."""
     hint_bytes: int = 1024 * 1024 * 1024
@@ -143,6 +145,7 @@ class Plan:
 def draw_plan(world: World) -> Plan:
     plan = _random_base_plan(world.stream("settings"))
     plan = replace(plan, native=world.stream("lane").random() < 0.5)
+    plan = replace(plan, leases=plan.native and world.stream("leases").random() < 0.7)
     exact = world.stream("exact")
     if exact.random() < EXACT_SHARE:
         plan = _with_exact_keys(plan, exact)

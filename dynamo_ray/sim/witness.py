@@ -14,10 +14,11 @@ from dynamo_ray.core.messages.kinds import KNOWN, NEWS
 from dynamo_ray.core.messages.messages import Fetch, Fetched, Merge, Merged, Mint, Minted, Persist
 from dynamo_ray.core.messages.ranges import Range, Ranged
 from dynamo_ray.core.messages.upkeep import Copied, Copy
+from dynamo_ray.core.replica.fast_path import FastChanges
 from dynamo_ray.core.versions.clock import clock
 from dynamo_ray.core.versions.deltas import apply_record, is_delta, state_in
 from dynamo_ray.core.versions.repeats import is_mark
-from dynamo_ray.core.versions.version import State, Version, encode
+from dynamo_ray.core.versions.version import HEAD, State, Version, encode
 from dynamo_ray.sim.history import ReapEvent, decode
 from dynamo_ray.sim.releases import is_old_format, refusal
 
@@ -46,6 +47,8 @@ class Witness:
         self.ever_owned: frozenset[int] = frozenset()
         self.delivered_to: dict[bytes, str] = {}
         """For each key, the node that last acknowledged the delivery of this node's hinted copy."""
+        self.mints_in_chunk: list[Mint] = []
+        """The mints at the start of the input that a lease is handling."""
         self._as_stand_in: dict[bytes, bytes] = {}  # the last state logged for another owner
         self._hinted: dict[bytes, bytes] = {}
         """For each key with a hint, the owners that the key's latest log record names."""
@@ -176,6 +179,17 @@ class Witness:
         after = self.states(message)
         rows = zip(message.keys, message.put_ids, message.contexts, before, after, strict=True)
         for key, put_id, context, old, new in rows:
+            host.history.on_minted(host.name, host.now_us, key, put_id, context, old, new)
+
+    def record_leased_mints(self, changes: FastChanges) -> None:
+        """Record the mints among the changes that a lease made for the current chunk of input."""
+        host, prefix = self._host, self._host.replica.lives.prefix
+        mints, self.mints_in_chunk = self.mints_in_chunk, []
+        puts = [put for one in mints for put in zip(one.put_ids, one.contexts, strict=True)]
+        rows = zip(changes.keys, changes.before, changes.after, strict=True)
+        minted = [row for row in rows if row[2].startswith(prefix, HEAD.size)]
+        # A lease handles the chunk's requests in order, until one needs the slow path.
+        for (key, old, new), (put_id, context) in zip(minted, puts, strict=False):
             host.history.on_minted(host.name, host.now_us, key, put_id, context, old, new)
 
     def on_submit(self, batch: Sequence[Persist]) -> list[LogRow]:

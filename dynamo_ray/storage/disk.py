@@ -209,6 +209,10 @@ class RealDisk:
         if failure is not None:
             raise WriteFailedError(self._where(path), count, _reason(failure)) from failure
 
+    def appending(self, path: str) -> FileHandle | None:
+        """Return the open file that `append` writes to, if it has been opened."""
+        return self._open.get(path)
+
     def truncate(self, path: str, size: int) -> None:
         with self._writing(path):
             os.ftruncate((self._open.get(path) or self._keep_open(path)).fd, size)

@@ -17,7 +17,7 @@ from typing import NamedTuple
 from dynamo_ray.core.versions.deltas import is_delta
 from dynamo_ray.native import module
 from dynamo_ray.storage.codec import Columns, Records, encode_columns, slice_rows
-from dynamo_ray.storage.disk import Disk
+from dynamo_ray.storage.disk import Disk, FileHandle, RealDisk
 from dynamo_ray.storage.errors import (
     AppendFailedError,
     MissingFileError,
@@ -54,6 +54,23 @@ class LogEnd(NamedTuple):
 
     segment: int
     position: int = 0
+
+
+class LogLoan(NamedTuple):
+    """The terms on which C code appends frames to the log (native/node_lease.c).
+
+    It must stop once the segment has `max_size` bytes, or it has logged `max_changes` changes.
+    """
+
+    fd: int
+    file: FileHandle | Callable[[bytes], bool]  # a function that appends, if `fd` is -1
+    seed: int
+    segment: int
+    size: int
+    position: int
+    max_size: int
+    max_changes: int
+    max_frame_bytes: int
 
 
 def segment_path(number: int) -> str:
@@ -148,6 +165,36 @@ class Log:
             return self._write(iter([(columns.partitions, encode_columns(columns))]), kind)
         return self._write(payloads(columns), kind)
 
+    def lend(self, max_bytes: int, max_changes: int) -> LogLoan | None:
+        """Return the terms on which C code may append, or None. `take_back` must follow."""
+        if self.starts_segment:
+            return None
+        handle = self._disk.appending(self._path) if type(self._disk) is RealDisk else None
+        return LogLoan(
+            -1 if handle is None else handle.fd,
+            handle or self._try_append,
+            self._seed,
+            self._number,
+            self._size,
+            self.position,
+            min(self._size + max_bytes, self._segment_bytes),
+            max_changes,
+            PACKED_BYTES_MAX,
+        )
+
+    def take_back(self, size: int, position: int, is_torn: bool) -> None:
+        """Record the frames that C code appended. If `is_torn`, an incomplete one may follow."""
+        self._on_appended(size - self._size, position - self.position)
+        if is_torn:
+            self._cut_back()
+
+    def _try_append(self, content: bytes) -> bool:
+        try:
+            self._disk.append(self._path, content)
+        except WriteFailedError:
+            return False
+        return True
+
     def mark_closed(self) -> None:
         """Append a closing frame, which tells recovery that no frames are missing at the end."""
         self._write(iter([([], b"")]), CLOSED)
@@ -233,21 +280,25 @@ class Log:
         try:
             self._disk.append(self._path, content)
         except WriteFailedError as error:
-            raise self._roll_back(error) from error
-        self._size += len(content)
+            raise AppendFailedError(self._cut_back(), str(error)) from error
+        return self._on_appended(len(content), frames)
+
+    def _on_appended(self, size: int, frames: int) -> int:
+        self._size += size
         if self._size >= self._segment_bytes:
             self.starts_segment = True
         position = self.position = self.position + frames
         self._tail = (self._path, position)
         return position
 
-    def _roll_back(self, error: WriteFailedError) -> AppendFailedError:
+    def _cut_back(self) -> bool:
+        """Remove what a failed write has left, and return whether that worked."""
         try:
             self._disk.truncate(self._path, self._size)
         except WriteFailedError:
             self._end_segment()
-            return AppendFailedError(False, str(error))
-        return AppendFailedError(True, str(error))
+            return False
+        return True
 
     def _end_segment(self) -> None:
         self._path, self.starts_segment = "", True

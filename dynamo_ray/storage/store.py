@@ -35,7 +35,7 @@ from dynamo_ray.storage.errors import (
 from dynamo_ray.storage.frames import StoreId
 from dynamo_ray.storage.identity import Identity
 from dynamo_ray.storage.loader import OnReplaced
-from dynamo_ray.storage.log import SEGMENT_BYTES_MAX, Log, LogEnd
+from dynamo_ray.storage.log import SEGMENT_BYTES_MAX, Log, LogEnd, LogLoan
 from dynamo_ray.storage.ownership import LOCK, OpenOptions, check, init_directory
 from dynamo_ray.storage.recovered import Recovery
 from dynamo_ray.storage.recovery import ProgressCallback, Replay
@@ -244,6 +244,14 @@ class Store:
         except SyncFailedError as error:
             self._give_up(error)
             raise
+
+    def lend_log(self, max_bytes: int, max_changes: int) -> LogLoan | None:
+        """Return the terms on which C code may append to the log, or None if it may not."""
+        may_write = self._failure is None and self._is_renewed
+        return self._ready.lend(max_bytes, max_changes) if may_write else None
+
+    def take_back_log(self, size: int, position: int, is_torn: bool) -> None:
+        self._ready.take_back(size, position, is_torn)
 
     def sync(self) -> int:
         """Make all appended records durable, and return the sequence number of the last log frame.

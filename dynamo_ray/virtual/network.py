@@ -198,6 +198,7 @@ class Stream(asyncio.Transport):
         self.process, self.host = process, process.host
         self._network, self._world = network, network.world
         self._protocol: Any = None
+        self.link: Any = None  # if set, it gets the input instead of the protocol
         self._in_flight = 0  # bytes written here that the peer has not read yet
         self._unread: deque[bytes | Exception] = deque()
         self._held: list[bytes | Exception] = []  # data written while the link is cut
@@ -256,6 +257,12 @@ class Stream(asyncio.Transport):
     def abort(self) -> None:
         self.close()
 
+    def write_some(self, data: bytes) -> int:
+        """Write as much as the socket buffers accept, like `send`, and return that many bytes."""
+        accepted = data[: max(0, KERNEL_BYTES - self._in_flight)]
+        self.write(accepted)
+        return len(accepted)
+
     @property
     def has_held(self) -> bool:
         return bool(self._held)
@@ -264,6 +271,7 @@ class Stream(asyncio.Transport):
         self._protocol = protocol
         protocol.connection_made(self)
         self._read()
+        self.process.end_lease()  # the caller's code continues
 
     def attach_to_new(self, factory: Any) -> None:
         self.attach(factory())
@@ -297,9 +305,13 @@ class Stream(asyncio.Transport):
             self._unread.append(what)
             self._read()
 
+    _arrive.keeps_lease = True  # type: ignore[attr-defined]
+
     def _read(self) -> None:
         while self._unread and self._is_reading and self._protocol is not None:
             what = self._unread.popleft()
+            if self.process.is_leased and (self.link is None or isinstance(what, Exception)):
+                self.process.end_lease()
             if isinstance(what, Exception):
                 self._is_closing = True
                 if isinstance(what, ConnectionAbortedError):  # the peer closed gracefully
@@ -312,7 +324,16 @@ class Stream(asyncio.Transport):
             self._network.received += 1
             self.other._on_read(len(what))
             if not self._is_closing:
-                self._protocol.data_received(what)
+                self._receive(what)
+
+    def _receive(self, chunk: bytes) -> None:
+        if self.link is None:
+            self._protocol.data_received(chunk)
+            return
+        try:
+            self.link.receive(chunk)
+        finally:
+            self.process.is_leased = True
 
     def _on_read(self, size: int) -> None:
         self._in_flight -= size

@@ -19,11 +19,13 @@ from struct import Struct
 from typing import TYPE_CHECKING, Any, TypeVar
 from zlib import crc32
 
+from dynamo_ray import runtime
+from dynamo_ray.native import module
 from dynamo_ray.virtual.threads import KilledError, Threads
 from dynamo_ray.virtual.times import EPOCH_MS, MILLISECOND
 
 if TYPE_CHECKING:
-    from dynamo_ray.virtual.network import Network
+    from dynamo_ray.virtual.network import Network, Stream
 
 T = TypeVar("T")
 EPOCH_S = EPOCH_MS / MILLISECOND
@@ -143,6 +145,8 @@ class World:
         self.enter(process)
         self.events += 1
         try:
+            if process is not None and process.is_leased and not hasattr(callback, "keeps_lease"):
+                process.end_lease()
             if entry.context is None:
                 callback(*entry.args)
             else:
@@ -251,6 +255,27 @@ class Process(asyncio.AbstractEventLoop):
         """True while the event loop cannot run callbacks: it is paused, blocked, busy or killed."""
         self._holds: set[str] = set()
         self.on_end: list[Callable[[], None]] = []
+        self.lease: Any = None
+        """Serves input in C between callbacks, like that of a real member (wire/event_loop.py)."""
+        self.is_leased = False
+
+    def use_leases(self) -> None:
+        """Serve connections that open from now on by leases, if the fast path is available."""
+        if (compiled := module()) is not None:
+            self.lease = compiled.Lease(runtime.monotonic, runtime.wall_ms)
+
+    def open_link(self, connection: Any, stream: Stream) -> Any:
+        if self.lease is not None:
+            stream.link = module().Link(self.lease, connection, stream.write_some)
+        return stream.link
+
+    def close_link(self, link: Any, fd: int) -> None:
+        link.is_closed = True
+
+    def end_lease(self) -> None:
+        self.is_leased = False
+        if self.lease is not None and not self.is_dead:
+            self.lease.end()
 
     def kill(self) -> None:
         if self.is_dead:

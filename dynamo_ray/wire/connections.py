@@ -46,7 +46,10 @@ class Loan(NamedTuple):
 
 
 class FrameInterceptor(Protocol):
-    """A hook through which the fast path handles incoming messages before Python decodes them."""
+    """A hook through which the fast path handles incoming messages before Python decodes them.
+
+    If it has a method `bind(link)`, leases (native/lease.h) pass input to the fast path directly.
+    """
 
     in_order: bool
 
@@ -94,7 +97,8 @@ class Connection(asyncio.Protocol):
         self.callback_faults = 0
         self.on_close = on_close
         self.on_pinged: Callable[[Connection], None] = ignore  # called when the other side pings
-        self.interceptor: FrameInterceptor | None = None
+        self.link: Any = None  # set if the event loop can serve this connection in C
+        self._interceptor: FrameInterceptor | None = None
         self._accepting = self.welcome is None
         self._parity = 0 if self._accepting else 1
         self._calls = PendingCalls(last=-self._parity)
@@ -126,6 +130,23 @@ class Connection(asyncio.Protocol):
     @property
     def connected(self) -> bool:
         return self.closed_by is None
+
+    @property
+    def interceptor(self) -> FrameInterceptor | None:
+        return self._interceptor
+
+    @interceptor.setter
+    def interceptor(self, interceptor: FrameInterceptor | None) -> None:
+        self._interceptor = interceptor
+        if self.link is not None:
+            self.link.bind(None, None, -1)
+            if interceptor is not None and hasattr(interceptor, "bind"):
+                interceptor.bind(self.link)
+
+    @property
+    def max_frame_bytes(self) -> int:
+        """The size of the largest frame that the other side accepts."""
+        return self._max_frame
 
     @property
     def address(self) -> object:
@@ -265,7 +286,7 @@ class Connection(asyncio.Protocol):
             return None
         if self._out or self._paused or self._reading_paused or self._unread:
             return None
-        if self._transport.get_write_buffer_size():
+        if self._transport.get_write_buffer_size() or len(self._waiting) >= self._max_in_flight:
             return None
         return Loan(self._fd, self._calls.last, self.remote_ms, self.heard_at)
 
@@ -370,12 +391,18 @@ class Connection(asyncio.Protocol):
         self._transport = cast(asyncio.Transport, transport)
         self._transport.set_write_buffer_limits(high=self._options.high_water_bytes)
         self._write = self._transport.write
-        if transport.get_extra_info("ssl_object") is not None:
-            self._write = self._write_pieces
-        elif (plain := transport.get_extra_info("socket")) is not None:
-            self._fd = plain.fileno()
         self._loop = asyncio.get_running_loop()
         self._flusher = scheduler_for(self._loop)
+        if transport.get_extra_info("ssl_object") is not None:
+            self._write = self._write_pieces
+            return
+        if (open_link := getattr(self._loop, "open_link", None)) is not None:
+            self.link = open_link(self, transport)
+            self.interceptor = self._interceptor  # binds it to the link
+        if (plain := transport.get_extra_info("socket")) is not None:
+            self._fd = plain.fileno()
+        elif self.link is not None:
+            self._fd = -1  # the link of a simulated connection needs no socket
 
     def data_received(self, chunk: bytes) -> None:
         flusher = self._flusher
@@ -383,7 +410,7 @@ class Connection(asyncio.Protocol):
         self.chunks += 1
         self.arrived_at = self._clock()
         try:
-            interceptor = self.interceptor
+            interceptor = self._interceptor
             if interceptor is None or self._reading_paused or not interceptor.begin(len(chunk)):
                 self._handle_messages(self._reader.feed(chunk))
             else:
@@ -564,6 +591,8 @@ class Connection(asyncio.Protocol):
         if self.closed_by is not None:
             return
         self.closed_by = reason
+        if self.link is not None:
+            self._loop.close_link(self.link, self._fd)  # type: ignore[attr-defined]
         self._out, self._out_bytes = [], 0
         self._pings.clear()
         for timer in (self._timer, self._stall):

@@ -18,7 +18,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import uvloop
 
 from dynamo_ray import runtime
 from dynamo_ray.client.async_client import AsyncClient
@@ -35,6 +34,7 @@ from dynamo_ray.storage.errors import SyncFailedError
 from dynamo_ray.virtual.network import Network
 from dynamo_ray.virtual.patching import simulated
 from dynamo_ray.virtual.world import World
+from dynamo_ray.wire.event_loop import new_event_loop
 from dynamo_ray.wire.keys import Credentials, client_credentials, client_token
 
 HOST = "127.0.0.1"
@@ -356,6 +356,7 @@ def run(work: Coroutine[Any, Any, Any], timeout_s: float = 3600.0) -> Any:
     world = World(1)
     with simulated(world, None):
         process = Network(world).join(world.process("test", HOST))
+        process.use_leases()
         try:
             result = world.call(process, work, timeout_s)
             world.call(process, _cancel_remaining_tasks())
@@ -373,12 +374,12 @@ async def _cancel_remaining_tasks() -> None:
 
 
 def run_for_real(work: Coroutine[Any, Any, Any], timeout_s: float = 280.0) -> Any:
-    """Run a test's coroutine on uvloop, with real sockets, threads and clocks."""
+    """Run a test's coroutine on the members' loop, with real sockets, threads and clocks."""
 
     async def bounded() -> Any:
         return await asyncio.wait_for(work, timeout_s)
 
-    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+    with asyncio.Runner(loop_factory=new_event_loop) as runner:
         return runner.run(bounded())
 
 
@@ -391,7 +392,7 @@ class Threaded:
     """An in-process cluster that runs in a background thread, for tests of synchronous code."""
 
     def __init__(self, folder: Path, **options: Any) -> None:
-        self.loop = uvloop.new_event_loop()
+        self.loop = new_event_loop()
         self._thread = threading.Thread(target=self.loop.run_forever, daemon=True)
         self._thread.start()
         self.cluster = Loopback(folder, **options)

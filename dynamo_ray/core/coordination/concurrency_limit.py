@@ -9,6 +9,7 @@ Work is measured as a weight: the bytes of the values, plus KEY_COST per key. Ti
 
 from __future__ import annotations
 
+import math
 from typing import Any
 
 # Handling one key costs the cluster as much as handling this many bytes of a value (measured).
@@ -42,6 +43,11 @@ class ConcurrencyLimit:
             size = max(size, min(SOLO_FACTOR * size, int(DRAIN_S * self._throughput)))
         return self.in_progress < size
 
+    @property
+    def light_room(self) -> int:
+        """How much more weight can be in progress before answers begin to adapt the limit."""
+        return (self.size - 1) // 2 - self.in_progress
+
     def begin(self, weight: int) -> None:
         self.in_progress += weight
 
@@ -53,10 +59,8 @@ class ConcurrencyLimit:
         in_progress, self.in_progress = self.in_progress, self.in_progress - weight
         if took_s <= 0:
             return  # no node was involved, so there is no latency sample
-        quickest_s = self._min_rtt_s.get(kind)
-        if quickest_s is None or took_s < quickest_s:
-            self._min_rtt_s[kind] = quickest_s = took_s
-        self.took_s += (took_s - self.took_s) / EWMA_SAMPLES
+        self.on_latencies(kind, 1, took_s, took_s)
+        quickest_s = self._min_rtt_s[kind]
         if in_progress < self.size / 2:
             return  # the limit was far from reached, so this sample says nothing about it
         self._throughput += (in_progress / took_s - self._throughput) / EWMA_SAMPLES
@@ -67,6 +71,12 @@ class ConcurrencyLimit:
             self.size = min(MAX_LIMIT, self.size + step)
         else:
             self.size = max(TARGET_QUEUED, self.size - step)
+
+    def on_latencies(self, kind: Any, count: int, quickest_s: float, mean_s: float) -> None:
+        """Update the latency estimates with `count` answers, without adapting the limit."""
+        if 0 < quickest_s < self._min_rtt_s.get(kind, math.inf):
+            self._min_rtt_s[kind] = quickest_s
+        self.took_s += (mean_s - self.took_s) * (1 - (1 - 1 / EWMA_SAMPLES) ** count)
 
     def on_ring(self) -> None:
         """Forget the lowest measured latencies after a ring change, as the nodes may differ now."""

@@ -13,7 +13,7 @@ from collections.abc import Hashable, Sequence
 from typing import Any
 
 from dynamo_ray.core.coordination.combined_reply import Failed
-from dynamo_ray.core.coordination.fairness import QueuedRequest
+from dynamo_ray.core.coordination.fairness import LIGHT_BYTES, QueuedRequest
 from dynamo_ray.core.coordination.get import Get
 from dynamo_ray.core.coordination.operation import Call, Operation, calls_of
 from dynamo_ray.core.coordination.owner_calls import BaseCoordinator, Out, ToClient, ToNode
@@ -28,7 +28,13 @@ from dynamo_ray.core.coordination.requests import (
 from dynamo_ray.core.coordination.row_results import RowResults
 from dynamo_ray.core.coordination.speculation import MAX_KEYS, SilenceOf, Speculation
 from dynamo_ray.core.coordination.staleness import StaleReads
-from dynamo_ray.core.coordination.takeover import FastPathRequest, SentCall, SentCalls
+from dynamo_ray.core.coordination.takeover import (
+    Allowance,
+    FastPathRequest,
+    LeaseTotals,
+    SentCall,
+    SentCalls,
+)
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.messages import (
     ClientGet,
@@ -63,6 +69,24 @@ class Coordinator(BaseCoordinator[Operation]):
         has_room = limit.has_room and self._unanswered < self._limits.in_flight
         is_slow = fairness.is_heavy_reader(client) or bool(self.speculation.slow)
         return has_room and not fairness.waiting and not is_slow
+
+    def allowance(self, client: Hashable, now: float) -> Allowance:
+        """Return the limits for the client's requests during a lease.
+
+        Within them, requests affect neither the concurrency limit nor the fair queue. So their
+        order does not matter, and `on_lease_ended` needs only totals.
+        """
+        if not self.allows_fast_path(client, now):
+            return Allowance(0, 0, 0)
+        requests = self._limits.in_flight - self._unanswered
+        return Allowance(self._limit.light_room, requests, LIGHT_BYTES)
+
+    def on_lease_ended(self, gets: LeaseTotals, puts: LeaseTotals) -> None:
+        self.missed.reads += gets.keys
+        for is_read, totals in ((True, gets), (False, puts)):
+            if totals.requests:
+                mean_s = totals.total_s / totals.requests
+                self._limit.on_latencies(is_read, totals.requests, totals.quickest_s, mean_s)
 
     def on_begun(self, request: FastPathRequest) -> None:
         self._count_begun(request.client, request.weight)

@@ -23,6 +23,26 @@ class FastPathRequest:
     weight: int = 0
 
 
+class Allowance(NamedTuple):
+    """The limits within which a lease may begin and answer requests without the state machine.
+
+    `weight` and `requests` limit the lease's unanswered requests, of all clients together.
+    """
+
+    weight: int
+    requests: int
+    reply_bytes: int
+
+
+class LeaseTotals(NamedTuple):
+    """The gets or the puts that a lease has begun and answered."""
+
+    requests: int
+    keys: int
+    quickest_s: float
+    total_s: float
+
+
 class SentCall(NamedTuple):
     call: int
     at: float

@@ -66,7 +66,7 @@ from dynamo_ray.core.repair.reap import Reaper
 from dynamo_ray.core.repair.receive import UNKNOWN_MOVE, Grant, Receiver
 from dynamo_ray.core.repair.rounds import RepairSchedule
 from dynamo_ray.core.repair.sync import AntiEntropy
-from dynamo_ray.core.replica.fast_path import FastResults
+from dynamo_ray.core.replica.fast_path import FastChanges, FastResults
 from dynamo_ray.core.replica.pages import page_of
 from dynamo_ray.core.replica.replica import Replica
 from dynamo_ray.core.settings import Durability, Settings
@@ -263,6 +263,27 @@ class Node:
         self._is_quiet = False
         return self._perform(self.replica.on_fast_path(to, done))
 
+    @property
+    def may_reply_at_once(self) -> bool:
+        """Whether all that a read can show is in the log (rule persist-first)."""
+        return self.replica.queue.is_empty
+
+    @property
+    def may_log_at_once(self) -> bool:
+        """Whether the fast path may append its changes to the log itself, and then reply."""
+        if self._waiting or self._answers_after_fsync:
+            return False
+        return self._appended >= self.replica.queue.last and not self.replica.hints.of_key
+
+    def on_lease_ended(self) -> None:
+        self._is_quiet = False
+
+    def on_lease_logged(self, changes: FastChanges) -> int:
+        """Record changes that a lease has logged and answered. Return their position in the log."""
+        self._appended = self.replica.queue.next
+        self.replica.on_logged(changes, self._appended)
+        return self._appended
+
     def ready_replies(self, done: FastResults) -> bytes:
         """Return the encoded replies to a batch of reads that the fast path has handled.
 
@@ -270,7 +291,7 @@ class Node:
         caller must then pass the batch to `on_fast_path`.
         """
         self._is_quiet = False
-        return done.reads if done.changes is None and self.replica.queue.is_empty else b""
+        return done.reads if done.changes is None and self.may_reply_at_once else b""
 
     def fast_log_record(self, done: FastResults) -> Persist | None:
         """Return the log record for the writes in the fast-path batch `done`, to append at once.
@@ -280,9 +301,7 @@ class Node:
         """
         # If the append fails, the caller must call `on_fast_path` and then `on_append_failed`.
         changes, queue = done.changes, self.replica.queue
-        if changes is None or self._waiting or self._answers_after_fsync:
-            return None
-        if self._appended < queue.last or self.replica.hints.of_key:
+        if changes is None or not self.may_log_at_once:
             return None
         return Persist(queue.next, changes.partitions, changes.keys, changes.after, ())
 

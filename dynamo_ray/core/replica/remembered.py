@@ -55,8 +55,13 @@ class RecentPuts:
         for new, ids in zip(self.generations, held, strict=True):
             new.update(ids)
 
+    @property
+    def room(self) -> int:
+        """How many put ids can be added before `enforce_limit` forgets the older ones."""
+        return (self._max_size + 1) // 2 - len(self._young)
+
     def enforce_limit(self) -> None:
-        if len(self._young) * 2 >= self._max_size:
+        if self.room <= 0:
             self._rotate()
 
     def remember(self, gone: Iterable[tuple[bytes, bytes]]) -> None:

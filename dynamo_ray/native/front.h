@@ -1,0 +1,162 @@
+/* The state of a coordinator's fast path, which front.c and the files front_*.c share. */
+#ifndef DYNAMO_RAY_FRONT_H
+#define DYNAMO_RAY_FRONT_H
+
+#include "calls.h"
+#include "clients.h"
+#include "frames.h"
+#include "lease.h"
+#include "state.h"
+#include "timing.h"
+
+enum { MAX_COPIES = 8, MAX_SAMPLES = 64, MAX_MINT_KEYS = 64, KEY_COST = 1024, SEAL_SIZE = 18 };
+static const uint8_t EMPTY_CLOCK[CLOCK_AT] = {1};
+
+/* The route of a key: its healthy owners, in order. Keys with the same owners share a route. */
+typedef struct {
+    uint8_t epoch[EPOCH_SIZE];
+    uint32_t copies, owners[MAX_COPIES]; /* indexes into Front.peers; the first owner mints */
+    enum { GETS, SLOPPY, ALL } accepts;  /* accepts only gets, sloppy puts too, or all requests */
+} Route;
+
+/* The connection to one node. Messages are buffered, and sent together by `end`. */
+typedef struct {
+    PyObject *connection; /* NULL while disconnected */
+    Link *link;           /* NULL if leases cannot use the connection */
+    Buffer out;
+    CallTable calls;
+    uint64_t last;    /* id of the last call; valid while `is_open` */
+    int64_t clock_ms; /* the node's current time */
+    /* The node must start a mint within `start_s` seconds, and the reply counts as late after
+     * `late_s` seconds. core/coordination/speculation.py computes both. */
+    double start_s, late_s;
+    bool is_open;
+    uint32_t mints; /* mints since the last `paces` call; `rtt_s` has the first latencies */
+    float rtt_s[MAX_SAMPLES];
+} Peer;
+
+typedef struct Pending Pending;
+
+/* The keys of a request that share a route. */
+struct Group {
+    Pending *req;
+    const Route *route;
+    const uint32_t *rows;
+    size_t count;
+    PyObject *reply; /* the first reply's payload; the rows' states point into it */
+    size_t body_at;  /* offset in `reply` from which all Fetched replies must be identical */
+    uint32_t sent, replies;
+    struct {
+        uint64_t call;
+        double replied_at;  /* 0 until the reply arrives */
+    } messages[MAX_COPIES]; /* by the owner's index in the route */
+};
+
+struct Pending {
+    Pending *prev, *next;
+    PyObject *handle, *source; /* caller's handle for the request; owner of the rows' bytes */
+    Link *client;              /* set if a lease began the request; `handle` may then be NULL */
+    uint64_t weight, wall_ms;
+    uint64_t call;             /* the client's call id, or 0 if the request was not a frame */
+    Slice payload;             /* the request's encoded payload, if it came as a frame */
+    double start_time, deadline, answered_at;
+    bool is_put, is_answered, handed_over;
+    uint32_t quorum;
+    size_t open, incomplete; /* groups that still lack a quorum; groups that lack any reply */
+    size_t count, group_count;
+    Row *rows; /* each row's `value` is replaced by the state that an owner returns */
+    uint32_t *order;
+    Group groups[];
+};
+
+typedef struct {
+    Pending *first, *last;
+} List;
+
+/* Metrics for either gets or puts. `starts` holds the start times of answered requests until `end`
+ * records their latencies in `latency`. */
+typedef struct {
+    uint64_t keys;
+    Histogram latency;
+    Buffer starts;
+} OpStats;
+
+/* The gets or puts that a lease has begun and answered. */
+typedef struct {
+    uint64_t requests, keys;
+    double quickest_s, total_s;
+} Totals;
+
+typedef struct {
+    Lease *lease;      /* NULL outside a lease */
+    PyObject *handler; /* the Python object that lent the coordinator */
+    double max_timeout_s;
+    int64_t requests, weight; /* of the unanswered requests that the lease has begun */
+    Totals gets, puts;
+    Link *replies_to; /* the client for which `Front.replies` holds answers */
+} FrontLease;
+
+typedef struct {
+    PyObject_HEAD
+    Peer *peers;
+    size_t peer_count;
+    Route *routes;
+    size_t route_count;
+    uint32_t *route_of, partitions;     /* `route_of` maps a partition to its route */
+    uint32_t *route_keys, *used_routes; /* current request: row count per route; routes in use */
+    MacKey mac;
+    uint8_t seal_head[2];
+    Limits limits;
+    uint32_t default_r, default_w; /* default quorum sizes */
+    double linger_s, now;
+    uint64_t wall_ms;
+    List open, handover;
+    size_t in_flight, unanswered;
+    OpStats gets, puts;
+    PyObject *answers;
+    PyObject *clock, *wall, *callback; /* time sources; callback for the result of `end` */
+    ClientRequest parsed;
+    Buffer body, seals, replies;
+    FrontLease lease;
+} Front;
+
+extern PyTypeObject FrontType;
+
+/* ---- front.c */
+
+/* Return a request's weight for admission control: KEY_COST per key plus the size of the values. */
+uint64_t weight_of(const ClientRequest *request);
+
+/* Build the request that was just parsed. Returns NULL if it needs the slow path, or on error. */
+Pending *prepare(Front *front);
+
+/* Make a request own a copy of the payload that its rows point into. Returns false on error. */
+bool copy_payload(Pending *req, Slice payload);
+
+/* Begin a prepared request, and buffer its first messages. */
+void start_pending(Front *front, Pending *req);
+
+/* Process a node's reply. Returns 1 if done, 0 if the slow path is needed, and -1 on error. */
+int handle_reply(Front *front, Peer *peer, const uint8_t *payload, size_t size);
+
+/* ---- front_answers.c */
+
+/* Record that a group has reached its quorum, and build the answer once all groups have. Returns
+ * false if the slow path must answer instead; an exception may then be set. */
+bool answer(Front *front, Pending *req);
+
+/* Encode the frame of a PutDone or GetDone into `front->body`. Returns false on error. */
+bool encode_answer(Front *front, const Pending *req);
+
+/* Record the latencies of the requests that were answered since the last call. */
+void record_latencies(Front *front, double now);
+
+/* ---- front_lease.c */
+
+/* Answer a request that has no handle. Returns 1, 0 if Python must do it, or -1 on error. */
+int answer_in_lease(Front *front, Pending *req);
+
+/* Create the handle of a request that a lease began, unless it has one. Returns false on error. */
+bool report_request(Pending *req);
+
+#endif

@@ -1,0 +1,190 @@
+/* A coordinator's part of a lease (lease.h): begins and answers light requests without Python.
+ *
+ * Such a request has no handle. The state machine learns of it in one of two ways. If it is answered
+ * during the lease, it only adds to the totals that `take_back` gets. Otherwise `report_request`
+ * creates its handle, and it continues like a request that Python admitted. */
+#include "front.h"
+
+static bool wants(Link *link, uint64_t call, uint64_t kind) {
+    Front *front = (Front *)link->path;
+    if (link->index < 0) return kind == CLIENT_PUT || kind == CLIENT_GET;
+    return (size_t)link->index < front->peer_count &&
+           find_call(&front->peers[link->index].calls, call) != NULL;
+}
+
+/* `lend` loads the routes, and returns the longest allowed time-out, or else None. */
+static int acquire(Link *link) {
+    Front *front = (Front *)link->path;
+    PyObject *result = PyObject_CallMethod(link->handler, "lend", NULL);
+    if (result == NULL) return -1;
+    double max_timeout_s = result == Py_None ? 0 : PyFloat_AsDouble(result);
+    Py_DECREF(result);
+    if (max_timeout_s <= 0) return PyErr_Occurred() ? -1 : 0;
+    front->lease = (FrontLease){.lease = link->lease, .handler = Py_NewRef(link->handler),
+                                .max_timeout_s = max_timeout_s};
+    return 1;
+}
+
+/* ---- requests from clients */
+
+static bool read_allowance(Link *link) {
+    long long weight, requests, reply_bytes;
+    if (link->allowance.is_known) return true;
+    PyObject *result = PyObject_CallMethod(link->handler, "allowance", NULL);
+    bool ok = result != NULL && PyArg_Parse(result, "(LLL)", &weight, &requests, &reply_bytes);
+    Py_XDECREF(result);
+    if (ok) link->allowance = (Allowance){true, weight, requests, reply_bytes};
+    return ok;
+}
+
+/* Start the request in `payload`. Returns 1 if started, 0 if Python must do it, and -1 on error. */
+static int start_request(Front *front, Link *link, Slice payload) {
+    FrontLease *lease = &front->lease;
+    const Allowance *allowance = &link->allowance;
+    const ClientRequest *request = &front->parsed;
+    if (!read_allowance(link)) return -1;
+    if (lease->requests >= allowance->requests) return 0;
+    if (!read_client_frame(&front->parsed, &front->limits, payload.ptr, payload.size)) return 0;
+    double expires = (double)request->expires_ms / 1000, latest = front->now + lease->max_timeout_s;
+    if (front->now >= expires) return 0;
+    if (lease->weight + (int64_t)weight_of(request) > allowance->weight) return 0;
+    Pending *req = prepare(front);
+    if (req == NULL) return PyErr_Occurred() ? -1 : 0;
+    req->call = request->call;
+    req->deadline = expires < latest ? expires : latest;
+    req->wall_ms = front->wall_ms;
+    if (!copy_payload(req, payload)) {
+        PyMem_Free(req);
+        return -1;
+    }
+    req->client = (Link *)Py_NewRef(link);
+    lease->requests++;
+    lease->weight += (int64_t)req->weight;
+    start_pending(front, req);
+    return 1;
+}
+
+bool report_request(Pending *req) {
+    if (req->handle != NULL) return true;
+    req->handle = PyObject_CallMethod(
+        req->client->handler, "report", "KOKddKO", (unsigned long long)req->call,
+        req->is_put ? Py_True : Py_False, (unsigned long long)req->weight, req->deadline,
+        req->start_time, (unsigned long long)req->wall_ms, req->is_answered ? Py_True : Py_False);
+    return req->handle != NULL;
+}
+
+/* ---- answers */
+
+static bool send_answers(Front *front) {
+    Link *client = front->lease.replies_to;
+    front->lease.replies_to = NULL;
+    if (client == NULL || front->replies.size == 0) return true;
+    bool ok = link_send(client, (Slice){front->replies.ptr, front->replies.size});
+    clear_buffer(&front->replies);
+    return ok;
+}
+
+/* Buffer an answer. Consecutive answers for one client are sent together. */
+static bool queue_answer(Front *front, Link *client, Slice frame) {
+    Buffer *out = &front->replies;
+    if (front->lease.replies_to != client) {
+        if (!send_answers(front)) return false;
+        front->lease.replies_to = client;
+    }
+    if (append_bytes(out, frame)) return true;
+    out->failed = false;
+    return PyErr_NoMemory() != NULL;
+}
+
+int answer_in_lease(Front *front, Pending *req) {
+    FrontLease *lease = &front->lease;
+    Link *client = req->client;
+    if (lease->lease == NULL || !client->loan.is_active) return 0;
+    if (!encode_answer(front, req)) return -1;
+    if ((int64_t)front->body.size > client->allowance.reply_bytes) return 0;
+    if (!queue_answer(front, client, (Slice){front->body.ptr, front->body.size})) return -1;
+    Totals *totals = req->is_put ? &lease->puts : &lease->gets;
+    double took_s = front->now - req->start_time;
+    if (totals->requests++ == 0 || took_s < totals->quickest_s) totals->quickest_s = took_s;
+    totals->keys += req->count;
+    totals->total_s += took_s;
+    lease->requests--;
+    lease->weight -= (int64_t)req->weight;
+    return 1;
+}
+
+/* ---- the functions of FastPath */
+
+static bool needs_python(const Front *front) {
+    return front->handover.first != NULL || PyList_GET_SIZE(front->answers) > 0;
+}
+
+static Py_ssize_t receive(Link *link, Slice chunk) {
+    Front *front = (Front *)link->path;
+    size_t handled = 0;
+    Slice payload;
+    int rc = 1;
+    front->now = link->lease->now;
+    front->wall_ms = link->lease->wall_ms;
+    while (rc == 1 && (payload = frame_payload(chunk.ptr + handled, chunk.size - handled)).ptr) {
+        rc = link->index < 0
+                 ? start_request(front, link, payload)
+                 : handle_reply(front, &front->peers[link->index], payload.ptr, payload.size);
+        if (rc == 1) handled += FRAME_HEAD + payload.size;
+    }
+    if (needs_python(front)) link->lease->must_end = true;
+    return rc < 0 ? -1 : (Py_ssize_t)handled;
+}
+
+/* Messages for a node whose socket is not borrowed stay buffered, and `end` sends them. */
+static bool flush(PyObject *path, Lease *lease) {
+    Front *front = (Front *)path;
+    bool ok = true;
+    for (size_t i = 0; ok && i < front->peer_count; i++) {
+        Peer *peer = &front->peers[i];
+        if (!peer->is_open) continue;
+        if (peer->link == NULL || !peer->link->loan.is_active) {
+            lease->must_end = true;
+            continue;
+        }
+        peer->is_open = false;
+        peer->link->loan.last = peer->last;
+        if (peer->out.size) ok = link_send(peer->link, (Slice){peer->out.ptr, peer->out.size});
+        clear_buffer(&peer->out);
+    }
+    if (!ok || !send_answers(front)) return false;
+    double now;
+    if (front->gets.starts.size == 0 && front->puts.starts.size == 0) return true;
+    if (!lease_clock(lease, &now)) return false;
+    record_latencies(front, now);
+    return true;
+}
+
+static bool report_unanswered(List *list) {
+    for (Pending *req = list->first; req != NULL; req = req->next)
+        if (!req->is_answered && !report_request(req)) return false;
+    return true;
+}
+
+static PyObject *totals_tuple(const Totals *totals) {
+    return Py_BuildValue("KKdd", (unsigned long long)totals->requests,
+                         (unsigned long long)totals->keys, totals->quickest_s, totals->total_s);
+}
+
+/* `take_back` calls `end`. */
+static bool release(PyObject *path) {
+    Front *front = (Front *)path;
+    FrontLease lease = front->lease;
+    PyObject *result = NULL;
+    front->lease = (FrontLease){0};
+    clear_buffer(&front->replies);
+    if (lease.requests == 0 ||
+        (report_unanswered(&front->open) && report_unanswered(&front->handover)))
+        result = PyObject_CallMethod(lease.handler, "take_back", "NN", totals_tuple(&lease.gets),
+                                     totals_tuple(&lease.puts));
+    Py_DECREF(lease.handler);
+    Py_XDECREF(result);
+    return result != NULL;
+}
+
+const FastPath FRONT_PATH = {&FrontType, wants, acquire, receive, flush, release};

@@ -1,0 +1,98 @@
+/* Serves simple requests between two runs of a member's Python code.
+ *
+ * While an event loop waits for input, no Python code of its members runs, so their state cannot
+ * change. A lease uses that: it borrows the state of a fast path and the sockets of connections on
+ * first use, serves requests, and reports what it did before any callback runs.
+ *
+ * During a lease, C code may call only those Python methods that do not use a connection or the
+ * log. Everything else must wait for the lease's end. */
+#ifndef DYNAMO_RAY_LEASE_H
+#define DYNAMO_RAY_LEASE_H
+
+#include "loan.h"
+
+typedef struct Lease Lease;
+typedef struct FastPath FastPath;
+
+/* The limits for a client's requests during one lease; see Allowance in core/coordination. */
+typedef struct {
+    bool is_known;
+    int64_t weight, requests, reply_bytes;
+} Allowance;
+
+/* A connection, as a lease sees it. */
+typedef struct {
+    PyObject_HEAD
+    Lease *lease;
+    PyObject *connection;
+    const FastPath *ops; /* NULL if Python handles all input */
+    PyObject *path;      /* the Node or Front that handles the input */
+    PyObject *handler;   /* its Python side, with the methods `lend` and `take_back` */
+    Py_ssize_t index;    /* the index of a coordinator's connection to a node, else -1 */
+    char is_closed;
+    Loan loan;
+    Allowance allowance;
+} Link;
+
+/* The functions through which a lease uses a fast path. */
+struct FastPath {
+    PyTypeObject *type;
+    /* Return whether a message may be for the fast path. Must not call Python. */
+    bool (*wants)(Link *link, uint64_t call, uint64_t kind);
+    /* Borrow the member's state. Returns 1 if it was lent, 0 if not, and -1 on error. */
+    int (*acquire)(Link *link);
+    /* Handle the first frames of `chunk`. Returns the number of bytes handled, or -1 on error. */
+    Py_ssize_t (*receive)(Link *link, Slice chunk);
+    /* Send what `receive` has buffered. May be NULL. Returns false on error. */
+    bool (*flush)(PyObject *path, Lease *lease);
+    /* Report to Python what was done. The sockets have been returned. Returns false on error. */
+    bool (*release)(PyObject *path);
+};
+
+extern const FastPath NODE_PATH, FRONT_PATH;
+
+typedef struct {
+    PyObject *path;
+    const FastPath *ops;
+} HeldPath;
+
+enum { MAX_HELD_PATHS = 16 }; /* a loop has several members only in tests */
+
+struct Lease {
+    PyObject_HEAD
+    PyObject *clock, *wall_clock; /* None: read the system's clocks */
+    double now;                   /* the monotonic time at which the current chunk arrived */
+    uint64_t wall_ms;
+    PyObject *links; /* the list of links whose sockets are borrowed */
+    HeldPath held[MAX_HELD_PATHS];
+    Py_ssize_t held_count;
+    bool must_end;       /* set by a fast path that needs Python before the next chunk */
+    bool has_run_python; /* callbacks may have been scheduled; reset by the poller */
+    bool is_busy;
+    uint64_t chunks, ends; /* the chunks served without Python; the leases ended */
+};
+
+extern PyTypeObject LeaseType, LinkType;
+
+double system_monotonic(void);
+
+/* Read the lease's monotonic clock. Returns false on error. */
+bool lease_clock(const Lease *lease, double *now);
+
+/* Borrow a link's socket unless it is borrowed already. Returns 1, 0 if refused, or -1 on error. */
+int borrow_link(Link *link);
+
+/* Send on a borrowed link. If bytes remain, the lease must end. Returns false on error. */
+bool link_send(Link *link, Slice bytes);
+
+/* The following functions return false on error, after ending the lease.
+ * Handle input. Whatever the fast path leaves goes to the connection's `data_received`. */
+bool lease_receive(Link *link, Slice chunk);
+
+/* Send all buffered output. Call this before waiting for more input. */
+bool lease_flush(Lease *lease);
+
+/* Return everything that was borrowed. Call this before any other Python code runs. */
+bool lease_end(Lease *lease);
+
+#endif

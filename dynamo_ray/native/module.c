@@ -1,0 +1,40 @@
+/* Defines the extension module. */
+#include "checks.h"
+#include "functions.h"
+#include "timing.h"
+
+static PyMethodDef functions[] = {
+    {"mark_stale", mark_stale, METH_VARARGS, "Mark the Merkle buckets of changed keys as stale."},
+    {"find_stale", find_stale, METH_VARARGS,
+     "Return (bucket, key) for each key in a slice whose Merkle bucket is flagged."},
+    {"entries", entries, METH_VARARGS,
+     "Encode keys and state digests for Merkle hashing, stopping at a large or non-simple state. "
+     "Return (encoded bytes, index of the next key, bytes of states hashed)."},
+    {"record_frame", record_frame, METH_VARARGS,
+     "Encode records without hints as a log frame, or return None if Python must do it."},
+    {"fill", fill, METH_VARARGS,
+     "Load a partition's snapshot columns into a table. Return False if Python must do it."},
+    {"replay", replay, METH_VARARGS,
+     "Replay log frames until one needs Python. Return (frames read, records applied, end offset,"
+     " last position applied, last position read)."},
+    {NULL, NULL, 0, NULL},
+};
+
+static PyModuleDef module = {
+    PyModuleDef_HEAD_INIT,
+    .m_name = "_compiled",
+    .m_doc = "The C implementation of dynamo_ray's fast paths.",
+    .m_size = -1,
+    .m_methods = functions,
+};
+
+PyMODINIT_FUNC PyInit__compiled(void) {
+    int (*const parts[])(PyObject *) = {add_node, add_table, add_front,   add_kept,  add_sender,
+                                        add_sums, add_lease, add_columns, add_poller};
+    crc32_init();
+    PyObject *result = timing_init() ? NULL : PyModule_Create(&module);
+    for (size_t i = 0; result != NULL && i < sizeof parts / sizeof *parts; i++)
+        if (parts[i](result)) Py_CLEAR(result);
+    if (result != NULL && PyModule_AddIntConstant(result, "SOURCES", SOURCES)) Py_CLEAR(result);
+    return result;
+}

@@ -1,0 +1,93 @@
+/* The state of a storage node's fast path, which node.c and node_lease.c share. */
+#ifndef DYNAMO_RAY_NODE_H
+#define DYNAMO_RAY_NODE_H
+
+#include "changes.h"
+#include "frames.h"
+#include "lease.h"
+#include "requests.h"
+#include "timing.h"
+
+/* A request that changed nothing: one item of FastResults.read_keys (core/replica/fast_path.py). */
+typedef struct {
+    uint64_t call;
+    size_t end, keys; /* end offset of its reply in Node.reads; number of keys read */
+} ReadRequest;
+
+typedef struct {
+    PyObject_HEAD
+    ReadRequest *requests;
+    size_t count, cap;
+    Buffer keys; /* each key is preceded by its 4-byte length */
+} ReadBatch;
+
+/* A put id as it is stored (operation_id in core/versions/mint.py), and its hash. */
+typedef struct {
+    uint8_t id[PUT_ID_SIZE];
+    uint32_t hash;
+} StoredId;
+
+/* The log while a lease appends to it; see LogLoan in storage/log.py. */
+typedef struct {
+    PyObject *terms; /* owns `file`; NULL until the log is borrowed */
+    int fd;
+    PyObject *file; /* keeps `fd` open; if `fd` is -1, a function that appends instead */
+    unsigned int seed;
+    uint64_t segment, size, position;
+    uint64_t max_size, max_changes; /* the lease ends once it has reached one of these */
+    Py_ssize_t max_frame;
+    bool is_torn; /* part of a frame may follow `size` */
+} LogLoan;
+
+typedef struct {
+    PyObject *handler; /* the NodeFastPath that lent the node */
+    bool may_reply;    /* no earlier change waits for the log */
+    LogLoan log;
+    Changes *logged; /* the keys of all changes that the lease has logged, or NULL */
+    uint64_t logged_bytes;
+    double longest_s;   /* the longest time that one chunk took */
+    PyObject *deferred; /* the connection whose batch Python must finish, or NULL */
+    double deferred_at;
+} NodeLease;
+
+typedef struct {
+    PyObject_HEAD
+    PyObject *maps, *results; /* `results` is the class FastResults */
+    /* The following fields are valid only between `begin` and `end`. */
+    PyObject *deleted, *owned, *doubted, *epochs, *hints;
+    Table *young, *old; /* two generations of {put id: dot}, for recognising retries */
+    Py_buffer lives;
+    uint64_t now_ms, wall_ms, max_mint_ms, batch_bytes;
+    uint8_t own_head[LIFE_AT]; /* the prefix of every state that this incarnation mints */
+    bool in_batch, may_mint;
+    Request request;
+    PyObject *cached_owned, *cached_doubted; /* the frozensets that `complete` was computed from */
+    uint8_t *complete; /* caches `has_all_data` per partition, across batches */
+    StoredId *operations; /* one for each row of a mint */
+    size_t op_cap;
+    Changes *changes;      /* NULL until the first write request */
+    ReadBatch *read_keys;  /* the requests answered in `reads`, or NULL */
+    PyObject *write_calls; /* the ids of the calls answered in `writes`, or NULL */
+    Buffer reads, writes;  /* replies to requests that changed nothing; all other replies */
+    Histogram latency[3];  /* latencies of mints, merges and fetches */
+    NodeLease lease;
+} Node;
+
+extern PyTypeObject NodeType;
+
+static inline size_t change_count(const Node *node) {
+    return node->changes != NULL ? node->changes->count : 0;
+}
+
+/* Process one request. Returns 1 if done, 0 if it needs the slow path, and -1 on error. */
+int handle_request(Node *node, const uint8_t *payload, size_t size);
+
+/* Forget the batch's replies and changes, which have been sent and logged. The batch stays open. */
+void clear_results(Node *node);
+
+/* Roll back the batch's changes, and close it. */
+void undo_batch(Node *node);
+
+void clear_node_lease(NodeLease *lease);
+
+#endif

@@ -1,0 +1,175 @@
+/* A storage node's part of a lease (lease.h): logs the changes of each chunk, then sends its replies.
+ *
+ * This follows `NodeServer.on_fast_path`. If a batch cannot be answered at once, it stays open, the
+ * lease ends, and that method continues with it. */
+#include <unistd.h>
+
+#include "node.h"
+#include "records.h"
+
+static bool wants(Link *Py_UNUSED(link), uint64_t Py_UNUSED(call), uint64_t kind) {
+    return kind == MINT || kind == MERGE || kind == FETCH;
+}
+
+/* `lend` calls `begin`, and returns whether reads may be answered at once, or else None. */
+static int acquire(Link *link) {
+    Node *node = (Node *)link->path;
+    PyObject *result = PyObject_CallMethod(link->handler, "lend", NULL);
+    if (result == NULL) return -1;
+    bool is_lent = result != Py_None && node->in_batch;
+    if (is_lent)
+        node->lease = (NodeLease){.handler = Py_NewRef(link->handler),
+                                  .may_reply = result == Py_True};
+    Py_DECREF(result);
+    return is_lent;
+}
+
+/* ---- the log */
+
+/* Borrow the log unless it is borrowed already. Returns 1, 0 if refused, or -1 on error. */
+static int borrow_log(NodeLease *lease) {
+    LogLoan *log = &lease->log;
+    unsigned long long segment, size, position, max_size, max_changes;
+    PyObject *file;
+    if (log->terms != NULL) return 1;
+    PyObject *terms = PyObject_CallMethod(lease->handler, "lend_log", NULL);
+    if (terms == NULL) return -1;
+    if (terms == Py_None ||
+        !PyArg_Parse(terms, "(iOIKKKKKn)", &log->fd, &file, &log->seed, &segment, &size, &position,
+                     &max_size, &max_changes, &log->max_frame)) {
+        Py_DECREF(terms);
+        return PyErr_Occurred() ? -1 : 0;
+    }
+    log->terms = terms;
+    log->file = file;
+    log->segment = segment;
+    log->size = size;
+    log->position = position;
+    log->max_size = max_size;
+    log->max_changes = max_changes;
+    return 1;
+}
+
+/* Return 1 if the whole frame was written, 0 if not, and -1 on error. */
+static int write_frame(LogLoan *log, PyObject *frame) {
+    ssize_t size = PyBytes_GET_SIZE(frame), written;
+    if (log->fd < 0) {
+        PyObject *result = PyObject_CallOneArg(log->file, frame);
+        Py_XDECREF(result);
+        return result == NULL ? -1 : result == Py_True;
+    }
+    Py_BEGIN_ALLOW_THREADS
+    written = write(log->fd, PyBytes_AS_STRING(frame), (size_t)size);
+    Py_END_ALLOW_THREADS
+    return written == size;
+}
+
+/* Append the batch's changes to the log. Returns 1, 0 if Python must do it, or -1 on error. */
+static int log_batch(Node *node) {
+    NodeLease *lease = &node->lease;
+    LogLoan *log = &lease->log;
+    int rc = borrow_log(lease);
+    if (rc != 1) return rc;
+    if (lease->logged == NULL && (lease->logged = new_changes(node->hints)) == NULL) return -1;
+    /* Allocate first, because nothing may fail once the frame is in the log. */
+    if (!reserve_keys(lease->logged, node->changes)) return -1;
+    PyObject *frame = changes_frame(node->changes, log->seed, log->segment, log->size,
+                                    log->position + 1, log->max_frame);
+    if (frame == NULL) return -1;
+    rc = frame == Py_None ? 0 : write_frame(log, frame);
+    log->is_torn = rc != 1 && frame != Py_None;
+    if (rc == 1) {
+        log->size += (uint64_t)PyBytes_GET_SIZE(frame);
+        log->position++;
+        lease->logged_bytes += node->changes->states.size;
+        copy_keys(lease->logged, node->changes);
+    }
+    Py_DECREF(frame);
+    return rc;
+}
+
+/* Return whether the node must check its limits before it logs more. */
+static bool is_log_due(const NodeLease *lease) {
+    return lease->logged != NULL && (lease->log.size >= lease->log.max_size ||
+                                     lease->logged->count >= lease->log.max_changes);
+}
+
+/* ---- requests */
+
+/* Send the batch's replies in the order of `Node.on_logged`: those of reads come first. */
+static bool send_replies(Node *node, Link *link) {
+    const Buffer *replies = node->reads.size ? &node->reads : &node->writes;
+    Slice writes = {node->writes.ptr, node->writes.size};
+    if (node->reads.size && !append_bytes(&node->reads, writes)) return PyErr_NoMemory() != NULL;
+    return link_send(link, (Slice){replies->ptr, replies->size});
+}
+
+static bool record_latencies(Node *node, const Lease *lease, const uint64_t counts[3]) {
+    double now;
+    if (!lease_clock(lease, &now)) return false;
+    for (int i = 0; i < 3; i++)
+        if (counts[i]) hist_record(&node->latency[i], now - lease->now, counts[i]);
+    if (now - lease->now > node->lease.longest_s) node->lease.longest_s = now - lease->now;
+    return true;
+}
+
+static Py_ssize_t receive(Link *link, Slice chunk) {
+    Node *node = (Node *)link->path;
+    Lease *lease = link->lease;
+    uint64_t counts[3] = {0, 0, 0}; /* mints, merges, fetches */
+    size_t handled = 0;
+    Slice payload;
+    int rc = 1;
+    node->now_ms = (uint64_t)(lease->now * 1000);
+    node->wall_ms = lease->wall_ms;
+    while ((payload = frame_payload(chunk.ptr + handled, chunk.size - handled)).ptr != NULL &&
+           (rc = handle_request(node, payload.ptr, payload.size)) == 1) {
+        handled += FRAME_HEAD + payload.size;
+        counts[node->request.kind - MINT]++;
+    }
+    if (handled == 0) return rc < 0 ? -1 : 0;
+    /* Rule persist-first: no reply leaves before all that it shows is in the log. */
+    if (rc >= 0) rc = change_count(node) ? log_batch(node) : node->lease.may_reply;
+    if (rc != 1) {
+        node->lease.deferred = Py_NewRef(link->connection);
+        node->lease.deferred_at = lease->now;
+        lease->must_end = true;
+        return rc < 0 ? -1 : (Py_ssize_t)handled;
+    }
+    bool ok = send_replies(node, link) && record_latencies(node, lease, counts);
+    clear_results(node);
+    if (is_log_due(&node->lease)) lease->must_end = true;
+    return ok ? (Py_ssize_t)handled : -1;
+}
+
+/* `take_back` calls `end`. */
+static bool release(PyObject *path) {
+    Node *node = (Node *)path;
+    NodeLease lease = node->lease;
+    node->lease = (NodeLease){0};
+    bool has_logged = lease.logged != NULL && lease.logged->count;
+    PyObject *result = Py_NewRef(Py_None);
+    if (lease.log.terms != NULL)
+        Py_SETREF(result, PyObject_CallMethod(
+            lease.handler, "take_back_log", "OKKKO",
+            has_logged ? (PyObject *)lease.logged : Py_None, (unsigned long long)lease.logged_bytes,
+            (unsigned long long)lease.log.size, (unsigned long long)lease.log.position,
+            lease.log.is_torn ? Py_True : Py_False));
+    if (result != NULL)
+        Py_SETREF(result, PyObject_CallMethod(lease.handler, "take_back", "dOd", lease.longest_s,
+                                              lease.deferred != NULL ? lease.deferred : Py_None,
+                                              lease.deferred_at));
+    else undo_batch(node); /* the maps must not keep unlogged changes */
+    clear_node_lease(&lease);
+    Py_XDECREF(result);
+    return result != NULL;
+}
+
+void clear_node_lease(NodeLease *lease) {
+    Py_CLEAR(lease->handler);
+    Py_CLEAR(lease->deferred);
+    Py_CLEAR(lease->logged);
+    Py_CLEAR(lease->log.terms);
+}
+
+const FastPath NODE_PATH = {&NodeType, wants, acquire, receive, NULL, release};

@@ -1,0 +1,164 @@
+/* The wait of a member's event loop (wire/event_loop.py). Linux only.
+ *
+ * `wait` reads the sockets of links itself, and passes their input to the lease. It keeps waiting
+ * until Python has something to do: another socket is ready, a timer is due, a signal has arrived,
+ * or some input was not for the fast path. */
+#include "functions.h"
+
+#ifdef __linux__
+
+#include <errno.h>
+#include <math.h>
+#include <sys/epoll.h>
+#include <sys/socket.h>
+
+#include "lease.h"
+
+enum { CHUNK_BYTES = 256 * 1024, MAX_EVENTS = 128, MAX_WAIT_MS = 3600 * 1000 };
+enum { EVENT_READ = 1, EVENT_WRITE = 2 }; /* as in Python's module `selectors` */
+
+typedef struct {
+    PyObject_HEAD
+    int epoll;
+    Lease *lease;
+    PyObject *links;    /* a dict from file descriptor to Link */
+    PyObject *on_error; /* called with a connection or None, and the exception */
+    uint8_t *chunk;
+} Poller;
+
+/* Pass the current exception to `on_error`. Returns false if that raises. */
+static bool report_error(Poller *poller, PyObject *connection) {
+    PyObject *type, *value, *trace;
+    PyErr_Fetch(&type, &value, &trace);
+    PyErr_NormalizeException(&type, &value, &trace);
+    if (trace != NULL) PyException_SetTraceback(value, trace);
+    PyObject *result = PyObject_CallFunctionObjArgs(poller->on_error, connection, value, NULL);
+    Py_XDECREF(type);
+    Py_XDECREF(value);
+    Py_XDECREF(trace);
+    Py_XDECREF(result);
+    return result != NULL;
+}
+
+/* Read from a link. Returns 1 if done, 0 if the transport must read instead, and -1 on error. */
+static int read_link(Poller *poller, Link *link, int fd) {
+    ssize_t got = recv(fd, poller->chunk, CHUNK_BYTES, 0);
+    if (got <= 0) return got < 0 && (errno == EAGAIN || errno == EINTR);
+    Py_INCREF(link);
+    bool ok = lease_receive(link, (Slice){poller->chunk, (size_t)got}) ||
+              report_error(poller, link->connection);
+    Py_DECREF(link);
+    return ok ? 1 : -1;
+}
+
+/* Handle an event, or append it to `ready` for asyncio. Returns false on error. */
+static bool handle_event(Poller *poller, const struct epoll_event *event, PyObject *ready) {
+    PyObject *fd = PyLong_FromLong(event->data.fd);
+    PyObject *link = fd == NULL ? NULL : PyDict_GetItemWithError(poller->links, fd);
+    int rc = PyErr_Occurred() ? -1 : 0;
+    if (link != NULL && Py_IS_TYPE(link, &LinkType) && event->events == EPOLLIN)
+        rc = read_link(poller, (Link *)link, event->data.fd);
+    if (rc == 0) {
+        int mask = (event->events & ~(uint32_t)EPOLLOUT ? EVENT_READ : 0) |
+                   (event->events & ~(uint32_t)EPOLLIN ? EVENT_WRITE : 0);
+        PyObject *pair = Py_BuildValue("Oi", fd, mask);
+        rc = pair == NULL ? -1 : PyList_Append(ready, pair);
+        Py_XDECREF(pair);
+    }
+    Py_XDECREF(fd);
+    return rc >= 0;
+}
+
+/* Wait once, and handle the events. Returns 1 to wait again, 0 to return, and -1 on error. */
+static int poll_once(Poller *poller, double deadline, PyObject *ready) {
+    struct epoll_event events[MAX_EVENTS];
+    Lease *lease = poller->lease;
+    double left_ms = ceil((deadline - system_monotonic()) * 1000);
+    int wait_ms = left_ms <= 0 ? 0 : left_ms < MAX_WAIT_MS ? (int)left_ms : MAX_WAIT_MS, count;
+    Py_BEGIN_ALLOW_THREADS
+    count = epoll_wait(poller->epoll, events, MAX_EVENTS, wait_ms);
+    Py_END_ALLOW_THREADS
+    if (count < 0 && errno != EINTR) {
+        PyErr_SetFromErrno(PyExc_OSError);
+        return -1;
+    }
+    for (int i = 0; i < count; i++)
+        if (!handle_event(poller, &events[i], ready)) return -1;
+    if (!lease_flush(lease) && !report_error(poller, Py_None)) return -1;
+    return count > 0 && !lease->has_run_python && PyList_GET_SIZE(ready) == 0 &&
+           system_monotonic() < deadline;
+}
+
+/* wait(seconds or None) */
+static PyObject *poller_wait(Poller *poller, PyObject *timeout) {
+    double deadline = timeout == Py_None ? INFINITY : system_monotonic() + PyFloat_AsDouble(timeout);
+    PyObject *ready = PyErr_Occurred() ? NULL : PyList_New(0);
+    if (ready == NULL) return NULL;
+    poller->lease->has_run_python = false;
+    int rc;
+    do rc = poll_once(poller, deadline, ready);
+    while (rc == 1);
+    if (!lease_end(poller->lease) && (rc < 0 || !report_error(poller, Py_None))) Py_CLEAR(ready);
+    return ready;
+}
+
+/* Poller(epoll's file descriptor, lease, links, on_error) */
+static PyObject *poller_new(PyTypeObject *type, PyObject *args, PyObject *Py_UNUSED(kwargs)) {
+    PyObject *lease, *links, *on_error;
+    int epoll;
+    if (!PyArg_ParseTuple(args, "iO!O!O", &epoll, &LeaseType, &lease, &PyDict_Type, &links,
+                          &on_error))
+        return NULL;
+    Poller *poller = (Poller *)type->tp_alloc(type, 0);
+    if (poller == NULL) return NULL;
+    poller->epoll = epoll;
+    poller->lease = (Lease *)Py_NewRef(lease);
+    poller->links = Py_NewRef(links);
+    poller->on_error = Py_NewRef(on_error);
+    poller->chunk = PyMem_Malloc(CHUNK_BYTES);
+    if (poller->chunk != NULL) return (PyObject *)poller;
+    Py_DECREF(poller);
+    return PyErr_NoMemory();
+}
+
+static int poller_traverse(Poller *poller, visitproc visit, void *arg) {
+    Py_VISIT(poller->lease);
+    Py_VISIT(poller->links);
+    Py_VISIT(poller->on_error);
+    return 0;
+}
+
+static void poller_dealloc(Poller *poller) {
+    PyObject_GC_UnTrack(poller);
+    Py_XDECREF(poller->lease);
+    Py_XDECREF(poller->links);
+    Py_XDECREF(poller->on_error);
+    PyMem_Free(poller->chunk);
+    Py_TYPE(poller)->tp_free(poller);
+}
+
+static PyMethodDef poller_methods[] = {
+    {"wait", (PyCFunction)poller_wait, METH_O,
+     "Serve links until Python is needed. Return (file descriptor, events) of the ready sockets."},
+    {NULL, NULL, 0, NULL},
+};
+
+static PyTypeObject PollerType = {
+    PyVarObject_HEAD_INIT(NULL, 0)
+    .tp_name = "dynamo_ray.native._compiled.Poller",
+    .tp_doc = "Waits for input with epoll, and serves simple requests meanwhile.",
+    .tp_basicsize = sizeof(Poller),
+    .tp_flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_HAVE_GC,
+    .tp_new = poller_new,
+    .tp_dealloc = (destructor)poller_dealloc,
+    .tp_traverse = (traverseproc)poller_traverse,
+    .tp_methods = poller_methods,
+};
+
+int add_poller(PyObject *module) { return PyModule_AddType(module, &PollerType); }
+
+#else
+
+int add_poller(PyObject *Py_UNUSED(module)) { return 0; }
+
+#endif
