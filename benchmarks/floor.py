@@ -28,7 +28,7 @@ if str(ROOT) not in sys.path:
 import ray  # noqa: E402
 import uvloop  # noqa: E402
 
-from benchmarks import bare, peers, report, workloads  # noqa: E402
+from benchmarks import bare, peers, relay, report, workloads  # noqa: E402
 
 BASELINE = bare.WireFloor().name
 
@@ -62,6 +62,7 @@ def floors_and_peers() -> list[workloads.Contestant]:
         bare.WireFloor(),
         bare.WireFloor("wire floor again"),
         bare.RayFloor(),
+        relay.Relay(),
         peers.OneDictActor(),
         peers.ThreeDictActors(),
         peers.Redis(),

@@ -93,15 +93,37 @@ class Store(Served):
         shutil.rmtree(self._folder, ignore_errors=True)
 
 
+class BlockingStore(Store):
+    """A Store that uses the blocking client for single requests made one at a time."""
+
+    async def start(self) -> None:
+        await super().start()
+        assert self._cluster is not None
+        self._blocking = self._held.enter_context(
+            dynamo_ray.connect(self._cluster.name, coordination=self._coordination)
+        )
+
+    async def put(self, key: bytes, value: bytes) -> object:
+        if self.in_flight == 1:
+            return self._blocking.put(key, value)
+        return await self.client.put(key, value)
+
+    async def get(self, key: bytes) -> bytes | None:
+        if self.in_flight == 1:
+            return self._blocking.get(key).value
+        return (await self.client.get(key)).value
+
+
 def stores() -> list[Store]:
     """Return the configurations of dynamo_ray to benchmark."""
     return [
-        Store("dynamo_ray"),
+        BlockingStore("dynamo_ray"),
+        Store("dynamo_ray, asyncio"),
         Store("dynamo_ray, encrypted", is_encrypted=True),
         Store("dynamo_ray, client coordinates", coordination="client"),
-        Store("dynamo_ray, memory", durability="memory"),
-        Store("dynamo_ray, synced", durability="synced"),
-        Store("dynamo_ray, 5 nodes", nodes=5, coordinators=2),
+        BlockingStore("dynamo_ray, memory", durability="memory"),
+        BlockingStore("dynamo_ray, synced", durability="synced"),
+        BlockingStore("dynamo_ray, 5 nodes", nodes=5, coordinators=2),
     ]
 
 

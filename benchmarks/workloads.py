@@ -187,6 +187,8 @@ async def measure(
 
 async def load_and_check(contestant: Contestant, space: Keyspace) -> None:
     """Load all keys into a store, and assert that reads return the values that were written."""
+    if "put_many" not in contestant.verbs:  # the relay stores nothing
+        return
     contestant.in_flight = 1
     for batch in space.batches:
         await contestant.put_many(batch)
@@ -226,7 +228,8 @@ async def compare(
         turn, idle = number % len(contestants), await idle_cores()
         for workload in workloads:
             for contestant in [*contestants[turn:], *contestants[:turn]]:
-                if workload.verb in contestant.verbs:
+                most = getattr(contestant, "max_in_flight", workload.in_flight)
+                if workload.verb in contestant.verbs and workload.in_flight <= most:
                     taken = await measure(contestant, workload, space, seconds, idle)
                     results.setdefault((workload.name, contestant.name), []).append(taken)
     return results
