@@ -1,4 +1,7 @@
-"""The background thread and event loop that all synchronous clients of a process share."""
+"""The background thread and event loop that the synchronous clients of a process share.
+
+Clients with `coordination="client"` share a second one.
+"""
 
 from __future__ import annotations
 
@@ -14,6 +17,7 @@ from typing import Any, NoReturn, Protocol
 import uvloop
 
 from dynamo_ray.errors import ClosedError
+from dynamo_ray.wire.event_loop import new_event_loop
 
 # This module uses no locks, because a signal handler that calls a client could deadlock on a lock
 # held by the thread that it interrupted. Other threads change shared state only through atomic set,
@@ -22,7 +26,6 @@ from dynamo_ray.errors import ClosedError
 SHUTDOWN_S = 5.0
 CLOSING_S = 0.01  # time for connections to finish closing
 THREAD = "dynamo_ray-client"
-SHARED = "shared"
 CLOSED = "the client is closed; connect again"
 INTERRUPTED = "the client was closed during the call; the operation may have been applied"
 OWN_THREAD = (
@@ -105,8 +108,10 @@ def _discard_error(task: asyncio.Future[Any]) -> None:
 
 
 class BackgroundLoop:
-    def __init__(self, process: _Process) -> None:
-        self.loop = uvloop.new_event_loop()
+    def __init__(self, process: _Process, coordinates: bool) -> None:
+        # A coordinator needs the members' loop. For everything else, uvloop is faster.
+        self.loop = new_event_loop() if coordinates else uvloop.new_event_loop()
+        self._coordinates = coordinates
         self.users: set[User] = set()
         self.is_ending = False
         self._is_stopped = False
@@ -181,8 +186,8 @@ class BackgroundLoop:
         if self.users:  # a client registered before it could see the flag
             self.is_ending = False
             return
-        if self._process.shared.get(SHARED) is self:
-            del self._process.shared[SHARED]
+        if self._process.shared.get(self._coordinates) is self:
+            del self._process.shared[self._coordinates]
         self.loop.create_task(_end(()))
 
     def end(self) -> None:
@@ -205,7 +210,7 @@ class BackgroundLoop:
 
 class _Process:
     def __init__(self) -> None:
-        self.shared: dict[str, BackgroundLoop] = {}
+        self.shared: dict[bool, BackgroundLoop] = {}  # by whether it runs coordinators
         self.loops: set[BackgroundLoop] = set()
         self.is_ending = False
 
@@ -213,13 +218,13 @@ class _Process:
 _state = _Process()
 
 
-def enter(user: User) -> BackgroundLoop:
+def enter(user: User, coordinates: bool = False) -> BackgroundLoop:
     while True:
         here = _state
-        background = here.shared.get(SHARED)
+        background = here.shared.get(coordinates)
         if background is None:
-            created = BackgroundLoop(here)
-            background = here.shared.setdefault(SHARED, created)
+            created = BackgroundLoop(here, coordinates)
+            background = here.shared.setdefault(coordinates, created)
             if background is not created:  # another thread or a signal handler was faster
                 created.end()
         background.users.add(user)

@@ -40,13 +40,13 @@ Operation = Callable[[AsyncClient], Coroutine[Any, Any, Any]]
 
 
 class _InnerClient:
-    def __init__(self, opener: Opener) -> None:
+    def __init__(self, opener: Opener, coordinates: bool) -> None:
         self.client: AsyncClient | None = None  # None until connected
         self.direct: DirectCalls | None = None
         self.is_closed = False
         self._opener = opener
         self._opening: asyncio.Task[AsyncClient] | None = None
-        self.background = enter(self)
+        self.background = enter(self, coordinates)
 
     def run(self, work: Coroutine[Any, Any, Any]) -> Any:
         if self.background.in_own_thread:
@@ -136,9 +136,14 @@ class Client(BlockingMethods):
     """
 
     def __init__(
-        self, opener: Opener, restore: tuple[Any, ...] | None = None, lazily: bool = False
+        self,
+        opener: Opener,
+        restore: tuple[Any, ...] | None = None,
+        lazily: bool = False,
+        coordinates: bool = False,
     ) -> None:
         self._opener = opener
+        self._coordinates = coordinates  # the coordinator runs in this process
         self._restore = restore
         self._options: dict[str, Any] = {}
         self._shared = _Shared()
@@ -351,7 +356,7 @@ class Client(BlockingMethods):
             return inner
         if shared.is_closed:
             raise closed_error(CLOSED)
-        created = _InnerClient(self._opener)
+        created = _InnerClient(self._opener, self._coordinates)
         inner = shared.held.setdefault(pid, created)
         if inner is not created:  # another thread or a signal handler was faster
             created.close(0)

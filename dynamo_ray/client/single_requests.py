@@ -7,6 +7,8 @@ threads, on a connection that the event loop lends them until it needs the conne
 from __future__ import annotations
 
 import asyncio
+import math
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -18,12 +20,14 @@ from dynamo_ray.client.session import Session
 from dynamo_ray.client.traffic import FlowControl
 from dynamo_ray.native import module
 from dynamo_ray.wire.connections import Connection
+from dynamo_ray.wire.event_loop import LeasingLoop
 
 POLL_S = HEDGE_S / 4
 MIN_TIMEOUT_S = 4 * HEDGE_S  # operations with a shorter time-out take the slow path
 # Concurrent operations are more efficient in batches. So if two threads wanted the connection at
 # the same time, it is not lent again for this long.
 CONTENDED_S = 0.1
+UNUSED_S = 0.5  # stop lending if no caller has used a loan for this long
 
 
 class SingleRequests:
@@ -32,6 +36,7 @@ class SingleRequests:
     def __init__(self, traffic: FlowControl, puts: OperationKind, gets: OperationKind) -> None:
         self.sender: Any = None
         self.wants_loan = False  # a blocking caller is likely to use a lent connection
+        self._used_at = -math.inf
         self._traffic = traffic
         self._kinds = gets, puts
         self._channels: dict[Connection, Channel] = {}  # for connections that have a sender
@@ -43,35 +48,55 @@ class SingleRequests:
 
     def lend(self) -> None:
         """Lend the current connection to blocking callers, if they want it and it is idle."""
-        sender = self.sender
-        if not self.wants_loan or sender is None:
+        sender, loop = self.sender, self._traffic.loop
+        if sender is None or not self.wants_loan:
             return
         connection = sender.connection
-        if not isinstance(connection, Connection) or not connection.is_idle:
-            return
-        is_in_use = sender.has_loan or sender.is_waiting or sender.has_caller
-        if is_in_use or runtime.monotonic() < sender.contended_at + CONTENDED_S:
-            return
-        if (loan := connection.lend()) is None:
-            return
-        try:
-            sender.borrow(loan)
-        except OSError:  # no file descriptor is left
-            return
-        connection.suspend(partial(self._give_back, connection))
-        if not sender.is_used:
-            sender.is_used = True
-            self._begin(connection, self._channels[connection])
+        if not isinstance(connection, Connection):  # the coordinator is in this process
+            if isinstance(loop, LeasingLoop):
+                loop.call_on_wait(partial(self._admit_guests, loop))
+        elif connection.is_idle and _is_free(sender) and (loan := connection.lend()) is not None:
+            if self._borrow(sender, loan):
+                connection.suspend(partial(self._give_back, connection))
 
     def reclaim(self) -> None:
         """Take back all lent connections. Their operations continue on the slow path."""
         for connection in tuple(self._channels):
             connection.reclaim()
 
+    def _admit_guests(self, loop: LeasingLoop) -> Callable[[], None] | None:
+        sender = self.sender
+        if not self.wants_loan:
+            loop.call_on_wait(None)
+        elif sender is not None and _is_free(sender):
+            connection = sender.connection
+            link = connection.admit_guests(loop)
+            if link is not None and self._borrow(sender, connection.lend(), link):
+                return partial(self._evict_guest, connection)
+        return None
+
+    def _evict_guest(self, connection: Any) -> None:
+        unread, _ = self._give_back(connection)
+        if unread:
+            self._traffic.loop.call_soon(connection.data_received, unread)
+
+    def _borrow(self, sender: Any, *terms: Any) -> bool:
+        try:
+            sender.borrow(*terms)
+        except OSError:  # no file descriptor is left
+            return False
+        if not sender.is_used:
+            sender.is_used = True
+            self._begin(sender.connection, self._channels[sender.connection])
+        return True
+
     def _give_back(self, connection: Connection) -> tuple[bytes, bool]:
         sender: Any = connection.interceptor
         reads, unread, is_closed = sender.give_back()
-        self.wants_loan = bool(reads)
+        now = runtime.monotonic()
+        if reads:
+            self._used_at = now
+        self.wants_loan = now < self._used_at + UNUSED_S
         self._resume(connection)
         return unread, is_closed
 
@@ -161,3 +186,8 @@ class SingleRequests:
             partial(request.on_failure, channel),
             left_s + LATE_REPLY_S,
         )
+
+
+def _is_free(sender: Any) -> bool:
+    is_in_use = sender.has_loan or sender.is_waiting or sender.has_caller
+    return not is_in_use and runtime.monotonic() >= sender.contended_at + CONTENDED_S

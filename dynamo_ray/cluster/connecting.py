@@ -132,7 +132,7 @@ def client_of(way: Way, lazily: bool = False) -> Client:
         return _client(way, session)
 
     # An unpickled client must be lazy: Ray unpickles under a lock that a lookup by name needs.
-    return Client(connected, restore=(client_of, (way, True)), lazily=lazily)
+    return Client(connected, (client_of, (way, True)), lazily, way.coordination == "client")
 
 
 async def open_async(way: Way, members_only: bool = False) -> AsyncClient:

@@ -3,7 +3,9 @@
  * The event loop lends its connection (`borrow`), and can reclaim it at any moment (`give_back`).
  * A caller touches the socket only while it holds the GIL, and releases the GIL only to wait in
  * `poll`. After each wait it checks whether the loan still exists. The event loop also takes over
- * if the reply is late, so the wait needs no time-out. */
+ * if the reply is late, so the wait needs no time-out.
+ *
+ * If the coordinator is in this process, the caller is a guest of its lease instead (guest.h). */
 #include "sender.h"
 
 #include <errno.h>
@@ -13,8 +15,9 @@
 #include <unistd.h>
 
 #include "frames.h"
+#include "guest.h"
 
-enum { READ_BYTES = 1 << 14, MAX_REPLY_BYTES = 1 << 19 };
+enum { READ_BYTES = 1 << 14, MAX_REPLY_BYTES = 1 << 19, MAX_SOCKETS = 64 };
 /* After a pause of this length, check that the connection is still open before sending. */
 static const double IDLE_S = 0.001;
 
@@ -40,13 +43,16 @@ static SocketState peek(int fd) {
     return got > 0 ? HAS_DATA : got < 0 && would_block() ? QUIET : CLOSED;
 }
 
-/* borrow(loan): must be called in the event loop's thread, with no operation in flight. */
-PyObject *sender_borrow(Sender *sender, PyObject *loan) {
+/* borrow(loan, local link=None): must be called in the event loop's thread. */
+PyObject *sender_borrow(Sender *sender, PyObject *args) {
+    PyObject *loan, *local = NULL;
+    if (!PyArg_ParseTuple(args, "O|O!", &loan, &LinkType, &local)) return NULL;
     if (sender->is_waiting || sender->has_caller || sender->loan.is_active) {
         PyErr_SetString(PyExc_RuntimeError, "borrow() needs a sender that is not in use");
         return NULL;
     }
     if (sender->wake[0] < 0 && !open_pipe(sender->wake)) return PyErr_SetFromErrno(PyExc_OSError);
+    Py_XSETREF(sender->local, (Link *)Py_XNewRef(local));
     sender->loop_thread = PyThread_get_thread_ident();
     return begin_loan(&sender->loan, loan) ? Py_NewRef(Py_None) : NULL;
 }
@@ -60,7 +66,8 @@ PyObject *sender_give_back(Sender *sender, PyObject *Py_UNUSED(unused)) {
     sender->loan.is_active = false;
     /* The write fails only if the pipe is full, which wakes the caller too. */
     if (sender->has_caller && write(sender->wake[1], "", 1) < 0) errno = 0;
-    bool is_closed = sender->in.size == 0 && peek(sender->loan.fd) == CLOSED;
+    bool is_closed = sender->local == NULL && sender->in.size == 0 &&
+                     peek(sender->loan.fd) == CLOSED;
     PyObject *unread = PyBytes_FromStringAndSize((const char *)sender->in.ptr,
                                                  (Py_ssize_t)sender->in.size);
     clear_buffer(&sender->in);
@@ -72,29 +79,47 @@ PyObject *sender_give_back(Sender *sender, PyObject *Py_UNUSED(unused)) {
     return Py_BuildValue("KNO", (unsigned long long)chunks, unread, is_closed ? Py_True : Py_False);
 }
 
-/* Wait until the socket is readable or the loan has ended. Returns false if a signal handler has
- * raised an exception. */
-static bool wait_for_input(Sender *sender) {
-    struct pollfd fds[2] = {{sender->loan.fd, POLLIN, 0}, {sender->wake[0], POLLIN, 0}};
+/* Wait until one of `count` sockets is readable or the loan has ended. `fds` must have space for one
+ * more. Returns false if a signal handler has raised an exception. */
+static bool wait_for_input(Sender *sender, struct pollfd *fds, int count) {
+    struct pollfd *wake = &fds[count];
     char drained[64];
     int ready;
+    *wake = (struct pollfd){sender->wake[0], POLLIN, 0};
     Py_BEGIN_ALLOW_THREADS
-    ready = poll(fds, 2, -1);
+    ready = poll(fds, (nfds_t)count + 1, -1);
     Py_END_ALLOW_THREADS
-    if (fds[1].revents && read(fds[1].fd, drained, sizeof drained) < 0) errno = 0;
+    if (wake->revents && read(wake->fd, drained, sizeof drained) < 0) errno = 0;
     return ready >= 0 || PyErr_CheckSignals() == 0;
 }
 
-/* Append the socket's input to `sender->in`. Returns false if the event loop must continue. */
-static bool receive(Sender *sender, double now) {
+/* The following two functions wait for input, and set `now` to the time at which it arrived. They
+ * return false if the event loop must continue the operation, or on error. */
+
+static bool receive(Sender *sender, double *now) {
+    struct pollfd fds[2] = {{sender->loan.fd, POLLIN, 0}};
     Buffer *in = &sender->in;
-    uint8_t *pos = reserve(in, READ_BYTES);
+    if (!wait_for_input(sender, fds, 1) || !read_clock(sender->clock, now)) return false;
+    uint8_t *pos = sender->loan.is_active ? reserve(in, READ_BYTES) : NULL;
     ssize_t got = pos == NULL ? 0 : recv(sender->loan.fd, pos, in->cap - in->size, 0);
     if (got <= 0) return got < 0 && would_block();
     in->size += (size_t)got;
-    sender->loan.chunks++;
-    sender->loan.arrived_at = now;
     return true;
+}
+
+static bool receive_as_guest(Sender *sender, double *now) {
+    struct pollfd fds[MAX_SOCKETS + 1];
+    Link *local = sender->local;
+    int count = local->lease->must_end ? -1 : guest_sockets(local, fds, MAX_SOCKETS), rc = 1;
+    if (count < 0 || !wait_for_input(sender, fds, count) || !read_clock(sender->clock, now))
+        return false;
+    if (!sender->loan.is_active) return false;
+    for (int i = 0; i < count && rc == 1; i++)
+        if (fds[i].revents) rc = guest_receive(local, fds[i].fd);
+    if (rc < 0 || !append_bytes(&sender->in, (Slice){local->input.ptr, local->input.size}))
+        return false;
+    clear_buffer(&local->input);
+    return rc == 1 || sender->in.size > 0;
 }
 
 static bool needs_more(const Buffer *in) {
@@ -108,8 +133,9 @@ static bool needs_more(const Buffer *in) {
 static PyObject *await_reply(Sender *sender) {
     double now;
     do {
-        if (!wait_for_input(sender) || !read_clock(sender->clock, &now)) return NULL;
-        if (!sender->loan.is_active || !receive(sender, now)) return NULL;
+        if (!(sender->local != NULL ? receive_as_guest : receive)(sender, &now)) return NULL;
+        sender->loan.chunks++;
+        sender->loan.arrived_at = now;
     } while (needs_more(&sender->in));
     Slice payload = frame_payload(sender->in.ptr, sender->in.size);
     if (payload.ptr == NULL || FRAME_HEAD + payload.size != sender->in.size) return NULL;
@@ -129,7 +155,7 @@ static bool can_send(Sender *sender, double now) {
         return false;
     if (sender->in.size || loan->unsent.size || loan->remote_ms < 0) return false;
     if (PyThread_get_thread_ident() == sender->loop_thread) return false;
-    return now < loan->arrived_at + IDLE_S || peek(loan->fd) == QUIET;
+    return sender->local != NULL || now < loan->arrived_at + IDLE_S || peek(loan->fd) == QUIET;
 }
 
 /* call(row, options, waiter) returns one of:
@@ -150,8 +176,11 @@ PyObject *sender_call(Sender *sender, PyObject *const *args, Py_ssize_t count) {
     if (!read_clock(sender->clock, &now)) return NULL;
     if (!can_send(sender, now)) Py_RETURN_FALSE;
     if (!encode_request(sender, &operation, loan->last + 2, remote_now_ms(loan, now))) return NULL;
-    loan->last += 2;
-    if (!send_on_loan(loan, (Slice){sender->out.ptr, sender->out.size})) return NULL;
+    Slice frame = {sender->out.ptr, sender->out.size};
+    int is_sent = sender->local != NULL ? guest_send(sender->local, frame)
+                                        : send_on_loan(loan, frame) ? 1 : -1;
+    if (is_sent != 0) loan->last += 2;
+    if (is_sent <= 0) return is_sent < 0 ? NULL : Py_NewRef(Py_None);
     track_request(sender, &operation, args[2], now);
     if (loan->unsent.size) return Py_NewRef(args[2]);
     sender->has_caller = true;

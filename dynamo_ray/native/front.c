@@ -59,7 +59,9 @@ static void hand_over(Front *front, Pending *req) {
 static bool open_peer(Front *front, Peer *peer) {
     if (peer->is_open) return true;
     if (peer->connection == NULL) return false;
-    int is_borrowed = front->lease.lease != NULL && peer->link != NULL ? borrow_link(peer->link) : 0;
+    const Lease *lease = front->lease.lease;
+    if (is_for_guests(front) && (peer->link == NULL || !peer->link->loan.is_active)) return false;
+    int is_borrowed = lease != NULL && peer->link != NULL ? borrow_link(peer->link) : 0;
     if (is_borrowed) {
         const Loan *loan = &peer->link->loan;
         peer->last = loan->last;

@@ -122,6 +122,11 @@ typedef struct {
 
 extern PyTypeObject FrontType;
 
+/* Return whether the caller may be a guest (guest.h), which must not call Python. */
+static inline bool is_for_guests(const Front *front) {
+    return front->lease.lease != NULL && front->lease.lease->has_guests;
+}
+
 /* ---- front.c */
 
 /* Return a request's weight for admission control: KEY_COST per key plus the size of the values. */

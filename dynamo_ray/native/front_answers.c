@@ -217,10 +217,10 @@ void record_latencies(Front *front, double now) {
     flush_latencies(&front->puts, now);
 }
 
-/* Send the answer, or keep it for `end`. Returns false on error. */
+/* Send the answer, or keep it for `end`. Returns false if the slow path must answer. */
 static bool deliver(Front *front, Pending *req) {
     int rc = req->handle == NULL ? answer_in_lease(front, req) : 0;
-    if (rc != 0) return rc == 1;
+    if (rc != 0 || is_for_guests(front)) return rc == 1;
     PyObject *result = report_request(req) ? build_answer(front, req) : NULL;
     bool ok = result != NULL && PyList_Append(front->answers, result) == 0;
     Py_XDECREF(result);

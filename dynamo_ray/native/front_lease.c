@@ -42,7 +42,6 @@ static int start_request(Front *front, Link *link, Slice payload) {
     FrontLease *lease = &front->lease;
     const Allowance *allowance = &link->allowance;
     const ClientRequest *request = &front->parsed;
-    if (!read_allowance(link)) return -1;
     if (lease->requests >= allowance->requests) return 0;
     if (!read_client_frame(&front->parsed, &front->limits, payload.ptr, payload.size)) return 0;
     double expires = (double)request->expires_ms / 1000, latest = front->now + lease->max_timeout_s;
@@ -126,6 +125,7 @@ static Py_ssize_t receive(Link *link, Slice chunk) {
     int rc = 1;
     front->now = link->lease->now;
     front->wall_ms = link->lease->wall_ms;
+    if (link->index < 0 && !read_allowance(link)) return -1;
     while (rc == 1 && (payload = frame_payload(chunk.ptr + handled, chunk.size - handled)).ptr) {
         rc = link->index < 0
                  ? start_request(front, link, payload)

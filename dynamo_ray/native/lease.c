@@ -5,6 +5,7 @@
 
 #include "frames.h"
 #include "functions.h"
+#include "guest.h"
 #include "timing.h"
 
 static const FastPath *const FAST_PATHS[] = {&NODE_PATH, &FRONT_PATH};
@@ -51,7 +52,7 @@ int borrow_link(Link *link) {
     return rc;
 }
 
-static int acquire_path(Link *link) {
+int acquire_path(Link *link) {
     Lease *lease = link->lease;
     for (Py_ssize_t i = 0; i < lease->held_count; i++)
         if (lease->held[i].path == link->path) return 1;
@@ -61,6 +62,8 @@ static int acquire_path(Link *link) {
 }
 
 bool link_send(Link *link, Slice bytes) {
+    if (link->is_local) return append_bytes(&link->input, bytes) || PyErr_NoMemory() != NULL;
+    if (link->lease->has_guests) mute_link(link, true);
     bool ok = send_on_loan(&link->loan, bytes);
     if (link->loan.unsent.size) link->lease->must_end = true;
     return ok;
@@ -77,12 +80,21 @@ static void keep_error(FirstError *first) {
     else PyErr_WriteUnraisable(NULL);
 }
 
+static bool pass_to_python(Link *link, Slice input) {
+    if (input.size == 0 || link->is_closed) return true;
+    PyObject *result = PyObject_CallMethod(link->connection, "data_received", "y#", input.ptr,
+                                           (Py_ssize_t)input.size);
+    Py_XDECREF(result);
+    return result != NULL;
+}
+
 /* Also preserves an exception that was set before. */
 bool lease_end(Lease *lease) {
     FirstError error = {NULL, NULL, NULL};
     keep_error(&error);
     Py_ssize_t links = PyList_GET_SIZE(lease->links);
     if (links) lease->ends++;
+    lease->has_guests = false;
     for (Py_ssize_t i = 0; i < lease->held_count; i++) {
         HeldPath held = lease->held[i];
         if (held.ops->flush != NULL && !held.ops->flush(held.path, lease)) keep_error(&error);
@@ -90,14 +102,20 @@ bool lease_end(Lease *lease) {
     /* Return the sockets first, because releasing a fast path may send messages. */
     for (Py_ssize_t i = 0; i < links; i++) {
         Link *link = (Link *)PyList_GET_ITEM(lease->links, i);
+        mute_link(link, false);
         if (!end_loan(&link->loan, link->connection)) keep_error(&error);
     }
-    if (links && PyList_SetSlice(lease->links, 0, links, NULL)) keep_error(&error);
     while (lease->held_count) {
         HeldPath held = lease->held[--lease->held_count];
         if (!held.ops->release(held.path)) keep_error(&error);
         Py_DECREF(held.path);
     }
+    for (Py_ssize_t i = 0; i < links; i++) {
+        Link *link = (Link *)PyList_GET_ITEM(lease->links, i);
+        if (!pass_to_python(link, (Slice){link->input.ptr, link->input.size})) keep_error(&error);
+        clear_buffer(&link->input);
+    }
+    if (links && PyList_SetSlice(lease->links, 0, links, NULL)) keep_error(&error);
     lease->must_end = false;
     lease->has_run_python = true;
     PyErr_Restore(error.type, error.value, error.trace);
@@ -125,12 +143,7 @@ static bool is_wanted(Link *link, Slice chunk) {
     return !reader.failed && link->ops->wants(link, call, kind);
 }
 
-/* Return the number of bytes that the fast path has handled, or -1 on error. */
-static Py_ssize_t serve(Link *link, Slice chunk) {
-    if (!is_wanted(link, chunk)) return 0;
-    int rc = borrow_link(link);
-    if (rc == 1) rc = acquire_path(link);
-    if (rc != 1) return rc;
+Py_ssize_t serve_input(Link *link, Slice chunk) {
     if (!read_clocks(link->lease)) return -1;
     link->loan.chunks++;
     link->loan.arrived_at = link->lease->now;
@@ -139,17 +152,15 @@ static Py_ssize_t serve(Link *link, Slice chunk) {
 
 bool lease_receive(Link *link, Slice chunk) {
     Lease *lease = link->lease;
-    Py_ssize_t handled = serve(link, chunk);
+    int rc = is_wanted(link, chunk) ? borrow_link(link) : 0;
+    if (rc == 1) rc = acquire_path(link);
+    Py_ssize_t handled = rc == 1 ? serve_input(link, chunk) : rc;
     if (handled == (Py_ssize_t)chunk.size && !lease->must_end) {
         lease->chunks++;
         return true;
     }
-    if (!lease_end(lease)) return false;
-    if (handled == (Py_ssize_t)chunk.size || link->is_closed) return true;
-    PyObject *result = PyObject_CallMethod(link->connection, "data_received", "y#",
-                                           chunk.ptr + handled, (Py_ssize_t)chunk.size - handled);
-    Py_XDECREF(result);
-    return result != NULL;
+    return lease_end(lease) &&
+           pass_to_python(link, (Slice){chunk.ptr + handled, chunk.size - (size_t)handled});
 }
 
 /* ---- Link, for Python */
@@ -219,6 +230,7 @@ static void link_dealloc(Link *link) {
     Py_XDECREF(link->lease);
     Py_XDECREF(link->connection);
     PyMem_Free(link->loan.unsent.ptr);
+    PyMem_Free(link->input.ptr);
     Py_TYPE(link)->tp_free(link);
 }
 
@@ -294,6 +306,8 @@ static void lease_dealloc(Lease *lease) {
 
 static PyMethodDef lease_methods[] = {
     {"end", (PyCFunction)lease_end_method, METH_NOARGS, "Return everything that was borrowed."},
+    {"admit_guests", (PyCFunction)admit_guests, METH_VARARGS,
+     "Borrow all that other threads need for their requests. Return whether that was possible."},
     {NULL, NULL, 0, NULL},
 };
 

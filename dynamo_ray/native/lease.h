@@ -30,6 +30,9 @@ typedef struct {
     PyObject *handler;   /* its Python side, with the methods `lend` and `take_back` */
     Py_ssize_t index;    /* the index of a coordinator's connection to a node, else -1 */
     char is_closed;
+    bool is_local; /* a guest's link, which has no socket (guest.h) */
+    bool is_muted; /* guests read the socket, and the event loop does not watch it */
+    Buffer input;  /* what a guest has read but not handled; for a local link, its answers */
     Loan loan;
     Allowance allowance;
 } Link;
@@ -69,6 +72,8 @@ struct Lease {
     bool must_end;       /* set by a fast path that needs Python before the next chunk */
     bool has_run_python; /* callbacks may have been scheduled; reset by the poller */
     bool is_busy;
+    bool has_guests; /* other threads may use the lease, so it must not call Python */
+    int epoll;
     uint64_t chunks, ends; /* the chunks served without Python; the leases ended */
 };
 
@@ -81,6 +86,12 @@ bool lease_clock(const Lease *lease, double *now);
 
 /* Borrow a link's socket unless it is borrowed already. Returns 1, 0 if refused, or -1 on error. */
 int borrow_link(Link *link);
+
+/* Borrow the state of a link's fast path unless it is borrowed already. Returns the same. */
+int acquire_path(Link *link);
+
+/* Pass input of a borrowed link to its fast path. Returns the bytes handled, or -1 on error. */
+Py_ssize_t serve_input(Link *link, Slice chunk);
 
 /* Send on a borrowed link. If bytes remain, the lease must end. Returns false on error. */
 bool link_send(Link *link, Slice bytes);

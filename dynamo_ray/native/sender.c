@@ -282,6 +282,7 @@ static int sender_init(Sender *sender, PyObject *args, PyObject *Py_UNUSED(kwarg
 
 static int sender_traverse(Sender *sender, visitproc visit, void *arg) {
     Py_VISIT(sender->connection);
+    Py_VISIT(sender->local);
     Py_VISIT(sender->loop);
     Py_VISIT(sender->clock);
     Py_VISIT(sender->on_first);
@@ -295,6 +296,7 @@ static int sender_traverse(Sender *sender, visitproc visit, void *arg) {
 static int sender_clear(Sender *sender) {
     clear_request(sender);
     Py_CLEAR(sender->connection);
+    Py_CLEAR(sender->local);
     Py_CLEAR(sender->loop);
     Py_CLEAR(sender->clock);
     Py_CLEAR(sender->on_first);
@@ -319,7 +321,7 @@ static PyMethodDef sender_methods[] = {
      "Send an operation and return its future, or None if it needs the slow path."},
     {"call", (PyCFunction)(void (*)(void))sender_call, METH_FASTCALL,
      "Send an operation on the borrowed connection, and wait for its result in this thread."},
-    {"borrow", (PyCFunction)sender_borrow, METH_O, "Let other threads use the connection."},
+    {"borrow", (PyCFunction)sender_borrow, METH_VARARGS, "Let other threads use the connection."},
     {"give_back", (PyCFunction)sender_give_back, METH_NOARGS,
      "End the loan. Return (number of reads, unprocessed input, whether the socket is closed)."},
     {"begin", (PyCFunction)sender_begin, METH_O, "Return whether a reply is awaited."},

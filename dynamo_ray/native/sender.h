@@ -6,7 +6,7 @@
 #define DYNAMO_RAY_SENDER_H
 
 #include "bytes.h"
-#include "loan.h"
+#include "lease.h"
 #include "timing.h"
 
 /* The arguments of an operation, which Python passes as a row and a BatchOptions tuple. */
@@ -37,6 +37,7 @@ typedef struct {
     Buffer out;
     /* The remaining fields belong to direct.c. */
     Loan loan;
+    Link *local; /* set if the coordinator is in this process; the loan then has no socket */
     Buffer in;
     int wake[2]; /* a pipe that interrupts the caller's wait; -1 until the first loan */
     unsigned long loop_thread;
@@ -61,7 +62,7 @@ PyObject *decode_reply(Sender *sender, Slice payload);
 void record_latency(Sender *sender, double now);
 
 /* The methods in direct.c. */
-PyObject *sender_borrow(Sender *sender, PyObject *loan);
+PyObject *sender_borrow(Sender *sender, PyObject *args);
 PyObject *sender_give_back(Sender *sender, PyObject *unused);
 PyObject *sender_call(Sender *sender, PyObject *const *args, Py_ssize_t count);
 

@@ -42,6 +42,7 @@ from dynamo_ray.wire.errors import FrameError
 if TYPE_CHECKING:
     from dynamo_ray.server.coordinator import CoordinatorServer
     from dynamo_ray.wire.connections import Connection
+    from dynamo_ray.wire.event_loop import LeasingLoop
 
 # A message that the fast path sent to a node: (node index, kind, first key, call number, time of
 # the reply or 0 if still pending, reply payload).
@@ -136,6 +137,14 @@ class CoordinatorFastPath:
         if not self._has_routes:
             self._load_routes()
         return self._server.settings.times.timeout_max_s
+
+    def admit_guests(self, loop: LeasingLoop, local: Any) -> bool:
+        """Let other threads send requests on the link `local`, unless a request is unanswered."""
+        if self._compiled.unanswered or self.lend() is None:
+            return False
+        # Guests may read a reply late. For a ping, that would distort the node's clock reading.
+        links = tuple(one.link for one in self._connections if one is not None and one.is_idle)
+        return loop.admit_guests(local, links, self.under_way > 0)
 
     def take_back(self, gets: tuple[Any, ...], puts: tuple[Any, ...]) -> None:
         """End a lease, given the totals of the requests that it has begun and answered."""
@@ -283,6 +292,7 @@ class ClientFrames:
         self.take_frames = partial(compiled.ask_frames, self._admit)
         self.end = compiled.end_chunk
         self.lend, self.take_back = fast_path.lend, fast_path.take_back
+        self.admit_guests = fast_path.admit_guests
         self._compiled = compiled
         self._fast_path = fast_path
         self._server = server

@@ -18,8 +18,10 @@ from dynamo_ray.core.messages.kinds import STATUS, VIEW, WHERE
 from dynamo_ray.server.coordinator import CoordinatorServer
 from dynamo_ray.server.member import monotonic_ms
 from dynamo_ray.wire.calls import Channel, OnFailure, OnReply
+from dynamo_ray.wire.connections import Loan
+from dynamo_ray.wire.event_loop import LeasingLoop
 from dynamo_ray.wire.flush_scheduler import scheduler_for
-from dynamo_ray.wire.frames import FrameReader, pack
+from dynamo_ray.wire.frames import MAX_FRAME_BYTES, FrameReader, pack
 from dynamo_ray.wire.keys import CLIENT
 
 READY_S = 5.0
@@ -29,6 +31,7 @@ class LocalConnection:
     """An in-memory connection between a client and a coordinator in the same process."""
 
     role = CLIENT
+    max_frame_bytes = MAX_FRAME_BYTES
 
     def __init__(self, server: CoordinatorServer) -> None:
         self.connected = True  # set to False when the client has switched to another coordinator
@@ -38,6 +41,7 @@ class LocalConnection:
         self._last = 0
         self._waiting: dict[int, OnReply] = {}
         self._fast_path = server.interceptor_for(self)
+        self._link: Any = None
 
     # ---- called by the client
 
@@ -62,6 +66,29 @@ class LocalConnection:
         timeout_s: float,
     ) -> None:
         self._waiting[call] = on_reply
+
+    def admit_guests(self, loop: LeasingLoop) -> Any:
+        """Lend the coordinator to other threads while `loop` waits. Return their link, or None."""
+        if self._fast_path is None or not self.connected:
+            return None
+        if self._link is None:
+            self._link = loop.local_link(self)
+            self._fast_path.bind(self._link)
+        return self._link if self._fast_path.admit_guests(loop, self._link) else None
+
+    def reclaim(self) -> None:
+        """Do nothing: guests have left whenever the event loop runs a callback."""
+
+    # ---- called by the lease and the client's fast path
+
+    def lend(self) -> Loan:
+        return Loan(-1, self._last, 0, 0.0)
+
+    def take_back(self, last_call: int, chunks: int, arrived_at: float, unsent: bytes) -> None:
+        self._last = max(self._last, last_call)
+
+    def data_received(self, frames: bytes) -> None:
+        self.reply_frame(frames)
 
     # ---- called by the coordinator
 

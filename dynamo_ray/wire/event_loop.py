@@ -7,6 +7,8 @@ While the loop waits, the selector reads, handles and answers simple requests wi
 from __future__ import annotations
 
 import asyncio
+import math
+import select
 import selectors
 from collections.abc import Callable
 from typing import Any
@@ -17,6 +19,8 @@ from dynamo_ray.native import module
 from dynamo_ray.wire.connections import Connection
 
 OnError = Callable[[Connection | None, BaseException], None]
+# Lends a coordinator to other threads. Returns the function that takes it back, or None.
+OnWait = Callable[[], Callable[[], None] | None]
 
 
 def new_event_loop(is_encrypted: bool = False) -> asyncio.AbstractEventLoop:
@@ -35,13 +39,26 @@ class LeasingLoop(asyncio.SelectorEventLoop):
     def __init__(self) -> None:
         self.lease = module().Lease()
         self._links: dict[int, Any] = {}
-        super().__init__(_Selector(self.lease, self._links, self._on_error))
+        self._waits = _Selector(self.lease, self._links, self._on_error)
+        super().__init__(self._waits)
+
+    def call_on_wait(self, on_wait: OnWait | None) -> None:
+        """Call `on_wait` whenever the loop is about to wait, and its result when the wait ends."""
+        self._waits.on_wait = on_wait
+
+    def admit_guests(self, local: Any, links: tuple[Any, ...], has_calls: bool) -> bool:
+        """Let other threads use the lease (native/guest.h). Only `on_wait` may call this."""
+        return bool(self.lease.admit_guests(self._waits.epoll, local, links, has_calls))
 
     def open_link(self, connection: Connection, transport: asyncio.Transport) -> Any:
         """Let the selector read the socket of a plaintext connection, and return its link."""
         link = module().Link(self.lease, connection)
         self._links[transport.get_extra_info("socket").fileno()] = link
         return link
+
+    def local_link(self, connection: object) -> Any:
+        """Return a link for guests, whose `connection` to the coordinator has no socket."""
+        return module().Link(self.lease, connection)
 
     def close_link(self, link: Any, fd: int) -> None:
         link.is_closed = True
@@ -63,12 +80,37 @@ class LeasingLoop(asyncio.SelectorEventLoop):
 class _Selector(selectors.DefaultSelector):  # on Linux, this is EpollSelector
     def __init__(self, lease: Any, links: dict[int, Any], on_error: OnError) -> None:
         super().__init__()
-        self._wait = module().Poller(self.fileno(), lease, links, on_error).wait  # type: ignore[attr-defined]
+        self.epoll: int = self.fileno()  # type: ignore[attr-defined]
+        self.on_wait: OnWait | None = None
+        self._lease, self._on_error = lease, on_error
+        self._wait = module().Poller(self.epoll, lease, links, on_error).wait
+        self._has_events = select.poll()
+        self._has_events.register(self.epoll, select.POLLIN)
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
+        if self.on_wait is not None and timeout != 0:
+            try:
+                timeout = self._wait_with_guests(self.on_wait, timeout)
+            except Exception as error:
+                self._on_error(None, error)
+                timeout = 0
         ready = []
         for fd, events in self._wait(timeout):
             key = self.get_map().get(fd)
             if key is not None:
                 ready.append((key, events & key.events))
         return ready
+
+    def _wait_with_guests(self, on_wait: OnWait, timeout: float | None) -> float | None:
+        """Wait for an event without handling it, if guests were admitted. Return the time left."""
+        try:
+            take_back = on_wait()
+            if take_back is None:
+                return timeout
+            try:
+                self._has_events.poll(None if timeout is None else math.ceil(timeout * 1000))
+            finally:
+                take_back()
+            return 0
+        finally:
+            self._lease.end()
