@@ -367,7 +367,7 @@ def version(as_json: bool = JSON) -> None:
     from importlib import metadata
 
     import dynamo_ray
-    from dynamo_ray.native import why_unused
+    from dynamo_ray.native import has_poller, why_unused
 
     found = {"dynamo-ray": dynamo_ray.__version__}
     for name in ("ray", "pyarrow"):
@@ -377,6 +377,10 @@ def version(as_json: bool = JSON) -> None:
             found[name] = "not installed"
     found["python"] = platform.python_version()
     why = why_unused()
+    if has_poller():
+        found["loop"] = "native; uvloop with TLS"
+    else:
+        found["loop"] = f"uvloop: the native loop needs {'the C library' if why else 'Linux'}"
     found["lane"] = "Python" if why else "native"
     if as_json:
         render.show_json(found | ({"no_native_lane": why} if why else {}))

@@ -39,6 +39,11 @@ def why_unused() -> str:
     return f"{ENVIRONMENT}=0 is set" if os.environ.get(ENVIRONMENT) == "0" else found()[1]
 
 
+def has_poller() -> bool:
+    """Return whether an event loop can serve requests in C while it waits (poller.c)."""
+    return hasattr(module(), "Poller")
+
+
 @cache
 def found() -> tuple[Any, str]:
     """Import the C extension. Return (module, ""), or (None, reason) if it is unusable."""

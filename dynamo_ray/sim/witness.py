@@ -187,7 +187,7 @@ class Witness:
         mints, self.mints_in_chunk = self.mints_in_chunk, []
         puts = [put for one in mints for put in zip(one.put_ids, one.contexts, strict=True)]
         rows = zip(changes.keys, changes.before, changes.after, strict=True)
-        minted = [row for row in rows if row[2].startswith(prefix, HEAD.size)]
+        minted = [row for row in rows if (row[2] or b"").startswith(prefix, HEAD.size)]
         # A lease handles the chunk's requests in order, until one needs the slow path.
         for (key, old, new), (put_id, context) in zip(minted, puts, strict=False):
             host.history.on_minted(host.name, host.now_us, key, put_id, context, old, new)

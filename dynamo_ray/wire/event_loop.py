@@ -15,7 +15,7 @@ from typing import Any
 
 import uvloop
 
-from dynamo_ray.native import module
+from dynamo_ray.native import has_poller, module
 from dynamo_ray.wire.connections import Connection
 
 OnError = Callable[[Connection | None, BaseException], None]
@@ -28,7 +28,7 @@ def new_event_loop(is_encrypted: bool = False) -> asyncio.AbstractEventLoop:
 
     C code cannot read TLS connections, and uvloop is faster than asyncio for them.
     """
-    if is_encrypted or not hasattr(module(), "Poller"):
+    if is_encrypted or not has_poller():
         return uvloop.new_event_loop()
     return LeasingLoop()
 
@@ -80,7 +80,7 @@ class LeasingLoop(asyncio.SelectorEventLoop):
 class _Selector(selectors.DefaultSelector):  # on Linux, this is EpollSelector
     def __init__(self, lease: Any, links: dict[int, Any], on_error: OnError) -> None:
         super().__init__()
-        self.epoll: int = self.fileno()  # type: ignore[attr-defined]
+        self.epoll: int = self.fileno()
         self.on_wait: OnWait | None = None
         self._lease, self._on_error = lease, on_error
         self._wait = module().Poller(self.epoll, lease, links, on_error).wait

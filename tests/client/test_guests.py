@@ -18,12 +18,12 @@ from dynamo_ray.client.blocking import Client
 from dynamo_ray.client.results import CONCURRENT
 from dynamo_ray.client.session import Session
 from dynamo_ray.core.membership.ring import partition_of
-from dynamo_ray.native import module
+from dynamo_ray.native import has_poller
 from dynamo_ray.server.embedded import embedded_channel
 from tests.client.test_direct import wait
 from tests.server.loopback import Threaded
 
-pytestmark = pytest.mark.skipif(not hasattr(module(), "Poller"), reason="needs epoll and C code")
+pytestmark = pytest.mark.skipif(not has_poller(), reason="needs epoll and C code")
 
 
 class Setup:

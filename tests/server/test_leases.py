@@ -20,7 +20,7 @@ from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.messages.encoding import from_fields, to_fields
 from dynamo_ray.core.messages.messages import Code, Fetch, Fetched, Mint, Minted, Refused
 from dynamo_ray.core.settings import Limits, Settings
-from dynamo_ray.native import module
+from dynamo_ray.native import has_poller
 from dynamo_ray.server import node as nodes
 from dynamo_ray.server.node_fast_path import NodeFastPath
 from dynamo_ray.storage import disk as disks
@@ -34,7 +34,7 @@ from dynamo_ray.wire.keys import peer_credentials
 from tests.server.loopback import HOST, Loopback, until
 from tests.server.loopback import run_for_real as run
 
-pytestmark = pytest.mark.skipif(not hasattr(module(), "Poller"), reason="needs epoll and C code")
+pytestmark = pytest.mark.skipif(not has_poller(), reason="needs epoll and C code")
 SINGLE = Settings(n=1, r=1, w=1, partitions=4)
 MINT_MS = 2000
 
