@@ -161,7 +161,7 @@ class SingleRequests:
     def _on_lost(self) -> None:
         for connection in [one for one in self._channels if not one.connected]:
             self._hand_over(connection)
-            del self._channels[connection]
+            self._channels.pop(connection, None)  # the retry may have found more lost connections
 
     def _hand_over(self, connection: Connection) -> None:
         sender: Any = connection.interceptor

@@ -13,8 +13,9 @@ void mute_link(Link *link, bool is_muted) {
     if (link->is_muted == is_muted) return;
     link->is_muted = is_muted;
 #ifdef __linux__
-    /* A lent socket has nothing to write, so the event loop watches it only for input. */
-    struct epoll_event event = {is_muted ? 0 : EPOLLIN, {.fd = link->loan.fd}};
+    /* A lent socket has nothing to write. The event loop must still notice if the node closes it,
+     * or a later put would be sent there and have an unknown outcome. */
+    struct epoll_event event = {is_muted ? EPOLLRDHUP : EPOLLIN, {.fd = link->loan.fd}};
     epoll_ctl(link->lease->epoll, EPOLL_CTL_MOD, link->loan.fd, &event);
 #endif
 }

@@ -144,7 +144,7 @@ class CoordinatorFastPath:
             return False
         # Guests may read a reply late. For a ping, that would distort the node's clock reading.
         links = tuple(one.link for one in self._connections if one is not None and one.is_idle)
-        return loop.admit_guests(local, links, self.under_way > 0)
+        return any(links) and loop.admit_guests(local, links, self.under_way > 0)
 
     def take_back(self, gets: tuple[Any, ...], puts: tuple[Any, ...]) -> None:
         """End a lease, given the totals of the requests that it has begun and answered."""

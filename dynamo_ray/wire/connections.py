@@ -123,6 +123,7 @@ class Connection(asyncio.Protocol):
         self._unhandled: list[list[Any]] = []  # messages received but deferred by that pause
         self._timer: asyncio.TimerHandle | None = None
         self._stall: asyncio.TimerHandle | None = None
+        self._linger: asyncio.TimerHandle | None = None
         self._fd: int | None = None  # None if C code cannot use the socket, as with TLS
         self._give_back: GiveBack | None = None  # set while other threads use the socket
         self._unread = b""  # input that they have read but not processed
@@ -380,7 +381,7 @@ class Connection(asyncio.Protocol):
             self.flush()
             self._end(reason)
             self._transport.close()
-            self._loop.call_later(_LINGER_S, self._transport.abort)
+            self._linger = self._loop.call_later(_LINGER_S, self._transport.abort)
 
     def abort(self, reason: str = CLOSED_HERE) -> None:
         self._end(reason)
@@ -440,6 +441,8 @@ class Connection(asyncio.Protocol):
         self._resume_reading()
 
     def connection_lost(self, error: Exception | None) -> None:
+        if self._linger is not None:
+            self._linger.cancel()  # asyncio's transport cannot be aborted once it has closed
         self._end(CLOSED_THERE if error is None else f"connection lost: {error}")
 
     def flush(self) -> None:

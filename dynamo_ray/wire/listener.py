@@ -13,7 +13,7 @@ import logging
 import socket
 import ssl
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -84,8 +84,10 @@ class Listener:
 
     async def open(self, host: str, port: int) -> None:
         self.lock.check_address(host)
+        loop = asyncio.get_running_loop()
         try:
-            if self.lock.uses_tls:
+            # Out of file descriptors, asyncio's own server logs thousands of errors a second.
+            if self.lock.uses_tls or isinstance(loop, asyncio.SelectorEventLoop):
                 self.port = await self._acceptor.open(host, port)
             else:
                 self.port = await self._open_plaintext(host, port)
@@ -96,7 +98,7 @@ class Listener:
             raise
 
     async def _open_plaintext(self, host: str, port: int) -> int:
-        """Listen without TLS, using the event loop's faster built-in server. Return the port."""
+        """Listen without TLS, using the event loop's built-in server. Return the port."""
         loop = asyncio.get_running_loop()
         self._server = await loop.create_server(
             lambda: _ServerHandshake(self), host, port, backlog=BACKLOG
@@ -131,7 +133,9 @@ class Listener:
             self.strangers.add(stranger)
 
     def _on_socket(self, accepted: socket.socket) -> None:
-        if self._is_full():
+        if not self.lock.uses_tls:
+            self._spawn(self._start_plaintext(accepted))
+        elif self._is_full():
             send_and_close(accepted, pack(refusal(RefusalCode.BUSY, TOO_MANY)))
         else:
             limit_s = self.options.handshake_s
@@ -142,11 +146,20 @@ class Listener:
         self._count(UnreachableError(cause), arrival.address)
 
     def on_first_byte(self, arrival: PendingSocket, first: int) -> None:
-        task = asyncio.get_running_loop().create_task(
-            self._run_handshake(arrival, first == TLS_BYTE)
-        )
+        self._spawn(self._run_handshake(arrival, first == TLS_BYTE))
+
+    def _spawn(self, handshake: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.get_running_loop().create_task(handshake)
         self._handshakes.add(task)
         task.add_done_callback(self._handshakes.discard)
+
+    async def _start_plaintext(self, accepted: socket.socket) -> None:
+        loop = asyncio.get_running_loop()
+        try:
+            await loop.connect_accepted_socket(lambda: _ServerHandshake(self), accepted)
+        except OSError as error:
+            accepted.close()
+            self._count(UnreachableError(str(error)), None)
 
     async def _run_handshake(self, arrival: PendingSocket, is_tls: bool) -> None:
         try:

@@ -9,6 +9,7 @@ import signal
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
 import pytest
 
@@ -177,3 +178,28 @@ def test_results_are_right_while_the_loop_keeps_evicting_guests(setup, threads, 
 def test_idle_client_stops_lending_its_coordinator(setup):
     wait(lambda: setup.inner.background.loop._waits.on_wait is None)
     assert not setup.requests.sender or not setup.requests.sender.has_loan
+
+
+def test_loop_notices_a_closed_connection_that_guests_read(setup, monkeypatch):
+    """The loop's wait is made endless, so that only the closed socket can wake it."""
+    waits, first = setup.inner.background.loop._waits, setup.owners(b"key")[0]
+    endless, real = threading.Event(), waits._has_events
+
+    def poll(timeout_ms):
+        connection = setup.server.peers[setup.cluster.charter.member(first).node].connection
+        if connection is not None and connection.is_idle and not endless.is_set():
+            endless.set()
+            timeout_ms = 15_000
+        return real.poll(timeout_ms)
+
+    monkeypatch.setattr(single_requests, "UNUSED_S", 1000)
+    for _ in range(50):
+        endless.clear()
+        monkeypatch.setattr(waits, "_has_events", SimpleNamespace(poll=poll))
+        wait(lambda: endless.is_set() or not setup.client.get("key"))
+        if setup.adopted(setup.client.get, "key") == 0:
+            break
+    began = time.monotonic()
+    setup.in_cluster(setup.cluster.kill_node, first)
+    wait(lambda: setup.server.detector.suspected)
+    assert time.monotonic() < began + 10

@@ -7,6 +7,7 @@ import os
 import random
 import resource
 import signal
+import socket
 import sys
 import time
 from contextlib import contextmanager
@@ -27,8 +28,9 @@ from dynamo_ray.storage import disk as disks
 from dynamo_ray.storage.disk import RealDisk
 from dynamo_ray.storage.frames import SEGMENT_BYTES
 from dynamo_ray.storage.log import Log
+from dynamo_ray.wire import connections
 from dynamo_ray.wire.event_loop import LeasingLoop, new_event_loop
-from dynamo_ray.wire.frames import pack
+from dynamo_ray.wire.frames import PING, pack
 from dynamo_ray.wire.handshake_protocol import connect
 from dynamo_ray.wire.keys import peer_credentials
 from tests.server.loopback import HOST, Loopback, until
@@ -328,5 +330,40 @@ def test_closed_connections_leave_no_link(tmp_path):
             for _ in range(20):
                 (await Peer.of(cluster)).connection.abort()
             await until(lambda: not asyncio.get_running_loop()._links, 20)
+
+    run(scenario())
+
+
+def test_member_without_file_descriptors_pauses_accepting_quietly(tmp_path):
+    async def scenario():
+        async with Loopback(tmp_path, nodes=1, coordinators=0, settings=SINGLE) as cluster:
+            peer, errors = await Peer.of(cluster), []
+            asyncio.get_running_loop().set_exception_handler(lambda _, one: errors.append(one))
+            limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+            with socket.create_connection((HOST, peer.node.record.port)):
+                resource.setrlimit(resource.RLIMIT_NOFILE, (3, limits[1]))
+                try:
+                    assert isinstance(await peer.fetch(b"first"), Fetched)
+                finally:
+                    resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+                assert errors == []
+                await until(lambda: peer.node.listener.strangers, 20)
+
+    run(scenario())
+
+
+def test_connection_that_drains_after_close_is_not_aborted_later(tmp_path, monkeypatch):
+    monkeypatch.setattr(connections, "_LINGER_S", 0.5)
+
+    async def scenario():
+        async with Loopback(tmp_path, nodes=1, coordinators=0, settings=SINGLE) as cluster:
+            peer, errors = await Peer.of(cluster), []
+            asyncio.get_running_loop().set_exception_handler(lambda _, one: errors.append(one))
+            while not peer.connection._transport.get_write_buffer_size():
+                peer.connection.send(PING, [bytes(100_000)])
+                peer.connection.flush()
+            peer.connection.close()
+            await asyncio.sleep(0.6)
+            assert errors == []
 
     run(scenario())

@@ -16,7 +16,9 @@ from typing import Any
 import pytest
 import uvloop
 
+from dynamo_ray.native import has_poller
 from dynamo_ray.wire.connections import Connection
+from dynamo_ray.wire.event_loop import LeasingLoop
 from dynamo_ray.wire.handshake import ClientInfo, Identity, Welcome
 from dynamo_ray.wire.handshake_protocol import connect
 from dynamo_ray.wire.keys import peer_credentials
@@ -150,7 +152,12 @@ def _run(new_loop: Callable[[], asyncio.AbstractEventLoop], test: Callable[[Net]
         runner.run(bounded())
 
 
-@pytest.fixture(params=[asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
+def members_loop() -> asyncio.AbstractEventLoop:
+    """Return asyncio's own loop, with the members' selector if this system has it."""
+    return LeasingLoop() if has_poller() else asyncio.new_event_loop()
+
+
+@pytest.fixture(params=[members_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
 def on_net(request: pytest.FixtureRequest) -> Callable[[Callable[[Net], Any]], None]:
     """Return a decorator that runs an async test body at once, on asyncio or on uvloop."""
     return lambda test: _run(request.param, test)
