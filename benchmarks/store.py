@@ -120,7 +120,7 @@ def stores() -> list[Store]:
         BlockingStore("dynamo_ray"),
         Store("dynamo_ray, asyncio"),
         Store("dynamo_ray, encrypted", is_encrypted=True),
-        Store("dynamo_ray, client coordinates", coordination="client"),
+        BlockingStore("dynamo_ray, client coordinates", coordination="client"),
         BlockingStore("dynamo_ray, memory", durability="memory"),
         BlockingStore("dynamo_ray, synced", durability="synced"),
         BlockingStore("dynamo_ray, 5 nodes", nodes=5, coordinators=2),

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Set
-from functools import partial
 from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any
 
@@ -49,6 +48,7 @@ class DirectCalls:
         self._resolver = resolver
         self._background = background
         self._user = user
+        self._spare: list[_Waiter] = []
 
     def get(self, key: Key, arguments: Arguments, defaults: Arguments) -> Found | None:
         options, resolver = self._get_options, self._resolver
@@ -90,35 +90,50 @@ class DirectCalls:
         if sender is None:
             self.requests.wants_loan = True
             return None
-        adopted: SimpleQueue[Call] = SimpleQueue()
-        waiter = partial(self._adopt, adopted)
+        try:
+            waiter = self._spare.pop()
+        except IndexError:
+            waiter = _Waiter(self._background, self._user)
         try:
             result = sender.call(row, options, waiter)
-            if result is False:
-                self.requests.wants_loan = True
-                return None
-            if result is not waiter:
-                return result
-            if adopted.empty():
-                self._background.soon(sender.connection.reclaim)
-            call = adopted.get()
+            call = waiter.wait(sender.connection) if result is waiter else None
         except BaseException:  # raised by a signal handler, for example KeyboardInterrupt
-            self._background.soon(_abandon, sender.connection, adopted)
+            self._background.soon(waiter.abandon, sender.connection)
             raise
-        return self._background.result_of(call)
+        if call is not None:
+            return self._background.result_of(call)
+        self._spare.append(waiter)
+        if result is False:
+            self.requests.wants_loan = True
+            return None
+        return result
 
-    def _adopt(self, adopted: SimpleQueue[Call]) -> asyncio.Future[Any]:
-        """Return the future of an operation that the event loop continues. Runs in that loop."""
+
+class _Waiter:
+    """Passes an operation that the event loop has taken over to the thread that waits for it."""
+
+    def __init__(self, background: BackgroundLoop, user: User) -> None:
+        self._adopted: SimpleQueue[Call] = SimpleQueue()
+        self._background = background
+        self._user = user
+
+    def __call__(self) -> asyncio.Future[Any]:
+        """Return the future for the operation's result. Runs in the event loop."""
         future = self._background.loop.create_future()
-        adopted.put(self._background.adopt(future, self._user))
+        self._adopted.put(self._background.adopt(future, self._user))
         return future
 
+    def wait(self, connection: Connection) -> Call:
+        """Make the event loop take the operation over, and return its call there."""
+        if self._adopted.empty():
+            self._background.soon(connection.reclaim)
+        return self._adopted.get()
 
-def _abandon(connection: Connection, adopted: SimpleQueue[Call]) -> None:
-    # An abandoned put must not be retried, because it could overwrite a later write.
-    connection.reclaim()
-    if not adopted.empty():
-        adopted.get().cancel()
+    def abandon(self, connection: Connection) -> None:
+        # An abandoned put must not be retried, because it could overwrite a later write.
+        connection.reclaim()
+        if not self._adopted.empty():
+            self._adopted.get().cancel()
 
 
 def _are_supported(arguments: Arguments, names: Set[str], defaults: Arguments) -> bool:

@@ -300,7 +300,10 @@ class OperationKind(ABC):
 
     def _fit_count(self, columns: Columns, start: int, keys: int) -> int:
         share = self._traffic.share
-        keys = max(1, min(keys, self.max_keys, share // self.key_weight))
+        share_keys, left = share // self.key_weight, len(columns[0]) - start
+        if left <= share_keys + share_keys // 4:  # a small rest is not worth a request of its own
+            share_keys = left
+        keys = max(1, min(keys, self.max_keys, share_keys))
         return rows_that_fit(columns, start, keys, min(self.request_bytes, share))
 
     @property

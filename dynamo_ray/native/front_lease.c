@@ -5,11 +5,14 @@
  * creates its handle, and it continues like a request that Python admitted. */
 #include "front.h"
 
-static bool wants(Link *link, uint64_t call, uint64_t kind) {
+static bool wants(Link *link, Slice payload, uint64_t call, uint64_t kind) {
     Front *front = (Front *)link->path;
-    if (link->index < 0) return kind == CLIENT_PUT || kind == CLIENT_GET;
-    return (size_t)link->index < front->peer_count &&
-           find_call(&front->peers[link->index].calls, call) != NULL;
+    if (link->index >= 0)
+        return (size_t)link->index < front->peer_count &&
+               find_call(&front->peers[link->index].calls, call) != NULL;
+    if (kind != CLIENT_PUT || payload.size > PREVIEW_BYTES)
+        return kind == CLIENT_PUT || kind == CLIENT_GET;
+    return read_client_frame(&front->parsed, &front->limits, payload.ptr, payload.size);
 }
 
 /* `lend` loads the routes, and returns the longest allowed time-out, or else None. */

@@ -133,14 +133,14 @@ bool lease_flush(Lease *lease) {
 
 /* ---- input */
 
-/* Look at the first message without verifying it, so that the slow path's input costs no lease. */
 static bool is_wanted(Link *link, Slice chunk) {
     if (link->ops == NULL || chunk.size <= FRAME_HEAD) return false;
-    if (read_u32(chunk.ptr + 4) > chunk.size - FRAME_HEAD) return false;
-    Reader reader = {chunk.ptr + FRAME_HEAD, chunk.ptr + chunk.size, false};
+    Slice first = {chunk.ptr + FRAME_HEAD, read_u32(chunk.ptr + 4)};
+    if (first.size > chunk.size - FRAME_HEAD) return false;
+    Reader reader = {first.ptr, first.ptr + first.size, false};
     read_array(&reader);
     uint64_t call = read_uint(&reader), kind = read_uint(&reader);
-    return !reader.failed && link->ops->wants(link, call, kind);
+    return !reader.failed && link->ops->wants(link, first, call, kind);
 }
 
 Py_ssize_t serve_input(Link *link, Slice chunk) {

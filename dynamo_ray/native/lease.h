@@ -40,8 +40,9 @@ typedef struct {
 /* The functions through which a lease uses a fast path. */
 struct FastPath {
     PyTypeObject *type;
-    /* Return whether a message may be for the fast path. Must not call Python. */
-    bool (*wants)(Link *link, uint64_t call, uint64_t kind);
+    /* Return whether a message, whose checksum is not verified yet, may be for the fast path. This
+     * only saves the slow path the cost of a lease. Must not call Python. */
+    bool (*wants)(Link *link, Slice payload, uint64_t call, uint64_t kind);
     /* Borrow the member's state. Returns 1 if it was lent, 0 if not, and -1 on error. */
     int (*acquire)(Link *link);
     /* Handle the first frames of `chunk`. Returns the number of bytes handled, or -1 on error. */
@@ -51,6 +52,8 @@ struct FastPath {
     /* Report to Python what was done. The sockets have been returned. Returns false on error. */
     bool (*release)(PyObject *path);
 };
+
+enum { PREVIEW_BYTES = 4096 }; /* `wants` parses only messages up to this size */
 
 extern const FastPath NODE_PATH, FRONT_PATH;
 

@@ -7,8 +7,9 @@
 #include "node.h"
 #include "records.h"
 
-static bool wants(Link *Py_UNUSED(link), uint64_t Py_UNUSED(call), uint64_t kind) {
-    return kind == MINT || kind == MERGE || kind == FETCH;
+static bool wants(Link *link, Slice payload, uint64_t Py_UNUSED(call), uint64_t kind) {
+    if (kind != MINT || payload.size > PREVIEW_BYTES) return kind >= MINT && kind <= FETCH;
+    return read_request(&((Node *)link->path)->request, payload.ptr, payload.size);
 }
 
 /* `lend` calls `begin`, and returns whether reads may be answered at once, or else None. */
