@@ -55,6 +55,9 @@ class Unconnected(Client):
     def __init__(self) -> None:
         pass
 
+    def _direct(self) -> None:
+        return None
+
     def _run(self, operation: Callable[[Any], Any], timeout_s: float | None = None) -> Any:
         operation(AsyncClient.__new__(AsyncClient)).close()
 

@@ -17,6 +17,7 @@ from dynamo_ray.core.replica.fast_path import FastResults
 from dynamo_ray.core.replica.unpersisted import Changes
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.errors import OperationTimeoutError, UnavailableError
+from dynamo_ray.native import module
 from dynamo_ray.server import node as node_module
 from dynamo_ray.server.node import NodeServer
 from dynamo_ray.storage import disk as disk_module
@@ -326,7 +327,8 @@ def test_single_put_is_undone_if_the_log_append_fails(
             node, full.on = cluster.nodes["n1"], True
             with pytest.raises(UnavailableError):
                 await client.put("key", b"x")
-            assert full.refused == 1 and node.status()["state"] == "read-only"
+            attempts = 2 if module() else 1  # Python repeats the append of a lease
+            assert full.refused == attempts and node.status()["state"] == "read-only"
             assert (await client.get("key")).values == (b"before",)
             assert not node._appends and not node.node._waiting
 
