@@ -99,3 +99,24 @@ def test_sequential_requests_do_not_change_the_limit(took_s: float) -> None:
         depth.begin(GROUP)
         depth.on_answer(GROUP, "way", took_s)
     assert (depth.size, depth.in_progress) == (TARGET_QUEUED, 0)
+
+
+@pytest.mark.parametrize("busy", [0, 1000, TARGET_QUEUED // 2 - 2])
+def test_work_within_the_light_room_does_not_adapt_the_limit(busy: int) -> None:
+    for beyond, adapts in ((0, False), (1, True)):
+        limit = ConcurrencyLimit()
+        limit.begin(busy)
+        weight = limit.light_room + beyond
+        limit.begin(weight)
+        limit.on_answer(weight, "get", 0.001)
+        assert bool(limit._throughput) == adapts
+
+
+def test_totals_of_equal_latencies_have_the_effect_of_single_answers() -> None:
+    singly, together = ConcurrencyLimit(), ConcurrencyLimit()
+    for _ in range(5):
+        singly.begin(KEY_COST)
+        singly.on_answer(KEY_COST, "get", 0.002)
+    together.on_latencies("get", 5, 0.002, 0.002)
+    assert together.took_s == pytest.approx(singly.took_s)
+    assert (together._min_rtt_s, together.size) == (singly._min_rtt_s, singly.size)

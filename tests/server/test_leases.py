@@ -10,7 +10,7 @@ import signal
 import socket
 import sys
 import time
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 
 import pytest
@@ -20,6 +20,7 @@ from dynamo_ray.core.coordination.coordinator import Coordinator
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.messages.encoding import from_fields, to_fields
 from dynamo_ray.core.messages.messages import Code, Fetch, Fetched, Mint, Minted, Refused
+from dynamo_ray.core.replica.forest import MerkleForest
 from dynamo_ray.core.settings import Limits, Settings
 from dynamo_ray.native import has_poller
 from dynamo_ray.server import node as nodes
@@ -365,5 +366,53 @@ def test_connection_that_drains_after_close_is_not_aborted_later(tmp_path, monke
             peer.connection.close()
             await asyncio.sleep(0.6)
             assert errors == []
+
+    run(scenario())
+
+
+def test_append_that_is_repeated_after_a_torn_frame_is_recovered(tmp_path, monkeypatch):
+    async def scenario():
+        async with Loopback(tmp_path, nodes=1, coordinators=0, settings=SINGLE) as cluster:
+            peer = await Peer.of(cluster)
+            file = tmp_path / "n1" / peer.node.storage._store._ready._path
+            with ExitStack() as full:
+                full.enter_context(file_size_limit(file.stat().st_size + 100))
+                take_back = Log.take_back
+                monkeypatch.setattr(
+                    Log, "take_back", lambda *args: full.close() or take_back(*args)
+                )
+                (state,) = (await peer.mint(b"key", b"value")).states
+            await cluster.kill_node("n1")
+            restarted = await cluster.start_node("n1", first_start=False)
+            assert states_of(restarted)[b"key"] == state and not restarted.storage.recovery["notes"]
+
+    run(scenario())
+
+
+def test_changes_of_a_lease_reach_the_merkle_trees(tmp_path):
+    async def scenario():
+        async with Loopback(tmp_path, nodes=1, coordinators=0, settings=SINGLE) as cluster:
+            peers = [await Peer.of(cluster) for _ in range(5)]
+            replica = peers[0].node.node.replica
+
+            async def branches(forest):
+                await until(lambda: forest.on_tick() or all(map(forest.is_up_to_date, range(4))))
+                return [forest.branches(partition) for partition in range(4)]
+
+            for number in range(8):  # several connections, so that a lease logs several frames
+                keys = [b"%d" % (number * at) for at in range(5)]
+                await asyncio.gather(*map(Peer.mint, peers, keys, keys))
+                assert await branches(replica.forest) == await branches(MerkleForest(replica.maps))
+
+    run(scenario())
+
+
+def test_request_that_can_affect_the_concurrency_limit_is_reported(tmp_path):
+    async def scenario():
+        async with Loopback(tmp_path, nodes=1, coordinators=1, settings=SINGLE) as cluster:
+            client, limit = await cluster.connect(), cluster.coordinators["c1"].coordinator._limit
+            for keys, adapts in ((100, False), (200, True)):
+                await client.get_many([b"%d" % number for number in range(keys)])
+                assert bool(limit._throughput) == adapts
 
     run(scenario())
