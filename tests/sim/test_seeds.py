@@ -48,15 +48,18 @@ def test_a_run_is_the_same_with_the_fast_path_and_without_it() -> None:
     plan = Plan(clients=1, operations=20, keys=3, styles=("set", "cart", "mixed"))
     for seed in range(4):
         seen = []
-        for native in (True, False):
-            with Run(seed, replace(plan, native=native), ()) as run:
+        for native, leases in ((True, True), (True, False), (False, False)):
+            with Run(seed, replace(plan, native=native, leases=leases), ()) as run:
                 run.begin()
                 run.work()
                 run.calm()
                 assert run.result().ok
                 history = run.history
-                seen.append([(one.value, one.outcome) for one in history.writes])
-        assert seen[0] == seen[1]
+                writes = [(one.value, one.outcome) for one in history.writes]
+                seen.append((writes, [one.write for one in history.mints]))
+                used = [one.lease.chunks for one in run.world.processes if one.lease is not None]
+                assert any(used) == leases
+        assert seen[0] == seen[1] == seen[2]
 
 
 def test_gracefully_stopped_members_recover_complete_logs() -> None:
