@@ -79,8 +79,8 @@ PyObject *sender_give_back(Sender *sender, PyObject *Py_UNUSED(unused)) {
     return Py_BuildValue("KNO", (unsigned long long)chunks, unread, is_closed ? Py_True : Py_False);
 }
 
-/* Wait until one of `count` sockets is readable or the loan has ended. `fds` must have space for one
- * more. Returns false if a signal handler has raised an exception. */
+/* Wait until one of `count` sockets is readable or the loan has ended. `fds` must have space for
+ * one more. Returns false if a signal handler has raised an exception. */
 static bool wait_for_input(Sender *sender, struct pollfd *fds, int count) {
     struct pollfd *wake = &fds[count];
     char drained[64];

@@ -1,8 +1,8 @@
 /* A coordinator's part of a lease (lease.h): begins and answers light requests without Python.
  *
- * Such a request has no handle. The state machine learns of it in one of two ways. If it is answered
- * during the lease, it only adds to the totals that `take_back` gets. Otherwise `report_request`
- * creates its handle, and it continues like a request that Python admitted. */
+ * Such a request has no handle. The state machine learns of it in one of two ways. If it is
+ * answered during the lease, it only adds to the totals that `take_back` gets. Otherwise
+ * `report_request` creates its handle, and it continues like a request that Python admitted. */
 #include "front.h"
 
 static bool wants(Link *link, Slice payload, uint64_t call, uint64_t kind) {

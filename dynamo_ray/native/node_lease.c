@@ -1,4 +1,4 @@
-/* A storage node's part of a lease (lease.h): logs the changes of each chunk, then sends its replies.
+/* A storage node's part of a lease (lease.h): logs each chunk's changes, then sends its replies.
  *
  * This follows `NodeServer.on_fast_path`. If a batch cannot be answered at once, it stays open, the
  * lease ends, and that method continues with it. */

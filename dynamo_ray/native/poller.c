@@ -91,7 +91,8 @@ static int poll_once(Poller *poller, double deadline, PyObject *ready) {
 
 /* wait(seconds or None) */
 static PyObject *poller_wait(Poller *poller, PyObject *timeout) {
-    double deadline = timeout == Py_None ? INFINITY : system_monotonic() + PyFloat_AsDouble(timeout);
+    double seconds = timeout == Py_None ? INFINITY : PyFloat_AsDouble(timeout);
+    double deadline = system_monotonic() + seconds;
     PyObject *ready = PyErr_Occurred() ? NULL : PyList_New(0);
     if (ready == NULL) return NULL;
     poller->lease->has_run_python = false;
