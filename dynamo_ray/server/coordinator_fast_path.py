@@ -139,7 +139,7 @@ class CoordinatorFastPath:
         return self._server.settings.times.timeout_max_s
 
     def admit_guests(self, loop: LeasingLoop, local: Any) -> bool:
-        """Let other threads send requests on the link `local`, unless a request is unanswered."""
+        """Open the lease to requests of other threads on `local`. Return whether that worked."""
         if self._compiled.unanswered or self.lend() is None:
             return False
         # Guests may read a reply late. For a ping, that would distort the node's clock reading.

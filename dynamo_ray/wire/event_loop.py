@@ -47,11 +47,14 @@ class LeasingLoop(asyncio.SelectorEventLoop):
         self._waits.on_wait = on_wait
 
     def admit_guests(self, local: Any, links: tuple[Any, ...], has_calls: bool) -> bool:
-        """Let other threads use the lease (native/guest.h). Only `on_wait` may call this."""
+        """Open the lease to other threads (native/guest.h), and return whether that worked.
+
+        Only `on_wait` may call this.
+        """
         return bool(self.lease.admit_guests(self._waits.epoll, local, links, has_calls))
 
     def open_link(self, connection: Connection, transport: asyncio.Transport) -> Any:
-        """Let the selector read the socket of a plaintext connection, and return its link."""
+        """Register a plaintext connection's socket with the selector, and return its link."""
         link = module().Link(self.lease, connection)
         self._links[transport.get_extra_info("socket").fileno()] = link
         return link
