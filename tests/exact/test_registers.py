@@ -209,7 +209,8 @@ def test_ballot_made_under_earlier_lines_is_refused() -> None:
     """The heir that begins a new line does not know the promises made under the old line."""
     acceptor = Acceptor(ME, Registers([{}]), 3)
     acceptor.on_placement(founded(3, 2, 1, 100))
-    acceptor.record_founding([0])
+    acceptor.begin_founding()
+    acceptor.record_founding()
     new = Content(b"new", 1).to_bytes()
     old = make_ballot(acceptor.memory(0).lines, 5, OTHER)
     assert voted(acceptor, old).done == [True]

@@ -8,6 +8,7 @@ from dynamo_ray.core.exact.ballots import initial_lines, make_ballot
 from dynamo_ray.core.exact.owner import ExactOwner
 from dynamo_ray.core.exact.registers import PersistVotes
 from dynamo_ray.core.exact.vote_transfer import VoteTransfer, on_entrust
+from dynamo_ray.core.membership.membership import Slot, View
 from dynamo_ray.core.membership.ring import Member, Ring
 from dynamo_ray.core.messages.exact import Vote
 from dynamo_ray.core.settings import Settings
@@ -73,3 +74,35 @@ def test_promise_is_kept_by_the_next_owner_of_the_slot() -> None:
     receiver.do(on_entrust(receiver.owner.acceptor, "g", page, 0, 1, 3))
     promised = receiver.owner.acceptor.register(0, b"k").promised
     assert promised > make_ballot(LINES, 7, B)
+
+
+def move_slot(giver: ExactOwner, receiver: Disk, generation: int) -> list[Any]:
+    """Move slot 0 to `receiver`. Return the records with which it begins to vote."""
+    page = VoteTransfer(giver.acceptor, 0, 1000).next(b"token", is_closed=True)
+    receiver.do(on_entrust(receiver.owner.acceptor, "g", page, 0, generation, 3))
+    return receiver.owner.on_placement(KNOWN.learn(View(slots={0: Slot(generation, receiver.me)})))
+
+
+def test_new_node_with_a_full_disk_passes_on_its_right_to_vote() -> None:
+    giver, receiver = ExactOwner(A, SETTINGS, KNOWN, [{}]), Disk(D)
+    giver.begin(KNOWN, is_new=True)
+    giver.on_failed(cut_back=True)
+    assert not giver.acceptor.votes_for(0)
+    move_slot(giver, receiver, 1)
+    assert receiver.owner.acceptor.votes_for(0)
+
+
+def test_receiver_with_a_full_disk_passes_on_its_right_to_vote() -> None:
+    first, second, third = Disk(), Disk(D), Disk()
+    assert move_slot(first.owner, second, 1)
+    second.owner.on_failed(cut_back=True)
+    assert not second.owner.acceptor.votes_for(0)
+    move_slot(second.owner, third, 2)
+    assert third.owner.acceptor.votes_for(0)
+
+
+def test_node_that_lost_its_votes_passes_on_no_right_to_vote() -> None:
+    giver, receiver = ExactOwner(A, SETTINGS, KNOWN, [{}]), Disk(D)
+    giver.begin(KNOWN)
+    move_slot(giver, receiver, 1)
+    assert not receiver.owner.acceptor.votes_for(0)

@@ -66,6 +66,8 @@ class Acceptor:
         self._complete: set[int] = set()
         self.without_votes: set[int] = set()
         """The partitions in which this node owns a slot but lacks its earlier votes."""
+        self.founding: dict[int, tuple[int, int]] = {}
+        """The slots of a new node that never had votes, kept until that fact is fsynced."""
         self._since: dict[tuple[int, bytes], tuple[bytes, int]] = {}
         self._placed: tuple[Mapping[int, Slot], Ring] | None = None
 
@@ -101,18 +103,28 @@ class Acceptor:
             if owner == published.owner == self._me:
                 yield slot // self._copies, (slot, published.generation)
 
-    def record_founding(self, partitions: Iterable[int]) -> list[PersistVotes]:
-        """Start voting in `partitions` as a new node, which has no earlier votes to recover.
+    def begin_founding(self) -> None:
+        """Note that this node is new, so its slots have no earlier votes to recover."""
+        self.founding = dict(self._slots)
 
-        Returns the log records that store this fact.
-        """
-        rows: list[Row] = []
-        for partition in partitions:
-            slot, generation = self._slots[partition]
-            memory = self.memory(partition)
-            held = encode_held(slot, generation, line_of(memory.lines, slot % self._copies))
-            rows.append(self.store(partition, memory._replace(held=held)))
+    def record_founding(self) -> list[PersistVotes]:
+        """Start voting in the slots of a new node. Return the log records that store this fact."""
+        rows = [
+            self.store(partition, self.claimed(partition))
+            for partition, owned in self.founding.items()
+            if self._slots.get(partition) == owned
+        ]
         return [self.registers.put(rows)] if rows else []
+
+    def claimed(self, partition: int) -> PartitionMeta:
+        """Return the partition's metadata with any right to vote that is not logged yet."""
+        memory, owned = self.memory(partition), self._slots.get(partition)
+        if owned is None:
+            return memory
+        index = owned[0] % self._copies
+        if self.founding.get(partition) == owned:
+            return memory._replace(held=encode_held(*owned, line_of(memory.lines, index)))
+        return memory.kept(*owned, index)
 
     def memory(self, partition: int) -> PartitionMeta:
         memory = self._metadata.get(partition)
@@ -162,10 +174,6 @@ class Acceptor:
         else:
             self._complete.discard(partition)
             self.without_votes.add(partition)
-
-    @property
-    def owned(self) -> Iterable[int]:
-        return list(self._slots)
 
     def slot_of(self, partition: int) -> tuple[int, int] | None:
         return self._slots.get(partition)

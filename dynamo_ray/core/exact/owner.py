@@ -46,8 +46,6 @@ class ExactOwner:
         self._sweep = ExactSweeper(me, self.acceptor)
         self._sweep.ring = ring
         self._placement = placement
-        self._founding: dict[int, tuple[int, int] | None] = {}
-        """The slots of a new node that never had votes, kept until that fact is fsynced."""
         self._founded_at: int | None = None
 
     def begin(
@@ -62,7 +60,7 @@ class ExactOwner:
         self._placement = placement
         out += self.acceptor.on_placement(placement)
         if is_new:
-            self._founding = {one: self.acceptor.slot_of(one) for one in self.acceptor.owned}
+            self.acceptor.begin_founding()
         return out + self._record_founding()
 
     def on_placement(self, placement: Placement) -> list[Out]:
@@ -122,7 +120,7 @@ class ExactOwner:
 
     def on_synced(self, position: int) -> list[Out]:
         if self._founded_at is not None and position >= self._founded_at:
-            self._founding = {}
+            self.acceptor.founding.clear()
         return self._route_local(self.registers.on_synced(position))
 
     def on_failed(self, cut_back: bool) -> list[Out]:
@@ -138,7 +136,7 @@ class ExactOwner:
         self._proposer.wall_ms = wall_ms
         # Repeated at every tick, in case an earlier call's record was rolled back.
         out: list[Out] = [*self.acceptor.on_placement(self._placement)]
-        if self._founding and self._founded_at is None:
+        if self.acceptor.founding and self._founded_at is None:
             out += self._record_founding()
         out += self._proposer.on_tick(now_ms, unreachable)
         out += self._heirs.on_tick(now_ms, unreachable)
@@ -155,10 +153,7 @@ class ExactOwner:
         return self._route_local(self._proposer.on_wake(now_ms))
 
     def _record_founding(self) -> list[PersistVotes]:
-        slot_of = self.acceptor.slot_of
-        out = self.acceptor.record_founding(
-            one for one, slot in self._founding.items() if slot_of(one) == slot
-        )
+        out = self.acceptor.record_founding()
         self._founded_at = out[0].position if out else None
         return out
 

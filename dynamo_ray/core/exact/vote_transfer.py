@@ -57,7 +57,8 @@ class VoteTransfer:
                 size += len(key) + len(register or b"")
         is_first, self._is_first = self._is_first, False
         is_last = is_closed and not self._left
-        memory = self._acceptor.memory(self._partition).to_bytes() if is_last else b""
+        # A full disk keeps this node from logging its right to vote, but its votes are complete.
+        memory = self._acceptor.claimed(self._partition).to_bytes() if is_last else b""
         return Entrust(self._partition, token, is_first, keys, registers, memory)
 
     def on_page_reply(self, page: Entrust, reply: Any) -> bool:
