@@ -8,6 +8,7 @@ from operator import add
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from dynamo_ray.client.exact import Writes
+from dynamo_ray.core.exact.content import ID_RETENTION_MS
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.messages.exact import End, Kind
 from dynamo_ray.errors import (
@@ -264,6 +265,11 @@ class ExactWorkload:
             for kind, value in ((Kind.GET, None), (Kind.PUT, b"1"), (Kind.ADD, b"1")):
                 one = ExactCall(reader.name, key, kind, value)
                 await reader.operate([one])
+                if one.end is NoResult.UNKNOWN and self.plan.skew_ms > ID_RETENTION_MS:
+                    # A new client's first id may be too old to remember, so contention leaves the
+                    # outcome unknown. The reply has corrected the client's clock.
+                    one = ExactCall(reader.name, key, kind, value)
+                    await reader.operate([one])
                 if not one.is_done:
                     text = f"{kind.name} of {key!r} failed with {one.end} after all faults ended"
                     self.history.failures.append(text)
