@@ -37,7 +37,9 @@ class ExactKeys(BlockingMethods):
 
     @wraps_async(AsyncExactKeys.get)
     def get(self, key: Key, **options: Any) -> Any:
-        return self._call("get", key, **options)
+        direct = self._client._direct()
+        found = None if direct is None else direct.get_exact(key, options, self._client._options)
+        return self._call("get", key, **options) if found is None else found
 
     @wraps_async(AsyncExactKeys.put)
     def put(self, key: Key, value: Any, **options: Any) -> Any:

@@ -12,7 +12,8 @@ from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any
 
 from dynamo_ray.client.batching import BatchOptions
-from dynamo_ray.client.results import Found, Written
+from dynamo_ray.client.exact_operations import found_of
+from dynamo_ray.client.results import ExactFound, Found, Written
 from dynamo_ray.client.rows import Key, Row, key_bytes, put_row, value_bytes
 from dynamo_ray.client.single_requests import SingleRequests
 from dynamo_ray.resolvers import Resolver, resolver_of
@@ -63,6 +64,15 @@ class DirectCalls:
         state, seal, degraded = result
         return Found(state, seal, degraded, resolver)
 
+    def get_exact(self, key: Key, arguments: Arguments, defaults: Arguments) -> ExactFound | None:
+        timeout = self._get_options
+        if arguments or defaults:
+            if not _are_supported(arguments, {"timeout_s"}, defaults):
+                return None
+            timeout = _overridden(timeout, "r", defaults, arguments)
+        result = self._send((key_bytes(key),), BatchOptions(timeout.timeout_s), is_exact=True)
+        return None if result is None else found_of(result)
+
     def put(
         self, key: Key, value: Any, context: bytes | None, arguments: Arguments, defaults: Arguments
     ) -> Written | None:
@@ -85,7 +95,7 @@ class DirectCalls:
         context = self._send(row, options)
         return None if context is None else Written(context)
 
-    def _send(self, row: Row, options: BatchOptions) -> Any:
+    def _send(self, row: Row, options: BatchOptions, is_exact: bool = False) -> Any:
         sender = self.requests.sender
         if sender is None:
             self.requests.wants_loan = True
@@ -95,7 +105,7 @@ class DirectCalls:
         except IndexError:
             waiter = _Waiter(self._background, self._user)
         try:
-            result = sender.call(row, options, waiter)
+            result = sender.call(row, options, waiter, is_exact)
             call = waiter.wait(sender.connection) if result is waiter else None
         except BaseException:  # raised by a signal handler, for example KeyboardInterrupt
             self._background.soon(waiter.abandon, sender.connection)

@@ -11,7 +11,7 @@ from typing import Any, Literal, NamedTuple, Unpack, overload
 
 from dynamo_ray import runtime
 from dynamo_ray.client.batching import BatchOptions
-from dynamo_ray.client.exact_operations import ExactResult, ForgottenError
+from dynamo_ray.client.exact_operations import ExactResult, ForgottenError, found_of
 from dynamo_ray.client.ranges import AsyncRange, ExactScanOptions, ScanCursor
 from dynamo_ray.client.reply_errors import outcomes_of
 from dynamo_ray.client.results import ExactFound, ExactWritten
@@ -94,8 +94,10 @@ class AsyncExactKeys:
         Raises UnavailableError, OperationTimeoutError, OverloadedError.
         """
         shared, in_flight, options = self._prepare(timeout_s)
+        row, sender = (key_bytes(key),), shared.single_requests.sender
+        future = None if sender is None else sender.submit(row, options, True)
         with in_flight:
-            return found_of(await shared.exact_gets.one((key_bytes(key),), options, in_flight))
+            return found_of(await (future or shared.exact_gets.one(row, options, in_flight)))
 
     async def put(
         self,
@@ -500,11 +502,6 @@ def check_result(ended: ExactResult, row: tuple[Any, ...]) -> ExactResult:
     if error is not None:
         raise error
     return ended
-
-
-def found_of(ended: ExactResult) -> ExactFound:
-    left_s = ended.left_ms / 1000 if ended.left_ms and ended.value is not None else None
-    return ExactFound(ended.value, ended.version, left_s)
 
 
 def written_of(ended: ExactResult) -> ExactWritten:

@@ -10,6 +10,7 @@ from dynamo_ray import runtime
 from dynamo_ray.client.batching import BatchOptions, Columns
 from dynamo_ray.client.operations import GetOperations, OperationKind
 from dynamo_ray.client.reply_errors import MAYBE_APPLIED, error_of_key, error_of_request
+from dynamo_ray.client.results import ExactFound
 from dynamo_ray.client.rows import size_of
 from dynamo_ray.client.traffic import FlowControl
 from dynamo_ray.core.client.ids import CLIENT_BYTES, IdGenerator
@@ -112,6 +113,12 @@ class ExactWrites(OperationKind):
         if refused.code in (Code.UNKNOWN, Code.TOO_LONG):  # TOO_LONG: only the reply was lost
             return OperationTimeoutError(quorum, 0, True, refused.text, MAYBE_APPLIED)
         return error_of_request(refused, True, quorum, self._traffic.retry_after_s)
+
+
+def found_of(result: tuple[int, int, bytes | None, int]) -> ExactFound:
+    """Convert the result of a get, which has the fields of an ExactResult."""
+    _, version, value, left_ms = result
+    return ExactFound(value, version, left_ms / 1000 if left_ms and value is not None else None)
 
 
 def _ended(reply: ExactDone) -> list[Any]:

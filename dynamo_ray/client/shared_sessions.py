@@ -27,9 +27,9 @@ class SharedSession:
         self.traffic = FlowControl(session)
         self.puts = PutOperations(self.traffic)
         self.gets = GetOperations(self.traffic)
-        self.single_requests = SingleRequests(self.traffic, self.puts, self.gets)
-        self.turns = UpdateQueue(self.loop)
         self.exact_gets = ExactGets(self.traffic)
+        self.single_requests = SingleRequests(self.traffic, self.puts, self.gets, self.exact_gets)
+        self.turns = UpdateQueue(self.loop)
         self.exact_writes = ExactWrites(self.traffic)
         self.exact_locks = UpdateQueue(self.loop)
         self._users = 1

@@ -18,6 +18,8 @@ from dynamo_ray.client.operations import OperationKind
 from dynamo_ray.client.requesting import HEDGE_S, LATE_REPLY_S
 from dynamo_ray.client.session import Session
 from dynamo_ray.client.traffic import FlowControl
+from dynamo_ray.core.messages.exact import ClientExact
+from dynamo_ray.core.messages.messages import ClientGet, ClientPut
 from dynamo_ray.native import module
 from dynamo_ray.wire.connections import Connection
 from dynamo_ray.wire.event_loop import LeasingLoop
@@ -33,12 +35,18 @@ UNUSED_S = 0.5  # stop lending if no caller has used a loan for this long
 class SingleRequests:
     """Turns a session's fast path on and off, and chooses the connection that it uses."""
 
-    def __init__(self, traffic: FlowControl, puts: OperationKind, gets: OperationKind) -> None:
+    def __init__(
+        self,
+        traffic: FlowControl,
+        puts: OperationKind,
+        gets: OperationKind,
+        exact_gets: OperationKind,
+    ) -> None:
         self.sender: Any = None
         self.wants_loan = False  # a blocking caller is likely to use a lent connection
         self._used_at = -math.inf
         self._traffic = traffic
-        self._kinds = gets, puts
+        self._kinds = {ClientGet.KIND: gets, ClientPut.KIND: puts, ClientExact.KIND: exact_gets}
         self._channels: dict[Connection, Channel] = {}  # for connections that have a sender
         self._compiled: Any = getattr(module(), "Sender", None)
         session = traffic.session
@@ -176,9 +184,9 @@ class SingleRequests:
         if pending is None:
             return
         channel = self._channels[connection]
-        is_put, row, options, waiter, call, sent_at = pending
+        kind, row, options, waiter, call, sent_at = pending
         future = waiter if isinstance(waiter, asyncio.Future) else waiter()
-        request = self._kinds[is_put].resume(channel, row, options, future, sent_at)
+        request = self._kinds[kind].resume(channel, row, options, future, sent_at)
         left_s = max(0.0, self._traffic.left_s(sent_at, options.timeout_s))
         connection.await_call(
             call,

@@ -120,8 +120,10 @@ class _SpannedSingleRequests:
     def sender(self) -> _SpannedSingleRequests | None:
         return None if self._single_requests.sender is None else self
 
-    def submit(self, row: Sequence[Any], options: BatchOptions) -> Awaitable[Any] | None:
-        future = self._single_requests.sender.submit(row, options)
+    def submit(
+        self, row: Sequence[Any], options: BatchOptions, is_exact: bool = False
+    ) -> Awaitable[Any] | None:
+        future = self._single_requests.sender.submit(row, options, is_exact)
         return None if future is None else self._spans.around(name_of(row), lambda: future)
 
 

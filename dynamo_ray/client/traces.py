@@ -15,6 +15,8 @@ OUTCOME_TEXT = {
     "merged": "has a copy",
     "exactdone": "agreed on it with the others",
     "sent": "was sent the newer version",
+    "unneeded": "not waited for",
+    "deferred": "left the read to a proposer",
     "lost": "connection lost",
     "unreached": "not reached",
     "silent": "no answer",
@@ -29,6 +31,7 @@ class Step:
     - `said`: the outcome. Success is "minted", "merged", "fetched", "exactdone" (exact keys) or
       "sent" (repairs get no reply). Failure is "refused", "lost" (the connection broke),
       "unreached" (the message was not delivered) or "silent" (no reply before the trace ended).
+      A fetch of exact keys can also end as "unneeded" (a majority had replied) or "deferred".
     - `hint_for`: if the node stored a write as a stand-in, the owner for which it keeps the copy.
     - `stands_in`: True if the node answered a read as a stand-in.
     - `found`: how many of the requested keys the node has.

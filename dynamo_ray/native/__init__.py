@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from dynamo_ray.core.coordination.requests import RoutingContext
+from dynamo_ray.core.exact.owner import ExactOwner
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.node.node import Node
 from dynamo_ray.core.replica.fast_path import FastResults
@@ -98,6 +99,7 @@ class CompiledNode:
         self._node = node
         self.path = self._compiled = compiled.Node(node.replica.maps, FastResults)
         node.replica.puts.use_map_type(new_map)
+        self._exact: ExactOwner | None = None
         self._mint_ms = int(settings.times.message_s / 2 * 1000)
         self._batch_bytes = settings.limits.batch_bytes
         self.hasher = CompiledHasher(compiled)
@@ -121,6 +123,8 @@ class CompiledNode:
         """
         if not self._node.allows_fast_path:
             return False
+        if self._node.exact is not self._exact:
+            self._begin_exact()
         replica = self._node.replica
         lives, (young, old) = replica.lives, replica.puts.generations
         self._compiled.begin(
@@ -139,6 +143,14 @@ class CompiledNode:
             self._batch_bytes,
         )
         return True
+
+    def _begin_exact(self) -> None:
+        self._exact = exact = self._node.exact
+        assert exact is not None
+        registers, acceptor = exact.registers, exact.acceptor
+        self._compiled.begin_exact(
+            registers.maps, acceptor.voting, registers.pending, acceptor.first_seen
+        )
 
     def _epochs(self, ring: Ring) -> tuple[bytes | None, ...]:
         """Return each partition's epoch, or None where a move is blocking writes."""

@@ -130,8 +130,6 @@ static Packed load_packed(const Block *block) {
     return packed;
 }
 
-static uint16_t read_u16(const uint8_t *pos) { return (uint16_t)(pos[0] << 8 | pos[1]); }
-
 static size_t block_size(const Block *block) {
     size_t head = sizeof(Block) + read_u32(block->key_size);
     if (block->kind == BOXED) return head + sizeof(PyObject *);

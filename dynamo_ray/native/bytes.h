@@ -20,6 +20,8 @@ typedef struct {
     size_t size;
 } Slice;
 
+static inline uint16_t read_u16(const uint8_t *pos) { return (uint16_t)(pos[0] << 8 | pos[1]); }
+
 static inline uint32_t read_u32(const uint8_t *pos) {
     return (uint32_t)pos[0] << 24 | (uint32_t)pos[1] << 16 | (uint32_t)pos[2] << 8 | pos[3];
 }

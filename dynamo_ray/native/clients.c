@@ -42,24 +42,43 @@ static void read_puts(ClientRequest *request, Reader *reader) {
         if (read_uint(reader) != 0) reader->failed = true; /* TTLs need the slow path */
 }
 
+/* Read the fields of a ClientExact that follow its keys, and fail unless it has only gets. */
+static void read_exact_gets(Reader *reader, size_t count) {
+    /* The encoded entry of a get in each column: kind, value, condition, TTL and id. */
+    static const Slice entries[] = {{(const uint8_t *)"\0", 1},   {(const uint8_t *)"\xC0", 1},
+                                    {(const uint8_t *)"\xC0", 1}, {(const uint8_t *)"\0", 1},
+                                    {(const uint8_t *)"\xC4\0", 2}};
+    for (size_t c = 0; !reader->failed && c < sizeof entries / sizeof *entries; c++) {
+        if (read_array(reader) != count) reader->failed = true;
+        for (size_t i = 0; !reader->failed && i < count * entries[c].size; i++)
+            if (read_byte(reader) != entries[c].ptr[i % entries[c].size]) reader->failed = true;
+    }
+    if (read_uint(reader) > INT64_MAX) reader->failed = true; /* `settled_ms` and `again` */
+    read_bool(reader);
+}
+
+static size_t fields_of(uint64_t kind) {
+    return kind == CLIENT_PUT ? 10 : kind == CLIENT_GET ? 6 : kind == CLIENT_EXACT ? 11 : 0;
+}
+
 bool read_client_frame(ClientRequest *request, const Limits *limits, const uint8_t *payload,
                        size_t size) {
     Reader reader = {payload, payload + size, false};
     size_t fields = read_array(&reader);
     request->call = read_uint(&reader);
-    uint64_t kind = read_uint(&reader);
-    request->is_put = kind == CLIENT_PUT;
-    if (reader.failed || request->call == 0) return false;
-    if (!(request->is_put && fields == 10) && !(kind == CLIENT_GET && fields == 6)) return false;
+    request->kind = read_uint(&reader);
+    if (reader.failed || request->call == 0 || fields != fields_of(request->kind)) return false;
     request->expires_ms = read_uint(&reader);
     if (!ensure_cap(request, limits, read_array(&reader))) return false;
     for (size_t i = 0; i < request->count; i++) {
         request->rows[i].key = read_bytes(&reader);
         request->rows[i].value = (Slice){NULL, 0};
     }
-    if (request->is_put) read_puts(request, &reader);
-    uint64_t quorum = read_uint(&reader);
-    request->is_strict = read_bool(&reader);
+    bool is_exact = request->kind == CLIENT_EXACT;
+    if (is_exact) read_exact_gets(&reader, request->count);
+    if (request->kind == CLIENT_PUT) read_puts(request, &reader);
+    uint64_t quorum = is_exact ? 0 : read_uint(&reader);
+    request->is_strict = is_exact || read_bool(&reader);
     request->quorum = (uint32_t)quorum;
     return !reader.failed && reader.ptr == reader.end && quorum <= INT32_MAX &&
            within_limits(request, limits);
@@ -77,7 +96,8 @@ static bool get_slice(PyObject *arg, Slice *slice) {
 bool read_client_columns(ClientRequest *request, const Limits *limits, PyObject *columns) {
     enum { KEYS, VALUES, CONTEXTS, PUT_IDS, TTLS, COLUMNS };
     PyObject *column[COLUMNS];
-    int expected = request->is_put ? COLUMNS : 1;
+    bool is_put = request->kind == CLIENT_PUT;
+    int expected = is_put ? COLUMNS : 1;
     if (PyTuple_GET_SIZE(columns) != expected) return false;
     for (int i = 0; i < expected; i++) {
         column[i] = PyTuple_GET_ITEM(columns, i);
@@ -89,7 +109,7 @@ bool read_client_columns(ClientRequest *request, const Limits *limits, PyObject 
         Row *row = &request->rows[i];
         if (!get_slice(PyTuple_GET_ITEM(column[KEYS], i), &row->key)) return false;
         row->value = (Slice){NULL, 0};
-        if (!request->is_put) continue;
+        if (!is_put) continue;
         if (!get_slice(PyTuple_GET_ITEM(column[VALUES], i), &row->value)) return false;
         if (!get_slice(PyTuple_GET_ITEM(column[PUT_IDS], i), &row->put_id)) return false;
         if (row->put_id.size != PUT_ID_SIZE) return false;

@@ -6,6 +6,7 @@
 #include "requests.h"
 
 enum { CLIENT_PUT = 40, CLIENT_GET = 41, PUT_DONE = 50, GET_DONE = 51 };
+enum { CLIENT_EXACT = 60, EXACT_DONE = 61 };
 
 /* The size limits for client requests, from core/settings.py. */
 typedef struct {
@@ -14,14 +15,16 @@ typedef struct {
 
 typedef struct {
     uint64_t call, expires_ms; /* set only if the request was parsed from a frame */
-    bool is_put, is_strict;
+    uint64_t kind;             /* a CLIENT_EXACT has only gets */
+    bool is_strict;
     uint32_t quorum; /* the quorum size (R or W), or 0 for the default */
     Row *rows;       /* reused for the next request */
     size_t count, cap;
 } ClientRequest;
 
 /* Parse a request into rows that point into the input. Both return false if it needs the slow path:
- * it is invalid, exceeds a limit, or has a delete, a context, a TTL or a large value. */
+ * it is invalid, exceeds a limit, or has a delete, a context, a TTL, a large value or a write of an
+ * exact key. */
 bool read_client_frame(ClientRequest *request, const Limits *limits, const uint8_t *payload,
                        size_t size);
 bool read_client_columns(ClientRequest *request, const Limits *limits, PyObject *columns);

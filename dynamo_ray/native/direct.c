@@ -158,7 +158,7 @@ static bool can_send(Sender *sender, double now) {
     return sender->local != NULL || now < loan->arrived_at + IDLE_S || peek(loan->fd) == QUIET;
 }
 
-/* call(row, options, waiter) returns one of:
+/* call(row, options, waiter, is_exact) returns one of:
  * - the result;
  * - None if this kind of operation needs the slow path;
  * - False if the connection is not available now;
@@ -167,11 +167,11 @@ PyObject *sender_call(Sender *sender, PyObject *const *args, Py_ssize_t count) {
     Operation operation;
     Loan *loan = &sender->loan;
     double now;
-    if (count != 3) {
-        PyErr_SetString(PyExc_TypeError, "call() takes 3 arguments: row, options and waiter");
+    if (count != 4) {
+        PyErr_SetString(PyExc_TypeError, "call() takes row, options, waiter and is_exact");
         return NULL;
     }
-    int is_simple = read_operation(sender, args[0], args[1], &operation);
+    int is_simple = read_operation(sender, args[0], args[1], args[3] == Py_True, &operation);
     if (is_simple <= 0) return is_simple < 0 ? NULL : Py_NewRef(Py_None);
     if (!read_clock(sender->clock, &now)) return NULL;
     if (!can_send(sender, now)) Py_RETURN_FALSE;

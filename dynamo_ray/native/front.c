@@ -1,4 +1,4 @@
-/* A coordinator's fast path: handles simple puts and gets, from the client's request to the answer.
+/* A coordinator's fast path: handles simple requests, from the client's request to the answer.
  *
  * The `ask` methods send Mint or Fetch messages to the owners. The `take` methods process
  * the owners' replies, and send Merge messages after a mint. `end` returns the answers for clients.
@@ -8,6 +8,7 @@
  * and received so far, and the state machines continue from there. */
 #include "front.h"
 
+#include <math.h>
 #include <structmember.h>
 
 #include "functions.h"
@@ -35,9 +36,11 @@ static void free_pending(Front *front, Pending *req) {
     if (!req->is_answered) front->unanswered--;
     for (size_t g = 0; g < req->group_count; g++) {
         Group *group = &req->groups[g];
-        for (uint32_t i = 0; i < group->sent; i++)
+        for (uint32_t i = 0; i < group->sent; i++) {
             if (group->messages[i].replied_at == 0)
                 remove_call(&front->peers[group->route->owners[i]].calls, group->messages[i].call);
+            Py_XDECREF(group->messages[i].reply);
+        }
         Py_XDECREF(group->reply);
     }
     Py_XDECREF(req->handle);
@@ -205,11 +208,15 @@ static bool send_merges(Front *front, Group *group) {
     return true;
 }
 
+static int fetch_kind(const Pending *req) {
+    return req->kind == CLIENT_EXACT ? FETCH_EXACT : FETCH;
+}
+
 static bool send_fetches(Front *front, Group *group) {
     double left_s = group->req->deadline - front->now;
     for (uint32_t i = 0; i < group->route->copies; i++) {
         Peer *peer = &front->peers[group->route->owners[i]];
-        size_t start = begin_message(peer, group, 6, FETCH, left_s);
+        size_t start = begin_message(peer, group, 6, fetch_kind(group->req), left_s);
         put_keys(&peer->out, group);
         if (!end_message(peer, group, i, start)) return false;
     }
@@ -266,6 +273,22 @@ static int on_fetched(Group *group, Reader *reader, const uint8_t *payload) {
     return save_reply(group, payload, body_at + size) ? 1 : -1;
 }
 
+/* Only the first majority of replies to a FetchExact counts. */
+static bool is_surplus(const Group *group) {
+    return group->req->kind == CLIENT_EXACT && group->replies >= group->req->quorum;
+}
+
+static int on_fetched_exact(Group *group, uint32_t owner, Reader *reader, const uint8_t *payload) {
+    size_t size = (size_t)(reader->end - payload);
+    if (is_surplus(group)) return 1;
+    if (!check_readings(group, reader)) return 0;
+    if (group->reply == NULL) return save_reply(group, payload, size) ? 1 : -1;
+    /* A handover needs this owner's ages too. */
+    PyObject *copy = PyBytes_FromStringAndSize((const char *)payload, (Py_ssize_t)size);
+    group->messages[owner].reply = copy;
+    return copy != NULL ? 1 : -1;
+}
+
 static void record_mint_rtt(Front *front, Peer *peer, const Pending *req) {
     if (peer->mints < MAX_SAMPLES) peer->rtt_s[peer->mints] = (float)(front->now - req->start_time);
     peer->mints++;
@@ -278,16 +301,21 @@ static int on_reply(Front *front, Peer *peer, Call call, size_t fields, Reader *
     Pending *req = group->req;
     uint64_t kind = read_uint(reader);
     int rc = 0;
-    if (!req->is_put) rc = fields == 4 && kind == FETCHED ? on_fetched(group, reader, payload) : 0;
+    if (req->kind == CLIENT_GET)
+        rc = fields == 4 && kind == FETCHED ? on_fetched(group, reader, payload) : 0;
+    else if (req->kind == CLIENT_EXACT)
+        rc = fields == 4 && kind == FETCHED_EXACT
+                 ? on_fetched_exact(group, call.owner, reader, payload) : 0;
     else if (call.owner == 0)
         rc = fields == 5 && kind == MINTED ? on_minted(front, group, reader, payload) : 0;
     else rc = fields == 2 && kind == MERGED && !reader->failed && reader->ptr == reader->end;
     if (rc != 1) return rc;
     remove_call(&peer->calls, call.id);
-    group->messages[call.owner].replied_at = front->now;
+    /* A handover replays replies by time, and a surplus one must come last even in a tie. */
+    group->messages[call.owner].replied_at = is_surplus(group) ? INFINITY : front->now;
     group->replies++;
     bool ok = true;
-    if (req->is_put && call.owner == 0) {
+    if (is_put(req) && call.owner == 0) {
         record_mint_rtt(front, peer, req);
         ok = send_merges(front, group);
     }
@@ -426,7 +454,7 @@ static Pending *new_pending(const Front *front, size_t groups) {
 static bool send_all(Front *front, Pending *req) {
     for (size_t g = 0; g < req->group_count; g++) {
         Group *group = &req->groups[g];
-        if (!(req->is_put ? send_mint(front, group) : send_fetches(front, group))) return false;
+        if (!(is_put(req) ? send_mint(front, group) : send_fetches(front, group))) return false;
     }
     return true;
 }
@@ -439,21 +467,22 @@ uint64_t weight_of(const ClientRequest *request) {
 
 Pending *prepare(Front *front) {
     const ClientRequest *request = &front->parsed;
-    uint32_t fallback = request->is_put ? front->default_w : front->default_r;
+    bool writes = request->kind == CLIENT_PUT;
+    uint32_t fallback = writes ? front->default_w : front->default_r;
     uint32_t quorum = request->quorum ? request->quorum : fallback;
-    size_t groups = front->partitions ? route_rows(front) : 0;
+    if (request->kind == CLIENT_EXACT) quorum = front->exact_quorum;
+    size_t groups = front->partitions && quorum ? route_rows(front) : 0;
     for (size_t g = 0; g < groups; g++) {
         const Route *route = &front->routes[front->used_routes[g]];
         bool is_fast = quorum <= route->copies;
-        if (request->is_put)
-            is_fast = is_fast && route->accepts >= (request->is_strict ? ALL : SLOPPY);
-        for (uint32_t i = 0; is_fast && i < (request->is_put ? 1 : route->copies); i++)
+        if (writes) is_fast = is_fast && route->accepts >= (request->is_strict ? ALL : SLOPPY);
+        for (uint32_t i = 0; is_fast && i < (writes ? 1 : route->copies); i++)
             is_fast = open_peer(front, &front->peers[route->owners[i]]);
         if (!is_fast) return NULL;
     }
     Pending *req = groups ? new_pending(front, groups) : NULL;
     if (req == NULL) return NULL;
-    req->is_put = request->is_put;
+    req->kind = request->kind;
     req->quorum = quorum;
     req->start_time = front->now;
     req->weight = weight_of(request);
@@ -470,7 +499,7 @@ bool copy_payload(Pending *req, Slice payload) {
     req->payload = (Slice){(const uint8_t *)PyBytes_AS_STRING(req->source), payload.size};
     for (size_t i = 0; i < req->count; i++) {
         move_slice(&req->rows[i].key, payload.ptr, req->payload.ptr);
-        if (!req->is_put) continue;
+        if (!is_put(req)) continue;
         move_slice(&req->rows[i].value, payload.ptr, req->payload.ptr);
         move_slice(&req->rows[i].put_id, payload.ptr, req->payload.ptr);
     }
@@ -500,15 +529,16 @@ static bool start(Front *front, Pending *req, PyObject *handle, PyObject *source
     return true;
 }
 
-/* ask(handle, columns, is_put, is_strict, quorum): returns the request's weight, or 0. */
+/* ask(handle, columns, kind, is_strict, quorum): returns the request's weight, or 0. */
 static PyObject *front_submit(Front *front, PyObject *args) {
     PyObject *handle, *columns;
-    int is_put, is_strict;
+    int kind, is_strict;
     ClientRequest *request = &front->parsed;
-    if (!PyArg_ParseTuple(args, "OO!ppI", &handle, &PyTuple_Type, &columns, &is_put, &is_strict,
+    if (!PyArg_ParseTuple(args, "OO!ipI", &handle, &PyTuple_Type, &columns, &kind, &is_strict,
                           &request->quorum))
         return NULL;
-    request->is_put = is_put;
+    if (kind != CLIENT_PUT && kind != CLIENT_GET && kind != CLIENT_EXACT) return PyLong_FromLong(0);
+    request->kind = (uint64_t)kind;
     request->is_strict = is_strict;
     Pending *req = read_client_columns(request, &front->limits, columns) ? prepare(front) : NULL;
     if (req == NULL) return PyErr_Occurred() ? NULL : PyLong_FromLong(0);
@@ -530,7 +560,7 @@ static int submit_frame(Front *front, PyObject *admit, PyObject *source, Slice p
     req->call = request->call;
     req->payload = payload;
     PyObject *handle = PyObject_CallFunction(
-        admit, "KOKK", (unsigned long long)request->call, request->is_put ? Py_True : Py_False,
+        admit, "KiKK", (unsigned long long)request->call, (int)request->kind,
         (unsigned long long)req->weight, (unsigned long long)request->expires_ms);
     if (handle == NULL || handle == Py_None) { /* not admitted yet, or expired */
         PyMem_Free(req);
@@ -597,12 +627,13 @@ static PyObject *messages_of(const Pending *req) {
         const Group *group = &req->groups[g];
         const Slice *key = &req->rows[group->rows[0]].key;
         for (uint32_t i = 0; messages != NULL && i < group->sent; i++) {
-            int kind = !req->is_put ? FETCH : i == 0 ? MINT : MERGE;
+            int kind = !is_put(req) ? fetch_kind(req) : i == 0 ? MINT : MERGE;
             bool has_reply = group->messages[i].replied_at > 0 && kind != MERGE;
+            PyObject *reply = group->messages[i].reply ? group->messages[i].reply : group->reply;
             PyObject *message = Py_BuildValue(
                 "Iiy#KdO", group->route->owners[i], kind, key->ptr, (Py_ssize_t)key->size,
                 (unsigned long long)group->messages[i].call, group->messages[i].replied_at,
-                has_reply ? group->reply : Py_None);
+                has_reply ? reply : Py_None);
             if (message == NULL || PyList_Append(messages, message)) Py_CLEAR(messages);
             Py_XDECREF(message);
         }
@@ -683,7 +714,7 @@ static PyObject *front_hand_over(Front *front, PyObject *Py_UNUSED(unused)) {
 
 /* Return whether a mint is overdue at time `now`, so that another owner should be tried. */
 static bool is_mint_late(const Front *front, const Pending *req, double now) {
-    for (size_t g = 0; req->is_put && g < req->group_count; g++) {
+    for (size_t g = 0; is_put(req) && g < req->group_count; g++) {
         const Group *group = &req->groups[g];
         if (group->replies || group->route->copies < 2 || group->count > MAX_MINT_KEYS) continue;
         if (req->start_time + front->peers[group->route->owners[0]].late_s <= now) return true;
@@ -725,10 +756,13 @@ static PyObject *front_latencies(Front *front, PyObject *Py_UNUSED(unused)) {
     return latencies;
 }
 
+static PyObject *stats_tuple(const OpStats *stats) {
+    return Py_BuildValue("KN", (unsigned long long)stats->keys, hist_to_tuple(&stats->latency));
+}
+
 static PyObject *front_stats(Front *front, PyObject *Py_UNUSED(unused)) {
-    return Py_BuildValue("(KN)(KN)", (unsigned long long)front->gets.keys,
-                         hist_to_tuple(&front->gets.latency), (unsigned long long)front->puts.keys,
-                         hist_to_tuple(&front->puts.latency));
+    return Py_BuildValue("NNN", stats_tuple(&front->stats[0]), stats_tuple(&front->stats[1]),
+                         stats_tuple(&front->stats[2]));
 }
 
 /* connect(index, connection or None, start_s, late_s, link=None): see Peer. */
@@ -908,8 +942,7 @@ static void front_dealloc(Front *front) {
     free_routes(front);
     PyMem_Free(front->peers);
     PyMem_Free(front->parsed.rows);
-    PyMem_Free(front->gets.starts.ptr);
-    PyMem_Free(front->puts.starts.ptr);
+    for (int i = 0; i < REQUEST_KINDS; i++) PyMem_Free(front->stats[i].starts.ptr);
     PyMem_Free(front->body.ptr);
     PyMem_Free(front->seals.ptr);
     PyMem_Free(front->replies.ptr);
@@ -945,7 +978,7 @@ static PyMethodDef front_methods[] = {
     {"paces", (PyCFunction)front_latencies, METH_NOARGS,
      "Return (connection index, mint count, sample latencies) per node since the last call."},
     {"ends", (PyCFunction)front_stats, METH_NOARGS,
-     "Return the metrics (gets, puts), each as (keys answered, latency histogram)."},
+     "Return the metrics (gets, puts, exact gets), each as (keys answered, latency histogram)."},
     {NULL, NULL, 0, NULL},
 };
 
@@ -954,6 +987,8 @@ static PyMemberDef front_members[] = {
      "The number of requests that still await a node's reply."},
     {"unanswered", T_PYSSIZET, offsetof(Front, unanswered), READONLY,
      "The number of requests whose client has no answer yet."},
+    {"exact_quorum", T_UINT, offsetof(Front, exact_quorum), 0,
+     "The quorum for gets of exact keys, or 0 if they need the slow path."},
     {NULL, 0, 0, 0, NULL},
 };
 

@@ -49,6 +49,7 @@ struct Group {
     struct {
         uint64_t call;
         double replied_at;  /* 0 until the reply arrives */
+        PyObject *reply;    /* set if the payload may differ from the group's `reply` */
     } messages[MAX_COPIES]; /* by the owner's index in the route */
 };
 
@@ -60,7 +61,8 @@ struct Pending {
     uint64_t call;             /* the client's call id, or 0 if the request was not a frame */
     Slice payload;             /* the request's encoded payload, if it came as a frame */
     double start_time, deadline, answered_at;
-    bool is_put, is_answered, handed_over;
+    uint64_t kind; /* of the client's message */
+    bool is_answered, handed_over;
     uint32_t quorum;
     size_t open, incomplete; /* groups that still lack a quorum; groups that lack any reply */
     size_t count, group_count;
@@ -73,7 +75,16 @@ typedef struct {
     Pending *first, *last;
 } List;
 
-/* Metrics for either gets or puts. `starts` holds the start times of answered requests until `end`
+/* The kinds of requests that are counted separately: gets, puts and gets of exact keys. */
+enum { REQUEST_KINDS = 3 };
+
+static inline int kind_index(const Pending *req) {
+    return req->kind == CLIENT_GET ? 0 : req->kind == CLIENT_PUT ? 1 : 2;
+}
+
+static inline bool is_put(const Pending *req) { return req->kind == CLIENT_PUT; }
+
+/* Metrics for one request kind. `starts` holds the start times of answered requests until `end`
  * records their latencies in `latency`. */
 typedef struct {
     uint64_t keys;
@@ -81,7 +92,7 @@ typedef struct {
     Buffer starts;
 } OpStats;
 
-/* The gets or puts that a lease has begun and answered. */
+/* The requests of one kind that a lease has begun and answered. */
 typedef struct {
     uint64_t requests, keys;
     double quickest_s, total_s;
@@ -92,7 +103,7 @@ typedef struct {
     PyObject *handler; /* the Python object that lent the coordinator */
     double max_timeout_s;
     int64_t requests, weight; /* of the unanswered requests that the lease has begun */
-    Totals gets, puts;
+    Totals totals[REQUEST_KINDS];
     Link *replies_to; /* the client for which `Front.replies` holds answers */
 } FrontLease;
 
@@ -108,11 +119,12 @@ typedef struct {
     uint8_t seal_head[2];
     Limits limits;
     uint32_t default_r, default_w; /* default quorum sizes */
+    uint32_t exact_quorum;         /* 0 if exact keys need the slow path */
     double linger_s, now;
     uint64_t wall_ms;
     List open, handover;
     size_t in_flight, unanswered;
-    OpStats gets, puts;
+    OpStats stats[REQUEST_KINDS];
     PyObject *answers;
     PyObject *clock, *wall, *callback; /* time sources; callback for the result of `end` */
     ClientRequest parsed;
@@ -150,11 +162,20 @@ int handle_reply(Front *front, Peer *peer, const uint8_t *payload, size_t size);
  * false if the slow path must answer instead; an exception may then be set. */
 bool answer(Front *front, Pending *req);
 
-/* Encode the frame of a PutDone or GetDone into `front->body`. Returns false on error. */
+/* Encode the frame of the answer into `front->body`. Returns false on error. */
 bool encode_answer(Front *front, const Pending *req);
 
 /* Record the latencies of the requests that were answered since the last call. */
 void record_latencies(Front *front, double now);
+
+/* ---- front_exact.c */
+
+/* Read the fields of a FetchedExact into the group's rows. False if it needs the slow path. */
+bool check_readings(Group *group, Reader *reader);
+
+/* Return the answer to a quorum read, as the frame or the columns of an ExactDone. */
+bool encode_exact_answer(Buffer *out, const Pending *req);
+PyObject *exact_answer_columns(const Pending *req);
 
 /* ---- front_lease.c */
 

@@ -86,22 +86,23 @@ static PyObject *token_object(const uint8_t *seal, const Slice *state, bool is_w
 
 /* Return the columns of a PutDone (contexts) or a GetDone (states and seals). */
 static PyObject *answer_columns(Front *front, const Pending *req) {
-    PyObject *states = PyList_New(req->is_put ? 0 : (Py_ssize_t)req->count);
+    if (req->kind == CLIENT_EXACT) return exact_answer_columns(req);
+    PyObject *states = PyList_New(is_put(req) ? 0 : (Py_ssize_t)req->count);
     PyObject *seals = PyList_New((Py_ssize_t)req->count), *columns = NULL;
     bool ok = states != NULL && seals != NULL && seal_rows(front, req);
     for (size_t i = 0; ok && i < req->count; i++) {
         const Slice *state = &req->rows[i].value;
-        PyObject *seal = token_object(seal_of(front, i), state, req->is_put);
+        PyObject *seal = token_object(seal_of(front, i), state, is_put(req));
         ok = seal != NULL;
         if (ok) PyList_SET_ITEM(seals, (Py_ssize_t)i, seal);
-        if (!ok || req->is_put) continue;
+        if (!ok || is_put(req)) continue;
         PyObject *value = state->ptr == NULL ? Py_NewRef(Py_None)
                                              : PyBytes_FromStringAndSize((const char *)state->ptr,
                                                                          (Py_ssize_t)state->size);
         ok = value != NULL;
         if (ok) PyList_SET_ITEM(states, (Py_ssize_t)i, value);
     }
-    if (ok) columns = req->is_put ? PyTuple_Pack(1, seals) : PyTuple_Pack(2, states, seals);
+    if (ok) columns = is_put(req) ? PyTuple_Pack(1, seals) : PyTuple_Pack(2, states, seals);
     Py_XDECREF(states);
     Py_XDECREF(seals);
     return columns;
@@ -109,18 +110,19 @@ static PyObject *answer_columns(Front *front, const Pending *req) {
 
 bool encode_answer(Front *front, const Pending *req) {
     Buffer *out = &front->body;
-    if (!seal_rows(front, req)) return false;
     clear_buffer(out);
-    size_t start = begin_frame(out, req->is_put ? 4 : 6, req->call,
-                               req->is_put ? PUT_DONE : GET_DONE);
-    if (!req->is_put) {
+    if (req->kind == CLIENT_EXACT) return encode_exact_answer(out, req);
+    if (!seal_rows(front, req)) return false;
+    size_t start = begin_frame(out, is_put(req) ? 4 : 6, req->call,
+                               is_put(req) ? PUT_DONE : GET_DONE);
+    if (!is_put(req)) {
         put_array(out, req->count);
         for (size_t i = 0; i < req->count; i++)
             put_bytes(out, req->rows[i].value.ptr, req->rows[i].value.size);
     }
     put_array(out, req->count);
     for (size_t i = 0; i < req->count; i++) {
-        if (!req->is_put) {
+        if (!is_put(req)) {
             put_bytes(out, seal_of(front, i), SEAL_SIZE);
             continue;
         }
@@ -132,7 +134,7 @@ bool encode_answer(Front *front, const Pending *req) {
         write_token(pos, seal_of(front, i), &clock);
         out->size += size;
     }
-    if (!req->is_put) put_bool(out, false); /* no stand-in was involved */
+    if (!is_put(req)) put_bool(out, false); /* no stand-in was involved */
     put_array(out, 0);                      /* no failures */
     return end_frame(out, start) || PyErr_NoMemory() != NULL;
 }
@@ -146,7 +148,7 @@ static PyObject *answer_frame(Front *front, const Pending *req) {
 /* Return the tuple (caller's handle, bytes of states read, key count, answer) for a request. */
 static PyObject *build_answer(Front *front, const Pending *req) {
     size_t found = 0;
-    for (size_t i = 0; !req->is_put && i < req->count; i++) found += req->rows[i].value.size;
+    for (size_t i = 0; !is_put(req) && i < req->count; i++) found += req->rows[i].value.size;
     PyObject *body = req->call ? answer_frame(front, req) : answer_columns(front, req);
     return body == NULL ? NULL
                         : Py_BuildValue("OnnN", req->handle, (Py_ssize_t)found,
@@ -191,7 +193,7 @@ static bool all_visible(const Front *front, const Pending *req) {
 
 /* Count an answered request. Its latency is measured when the answer is sent. */
 static void count_answer(Front *front, const Pending *req) {
-    OpStats *stats = req->is_put ? &front->puts : &front->gets;
+    OpStats *stats = &front->stats[kind_index(req)];
     uint8_t *pos = reserve(&stats->starts, sizeof req->start_time);
     stats->keys += req->count;
     if (pos == NULL) { /* out of memory: record the latency now, which is close enough */
@@ -213,8 +215,7 @@ static void flush_latencies(OpStats *stats, double now) {
 }
 
 void record_latencies(Front *front, double now) {
-    flush_latencies(&front->gets, now);
-    flush_latencies(&front->puts, now);
+    for (int i = 0; i < REQUEST_KINDS; i++) flush_latencies(&front->stats[i], now);
 }
 
 /* Send the answer, or keep it for `end`. Returns false if the slow path must answer. */
@@ -229,7 +230,7 @@ static bool deliver(Front *front, Pending *req) {
 
 bool answer(Front *front, Pending *req) {
     if (--req->open) return true;
-    if (!(req->is_put || all_visible(front, req)) || !deliver(front, req)) {
+    if ((req->kind == CLIENT_GET && !all_visible(front, req)) || !deliver(front, req)) {
         req->open++;
         return false;
     }

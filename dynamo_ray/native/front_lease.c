@@ -10,8 +10,8 @@ static bool wants(Link *link, Slice payload, uint64_t call, uint64_t kind) {
     if (link->index >= 0)
         return (size_t)link->index < front->peer_count &&
                find_call(&front->peers[link->index].calls, call) != NULL;
-    if (kind != CLIENT_PUT || payload.size > PREVIEW_BYTES)
-        return kind == CLIENT_PUT || kind == CLIENT_GET;
+    if (kind != CLIENT_PUT && kind != CLIENT_EXACT) return kind == CLIENT_GET;
+    if (payload.size > PREVIEW_BYTES) return true;
     return read_client_frame(&front->parsed, &front->limits, payload.ptr, payload.size);
 }
 
@@ -69,8 +69,8 @@ static int start_request(Front *front, Link *link, Slice payload) {
 bool report_request(Pending *req) {
     if (req->handle != NULL) return true;
     req->handle = PyObject_CallMethod(
-        req->client->handler, "report", "KOKddKO", (unsigned long long)req->call,
-        req->is_put ? Py_True : Py_False, (unsigned long long)req->weight, req->deadline,
+        req->client->handler, "report", "KiKddKO", (unsigned long long)req->call,
+        (int)req->kind, (unsigned long long)req->weight, req->deadline,
         req->start_time, (unsigned long long)req->wall_ms, req->is_answered ? Py_True : Py_False);
     return req->handle != NULL;
 }
@@ -105,7 +105,7 @@ int answer_in_lease(Front *front, Pending *req) {
     if (!encode_answer(front, req)) return -1;
     if ((int64_t)front->body.size > client->allowance.reply_bytes) return 0;
     if (!queue_answer(front, client, (Slice){front->body.ptr, front->body.size})) return -1;
-    Totals *totals = req->is_put ? &lease->puts : &lease->gets;
+    Totals *totals = &lease->totals[kind_index(req)];
     double took_s = front->now - req->start_time;
     if (totals->requests++ == 0 || took_s < totals->quickest_s) totals->quickest_s = took_s;
     totals->keys += req->count;
@@ -157,7 +157,9 @@ static bool flush(PyObject *path, Lease *lease) {
     }
     if (!ok || !send_answers(front)) return false;
     double now;
-    if (front->gets.starts.size == 0 && front->puts.starts.size == 0) return true;
+    size_t answered = 0;
+    for (int i = 0; i < REQUEST_KINDS; i++) answered += front->stats[i].starts.size;
+    if (answered == 0) return true;
     if (!lease_clock(lease, &now)) return false;
     record_latencies(front, now);
     return true;
@@ -183,8 +185,9 @@ static bool release(PyObject *path) {
     clear_buffer(&front->replies);
     if (lease.requests == 0 ||
         (report_unanswered(&front->open) && report_unanswered(&front->handover)))
-        result = PyObject_CallMethod(lease.handler, "take_back", "NN", totals_tuple(&lease.gets),
-                                     totals_tuple(&lease.puts));
+        result = PyObject_CallMethod(lease.handler, "take_back", "NNN",
+                                     totals_tuple(&lease.totals[0]), totals_tuple(&lease.totals[1]),
+                                     totals_tuple(&lease.totals[2]));
     Py_DECREF(lease.handler);
     Py_XDECREF(result);
     return result != NULL;

@@ -356,8 +356,9 @@ static int merge_row(Node *node, const Row *row) {
     return store_state(node, row, key, entry, entry != NULL ? &view : NULL, size) ? 1 : -1;
 }
 
-/* Record the call id and keys of the request whose reply was just appended to `node->reads`. */
-static bool record_read(Node *node, const Request *request) {
+/* Record the call id of the request whose reply was just appended to `node->reads`, and the first
+ * `count` of its keys, for whose changes the reply must wait. */
+static bool record_read(Node *node, const Request *request, size_t count) {
     ReadBatch *batch = node->read_keys;
     if (batch == NULL) {
         batch = node->read_keys = PyObject_New(ReadBatch, &ReadBatchType);
@@ -374,18 +375,17 @@ static bool record_read(Node *node, const Request *request) {
         batch->cap = cap;
     }
     size_t size = 0;
-    for (size_t i = 0; i < request->count; i++) size += 4 + request->rows[i].key.size;
+    for (size_t i = 0; i < count; i++) size += 4 + request->rows[i].key.size;
     uint8_t *pos = reserve(&batch->keys, size);
-    if (pos == NULL) return PyErr_NoMemory() != NULL;
-    for (size_t i = 0; i < request->count; i++) {
+    if (batch->keys.failed) return PyErr_NoMemory() != NULL;
+    for (size_t i = 0; i < count; i++) {
         Slice key = request->rows[i].key;
         write_u32(pos, (uint32_t)key.size);
         memcpy(pos + 4, key.ptr, key.size);
         pos += 4 + key.size;
     }
     batch->keys.size += size;
-    batch->requests[batch->count++] =
-        (ReadRequest){request->call, node->reads.size, request->count};
+    batch->requests[batch->count++] = (ReadRequest){request->call, node->reads.size, count};
     return true;
 }
 
@@ -437,7 +437,7 @@ static bool reply_merge(Node *node, const Request *request, size_t first) {
     bool has_changed = node->changes->count > first;
     Buffer *replies = has_changed ? &node->writes : &node->reads;
     if (!end_reply(replies, begin_reply(replies, 2, request, MERGED))) return false;
-    return has_changed ? record_write(node, request) : record_read(node, request);
+    return has_changed ? record_write(node, request) : record_read(node, request, request->count);
 }
 
 static int merge(Node *node, Request *request) {
@@ -508,7 +508,14 @@ static int fetch(Node *node, Request *request) {
         }
     }
     put_bool(replies, is_complete);
-    return end_reply(replies, start) && record_read(node, request) ? 1 : -1;
+    return end_reply(replies, start) && record_read(node, request, request->count) ? 1 : -1;
+}
+
+static int fetch_exact(Node *node, Request *request) {
+    size_t start = begin_reply(&node->reads, 4, request, FETCHED_EXACT);
+    int rc = put_readings(node, request, &node->reads);
+    if (rc != 1) return rc;
+    return end_reply(&node->reads, start) && record_read(node, request, 0) ? 1 : -1;
 }
 
 /* ---- the interface for Python */
@@ -542,7 +549,8 @@ int handle_request(Node *node, const uint8_t *payload, size_t size) {
     if (reads + writes <= node->batch_bytes &&
         read_request(request, payload, size) && can_serve(node, request))
         rc = request->kind == MINT    ? mint(node, request)
-               : request->kind == MERGE ? merge(node, request) : fetch(node, request);
+             : request->kind == MERGE ? merge(node, request)
+             : request->kind == FETCH ? fetch(node, request) : fetch_exact(node, request);
     if (rc != 1) { /* remove a partial answer */
         node->reads.size = reads;
         node->writes.size = writes;
@@ -690,6 +698,7 @@ static PyObject *node_record_latency(Node *node, PyObject *const *args, Py_ssize
         read_array(&reader);
         read_uint(&reader); /* the call */
         uint64_t kind = read_uint(&reader);
+        if (kind == FETCHED_EXACT) kind = FETCHED;
         if (kind >= MINTED && kind <= FETCHED) counts[kind - MINTED]++;
         pos += FRAME_HEAD + size;
     }
@@ -719,6 +728,7 @@ static int node_init(Node *node, PyObject *args, PyObject *Py_UNUSED(kwargs)) {
 static void node_dealloc(Node *node) {
     clear_batch(node);
     clear_node_lease(&node->lease);
+    clear_exact_keys(&node->exact);
     Py_CLEAR(node->maps);
     Py_CLEAR(node->results);
     PyMem_Free(node->request.rows);
@@ -734,6 +744,8 @@ static void node_dealloc(Node *node) {
 static PyMethodDef node_methods[] = {
     {"begin", (PyCFunction)node_begin, METH_VARARGS,
      "Start a batch with the node's current state."},
+    {"begin_exact", (PyCFunction)node_begin_exact, METH_VARARGS,
+     "Start to answer quorum reads of exact keys."},
     {"take", (PyCFunction)node_take, METH_O,
      "Process the request in a frame's payload. Return False if it needs the slow path."},
     {"take_frames", (PyCFunction)node_take_frames, METH_O,

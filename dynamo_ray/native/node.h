@@ -1,4 +1,4 @@
-/* The state of a storage node's fast path, which node.c and node_lease.c share. */
+/* The state of a storage node's fast path, which node.c and the files node_*.c share. */
 #ifndef DYNAMO_RAY_NODE_H
 #define DYNAMO_RAY_NODE_H
 
@@ -50,8 +50,15 @@ typedef struct {
     double deferred_at;
 } NodeLease;
 
+/* The live state of the node's exact keys: `Registers.maps` and `pending`, and `Acceptor.voting`
+ * and `first_seen` (core/exact/). All are NULL until the node votes. */
+typedef struct {
+    PyObject *maps, *voting, *pending, *first_seen;
+} ExactKeys;
+
 typedef struct {
     PyObject_HEAD
+    ExactKeys exact;
     PyObject *maps, *results; /* `results` is the class FastResults */
     /* The following fields are valid only between `begin` and `end`. */
     PyObject *deleted, *owned, *doubted, *epochs, *hints;
@@ -89,5 +96,13 @@ void clear_results(Node *node);
 void undo_batch(Node *node);
 
 void clear_node_lease(NodeLease *lease);
+
+/* ---- node_exact.c */
+
+/* Write the fields of a FetchedExact. Returns 1, 0 if it needs the slow path, or -1 on error. */
+int put_readings(Node *node, Request *request, Buffer *out);
+
+PyObject *node_begin_exact(Node *node, PyObject *args);
+void clear_exact_keys(ExactKeys *exact);
 
 #endif

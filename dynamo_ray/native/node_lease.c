@@ -8,6 +8,7 @@
 #include "records.h"
 
 static bool wants(Link *link, Slice payload, uint64_t Py_UNUSED(call), uint64_t kind) {
+    if (kind == FETCH_EXACT) return true;
     if (kind != MINT || payload.size > PREVIEW_BYTES) return kind >= MINT && kind <= FETCH;
     return read_request(&((Node *)link->path)->request, payload.ptr, payload.size);
 }
@@ -126,7 +127,7 @@ static Py_ssize_t receive(Link *link, Slice chunk) {
     while ((payload = frame_payload(chunk.ptr + handled, chunk.size - handled)).ptr != NULL &&
            (rc = handle_request(node, payload.ptr, payload.size)) == 1) {
         handled += FRAME_HEAD + payload.size;
-        counts[node->request.kind - MINT]++;
+        counts[(node->request.kind == FETCH_EXACT ? FETCH : node->request.kind) - MINT]++;
     }
     if (handled == 0) return rc < 0 ? -1 : 0;
     /* Rule persist-first: no reply leaves before all that it shows is in the log. */

@@ -66,7 +66,8 @@ bool read_request(Request *request, const uint8_t *payload, size_t size) {
     request->kind = read_uint(&reader);
     if (reader.failed) return false;
     bool is_mint = request->kind == MINT, is_merge = request->kind == MERGE;
-    if (fields != (is_mint ? 11 : is_merge ? 9 : request->kind == FETCH ? 6 : 0)) return false;
+    bool is_fetch = request->kind == FETCH || request->kind == FETCH_EXACT;
+    if (fields != (is_mint ? 11 : is_merge ? 9 : is_fetch ? 6 : 0)) return false;
     request->expires_ms = read_uint(&reader);
     request->epoch = read_bytes(&reader);
     if (request->epoch.size != EPOCH_SIZE) return false;

@@ -1,4 +1,4 @@
-/* Parses a Mint, Merge or Fetch request (core/messages/messages.py) into one row per key. The rows
+/* Parses a Mint, Merge, Fetch or FetchExact request (core/messages/) into one row per key. The rows
  * point into the received frame. */
 #ifndef DYNAMO_RAY_REQUESTS_H
 #define DYNAMO_RAY_REQUESTS_H
@@ -6,12 +6,14 @@
 #include "msgpack.h"
 
 enum { MINT = 10, MERGE = 11, FETCH = 12, MINTED = 20, MERGED = 21, FETCHED = 22 };
+enum { FETCH_EXACT = 76, FETCHED_EXACT = 77 };
 enum { PUT_ID_SIZE = 16, EPOCH_SIZE = 8 };
 
 typedef struct {
     Slice key, value, put_id; /* `value` is the value to mint, or the state to merge */
     uint32_t partition;
     uint32_t hash; /* the key's hash (table.h), set only on storage nodes */
+    uint64_t age_ms; /* the age of an exact key's value, if it has a lifetime */
 } Row;
 
 typedef struct {

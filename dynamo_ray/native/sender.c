@@ -54,13 +54,20 @@ static void put_single(Buffer *out, PyObject *item) {
               is_bytes ? (size_t)PyBytes_GET_SIZE(item) : 0);
 }
 
+/* Write the fields of a ClientExact that follow the key of a single get. */
+static void put_exact_get(Buffer *out) {
+    static const uint8_t fields[] = {0x91, 0,    0x91, 0xC0, 0x91, 0xC0, 0x91,
+                                     0,    0x91, 0xC4, 0,    0,    0xC2};
+    append_bytes(out, (Slice){fields, sizeof fields});
+}
+
 bool encode_request(Sender *sender, const Operation *operation, uint64_t call, uint64_t clock_ms) {
     Buffer *out = &sender->out;
-    bool is_put = PyTuple_GET_SIZE(operation->row) > 1;
-    sender->is_put = is_put;
+    bool is_put = operation->kind == CLIENT_PUT, is_exact = operation->kind == CLIENT_EXACT;
+    sender->kind = operation->kind;
     sender->call = call;
     clear_buffer(out);
-    size_t start = begin_frame(out, is_put ? 10 : 6, call, is_put ? CLIENT_PUT : CLIENT_GET);
+    size_t start = begin_frame(out, is_put ? 10 : is_exact ? 11 : 6, call, operation->kind);
     put_uint(out, clock_ms + operation->timeout_ms);
     for (Py_ssize_t i = 0; i < (is_put ? 4 : 1); i++)
         put_single(out, PyTuple_GET_ITEM(operation->row, i));
@@ -68,8 +75,12 @@ bool encode_request(Sender *sender, const Operation *operation, uint64_t call, u
         put_array(out, 1);
         put_uint(out, operation->ttl_ms);
     }
-    put_uint(out, operation->quorum);
-    put_bool(out, operation->is_strict);
+    if (is_exact) {
+        put_exact_get(out);
+    } else {
+        put_uint(out, operation->quorum);
+        put_bool(out, operation->is_strict);
+    }
     return end_frame(out, start) || PyErr_NoMemory() != NULL;
 }
 
@@ -98,8 +109,9 @@ static bool is_row(PyObject *row) {
     return size <= LONG_BYTES && (count == 1 || PyLong_CheckExact(PyTuple_GET_ITEM(row, 4)));
 }
 
-int read_operation(const Sender *sender, PyObject *row, PyObject *options, Operation *operation) {
-    if (!is_row(row)) return 0;
+int read_operation(const Sender *sender, PyObject *row, PyObject *options, bool is_exact,
+                   Operation *operation) {
+    if (!is_row(row) || (is_exact && PyTuple_GET_SIZE(row) > 1)) return 0;
     PyObject *request = PyTuple_Check(options) && PyTuple_GET_SIZE(options) == 2
                             ? PyTuple_GET_ITEM(options, 1) : Py_None;
     if (!PyTuple_Check(request) || PyTuple_GET_SIZE(request) < BASIC_OPTIONS) {
@@ -111,7 +123,8 @@ int read_operation(const Sender *sender, PyObject *row, PyObject *options, Opera
     double timeout_s = PyFloat_AsDouble(PyTuple_GET_ITEM(options, 0));
     if (!(timeout_s >= sender->min_timeout_s)) return PyErr_Occurred() ? -1 : 0;
     if (timeout_s == sender->default_s) timeout_s = sender->extended_s;
-    *operation = (Operation){.row = row, .options = options,
+    uint64_t kind = is_exact ? CLIENT_EXACT : PyTuple_GET_SIZE(row) > 1 ? CLIENT_PUT : CLIENT_GET;
+    *operation = (Operation){.row = row, .options = options, .kind = kind,
                              .timeout_ms = (uint64_t)(timeout_s * 1000),
                              .is_strict = PyTuple_GET_ITEM(request, 1) == Py_True};
     operation->quorum = (uint32_t)PyLong_AsUnsignedLong(PyTuple_GET_ITEM(request, 0));
@@ -120,18 +133,19 @@ int read_operation(const Sender *sender, PyObject *row, PyObject *options, Opera
     return PyErr_Occurred() ? -1 : 1;
 }
 
-/* submit(row, options): `options` is a BatchOptions tuple from client/batching.py. */
+/* submit(row, options, is_exact=False): `options` is a BatchOptions (client/batching.py). */
 static PyObject *sender_submit(Sender *sender, PyObject *const *args, Py_ssize_t count) {
     Operation operation;
     unsigned long long last;
     long long clock_ms;
     double now;
-    if (count != 2) {
-        PyErr_SetString(PyExc_TypeError, "submit() takes 2 arguments: row and options");
+    if (count != 2 && count != 3) {
+        PyErr_SetString(PyExc_TypeError, "submit() takes row, options and optionally is_exact");
         return NULL;
     }
     if (!sender->is_open || sender->is_waiting) Py_RETURN_NONE;
-    if (read_operation(sender, args[0], args[1], &operation) != 1 ||
+    bool is_exact = count == 3 && args[2] == Py_True;
+    if (read_operation(sender, args[0], args[1], is_exact, &operation) != 1 ||
         !open_call(sender, &last, &clock_ms) || !read_clock(sender->clock, &now))
         return PyErr_Occurred() ? NULL : Py_NewRef(Py_None);
     if (!encode_request(sender, &operation, last + 2, (uint64_t)clock_ms)) return NULL;
@@ -164,19 +178,35 @@ static PyObject *bytes_or_none(Slice slice) {
     return PyBytes_FromStringAndSize((const char *)slice.ptr, (Py_ssize_t)slice.size);
 }
 
+static uint64_t read_single_uint(Reader *reader) {
+    if (read_array(reader) != 1) reader->failed = true;
+    return read_uint(reader);
+}
+
+static PyObject *decode_exact_get(Reader *reader) {
+    unsigned long long end = read_single_uint(reader), version = read_single_uint(reader);
+    Slice value = read_single(reader);
+    unsigned long long left_ms = read_single_uint(reader);
+    read_uint(reader); /* the clock, which only writes need */
+    if (read_array(reader) != 0 || reader->failed || reader->ptr != reader->end) return NULL;
+    return Py_BuildValue("KKNK", end, version, bytes_or_none(value), left_ms);
+}
+
 PyObject *decode_reply(Sender *sender, Slice payload) {
     Reader reader = {payload.ptr, payload.ptr + payload.size, false};
     size_t fields = read_array(&reader);
     if (read_uint(&reader) != sender->call || reader.failed) return NULL;
     sender->needs_fallback = true; /* reset if the rest is as expected */
     uint64_t kind = read_uint(&reader);
-    if (fields != (sender->is_put ? 4 : 6) || kind != (sender->is_put ? PUT_DONE : GET_DONE))
-        return NULL;
-    Slice first = read_single(&reader), seal = sender->is_put ? first : read_single(&reader);
-    bool is_degraded = sender->is_put ? false : read_bool(&reader);
+    if (sender->kind == CLIENT_EXACT)
+        return fields == 8 && kind == EXACT_DONE ? decode_exact_get(&reader) : NULL;
+    bool is_put = sender->kind == CLIENT_PUT;
+    if (fields != (is_put ? 4 : 6) || kind != (is_put ? PUT_DONE : GET_DONE)) return NULL;
+    Slice first = read_single(&reader), seal = is_put ? first : read_single(&reader);
+    bool is_degraded = is_put ? false : read_bool(&reader);
     if (read_array(&reader) != 0) return NULL; /* the operation has failed */
     if (reader.failed || reader.ptr != reader.end || seal.ptr == NULL) return NULL;
-    if (sender->is_put) return bytes_or_none(first);
+    if (is_put) return bytes_or_none(first);
     return Py_BuildValue("NNO", bytes_or_none(first), bytes_or_none(seal),
                          is_degraded ? Py_True : Py_False);
 }
@@ -244,10 +274,10 @@ static PyObject *sender_end(Sender *sender, PyObject *Py_UNUSED(connection)) {
 /* ---- handing over to the slow path */
 
 /* detach(): stop tracking the operation in flight, so that the slow path can take it over. Returns
- * (is_put, row, options, waiter, call id, send time), or None if there is no operation. */
+ * (message kind, row, options, waiter, call id, send time), or None if there is none. */
 static PyObject *sender_detach(Sender *sender, PyObject *Py_UNUSED(unused)) {
     if (!sender->is_waiting) Py_RETURN_NONE;
-    PyObject *request = Py_BuildValue("OOOOKd", sender->is_put ? Py_True : Py_False, sender->row,
+    PyObject *request = Py_BuildValue("iOOOKd", (int)sender->kind, sender->row,
                                       sender->options, sender->waiter,
                                       (unsigned long long)sender->call, sender->sent_at);
     if (request != NULL) clear_request(sender);

@@ -12,7 +12,7 @@
 /* The arguments of an operation, which Python passes as a row and a BatchOptions tuple. */
 typedef struct {
     PyObject *row, *options;
-    uint64_t ttl_ms, timeout_ms;
+    uint64_t kind, ttl_ms, timeout_ms;
     uint32_t quorum;
     bool is_strict;
 } Operation;
@@ -28,8 +28,7 @@ typedef struct {
     char is_used;                     /* true once `on_first` has been called */
     char is_waiting;                  /* true until the reply to `call` arrives */
     char needs_fallback;              /* true if the reply has arrived but needs the slow path */
-    char is_put;
-    uint64_t call;
+    uint64_t kind, call;
     PyObject *waiter; /* a future, or the object that a blocking caller passed */
     PyObject *row, *options;
     double sent_at, max_rtt_s, min_rtt_s; /* the extremes since the last call of `latencies` */
@@ -45,8 +44,10 @@ typedef struct {
     double contended_at; /* when a second thread last arrived meanwhile */
 } Sender;
 
-/* Return 1 if the fast path can send this operation, 0 if not, and -1 on error. */
-int read_operation(const Sender *sender, PyObject *row, PyObject *options, Operation *operation);
+/* Return 1 if the fast path can send this operation, 0 if not, and -1 on error. Of the operations
+ * on exact keys, it supports only gets. */
+int read_operation(const Sender *sender, PyObject *row, PyObject *options, bool is_exact,
+                   Operation *operation);
 
 /* Encode the request into `sender->out`. Returns false on error. */
 bool encode_request(Sender *sender, const Operation *operation, uint64_t call, uint64_t clock_ms);
@@ -55,8 +56,8 @@ bool encode_request(Sender *sender, const Operation *operation, uint64_t call, u
 void track_request(Sender *sender, const Operation *operation, PyObject *waiter, double now);
 void clear_request(Sender *sender);
 
-/* Decode the awaited reply into a put's context or a get's (state, seal, degraded). Returns NULL
- * for any other message, and on error, in which case an exception is set. */
+/* Decode the awaited reply into a put's context, a get's (state, seal, degraded), or the fields of
+ * an ExactResult. Returns NULL for any other message, and on error, with an exception set. */
 PyObject *decode_reply(Sender *sender, Slice payload);
 
 void record_latency(Sender *sender, double now);

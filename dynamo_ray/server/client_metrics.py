@@ -38,6 +38,8 @@ _EXACT: dict[int, str] = {kind: f"exact_{kind.name.lower()}" for kind in Kind}
 _BASE_OPS = ("get", "put", "delete")
 _BASE_OUTCOMES = (OK, REFUSED, FAILED, UNKNOWN)
 KEYS = "keys"  # one page of a key listing counts once, however many keys it has
+OPERATIONS = {ClientGet.KIND: "get", ClientPut.KIND: "put", ClientExact.KIND: _EXACT[Kind.GET]}
+"""The `op` label of each kind of request that the fast path serves."""
 _READS = frozenset({"get", KEYS, _EXACT[Kind.GET]})
 
 
@@ -83,7 +85,10 @@ class ClientMetrics:
 
     def metrics(self, front: CoordinatorFastPath | None) -> dict[str, Rows]:
         ends, took = self._outcomes.copy(), dict(self._latencies)
-        for op, (keys, row) in zip(("get", "put"), front.ends() if front else (), strict=False):
+        fast = front.ends() if front else ()
+        for op, (keys, row) in zip(OPERATIONS.values(), fast, strict=False):
+            if not keys:
+                continue
             ends[op, OK] += keys
             took[op] = took.get(op, Histogram()) + Histogram(*row)
         rows = dict.fromkeys(

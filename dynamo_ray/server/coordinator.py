@@ -82,6 +82,7 @@ class CoordinatorServer(Member):
         self.answers = ClientMetrics()
         self.leaving = False
         self._fast_path = fast_path_for(self)
+        self._check_level()
 
     def on_message(self, connection: Any, call: int, kind: int, fields: list[Any]) -> None:
         """Handle a client's request, and send the reply on `connection`.
@@ -135,7 +136,8 @@ class CoordinatorServer(Member):
         if self.leaving:
             self.answers.instrument(message, now, answer)(SHUTTING_DOWN)
             return
-        if fast_path is not None and now < expires and isinstance(message, ClientPut | ClientGet):
+        has_keys = isinstance(message, ClientPut | ClientGet | ClientExact)
+        if fast_path is not None and now < expires and has_keys:
             deadline = min(expires, now + self.settings.times.timeout_max_s)
             if fast_path.ask(message, deadline, answer, client, now):
                 return
@@ -178,6 +180,7 @@ class CoordinatorServer(Member):
 
     def on_view(self, ring_changed: bool) -> None:
         """Apply a changed view. Stop accepting requests if it says this coordinator has left."""
+        self._check_level()
         if ring_changed:
             self._reset_fast_path()
             self.exact.on_ring(self.ring)
@@ -253,6 +256,12 @@ class CoordinatorServer(Member):
             "dynamo_read_repairs_total": [[machine.repaired]],
             "dynamo_speculative_mints_total": [[machine.speculation.speculated]],
         }
+
+    def _check_level(self) -> None:
+        has_level = self._features.nodes_support(Level.QUORUM_READS)
+        if has_level != self.exact_requests.has_quorum_reads:
+            self._reset_fast_path()
+            self.exact_requests.has_quorum_reads = has_level
 
     def _reset_fast_path(self) -> None:
         if self._fast_path is not None:

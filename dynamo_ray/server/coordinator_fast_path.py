@@ -1,4 +1,4 @@
-"""The Python side of a coordinator's fast path, which serves simple gets and puts in C.
+"""The Python side of a coordinator's fast path, which serves simple requests in C.
 
 This module supplies the C code with routes and connections. The C code handles only the normal
 case. When a route changes, or a node's reply is late or unusual, the affected requests are handed
@@ -25,6 +25,7 @@ from dynamo_ray.core.coordination.takeover import (
     SentCalls,
 )
 from dynamo_ray.core.messages.encoding import from_fields
+from dynamo_ray.core.messages.exact import ClientExact, ExactDone
 from dynamo_ray.core.messages.messages import (
     ClientGet,
     ClientPut,
@@ -35,7 +36,9 @@ from dynamo_ray.core.messages.messages import (
     PutDone,
     Refused,
 )
+from dynamo_ray.core.messages.options import RequestOptions
 from dynamo_ray.native import compiled_coordinator
+from dynamo_ray.server.client_metrics import OPERATIONS
 from dynamo_ray.server.member import wall_ms
 from dynamo_ray.wire.errors import FrameError
 
@@ -49,6 +52,7 @@ if TYPE_CHECKING:
 Message = tuple[int, int, bytes, int, float, bytes | None]
 _log = logging.getLogger("dynamo_ray.server")
 MERGED = Merged()
+ANSWERS = {ClientGet.KIND: GetDone, ClientPut.KIND: PutDone, ClientExact.KIND: ExactDone}
 # What the fast path may serve on a route. The values must match `Route` in native/front.c.
 GETS, SLOPPY, ALL = 0, 1, 2
 
@@ -68,17 +72,17 @@ class CoordinatorFastPath:
     def under_way(self) -> int:
         return int(self._compiled.under_way)
 
-    def ends(self) -> tuple[Any, Any]:
-        """Return the fast path's statistics as (completed gets, completed puts).
+    def ends(self) -> tuple[Any, ...]:
+        """Return the fast path's statistics of completed requests, in the order of `OPERATIONS`.
 
         Each item is a pair: the number of keys served, and the data of a latency histogram.
         """
-        ends: tuple[Any, Any] = self._compiled.ends()
+        ends: tuple[Any, ...] = self._compiled.ends()
         return ends
 
     def ask(
         self,
-        message: ClientPut | ClientGet,
+        message: ClientPut | ClientGet | ClientExact,
         deadline: float,
         answer: Callable[[Any], None],
         client: Hashable,
@@ -89,20 +93,19 @@ class CoordinatorFastPath:
         If so, `answer` is called with the reply. Otherwise the caller must use the slow path.
         """
         compiled, machine, wall = self._compiled, self._server.coordinator, wall_ms()
-        if not message.options.is_basic or not machine.allows_fast_path(client, now):
+        if isinstance(message, ClientExact):
+            options, is_simple = RequestOptions(0, True), not any(message.kinds)
+        else:
+            options, is_simple = message.options, message.options.is_basic
+        if not is_simple or not machine.allows_fast_path(client, now) or not self.begin(now, wall):
             return False
-        if not self.begin(now, wall):
-            return False
-        is_put = isinstance(message, ClientPut)
-        begun = FastPathRequest(answer, message, is_put, client, deadline, now, wall)
+        begun = FastPathRequest(answer, message, message.KIND, client, deadline, now, wall)
         if isinstance(message, ClientPut):
             puts = message.contexts, message.put_ids, message.ttls_ms
             columns = tuple(map(tuple, (message.keys, message.values, *puts)))
         else:
             columns = (tuple(message.keys),)
-        weight = compiled.ask(
-            begun, columns, is_put, message.options.strict, message.options.quorum
-        )
+        weight = compiled.ask(begun, columns, message.KIND, options.strict, options.quorum)
         if weight:
             begun.weight = weight  # type: ignore[misc]  # no other code has a reference yet
             machine.on_begun(begun)
@@ -146,11 +149,11 @@ class CoordinatorFastPath:
         links = tuple(one.link for one in self._connections if one is not None and one.is_idle)
         return any(links) and loop.admit_guests(local, links, self.under_way > 0)
 
-    def take_back(self, gets: tuple[Any, ...], puts: tuple[Any, ...]) -> None:
+    def take_back(self, *by_kind: tuple[Any, ...]) -> None:
         """End a lease, given the totals of the requests that it has begun and answered."""
-        read, written = LeaseTotals._make(gets), LeaseTotals._make(puts)
-        self._server.coordinator.on_lease_ended(read, written)
-        self._server.requests += read.requests + written.requests
+        gets, puts, exact = map(LeaseTotals._make, by_kind)
+        self._server.coordinator.on_lease_ended(gets, puts, exact)
+        self._server.requests += gets.requests + puts.requests + exact.requests
         self.end()
 
     def _finish(self, results: tuple[list[Any], list[Any]]) -> None:
@@ -177,13 +180,18 @@ class CoordinatorFastPath:
             message = from_fields(kind, fields)
         answer = server.answers.instrument(message, begun.began, begun.to)
         begun = replace(begun, message=message, to=answer)
-        out, awaited = server.coordinator.take_over(begun, is_answered, sent, now, wall_ms())
+        # Admission control counts the fast path's exact gets with the ordinary requests.
+        server.coordinator.on_handed_over(begun, is_answered)
+        runner = server.exact if begun.kind == ClientExact.KIND else server.ordinary
+        out, awaited = runner.machine.take_over(begun, is_answered, sent, now, wall_ms())
         for effect, call in awaited:
             connection = self._connections[self._indexes[effect.node]]
             assert connection is not None
             left_s = max(0.0, effect.timeout_s - (now - begun.began))
-            server.ordinary.await_call(connection, call.call, effect.call, left_s)
-        server.ordinary.perform(out)
+            runner.await_call(connection, call.call, effect.call, left_s)
+        runner.perform(out)
+        if runner is server.exact:
+            server.ordinary.perform(server.coordinator.on_room(now, wall_ms()))
 
     def _answer(
         self,
@@ -197,13 +205,13 @@ class CoordinatorFastPath:
         if out := self._server.coordinator.on_answered(begun, found, keys, now):
             self._server.ordinary.perform(out)
         if type(done) is not bytes:
-            begun.to(PutDone(*done) if begun.is_put else GetDone(*done))
+            begun.to(ANSWERS[begun.kind](*done))
             return
         connection: Any = begun.client
         try:
             connection.reply_frame(done)
         except FrameError as error:
-            self._server.answers.on_too_long("put" if begun.is_put else "get", keys)
+            self._server.answers.on_too_long(OPERATIONS[begun.kind], keys)
             begun.to(Refused(Code.TOO_LONG, str(error)))
 
     def _sent_calls(self, messages: list[Message]) -> SentCalls:
@@ -258,6 +266,8 @@ class CoordinatorFastPath:
         epochs = routing.ring.route_epochs
         routes = tuple(map(self._encode_route, routing.routes, epochs))
         compiled.know(tuple(routing.ring.route_keys_of(range(routing.ring.partitions))), routes)
+        has_exact = server.exact_requests.has_quorum_reads
+        compiled.exact_quorum = routing.settings.n // 2 + 1 if has_exact else 0
         self._has_routes = True
 
     def _connect(self, index: int) -> None:
@@ -306,20 +316,18 @@ class ClientFrames:
         self._now, self._wall_ms = runtime.monotonic(), wall_ms()
         return self._fast_path.begin(self._now, self._wall_ms)
 
-    def _admit(
-        self, call: int, is_put: bool, weight: int, expires_ms: int
-    ) -> FastPathRequest | None:
+    def _admit(self, call: int, kind: int, weight: int, expires_ms: int) -> FastPathRequest | None:
         connection, now, expires = self._connection, self._now, expires_ms / 1000
         machine = self._server.coordinator
         if now >= expires or not machine.allows_fast_path(connection, now):
             return None
         deadline = min(expires, now + self._server.settings.times.timeout_max_s)
-        return self.report(call, is_put, weight, deadline, now, self._wall_ms, False)
+        return self.report(call, kind, weight, deadline, now, self._wall_ms, False)
 
     def report(
         self,
         call: int,
-        is_put: bool,
+        kind: int,
         weight: int,
         deadline: float,
         began: float,
@@ -329,7 +337,7 @@ class ClientFrames:
         """Return the handle of a request that C code has begun, and count it as in progress."""
         server, connection = self._server, self._connection
         to = server.to(connection, call)
-        begun = FastPathRequest(to, None, is_put, connection, deadline, began, began_ms, weight)
+        begun = FastPathRequest(to, None, kind, connection, deadline, began, began_ms, weight)
         if not is_answered:  # otherwise it is part of a lease's totals
             server.coordinator.on_begun(begun)
             server.requests += 1

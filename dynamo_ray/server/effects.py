@@ -28,7 +28,7 @@ class EffectRunner:
         self, server: Member, machine: BaseCoordinator[Any], max_unsent: float = math.inf
     ) -> None:
         self._server = server
-        self._machine = machine
+        self.machine = machine
         self._max_unsent = max_unsent
         self._timer: asyncio.TimerHandle | None = None
         self._wakes_at = math.inf
@@ -41,21 +41,21 @@ class EffectRunner:
         client: Hashable = None,
         steps: TraceRecorder | None = None,
     ) -> None:
-        begin, now = self._machine.on_request, runtime.monotonic()
+        begin, now = self.machine.on_request, runtime.monotonic()
         self.perform(begin(answer, message, expires, now, wall_ms(), client, steps))
 
     def on_suspicion(self, new: frozenset[bytes]) -> None:
         suspected, now = self._server.detector.suspected, runtime.monotonic()
-        self.perform(self._machine.on_suspected(suspected, new, now, wall_ms()))
+        self.perform(self.machine.on_suspected(suspected, new, now, wall_ms()))
 
     def on_ring(self, ring: Ring) -> None:
-        self.perform(self._machine.on_ring(ring, runtime.monotonic(), wall_ms()))
+        self.perform(self.machine.on_ring(ring, runtime.monotonic(), wall_ms()))
 
     def on_exchanged(self, node: bytes) -> None:
-        self.perform(self._machine.on_exchanged(node, runtime.monotonic(), wall_ms()))
+        self.perform(self.machine.on_exchanged(node, runtime.monotonic(), wall_ms()))
 
     def on_tick(self, now: float) -> None:
-        self.perform(self._machine.on_tick(now, wall_ms()))
+        self.perform(self.machine.on_tick(now, wall_ms()))
 
     def perform(self, out: list[Out]) -> None:
         for effect in out:
@@ -65,7 +65,7 @@ class EffectRunner:
                 self._server.exchange(effect.node)
             else:
                 effect.to(effect.message)
-        wakes_at = self._machine.wakes_at()
+        wakes_at = self.machine.wakes_at()
         if wakes_at is not None and wakes_at < self._wakes_at:
             self._wake_at(wakes_at)
 
@@ -100,9 +100,9 @@ class EffectRunner:
         if answer is Failure.OVERLOADED:
             answer = FULL
         if isinstance(answer, Failure):
-            self.perform(self._machine.on_failure(call, answer.maybe_received, now, wall_ms()))
+            self.perform(self.machine.on_failure(call, answer.maybe_received, now, wall_ms()))
         else:
-            self.perform(self._machine.on_reply(call, answer, now, wall_ms()))
+            self.perform(self.machine.on_reply(call, answer, now, wall_ms()))
 
     def _wake_at(self, wakes_at: float) -> None:
         if self._timer is not None:
@@ -114,7 +114,5 @@ class EffectRunner:
     def _wake(self) -> None:
         self._wakes_at, self._timer = math.inf, None
         now, silence_of = runtime.monotonic(), self._server.detector.silence_of
-        effects = self._machine.on_wake(
-            now, wall_ms(), lambda node: silence_of(node, now).silence_s
-        )
+        effects = self.machine.on_wake(now, wall_ms(), lambda node: silence_of(node, now).silence_s)
         self.perform(effects)

@@ -40,6 +40,11 @@ class FeatureNegotiation:
         records = self._server.view.records.values()
         return all(published_level(record) >= level for record in records if record.host)
 
+    def nodes_support(self, level: Level) -> bool:
+        """True if every node of the ring is known to support this level."""
+        nodes = [member.node for member in self._server.ring.members]
+        return self._levels.all_support(level, self._server.view, nodes)
+
     def on_tick(self) -> None:
         for record in self._levels.without_level(self._server.view):
             peer = self._server.peers.get(record.member)
@@ -85,11 +90,9 @@ class NodeFeatureNegotiation(FeatureNegotiation):
         if not self._is_gated:
             return
         super().on_tick()
-        server = self._node
-        nodes = [member.node for member in server.ring.members]
-        if self._levels.all_support(Level.EXACT, server.view, nodes):
+        if self.nodes_support(Level.EXACT):
             self._is_gated = False
-            server.spawn(self._begin())
+            self._node.spawn(self._begin())
 
     async def _begin(self) -> None:
         is_saved = await self._node.run_on_writer(self._node.storage.begin_level, Level.EXACT)

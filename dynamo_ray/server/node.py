@@ -24,7 +24,7 @@ from dynamo_ray.core.membership.membership import NODE_ROLE, MemberRecord, View,
 from dynamo_ray.core.membership.ring import Member as RingMember
 from dynamo_ray.core.messages.encoding import BadMessageError, from_fields, to_fields
 from dynamo_ray.core.messages.epochs import ExchangeViews, check_epoch
-from dynamo_ray.core.messages.exact import Entrust, Forget, Inherit, Operate, Vote
+from dynamo_ray.core.messages.exact import Entrust, FetchExact, Forget, Inherit, Operate, Vote
 from dynamo_ray.core.messages.kinds import COPY, LIST, REPAIR, REPAIRED, SCAN
 from dynamo_ray.core.messages.messages import (
     AllRefused,
@@ -87,7 +87,7 @@ STOPPING = Refused(Code.NOT_READY, "the node is stopping; try another node")
 # Read-only repair requests. Clients may send them, because they can read all data anyway.
 _READ_ONLY = (Compare.KIND, Descend.KIND, Enumerate.KIND)
 _UPKEEP = (Confirm.KIND, Reap.KIND, Offer.KIND, Seal.KIND)
-_EXACT = (Operate.KIND, Vote.KIND, Inherit.KIND, Entrust.KIND, Forget.KIND)
+_EXACT = (Operate.KIND, FetchExact.KIND, Vote.KIND, Inherit.KIND, Entrust.KIND, Forget.KIND)
 _NODE_KINDS = (Mint.KIND, Merge.KIND, Fetch.KIND, Range.KIND, *_UPKEEP, *_EXACT, *_READ_ONLY)
 _log = logging.getLogger("dynamo_ray.server")
 

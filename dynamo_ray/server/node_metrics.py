@@ -6,7 +6,7 @@ from collections import Counter, defaultdict
 from typing import TYPE_CHECKING, Any
 
 from dynamo_ray import runtime
-from dynamo_ray.core.messages.exact import Operate, Vote
+from dynamo_ray.core.messages.exact import FetchExact, Operate, Vote
 from dynamo_ray.core.messages.messages import AllRefused, Code, Fetch, Frames, Merge, Mint, Refused
 from dynamo_ray.core.messages.ranges import Range
 from dynamo_ray.core.metrics.families import Rows
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 MINT, MERGE, FETCH = FAST = "mint", "merge", "fetch"
 _KINDS = {Mint: MINT, Merge: MERGE, Fetch: FETCH}
-_KINDS |= {Range: "range", Operate: "operate", Vote: "vote"}
+_KINDS |= {Range: "range", Operate: "operate", Vote: "vote", FetchExact: FETCH}
 DELIVERY, UPKEEP = "delivery", "upkeep"
 # Export these refusal counters as 0 from the start, so that Prometheus sees the first increment.
 _BASE_CODES = (Code.OVERLOADED, Code.EXPIRED, Code.NO_MEMORY, Code.READ_ONLY, Code.HINTS_FULL)

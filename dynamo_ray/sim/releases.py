@@ -10,7 +10,15 @@ from typing import Any
 from dynamo_ray.core.membership.levels import REVISIONS, Level
 from dynamo_ray.core.membership.membership import MemberRecord
 from dynamo_ray.core.messages.encoding import to_fields, unknown_kind
-from dynamo_ray.core.messages.exact import ClientExact, Entrust, Forget, Inherit, Operate, Vote
+from dynamo_ray.core.messages.exact import (
+    ClientExact,
+    Entrust,
+    FetchExact,
+    Forget,
+    Inherit,
+    Operate,
+    Vote,
+)
 from dynamo_ray.core.messages.messages import ClientPut, Code, Mint, Refused
 from dynamo_ray.core.messages.ranges import ClientRange, Range
 from dynamo_ray.server import node as nodes
@@ -28,6 +36,7 @@ MIN_LEVELS: Mapping[int, Level] = {
         [one.KIND for one in (ClientExact, Operate, Vote, Inherit, Entrust, Forget)], Level.EXACT
     ),
     **dict.fromkeys([ClientRange.KIND, Range.KIND], Level.PUBLISHED),
+    FetchExact.KIND: Level.QUORUM_READS,
 }
 ROWS = 10, 3, 4, 2  # field counts of a membership record, slot, transfer request and end
 NO_FOLDER = "none"  # a dummy folder for the exact-key files of releases that have no exact keys

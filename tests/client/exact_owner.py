@@ -59,9 +59,17 @@ class Registers:
 def install(cluster: Loopback) -> Registers:
     """Make all nodes of the cluster serve exact keys from one fake store, and return that store."""
     registers = Registers()
+    without_quorum_reads(cluster)
     for server in cluster.nodes.values():
         vars(server)["on_message"] = _answering(registers, server.on_message)
     return registers
+
+
+def without_quorum_reads(cluster: Loopback) -> None:
+    """Make the coordinators send gets of exact keys to a proposer, as they do for older nodes."""
+    for server in cluster.coordinators.values():
+        vars(server._features)["nodes_support"] = lambda level: False
+        server._check_level()
 
 
 def _answering(registers: Registers, otherwise: Any) -> Any:

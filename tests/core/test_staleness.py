@@ -123,7 +123,7 @@ def test_write_after_the_start_of_a_get_does_not_count_as_missed() -> None:
 def test_get_answered_by_fast_path_is_counted_once_in_reply_order() -> None:
     """The fast path answered from the two fastest owners, which lacked the third one's version."""
     at, message = coordinator(), ClientGet([b"k"])
-    begun = FastPathRequest("client", message, False, "client", 1.0, 0.0, WALL, 1024)
+    begun = FastPathRequest("client", message, message.KIND, "client", 1.0, 0.0, WALL, 1024)
     at.on_begun(begun)
     assert at.on_answered(begun, 0, 1, 0.02) == []
     newest = minted_at(WALL - 5)
@@ -132,6 +132,7 @@ def test_get_answered_by_fast_path_is_counted_once_in_reply_order() -> None:
         (node, Fetch.KIND, b"k"): SentCall(7, came_at, Fetched([state]))
         for node, (came_at, state) in replies.items()
     }
+    at.on_handed_over(begun, True)
     out, awaited = at.take_over(begun, True, calls, 0.1, WALL + 100)
     assert awaited == [] and {one.node for one in out if isinstance(one, ToNode)} == {*OWNERS[1:]}
     assert at.missed.to_dict() == {"reads": 1, "missed_by_age_ms": {"5": 1}}

@@ -681,7 +681,7 @@ def test_request_is_answered_or_handed_over_if_an_allocation_fails(clock: Clock)
             front.begin(clock.now, WALL_MS)
             memory.set_nomemory(failing, failing + 1)
             try:
-                is_begun = front.ask(ticket, columns, True, False, 1)
+                is_begun = front.ask(ticket, columns, ClientPut.KIND, False, 1)
             except MemoryError:
                 is_begun = False
             memory.remove_mem_hooks()
@@ -730,7 +730,8 @@ def test_call_is_sent_or_its_connection_closed_if_an_allocation_fails(
             front, ticket = coordinator_fast_path._compiled, SimpleNamespace(deadline=clock.now + 1)
             connections = [cluster.server.peers[node].connection for node in NODES]
             front.begin(clock.now, WALL_MS)
-            assert front.ask(ticket, (tuple(b"key %d" % i for i in range(99)),), False, False, 2)
+            keys = tuple(b"key %d" % i for i in range(99))
+            assert front.ask(ticket, (keys,), ClientGet.KIND, False, 2)
             with contextlib.suppress(MemoryError):
                 memory.set_nomemory(failing, failing + 1)
                 front.end()

@@ -10,7 +10,7 @@ import pytest
 import dynamo_ray
 from dynamo_ray.core.messages.encoding import BadMessageError, from_fields
 from dynamo_ray.core.messages.exact import ClientExact
-from tests.client.exact_owner import install
+from tests.client.exact_owner import install, without_quorum_reads
 from tests.server.loopback import Loopback, run, until
 
 
@@ -91,6 +91,7 @@ def test_exact_get_in_older_cluster_raises_bad_request(
     async def story() -> None:
         async with Loopback(tmp_path) as cluster:
             client = await cluster.connect()
+            without_quorum_reads(cluster)
             monkeypatch.setattr("dynamo_ray.server.coordinator.from_fields", older)
             with pytest.raises(dynamo_ray.BadRequestError, match="has no exact keys"):
                 await client.exact.get("n")

@@ -132,7 +132,7 @@ def test_trace_covers_exact_keys_and_an_embedded_coordinator(tmp_path: Path) -> 
                 await traced.put("k", b"v")
                 assert (await traced.exact.get("k")).value == b"v"
             kinds = [[step.asks for step in one.attempts[0].steps] for one in traces]
-            assert kinds == [["operate"], ["mint", "merge", "merge"], ["operate"]]
+            assert kinds == [["operate"], ["mint", "merge", "merge"], ["fetch"] * 3]
             assert [one.operation for one in traces] == ["exact put", "put", "exact get"]
 
     run(story())

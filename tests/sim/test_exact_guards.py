@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from dynamo_ray.core.coordination import quorum_read
 from dynamo_ray.core.exact import content
 from dynamo_ray.core.exact.acceptor import Acceptor
 from dynamo_ray.core.exact.ballots import NO_BALLOT
@@ -82,6 +83,11 @@ def operation_ids_forgotten(patch: Patch) -> None:
     patch.setattr(content, "_with_result", lambda changed, *operation: changed)
 
 
+def first_reading_is_trusted(patch: Patch) -> None:
+    agreed = quorum_read.agreed_value
+    patch.setattr(quorum_read, "agreed_value", lambda readings, ages: agreed(readings[:1], ages))
+
+
 def one_owner_misses_writes_and_another_loses_its_disk(roles: Roles) -> list[Fault]:
     """Wipe one owner while the up-to-date owner is cut off and the third one is behind."""
     first, second, third = roles[:3]
@@ -127,6 +133,13 @@ GUARDS = (
         "an owner accepts no ballot lower than the one that it promised",
         promises_are_not_kept,
         SLOW,
+        first_owner_is_paused_three_times,
+    ),
+    Guard(
+        "agreed-reads",
+        "a quorum read needs equal readings from a majority",
+        first_reading_is_trusted,
+        replace(SLOW, native=False),
         first_owner_is_paused_three_times,
     ),
     Guard(

@@ -8,7 +8,6 @@ read repair.
 from __future__ import annotations
 
 import math
-from collections import deque
 from collections.abc import Hashable, Sequence
 from typing import Any
 
@@ -28,13 +27,7 @@ from dynamo_ray.core.coordination.requests import (
 from dynamo_ray.core.coordination.row_results import RowResults
 from dynamo_ray.core.coordination.speculation import MAX_KEYS, SilenceOf, Speculation
 from dynamo_ray.core.coordination.staleness import StaleReads
-from dynamo_ray.core.coordination.takeover import (
-    Allowance,
-    FastPathRequest,
-    LeaseTotals,
-    SentCall,
-    SentCalls,
-)
+from dynamo_ray.core.coordination.takeover import Allowance, FastPathRequest, LeaseTotals
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.messages import (
     ClientGet,
@@ -81,9 +74,9 @@ class Coordinator(BaseCoordinator[Operation]):
         requests = self._limits.in_flight - self._unanswered
         return Allowance(self._limit.light_room, requests, LIGHT_BYTES)
 
-    def on_lease_ended(self, gets: LeaseTotals, puts: LeaseTotals) -> None:
+    def on_lease_ended(self, gets: LeaseTotals, puts: LeaseTotals, exact: LeaseTotals) -> None:
         self.missed.reads += gets.keys
-        for is_read, totals in ((True, gets), (False, puts)):
+        for is_read, totals in ((True, gets), (False, puts), (True, exact)):
             if totals.requests:
                 mean_s = totals.total_s / totals.requests
                 self._limit.on_latencies(is_read, totals.requests, totals.quickest_s, mean_s)
@@ -95,64 +88,29 @@ class Coordinator(BaseCoordinator[Operation]):
         self, request: FastPathRequest, found: int, count: int, now: float
     ) -> list[Out]:
         if not request.is_put:
-            self.missed.reads += count
+            self.missed.reads += count if request.kind == ClientGet.KIND else 0
             self._fairness.on_found(request.client, found, count)
         took_s = now - request.began
         self._count_answered(request.client, request.weight, not request.is_put, took_s)
+        return self.on_room(now, request.wall_ms)
+
+    def on_room(self, now: float, wall_ms: int) -> list[Out]:
+        """Start queued requests, after the fast path has finished one."""
         if not self._fairness.waiting:
             return []
-        self._now, self._wall_ms = now, request.wall_ms
+        self._now, self._wall_ms = now, wall_ms
         return self._effects()
 
-    def take_over(
-        self, request: FastPathRequest, is_answered: bool, sent: SentCalls, now: float, wall_ms: int
-    ) -> tuple[list[Out], list[tuple[ToNode, SentCall]]]:
-        """Continue a request on the slow path after the fast path has started it.
-
-        `sent` holds the calls to nodes that the fast path has made. `is_answered` is True if the
-        client already has its answer. Returns (effects to perform, calls that still await a reply).
-        """
-        # The state machines replay the request from the start. A call in `sent` is not sent again,
-        # but is paired with the slow-path call that matches it.
+    def on_handed_over(self, request: FastPathRequest, is_answered: bool) -> None:
+        """Stop counting a request of the fast path, because `take_over` will count it again."""
         if not is_answered:
             self._count_answered(request.client, request.weight, not request.is_put, 0.0)
-        effects = deque(self._replay(request, sent))
-        if is_answered and isinstance(request.message, ClientGet):
-            # The new state machines count these reads again.
+        elif isinstance(request.message, ClientGet):
             self.missed.reads -= len(request.message.keys)
-        out: list[Out] = []
-        awaited: list[tuple[ToNode, SentCall]] = []
-        while effects:
-            effect = effects.popleft()
-            if isinstance(effect, ToNode) and (earlier := sent.pop(_key_of(effect), None)):
-                if earlier.reply is None:
-                    awaited.append((effect, earlier))
-                elif effect.call in self._by_call:
-                    self._end_call(effect.call, earlier.reply, earlier.at, wall_ms)
-                    following, self._out = self._out, []
-                    effects += following
-            elif not (is_answered and isinstance(effect, ToClient)):
-                out.append(effect)
-        self._now, self._wall_ms, self._out = now, wall_ms, out
-        return self._effects(), awaited
 
-    def _replay(self, request: FastPathRequest, sent: SentCalls) -> list[Out]:
-        assert request.message is not None
-        self._now, self._wall_ms = request.began, request.wall_ms
-        queued = QueuedRequest(request.client, request.to, request.message, request.deadline)
+    def _split_as_fast_path(self, request: QueuedRequest) -> Sequence[Operation]:
         # No node was slow when the request began, or the fast path would not have taken it.
-        queued.waiting = self._operations(queued, frozenset())[1][::-1]
-        while queued.waiting:
-            self._start_next(queued)
-
-        def replied_at(effect: Out) -> float:
-            earlier = sent.get(_key_of(effect)) if isinstance(effect, ToNode) else None
-            return math.inf if earlier is None or earlier.reply is None else earlier.at
-
-        effects, self._out = self._out, []
-        # Replay the replies in their order of arrival, so that the answer is computed from the same
-        # R replies as on the fast path.
-        return sorted(effects, key=replied_at)
+        return self._operations(request, frozenset())[1]
 
     def on_ring(self, ring: Ring, now: float, wall_ms: int) -> list[Out]:
         """Switch to a new ring, and stop counting replies from nodes that it no longer contains."""
@@ -343,7 +301,3 @@ class Coordinator(BaseCoordinator[Operation]):
             newest_ms = max([v.wall_ms for v in decode(state).versions], default=math.inf)
             self.missed.add(began_ms - newest_ms)
         get.missed.clear()
-
-
-def _key_of(effect: ToNode) -> tuple[bytes, int, bytes]:
-    return effect.node, effect.message.KIND, effect.message.keys[0]

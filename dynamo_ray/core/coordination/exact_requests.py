@@ -1,4 +1,7 @@
-"""Handles requests for exact keys at a coordinator, by forwarding each operation to one owner."""
+"""Handles requests for exact keys at a coordinator.
+
+Each operation is forwarded to one owner, which acts as its proposer. Gets first try a quorum read.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +13,7 @@ from dynamo_ray.core.coordination.concurrency_limit import KEY_COST
 from dynamo_ray.core.coordination.exact_results import ExactResults
 from dynamo_ray.core.coordination.fairness import QueuedRequest
 from dynamo_ray.core.coordination.owner_calls import BaseCoordinator, KeyGroup, Out, ToNode
+from dynamo_ray.core.coordination.quorum_read import QuorumRead, ReadCall
 from dynamo_ray.core.coordination.requests import RoutingContext
 from dynamo_ray.core.coordination.speculation import SilenceOf
 from dynamo_ray.core.membership.ring import partitions_of
@@ -29,8 +33,10 @@ NOT_DONE = "no owner of the key could complete the operation before the time-out
 class RowGroup(KeyGroup):
     """A group of operations on exact keys that belong to one request and have the same owners."""
 
-    __slots__ = ()
+    __slots__ = ("epoch",)
     results: ExactResults
+    epoch: bytes
+    """The epoch of `owners`. The ring may change while the group is queued."""
 
 
 class OwnerRequest:
@@ -85,6 +91,8 @@ def _severity(why: Failure) -> tuple[bool, int, int]:
 class ExactRequests(BaseCoordinator[RowGroup]):
     def __init__(self, routing: RoutingContext) -> None:
         super().__init__(routing)
+        self.has_quorum_reads = False
+        """Whether all nodes have the feature level for quorum reads."""
         self._quorum = routing.settings.n // 2 + 1
         self._paused: dict[OwnerRequest, float] = {}
 
@@ -111,13 +119,42 @@ class ExactRequests(BaseCoordinator[RowGroup]):
         partitions = partitions_of(message.keys, ring.partitions)
         results = ExactResults(message, self._limits, partitions, request.deadline - spare_s)
         groups = []
-        for rows in self._rows_by_epoch(results, results.left).values():
+        for epoch, rows in self._rows_by_epoch(results, results.left).items():
             weight = KEY_COST * len(rows) + sum(len(message.values[row] or b"") for row in rows)
             owners, reads = ring.owners(partitions[rows[0]]), sum(map(results.is_read, rows))
-            groups.append(RowGroup(request, results, rows, owners, weight, reads))
+            group = RowGroup(request, results, rows, owners, weight, reads)
+            group.epoch = epoch
+            groups.append(group)
         return results, groups
 
     def _start(self, group: RowGroup) -> None:
+        healthy = [owner for owner in group.owners if owner not in self.routing.suspected]
+        if (
+            self.has_quorum_reads
+            and group.reads == len(group.rows)
+            and len(healthy) >= self._quorum
+        ):
+            self._begin_read(group, healthy)
+        else:
+            self._send_to_next(OwnerRequest(group, group.rows))
+
+    def _begin_read(self, group: RowGroup, owners: Sequence[bytes]) -> None:
+        read, message = QuorumRead(group.rows, self._quorum), group.results.fetch(group.rows)
+        for owner in owners:
+            call = self._new_call(group, ReadCall(owner, read), "fetch", message)
+            self._out.append(ToNode(owner, call, message, group.deadline - self._now, group.epoch))
+
+    def _on_read(self, group: RowGroup, read: QuorumRead, end: Any) -> None:
+        if read.is_over:
+            return
+        read.on_end(end)
+        if not read.is_over:
+            return
+        for row, agreed in read.agreed():
+            group.results.end_read(row, agreed)
+        if group.request.steps is not None:
+            for call in group.calls:
+                group.request.steps.on_unneeded(call)
         self._send_to_next(OwnerRequest(group, group.rows))
 
     def _on_deadline(self, group: RowGroup) -> None:
@@ -138,7 +175,12 @@ class ExactRequests(BaseCoordinator[RowGroup]):
         self._close(group)
         self._answer_if_done(group.request, results)
 
-    def _handle(self, group: RowGroup, call: int, request: OwnerRequest, end: Any) -> None:
+    def _handle(
+        self, group: RowGroup, call: int, request: OwnerRequest | ReadCall, end: Any
+    ) -> None:
+        if isinstance(request, ReadCall):
+            self._on_read(group, request.read, end)
+            return
         failures: Sequence[Failure]
         if isinstance(end, Failed):
             lost = range(0 if end.maybe_applied else len(request.rows))
@@ -194,9 +236,11 @@ class ExactRequests(BaseCoordinator[RowGroup]):
     def _resume(self, group: RowGroup, request: OwnerRequest) -> None:
         self._send_to_next(request)
 
-    def _on_silent(self, group: RowGroup, calls: Sequence[OwnerRequest]) -> None:
+    def _on_silent(self, group: RowGroup, calls: Sequence[OwnerRequest | ReadCall]) -> None:
         for request in calls:
-            if request.is_awaited:
+            if isinstance(request, ReadCall):
+                self._on_read(group, request.read, None)
+            elif request.is_awaited:
                 request.is_awaited = False
                 request.tried |= {request.node}
                 self._send_to_next(request)

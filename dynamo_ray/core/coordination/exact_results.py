@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from dynamo_ray.core.coordination.row_results import RowResults
-from dynamo_ray.core.messages.exact import ClientExact, End, ExactDone, Kind, Operate
+from dynamo_ray.core.messages.exact import ClientExact, End, ExactDone, FetchExact, Kind, Operate
+from dynamo_ray.core.messages.readings import AgreedValue
 from dynamo_ray.core.settings import Limits
 
 
@@ -39,6 +40,10 @@ class ExactResults(RowResults):
         self._ends[row], self._versions[row] = done.ends[at], done.versions[at]
         self._values[row], self._left_ms[row] = done.values[at], done.left_ms[at]
 
+    def end_read(self, row: int, agreed: AgreedValue) -> None:
+        self.left.discard(row)
+        self._versions[row], self._values[row], self._left_ms[row] = agreed
+
     def is_read(self, row: int) -> bool:
         return self.message.kinds[row] == Kind.GET
 
@@ -47,6 +52,10 @@ class ExactResults(RowResults):
 
     def size(self, rows: Sequence[int]) -> int:
         return sum(len(self._values[row] or b"") for row in rows)
+
+    def fetch(self, rows: Sequence[int]) -> FetchExact:
+        keys, partitions = self.message.keys, self.partitions
+        return FetchExact([keys[row] for row in rows], [partitions[row] for row in rows])
 
     def operate(self, rows: Sequence[int]) -> Operate:
         message = self.message

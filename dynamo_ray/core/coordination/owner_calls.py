@@ -7,7 +7,9 @@ losing one loses no data. Callers pass in the time: `now` is monotonic time in s
 
 from __future__ import annotations
 
+import math
 from abc import ABC, abstractmethod
+from collections import deque
 from collections.abc import Hashable, Sequence
 from dataclasses import replace
 from typing import Any, Generic, TypeVar
@@ -20,6 +22,7 @@ from dynamo_ray.core.coordination.requests import RoutingContext
 from dynamo_ray.core.coordination.row_results import RowResults
 from dynamo_ray.core.coordination.speculation import SilenceOf
 from dynamo_ray.core.coordination.steps import TraceRecorder
+from dynamo_ray.core.coordination.takeover import FastPathRequest, SentCall, SentCalls
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.messages.epochs import ExchangeViews
 from dynamo_ray.core.values import value
@@ -188,6 +191,53 @@ class BaseCoordinator(ABC, Generic[G]):
             self._on_deadline(group)
         return self._effects()
 
+    def take_over(
+        self, request: FastPathRequest, is_answered: bool, sent: SentCalls, now: float, wall_ms: int
+    ) -> tuple[list[Out], list[tuple[ToNode, SentCall]]]:
+        """Continue a request on the slow path after the fast path has started it.
+
+        `sent` holds the calls to nodes that the fast path has made. `is_answered` is True if the
+        client already has its answer. Returns (effects to perform, calls that still await a reply).
+        """
+        # The state machines replay the request from the start. A call in `sent` is not sent again,
+        # but is paired with the slow-path call that matches it.
+        effects = deque(self._replay(request, sent))
+        out: list[Out] = []
+        awaited: list[tuple[ToNode, SentCall]] = []
+        while effects:
+            effect = effects.popleft()
+            if isinstance(effect, ToNode) and (earlier := sent.pop(_key_of(effect), None)):
+                if earlier.reply is None:
+                    awaited.append((effect, earlier))
+                elif effect.call in self._by_call:
+                    self._end_call(effect.call, earlier.reply, earlier.at, wall_ms)
+                    following, self._out = self._out, []
+                    effects += following
+            elif not (is_answered and isinstance(effect, ToClient)):
+                out.append(effect)
+        self._now, self._wall_ms, self._out = now, wall_ms, out
+        return self._effects(), awaited
+
+    def _replay(self, request: FastPathRequest, sent: SentCalls) -> list[Out]:
+        assert request.message is not None
+        self._now, self._wall_ms = request.began, request.wall_ms
+        queued = QueuedRequest(request.client, request.to, request.message, request.deadline)
+        queued.waiting = list(reversed(self._split_as_fast_path(queued)))
+        while queued.waiting:
+            self._start_next(queued)
+
+        def replied_at(effect: Out) -> float:
+            earlier = sent.get(_key_of(effect)) if isinstance(effect, ToNode) else None
+            return math.inf if earlier is None or earlier.reply is None else earlier.at
+
+        effects, self._out = self._out, []
+        # Replay the replies in their order of arrival, so that the answer is computed from the same
+        # R replies as on the fast path.
+        return sorted(effects, key=replied_at)
+
+    def _split_as_fast_path(self, request: QueuedRequest) -> Sequence[G]:
+        return self._split(request)[1]
+
     @abstractmethod
     def wakes_at(self) -> float | None:
         """Return the monotonic time at which to call `on_wake`, or None if no timer is set."""
@@ -333,3 +383,7 @@ class BaseCoordinator(ABC, Generic[G]):
         group.calls.clear()
         if group.request.steps is not None:
             group.request.steps.on_closed(group)
+
+
+def _key_of(effect: ToNode) -> tuple[bytes, int, bytes]:
+    return effect.node, effect.message.KIND, effect.message.keys[0]

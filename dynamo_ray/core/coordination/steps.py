@@ -12,7 +12,9 @@ from typing import Any
 
 from dynamo_ray.core.coordination.combined_reply import Failed
 from dynamo_ray.core.coordination.get import merge_columns
+from dynamo_ray.core.messages.exact import FetchedExact
 from dynamo_ray.core.messages.messages import Code, Fetched, Minted, Refused
+from dynamo_ray.core.messages.readings import has_value
 
 # How long after the answer the trace waits for late replies, stand-ins and read repairs. This is
 # long enough to suspect a node that hangs and to send its copy to a stand-in.
@@ -25,6 +27,7 @@ class TracedCall:
         "ended_at",
         "group",
         "hint_for",
+        "is_needed",
         "is_owner",
         "keys",
         "kind",
@@ -40,6 +43,7 @@ class TracedCall:
         self.is_owner = is_owner
         self.group = group
         self.kind = kind
+        self.is_needed = True
         self.hint_for: bytes = getattr(message, "hint_for", b"")
         self.keys = len(message.keys)
         self.sent_at = now
@@ -82,6 +86,9 @@ class TraceRecorder:
         call = self._open_calls.pop(number, None)
         if call is not None:
             call.end, call.ended_at = end, now
+
+    def on_unneeded(self, number: int) -> None:
+        self._open_calls[number].is_needed = False
 
     def on_suspected(self, nodes: frozenset[bytes], now: float) -> None:
         for call in self._open_calls.values():
@@ -128,6 +135,8 @@ class TraceRecorder:
             pairs = list(zip(call.end.states, latest[call.group], strict=True))
             row["found"] = sum(state is not None for state, _ in pairs)
             row["behind"] = sum(state != newest for state, newest in pairs)
+        if isinstance(call.end, FetchedExact):
+            row["found"] = sum(map(has_value, call.end.readings))
         return row
 
     def _latest(self) -> dict[Hashable, Any]:
@@ -144,9 +153,13 @@ class TraceRecorder:
 def _outcome(call: TracedCall) -> str:
     end = call.end
     if end is None:
+        if not call.is_needed:
+            return "unneeded"
         return "sent" if call.kind == "repair" else "silent"  # no reply to a repair is awaited
     if isinstance(end, Failed):
         return "lost" if end.maybe_applied else "unreached"
     if isinstance(end, Minted) and end.codes and Code.OK not in end.codes:
         return "refused"
+    if isinstance(end, FetchedExact):
+        return "deferred" if None in end.readings else "fetched"
     return str(type(end).__name__).lower()

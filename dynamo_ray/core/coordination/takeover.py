@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Hashable
 from typing import Any, NamedTuple
 
+from dynamo_ray.core.messages.exact import ClientExact
 from dynamo_ray.core.messages.messages import ClientGet, ClientPut
 from dynamo_ray.core.values import value
 
@@ -14,13 +15,17 @@ class FastPathRequest:
     """A client request that the fast path has started. `message` is None until it is decoded."""
 
     to: Any
-    message: ClientPut | ClientGet | None
-    is_put: bool
+    message: ClientPut | ClientGet | ClientExact | None
+    kind: int
     client: Hashable
     deadline: float
     began: float
     wall_ms: int
     weight: int = 0
+
+    @property
+    def is_put(self) -> bool:
+        return self.kind == ClientPut.KIND
 
 
 class Allowance(NamedTuple):
@@ -35,7 +40,7 @@ class Allowance(NamedTuple):
 
 
 class LeaseTotals(NamedTuple):
-    """The gets or the puts that a lease has begun and answered."""
+    """The requests of one kind that a lease has begun and answered."""
 
     requests: int
     keys: int

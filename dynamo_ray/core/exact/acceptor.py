@@ -25,7 +25,7 @@ from dynamo_ray.core.exact.ballots import (
     line_of,
     make_ballot,
 )
-from dynamo_ray.core.exact.content import lifetime_of
+from dynamo_ray.core.exact.content import decode_content, lifetime_of
 from dynamo_ray.core.exact.metadata import (
     META_KEY,
     PartitionMeta,
@@ -36,8 +36,9 @@ from dynamo_ray.core.exact.registers import KeyRef, PersistVotes, Registers
 from dynamo_ray.core.membership.membership import Slot
 from dynamo_ray.core.membership.ring import Ring
 from dynamo_ray.core.membership.slots import Placement
-from dynamo_ray.core.messages.exact import KeyVote, Vote, Voted
+from dynamo_ray.core.messages.exact import FetchedExact, FetchExact, KeyVote, Vote, Voted
 from dynamo_ray.core.messages.messages import Reply
+from dynamo_ray.core.messages.readings import encode_reading
 
 RESERVED_BALLOTS = 1 << 20
 MAX_NODE_ID = b"\xff" * 8  # above every node's id
@@ -63,12 +64,14 @@ class Acceptor:
         self._promised: dict[int, bytes] = {}
         """By partition, the highest ballot that was reserved before a restart or a move."""
         self._slots: dict[int, tuple[int, int]] = {}  # partition -> slot and its generation
-        self._complete: set[int] = set()
+        self.voting: dict[int, bytes] = {}
+        """The lines of each partition in which this node owns a slot and has all its votes."""
         self.without_votes: set[int] = set()
         """The partitions in which this node owns a slot but lacks its earlier votes."""
         self.founding: dict[int, tuple[int, int]] = {}
         """The slots of a new node that never had votes, kept until that fact is fsynced."""
-        self._since: dict[tuple[int, bytes], tuple[bytes, int]] = {}
+        self.first_seen: dict[KeyRef, tuple[bytes, int]] = {}
+        """For each value with a lifetime: the id of the write that set it, and when it was seen."""
         self._placed: tuple[Mapping[int, Slot], Ring] | None = None
 
     def on_placement(self, placement: Placement) -> list[PersistVotes]:
@@ -77,7 +80,7 @@ class Acceptor:
             return []
         self._placed = slots, ring
         self._slots = dict(self._owned(placement))
-        self._complete.clear()
+        self.voting.clear()
         self.without_votes.clear()
         for partition in self._slots:
             self._update_votes(partition)
@@ -168,18 +171,19 @@ class Acceptor:
         owned = self._slots.get(partition)
         if owned is None:
             return
-        if self.memory(partition).holds(*owned, owned[0] % self._copies):
-            self._complete.add(partition)
+        memory = self.memory(partition)
+        if memory.holds(*owned, owned[0] % self._copies):
+            self.voting[partition] = memory.lines
             self.without_votes.discard(partition)
         else:
-            self._complete.discard(partition)
+            self.voting.pop(partition, None)
             self.without_votes.add(partition)
 
     def slot_of(self, partition: int) -> tuple[int, int] | None:
         return self._slots.get(partition)
 
     def votes_for(self, partition: int) -> bool:
-        return partition in self._complete and partition not in self.closed
+        return partition in self.voting and partition not in self.closed
 
     def merge_lines(self, partition: int, lines: bytes) -> list[Row]:
         memory = self.memory(partition)
@@ -204,12 +208,30 @@ class Acceptor:
                 place = partition, key
                 votes.append(self._vote(place, meta, BallotRequest(*request), rows, now_ms))
         changed = [self.registers.put(rows)] if rows else []
-        shown = chain(
-            ((partition, META_KEY) for partition in set(message.partitions)),
-            zip(message.partitions, message.keys, strict=True),
-        )
         voted = Voted(*map(list, zip(*votes, strict=True))) if votes else Voted(*[[]] * 7)
-        return [*changed, *self.registers.reply(to, voted, shown)]
+        return [*changed, *self._reply(to, message, voted)]
+
+    def on_fetch(self, to: Any, message: FetchExact, now_ms: int, max_bytes: int) -> list[Reply]:
+        """Answer a quorum read once its registers are fsynced, with up to about `max_bytes`."""
+        readings, ages_ms, size = list[bytes | None](), list[int](), 0
+        for partition, key in zip(message.partitions, message.keys, strict=True):
+            reading, age_ms = None, 0
+            if self.votes_for(partition) and size <= max_bytes:
+                _, accepted, content = self.register(partition, key)
+                value, version, ttl_ms, *_ = decode_content(content)
+                reading = encode_reading(self.voting[partition] + accepted, value, version, ttl_ms)
+                age_ms = self.age_ms(partition, key, content, now_ms)
+                size += len(reading or b"")
+            readings.append(reading)
+            ages_ms.append(age_ms)
+        return self._reply(to, message, FetchedExact(readings, ages_ms))
+
+    def _reply(self, to: Any, request: Vote | FetchExact, reply: Any) -> list[Reply]:
+        shown = chain(
+            ((partition, META_KEY) for partition in set(request.partitions)),
+            zip(request.partitions, request.keys, strict=True),
+        )
+        return self.registers.reply(to, reply, shown)
 
     def register(self, partition: int, key: bytes) -> Register:
         """Return an exact key's register, or an empty one if this node holds none for the key."""
@@ -228,12 +250,12 @@ class Acceptor:
         """
         ttl_ms, since = lifetime_of(content)
         if not ttl_ms:
-            if self._since:
-                self._since.pop((partition, key), None)
+            if self.first_seen:
+                self.first_seen.pop((partition, key), None)
             return 0
-        first = self._since.get((partition, key))
+        first = self.first_seen.get((partition, key))
         if first is None or first[0] != since:
-            self._since[partition, key] = first = since, now_ms
+            self.first_seen[partition, key] = first = since, now_ms
         return now_ms - first[1]
 
     def _vote(

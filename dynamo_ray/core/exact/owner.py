@@ -20,7 +20,16 @@ from dynamo_ray.core.exact.registers import ROLLED_BACK, PersistVotes, Registers
 from dynamo_ray.core.exact.sweep import ExactSweeper
 from dynamo_ray.core.exact.vote_transfer import on_entrust
 from dynamo_ray.core.membership.slots import Placement
-from dynamo_ray.core.messages.exact import Entrust, Forget, Forgotten, Inherit, Kind, Operate, Vote
+from dynamo_ray.core.messages.exact import (
+    Entrust,
+    FetchExact,
+    Forget,
+    Forgotten,
+    Inherit,
+    Kind,
+    Operate,
+    Vote,
+)
 from dynamo_ray.core.messages.messages import Code, Effect, LocalCaller, Refused, Reply, Send
 from dynamo_ray.core.settings import Settings
 
@@ -40,6 +49,7 @@ class ExactOwner:
         self.acceptor = Acceptor(me, self.registers, ring.copies)
         self._me = me
         self._copies = ring.copies
+        self._batch_bytes = settings.limits.batch_bytes
         self._max_in_flight = settings.limits.in_flight
         self._proposer = Proposer(me, self.acceptor, ring, page_bytes)
         self._heirs = VoteRecovery(me, self.acceptor, ring, page_bytes)
@@ -86,6 +96,8 @@ class ExactOwner:
         If the node is out of memory or disk space, the caller passes `no_room`: the error with
         which to refuse writes that would enlarge a value.
         """
+        if isinstance(message, FetchExact):
+            return [*self.acceptor.on_fetch(to, message, now_ms, self._batch_bytes)]
         if isinstance(message, Operate):
             if self._proposer.in_flight >= self._max_in_flight:
                 return [Reply(to, TOO_MANY_OPERATIONS)]

@@ -40,7 +40,8 @@ class Registers:
         self._watched: dict[int, dict[bytes, None]] = {}
         self._position = 0
         self._is_torn = False
-        self._pending: dict[KeyRef, int] = {}
+        self.pending: dict[KeyRef, int] = {}
+        """The log position of each register's last change, until that change is fsynced."""
         self._queue: deque[tuple[int, list[tuple[KeyRef, bytes | None]]]] = deque()
         self._waiting: deque[tuple[int, Reply]] = deque()
 
@@ -52,7 +53,7 @@ class Registers:
         for partition, key, register in rows:
             stored = self.maps[partition]
             before.append(((partition, key), stored.get(key)))
-            self._pending[partition, key] = self._position
+            self.pending[partition, key] = self._position
             if partition in self._watched:
                 self._watched[partition][key] = None
             if register is None:
@@ -74,7 +75,7 @@ class Registers:
         partition, key = ref
         # The promise must be logged if the key has an unsynced record, or if a failed append is
         # still in the log: a restart could then revive an accept with a lower ballot.
-        if ref in self._pending or self._is_torn:
+        if ref in self.pending or self._is_torn:
             return False
         self.maps[partition][key] = register
         self.mark((partition,), (key,))
@@ -97,7 +98,7 @@ class Registers:
 
         Returns the reply in a list if it can be sent now. Otherwise queues it and returns [].
         """
-        pending = self._pending
+        pending = self.pending
         after = max([pending.get(ref, 0) for ref in refs], default=0) if pending else 0
         reply = Reply(to, message)
         if not after:
@@ -120,8 +121,8 @@ class Registers:
         while self._queue and self._queue[0][0] <= position:
             at, changed = self._queue.popleft()
             for place, _ in changed:
-                if self._pending.get(place) == at:
-                    del self._pending[place]
+                if self.pending.get(place) == at:
+                    del self.pending[place]
         due = [reply for after, reply in self._waiting if after <= position]
         self._waiting = deque(one for one in self._waiting if one[0] > position)
         return due
@@ -145,7 +146,7 @@ class Registers:
                 else:
                     self.maps[partition][key] = before
                 self.mark((partition,), (key,))
-        self._pending.clear()
+        self.pending.clear()
         waiting, self._waiting = self._waiting, deque()
         return [reply for _, reply in waiting], list(touched)
 

@@ -36,6 +36,8 @@ class Level(IntEnum):
     SAID = 4  # the name of PUBLISHED until release 0.6
     ENDS = 5
     """Puts may carry an absolute expiry time (since release 0.6)."""
+    QUORUM_READS = 6
+    """Nodes answer a coordinator's quorum reads of exact keys (since release 0.7)."""
 
 
 LATEST = max(Level)

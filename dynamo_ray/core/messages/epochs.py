@@ -15,7 +15,7 @@ from collections.abc import Collection
 from typing import Any
 
 from dynamo_ray.core.membership.ring import Ring
-from dynamo_ray.core.messages.exact import Forget, Operate, Vote
+from dynamo_ray.core.messages.exact import FetchExact, Forget, Operate, Vote
 from dynamo_ray.core.messages.messages import Code, Fetch, Merge, Mint, Refused
 from dynamo_ray.core.messages.ranges import Range
 from dynamo_ray.core.messages.upkeep import Confirm, Reap
@@ -57,7 +57,7 @@ def check_epoch(
     """
     if epoch is None:
         return None
-    if isinstance(message, Mint | Merge | Fetch | Vote | Operate | Forget):
+    if isinstance(message, Mint | Merge | Fetch | FetchExact | Vote | Operate | Forget):
         partitions: Collection[int] = message.partitions
         if len(partitions) > 1:
             partitions = set(partitions)

@@ -90,6 +90,24 @@ class Operate:
 
 
 @value
+class FetchExact:
+    """A coordinator's request for an owner's readings of exact keys (readings.py)."""
+
+    KIND: ClassVar[int] = 76
+    keys: Sequence[bytes]
+    partitions: Sequence[int]
+
+
+@value
+class FetchedExact:
+    """An owner's readings of exact keys. It is sent once their registers are fsynced."""
+
+    KIND: ClassVar[int] = 77
+    readings: Sequence[bytes | None]  # None if the owner cannot vote, or the value is too large
+    ages_ms: Sequence[int]  # as in KeyVote
+
+
+@value
 class Vote:
     """A proposer's CASPaxos request to an owner: a read, a prepare or an accept for each key.
 

@@ -25,7 +25,7 @@ from dynamo_ray.core.messages.epochs import (
     check_epoch,
     epoch_for,
 )
-from dynamo_ray.core.messages.exact import Entrust, Forget, Inherit, Operate, Vote
+from dynamo_ray.core.messages.exact import Entrust, FetchExact, Forget, Inherit, Operate, Vote
 from dynamo_ray.core.messages.messages import (
     AllRefused,
     Code,
@@ -203,7 +203,7 @@ class Node:
         `expires_ms` is the request's deadline, or 0 for none. It is monotonic time like `now_ms`,
         whereas `wall_ms` is wall time. `epoch` is the sender's epoch, or None to skip that check.
         """
-        if epoch is not None and isinstance(message, Mint | Merge | Fetch):
+        if epoch is not None and isinstance(message, Mint | Merge | Fetch | FetchExact):
             self._is_quiet = False
         refused = _check_deadline(message, expires_ms, now_ms, self._mint_max_ms)
         if refused is None and self._is_removed and isinstance(message, Mint | Merge):
@@ -215,7 +215,7 @@ class Node:
             return [SendReply(to, refused)]
         if isinstance(message, Mint):
             return self._perform(self.admission.on_mint(to, message, wall_ms))
-        if isinstance(message, Vote | Operate | Inherit | Forget | Entrust):
+        if isinstance(message, Vote | Operate | FetchExact | Inherit | Forget | Entrust):
             return self._perform(self._on_exact(to, message, expires_ms, now_ms))
         if isinstance(message, Range):
             return self._perform(self._ranges.on_request(to, message, now_ms))

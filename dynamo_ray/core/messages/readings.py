@@ -1,0 +1,50 @@
+"""Readings: the owners' answers to a quorum read of exact keys, which needs no proposer.
+
+If a majority gives the same reading, its value is committed, and no later one was committed before
+the read began. Any other outcome is left to a proposer. The layout, with big-endian integers:
+
+    has a value (u8), version (u64), lifetime in ms (u64), length (u16), stamp, value
+
+The stamp is the partition's lines followed by the accepted ballot.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Sequence
+from typing import NamedTuple
+
+HEAD = struct.Struct(">BQQH")
+MAX_VALUE_BYTES = 16 * 1024
+"""Larger values are read through a proposer, so that only one owner sends them."""
+
+
+class AgreedValue(NamedTuple):
+    version: int
+    value: bytes | None
+    left_ms: int
+
+
+def encode_reading(stamp: bytes, value: bytes | None, version: int, ttl_ms: int) -> bytes | None:
+    """Return an owner's reading of an exact key, or None if the value is too large."""
+    if value is None:
+        return HEAD.pack(False, 0, 0, len(stamp)) + stamp
+    if len(value) > MAX_VALUE_BYTES:
+        return None
+    return HEAD.pack(True, version, ttl_ms, len(stamp)) + stamp + value
+
+
+def has_value(reading: bytes | None) -> bool:
+    return reading is not None and bool(reading[0])
+
+
+def agreed_value(readings: Sequence[bytes | None], ages_ms: Sequence[int]) -> AgreedValue | None:
+    """Return the value that a majority's readings agree on, or None if a proposer must decide."""
+    first = readings[0]
+    if first is None or readings.count(first) < len(readings):
+        return None
+    is_present, version, ttl_ms, length = HEAD.unpack_from(first)
+    left_ms = ttl_ms - max(ages_ms) if ttl_ms else 0
+    if ttl_ms and left_ms <= 0:  # only a vote can expire a value
+        return None
+    return AgreedValue(version, first[HEAD.size + length :] if is_present else None, left_ms)
