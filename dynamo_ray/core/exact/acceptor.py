@@ -12,14 +12,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain
-from typing import Any, NamedTuple
+from typing import Any
 
 from dynamo_ray.core.exact.ballots import (
-    EMPTY_REGISTER,
     NO_BALLOT,
     Register,
     ballot_counter,
     decode_register,
+    encode_register,
     has_lines,
     initial_lines,
     line_of,
@@ -43,13 +43,7 @@ from dynamo_ray.core.messages.readings import encode_reading
 RESERVED_BALLOTS = 1 << 20
 MAX_NODE_ID = b"\xff" * 8  # above every node's id
 Row = tuple[int, bytes, bytes | None]  # partition, key, register
-
-
-class BallotRequest(NamedTuple):
-    ballot: bytes
-    content: bytes | None
-    following: bytes
-    accepted: bytes
+BallotRequest = tuple[bytes, bytes | None, bytes, bytes]  # ballot, content, following, accepted
 
 
 class Acceptor:
@@ -195,9 +189,10 @@ class Acceptor:
         rows: list[Row] = []
         votes: list[KeyVote] = []
         columns = message.ballots, message.contents, message.following, message.accepted
-        for key, partition, lines, *request in zip(
-            message.keys, message.partitions, message.lines, *columns, strict=True
-        ):
+        places = zip(message.partitions, message.keys, strict=True)
+        requests = zip(*columns, strict=True)
+        for place, lines, request in zip(places, message.lines, requests, strict=True):
+            partition = place[0]
             meta = self.memory(partition)
             if meta.lines != lines:
                 rows += self.merge_lines(partition, lines)
@@ -205,8 +200,7 @@ class Acceptor:
             if not self.votes_for(partition) or meta.lines != lines:
                 votes.append(KeyVote(False, lines=meta.lines))
             else:
-                place = partition, key
-                votes.append(self._vote(place, meta, BallotRequest(*request), rows, now_ms))
+                votes.append(self._vote(place, meta, request, rows, now_ms))
         changed = [self.registers.put(rows)] if rows else []
         voted = Voted(*map(list, zip(*votes, strict=True))) if votes else Voted(*[[]] * 7)
         return [*changed, *self._reply(to, message, voted)]
@@ -235,13 +229,12 @@ class Acceptor:
 
     def register(self, partition: int, key: bytes) -> Register:
         """Return an exact key's register, or an empty one if this node holds none for the key."""
-        # An empty register starts from the floor, so that promises for removed keys stay in force.
         encoded = self.registers.maps[partition].get(key)
-        memory = self.memory(partition)
-        register = EMPTY_REGISTER if encoded is None else decode_register(encoded)
-        least = memory.floor.promised if encoded is None else register.promised
-        promised = max(least, self._promised[partition])
-        return Register(promised, register.accepted, register.content)
+        memory, least = self.memory(partition), self._promised[partition]
+        if encoded is None:  # start from the floor, so that promises for removed keys stay in force
+            return Register(max(memory.floor.promised, least))
+        register = decode_register(encoded)
+        return register if register.promised >= least else Register(least, *register[1:])
 
     def age_ms(self, partition: int, key: bytes, content: bytes, now_ms: int) -> int:
         """Return the ms since this node first saw the write that set a value's lifetime (TTL).
@@ -277,9 +270,9 @@ class Acceptor:
             promised = ballot
             if content is not None:
                 accepted, held = ballot, content
-                rows.append((*place, Register(following or ballot, accepted, held).to_bytes()))
+                rows.append((*place, encode_register(following or ballot, accepted, held)))
             else:
-                self._promise(place, memory, ballot, Register(ballot, accepted, held), rows)
+                self._promise(place, memory, ballot, encode_register(ballot, accepted, held), rows)
         age_ms = self.age_ms(*place, held, now_ms)
         shown = None if accepted == sender_accepted or content is not None else held
         floor = memory.floor.to_bytes() if accepted == NO_BALLOT else b""
@@ -290,7 +283,7 @@ class Acceptor:
         place: KeyRef,
         memory: PartitionMeta,
         ballot: bytes,
-        register: Register,
+        register: bytes,
         rows: list[Row],
     ) -> None:
         # A promise up to the reserved ballot normally needs no log record of its own.
@@ -299,8 +292,8 @@ class Acceptor:
                 memory.lines, ballot_counter(ballot) + RESERVED_BALLOTS, MAX_NODE_ID
             )
             rows.append(self.store(place[0], memory._replace(reserved=reserved)))
-        if not self.registers.promise(place, register.to_bytes()):
-            rows.append((*place, register.to_bytes()))
+        if not self.registers.promise(place, register):
+            rows.append((*place, register))
 
     def on_failed(self, partitions: Iterable[int]) -> None:
         """Drop the cached metadata of partitions that were rolled back after a log failure."""

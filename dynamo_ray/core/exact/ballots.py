@@ -66,12 +66,11 @@ class Register(NamedTuple):
     content: bytes = b""
 
     def to_bytes(self) -> bytes:
-        promised, accepted, content = self
-        lengths = LENGTH.pack(len(promised)), LENGTH.pack(len(accepted))
-        return b"".join((lengths[0], promised, lengths[1], accepted, content))
+        return encode_register(*self)
 
 
-EMPTY_REGISTER = Register()
+def encode_register(promised: bytes, accepted: bytes, content: bytes) -> bytes:
+    return LENGTH.pack(len(promised)) + promised + LENGTH.pack(len(accepted)) + accepted + content
 
 
 def decode_register(data: bytes) -> Register:

@@ -8,6 +8,7 @@ or for about a minute. A write with an older id is refused, because it could be 
 from __future__ import annotations
 
 import struct
+from bisect import bisect_left
 from typing import NamedTuple
 
 from dynamo_ray.core.messages.exact import End, Kind
@@ -28,6 +29,7 @@ HEAD = struct.Struct(">BQQ16s16sH")
 # ENTRY: id, ms by which the client's oldest unfinished write preceded it, outcome, version, result
 # of an add.
 ENTRY = struct.Struct(">16sIBQq")
+ENTRY_TIMES = struct.Struct(">Q5s3xI17x")  # of an ENTRY: the id's time and client, and those ms
 CLIENT = slice(8, 13)
 BEFORE_MS_MAX = (1 << 32) - 1
 NO_ID = bytes(ID_BYTES)
@@ -72,6 +74,9 @@ class Content(NamedTuple):
     def latest(self) -> bytes:
         starts = range(0, len(self.done), ENTRY.size)
         return max((self.done[at : at + ID_BYTES] for at in starts), default=NO_ID)
+
+    def with_ids(self, forgotten: bytes, done: bytes) -> Content:
+        return Content(self.value, self.version, self.ttl_ms, self.since, forgotten, done)
 
     def to_bytes(self) -> bytes:
         has_value, count = self.value is not None, len(self.done) // ENTRY.size
@@ -132,17 +137,17 @@ def _apply_write(content: Content, operation: ExactOperation) -> Content | End:
     elif condition not in (None, content.shown):
         return End.REFUSED
     if kind == Kind.DELETE:
-        return content._replace(value=None, version=version, ttl_ms=0, since=NO_ID)
+        return Content(None, version, 0, NO_ID, content.forgotten, content.done)
     if kind == Kind.ADD:
         total = _sum(content.value, value)
         if total is None:
             return End.NO_NUMBER
         value = b"%d" % total
     keeps_lifetime = content.value is not None if kind == Kind.ADD else ttl_ms == KEEP_TTL
-    if keeps_lifetime:
-        return content._replace(value=value, version=version)
     since = id_ if ttl_ms else NO_ID
-    return content._replace(value=value, version=version, ttl_ms=ttl_ms, since=since)
+    if keeps_lifetime:
+        ttl_ms, since = content.ttl_ms, content.since
+    return Content(value, version, ttl_ms, since, content.forgotten, content.done)
 
 
 def _sum(held: bytes | None, amount: bytes | None) -> int | None:
@@ -192,31 +197,32 @@ def _with_result(content: Content, operation: ExactOperation, result: Result) ->
     settled_ms = max(operation.settled_ms, _settled_ms(content.done, id_))
     before_ms = max(0, min(began_ms - settled_ms, BEFORE_MS_MAX))
     entry = ENTRY.pack(id_, before_ms, result.end, result.version, total)
-    return content._replace(done=content.done + entry)
+    return content.with_ids(content.forgotten, content.done + entry)
 
 
 def pruned(content: Content) -> Content:
     """Return an exact key's content without the ids of writes that have finished or are too old."""
     if len(content.done) <= ENTRY.size:
         return content
-    settled: dict[bytes, int] = {}
-    rows = list(ENTRY.iter_unpack(content.done))
-    for id_, before_ms, *_ in rows:
-        settled[id_[CLIENT]] = TIME.unpack_from(id_)[0] - before_ms
-    open_ = [row for row in rows if TIME.unpack_from(row[0])[0] >= settled[row[0][CLIENT]]]
-    ids = sorted([row[0] for row in open_])
+    rows = list(ENTRY_TIMES.iter_unpack(content.done))
+    settled = {client: began_ms - before_ms for began_ms, client, before_ms in rows}
+    open_ = [
+        content.done[at * ENTRY.size : (at + 1) * ENTRY.size]
+        for at, (began_ms, client, _) in enumerate(rows)
+        if began_ms >= settled[client]
+    ]
+    by_age = sorted(open_)  # an entry begins with its id, which begins with a timestamp
     # Measure age against the median timestamp, so that no single wrong system clock decides it.
-    (agreed_ms,) = TIME.unpack_from(ids[(len(ids) - 1) // 2])
+    (agreed_ms,) = TIME.unpack_from(by_age[(len(by_age) - 1) // 2])
     oldest = since = TIME.pack(max(0, agreed_ms - ID_RETENTION_MS)).ljust(ID_BYTES, b"\0")
-    if len(ids) > MAX_RECENT_IDS:
-        oldest = max(oldest, ids[-MAX_RECENT_IDS])
-    kept = [row for row in open_ if row[0] >= oldest]
+    if len(by_age) > MAX_RECENT_IDS:
+        oldest = max(oldest, by_age[-MAX_RECENT_IDS][:ID_BYTES])
     # Refuse ids from before `since`: they would be forgotten at once, so a retry would count twice.
-    forgotten = max([content.forgotten, since, *(id_ for id_ in ids if id_ < oldest)])
-    done = content.done
-    if len(kept) < len(rows):
-        done = b"".join([ENTRY.pack(*row) for row in kept])
-    return content._replace(done=done, forgotten=forgotten)
+    forgotten = max(content.forgotten, since)
+    if dropped := bisect_left(by_age, oldest):
+        forgotten = max(forgotten, by_age[dropped - 1][:ID_BYTES])
+        open_ = [entry for entry in open_ if entry >= oldest]
+    return content.with_ids(forgotten, b"".join(open_))
 
 
 def is_ahead(id_: bytes, wall_ms: int) -> bool:

@@ -6,7 +6,7 @@ the ids of applied operations, so the retry applies none of them twice.
 
 from __future__ import annotations
 
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Iterable, Mapping
 from enum import Enum
 from typing import Any
@@ -103,7 +103,8 @@ class Proposer:
         self._number = 0
         self._queues: dict[KeyRef, deque[PendingOperation]] = {}
         self._rounds: dict[KeyRef, PaxosRound] = {}
-        self._prepared: dict[KeyRef, tuple[bytes, bytes]] = {}  # (next promised, accepted) ballots
+        # The ballots (promised next, accepted) of recently written keys, oldest first.
+        self._prepared: OrderedDict[KeyRef, tuple[bytes, bytes]] = OrderedDict()
         self._backoffs: dict[KeyRef, int] = {}
         self._open_requests: dict[
             int, tuple[Vote, list[PaxosRound], list[PaxosPhase], set[bytes]]
@@ -221,8 +222,9 @@ class Proposer:
             return
         self._rounds.pop(place, None)  # abandons a round that only removes a tombstone
         self._expire(queue, out)
-        owners = self._ring.owners(place[0])
-        reachable = len(owners) - len(self._unreachable.intersection(owners))
+        reachable = self._ring.copies
+        if self._unreachable:
+            reachable -= len(self._unreachable.intersection(self._ring.owners(place[0])))
         while queue and reachable < self.quorum:
             one = queue.popleft()
             one.fail(Code.UNAVAILABLE, self.quorum, reachable)
@@ -279,8 +281,6 @@ class Proposer:
             self._number = max(self._number, ballot_counter(vote.promised))
             current.refused.add(node)
         else:
-            if vote.content is None:  # the owner has accepted the same as this node
-                vote = vote._replace(content=current.own_content)
             current.votes[node] = vote
             current.lost.discard(node)
             needs_all = current.is_removal and current.step is PaxosPhase.ACCEPTING
@@ -309,7 +309,7 @@ class Proposer:
             return
         votes = list(current.votes.values())
         is_settled = len({vote.accepted for vote in votes}) == 1
-        held, age_ms = _latest(votes)
+        held, age_ms = _latest(votes, current.own_content)
         self._expire(current.waiting, out)
         after = self._apply_batch(current, _after_expiry(held, age_ms), age_ms)
         if not current.waiting or (after == held and is_settled):
@@ -328,7 +328,7 @@ class Proposer:
             message = Forget([key], [partition], [current.ballot])
             out += [Send(owner, message) for owner in self._ring.owners(partition)]
             return
-        content, _ = _latest(votes)
+        content, _ = _latest(votes, current.own_content)
         if content.value is None and any(vote.accepted for vote in votes):
             current.content = content
             self._accept(current, current.lines, current.ballot)
@@ -349,7 +349,7 @@ class Proposer:
     def _on_accepted(self, current: PaxosRound, out: list[Effect]) -> None:
         self._prepared[current.place] = current.following, current.ballot
         if len(self._prepared) > MAX_PREPARED:
-            del self._prepared[next(iter(self._prepared))]
+            self._prepared.popitem(last=False)
         self._end(current, out)
 
     def _on_refused(self, current: PaxosRound, out: list[Effect]) -> None:
@@ -407,8 +407,7 @@ class Proposer:
     def _expire(
         self, waiting: deque[PendingOperation] | list[PendingOperation], out: list[Effect]
     ) -> None:
-        late = [one for one in waiting if one.expires_ms <= self.now_ms]
-        for one in late:
+        for one in [one for one in waiting if one.request.expires_ms <= self.now_ms]:
             waiting.remove(one)
             one.fail(Code.UNAVAILABLE, self.quorum, 0)
             self._answer(one, out)
@@ -451,14 +450,17 @@ class Proposer:
         return [Send(owner, vote) for owner in owners]
 
 
-def _latest(votes: list[KeyVote]) -> tuple[Content, int]:
-    """Return the newest content in `votes`, and how many ms of its lifetime (TTL) have passed."""
+def _latest(votes: list[KeyVote], own_content: bytes) -> tuple[Content, int]:
+    """Return the newest content in `votes`, and how many ms of its lifetime (TTL) have passed.
+
+    A vote omits its content if that equals the proposer's `own_content`.
+    """
     latest = max([vote.accepted for vote in votes])
     shown = [vote for vote in votes if vote.accepted == latest]
     # The greatest age is safe, because the value was written before any owner saw it.
     age_ms = max([vote.age_ms for vote in shown])
     if latest != NO_BALLOT:
-        return decode_content(shown[0].content or b""), age_ms
+        return decode_content(own_content if shown[0].content is None else shown[0].content), age_ms
     floor = EMPTY_FLOOR
     for vote in votes:
         if vote.floor:

@@ -66,10 +66,6 @@ class PendingOperation:
         # `is_proposed`: the operation was sent in a Paxos accept, so it may take effect.
         self.is_proposed = self.is_finished = False
 
-    @property
-    def expires_ms(self) -> int:
-        return self.request.expires_ms
-
     def fail(
         self, code: Code, required: int, received: int, text: str = "", clock: int = 0
     ) -> None:
