@@ -353,6 +353,11 @@ class NodeServer(Member):
         else:
             self.perform(self.node.on_append_failed(problem.cut_back))
 
+    @property
+    def wants_sync(self) -> bool:
+        """Whether the log has records for which the state machine has seen no fsync."""
+        return self.node.synced < self.storage.appended
+
     def _sync(self) -> None:
         self._sync_due = True
         if self._syncing is None:
@@ -451,7 +456,7 @@ class NodeServer(Member):
         unreachable = self._unreachable()
         self.perform(self.node.on_tick(monotonic_ms(), wall_ms(), unreachable))
         now = asyncio.get_running_loop().time()
-        if now - self._last_sync >= self.settings.times.sync_s and self.storage.wants_sync:
+        if now - self._last_sync >= self.settings.times.sync_s and self.wants_sync:
             self._sync()
         self.rebuild.on_tick(unreachable, now)
         self._features.on_tick()

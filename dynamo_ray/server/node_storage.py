@@ -106,7 +106,6 @@ class NodeStorage:
         """True if a saved membership view was found in the data directory at startup."""
         self.fsyncs = Histogram()
         self.appended = 0
-        self.synced = 0
         self._disk = disk
         self._store = store
         # How long log segments are kept, so that a restarted node can recognise retried puts.
@@ -150,22 +149,17 @@ class NodeStorage:
         except Exception as error:  # the log's length is unknown now
             end_process(error)
 
-    @property
-    def wants_sync(self) -> bool:
-        return self.appended > self.synced
-
     def sync(self) -> None:
         """Fsync everything appended to the log so far. If the fsync fails, the process exits."""
         with self._sync_lock:
             if self._is_closed:  # closing has synced everything
                 return
-            position, began = self.appended, runtime.monotonic()
+            began = runtime.monotonic()
             try:
                 self._store.sync()
             except StorageError as error:
                 end_process(error)
             self.fsyncs.observe(runtime.monotonic() - began)
-            self.synced = max(self.synced, position)
 
     def new_incarnation(self, now_ms: int) -> bytes:
         """Create, save and return a new incarnation id, or b"" if saving fails (rule fresh-ids)."""

@@ -58,11 +58,30 @@ def test_put_waits_for_fsync_at_durability_synced(
             read = asyncio.ensure_future(client.get("key"))
             await until(begun.is_set)
             more = [asyncio.ensure_future(client.put(f"key:{i}", b"x")) for i in range(50)]
-            await until(lambda: storage.wants_sync)
-            assert not put.done() and storage.synced < storage.appended
+            await until(lambda: cluster.nodes["n1"].wants_sync)
+            assert not put.done()
             gate.set()
             await asyncio.gather(put, read, *more)
-            assert storage.synced == storage.appended, "a put was answered before its fsync"
+            assert not cluster.nodes["n1"].wants_sync, "a put was answered before its fsync"
+
+    run(story())
+
+
+def test_node_learns_of_an_fsync_that_no_reply_waited_for(tmp_path: Path) -> None:
+    """Until it does, the changed key is neither delivered as a hinted copy nor moved."""
+
+    async def story() -> None:
+        async with Loopback(tmp_path, settings=one_node("synced"), **ONE) as cluster:
+            server = cluster.nodes["n1"]
+            await (await cluster.connect()).put("key", b"x")
+            replica, changes = server.node.replica, Changes()
+            partition = next(at for at, states in enumerate(replica.maps) if states)
+            replica.delete(partition, b"key", b"", changes)
+            server.perform([replica.record(changes)])
+            server._log.process()
+            server.storage.sync()  # as an fsync does that began for an earlier record
+            assert replica.queue.pending_at([b"key"])
+            await until(lambda: not replica.queue.pending_at([b"key"]), 5)
 
     run(story())
 
@@ -122,8 +141,7 @@ def test_log_is_fsynced_in_background_at_durability_written(tmp_path: Path) -> N
         async with Loopback(tmp_path, settings=one_node("written"), **ONE) as cluster:
             client = await cluster.connect()
             await client.put("key", b"x")
-            storage = cluster.nodes["n1"].storage
-            await until(lambda: not storage.wants_sync, 3)
+            await until(lambda: not cluster.nodes["n1"].wants_sync, 3)
 
     run(story())
 
@@ -146,7 +164,7 @@ def test_error_after_an_fsync_is_logged_and_later_fsyncs_continue(
             await until(lambda: "a defect" in caplog.text, 5)
             monkeypatch.undo()
             await client.put("key", b"y")
-            await until(lambda: not server.storage.wants_sync, 5)
+            await until(lambda: not server.wants_sync, 5)
 
     run(story())
 
@@ -194,7 +212,7 @@ def test_loopback_cluster_never_calls_fsync(
             client = await cluster.connect()
             node = cluster.nodes["n1"]
             await client.put("key", b"x")
-            assert node.storage.synced
+            assert node.node.synced
             await node.snapshot()
             await cluster.kill_node("n1")
             await cluster.start_node("n1", first_start=False)

@@ -129,7 +129,7 @@ def test_requests_in_leases_are_counted_logged_and_recovered(tmp_path, monkeypat
             for name, node in cluster.nodes.items():
                 size = sum(len(key) + len(state) for key, state in held[name].items())
                 assert node.status()["bytes"] == size
-                await until(lambda node=node: not node.storage.wants_sync)
+                await until(lambda node=node: not node.wants_sync)
                 assert node.storage._store._ready._synced == node.storage._store.position
             await cluster.kill_all()
             await cluster.start_all()

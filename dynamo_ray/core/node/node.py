@@ -149,7 +149,8 @@ class Node:
         self._mint_max_ms = int(settings.times.message_s / 2 * 1000)
         self._waiting: list[Reply] = []
         self._appended = 0
-        self._synced = 0
+        self.synced = 0
+        """The log position up to which an fsync has been reported."""
         self._unlogged = LogBacklog()
         self._ring = ring
         self._is_removed = False
@@ -325,7 +326,7 @@ class Node:
         return self._release()
 
     def on_synced(self, position: int) -> list[Out]:
-        self._synced = max(self._synced, position)
+        self.synced = max(self.synced, position)
         self.replica.on_persisted(position)
         return self._release()
 
@@ -490,7 +491,7 @@ class Node:
         # If another node deletes its copy because of the reply, the reply waits for the fsync at
         # every durability level (rule durable-release). A long log backlog delays any reply.
         if reply.durable or self._answers_after_fsync:
-            return max(reply.after, self._unlogged.due) <= self._synced
+            return max(reply.after, self._unlogged.due) <= self.synced
         is_due_now = self._answers_at_once and not self._unlogged.is_over_limit
         return is_due_now or reply.after <= self._appended
 
