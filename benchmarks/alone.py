@@ -13,12 +13,11 @@ import os
 import shutil
 import sys
 import tempfile
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import msgpack
-import uvloop
 
 from benchmarks import workloads
 from benchmarks.served import Served
@@ -30,7 +29,9 @@ from dynamo_ray.core.membership.ring import Member
 from dynamo_ray.core.settings import Settings
 from dynamo_ray.server.embedded import embedded_channel
 from dynamo_ray.server.node import NodeServer, open_node
+from dynamo_ray.wire.event_loop import new_event_loop
 
+T = TypeVar("T")
 ROOT = Path(__file__).resolve().parents[1]
 SERVE = "--serve"
 ANSWER_S = 300.0
@@ -132,6 +133,12 @@ async def load(node: Apart, space: workloads.Keyspace) -> None:
 # ---- code that runs in the child process
 
 
+def run_members(work: Coroutine[Any, Any, T]) -> T:
+    """Run a coroutine that starts members, on the same kind of event loop as their actors."""
+    with asyncio.Runner(loop_factory=new_event_loop) as runner:
+        return runner.run(work)
+
+
 def resident_bytes() -> int:
     """Return the resident memory (RSS) of this process."""
     pages = int(Path("/proc/self/statm").read_text().split()[1])
@@ -199,4 +206,4 @@ def tell(what: Any) -> None:
 
 
 if __name__ == "__main__":
-    uvloop.run(serve(_answer))
+    run_members(serve(_answer))

@@ -22,6 +22,7 @@ from statistics import median
 from typing import Any
 from unittest import mock
 
+from benchmarks.alone import run_members
 from dynamo_ray.core.membership.charter import Charter
 from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import Member, partitions_of
@@ -209,7 +210,7 @@ def main() -> None:
     parser.add_argument("--different", type=int, default=1_000)
     options = parser.parse_args()
     upkeep(options.rounds)
-    asyncio.run(compare(options.keys, options.different))
+    run_members(compare(options.keys, options.different))
 
 
 if __name__ == "__main__":

@@ -25,8 +25,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import uvloop
-
+from benchmarks.alone import run_members
 from benchmarks.five import is_quiet, load
 from benchmarks.report import percentile, spread
 from dynamo_ray.client.async_client import AsyncClient
@@ -213,7 +212,7 @@ def main() -> None:
     keys, value = [f"key:{i:012d}" for i in range(options.keys)], os.urandom(options.value_bytes)
     rounds = []
     for at in range(options.rounds):
-        rounds.append(uvloop.run(measure(keys, value, options.clients)))
+        rounds.append(run_members(measure(keys, value, options.clients)))
         for name, took in rounds[-1].items():
             print(f"round {at + 1} of {options.rounds}, {name}: {took}", flush=True)
     for name, first in rounds[0].items():

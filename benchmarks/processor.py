@@ -24,7 +24,7 @@ from typing import Any
 import uvloop
 
 from benchmarks import workloads
-from benchmarks.alone import SERVE, Apart, load, serve
+from benchmarks.alone import SERVE, Apart, load, run_members, serve
 from benchmarks.certificates import encryption
 from benchmarks.report import spread
 from dynamo_ray.core.settings import Settings, Times
@@ -137,7 +137,7 @@ def told(taken: Taken) -> list[str]:
 
 def main() -> None:
     if SERVE in sys.argv:
-        uvloop.run(serve(_answer))
+        run_members(serve(_answer))
         return
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--keys", type=int, default=10_000)

@@ -28,7 +28,7 @@ import msgpack
 import uvloop
 
 from benchmarks import workloads
-from benchmarks.alone import SERVE, Apart, ask, asked, begin, load, serve, tell
+from benchmarks.alone import SERVE, Apart, ask, asked, begin, load, run_members, serve, tell
 from benchmarks.processor import CASES, ONCE_S, Case
 from benchmarks.report import spread
 from dynamo_ray.client.session import Session
@@ -232,9 +232,9 @@ async def coordinate() -> None:
 
 def main() -> None:
     if SERVE in sys.argv:
-        return uvloop.run(serve(_answer))
+        return run_members(serve(_answer))
     if COORDINATE in sys.argv:
-        return uvloop.run(coordinate())
+        return run_members(coordinate())
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--nodes", type=int, nargs="+", default=SIZES)
     parser.add_argument("--keys", type=int, default=10_000)

@@ -119,7 +119,7 @@ def stores() -> list[Store]:
     return [
         BlockingStore("dynamo_ray"),
         Store("dynamo_ray, asyncio"),
-        Store("dynamo_ray, encrypted", is_encrypted=True),
+        BlockingStore("dynamo_ray, encrypted", is_encrypted=True),
         BlockingStore("dynamo_ray, client coordinates", coordination="client"),
         BlockingStore("dynamo_ray, memory", durability="memory"),
         BlockingStore("dynamo_ray, synced", durability="synced"),

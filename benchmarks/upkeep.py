@@ -27,7 +27,7 @@ from unittest import mock
 import uvloop
 
 from benchmarks import workloads
-from benchmarks.alone import SERVE, Apart, load, serve
+from benchmarks.alone import SERVE, Apart, load, run_members, serve
 from benchmarks.report import Round, figure_of, spread
 from dynamo_ray.core.replica.forest import MerkleForest
 from dynamo_ray.core.replica.replica import Replica
@@ -174,7 +174,7 @@ def _hash(replicas: Sequence[Replica]) -> dict[str, float]:
 
 def main() -> None:
     if SERVE in sys.argv:
-        uvloop.run(serve(_answer))
+        run_members(serve(_answer))
         return
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--keys", type=int, default=100_000)
