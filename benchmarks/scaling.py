@@ -1,14 +1,15 @@
-"""Measures the CPU time per operation in clusters of 3 to 30 nodes, without Ray.
+"""Measures the CPU time per operation in clusters of 1 to 16 nodes, without Ray.
 
     python -m benchmarks.scaling
 
 If the CPU time per operation stays constant as the cluster grows, throughput scales with cores and
 machines. This can be checked on two cores. The clusters take turns in each round, and ratios are
-relative to the smallest one.
+relative to the first one. A cluster of fewer than three nodes keeps fewer copies.
 
-The client and the coordinator each have a process, and all nodes share a third. The nodes therefore
-run their background work ten times less often than usual, and its CPU time is subtracted. The CPU
-usage of an idle node is measured separately, with the default intervals.
+Each cluster has as many coordinators and clients as nodes. The clients share one process, the
+coordinators a second, and the nodes a third. The members therefore run their background work ten
+times less often than usual, and its CPU time is subtracted. The CPU usage of an idle node is
+measured separately, with the default intervals.
 """
 
 from __future__ import annotations
@@ -18,8 +19,9 @@ import asyncio
 import gc
 import json
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import product, starmap
 from statistics import median
 from time import perf_counter, process_time
 from typing import Any
@@ -31,6 +33,8 @@ from benchmarks import workloads
 from benchmarks.alone import SERVE, Apart, ask, asked, begin, load, run_members, serve, tell
 from benchmarks.processor import CASES, ONCE_S, Case
 from benchmarks.report import spread
+from benchmarks.served import Served
+from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.session import Session
 from dynamo_ray.core.membership.charter import charter_from
 from dynamo_ray.core.membership.membership import View, view_from
@@ -41,23 +45,22 @@ from dynamo_ray.wire.keys import client_credentials, client_token
 
 MODULE = "benchmarks.scaling"
 COORDINATE = "--coordinate"
-SIZES = (3, 10, 30)
-SHARE = 20  # calls in flight per node, in the cases whose load grows with the cluster
-GROWING = 0  # a value of Case.in_flight that means SHARE calls per node
+SIZES = (3, 1, 8, 16)
 IDLE_S = 1.0
 QUIET_S = 5.0  # the wait after loading, so that Merkle hashing can finish
 CALM = Times(heartbeat_s=1, suspect_s=6, tick_s=1, sync_s=10, repair_s=ONCE_S)
 USUAL = Times(repair_s=ONCE_S)
-ALL_CASES = (
-    *CASES,
-    Case(f"a put, {SHARE} in flight a node", "put", GROWING, 12_000),
-    Case(f"a get, {SHARE} in flight a node", "get", GROWING, 24_000),
+# In these cases one client makes the calls of all, so its batches grow with the cluster.
+POOLED = (
+    Case("a put, 64 in flight per node, one client", "put", 64, 12_000),
+    Case("a get, 64 in flight per node, one client", "get", 64, 24_000),
 )
+ALL_CASES = (*CASES, *POOLED)
 
 
 @dataclass(frozen=True)
 class Taken:
-    """The CPU time used by the nodes, the coordinator and the client."""
+    """The CPU time used by the nodes, the coordinators and the clients."""
 
     nodes: float
     coordinator: float
@@ -76,32 +79,56 @@ class Taken:
         )
 
 
+class Caller(Served):
+    """A client with a session of its own, as if it ran in a separate process."""
+
+    def __init__(self, session: Session) -> None:
+        self._client = AsyncClient(session).with_options(timeout_s=5.0)
+
+
 class Cluster(Apart):
-    """A cluster whose nodes share one child process, and whose coordinator runs in another."""
+    """A cluster whose nodes share one child process, and whose coordinators share another."""
 
     verbs = workloads.VERBS
 
     def __init__(self, nodes: int, times: Times) -> None:
-        super().__init__(f"{nodes} nodes", Settings(times=times), nodes, MODULE)
+        copies = min(3, nodes)
+        quorum = copies // 2 + 1
+        settings = Settings(n=copies, r=quorum, w=quorum, times=times)
+        super().__init__(f"{nodes} nodes", settings, nodes, MODULE)
+        self.callers: list[Caller] = []
         self._coordinator: asyncio.subprocess.Process | None = None
+        self._addresses: list[tuple[str, int]] = []
+
+    async def start(self) -> None:
+        await super().start()
+        for _ in self.charter.members:
+            session = self._new_session()
+            await session.open(5.0)
+            self.callers.append(Caller(session))
 
     async def open_session(self, view: View) -> Session:
-        """Start the coordinator's process, and return a client session that connects to it."""
+        """Start the coordinators' process, and return a client session that connects to them."""
         self._coordinator = await begin(MODULE, COORDINATE)
         config = {
             "charter": self.charter.to_dict(),
             "secrets": [secret.hex() for secret in self._secrets],
             "view": msgpack.packb(view.to_rows()).hex(),
         }
-        host, port = await ask(self._coordinator, json.dumps(config))
-        return Session([(host, port)], client_credentials(client_token(self._secrets[0])))
+        self._addresses = list(map(tuple, await ask(self._coordinator, json.dumps(config))))
+        return self._new_session()
+
+    def _new_session(self) -> Session:
+        return Session(self._addresses, client_credentials(client_token(self._secrets[0])))
 
     async def taken(self) -> Taken:
-        """Return the CPU seconds that nodes, coordinator and client have used so far."""
+        """Return the CPU seconds that nodes, coordinators and clients have used so far."""
         assert self._coordinator is not None
         return Taken(await self.ask("time"), await ask(self._coordinator, "time"), process_time())
 
     async def stop(self) -> None:
+        while self.callers:
+            await self.callers.pop().client.close()
         if self._coordinator is not None:
             await ask(self._coordinator, "close")
             await self._coordinator.wait()
@@ -112,12 +139,20 @@ class Cluster(Apart):
 async def measure(
     cluster: Cluster, space: workloads.Keyspace, case: Case, idle: tuple[Taken, float]
 ) -> Taken:
-    """Run one case, and return the CPU microseconds per key, excluding idle CPU usage."""
-    call = workloads.call_of(cluster, case.verb, space)
-    in_flight = case.in_flight or SHARE * len(cluster.charter.members)
-    loop = workloads.closed_loop(call, in_flight, case.calls, 60)
-    busy, busy_s = await during(cluster, loop)
-    keys = case.calls * (workloads.KEYS_PER_CALL if case.verb.endswith("many") else 1)
+    """Run one case at all clients at once. Return the CPU microseconds per key, less idle usage."""
+    count = len(cluster.callers)
+    callers = cluster.callers[:1] * count if case in POOLED else cluster.callers
+    calls = max(case.calls // count, 2 * case.in_flight)
+
+    def run_at(index: int, caller: Any) -> Awaitable[Any]:
+        call = workloads.call_of(caller, case.verb, space)
+        return workloads.closed_loop(lambda n: call(index * calls + n), case.in_flight, calls, 60)
+
+    async def run_all() -> None:
+        await asyncio.gather(*starmap(run_at, enumerate(callers)))
+
+    busy, busy_s = await during(cluster, run_all())
+    keys = count * calls * (workloads.KEYS_PER_CALL if case.verb.endswith("many") else 1)
     idle_cpu, idle_s = idle
     net = busy.less(idle_cpu, busy_s / idle_s)
     return Taken(*(part / keys * 1e6 for part in (net.nodes, net.coordinator, net.client)))
@@ -179,7 +214,7 @@ async def run(
 def told(
     taken: Mapping[Case, Mapping[int, Sequence[Taken]]], idles: Mapping[int, Sequence[float]]
 ) -> list[str]:
-    """Format a Markdown table of median CPU times and their ratios to the smallest cluster."""
+    """Format a Markdown table of median CPU times and their ratios to the first cluster."""
     first, *others = idles
     lines = [
         "| | " + " | ".join(f"{n} nodes" for n in idles) + " |",
@@ -209,24 +244,28 @@ async def _answer(nodes: list[NodeServer], line: str) -> Any:
 
 
 async def coordinate() -> None:
-    """Run a coordinator in this process, and answer each line on stdin with the CPU time used.
+    """Run one coordinator per node, and answer each line on stdin with the CPU time used.
 
-    The first line of stdin is the cluster's configuration as JSON. `close` stops the coordinator.
+    The first line of stdin is the cluster's configuration as JSON. `close` stops the coordinators.
     """
     lines = await asked()
     config = json.loads(await lines.readline())
     secrets = [bytes.fromhex(one) for one in config["secrets"]]
     view = view_from(msgpack.unpackb(bytes.fromhex(config["view"])))
-    server = await open_coordinator(
-        charter_from(config["charter"]), secrets, "c1", "127.0.0.1", view
-    )
-    assert server.record is not None
+    charter = charter_from(config["charter"])
+    servers = [
+        await open_coordinator(charter, secrets, f"c{number + 1}", "127.0.0.1", view)
+        for number in range(len(charter.members))
+    ]
+    for server, other in product(servers, servers):
+        server.learn(other.view)
     gc.freeze()
     gc.set_threshold(50_000, 20, 50)  # the same GC settings as in actors/hosting.py
-    tell([server.record.host, server.record.port])
+    tell([[one.record.host, one.record.port] for one in servers if one.record is not None])
     while (await lines.readline()).decode().strip() not in ("", "close"):
         tell(process_time())
-    await server.close()
+    for server in servers:
+        await server.close()
     tell("closed")
 
 
@@ -241,7 +280,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=9)
     options = parser.parse_args()
     found = uvloop.run(run(options.nodes, options.keys, options.rounds))
-    print("CPU time in µs: sum (nodes + coordinator + client)")
+    print("CPU time in µs: sum (nodes + coordinators + clients)")
     print("\n".join(told(*found)))
 
 
