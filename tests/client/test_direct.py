@@ -18,8 +18,10 @@ from dynamo_ray.client import single_requests
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.blocking import Client
 from dynamo_ray.client.requesting import HEDGE_S
+from dynamo_ray.client.results import ExactFound
 from dynamo_ray.client.session import Session
 from dynamo_ray.core.messages.encoding import to_fields
+from dynamo_ray.core.messages.exact import ClientExact, ExactDone
 from dynamo_ray.core.messages.messages import Code, Failure, GetDone, PutDone, Refused
 from dynamo_ray.core.messages.options import RequestOptions
 from dynamo_ray.errors import (
@@ -134,6 +136,23 @@ def test_operations_need_no_event_loop(setup):
     assert (delete.values, delete.contexts) == ([None], [b"seen"])
     assert (delete.options, get.options) == (RequestOptions(3, True), RequestOptions(1, False))
     assert one.expires_ms[-1] / 1000 - time.monotonic() == pytest.approx(2.0, abs=1.5)
+
+
+def test_exact_get_is_the_same_on_both_paths(setup):
+    one = setup.coordinator
+    one.answer = lambda message: ExactDone([0], [7], [b"value"], [1500])
+    found = [setup.client.exact.get("key")]
+    assert setup.has_loan
+    found += setup.client.exact.get_many(["key"]).values()
+    assert found == 2 * [ExactFound(b"value", 7, 1.5)]
+    assert one.asked[0] == one.asked[1]
+
+
+def test_refused_exact_get_is_retried_as_an_exact_get(setup):
+    replies = [Refused(Code.OVERLOADED, "busy"), ExactDone([0], [0], [None], [0])]
+    setup.coordinator.answer = lambda message: replies.pop(0)
+    assert not setup.client.exact.get("key").found
+    assert [type(one) for one in setup.coordinator.asked] == [ClientExact, ClientExact]
 
 
 def test_invalid_arguments_raise_the_usual_errors(setup):

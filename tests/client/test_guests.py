@@ -16,7 +16,7 @@ import pytest
 from dynamo_ray.client import single_requests
 from dynamo_ray.client.async_client import AsyncClient
 from dynamo_ray.client.blocking import Client
-from dynamo_ray.client.results import CONCURRENT
+from dynamo_ray.client.results import CONCURRENT, ExactFound
 from dynamo_ray.client.session import Session
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.native import has_poller
@@ -203,3 +203,11 @@ def test_loop_notices_a_closed_connection_that_guests_read(setup, monkeypatch):
     setup.in_cluster(setup.cluster.kill_node, first)
     wait(lambda: setup.server.detector.suspected)
     assert time.monotonic() < began + 10
+
+
+def test_guest_reads_exact_keys(setup):
+    exact = setup.client.exact
+    written = exact.put("key", b"exact")
+    wait(lambda: setup.adopted(exact.get, "key") == 0)
+    assert exact.get("key") == ExactFound(b"exact", written.version, None)
+    assert not exact.get("other").found

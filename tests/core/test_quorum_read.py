@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
 from dynamo_ray.core.coordination.exact_requests import ExactRequests
 from dynamo_ray.core.coordination.owner_calls import ToNode
-from dynamo_ray.core.messages.exact import FetchedExact, FetchExact
+from dynamo_ray.core.messages.exact import FetchedExact, FetchExact, Kind, Operate
 from dynamo_ray.core.messages.readings import encode_reading
 from tests.core.test_exact_requests import (
     CLOSED,
@@ -21,6 +22,7 @@ from tests.core.test_exact_requests import (
     A,
     B,
     C,
+    put_of,
     to_client,
     to_node,
 )
@@ -55,6 +57,11 @@ def test_get_asks_all_healthy_owners() -> None:
 def test_write_and_get_without_a_healthy_majority_go_to_a_proposer() -> None:
     assert begin(PUT)[1] == [to_node(A, 1, again=False, at=0)]
     assert begin(suspected=(A, B))[1] == [to_node(C, 1, again=False, at=0, message=GET)]
+
+
+def test_get_beside_a_write_goes_to_a_proposer() -> None:
+    both = replace(put_of(KEY, KEY), kinds=[Kind.GET, Kind.PUT])
+    assert [type(one.message) for one in begin(both)[1]] == [Operate]
 
 
 def test_only_a_majority_of_equal_readings_is_an_answer() -> None:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import Counter
+from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -12,14 +14,19 @@ import pytest
 from dynamo_ray.core.exact.ballots import make_ballot, with_new_line
 from dynamo_ray.core.exact.content import ENTRY, Content
 from dynamo_ray.core.exact.owner import ExactOwner
+from dynamo_ray.core.membership.levels import REVISIONS, Level
+from dynamo_ray.core.membership.membership import View
 from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.messages.encoding import from_fields, to_fields
+from dynamo_ray.core.messages.epochs import OTHER_EPOCH
 from dynamo_ray.core.messages.exact import ClientExact, ExactDone, FetchedExact, FetchExact, Vote
 from dynamo_ray.core.messages.readings import MAX_VALUE_BYTES, encode_reading
+from dynamo_ray.core.node.node import SendReply
 from dynamo_ray.native import compiled_node, new_map
 from dynamo_ray.wire.frames import HEADER_BYTES, FrameReader, pack
 from tests.core.histories import placement
 from tests.server import test_coordinator_fast_path as front
+from tests.server.loopback import Loopback, run
 from tests.server.test_coordinator_fast_path import Clock, Cluster, clock, outcome  # noqa: F401
 from tests.server.test_node_fast_path import (
     NODES,
@@ -105,6 +112,19 @@ def test_node_gives_the_same_readings_on_both_paths() -> None:
     assert seen["fast"] > 1000 and seen["slow"] > 100 and seen["waits"] > 100, seen
 
 
+def test_owner_refuses_a_read_with_another_epoch() -> None:
+    node = Owner(random.Random(0)).node
+    effects = node.on_request("coordinator", FetchExact([b"k"], [0]), 0, NOW_MS, WALL_MS, bytes(8))
+    assert effects == [SendReply("coordinator", OTHER_EPOCH)]
+
+
+def test_owner_gives_no_reading_while_it_gives_its_slot_away() -> None:
+    owner = Owner(random.Random(0))
+    owner.exact.on_synced(1 << 60)
+    owner.node.handover.closed = owner.exact.acceptor.closed = frozenset(range(RING.partitions))
+    assert owner.read() == (None, pack((1, FetchedExact.KIND, [None], [0])))
+
+
 def test_owner_gives_no_reading_if_it_has_lost_votes() -> None:
     owner = Owner(random.Random(0))
     owner.exact.acceptor.mark_incomplete(range(RING.partitions))
@@ -154,6 +174,8 @@ def play(seed: int, clock: Clock, with_fast_path: bool, faults: float) -> Cluste
         keys = [rng.randbytes(4) for _ in range(rng.choice((1, 1, 2, 9)))]
         nothing, zeros = [None] * len(keys), [0] * len(keys)
         get = ClientExact(keys, zeros, nothing, nothing, zeros, [b""] * len(keys))
+        if faults and rng.random() < 0.1:  # a delete among the gets, perhaps without an id
+            get = replace(get, kinds=[2, *zeros[1:]], ids=[bytes(16 * (number % 2)), *get.ids[1:]])
         if rng.random() < 0.3:
             cluster.ask(number, get)
         else:
@@ -161,6 +183,8 @@ def play(seed: int, clock: Clock, with_fast_path: bool, faults: float) -> Cluste
         while cluster.waiting and rng.random() < 0.9:
             how = rng.choice(("refused", "nonsense", "lost")) if rng.random() < faults else ""
             cluster.pass_on([rng.randrange(len(cluster.waiting))], how)
+            if rng.random() < 0.05:
+                cluster.server._reset_fast_path()  # a handover at any point changes nothing
         if rng.random() < faults:
             clock.now += rng.choice((0.01, 0.3, 1.5))
             cluster.tick()
@@ -184,3 +208,31 @@ def test_coordinator_reads_the_same_on_both_paths(clock: Clock, faults: float) -
         assert bool(proposed) == bool(faults)
 
     asyncio.run(scenario())
+
+
+# ---- a whole cluster
+
+
+def test_quorum_reads_stop_while_a_node_has_an_earlier_level(tmp_path: Path) -> None:
+    async def story() -> None:
+        async with Loopback(tmp_path, coordinators=1) as cluster:
+            client, server = await cluster.connect(), cluster.coordinators["c1"]
+            written = await client.exact.put("key", b"value", ttl_s=100)
+            await asyncio.sleep(0.2)  # until the third owner has voted
+
+            async def fast_reads() -> int:
+                before = server._fast_path.ends()[2][0]
+                for _ in range(5):
+                    found = await client.exact.get("key")
+                    assert (found.value, found.version) == (b"value", written.version)
+                    assert 50 < found.left_s < 100
+                return server._fast_path.ends()[2][0] - before
+
+            assert await fast_reads() == 5
+            record = cluster.nodes["n1"].record
+            older = replace(record, incarnation=b"\xff" * 14, revision=Level.ENDS * REVISIONS)
+            server.learn(View().with_records([older]))
+            assert not server.exact_requests.has_quorum_reads
+            assert await fast_reads() == 0
+
+    run(story())
