@@ -374,8 +374,7 @@ class AsyncExactKeys:
         # Batch puts that keep their expiry separately, because older releases reject any request
         # that contains such a put.
         client = in_flight if row[-1] != KEEP_TTL else None
-        budget = TimeBudget(timeout_s)
-        budget.begin(shared.traffic.overall_s(options.timeout_s))
+        began = runtime.monotonic()
         with in_flight:
             tries = 0
             while True:
@@ -383,8 +382,7 @@ class AsyncExactKeys:
                 with writes.ids(1) as ids:
                     one = (*row, *ids)
                     try:
-                        with budget.step():
-                            return check_result(await writes.add(one, options, client), row)
+                        return check_result(await writes.add(one, options, client), row)
                     except ForgottenError:
                         if tries >= FORGOTTEN_TRIES:
                             raise
@@ -392,7 +390,7 @@ class AsyncExactKeys:
                         if not is_repeated or not error.maybe_applied:
                             raise
                         return check_result(
-                            await self._repeat(one, options, client, error, budget), row
+                            await self._repeat(one, options, client, error, began), row
                         )
 
     async def _repeat(
@@ -401,13 +399,15 @@ class AsyncExactKeys:
         options: BatchOptions,
         client: Any,
         first_error: OperationTimeoutError,
-        budget: TimeBudget,
+        began: float,
     ) -> ExactResult:
         """Resend a timed-out write with the same operation id, and return its outcome.
 
-        If the retries fail too, raises `first_error`.
+        `began` is the time of the first attempt. If the retries fail too, raises `first_error`.
         """
         shared, _, _ = self._prepare(None)
+        limit_s = shared.traffic.overall_s(options.timeout_s)
+        budget = TimeBudget.of(None if limit_s is None else began + limit_s - runtime.monotonic())
         for _ in range(UNKNOWN_TRIES):
             if budget.is_exhausted:
                 break

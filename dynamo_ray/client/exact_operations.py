@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 from dynamo_ray import runtime
@@ -61,6 +59,22 @@ class ExactGets(GetOperations):
         return error_of_request(refused, False, quorum, self._traffic.retry_after_s)
 
 
+class OpenIds:
+    """A context manager for new operation ids, which count as in flight until the block exits."""
+
+    __slots__ = ("_generator", "_ids")
+
+    def __init__(self, generator: IdGenerator, count: int) -> None:
+        self._generator = generator
+        self._ids = generator.begin(runtime.wall_ms(), count)
+
+    def __enter__(self) -> list[bytes]:
+        return self._ids
+
+    def __exit__(self, *_: object) -> None:
+        self._generator.end(self._ids)
+
+
 class ExactWrites(OperationKind):
     """Sends writes to exact keys. A write is (key, value, kind, condition, TTL in ms, id)."""
 
@@ -72,14 +86,8 @@ class ExactWrites(OperationKind):
         super().__init__(traffic)
         self._clock = IdGenerator(runtime.random_bytes(CLIENT_BYTES))
 
-    @contextmanager
-    def ids(self, count: int) -> Iterator[list[bytes]]:
-        """Yield a list of `count` new operation ids, tracked as in flight until the block exits."""
-        ids = self._clock.begin(_wall_ms(), count)
-        try:
-            yield ids
-        finally:
-            self._clock.end(ids)
+    def ids(self, count: int) -> OpenIds:
+        return OpenIds(self._clock, count)
 
     def message(self, columns: Columns, options: BatchOptions) -> ClientExact:
         keys, values, kinds, conditions, ttls_ms, ids = columns
@@ -96,7 +104,7 @@ class ExactWrites(OperationKind):
 
     def results(self, reply: ExactDone) -> list[Any]:
         is_refused = any(failure.code == Code.EXPIRED for failure in reply.failures)
-        self._clock.learn(reply.clock, _wall_ms(), is_refused)
+        self._clock.learn(reply.clock, runtime.wall_ms(), is_refused)
         return _ended(reply)
 
     def error_of(self, failure: Failure) -> DynamoError:
@@ -124,7 +132,3 @@ def found_of(result: tuple[int, int, bytes | None, int]) -> ExactFound:
 def _ended(reply: ExactDone) -> list[Any]:
     columns = reply.ends, reply.versions, reply.values, reply.left_ms
     return list(map(ExactResult, *columns))
-
-
-def _wall_ms() -> int:
-    return runtime.wall_ms()
