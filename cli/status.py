@@ -368,6 +368,7 @@ def version(as_json: bool = JSON) -> None:
 
     import dynamo_ray
     from dynamo_ray.native import has_poller, why_unused
+    from dynamo_ray.native.openssl import has_native_cipher
 
     found = {"dynamo-ray": dynamo_ray.__version__}
     for name in ("ray", "pyarrow"):
@@ -378,9 +379,14 @@ def version(as_json: bool = JSON) -> None:
     found["python"] = platform.python_version()
     why = why_unused()
     if has_poller():
-        found["loop"] = "native; uvloop with TLS"
+        found["loop"] = "native"
     else:
         found["loop"] = f"uvloop: the native loop needs {'the C library' if why else 'Linux'}"
+    if has_native_cipher():
+        found["tls"] = "native"
+    else:
+        needs = "the C library" if why else "a Python that loads OpenSSL as a shared library"
+        found["tls"] = f"Python: native TLS needs {needs}"
     found["lane"] = "Python" if why else "native"
     if as_json:
         render.show_json(found | ({"no_native_lane": why} if why else {}))

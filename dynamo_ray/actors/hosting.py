@@ -18,7 +18,6 @@ from typing import Any, TypeVar, cast
 import msgpack
 
 from dynamo_ray.core.messages.messages import Code, Refused
-from dynamo_ray.wire.encryption import ENVIRONMENT
 from dynamo_ray.wire.event_loop import new_event_loop
 
 T = TypeVar("T")
@@ -33,7 +32,7 @@ class HostedServer:
         self.problem = ""
         self._is_closing = False
         self._close_lock = threading.RLock()  # reentrant, as a signal handler may interrupt `close`
-        self._loop = new_event_loop(is_encrypted=bool(os.environ.get(ENVIRONMENT)))
+        self._loop = new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, name="server", daemon=True)
         self._thread.start()
         self._first_attempt: concurrent.futures.Future[None] = concurrent.futures.Future()

@@ -63,8 +63,8 @@ class SingleRequests:
         if not isinstance(connection, Connection):  # the coordinator is in this process
             if isinstance(loop, LeasingLoop):
                 loop.call_on_wait(partial(self._admit_guests, loop))
-        elif connection.is_idle and _is_free(sender) and (loan := connection.lend()) is not None:
-            if self._borrow(sender, loan):
+        elif connection.is_idle and connection.allows_threads and _is_free(sender):
+            if (loan := connection.lend()) is not None and self._borrow(sender, loan):
                 connection.suspend(partial(self._give_back, connection))
 
     def reclaim(self) -> None:

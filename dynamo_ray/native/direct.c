@@ -17,7 +17,7 @@
 #include "frames.h"
 #include "guest.h"
 
-enum { READ_BYTES = 1 << 14, MAX_REPLY_BYTES = 1 << 19, MAX_SOCKETS = 64 };
+enum { READ_BYTES = 2 * RECORD_BYTES, MAX_REPLY_BYTES = 1 << 19, MAX_SOCKETS = 64 };
 /* After a pause of this length, check that the connection is still open before sending. */
 static const double IDLE_S = 0.001;
 
@@ -43,6 +43,24 @@ static SocketState peek(int fd) {
     return got > 0 ? HAS_DATA : got < 0 && would_block() ? QUIET : CLOSED;
 }
 
+/* Append the socket's input to `sender->in`. */
+static SocketState read_input(Sender *sender) {
+    Buffer *in = &sender->in;
+    uint8_t *pos = reserve(in, READ_BYTES);
+    if (pos == NULL) return CLOSED;
+    ssize_t got = receive_plain(sender->loan.fd, sender->loan.cipher, pos, in->cap - in->size);
+    if (got <= 0) return got < 0 && would_block() ? QUIET : CLOSED;
+    in->size += (size_t)got;
+    return HAS_DATA;
+}
+
+static bool is_socket_closed(Sender *sender) {
+    SocketState state = peek(sender->loan.fd);
+    /* With TLS, the data may be close_notify. */
+    if (state == HAS_DATA && sender->loan.cipher != NULL) state = read_input(sender);
+    return state == CLOSED;
+}
+
 /* borrow(loan, local link=None): must be called in the event loop's thread. */
 PyObject *sender_borrow(Sender *sender, PyObject *args) {
     PyObject *loan, *local = NULL;
@@ -66,8 +84,7 @@ PyObject *sender_give_back(Sender *sender, PyObject *Py_UNUSED(unused)) {
     sender->loan.is_active = false;
     /* The write fails only if the pipe is full, which wakes the caller too. */
     if (sender->has_caller && write(sender->wake[1], "", 1) < 0) errno = 0;
-    bool is_closed = sender->local == NULL && sender->in.size == 0 &&
-                     peek(sender->loan.fd) == CLOSED;
+    bool is_closed = sender->local == NULL && sender->in.size == 0 && is_socket_closed(sender);
     PyObject *unread = PyBytes_FromStringAndSize((const char *)sender->in.ptr,
                                                  (Py_ssize_t)sender->in.size);
     clear_buffer(&sender->in);
@@ -98,13 +115,8 @@ static bool wait_for_input(Sender *sender, struct pollfd *fds, int count) {
 
 static bool receive(Sender *sender, double *now) {
     struct pollfd fds[2] = {{sender->loan.fd, POLLIN, 0}};
-    Buffer *in = &sender->in;
     if (!wait_for_input(sender, fds, 1) || !read_clock(sender->clock, now)) return false;
-    uint8_t *pos = sender->loan.is_active ? reserve(in, READ_BYTES) : NULL;
-    ssize_t got = pos == NULL ? 0 : recv(sender->loan.fd, pos, in->cap - in->size, 0);
-    if (got <= 0) return got < 0 && would_block();
-    in->size += (size_t)got;
-    return true;
+    return sender->loan.is_active && read_input(sender) != CLOSED;
 }
 
 static bool receive_as_guest(Sender *sender, double *now) {

@@ -27,6 +27,9 @@ int add_lease(PyObject *module);
 /* Add Poller, that wait itself, if this system has epoll (poller.c). */
 int add_poller(PyObject *module);
 
+/* Add Cipher, which encrypts and decrypts TLS records (cipher.c). */
+int add_cipher(PyObject *module);
+
 /* Add Front, a coordinator's fast path (front.c). */
 int add_front(PyObject *module);
 

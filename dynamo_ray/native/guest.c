@@ -83,7 +83,7 @@ int guest_receive(Link *local, int fd) {
     Link *link = link_of(lease, fd);
     uint8_t *chunk = link == NULL || lease->must_end ? NULL : reserve(&link->input, READ_BYTES);
     if (chunk == NULL) return 0;
-    ssize_t got = recv(fd, chunk, READ_BYTES, 0);
+    ssize_t got = receive_plain(fd, link->loan.cipher, chunk, READ_BYTES);
     if (got < 0 && (errno == EAGAIN || errno == EINTR)) return 1;
     Py_ssize_t handled = got > 0 ? handle(link, (Slice){chunk, (size_t)got}) : 0;
     if (got > 0 && handled >= 0) { /* keep the rest for the end of the lease */

@@ -194,15 +194,17 @@ static PyObject *link_receive(Link *link, PyObject *chunk) {
     return ok ? Py_NewRef(Py_None) : NULL;
 }
 
-/* Link(lease, connection, write=None): `write` replaces the socket; see Loan. */
+/* Link(lease, connection, write=None, cipher=None): see Loan for the last two. */
 static PyObject *link_new(PyTypeObject *type, PyObject *args, PyObject *Py_UNUSED(kwargs)) {
-    PyObject *lease, *connection, *write = NULL;
-    if (!PyArg_ParseTuple(args, "O!O|O", &LeaseType, &lease, &connection, &write)) return NULL;
+    PyObject *lease, *connection, *write = Py_None, *cipher = Py_None;
+    if (!PyArg_ParseTuple(args, "O!O|OO", &LeaseType, &lease, &connection, &write, &cipher))
+        return NULL;
     Link *link = (Link *)type->tp_alloc(type, 0);
     if (link == NULL) return NULL;
     link->lease = (Lease *)Py_NewRef(lease);
     link->connection = Py_NewRef(connection);
-    link->loan.write = Py_XNewRef(write);
+    link->loan.write = write == Py_None ? NULL : Py_NewRef(write);
+    link->loan.cipher = cipher == Py_None ? NULL : Py_NewRef(cipher);
     return (PyObject *)link;
 }
 
@@ -229,7 +231,7 @@ static void link_dealloc(Link *link) {
     link_clear(link);
     Py_XDECREF(link->lease);
     Py_XDECREF(link->connection);
-    PyMem_Free(link->loan.unsent.ptr);
+    free_loan(&link->loan);
     PyMem_Free(link->input.ptr);
     Py_TYPE(link)->tp_free(link);
 }

@@ -1,5 +1,6 @@
 #include "loan.h"
 
+#include <errno.h>
 #include <sys/socket.h>
 
 #ifndef MSG_NOSIGNAL
@@ -9,12 +10,14 @@
 bool begin_loan(Loan *loan, PyObject *terms) {
     unsigned long long last;
     long long remote_ms;
+    PyObject *cipher;
     if (!PyTuple_Check(terms)) {
         PyErr_SetString(PyExc_TypeError, "a loan must be the tuple that Connection.lend returns");
         return false;
     }
-    if (!PyArg_ParseTuple(terms, "iKLd", &loan->fd, &last, &remote_ms, &loan->heard_at))
+    if (!PyArg_ParseTuple(terms, "iKLdO", &loan->fd, &last, &remote_ms, &loan->heard_at, &cipher))
         return false;
+    Py_XSETREF(loan->cipher, cipher == Py_None ? NULL : Py_NewRef(cipher));
     loan->last = last;
     loan->remote_ms = remote_ms;
     loan->chunks = 0;
@@ -35,6 +38,24 @@ bool end_loan(Loan *loan, PyObject *connection) {
     return result != NULL;
 }
 
+void free_loan(Loan *loan) {
+    Py_CLEAR(loan->cipher);
+    PyMem_Free(loan->unsent.ptr);
+}
+
+ssize_t receive_plain(int fd, PyObject *cipher, uint8_t *bytes, size_t cap) {
+    if (cipher == NULL) return recv(fd, bytes, cap, 0);
+    if (has_ended(cipher)) return 0;
+    ssize_t got = recv(fd, bytes, cap - RECORD_BYTES, 0);
+    if (got <= 0) return got;
+    size_t size = decrypt_in_place(cipher, bytes, (size_t)got);
+    bool is_ended = has_ended(cipher);
+    /* This makes the socket readable, so that the transport finds the end too, and closes. */
+    if (is_ended) shutdown(fd, SHUT_RD);
+    errno = EAGAIN;
+    return size || is_ended ? (ssize_t)size : -1;
+}
+
 /* Return the number of bytes sent, or -1 with an exception set. */
 static Py_ssize_t send_some(Loan *loan, Slice bytes) {
     if (loan->write == NULL) {
@@ -47,7 +68,23 @@ static Py_ssize_t send_some(Loan *loan, Slice bytes) {
     return PyErr_Occurred() ? -1 : (Py_ssize_t)(sent < bytes.size ? sent : bytes.size);
 }
 
+static bool send_encrypted(Loan *loan, Slice plain) {
+    Buffer *records = &loan->unsent;
+    bool is_blocked = records->size > 0;
+    if (!encrypt_into(loan->cipher, plain, records)) {
+        shutdown(loan->fd, SHUT_RDWR); /* the stream has a gap, so nothing may follow */
+        return true;
+    }
+    if (is_blocked || records->size == 0) return true;
+    Py_ssize_t sent = send_some(loan, (Slice){records->ptr, records->size});
+    if (sent < 0) return false;
+    records->size -= (size_t)sent;
+    memmove(records->ptr, records->ptr + sent, records->size);
+    return true;
+}
+
 bool send_on_loan(Loan *loan, Slice bytes) {
+    if (loan->cipher != NULL) return send_encrypted(loan, bytes);
     Py_ssize_t sent = loan->unsent.size ? 0 : send_some(loan, bytes);
     if (sent < 0) return false;
     size_t done = (size_t)sent;

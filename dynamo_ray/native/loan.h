@@ -3,18 +3,21 @@
 #ifndef DYNAMO_RAY_LOAN_H
 #define DYNAMO_RAY_LOAN_H
 
-#include "bytes.h"
+#include <sys/types.h>
+
+#include "cipher.h"
 
 typedef struct {
     char is_active;
     int fd;
     PyObject *write;   /* if not NULL, replaces the socket; returns how many bytes it accepted */
+    PyObject *cipher;  /* NULL without TLS */
     uint64_t last;     /* the id of the last call */
     int64_t remote_ms; /* the other side's monotonic time at the local time `heard_at` */
     double heard_at;
     uint64_t chunks; /* the number of reads during the loan */
     double arrived_at;
-    Buffer unsent; /* bytes that the socket did not accept */
+    Buffer unsent; /* bytes that the socket did not accept; with TLS, already encrypted */
 } Loan;
 
 /* Begin a loan with the tuple that `Connection.lend` returned. Returns false on error. */
@@ -22,6 +25,12 @@ bool begin_loan(Loan *loan, PyObject *terms);
 
 /* End a loan by calling `connection.take_back`. Returns false on error. */
 bool end_loan(Loan *loan, PyObject *connection);
+
+void free_loan(Loan *loan);
+
+/* Read like `recv`, but return plaintext: 0 at the end of the stream, and -1 with `errno` set to
+ * EAGAIN if no record is complete yet. `cipher` may be NULL. `cap` must exceed RECORD_BYTES. */
+ssize_t receive_plain(int fd, PyObject *cipher, uint8_t *bytes, size_t cap);
 
 /* Send without blocking, and keep what the socket does not accept in `unsent`. A socket error is
  * treated alike, because the transport meets it again and closes the connection. Returns false on

@@ -30,7 +30,8 @@ static PyModuleDef module = {
 
 PyMODINIT_FUNC PyInit__compiled(void) {
     int (*const parts[])(PyObject *) = {add_node, add_table, add_front,   add_kept,  add_sender,
-                                        add_sums, add_lease, add_columns, add_poller};
+                                        add_sums, add_lease, add_columns, add_poller,
+                                        add_cipher};
     crc32_init();
     PyObject *result = timing_init() ? NULL : PyModule_Create(&module);
     for (size_t i = 0; result != NULL && i < sizeof parts / sizeof *parts; i++)

@@ -10,7 +10,6 @@
 #include <errno.h>
 #include <math.h>
 #include <sys/epoll.h>
-#include <sys/socket.h>
 
 #include "lease.h"
 
@@ -42,7 +41,7 @@ static bool report_error(Poller *poller, PyObject *connection) {
 
 /* Read from a link. Returns 1 if done, 0 if the transport must read instead, and -1 on error. */
 static int read_link(Poller *poller, Link *link, int fd) {
-    ssize_t got = recv(fd, poller->chunk, CHUNK_BYTES, 0);
+    ssize_t got = receive_plain(fd, link->loan.cipher, poller->chunk, CHUNK_BYTES);
     if (got <= 0) return got < 0 && (errno == EAGAIN || errno == EINTR);
     Py_INCREF(link);
     bool ok = lease_receive(link, (Slice){poller->chunk, (size_t)got}) ||

@@ -340,7 +340,7 @@ static void sender_dealloc(Sender *sender) {
     sender_clear(sender);
     PyMem_Free(sender->out.ptr);
     PyMem_Free(sender->in.ptr);
-    PyMem_Free(sender->loan.unsent.ptr);
+    free_loan(&sender->loan);
     for (int i = 0; i < 2; i++)
         if (sender->wake[i] >= 0) close(sender->wake[i]);
     Py_TYPE(sender)->tp_free(sender);

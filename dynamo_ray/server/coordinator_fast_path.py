@@ -146,7 +146,8 @@ class CoordinatorFastPath:
         if self._compiled.unanswered or self.lend() is None:
             return False
         # Guests may read a reply late. For a ping, that would distort the node's clock reading.
-        links = tuple(one.link for one in self._connections if one is not None and one.is_idle)
+        idle = (one for one in self._connections if one is not None and one.is_idle)
+        links = tuple(one.link for one in idle if one.allows_threads)
         return any(links) and loop.admit_guests(local, links, self.under_way > 0)
 
     def take_back(self, *by_kind: tuple[Any, ...]) -> None:

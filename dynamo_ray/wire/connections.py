@@ -20,11 +20,13 @@ from typing import Any, NamedTuple, Protocol, cast
 
 from dynamo_ray import runtime
 from dynamo_ray.wire.calls import OnFailure, OnReply, PendingCalls
+from dynamo_ray.wire.ciphers import Cipher, PythonCipher
 from dynamo_ray.wire.errors import CallError, Failure, FrameError, FrameFault
 from dynamo_ray.wire.flush_scheduler import scheduler_for
 from dynamo_ray.wire.frames import HEADER_BYTES, PING, FrameReader, pack
 from dynamo_ray.wire.handshake import ClientInfo, Welcome
 from dynamo_ray.wire.options import Handler, Options, ignore
+from dynamo_ray.wire.tls_transport import TlsTransport
 
 CLOSED_HERE = "closed by this side"
 CLOSED_THERE = "closed by the other side"
@@ -43,6 +45,7 @@ class Loan(NamedTuple):
     last_call: int
     remote_ms: int
     heard_at: float
+    cipher: Cipher | None = None
 
 
 class FrameInterceptor(Protocol):
@@ -114,9 +117,10 @@ class Connection(asyncio.Protocol):
         self._reader = FrameReader(options.max_frame_bytes)
         self._out: list[bytes] = []
         self._out_bytes = 0
-        self._write: Callable[[bytes | memoryview], None] = ignore
-        # The unwritten rest of a chunk, if the transport paused in the middle of it.
-        self._unwritten: bytes | memoryview = b""
+        self._write: Callable[[bytes], None] = ignore
+        # Writes the bytes that a borrower could not send, which are already encrypted.
+        self._write_unsent: Callable[[bytes], None] = ignore
+        self._cipher: Cipher | None = None
         self._paused = False
         # Reading is paused while the other side is not consuming our replies.
         self._reading_paused = False
@@ -124,7 +128,7 @@ class Connection(asyncio.Protocol):
         self._timer: asyncio.TimerHandle | None = None
         self._stall: asyncio.TimerHandle | None = None
         self._linger: asyncio.TimerHandle | None = None
-        self._fd: int | None = None  # None if C code cannot use the socket, as with TLS
+        self._fd: int | None = None  # None if C code cannot use the socket
         self._give_back: GiveBack | None = None  # set while other threads use the socket
         self._unread = b""  # input that they have read but not processed
 
@@ -162,9 +166,14 @@ class Connection(asyncio.Protocol):
         return not (self._pings or self._waiting or self._out or self._paused)
 
     @property
+    def allows_threads(self) -> bool:
+        """Whether other threads may borrow the socket. They must not run Python code for it."""
+        return not isinstance(self._cipher, PythonCipher)
+
+    @property
     def unsent_bytes(self) -> int:
         written = self._transport.get_write_buffer_size() if self._paused else 0
-        return self._out_bytes + len(self._unwritten) + written
+        return self._out_bytes + written
 
     def call(
         self,
@@ -289,7 +298,7 @@ class Connection(asyncio.Protocol):
             return None
         if self._transport.get_write_buffer_size() or len(self._waiting) >= self._max_in_flight:
             return None
-        return Loan(self._fd, self._calls.last, self.remote_ms, self.heard_at)
+        return Loan(self._fd, self._calls.last, self.remote_ms, self.heard_at, self._cipher)
 
     def take_back(self, last_call: int, chunks: int, arrived_at: float, unsent: bytes) -> None:
         """End a loan: record the borrower's calls and reads, and send what it could not send."""
@@ -298,7 +307,7 @@ class Connection(asyncio.Protocol):
             self.chunks += chunks
             self.arrived_at = arrived_at
         if unsent:
-            self._write(unsent)
+            self._write_unsent(unsent)
             if self._paused and self._accepting:
                 self._pause_reading()
 
@@ -375,9 +384,6 @@ class Connection(asyncio.Protocol):
         self.reclaim()
         if self.closed_by is None:
             self._paused = False  # the transport buffers what it cannot send yet
-            if self._unwritten:
-                self._transport.write(self._unwritten)
-            self._write = self._transport.write
             self.flush()
             self._end(reason)
             self._transport.close()
@@ -391,12 +397,11 @@ class Connection(asyncio.Protocol):
         # A cast is needed because uvloop's transports do not inherit from asyncio.Transport.
         self._transport = cast(asyncio.Transport, transport)
         self._transport.set_write_buffer_limits(high=self._options.high_water_bytes)
-        self._write = self._transport.write
+        self._write = self._write_unsent = self._transport.write
         self._loop = asyncio.get_running_loop()
         self._flusher = scheduler_for(self._loop)
-        if transport.get_extra_info("ssl_object") is not None:
-            self._write = self._write_pieces
-            return
+        if isinstance(transport, TlsTransport):
+            self._cipher, self._write_unsent = transport.cipher, transport.write_records
         if (open_link := getattr(self._loop, "open_link", None)) is not None:
             self.link = open_link(self, transport)
             self.interceptor = self._interceptor  # binds it to the link
@@ -435,8 +440,6 @@ class Connection(asyncio.Protocol):
 
     def resume_writing(self) -> None:
         self._paused = False
-        if self._unwritten:
-            self._write_pieces(self._unwritten)
         self.flush()
         self._resume_reading()
 
@@ -454,18 +457,6 @@ class Connection(asyncio.Protocol):
         self._write(out[0] if len(out) == 1 else b"".join(out))
         if self._reading_paused:
             self._loop.call_soon(self._resume_reading)
-
-    def _write_pieces(self, chunk: bytes | memoryview) -> None:
-        """Write `chunk` to a TLS transport in pieces, to limit how much the transport buffers."""
-        size = self._options.high_water_bytes
-        while len(chunk) > size and not self._paused:
-            self._transport.write(memoryview(chunk)[:size])
-            chunk = memoryview(chunk)[size:]
-        if self._paused:
-            self._unwritten = chunk
-        else:
-            self._unwritten = b""
-            self._transport.write(chunk)
 
     def _intercept(self, interceptor: FrameInterceptor, chunk: bytes) -> list[list[Any]]:
         if self._reader.at_boundary:
@@ -630,7 +621,7 @@ def _refused(on_failure: OnFailure, failure: Failure) -> int:
 def bytes_acked(transport: asyncio.Transport) -> int:
     """Return the number of bytes that the other side has acknowledged over TCP, or 0 if unknown.
 
-    On a slow network this shows progress even while a TLS transport's buffer does not shrink.
+    On a slow network this shows progress even while the transport's buffer does not shrink.
     """
     connected = transport.get_extra_info("socket")
     if sys.platform != "linux" or getattr(connected, "family", None) not in _INTERNET:

@@ -23,14 +23,9 @@ OnError = Callable[[Connection | None, BaseException], None]
 OnWait = Callable[[], Callable[[], None] | None]
 
 
-def new_event_loop(is_encrypted: bool = False) -> asyncio.AbstractEventLoop:
-    """Return the fastest event loop for a member on this system.
-
-    C code cannot read TLS connections, and uvloop is faster than asyncio for them.
-    """
-    if is_encrypted or not has_poller():
-        return uvloop.new_event_loop()
-    return LeasingLoop()
+def new_event_loop() -> asyncio.AbstractEventLoop:
+    """Return the fastest event loop for a member on this system."""
+    return LeasingLoop() if has_poller() else uvloop.new_event_loop()
 
 
 class LeasingLoop(asyncio.SelectorEventLoop):
@@ -54,8 +49,8 @@ class LeasingLoop(asyncio.SelectorEventLoop):
         return bool(self.lease.admit_guests(self._waits.epoll, local, links, has_calls))
 
     def open_link(self, connection: Connection, transport: asyncio.Transport) -> Any:
-        """Register a plaintext connection's socket with the selector, and return its link."""
-        link = module().Link(self.lease, connection)
+        """Register a connection's socket with the selector, and return its link."""
+        link = module().Link(self.lease, connection, None, getattr(transport, "cipher", None))
         self._links[transport.get_extra_info("socket").fileno()] = link
         return link
 

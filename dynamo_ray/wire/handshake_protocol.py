@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections.abc import Callable
-from typing import Any, cast
+from typing import cast
 
 from dynamo_ray import runtime
 from dynamo_ray.wire.connections import Connection
@@ -48,6 +48,7 @@ from dynamo_ray.wire.handshake import (
 )
 from dynamo_ray.wire.keys import Credentials
 from dynamo_ray.wire.options import DEFAULTS, Handler, Options, ignore
+from dynamo_ray.wire.tls_transport import TlsTransport
 
 CLOSED = "the other side closed the connection during the handshake"
 ConnectionFactory = Callable[[Welcome | ClientInfo], Connection]
@@ -216,17 +217,18 @@ class _Attempt:
     async def _connect(self, encryption: EncryptionInfo | None = None) -> Connection:
         loop = asyncio.get_running_loop()
         future: asyncio.Future[Connection] = loop.create_future()
-        connection = transport = None
+        connection = None
+        transport: asyncio.Transport | None = None
         try:
-            tls: dict[str, Any] = {}
-            if encryption is not None:
-                context = client_context(encryption, self._credentials)
-                tls = {"ssl": context, "server_hostname": self._address[0]}
+            context = None if encryption is None else client_context(encryption, self._credentials)
             tcp_socket = await runtime.connect(*self._address)
             self._on_reached()
-            transport, _ = await loop.create_connection(
-                self._protocol_factory(future, encryption), sock=tcp_socket, **tls
-            )
+            protocol = self._new_protocol(future, encryption)
+            if context is None:
+                transport, _ = await loop.create_connection(lambda: protocol, sock=tcp_socket)
+            else:
+                await TlsTransport(protocol, context, self._address[0]).start(tcp_socket)
+                transport = protocol.transport
             connection = await future
             return connection
         except CertificateError as error:
@@ -248,9 +250,9 @@ class _Attempt:
             self._is_reached = True
             self._limit.reschedule(asyncio.get_running_loop().time() + self._patience_s)
 
-    def _protocol_factory(
+    def _new_protocol(
         self, future: asyncio.Future[Connection], encryption: EncryptionInfo | None
-    ) -> Callable[[], HandshakeProtocol]:
+    ) -> HandshakeProtocol:
         role, options = self._credentials.role, self._options
 
         def build(welcome: Welcome | ClientInfo) -> Connection:
@@ -274,7 +276,7 @@ class _Attempt:
         if encryption is not None and sends_certificate(encryption, self._credentials):
             # With TLS 1.3, a rejected client certificate shows up only as a closed connection.
             protocol.lost = UnacceptedError(CLOSED + REJECTED_HINT)
-        return lambda: protocol
+        return protocol
 
 
 def _cancel_attempt(

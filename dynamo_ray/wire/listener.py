@@ -45,6 +45,7 @@ from dynamo_ray.wire.handshake_protocol import HandshakeProtocol
 from dynamo_ray.wire.keys import keys_by_id
 from dynamo_ray.wire.options import DEFAULTS, Handler, Options, ignore
 from dynamo_ray.wire.socket_acceptor import BACKLOG, PendingSocket, SocketAcceptor, send_and_close
+from dynamo_ray.wire.tls_transport import TlsTransport
 
 _log = logging.getLogger("dynamo_ray.wire")
 _CLOSE_S = 1.0
@@ -181,12 +182,12 @@ class Listener:
 
     async def _start_handshake(self, arrival: PendingSocket, is_tls: bool) -> None:
         stranger = _ServerHandshake(self, arrival)
-        tls: dict[str, Any] = {}
-        if is_tls:
-            context, stranger.channel = self.lock.next()
-            tls = {"ssl": context, "ssl_handshake_timeout": self.options.handshake_s}
-        loop = asyncio.get_running_loop()
-        await loop.connect_accepted_socket(lambda: stranger, arrival.take(), **tls)
+        if not is_tls:
+            loop = asyncio.get_running_loop()
+            await loop.connect_accepted_socket(lambda: stranger, arrival.take())
+            return
+        context, stranger.channel = self.lock.next()
+        await TlsTransport(stranger, context).start(arrival.take(), self.options.handshake_s)
 
     def _warn(self, message: str) -> None:
         if message != self._last_warning:

@@ -151,6 +151,7 @@ def test_version_says_why_there_is_no_fast_path(dr_in_a_process: Command) -> Non
     report = dr_in_a_process("version", "--json", DYNAMO_RAY_NATIVE="0").json
     assert (report["lane"], report["no_native_lane"]) == ("Python", "DYNAMO_RAY_NATIVE=0 is set")
     assert report["loop"] == "uvloop: the native loop needs the C library"
+    assert report["tls"] == "Python: native TLS needs the C library"
 
 
 def test_output_in_a_pipe_is_plain(dr: Command, carts: Threaded) -> None:

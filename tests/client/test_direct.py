@@ -46,13 +46,14 @@ pytestmark = pytest.mark.skipif(module() is None, reason="the fast path is not b
 class Setup:
     """A blocking client of a fake coordinator, which runs in a thread of its own."""
 
-    def __init__(self, ping_s):
+    def __init__(self, ping_s, encrypt=""):
         self.coordinator = Coordinator()
         self.loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self.loop.run_forever, daemon=True)
         self._thread.start()
         door = Door(Identity(CHARTER.cluster_id, b"c" * 8, bytes(14)), [SECRET])
-        self.listener = self.run(serve("127.0.0.1", 0, self.coordinator.handle, config=door))
+        handle, options = self.coordinator.handle, Options(encrypt=encrypt)
+        self.listener = self.run(serve("127.0.0.1", 0, handle, config=door, options=options))
         self._options = Options(interval_s=ping_s, missed_pings=1000)
         self.client = Client(self._open)
         self.inner = self.client._inner_client()

@@ -97,11 +97,11 @@ def counting(monkeypatch, owner, name):
         yield calls
 
 
-def test_encrypted_members_and_members_without_c_code_use_uvloop(monkeypatch):
-    loops = [new_event_loop(), new_event_loop(is_encrypted=True)]
+def test_members_without_c_code_use_uvloop(monkeypatch):
+    loops = [new_event_loop()]
     monkeypatch.setenv("DYNAMO_RAY_NATIVE", "0")
     loops.append(new_event_loop())
-    assert [type(loop) for loop in loops] == [LeasingLoop, uvloop.Loop, uvloop.Loop]
+    assert [type(loop) for loop in loops] == [LeasingLoop, uvloop.Loop]
     for loop in loops:
         loop.close()
 

@@ -1,0 +1,79 @@
+"""Encrypts and decrypts the records of a TLS connection whose handshake is complete.
+
+The native cipher (native/cipher.c) calls the OpenSSL that `ssl` has loaded. If it cannot, as in a
+Python with OpenSSL linked into its executable, a PythonCipher does the same through `ssl`.
+"""
+
+from __future__ import annotations
+
+import ssl
+from typing import Protocol
+
+from dynamo_ray.native.openssl import native_cipher
+from dynamo_ray.wire.certificates import ssl_reason
+
+RECORD_BYTES = 1 << 14  # the most plaintext in one TLS record
+
+
+class Cipher(Protocol):
+    """The record layer of one connection. Its methods report a failure only in the attributes."""
+
+    is_ended: bool  # the other side has sent close_notify, or there is a problem
+    problem: str | None
+
+    def encrypt(self, plain: bytes | bytearray | memoryview, /) -> bytes:
+        """Return the records for `plain`, or nothing if there is a problem."""
+
+    def decrypt(self, records: bytes, /) -> bytes:
+        """Return the plaintext of the records that these bytes complete, up to the end."""
+
+
+class PythonCipher:
+    """A Cipher that uses the methods of `ssl`, which release the GIL and run signal handlers."""
+
+    def __init__(
+        self, tls: ssl.SSLObject, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO
+    ) -> None:
+        self.is_ended = False
+        self.problem: str | None = None
+        self._tls, self._incoming, self._outgoing = tls, incoming, outgoing
+
+    def encrypt(self, plain: bytes | bytearray | memoryview, /) -> bytes:
+        if self.problem is not None:
+            return b""
+        try:
+            records, rest = [], memoryview(plain)
+            while rest:  # one record at a time, because a MemoryBIO never shrinks
+                rest = rest[self._tls.write(rest[:RECORD_BYTES]) :]
+                records.append(self._outgoing.read())
+            return b"".join(records)
+        except (ssl.SSLError, MemoryError) as error:
+            self._fail(error)
+            return b""
+
+    def decrypt(self, records: bytes, /) -> bytes:
+        if self.is_ended:
+            return b""
+        plain = b""
+        try:
+            self._incoming.write(records)
+            while self._incoming.pending and not self.is_ended:
+                piece = self._tls.read(RECORD_BYTES)
+                self.is_ended = not piece
+                plain += piece
+        except ssl.SSLWantReadError:
+            pass  # the last record is incomplete
+        except ssl.SSLZeroReturnError:
+            self.is_ended = True
+        except (ssl.SSLError, MemoryError) as error:
+            self._fail(error)
+        return plain
+
+    def _fail(self, error: Exception) -> None:
+        self.is_ended = True
+        self.problem = ssl_reason(error) if isinstance(error, ssl.SSLError) else "out of memory"
+
+
+def new_cipher(tls: ssl.SSLObject, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO) -> Cipher:
+    """Return the fastest cipher for a connection that reads and writes these two buffers."""
+    return native_cipher(tls) or PythonCipher(tls, incoming, outgoing)
