@@ -16,7 +16,8 @@
 typedef struct Block Block;
 
 /* A state read from a block, as two byte ranges: `head` followed by `rest`. It is valid until the
- * block is freed. Do not copy the struct, because `head` may point into `unpacked`. */
+ * block is freed. Do not copy the struct, because `head` may point into `unpacked`. A state
+ * that is not simple is contiguous, so all of it can be read from `head`. */
 typedef struct {
     const uint8_t *head, *rest;
     size_t head_size, rest_size;

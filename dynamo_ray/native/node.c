@@ -11,6 +11,7 @@
 
 #include "column.h"
 #include "functions.h"
+#include "overwrites.h"
 
 static PyTypeObject ReadBatchType;
 
@@ -32,16 +33,18 @@ static Key key_at(const Changes *changes, size_t row) {
     return (Key){changed_key(changes, row), changes->rows[row].hash};
 }
 
-/* Return the put id of a simple state. */
-static Slice state_put_id(const StateView *view) {
-    return (Slice){view->head + PUT_ID_AT, PUT_ID_SIZE};
+/* Parse a stored state. Returns false unless it has a single version, which refers to `view`. */
+static bool read_held(const Block *block, StateView *view, SingleVersion *held) {
+    read_state(block, view);
+    return read_single_version(held, view->head, state_size(view));
 }
 
 /* Undo `save_dot`: restore the dot, if any, that was stored under the replaced state's put id. */
 static void restore_dot(Node *node, const Change *change) {
     StateView view;
-    read_state(change->before, &view);
-    Key id = hash_key(state_put_id(&view));
+    SingleVersion before;
+    read_held(change->before, &view, &before);
+    Key id = hash_key((Slice){put_id_of(&before), PUT_ID_SIZE});
     Block *dot;
     if (change->old_dot != NULL)
         put_block(node->young, id, change->old_dot, &dot); /* no malloc */
@@ -107,9 +110,11 @@ static bool clear_deleted(Node *node, Slice key) {
 }
 
 /* Store the replaced state's dot under its put id, so that a retry of that put is recognised. */
-static bool save_dot(Node *node, Change *change, const StateView *before) {
-    Slice id = state_put_id(before);
-    Block *dot = new_block(id, (Slice){before->head + WRITER_AT, DOT_SIZE}, NULL);
+static bool save_dot(Node *node, Change *change, const SingleVersion *before) {
+    Slice id = {put_id_of(before), PUT_ID_SIZE};
+    uint8_t encoded[DOT_SIZE];
+    copy_dot(encoded, before);
+    Block *dot = new_block(id, (Slice){encoded, DOT_SIZE}, NULL);
     if (dot == NULL) return false;
     change->dot_saved = put_block(node->young, hash_key(id), dot, &change->old_dot);
     if (!change->dot_saved) free_block(dot);
@@ -119,8 +124,8 @@ static bool save_dot(Node *node, Change *change, const StateView *before) {
 /* Store a key's new state, which the caller wrote just past the end of `changes->states`. `entry`
  * and `before` are the old table entry and state, or NULL for a new key. On error, returns false,
  * and the caller must call `undo`. */
-static bool store_state(Node *node, const Row *row, Key key, Block **entry, const StateView *before,
-                        size_t size) {
+static bool store_state(Node *node, const Row *row, Key key, Block **entry,
+                        const SingleVersion *before, size_t size) {
     Changes *changes = node->changes;
     Table *table = table_at(node, row->partition);
     Slice state = {changes->states.ptr + changes->states.size, size};
@@ -185,13 +190,20 @@ static bool record_write(Node *node, const Request *request) {
 
 static Key row_key(const Row *row) { return (Key){row->key, row->hash}; }
 
-/* Hash each row's key and prefetch its index cell, to overlap the cache misses. */
+/* Hash each row's key and prefetch its state. A lookup follows three pointers, so taking each step
+ * for all rows at once overlaps their cache misses. */
 static void prefetch_rows(Node *node, Request *request) {
     for (size_t i = 0; i < request->count; i++) {
         Row *row = &request->rows[i];
         row->hash = hash_key(row->key).hash;
         prefetch_key(table_at(node, row->partition), row->hash);
     }
+    if (request->count == 1) return;
+    const Row *end = request->rows + request->count;
+    for (const Row *row = request->rows; row < end; row++)
+        prefetch_entry(table_at(node, row->partition), row->hash);
+    for (const Row *row = request->rows; row < end; row++)
+        prefetch_block(table_at(node, row->partition), row->hash);
 }
 
 /* Prefetch the index cells that `save_dot` will need for the put ids of the replaced states. */
@@ -254,44 +266,27 @@ static bool hash_put_ids(Node *node, const Request *request) {
     return true;
 }
 
-/* Encode the state that a put creates. Its dot is the successor of the dot in the old state `view`.
- * If `view` is NULL, the dot gets a new writer id and counter 1. */
-static void write_state(Node *node, uint8_t *state, const Row *row, const StateView *view,
-                        const uint8_t op[PUT_ID_SIZE]) {
-    uint64_t counter = 1;
-    memset(state, 0, PAYLOAD_AT);
-    if (view != NULL) {
-        memcpy(state, view->head, COUNTER_AT);
-        counter = read_u64(view->head + COUNTER_AT) + 1;
-    } else {
-        memcpy(state, node->own_head, LIFE_AT);
-        write_u64(state + LIFE_AT, ++*last_life(node));
-    }
-    write_u64(state + COUNTER_AT, counter);
-    write_u64(state + DOT_COUNTER_AT, counter);
-    write_u64(state + KIND_AT + 1, node->wall_ms);
-    memcpy(state + PUT_ID_AT, op, PUT_ID_SIZE);
-    write_u32(state + LENGTH_AT, (uint32_t)row->value.size);
-    memcpy(state + PAYLOAD_AT, row->value.ptr, row->value.size);
-}
-
 static int mint_row(Node *node, const Row *row, const StoredId *op) {
     Key id = {{op->id, PUT_ID_SIZE}, op->hash}, key = row_key(row);
     if (find_entry(node->young, id) != NULL || find_entry(node->old, id) != NULL) return 0;
     Block **entry = find_entry(table_at(node, row->partition), key);
     StateView view;
+    SingleVersion held;
     if (entry != NULL) {
-        read_state(*entry, &view);
-        bool is_own = is_simple(view.head, state_size(&view)) &&
-            memcmp(view.head, node->own_head, LIFE_AT) == 0;
-        if (!is_own || memcmp(view.head + PUT_ID_AT, op->id, PUT_ID_SIZE) == 0) return 0;
+        if (!read_held(*entry, &view, &held) || knows_put(&held, op->id)) return 0;
         int deleted = is_deleted(node, row->key);
         if (deleted) return deleted < 0 ? -1 : 0;
     }
     Buffer *states = &node->changes->states;
-    const StateView *before = entry != NULL ? &view : NULL;
-    write_state(node, states->ptr + states->size, row, before, op->id);
-    return store_state(node, row, key, entry, before, PAYLOAD_AT + row->value.size) ? 1 : -1;
+    const SingleVersion *before = entry != NULL ? &held : NULL;
+    NewVersion version = {op->id, row->value, node->wall_ms};
+    size_t size = write_overwrite(states, before, &version, node->prefix, last_life(node));
+    if (size == 0) {
+        states->failed = false;
+        PyErr_NoMemory();
+        return -1;
+    }
+    return store_state(node, row, key, entry, before, size) ? 1 : -1;
 }
 
 static size_t values_size(const Request *request) {
@@ -340,20 +335,20 @@ static int merge_row(Node *node, const Row *row) {
     if (size < PAYLOAD_AT) return 0;
     Key key = row_key(row);
     Block **entry = find_entry(table_at(node, row->partition), key);
+    const uint8_t *prefix = node->may_mint ? node->prefix : NULL;
     StateView view;
+    SingleVersion held, incoming;
     if (entry == NULL) {
-        if (node->may_mint && memmem(state, size, node->own_head + WRITER_AT, PREFIX_SIZE) != NULL)
-            return 0;
+        if (prefix != NULL && memmem(state, size, prefix, PREFIX_SIZE) != NULL) return 0;
     } else {
-        read_state(*entry, &view);
+        bool is_single = read_held(*entry, &view, &held);
         if (state_equals(&view, row->value)) return 2;
-        if (!is_simple(state, size) || !is_simple(view.head, state_size(&view))) return 0;
-        if (memcmp(state, view.head, COUNTER_AT) != 0) return 0;
-        if (read_u64(state + COUNTER_AT) <= read_u64(view.head + COUNTER_AT)) return 0;
+        if (!is_single || !read_single_version(&incoming, state, size)) return 0;
+        if (!supersedes(&incoming, &held, prefix)) return 0;
     }
     Buffer *states = &node->changes->states;
     memcpy(states->ptr + states->size, state, size);
-    return store_state(node, row, key, entry, entry != NULL ? &view : NULL, size) ? 1 : -1;
+    return store_state(node, row, key, entry, entry != NULL ? &held : NULL, size) ? 1 : -1;
 }
 
 /* Record the call id of the request whose reply was just appended to `node->reads`, and the first
@@ -652,8 +647,7 @@ static PyObject *node_begin(Node *node, PyObject *args) {
     node->max_mint_ms = max_mint_ms;
     node->batch_bytes = batch_bytes;
     node->may_mint = prefix_size > 0;
-    memcpy(node->own_head, SIMPLE_HEAD, WRITER_AT);
-    memcpy(node->own_head + WRITER_AT, prefix, (size_t)prefix_size);
+    memcpy(node->prefix, prefix, (size_t)prefix_size);
     node->in_batch = true;
     Py_RETURN_NONE;
 }

@@ -65,7 +65,7 @@ typedef struct {
     Table *young, *old; /* two generations of {put id: dot}, for recognising retries */
     Py_buffer lives;
     uint64_t now_ms, wall_ms, max_mint_ms, batch_bytes;
-    uint8_t own_head[LIFE_AT]; /* the prefix of every state that this incarnation mints */
+    uint8_t prefix[PREFIX_SIZE]; /* begins the writer ids of this incarnation, if `may_mint` */
     bool in_batch, may_mint;
     Request request;
     PyObject *cached_owned, *cached_doubted; /* the frozensets that `complete` was computed from */

@@ -4,10 +4,11 @@
 #define DYNAMO_RAY_REQUESTS_H
 
 #include "msgpack.h"
+#include "state.h"
 
 enum { MINT = 10, MERGE = 11, FETCH = 12, MINTED = 20, MERGED = 21, FETCHED = 22 };
 enum { FETCH_EXACT = 76, FETCHED_EXACT = 77 };
-enum { PUT_ID_SIZE = 16, EPOCH_SIZE = 8 };
+enum { EPOCH_SIZE = 8 };
 
 typedef struct {
     Slice key, value, put_id; /* `value` is the value to mint, or the state to merge */

@@ -15,7 +15,8 @@ enum {
 enum { VALUE = 0, PURGED = 2 }; /* kinds of versions */
 /* These constants apply to every state, whereas the offsets above are for simple states only. */
 enum { VERSIONS_AT = 9, CLOCK_AT = 13, WRITER_SIZE = 38, EXTRA_DOT_SIZE = 12 };
-enum { VERSION_SIZE = 49, EXPIRY_IN_VERSION = 21, LENGTH_IN_VERSION = 45 };
+enum { VERSION_SIZE = 49, KIND_IN_VERSION = 12, EXPIRY_IN_VERSION = 21, PUT_ID_IN_VERSION = 29 };
+enum { LENGTH_IN_VERSION = 45, PUT_ID_SIZE = 16, NODE_ID_SIZE = 8 };
 
 static const uint8_t SIMPLE_HEAD[WRITER_AT] = {1, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 1};
 

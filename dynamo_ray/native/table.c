@@ -32,6 +32,26 @@ Block **find_entry(const Table *table, Key key) {
     return cell ? &table->blocks[(cell & mask_of(table)) - 1] : NULL;
 }
 
+/* Return the first entry whose cell matches the hash, or NULL. Reads only the index. */
+static Block **guess_entry(const Table *table, uint32_t hash) {
+    if (table->count == 0) return NULL;
+    uint32_t mask = mask_of(table), cell;
+    for (uint32_t pos = hash & mask; (cell = table->index[pos]) != 0; pos = (pos + 1) & mask)
+        if (((cell ^ hash) & ~mask) == 0) return &table->blocks[(cell & mask) - 1];
+    return NULL;
+}
+
+void prefetch_entry(const Table *table, uint32_t hash) {
+    __builtin_prefetch(guess_entry(table, hash));
+}
+
+void prefetch_block(const Table *table, uint32_t hash) {
+    enum { CACHE_LINE = 64, LINES = 3 }; /* enough for a short key and a value of 100 bytes */
+    Block **entry = guess_entry(table, hash);
+    for (uintptr_t line = 0; entry != NULL && line < LINES; line++)
+        __builtin_prefetch((const void *)((uintptr_t)*entry + line * CACHE_LINE));
+}
+
 static void index_insert(Table *table, uint32_t idx) {
     uint32_t mask = mask_of(table), hash = table->hashes[idx], pos = hash & mask;
     while (table->index[pos] != 0) pos = (pos + 1) & mask;

@@ -36,6 +36,10 @@ static inline void prefetch_key(const Table *table, uint32_t hash) {
     if (table->bits) __builtin_prefetch(&table->index[hash & (((uint32_t)1 << table->bits) - 1)]);
 }
 
+/* The further steps of a lookup: prefetch the entry that probably is the key's, then its block. */
+void prefetch_entry(const Table *table, uint32_t hash);
+void prefetch_block(const Table *table, uint32_t hash);
+
 /* Return a pointer to the key's entry in `blocks`, or NULL. Valid until the table changes. */
 Block **find_entry(const Table *table, Key key);
 

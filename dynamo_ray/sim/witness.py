@@ -18,7 +18,7 @@ from dynamo_ray.core.replica.fast_path import FastChanges
 from dynamo_ray.core.versions.clock import clock
 from dynamo_ray.core.versions.deltas import apply_record, is_delta, state_in
 from dynamo_ray.core.versions.repeats import is_mark
-from dynamo_ray.core.versions.version import HEAD, State, Version, encode
+from dynamo_ray.core.versions.version import State, Version, encode
 from dynamo_ray.sim.history import ReapEvent, decode
 from dynamo_ray.sim.releases import is_old_format, refusal
 
@@ -187,7 +187,7 @@ class Witness:
         mints, self.mints_in_chunk = self.mints_in_chunk, []
         puts = [put for one in mints for put in zip(one.put_ids, one.contexts, strict=True)]
         rows = zip(changes.keys, changes.before, changes.after, strict=True)
-        minted = [row for row in rows if (row[2] or b"").startswith(prefix, HEAD.size)]
+        minted = [row for row in rows if _has_version_of(row[2], prefix)]
         # A lease handles the chunk's requests in order, until one needs the slow path.
         for (key, old, new), (put_id, context) in zip(minted, puts, strict=False):
             host.history.on_minted(host.name, host.now_us, key, put_id, context, old, new)
@@ -396,3 +396,9 @@ def without_reaped(synced: bytes, logged: bytes | None) -> bytes | None:
 
 def _has_shrunk(before: bytes, after: bytes | None) -> bool:
     return after is None or not has_seen(after, before)
+
+
+def _has_version_of(state: bytes | None, prefix: bytes) -> bool:
+    """Return whether the incarnation with this writer prefix minted a version in `state`."""
+    versions = decode(state).versions if state else ()
+    return any(version.dot.writer.startswith(prefix) for version in versions)

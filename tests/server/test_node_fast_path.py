@@ -607,12 +607,12 @@ def test_compiled_node_raises_errors_for_invalid_arguments() -> None:
 
 @compiled
 def test_undone_fast_path_request_leaks_no_memory() -> None:
-    """The request is undone at its second key, whose state was written by another node."""
+    """The request is undone at its second key, which has siblings."""
     node, other = Served(with_fast_path=True), Served(NODES[1])
     keys, partitions = of_one_route(2)
     other.ask(frame_of(1, mint_of(keys, partitions, b"other")))
     held = other.maps[partitions[1]][keys[1]]
-    node.ask(frame_of(1, mint_of(keys[:1], partitions[:1], b"before")))
+    node.ask(frame_of(1, mint_of(keys, partitions, b"before")))
     node.ask(frame_of(3, Merge(keys[1:], partitions[1:], [held])))
     payloads = [
         frame_of(5, mint_of(keys, partitions, bytes(1000 + i)))[HEADER_BYTES:] for i in range(300)

@@ -1,6 +1,6 @@
 """Types for the results that the fast path in C (native/node.c) returns for a batch of requests.
 
-The fast path handles mints, merges and fetches of states with one writer and one version. It gives
+The fast path handles fetches, and mints and merges that overwrite a key's only version. It gives
 the same results as the Python code in replica/replica.py, which handles all other requests.
 """
 
