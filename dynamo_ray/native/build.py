@@ -73,7 +73,8 @@ def compiled(sources: Path, folder: str) -> Path:
         MODULE,
         sorted(map(str, sources.glob("*.c"))),
         define_macros=[("_GNU_SOURCE", "1"), ("SOURCES", str(checksum))],
-        extra_compile_args=["-O2", "-std=c11"],
+        # Calls to hidden functions are direct, and can be inlined within a file.
+        extra_compile_args=["-O2", "-std=c11", "-fvisibility=hidden"],
     )
     command: Any = Distribution({"ext_modules": [extension]}).get_command_obj("build_ext")
     command.build_lib = folder
