@@ -72,6 +72,9 @@ class BatchSender(Protocol):
         `awaits(i)` returns whether the caller of operation i is still waiting.
         """
 
+    def expect(self, is_expected: bool) -> None:
+        """Announce that several operations are about to be submitted, or that they have been."""
+
     def hold(self, rows: Rows) -> None: ...
 
     def release(self, rows: Rows) -> None: ...
@@ -105,6 +108,7 @@ class Batch:
         self._waiting: deque[_Waiting] = deque()
         self._in_flight = 0
         self._scheduled = False
+        self._waking = 0  # answered batches whose callers have not run yet
         self._is_blocked = False  # the window is full; `_on_room` will be called
         self._held = 0  # operations at the head of the queue whose memory is already counted
         self._timer: asyncio.TimerHandle | None = None
@@ -113,7 +117,7 @@ class Batch:
         loop = self._loop
         future: asyncio.Future[Any] = loop.create_future()
         self._waiting.append((row, future, loop.time()))
-        if not self._scheduled:
+        if not (self._waking or self._scheduled):
             if self._in_flight or self._turn.receiving or self._sender.is_used:
                 self._schedule()
             else:
@@ -136,23 +140,24 @@ class Batch:
             batch = self._first_batch()
             if not batch:
                 continue  # all callers were cancelled
-            columns = tuple(zip(*[row for row, _, _ in batch], strict=True))
+            rows, futures, times = zip(*batch, strict=True)
+            columns = tuple(zip(*rows, strict=True))
             count, weight = self._sender.room_for(columns, self._on_room)
             if not count:
                 self._is_blocked = True
                 break
-            taken = self._take(count)
-            awaited = [one for one in taken if not one[1].done()]
+            self._take(count)
+            awaited = [one for one in batch[:count] if not one[1].done()]
             if not awaited:
                 continue
             if len(awaited) < len(batch):
-                columns, weight = tuple(zip(*[row for row, _, _ in awaited], strict=True)), 0
-            futures = [future for _, future, _ in awaited]
+                rows, futures, times = zip(*awaited, strict=True)
+                columns, weight = tuple(zip(*rows, strict=True)), 0
             self._in_flight += 1
             self._sender.send(
                 columns,
                 self._options,
-                awaited[0][2],
+                times[0],
                 partial(self._on_answer, futures),
                 partial(_is_awaited, futures),
                 weight,
@@ -163,8 +168,12 @@ class Batch:
                 self._set_timer()
 
     def _take(self, count: int) -> list[_Waiting]:
-        popleft = self._waiting.popleft
-        taken = [popleft() for _ in range(count)]
+        waiting = self._waiting
+        if count == len(waiting):
+            taken = list(waiting)
+            waiting.clear()
+        else:
+            taken = [waiting.popleft() for _ in range(count)]
         if held := min(count, self._held):
             self._held -= held
             self._sender.release([row for row, *_ in taken[:held]])
@@ -214,10 +223,25 @@ class Batch:
 
     def _on_answer(self, futures: Sequence[asyncio.Future[Any]], reply: Any, is_last: bool) -> None:
         self._settle(reply, futures, is_last)
-        if is_last:
-            self._in_flight -= 1
-            if self._waiting:
-                self._schedule()
+        if not is_last:
+            return
+        self._in_flight -= 1
+        if self._waiting:
+            self._schedule()
+        if len(futures) > 1:
+            # The callers run next, and are likely to submit more operations. Sending the first of
+            # those at once would take two requests where one is enough.
+            self._waking += 1
+            self._sender.expect(True)
+            self._loop.call_soon(self._on_woken)
+
+    def _on_woken(self) -> None:
+        self._waking -= 1
+        try:
+            if self._waiting and not self._waking:
+                self._turn.now(self._send_waiting)
+        finally:
+            self._sender.expect(False)
 
 
 def _is_awaited(futures: Sequence[asyncio.Future[Any]], row: int) -> bool:

@@ -54,6 +54,9 @@ class Line:
     def ends_at(self, since: float, timeout_s: float) -> float:
         return (max(self.answered_at, since) if self.patient else since) + timeout_s
 
+    def expect(self, is_expected: bool) -> None:
+        pass
+
     def hold(self, rows: Any) -> None:
         self.waiting += rows
 

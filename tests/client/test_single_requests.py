@@ -324,6 +324,25 @@ def test_concurrent_puts_after_first_share_one_request() -> None:
 
 
 @lane
+@ways
+def test_callers_of_one_batch_share_their_next_request_too(is_fast: bool) -> None:
+    async def scenario() -> None:
+        async with connected(is_fast) as (one, client):
+            one.answer = lambda message: PutDone([b"context"] * len(message.keys))
+
+            async def keep_putting(key: bytes) -> None:
+                for _ in range(5):
+                    await client.put(key, b"value")
+
+            callers = [keep_putting(b"%d" % i) for i in range(10)]
+            await asyncio.gather(client.put(b"first", b"value"), *callers)
+            assert [len(message.keys) for message in one.asked] == [1] + [10] * 5
+            assert (client._shared.single_requests.sender is not None) == is_fast
+
+    story(scenario)
+
+
+@lane
 def test_client_of_other_event_loop_is_refused() -> None:
     async def scenario() -> None:
         async with connected(is_fast=True) as (one, client):
