@@ -19,7 +19,6 @@ from dynamo_ray.client.rows import (
     Key,
     Row,
     check_change,
-    distinct_keys,
     key_bytes,
     keys_bytes,
     put_columns,
@@ -27,7 +26,7 @@ from dynamo_ray.client.rows import (
     seconds_of,
     timeout_of,
     ttl_ms_of,
-    valid_items,
+    valid_keys,
     valid_puts,
     value_bytes,
 )
@@ -126,8 +125,12 @@ class AsyncClient:
         row, gets = (key_bytes(key),), self._shared.gets
         sender = self._shared.single_requests.sender
         future = None if sender is None else sender.submit(row, options)
-        with self._in_flight:
-            state, seal, degraded = await (future or gets.one(row, options, self._in_flight))
+        in_flight = self._in_flight
+        in_flight.count += 1  # quicker than `with`
+        try:
+            state, seal, degraded = await (future or gets.one(row, options, in_flight))
+        finally:
+            in_flight.end()
         return Found(state, seal, degraded, self._resolver)
 
     async def put(
@@ -266,11 +269,11 @@ class AsyncClient:
         timeout_s: float | None = None,
     ) -> dict[Key, Found]:
         """Read many keys and return a Found for each. Raises BatchError if some keys fail."""
-        valid, invalid = valid_items(distinct_keys(keys))
+        valid, invalid = valid_keys(keys)
         options = self._options(self._get_options, "r", r, strict, timeout_s)
         with self._in_flight:
-            results = await self._shared.gets.many((keys_bytes(list(valid)),), options)
-        return outcomes_of(valid, results, lambda some: Found.all_of(some, self._resolver), invalid)
+            results = await self._shared.gets.find(keys_bytes(list(valid)), options, self._resolver)
+        return outcomes_of(valid, results, iter, invalid)
 
     async def put_many(
         self,
@@ -297,7 +300,7 @@ class AsyncClient:
         timeout_s: float | None = None,
     ) -> dict[Key, Written]:
         """Delete many keys and return a Written for each. Raises BatchError if some keys fail."""
-        valid, invalid = valid_items(distinct_keys(keys))
+        valid, invalid = valid_keys(keys)
         options = self._options(self._put_options, "w", w, strict, timeout_s)
         return await self._write_many(valid, invalid, contexts, None, options)
 
@@ -464,9 +467,14 @@ class AsyncClient:
         future = None if sender is None else sender.submit(row, options)
         # Batch puts that keep their expiry separately, because older releases reject any request
         # that contains such a put.
-        client = self._in_flight if row[-1] <= TTL_MAX_MS else None
-        with self._in_flight:
-            return Written(await (future or self._shared.puts.add(row, options, client)))
+        in_flight = self._in_flight
+        client = in_flight if row[-1] <= TTL_MAX_MS else None
+        in_flight.count += 1  # quicker than `with`
+        try:
+            context = await (future or self._shared.puts.add(row, options, client))
+        finally:
+            in_flight.end()
+        return tuple.__new__(Written, (context,))  # skips the constructor's Python code
 
     async def _write_many(
         self,
@@ -485,23 +493,26 @@ class AsyncClient:
 
 
 class _InFlight:
-    __slots__ = ("_idle", "_in_flight", "closed")
+    __slots__ = ("_idle", "closed", "count")
 
     def __init__(self) -> None:
         self.closed = False
-        self._in_flight = 0
+        self.count = 0
         self._idle: asyncio.Event | None = None
 
     def __enter__(self) -> None:
-        self._in_flight += 1
+        self.count += 1
 
     def __exit__(self, *_: object) -> None:
-        self._in_flight -= 1
-        if self._idle is not None and not self._in_flight:
+        self.end()
+
+    def end(self) -> None:
+        self.count -= 1
+        if self._idle is not None and not self.count:
             self._idle.set()
 
     async def drain(self, timeout_s: float) -> None:
-        if self._in_flight:
+        if self.count:
             self._idle = asyncio.Event()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(timeout_s):

@@ -1,7 +1,7 @@
 """Build requests for client operations, and convert the replies into results.
 
 The result of a put is its new context, and that of a failed operation is a DynamoError. The result
-of a get is a tuple from which the client builds a `Found`.
+of a single get is a tuple from which the client builds a `Found`.
 """
 
 from __future__ import annotations
@@ -26,11 +26,13 @@ from dynamo_ray.client.batching import (
 from dynamo_ray.client.channels import Channel
 from dynamo_ray.client.reply_errors import error_of_key, error_of_request
 from dynamo_ray.client.requesting import Request
+from dynamo_ray.client.results import Found
 from dynamo_ray.client.rows import (
     BYTES_PER_REQUEST,
     KEYS_PER_BATCH,
     KEYS_PER_REQUEST,
     Row,
+    longest_of,
     rows_from,
     rows_that_fit,
     size_of,
@@ -56,6 +58,7 @@ from dynamo_ray.errors import (
     OverloadedError,
     ValueTooLargeError,
 )
+from dynamo_ray.resolvers import Resolver
 from dynamo_ray.wire.flush_scheduler import scheduler_for
 
 MAX_BATCHES = 1000  # maximum number of queues; there is one per client and set of options
@@ -67,6 +70,9 @@ OPERATION_BYTES = 1500
 # This many concurrent multi-key calls are exempt from the memory limit for queued operations.
 EXEMPT_CALLS = 100
 
+# Returns a list with one result per operation in a reply.
+ResultsOf = Callable[[Any], list[Any]]
+
 
 class OperationKind(ABC):
     is_write: bool
@@ -76,6 +82,7 @@ class OperationKind(ABC):
     def __init__(self, traffic: FlowControl) -> None:
         self._traffic = traffic
         self._batches: dict[tuple[Hashable, BatchOptions], Batch] = {}
+        self._last: tuple[Hashable, BatchOptions, Batch] | None = None  # saves hashing the options
 
     @abstractmethod
     def message(self, columns: Columns, options: BatchOptions) -> Any: ...
@@ -97,15 +104,15 @@ class OperationKind(ABC):
         OverloadedError if the queues are full, and KeyTooLargeError or ValueTooLargeError.
         """
         self.check(row)
-        return self.batch(options, client).add(row)
-
-    def batch(self, options: BatchOptions, client: Hashable = None) -> Batch:
-        """Return the queue in which `client` batches its operations that have these `options`.
-
-        Raises OverloadedError if the queued operations have reached their memory limit.
-        """
         if self._traffic.is_full:
             raise self._traffic.full()
+        last = self._last
+        if last is None or last[0] is not client or last[1] is not options:
+            last = self._last = client, options, self._batch(options, client)
+        return last[2].add(row)
+
+    def _batch(self, options: BatchOptions, client: Hashable) -> Batch:
+        """Return the queue in which `client` batches its operations that have these `options`."""
         batch = self._batches.get((client, options))
         if batch is None:
             if len(self._batches) >= MAX_BATCHES:
@@ -115,7 +122,7 @@ class OperationKind(ABC):
 
     def check(self, row: Row) -> None:
         """Raise KeyTooLargeError or ValueTooLargeError if an operation violates a size limit."""
-        limits = self._settings.limits
+        limits = self._traffic.session.settings.limits
         value = row[1] if self.is_write else None
         if not 0 < len(row[0]) <= limits.key_bytes:
             raise KeyTooLargeError(limits.key_bytes, len(row[0]))
@@ -124,9 +131,9 @@ class OperationKind(ABC):
 
     def _refused(self, columns: Columns) -> dict[int, DynamoError]:
         limits, keys = self._settings.limits, columns[0]
-        values = filter(None, columns[1] if self.is_write else ())
-        is_short = max(map(len, keys), default=0) <= limits.key_bytes
-        if is_short and all(keys) and max(map(len, values), default=0) <= limits.value_bytes:
+        longest_value = longest_of(columns[1]) if self.is_write else 0
+        is_short = longest_of(keys) <= limits.key_bytes and longest_value <= limits.value_bytes
+        if is_short and all(keys):
             return {}
         refused: dict[int, DynamoError] = {}
         for at, row in enumerate(zip(*columns, strict=True)):
@@ -216,13 +223,21 @@ class OperationKind(ABC):
     # ---- multi-key calls
 
     async def many(
-        self, columns: Columns, options: BatchOptions, since: float | None = None
+        self,
+        columns: Columns,
+        options: BatchOptions,
+        since: float | None = None,
+        results_of: ResultsOf | None = None,
     ) -> list[Any]:
+        """Send many operations, and return the result or the error of each.
+
+        `since` is when the call began. `results_of` replaces the method `results`.
+        """
         since = self._traffic.loop.time() if since is None else since
         if refused := self._refused(columns):
             rest = [at for at in range(len(columns[0])) if at not in refused]
             valid_columns = tuple([[column[at] for at in rest] for column in columns])
-            sent = await self.many(valid_columns, options, since)
+            sent = await self.many(valid_columns, options, since, results_of)
             results = refused | dict(zip(rest, sent, strict=True))
             return [results[at] for at in range(len(columns[0]))]
         traffic, held = self._traffic, 0
@@ -232,22 +247,22 @@ class OperationKind(ABC):
             held = self.weight(columns)
         traffic.calls += 1
         traffic.hold(held)
-        try:
-            return await self._send_many(columns, options, since)
-        finally:
-            traffic.calls -= 1
-            traffic.hold(-held)
-
-    async def _send_many(self, columns: Columns, options: BatchOptions, since: float) -> list[Any]:
         parts: list[_Part] = []
         try:
-            return await self._send_parts(columns, options, since, parts)
+            return await self._send_parts(columns, options, since, results_of, parts)
         finally:
             for part in parts:
                 part.results.cancel()  # if the caller has gone, send nothing more
+            traffic.calls -= 1
+            traffic.hold(-held)
 
     async def _send_parts(
-        self, columns: Columns, options: BatchOptions, since: float, parts: list[_Part]
+        self,
+        columns: Columns,
+        options: BatchOptions,
+        since: float,
+        results_of: ResultsOf | None,
+        parts: list[_Part],
     ) -> list[Any]:
         at, turn = 0, scheduler_for(self._traffic.loop)
         while at < len(columns[0]):
@@ -255,7 +270,7 @@ class OperationKind(ABC):
                 await parts[-PARTS_IN_FLIGHT].results
             count = self._fit_count(columns, at, KEYS_PER_REQUEST)
             since = self._traffic.since(since, options.timeout_s)
-            one = _Part(self, rows_from(columns, at, count), options, since)
+            one = _Part(self, rows_from(columns, at, count), options, since, results_of)
             parts.append(one)
             if one.is_late or self._traffic.has_room(one.weight, one.send):
                 turn.now(one.send)  # the cluster processes it while we build the next one
@@ -267,7 +282,7 @@ class OperationKind(ABC):
             results += await one.results
         return results
 
-    def settled(self, reply: Any, count: int) -> list[Any]:
+    def settled(self, reply: Any, count: int, results_of: ResultsOf | None = None) -> list[Any]:
         if not isinstance(reply, self.answer):
             refused = (
                 reply
@@ -279,7 +294,7 @@ class OperationKind(ABC):
                 )
             )
             return [self.error_of_request(refused) for _ in range(count)]
-        results = self.results(reply)
+        results = (results_of or self.results)(reply)
         for failure in reply.failures:  # type: ignore[attr-defined]
             results[failure.index] = self.error_of(failure)
         return results
@@ -326,7 +341,12 @@ def settle_one(
 
 class _Part:
     def __init__(
-        self, kind: OperationKind, columns: Columns, options: BatchOptions, since: float
+        self,
+        kind: OperationKind,
+        columns: Columns,
+        options: BatchOptions,
+        since: float,
+        results_of: ResultsOf | None,
     ) -> None:
         self.weight = kind.weight(columns)
         self.results: asyncio.Future[list[Any]] = asyncio.get_running_loop().create_future()
@@ -335,6 +355,7 @@ class _Part:
         self._columns = columns
         self._options = options
         self._since = since
+        self._results_of = results_of
 
     async def wait(self) -> None:
         while not self._is_sent.is_set():
@@ -377,7 +398,8 @@ class _Part:
 
     def _on_answer(self, reply: Any, is_last: bool) -> None:
         if is_last and not self.results.done():
-            self.results.set_result(self._kind.settled(reply, len(self._columns[0])))
+            count = len(self._columns[0])
+            self.results.set_result(self._kind.settled(reply, count, self._results_of))
 
 
 class PutOperations(OperationKind):
@@ -439,6 +461,17 @@ class GetOperations(OperationKind):
         self.measure(reply.states, len(reply.states) - len(reply.failures))
         return list(zip(reply.states, reply.seals, reply.flags, strict=True))
 
+    async def find(
+        self, keys: Sequence[bytes], options: BatchOptions, resolver: Resolver | None
+    ) -> list[Any]:
+        """Read many keys, and return a Found or an error for each."""
+
+        def found_of(reply: GetDone) -> list[Any]:
+            self.measure(reply.states, len(reply.states) - len(reply.failures))
+            return Found.all_of(reply.states, reply.seals, reply.flags, resolver)
+
+        return await self.many((keys,), options, results_of=found_of)
+
     def weight(self, columns: Columns) -> int:
         return len(columns[0]) * (KEY_WEIGHT + int(self._bytes_per_key))
 
@@ -466,12 +499,16 @@ class GetOperations(OperationKind):
             return result
 
     async def many(
-        self, columns: Columns, options: BatchOptions, since: float | None = None
+        self,
+        columns: Columns,
+        options: BatchOptions,
+        since: float | None = None,
+        results_of: ResultsOf | None = None,
     ) -> list[Any]:
         since = self._traffic.loop.time() if since is None else since
         (keys,) = columns
         most = min(len(keys), self.max_keys, KEYS_PER_REQUEST)
-        results = await super().many(columns, options, since)
+        results = await super().many(columns, options, since, results_of)
         if AnswerTooLongError not in types_of(results):
             return results
         long = [i for i, one in enumerate(results) if isinstance(one, AnswerTooLongError)]
@@ -479,7 +516,7 @@ class GetOperations(OperationKind):
             half = (min(len(long), most) + 1) // 2
             for at in range(0, len(long), half):
                 some = long[at : at + half]
-                again = await self.many(([keys[i] for i in some],), options, since)
+                again = await self.many(([keys[i] for i in some],), options, since, results_of)
                 for i, result in zip(some, again, strict=True):
                     results[i] = result
         return results

@@ -79,8 +79,14 @@ class PyFoundBase:
         self.degraded = degraded
 
     @classmethod
-    def all_of(cls, results: list[Any], resolver: Resolver | None) -> list[Self]:
-        return [cls(state, seal, degraded, resolver) for state, seal, degraded in results]
+    def all_of(
+        cls,
+        states: Sequence[bytes | None],
+        seals: Sequence[bytes],
+        flags: Sequence[bool],
+        resolver: Resolver | None,
+    ) -> list[Self]:
+        return [cls(*row, resolver) for row in zip(states, seals, flags, strict=True)]
 
     @property
     def value(self) -> bytes | None:

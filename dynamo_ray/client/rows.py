@@ -136,6 +136,14 @@ def size_of(columns: Columns) -> int:
     return sum(len(one) for column in columns[:2] for one in column if one)
 
 
+def longest_of(column: Sequence[bytes | None]) -> int:
+    """Return the length of the longest item, or 0 if there is none."""
+    if _native is not None:
+        longest: int = _native.longest_of(column)
+        return longest
+    return max(map(len, filter(None, column)), default=0)
+
+
 def rows_that_fit(
     columns: Columns,
     start: int = 0,
@@ -160,6 +168,13 @@ def distinct_keys(keys: Iterable[Key]) -> dict[Key, None]:
         # An unhashable key cannot be reported in BatchError.failures, so raise its error here.
         key_list = [key if isinstance(key, Hashable) else key_bytes(key) for key in key_list]
     return dict.fromkeys(key_list)
+
+
+def valid_keys(keys: Iterable[Key]) -> Checked:
+    """Validate keys, and drop duplicates. Return (valid keys with None values, errors by key)."""
+    if isinstance(keys, list) and types_of(keys) == {bytes}:  # the usual case
+        return dict.fromkeys(keys), {}
+    return valid_items(distinct_keys(keys))
 
 
 def read_keys(keys: Iterable[Key]) -> Iterable[Key]:
@@ -200,8 +215,11 @@ def valid_items(items: Mapping[Any, Any]) -> Checked:
 
 def valid_puts(items: Mapping[Key, Any]) -> Checked:
     items = items_of(items)
+    value_types = types_of(items.values())
+    if value_types == {bytes} == types_of(items):  # the usual case
+        return items, {}
     invalid: dict[Any, DynamoError] = {}
-    if NoneType in types_of(items.values()):
+    if NoneType in value_types:
         message = "a value must be bytes, not NoneType; use delete_many to delete keys"
         invalid = {key: WrongTypeError(message) for key, value in items.items() if value is None}
         items = {key: value for key, value in items.items() if value is not None}

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 from dynamo_ray.client.batching import BatchOptions, Columns
@@ -108,6 +109,11 @@ class _SpannedOperations:
         name = name_of([column[0] for column in columns]) if count else "get"
         results: list[Any]
         results = await self._spans.around(f"{name}_many", lambda: work(columns, options), count)
+        return results
+
+    async def find(self, keys: Sequence[bytes], options: BatchOptions, resolver: Any) -> list[Any]:
+        work = partial(self._kind.find, keys, options, resolver)
+        results: list[Any] = await self._spans.around("get_many", work, len(keys))
         return results
 
 

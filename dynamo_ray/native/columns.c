@@ -5,33 +5,47 @@
 
 enum { SEED_SIZE = 16, COUNTER_SIZE = 4, MAX_DEPTH = 8 };
 
+/* This is the first pass over a caller's keys and values, which are rarely in the CPU's cache. So
+ * it also prefetches what later passes read of a bytes object: its hash and first bytes. */
 static PyObject *types_of(PyObject *Py_UNUSED(module), PyObject *iterable) {
-    PyObject *types = PySet_New(NULL), *iter = types == NULL ? NULL : PyObject_GetIter(iterable),
-        *item;
+    PyObject *items = PySequence_Fast(iterable, "a column must be iterable");
+    PyObject *types = items == NULL ? NULL : PySet_New(NULL);
     PyTypeObject *last = NULL; /* skips the set insertion while the type repeats */
-    while (iter != NULL && (item = PyIter_Next(iter)) != NULL) {
-        PyTypeObject *type = Py_TYPE(item);
-        if (type != last && PySet_Add(types, (PyObject *)type)) Py_CLEAR(iter);
-        last = type;
-        Py_DECREF(item);
+    for (Py_ssize_t i = 0; types != NULL && i < PySequence_Fast_GET_SIZE(items); i++) {
+        PyObject *item = PySequence_Fast_GET_ITEM(items, i);
+        __builtin_prefetch((const void *)((uintptr_t)item + sizeof(PyBytesObject)));
+        if (Py_TYPE(item) == last) continue;
+        last = Py_TYPE(item);
+        if (PySet_Add(types, (PyObject *)last)) Py_CLEAR(types);
     }
-    if (iter == NULL || PyErr_Occurred()) Py_CLEAR(types);
-    Py_XDECREF(iter);
+    Py_XDECREF(items);
     return types;
 }
 
-static PyObject *length_of(PyObject *Py_UNUSED(module), PyObject *column) {
-    Py_ssize_t size = 0;
+/* Compute the total and the greatest length of a column's items. Returns false on error. */
+static bool measure(PyObject *column, Py_ssize_t *total, Py_ssize_t *longest) {
     PyObject *items = PySequence_Fast(column, "a column must be a sequence");
-    for (Py_ssize_t i = 0; items != NULL && i < PySequence_Fast_GET_SIZE(items); i++) {
+    Py_ssize_t length = items == NULL ? -1 : 0;
+    *total = *longest = 0;
+    for (Py_ssize_t i = 0; length >= 0 && i < PySequence_Fast_GET_SIZE(items); i++) {
         PyObject *item = PySequence_Fast_GET_ITEM(items, i);
-        Py_ssize_t length = PyBytes_CheckExact(item) ? PyBytes_GET_SIZE(item)
-                                                     : item == Py_None ? 0 : PyObject_Size(item);
-        if (length < 0) Py_CLEAR(items);
-        else size += length;
+        length = PyBytes_CheckExact(item) ? PyBytes_GET_SIZE(item)
+                 : item == Py_None        ? 0 : PyObject_Size(item);
+        *total += length;
+        if (length > *longest) *longest = length;
     }
     Py_XDECREF(items);
-    return items == NULL ? NULL : PyLong_FromSsize_t(size);
+    return length >= 0;
+}
+
+static PyObject *length_of(PyObject *Py_UNUSED(module), PyObject *column) {
+    Py_ssize_t total, longest;
+    return measure(column, &total, &longest) ? PyLong_FromSsize_t(total) : NULL;
+}
+
+static PyObject *longest_of(PyObject *Py_UNUSED(module), PyObject *column) {
+    Py_ssize_t total, longest;
+    return measure(column, &total, &longest) ? PyLong_FromSsize_t(longest) : NULL;
 }
 
 /* put_ids(seed, count): derive each id by adding its index to the seed's last four bytes. */
@@ -126,6 +140,7 @@ static PyObject *pack(PyObject *Py_UNUSED(module), PyObject *fields) {
 static PyMethodDef functions[] = {
     {"types_of", types_of, METH_O, "Return the set of the types of an iterable's items."},
     {"length_of", length_of, METH_O, "Return the total length of the items; None counts as 0."},
+    {"longest_of", longest_of, METH_O, "Return the length of the longest item; None counts as 0."},
     {"put_ids", put_ids, METH_VARARGS, "Return `count` distinct put ids from a random seed."},
     {NULL, NULL, 0, NULL},
 };

@@ -3,7 +3,7 @@
 
 #include <structmember.h>
 
-#include "state.h"
+#include "overwrites.h"
 
 typedef struct {
     PyObject_HEAD
@@ -25,35 +25,52 @@ static int found_init(FoundBase *self, PyObject *args, PyObject *kwargs) {
     static char *kwlist[] = {"state", "seal", "degraded", "resolver", NULL};
     PyObject *state, *seal, *resolver = Py_None;
     int degraded;
-    if (!PyArg_ParseTupleAndKeywords(args, kwargs, "OOp|O", kwlist, &state, &seal, &degraded,
-                                     &resolver))
+    if (kwargs == NULL && PyTuple_GET_SIZE(args) == 4) { /* the usual call needs no parser */
+        state = PyTuple_GET_ITEM(args, 0);
+        seal = PyTuple_GET_ITEM(args, 1);
+        resolver = PyTuple_GET_ITEM(args, 3);
+        if ((degraded = PyObject_IsTrue(PyTuple_GET_ITEM(args, 2))) < 0) return -1;
+    } else if (!PyArg_ParseTupleAndKeywords(args, kwargs, "OOp|O", kwlist, &state, &seal,
+                                            &degraded, &resolver)) {
         return -1;
+    }
     set_fields(self, state, seal, resolver, degraded);
     return 0;
 }
 
-/* all_of(results, resolver): `results` is a list of (state, seal, degraded) tuples. */
-static PyObject *found_from_list(PyObject *type, PyObject *args) {
-    PyObject *results, *resolver;
-    if (!PyArg_ParseTuple(args, "O!O", &PyList_Type, &results, &resolver)) return NULL;
-    PyObject *list = PyList_New(PyList_GET_SIZE(results));
-    for (Py_ssize_t i = 0; list != NULL && i < PyList_GET_SIZE(results); i++) {
-        PyObject *entry = PyList_GET_ITEM(results, i);
-        if (!PyTuple_CheckExact(entry) || PyTuple_GET_SIZE(entry) != 3) {
-            PyErr_SetString(PyExc_TypeError, "each result must be a tuple (state, seal, degraded)");
-            Py_CLEAR(list);
-            break;
-        }
-        FoundBase *self = (FoundBase *)((PyTypeObject *)type)->tp_alloc((PyTypeObject *)type, 0);
+enum { STATES, SEALS, FLAGS, COLUMNS };
+
+/* Create one result per row of `columns`, which are tuples of the same length. */
+static PyObject *found_from_tuples(PyTypeObject *type, PyObject **columns, PyObject *resolver) {
+    PyObject *list = PyList_New(PyTuple_GET_SIZE(columns[STATES]));
+    for (Py_ssize_t i = 0; list != NULL && i < PyList_GET_SIZE(list); i++) {
+        FoundBase *self = (FoundBase *)type->tp_alloc(type, 0);
         if (self == NULL) {
             Py_CLEAR(list);
             break;
         }
-        set_fields(self, PyTuple_GET_ITEM(entry, 0), PyTuple_GET_ITEM(entry, 1), resolver,
-                   PyTuple_GET_ITEM(entry, 2) == Py_True);
+        set_fields(self, PyTuple_GET_ITEM(columns[STATES], i), PyTuple_GET_ITEM(columns[SEALS], i),
+                   resolver, PyTuple_GET_ITEM(columns[FLAGS], i) == Py_True);
         if (resolver == Py_None) PyObject_GC_UnTrack(self); /* bytes cannot be part of a cycle */
         PyList_SET_ITEM(list, i, (PyObject *)self);
     }
+    return list;
+}
+
+/* all_of(states, seals, flags, resolver) */
+static PyObject *found_from_columns(PyObject *type, PyObject *args) {
+    PyObject *given[COLUMNS], *columns[COLUMNS] = {NULL}, *resolver, *list = NULL;
+    bool ok = PyArg_ParseTuple(args, "OOOO", &given[STATES], &given[SEALS], &given[FLAGS],
+                               &resolver);
+    for (int i = 0; ok && i < COLUMNS; i++) {
+        ok = (columns[i] = PySequence_Tuple(given[i])) != NULL;
+        if (ok && PyTuple_GET_SIZE(columns[i]) != PyTuple_GET_SIZE(columns[STATES])) {
+            PyErr_SetString(PyExc_ValueError, "states, seals and flags must have the same length");
+            ok = false;
+        }
+    }
+    if (ok) list = found_from_tuples((PyTypeObject *)type, columns, resolver);
+    for (int i = 0; i < COLUMNS; i++) Py_XDECREF(columns[i]);
     return list;
 }
 
@@ -62,10 +79,11 @@ static PyObject *found_value(FoundBase *self, void *Py_UNUSED(unused)) {
     if (PyBytes_CheckExact(self->state)) {
         const uint8_t *state = (const uint8_t *)PyBytes_AS_STRING(self->state);
         size_t size = (size_t)PyBytes_GET_SIZE(self->state);
-        if (is_simple(state, size)) {
-            if (state[KIND_AT] != VALUE) Py_RETURN_NONE;
-            return PyBytes_FromStringAndSize((const char *)state + PAYLOAD_AT,
-                                             (Py_ssize_t)(size - PAYLOAD_AT));
+        SingleVersion single;
+        if (read_single_version(&single, state, size)) {
+            const uint8_t *payload = single.version + VERSION_SIZE;
+            if (single.version[KIND_IN_VERSION] != VALUE) Py_RETURN_NONE;
+            return PyBytes_FromStringAndSize((const char *)payload, state + size - payload);
         }
     }
     return PyObject_CallMethodNoArgs((PyObject *)self, resolve_name);
@@ -92,8 +110,8 @@ static void found_dealloc(FoundBase *self) {
 }
 
 static PyMethodDef found_methods[] = {
-    {"all_of", found_from_list, METH_VARARGS | METH_CLASS,
-     "Return a list with one instance per (state, seal, degraded) tuple."},
+    {"all_of", found_from_columns, METH_VARARGS | METH_CLASS,
+     "Return a list with one instance per row of the columns states, seals and flags."},
     {NULL, NULL, 0, NULL},
 };
 
@@ -106,7 +124,7 @@ static PyMemberDef found_members[] = {
 };
 
 static PyGetSetDef found_getset[] = {
-    {"value", (getter)found_value, NULL, 
+    {"value", (getter)found_value, NULL,
      "The key's value, or None if the key does not exist.\n\nConcurrent values are merged by the "
      "client's resolver. Without one, raises ConflictError.",
      NULL},

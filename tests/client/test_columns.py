@@ -106,4 +106,9 @@ def test_missing_values_count_as_zero_bytes(monkeypatch: pytest.MonkeyPatch, of:
     """A get of an absent key returns None as its state."""
     monkeypatch.setattr(rows, "_native", of)
     assert rows.size_of(([b"ab", None],)) == 2
+    assert [rows.longest_of(some) for some in ([], [None], (b"a", b"abc", None, b"ab"))] == [
+        0,
+        0,
+        3,
+    ]
     assert rows.size_of(([b"ab", b"c"], [None, b"defg"], [b"not counted"])) == 7

@@ -11,7 +11,7 @@ import pytest
 from dynamo_ray.client import results as found_module
 from dynamo_ray.client.results import Found, PyFoundBase, Written, written_of
 from dynamo_ray.core.versions.clock import Clock, Dot
-from dynamo_ray.core.versions.version import Kind, State, Version, encode
+from dynamo_ray.core.versions.version import Kind, State, Version, decode, encode
 from dynamo_ray.errors import ConflictError
 from dynamo_ray.native import module
 
@@ -36,6 +36,12 @@ def state_of(*payloads: bytes | None) -> bytes:
     return encode(State(Clock({one.dot.writer: 5 for one in versions}), versions))
 
 
+def overwritten(payload: bytes | None) -> bytes:
+    """Return an encoded state with two writers and one version."""
+    state = decode(state_of(b"old", payload))
+    return encode(State(state.clock, state.versions[1:]))
+
+
 def longest(siblings: Any) -> Any:
     return max((one.value for one in siblings), key=len)
 
@@ -47,12 +53,14 @@ def test_found_result_is_same_in_python_and_native_code(kind: Any) -> None:
         (state_of(b"value"), b"value", (b"value",)),
         (state_of(b""), b"", (b"",)),
         (state_of(None), None, ()),
+        (overwritten(b"value"), b"value", (b"value",)),
+        (overwritten(None), None, ()),
         (state_of(b"same", b"same"), b"same", (b"same",)),
         (state_of(b"one", None), b"one", (b"one",)),
         (state_of(b"short", b"longer"), b"longer", (b"short", b"longer")),
     ]:
         one = kind(state, b"seal", True, longest)
-        (other,) = kind.all_of([(state, b"seal", True)], longest)
+        (other,) = kind.all_of([state], [b"seal"], [True], longest)
         assert type(other) is kind
         for found in (one, other):
             assert (found.value, found.values, found.degraded) == (value, values, True)
@@ -60,6 +68,8 @@ def test_found_result_is_same_in_python_and_native_code(kind: Any) -> None:
         if len(values) > 1:
             with pytest.raises(ConflictError):
                 assert kind(state, b"seal", False).value
+    with pytest.raises(ValueError):
+        kind.all_of([None, None], [b"seal"], [False, False], None)
 
 
 @pytest.mark.parametrize(
@@ -97,7 +107,7 @@ def test_found_result_in_reference_cycle_is_freed() -> None:
     for many in (True, False):
         resolver = Resolver()
         resolver.found = (
-            Found.all_of([(None, b"", False)], resolver)
+            Found.all_of([None], [b""], [False], resolver)
             if many
             else Found(None, b"", False, resolver)
         )
