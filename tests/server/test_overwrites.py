@@ -117,6 +117,7 @@ def test_fast_path_skips_states_that_are_not_canonical() -> None:
         good[:43] + bytes(8) + good[51:],  # a writer without events
         good[:version] + b"\xff" + good[version + 1 :],  # an unknown writer
         good[: version + 11] + b"\x03" + good[version + 12 :],  # a dot outside the clock
+        good[:12] + b"\x02" + good[13:],  # a missing version
         good + b"!",
         good[: version + 10],
     ]
