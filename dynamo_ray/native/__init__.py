@@ -111,9 +111,9 @@ class CompiledNode:
         # Finish the batch, and return its replies and changes for the state machine.
         self.end: Callable[[], FastResults] = self._compiled.end
         # Record latencies, given the reply frames sent and the seconds since their requests.
-        self.note_left: Callable[[bytes, float], None] = self._compiled.note_left
+        self.record_latency: Callable[[bytes, float], None] = self._compiled.record_latency
         # Return the latencies of mints, merges and fetches, each as the data of a Histogram.
-        self.took: Callable[[], tuple[Any, Any, Any]] = self._compiled.took
+        self.latencies: Callable[[], tuple[Any, Any, Any]] = self._compiled.latencies
 
     def begin(self, ring: Ring, now_ms: int, wall_ms: int) -> bool:
         """Start a batch of fast-path requests, which the caller must finish by calling `end`.

@@ -1,6 +1,6 @@
 /* A coordinator's fast path: handles simple requests, from the client's request to the answer.
  *
- * The `ask` methods send Mint or Fetch messages to the owners. The `take` methods process
+ * The `submit` methods send Mint or Fetch messages to the owners. The `take` methods process
  * the owners' replies, and send Merge messages after a mint. `end` returns the answers for clients.
  *
  * This replaces core/coordination/coordinator.py while the owners are healthy and reply as
@@ -529,7 +529,7 @@ static bool start(Front *front, Pending *req, PyObject *handle, PyObject *source
     return true;
 }
 
-/* ask(handle, columns, kind, is_strict, quorum): returns the request's weight, or 0. */
+/* submit(handle, columns, kind, is_strict, quorum): returns the request's weight, or 0. */
 static PyObject *front_submit(Front *front, PyObject *args) {
     PyObject *handle, *columns;
     int kind, is_strict;
@@ -572,10 +572,10 @@ static int submit_frame(Front *front, PyObject *admit, PyObject *source, Slice p
     return ok ? 1 : -1;
 }
 
-/* ask_frames(admit, chunk): stops at a non-simple request, or if `admit` returns None. */
+/* submit_frames(admit, chunk): stops at a non-simple request, or if `admit` returns None. */
 static PyObject *front_submit_frames(Front *front, PyObject *const *args, Py_ssize_t count) {
     if (count != 2 || !PyBytes_CheckExact(args[1])) {
-        PyErr_SetString(PyExc_TypeError, "ask_frames() takes a callable and a bytes object");
+        PyErr_SetString(PyExc_TypeError, "submit_frames() takes a callable and a bytes object");
         return NULL;
     }
     const uint8_t *begin = (const uint8_t *)PyBytes_AS_STRING(args[1]), *pos = begin;
@@ -589,10 +589,10 @@ static PyObject *front_submit_frames(Front *front, PyObject *const *args, Py_ssi
     return rc < 0 ? NULL : PyLong_FromSize_t((size_t)(pos - begin));
 }
 
-/* ask_payload(admit, payload): the caller must have verified the frame's checksum. */
+/* submit_payload(admit, payload): the caller must have verified the frame's checksum. */
 static PyObject *front_submit_payload(Front *front, PyObject *const *args, Py_ssize_t count) {
     if (count != 2) {
-        PyErr_SetString(PyExc_TypeError, "ask_payload() takes 2 arguments: admit and payload");
+        PyErr_SetString(PyExc_TypeError, "submit_payload() takes 2 arguments: admit and payload");
         return NULL;
     }
     PyObject *copy = PyBytes_FromObject(args[1]);
@@ -677,8 +677,8 @@ static PyObject *front_end(Front *front, PyObject *Py_UNUSED(unused)) {
 
 /* ---- hooks that wire/connections.py calls around each chunk of bytes received from a node */
 
-/* serve(monotonic, wall_ms, callback): `end_chunk` passes the result of `end` to `callback`. */
-static PyObject *front_serve(Front *front, PyObject *args) {
+/* set_callbacks(monotonic, wall_ms, callback): `end_chunk` passes its result to `callback`. */
+static PyObject *front_set_callbacks(Front *front, PyObject *args) {
     PyObject *clock, *wall, *callback;
     if (!PyArg_ParseTuple(args, "OOO", &clock, &wall, &callback)) return NULL;
     Py_XSETREF(front->clock, Py_NewRef(clock));
@@ -722,8 +722,8 @@ static bool is_mint_late(const Front *front, const Pending *req, double now) {
     return false;
 }
 
-/* leave_late(now, tick_s): requests that are merely slow stay on the fast path, because handing
- * them over would slow a busy coordinator down further. */
+/* hand_over_late(now, tick_s): requests that are merely slow stay on the fast path, because
+ * handing them over would slow a busy coordinator down further. */
 static PyObject *front_hand_over_late(Front *front, PyObject *args) {
     double now, tick_s;
     if (!PyArg_ParseTuple(args, "dd", &now, &tick_s)) return NULL;
@@ -736,7 +736,7 @@ static PyObject *front_hand_over_late(Front *front, PyObject *args) {
     Py_RETURN_NONE;
 }
 
-static PyObject *front_latencies(Front *front, PyObject *Py_UNUSED(unused)) {
+static PyObject *front_mint_latencies(Front *front, PyObject *Py_UNUSED(unused)) {
     PyObject *latencies = PyList_New(0);
     for (size_t i = 0; latencies != NULL && i < front->peer_count; i++) {
         Peer *peer = &front->peers[i];
@@ -830,8 +830,8 @@ static bool read_route(Front *front, Route *route, PyObject *spec) {
     return true;
 }
 
-/* know(route index per partition, routes): each route is (epoch, connection indexes of the healthy
- * owners, kinds of requests accepted). No request may be in flight. */
+/* set_routes(route index per partition, routes): each route is (epoch, connection indexes of the
+ * healthy owners, kinds of requests accepted). No request may be in flight. */
 static PyObject *front_set_routes(Front *front, PyObject *args) {
     PyObject *route_ids, *routes;
     if (!PyArg_ParseTuple(args, "O!O!", &PyTuple_Type, &route_ids, &PyTuple_Type, &routes))
@@ -950,40 +950,41 @@ static void front_dealloc(Front *front) {
 }
 
 static PyMethodDef front_methods[] = {
-    {"know", (PyCFunction)front_set_routes, METH_VARARGS, "Set the route of each partition."},
+    {"set_routes", (PyCFunction)front_set_routes, METH_VARARGS, "Set the route of each partition."},
     {"connect", (PyCFunction)front_connect, METH_VARARGS, "Set a node's connection and time-outs."},
     {"begin", (PyCFunction)(void (*)(void))front_begin, METH_FASTCALL,
      "Set the current time, which is used until the next call."},
-    {"ask", (PyCFunction)front_submit, METH_VARARGS,
+    {"submit", (PyCFunction)front_submit, METH_VARARGS,
      "Start a request and return its admission cost, or 0 if it needs the slow path."},
-    {"ask_frames", (PyCFunction)(void (*)(void))front_submit_frames, METH_FASTCALL,
+    {"submit_frames", (PyCFunction)(void (*)(void))front_submit_frames, METH_FASTCALL,
      "Start the leading simple requests in a client's bytes. Return the bytes consumed."},
-    {"ask_payload", (PyCFunction)(void (*)(void))front_submit_payload, METH_FASTCALL,
+    {"submit_payload", (PyCFunction)(void (*)(void))front_submit_payload, METH_FASTCALL,
      "Start a client's request. Return False if it needs the slow path or was not admitted."},
     {"take", (PyCFunction)(void (*)(void))front_take, METH_FASTCALL,
      "Process a node's reply. Return False if the slow path must handle it."},
     {"take_frames", (PyCFunction)(void (*)(void))front_take_frames, METH_FASTCALL,
      "Process a node's reply frames until one needs the slow path. Return the bytes consumed."},
-    {"serve", (PyCFunction)front_serve, METH_VARARGS, "Set the time sources and result callback."},
+    {"set_callbacks", (PyCFunction)front_set_callbacks, METH_VARARGS,
+     "Set the time sources and result callback."},
     {"begin_chunk", (PyCFunction)front_begin_chunk, METH_O,
      "Prepare for bytes received from a node. Return False if no reply is awaited."},
     {"end_chunk", (PyCFunction)front_end_chunk, METH_O,
-     "Call `end` and pass its result to the callback set by `serve`."},
-    {"leave", (PyCFunction)front_hand_over, METH_NOARGS,
+     "Call `end` and pass its result to the callback set by `set_callbacks`."},
+    {"hand_over", (PyCFunction)front_hand_over, METH_NOARGS,
      "Hand all requests over to the slow path."},
-    {"leave_late", (PyCFunction)front_hand_over_late, METH_VARARGS,
+    {"hand_over_late", (PyCFunction)front_hand_over_late, METH_VARARGS,
      "Hand requests that need a retry or time-out before the next tick over to the slow path."},
     {"end", (PyCFunction)front_end, METH_NOARGS,
      "Send the buffered messages. Return (answers, requests for the slow path), or None."},
-    {"paces", (PyCFunction)front_latencies, METH_NOARGS,
+    {"mint_latencies", (PyCFunction)front_mint_latencies, METH_NOARGS,
      "Return (connection index, mint count, sample latencies) per node since the last call."},
-    {"ends", (PyCFunction)front_stats, METH_NOARGS,
+    {"stats", (PyCFunction)front_stats, METH_NOARGS,
      "Return the metrics (gets, puts, exact gets), each as (keys answered, latency histogram)."},
     {NULL, NULL, 0, NULL},
 };
 
 static PyMemberDef front_members[] = {
-    {"under_way", T_PYSSIZET, offsetof(Front, in_flight), READONLY,
+    {"in_flight", T_PYSSIZET, offsetof(Front, in_flight), READONLY,
      "The number of requests that still await a node's reply."},
     {"unanswered", T_PYSSIZET, offsetof(Front, unanswered), READONLY,
      "The number of requests whose client has no answer yet."},

@@ -31,7 +31,7 @@ typedef struct {
      * `late_s` seconds. core/coordination/speculation.py computes both. */
     double start_s, late_s;
     bool is_open;
-    uint32_t mints; /* mints since the last `paces` call; `rtt_s` has the first latencies */
+    uint32_t mints; /* mints since the last report; `rtt_s` has the first latencies */
     float rtt_s[MAX_SAMPLES];
 } Peer;
 

@@ -678,7 +678,7 @@ static PyObject *node_record_latency(Node *node, PyObject *const *args, Py_ssize
     uint64_t counts[3] = {0, 0, 0};
     if (count != 2 || !PyBytes_CheckExact(args[0])) {
         PyErr_SetString(PyExc_TypeError,
-            "note_left() takes the reply frames as bytes, and seconds");
+            "record_latency() takes the reply frames as bytes, and seconds");
         return NULL;
     }
     double seconds = PyFloat_AsDouble(args[1]);
@@ -746,9 +746,9 @@ static PyMethodDef node_methods[] = {
      "Process request frames until one needs the slow path. Return the bytes consumed."},
     {"end", (PyCFunction)node_end, METH_NOARGS,
      "Finish the batch, and return its replies and changes as FastResults."},
-    {"note_left", (PyCFunction)(void (*)(void))node_record_latency, METH_FASTCALL,
+    {"record_latency", (PyCFunction)(void (*)(void))node_record_latency, METH_FASTCALL,
      "Record the given latency, in seconds, for each of the given reply frames."},
-    {"took", (PyCFunction)node_latencies, METH_NOARGS,
+    {"latencies", (PyCFunction)node_latencies, METH_NOARGS,
      "Return the latency histograms of mints, merges and fetches."},
     {NULL, NULL, 0, NULL},
 };

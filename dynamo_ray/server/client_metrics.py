@@ -85,7 +85,7 @@ class ClientMetrics:
 
     def metrics(self, front: CoordinatorFastPath | None) -> dict[str, Rows]:
         ends, took = self._outcomes.copy(), dict(self._latencies)
-        fast = front.ends() if front else ()
+        fast = front.stats() if front else ()
         for op, (keys, row) in zip(OPERATIONS.values(), fast, strict=False):
             if not keys:
                 continue

@@ -139,7 +139,7 @@ class CoordinatorServer(Member):
         has_keys = isinstance(message, ClientPut | ClientGet | ClientExact)
         if fast_path is not None and now < expires and has_keys:
             deadline = min(expires, now + self.settings.times.timeout_max_s)
-            if fast_path.ask(message, deadline, answer, client, now):
+            if fast_path.submit(message, deadline, answer, client, now):
                 return
         if isinstance(message, ClientTraced):
             ask_traced(self, message, expires, answer, client)
@@ -269,7 +269,7 @@ class CoordinatorServer(Member):
 
     @property
     def in_flight(self) -> int:
-        fast = self._fast_path.under_way if self._fast_path else 0
+        fast = self._fast_path.in_flight if self._fast_path else 0
         return self.coordinator.in_flight + self.exact_requests.in_flight + fast
 
 

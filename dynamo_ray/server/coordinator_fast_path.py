@@ -53,7 +53,7 @@ Message = tuple[int, int, bytes, int, float, bytes | None]
 _log = logging.getLogger("dynamo_ray.server")
 MERGED = Merged()
 ANSWERS = {ClientGet.KIND: GetDone, ClientPut.KIND: PutDone, ClientExact.KIND: ExactDone}
-# What the fast path may serve on a route. The values must match `Route` in native/front.c.
+# What the fast path may serve on a route. The values must match `Route` in native/front.h.
 GETS, SLOPPY, ALL = 0, 1, 2
 
 
@@ -66,21 +66,21 @@ class CoordinatorFastPath:
         self._connections: list[Connection | None] = []
         self._has_routes = False
         self._is_draining = False
-        compiled.serve(runtime.monotonic, wall_ms, self._finish)
+        compiled.set_callbacks(runtime.monotonic, wall_ms, self._finish)
 
     @property
-    def under_way(self) -> int:
-        return int(self._compiled.under_way)
+    def in_flight(self) -> int:
+        return int(self._compiled.in_flight)
 
-    def ends(self) -> tuple[Any, ...]:
+    def stats(self) -> tuple[Any, ...]:
         """Return the fast path's statistics of completed requests, in the order of `OPERATIONS`.
 
         Each item is a pair: the number of keys served, and the data of a latency histogram.
         """
-        ends: tuple[Any, ...] = self._compiled.ends()
-        return ends
+        stats: tuple[Any, ...] = self._compiled.stats()
+        return stats
 
-    def ask(
+    def submit(
         self,
         message: ClientPut | ClientGet | ClientExact,
         deadline: float,
@@ -105,7 +105,7 @@ class CoordinatorFastPath:
             columns = tuple(map(tuple, (message.keys, message.values, *puts)))
         else:
             columns = (tuple(message.keys),)
-        weight = compiled.ask(begun, columns, message.KIND, options.strict, options.quorum)
+        weight = compiled.submit(begun, columns, message.KIND, options.strict, options.quorum)
         if weight:
             begun.weight = weight  # type: ignore[misc]  # no other code has a reference yet
             machine.on_begun(begun)
@@ -148,7 +148,7 @@ class CoordinatorFastPath:
         # Guests may read a reply late. For a ping, that would distort the node's clock reading.
         idle = (one for one in self._connections if one is not None and one.is_idle)
         links = tuple(one.link for one in idle if one.allows_threads)
-        return any(links) and loop.admit_guests(local, links, self.under_way > 0)
+        return any(links) and loop.admit_guests(local, links, self.in_flight > 0)
 
     def take_back(self, *by_kind: tuple[Any, ...]) -> None:
         """End a lease, given the totals of the requests that it has begun and answered."""
@@ -229,23 +229,23 @@ class CoordinatorFastPath:
 
         Call this whenever the ring, the connections or the set of suspected nodes changes.
         """
-        if self._compiled.under_way:
+        if self._compiled.in_flight:
             # Accept no new requests meanwhile. An in-process caller may send its next request as
             # soon as it gets a reply, and that request would use the outdated routes.
             self._is_draining = True
             try:
-                self._compiled.leave()
+                self._compiled.hand_over()
                 self.end()
             finally:
                 self._is_draining = False
         self._has_routes = False
 
     def on_tick(self, now: float) -> None:
-        if self._compiled.under_way:
-            self._compiled.leave_late(now, self._server.settings.times.tick_s)
+        if self._compiled.in_flight:
+            self._compiled.hand_over_late(now, self._server.settings.times.tick_s)
             self.end()
         speculation = self._server.coordinator.speculation
-        for index, count, took_s in self._compiled.paces():
+        for index, count, took_s in self._compiled.mint_latencies():
             speculation.on_latencies(self._nodes[index], count, took_s)
             self._connect(index)
 
@@ -266,7 +266,9 @@ class CoordinatorFastPath:
                 connection.interceptor = NodeFrames(self, compiled, index)
         epochs = routing.ring.route_epochs
         routes = tuple(map(self._encode_route, routing.routes, epochs))
-        compiled.know(tuple(routing.ring.route_keys_of(range(routing.ring.partitions))), routes)
+        compiled.set_routes(
+            tuple(routing.ring.route_keys_of(range(routing.ring.partitions))), routes
+        )
         has_exact = server.exact_requests.has_quorum_reads
         compiled.exact_quorum = routing.settings.n // 2 + 1 if has_exact else 0
         self._has_routes = True
@@ -299,8 +301,8 @@ class ClientFrames:
         server: CoordinatorServer,
         connection: Connection,
     ) -> None:
-        self.take = partial(compiled.ask_payload, self._admit)
-        self.take_frames = partial(compiled.ask_frames, self._admit)
+        self.take = partial(compiled.submit_payload, self._admit)
+        self.take_frames = partial(compiled.submit_frames, self._admit)
         self.end = compiled.end_chunk
         self.lend, self.take_back = fast_path.lend, fast_path.take_back
         self.admit_guests = fast_path.admit_guests

@@ -40,7 +40,7 @@ class NodeFastPath:
             sent = self._server.on_fast_path(connection, done)
         held = runtime.monotonic() - self._began
         if sent:
-            self._compiled.note_left(sent, held)
+            self._compiled.record_latency(sent, held)
         if held > self._server.longest_stall_s:
             self._server.longest_stall_s = held
 

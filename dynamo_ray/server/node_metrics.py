@@ -52,11 +52,13 @@ class NodeMetrics:
 
     def on_sent(self, frames: bytes, took_s: float) -> None:
         if self._compiled is not None:
-            self._compiled.note_left(frames, took_s)
+            self._compiled.record_latency(frames, took_s)
 
     def metrics(self) -> dict[str, Rows]:
         took = dict(self._latencies)
-        for kind, row in zip(FAST, self._compiled.took() if self._compiled else (), strict=False):
+        for kind, row in zip(
+            FAST, self._compiled.latencies() if self._compiled else (), strict=False
+        ):
             took[kind] = took.get(kind, Histogram()) + Histogram(*row)
         refused = dict.fromkeys(_BASE_CODES, 0) | self._refused
         return {

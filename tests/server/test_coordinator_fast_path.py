@@ -640,7 +640,7 @@ def test_coordinator_fast_path_survives_damaged_replies(clock: Clock) -> None:
             coordinator_fast_path: Any = cluster.server._fast_path
             for number in range(4):
                 cluster.ask(number, request(rng, keys, [], 1.0))
-            while cluster.waiting and coordinator_fast_path.under_way:
+            while cluster.waiting and coordinator_fast_path.in_flight:
                 node, _, _, frame = cluster.waiting.pop()
                 payload = bytearray(cluster.nodes[node].ask(frame)[HEADER_BYTES:])
                 if rng.random() < 0.3:
@@ -656,9 +656,9 @@ def test_coordinator_fast_path_survives_damaged_replies(clock: Clock) -> None:
                     _, kind, *fields = msgpack.unpackb(payload)
                     assert not isinstance(from_fields(kind, fields), Refused)
                 cluster.gather_all()
-            coordinator_fast_path._compiled.leave()
+            coordinator_fast_path._compiled.hand_over()
             coordinator_fast_path._compiled.end()
-            assert not coordinator_fast_path.under_way
+            assert not coordinator_fast_path.in_flight
         assert taken > 100 and left > 100
 
     asyncio.run(scenario())
@@ -681,12 +681,12 @@ def test_request_is_answered_or_handed_over_if_an_allocation_fails(clock: Clock)
             front.begin(clock.now, WALL_MS)
             memory.set_nomemory(failing, failing + 1)
             try:
-                is_begun = front.ask(ticket, columns, ClientPut.KIND, False, 1)
+                is_begun = front.submit(ticket, columns, ClientPut.KIND, False, 1)
             except MemoryError:
                 is_begun = False
             memory.remove_mem_hooks()
             if not is_begun:
-                assert front.under_way == 0
+                assert front.in_flight == 0
                 continue
             first = front.end()
             cluster.gather_all()
@@ -702,7 +702,7 @@ def test_request_is_answered_or_handed_over_if_an_allocation_fails(clock: Clock)
                 for reply in replies:
                     front.take(*reply)
             memory.remove_mem_hooks()
-            front.leave()
+            front.hand_over()
             answers, left = first or front.end()
             assert len(answers) + sum(not is_answered for _, is_answered, *_ in left) == 1, failing
             failed.append(not answers)
@@ -731,7 +731,7 @@ def test_call_is_sent_or_its_connection_closed_if_an_allocation_fails(
             connections = [cluster.server.peers[node].connection for node in NODES]
             front.begin(clock.now, WALL_MS)
             keys = tuple(b"key %d" % i for i in range(99))
-            assert front.ask(ticket, (keys,), ClientGet.KIND, False, 2)
+            assert front.submit(ticket, (keys,), ClientGet.KIND, False, 2)
             with contextlib.suppress(MemoryError):
                 memory.set_nomemory(failing, failing + 1)
                 front.end()

@@ -221,12 +221,12 @@ def test_quorum_reads_stop_while_a_node_has_an_earlier_level(tmp_path: Path) -> 
             await asyncio.sleep(0.2)  # until the third owner has voted
 
             async def fast_reads() -> int:
-                before = server._fast_path.ends()[2][0]
+                before = server._fast_path.stats()[2][0]
                 for _ in range(5):
                     found = await client.exact.get("key")
                     assert (found.value, found.version) == (b"value", written.version)
                     assert 50 < found.left_s < 100
-                return server._fast_path.ends()[2][0] - before
+                return server._fast_path.stats()[2][0] - before
 
             assert await fast_reads() == 5
             record = cluster.nodes["n1"].record

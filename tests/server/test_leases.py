@@ -124,7 +124,7 @@ def test_requests_in_leases_are_counted_logged_and_recovered(tmp_path, monkeypat
             assert coordinator.requests - before == 600
             assert coordinator.coordinator.missed.reads == 300
             assert coordinator.in_flight == coordinator.coordinator._limit.in_progress == 0
-            assert coordinator._fast_path.ends()[0][0] == 300
+            assert coordinator._fast_path.stats()[0][0] == 300
             held = {name: states_of(node) for name, node in cluster.nodes.items()}
             for name, node in cluster.nodes.items():
                 size = sum(len(key) + len(state) for key, state in held[name].items())
