@@ -139,7 +139,29 @@ static inline bool is_for_guests(const Front *front) {
     return front->lease.lease != NULL && front->lease.lease->has_guests;
 }
 
-/* ---- front.c */
+/* ---- front_peers.c */
+
+/* Prepare a connection for sending. Returns false if it is busy or closed, or on error. */
+bool open_peer(Front *front, Peer *peer);
+
+/* Flush the buffered messages to all nodes. If a send fails, abort that connection, because its
+ * call ids must not be reused. The state machines then learn that the calls were not sent. */
+bool flush_peers(Front *front);
+
+/* Forget all routes. */
+void free_routes(Front *front);
+
+/* Methods of the Python type. */
+PyObject *front_connect(Front *front, PyObject *args);
+PyObject *front_set_routes(Front *front, PyObject *args);
+
+/* Intern the Python names that this file uses. Returns false on error. */
+bool init_peer_names(void);
+
+/* ---- front_requests.c */
+
+/* Intern the Python names that this file uses. Returns false on error. */
+bool init_request_names(void);
 
 /* Return a request's weight for admission control: KEY_COST per key plus the size of the values. */
 uint64_t weight_of(const ClientRequest *request);
@@ -150,11 +172,56 @@ Pending *prepare(Front *front);
 /* Make a request own a copy of the payload that its rows point into. Returns false on error. */
 bool copy_payload(Pending *req, Slice payload);
 
-/* Begin a prepared request, and buffer its first messages. */
-void start_pending(Front *front, Pending *req);
+/* Methods of the Python type. */
+PyObject *front_submit(Front *front, PyObject *args);
+PyObject *front_submit_frames(Front *front, PyObject *const *args, Py_ssize_t count);
+PyObject *front_submit_payload(Front *front, PyObject *const *args, Py_ssize_t count);
+
+/* ---- front_messages.c */
+
+/* Buffer the merges of a minted group. Returns false if out of memory. */
+bool send_merges(Front *front, Group *group);
+
+/* Return the kind of the message with which a get asks the owners. */
+int fetch_kind(const Pending *req);
+
+/* Buffer a request's first messages. Returns false if out of memory. */
+bool send_all(Front *front, Pending *req);
+
+/* ---- front_replies.c */
 
 /* Process a node's reply. Returns 1 if done, 0 if the slow path is needed, and -1 on error. */
 int handle_reply(Front *front, Peer *peer, const uint8_t *payload, size_t size);
+
+/* Methods of the Python type. */
+PyObject *front_take(Front *front, PyObject *const *args, Py_ssize_t count);
+PyObject *front_take_frames(Front *front, PyObject *const *args, Py_ssize_t count);
+
+/* ---- front_pending.c */
+
+/* Remove a request from a list. */
+void list_remove(List *list, Pending *req);
+
+/* Free a request, and stop waiting for its calls. */
+void free_pending(Front *front, Pending *req);
+
+/* Queue a request for handover to the slow path, which happens at the next `end`. */
+void hand_over(Front *front, Pending *req);
+
+/* Begin a prepared request, and buffer its first messages. */
+void start_pending(Front *front, Pending *req);
+
+/* List the messages sent for a request that is being handed over to the slow path. Each is
+ * (connection index, kind, first key, call id, reply time or 0, reply payload or None). The payload
+ * is always None for a Merge, because all its replies are identical. */
+PyObject *messages_of(const Pending *req);
+
+/* Free all requests in a list. */
+void free_list(Front *front, List *list);
+
+/* Methods of the Python type. */
+PyObject *front_hand_over(Front *front, PyObject *unused);
+PyObject *front_hand_over_late(Front *front, PyObject *args);
 
 /* ---- front_answers.c */
 

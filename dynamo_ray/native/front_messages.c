@@ -1,0 +1,115 @@
+/* Encodes a coordinator's messages to nodes; core/messages/messages.py defines their columns. */
+#include "front.h"
+
+/* Write the fields of a message that precede its keys. The message expires after `timeout_s`. */
+static size_t begin_message(Peer *peer, Group *group, size_t fields, uint64_t kind,
+                            double timeout_s) {
+    size_t start = begin_frame(&peer->out, fields, peer->last + 2, kind);
+    put_uint(&peer->out, (uint64_t)(peer->clock_ms + (int64_t)(timeout_s * 1000)));
+    put_bytes(&peer->out, group->route->epoch, EPOCH_SIZE);
+    return start;
+}
+
+/* Finish a message and record its call. If out of memory, discard it and return false. */
+static bool end_message(Peer *peer, Group *group, uint32_t owner, size_t start) {
+    if (!end_frame(&peer->out, start) || !add_call(&peer->calls, peer->last + 2, group, owner)) {
+        peer->out.size = start;
+        peer->out.failed = false;
+        return false;
+    }
+    peer->last += 2;
+    group->messages[owner].call = peer->last;
+    group->messages[owner].replied_at = 0;
+    group->sent++;
+    return true;
+}
+
+static void put_keys(Buffer *out, const Group *group) {
+    const Row *rows = group->req->rows;
+    put_array(out, group->count);
+    for (size_t i = 0; i < group->count; i++) {
+        const Slice *key = &rows[group->rows[i]].key;
+        put_bytes(out, key->ptr, key->size);
+    }
+    put_array(out, group->count);
+    for (size_t i = 0; i < group->count; i++) put_uint(out, rows[group->rows[i]].partition);
+}
+
+/* Write each row's `value`, which is a value for a Mint and a state for a Merge. */
+static void put_values(Buffer *out, const Group *group) {
+    const Row *rows = group->req->rows;
+    put_array(out, group->count);
+    for (size_t i = 0; i < group->count; i++) {
+        const Slice *value = &rows[group->rows[i]].value;
+        put_bytes(out, value->ptr, value->size);
+    }
+}
+
+static bool send_mint(Front *front, Group *group) {
+    Peer *peer = &front->peers[group->route->owners[0]];
+    double left_s = group->req->deadline - front->now;
+    /* Leave enough time to try another owner if this one is slow. */
+    bool has_next_owner = group->route->copies > 1 && group->count <= MAX_MINT_KEYS;
+    if (has_next_owner && peer->start_s < left_s) left_s = peer->start_s;
+    size_t start = begin_message(peer, group, 11, MINT, left_s);
+    Buffer *out = &peer->out;
+    put_keys(out, group);
+    put_values(out, group);
+    put_array(out, group->count);
+    for (size_t i = 0; i < group->count; i++) put_bytes(out, NULL, 0); /* no context */
+    put_array(out, group->count);
+    for (size_t i = 0; i < group->count; i++)
+        put_bytes(out, group->req->rows[group->rows[i]].put_id.ptr, PUT_ID_SIZE);
+    put_array(out, group->count);
+    for (size_t i = 0; i < group->count; i++) put_uint(out, 0); /* no TTL */
+    put_bytes(out, EMPTY_CLOCK, 0);                             /* no hint */
+    return end_message(peer, group, 0, start);
+}
+
+bool send_merges(Front *front, Group *group) {
+    Buffer *body = &front->body;
+    clear_buffer(body);
+    put_keys(body, group);
+    put_values(body, group);
+    put_bytes(body, EMPTY_CLOCK, 0); /* no hint */
+    put_bool(body, false);           /* the reply need not wait for an fsync */
+    double left_s = group->req->deadline - front->now;
+    for (uint32_t i = 1; i < group->route->copies; i++) {
+        Peer *peer = &front->peers[group->route->owners[i]];
+        size_t start =
+            begin_message(peer, group, 9, MERGE, (left_s > 0 ? left_s : 0) + front->linger_s);
+        uint8_t *pos = body->failed ? NULL : reserve(&peer->out, body->size);
+        if (pos == NULL) {
+            peer->out.size = start;
+            peer->out.failed = false;
+            return false;
+        }
+        memcpy(pos, body->ptr, body->size);
+        peer->out.size += body->size;
+        if (!end_message(peer, group, i, start)) return false;
+    }
+    return true;
+}
+
+int fetch_kind(const Pending *req) {
+    return req->kind == CLIENT_EXACT ? FETCH_EXACT : FETCH;
+}
+
+static bool send_fetches(Front *front, Group *group) {
+    double left_s = group->req->deadline - front->now;
+    for (uint32_t i = 0; i < group->route->copies; i++) {
+        Peer *peer = &front->peers[group->route->owners[i]];
+        size_t start = begin_message(peer, group, 6, fetch_kind(group->req), left_s);
+        put_keys(&peer->out, group);
+        if (!end_message(peer, group, i, start)) return false;
+    }
+    return true;
+}
+
+bool send_all(Front *front, Pending *req) {
+    for (size_t g = 0; g < req->group_count; g++) {
+        Group *group = &req->groups[g];
+        if (!(is_put(req) ? send_mint(front, group) : send_fetches(front, group))) return false;
+    }
+    return true;
+}

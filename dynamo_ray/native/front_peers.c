@@ -1,0 +1,168 @@
+/* A coordinator's connections to nodes, and the routes that say which of them own a key. */
+#include "front.h"
+
+static PyObject *send_now, *open_calls, *abort_now; /* methods of wire/connections.py */
+
+bool init_peer_names(void) {
+    open_calls = PyUnicode_InternFromString("open_calls");
+    send_now = PyUnicode_InternFromString("send_now");
+    abort_now = PyUnicode_InternFromString("abort");
+    return open_calls != NULL && send_now != NULL && abort_now != NULL;
+}
+
+bool open_peer(Front *front, Peer *peer) {
+    if (peer->is_open) return true;
+    if (peer->connection == NULL) return false;
+    const Lease *lease = front->lease.lease;
+    if (is_for_guests(front) && (peer->link == NULL || !peer->link->loan.is_active)) return false;
+    int is_borrowed = lease != NULL && peer->link != NULL ? borrow_link(peer->link) : 0;
+    if (is_borrowed) {
+        const Loan *loan = &peer->link->loan;
+        peer->last = loan->last;
+        peer->clock_ms = (int64_t)remote_now_ms(loan, front->now);
+        peer->is_open = is_borrowed == 1 && peer->clock_ms >= 0;
+        return peer->is_open;
+    }
+    PyObject *result = PyObject_CallMethodNoArgs(peer->connection, open_calls);
+    if (result == NULL) return false;
+    if (result != Py_None) {
+        unsigned long long last;
+        long long clock_ms;
+        if (PyArg_ParseTuple(result, "KL", &last, &clock_ms) && clock_ms >= 0) {
+            peer->last = last;
+            peer->clock_ms = clock_ms;
+            peer->is_open = true;
+        }
+    }
+    Py_DECREF(result);
+    return peer->is_open;
+}
+
+bool flush_peers(Front *front) {
+    bool ok = true;
+    for (size_t i = 0; i < front->peer_count; i++) {
+        Peer *peer = &front->peers[i];
+        if (!peer->is_open) continue;
+        peer->is_open = false;
+        if (peer->out.size == 0) continue;
+        PyObject *connection = Py_NewRef(peer->connection);
+        PyObject *frames =
+            PyBytes_FromStringAndSize((const char *)peer->out.ptr, (Py_ssize_t)peer->out.size);
+        PyObject *last = PyLong_FromUnsignedLongLong(peer->last), *rc = NULL;
+        clear_buffer(&peer->out);
+        if (frames != NULL && last != NULL)
+            rc = PyObject_CallMethodObjArgs(connection, send_now, frames, last, NULL);
+        Py_XDECREF(frames);
+        Py_XDECREF(last);
+        if (rc == NULL) {
+            PyErr_WriteUnraisable(connection);
+            rc = PyObject_CallMethodNoArgs(connection, abort_now);
+        }
+        Py_DECREF(connection);
+        Py_XDECREF(rc);
+        ok = ok && rc != NULL;
+    }
+    return ok;
+}
+
+/* connect(index, connection or None, start_s, late_s, link=None): see Peer. */
+PyObject *front_connect(Front *front, PyObject *args) {
+    unsigned int pos;
+    PyObject *connection, *link = Py_None;
+    double start_s, late_s;
+    if (!PyArg_ParseTuple(args, "IOdd|O", &pos, &connection, &start_s, &late_s, &link)) return NULL;
+    if (pos >= 1 << 16) {
+        PyErr_SetString(PyExc_ValueError, "the connection index must be below 65536");
+        return NULL;
+    }
+    if (pos >= front->peer_count) {
+        Peer *peers = PyMem_Realloc(front->peers, (pos + 1) * sizeof(Peer));
+        if (peers == NULL) return PyErr_NoMemory();
+        memset(peers + front->peer_count, 0, (pos + 1 - front->peer_count) * sizeof(Peer));
+        front->peers = peers;
+        front->peer_count = pos + 1;
+    }
+    Peer *peer = &front->peers[pos];
+    if (connection != peer->connection && (peer->is_open || peer->calls.count)) {
+        PyErr_SetString(PyExc_RuntimeError, "cannot replace a connection that has calls in flight");
+        return NULL;
+    }
+    Py_XSETREF(peer->connection, connection == Py_None ? NULL : Py_NewRef(connection));
+    Py_XSETREF(peer->link, Py_IS_TYPE(link, &LinkType) ? (Link *)Py_NewRef(link) : NULL);
+    peer->start_s = start_s;
+    peer->late_s = late_s;
+    Py_RETURN_NONE;
+}
+
+void free_routes(Front *front) {
+    PyMem_Free(front->routes);
+    PyMem_Free(front->route_of);
+    PyMem_Free(front->route_keys);
+    PyMem_Free(front->used_routes);
+    front->routes = NULL;
+    front->route_of = front->route_keys = front->used_routes = NULL;
+    front->route_count = front->partitions = 0;
+}
+
+static bool read_route(Front *front, Route *route, PyObject *spec) {
+    const char *epoch;
+    Py_ssize_t epoch_size;
+    PyObject *owners;
+    int accepts;
+    if (!PyArg_ParseTuple(spec, "y#O!i", &epoch, &epoch_size, &PyTuple_Type, &owners, &accepts))
+        return false;
+    size_t copies = (size_t)PyTuple_GET_SIZE(owners);
+    memset(route, 0, sizeof *route);
+    if (epoch_size != EPOCH_SIZE || copies > MAX_COPIES) return true; /* slow path only */
+    memcpy(route->epoch, epoch, EPOCH_SIZE);
+    for (size_t i = 0; i < copies; i++) {
+        size_t peer = PyLong_AsSize_t(PyTuple_GET_ITEM(owners, (Py_ssize_t)i));
+        if (PyErr_Occurred()) return false;
+        if (peer >= front->peer_count) {
+            PyErr_SetString(PyExc_IndexError,
+                "a route has an unknown connection index; call connect() first");
+            return false;
+        }
+        route->owners[i] = (uint32_t)peer;
+    }
+    route->copies = (uint32_t)copies;
+    route->accepts = accepts <= GETS ? GETS : accepts == SLOPPY ? SLOPPY : ALL;
+    return true;
+}
+
+/* set_routes(route index per partition, routes): each route is (epoch, connection indexes of the
+ * healthy owners, kinds of requests accepted). No request may be in flight. */
+PyObject *front_set_routes(Front *front, PyObject *args) {
+    PyObject *route_ids, *routes;
+    if (!PyArg_ParseTuple(args, "O!O!", &PyTuple_Type, &route_ids, &PyTuple_Type, &routes))
+        return NULL;
+    if (front->open.first != NULL || front->handover.first != NULL) {
+        PyErr_SetString(PyExc_RuntimeError, "cannot change routes while requests are in flight");
+        return NULL;
+    }
+    size_t partitions = (size_t)PyTuple_GET_SIZE(route_ids),
+        count = (size_t)PyTuple_GET_SIZE(routes);
+    free_routes(front);
+    front->routes = PyMem_Calloc(count + 1, sizeof(Route));
+    front->route_of = PyMem_Calloc(partitions + 1, sizeof(uint32_t));
+    front->route_keys = PyMem_Calloc(count + 1, sizeof(uint32_t));
+    front->used_routes = PyMem_Calloc(count + 1, sizeof(uint32_t));
+    bool ok = front->routes && front->route_of && front->route_keys && front->used_routes;
+    if (!ok) PyErr_NoMemory();
+    for (size_t i = 0; ok && i < count; i++)
+        ok = read_route(front, &front->routes[i], PyTuple_GET_ITEM(routes, (Py_ssize_t)i));
+    for (size_t i = 0; ok && i < partitions; i++) {
+        size_t route = PyLong_AsSize_t(PyTuple_GET_ITEM(route_ids, (Py_ssize_t)i));
+        ok = !PyErr_Occurred() && route < count;
+        front->route_of[i] = (uint32_t)route;
+    }
+    if (!ok) {
+        free_routes(front);
+        if (!PyErr_Occurred()) PyErr_SetString(PyExc_IndexError,
+            "a partition's route index is out of range");
+        return NULL;
+    }
+    front->route_count = count;
+    front->partitions = (uint32_t)partitions;
+    Py_RETURN_NONE;
+}

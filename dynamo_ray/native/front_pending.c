@@ -1,0 +1,102 @@
+/* Tracks a coordinator's requests in flight, and hands them over to the slow path. */
+#include "front.h"
+
+static void list_append(List *list, Pending *req) {
+    req->prev = list->last;
+    req->next = NULL;
+    *(list->last != NULL ? &list->last->next : &list->first) = req;
+    list->last = req;
+}
+
+void list_remove(List *list, Pending *req) {
+    *(req->prev != NULL ? &req->prev->next : &list->first) = req->next;
+    *(req->next != NULL ? &req->next->prev : &list->last) = req->prev;
+}
+
+void free_pending(Front *front, Pending *req) {
+    front->in_flight--;
+    if (!req->is_answered) front->unanswered--;
+    for (size_t g = 0; g < req->group_count; g++) {
+        Group *group = &req->groups[g];
+        for (uint32_t i = 0; i < group->sent; i++) {
+            if (group->messages[i].replied_at == 0)
+                remove_call(&front->peers[group->route->owners[i]].calls, group->messages[i].call);
+            Py_XDECREF(group->messages[i].reply);
+        }
+        Py_XDECREF(group->reply);
+    }
+    Py_XDECREF(req->handle);
+    Py_XDECREF(req->client);
+    Py_DECREF(req->source);
+    PyMem_Free(req);
+}
+
+void hand_over(Front *front, Pending *req) {
+    req->handed_over = true;
+    list_remove(&front->open, req);
+    list_append(&front->handover, req);
+}
+
+void start_pending(Front *front, Pending *req) {
+    front->in_flight++;
+    front->unanswered++;
+    list_append(&front->open, req);
+    if (!send_all(front, req)) hand_over(front, req); /* out of memory: use the slow path */
+}
+
+PyObject *messages_of(const Pending *req) {
+    PyObject *messages = PyList_New(0);
+    for (size_t g = 0; messages != NULL && g < req->group_count; g++) {
+        const Group *group = &req->groups[g];
+        const Slice *key = &req->rows[group->rows[0]].key;
+        for (uint32_t i = 0; messages != NULL && i < group->sent; i++) {
+            int kind = !is_put(req) ? fetch_kind(req) : i == 0 ? MINT : MERGE;
+            bool has_reply = group->messages[i].replied_at > 0 && kind != MERGE;
+            PyObject *reply = group->messages[i].reply ? group->messages[i].reply : group->reply;
+            PyObject *message = Py_BuildValue(
+                "Iiy#KdO", group->route->owners[i], kind, key->ptr, (Py_ssize_t)key->size,
+                (unsigned long long)group->messages[i].call, group->messages[i].replied_at,
+                has_reply ? reply : Py_None);
+            if (message == NULL || PyList_Append(messages, message)) Py_CLEAR(messages);
+            Py_XDECREF(message);
+        }
+    }
+    return messages;
+}
+
+PyObject *front_hand_over(Front *front, PyObject *Py_UNUSED(unused)) {
+    while (front->open.first != NULL) hand_over(front, front->open.first);
+    Py_RETURN_NONE;
+}
+
+/* Return whether a mint is overdue at time `now`, so that another owner should be tried. */
+static bool is_mint_late(const Front *front, const Pending *req, double now) {
+    for (size_t g = 0; is_put(req) && g < req->group_count; g++) {
+        const Group *group = &req->groups[g];
+        if (group->replies || group->route->copies < 2 || group->count > MAX_MINT_KEYS) continue;
+        if (req->start_time + front->peers[group->route->owners[0]].late_s <= now) return true;
+    }
+    return false;
+}
+
+/* hand_over_late(now, tick_s): requests that are merely slow stay on the fast path, because
+ * handing them over would slow a busy coordinator down further. */
+PyObject *front_hand_over_late(Front *front, PyObject *args) {
+    double now, tick_s;
+    if (!PyArg_ParseTuple(args, "dd", &now, &tick_s)) return NULL;
+    for (Pending *req = front->open.first, *next; req != NULL; req = next) {
+        next = req->next;
+        bool is_late = req->deadline <= now + tick_s || is_mint_late(front, req, now + tick_s);
+        if (req->is_answered) is_late = req->answered_at + tick_s <= now;
+        if (is_late) hand_over(front, req);
+    }
+    Py_RETURN_NONE;
+}
+
+void free_list(Front *front, List *list) {
+    while (list->first != NULL) {
+        Pending *req = list->first;
+        list_remove(list, req);
+        free_pending(front, req);
+    }
+}

@@ -1,0 +1,162 @@
+/* Processes the replies of nodes. Handlers return 1 if done, 0 if the slow path is needed, and -1
+ * on error. */
+#include "front.h"
+
+#include <math.h>
+
+/* Copy a reply's payload, and redirect the rows' state pointers into the copy. */
+static bool save_reply(Group *group, const uint8_t *payload, size_t size) {
+    group->reply = PyBytes_FromStringAndSize((const char *)payload, (Py_ssize_t)size);
+    if (group->reply == NULL) return false;
+    const uint8_t *copy = (const uint8_t *)PyBytes_AS_STRING(group->reply);
+    for (size_t i = 0; i < group->count; i++) {
+        Slice *state = &group->req->rows[group->rows[i]].value;
+        if (state->ptr != NULL) state->ptr = copy + (state->ptr - payload);
+    }
+    return true;
+}
+
+static int on_minted(Front *front, Group *group, Reader *reader, const uint8_t *payload) {
+    if (read_array(reader) != group->count) return 0;
+    for (size_t i = 0; i < group->count; i++) {
+        Slice state = read_bytes(reader);
+        if (reader->failed || state.ptr == NULL || clock_end(state.ptr, state.size) == 0) return 0;
+        group->req->rows[group->rows[i]].value = state;
+    }
+    /* Expect no contexts (each equals its state's clock) and no refused keys. */
+    if (read_array(reader) != 0 || read_array(reader) != 0) return 0;
+    if (reader->failed || reader->ptr != reader->end) return 0;
+    for (uint32_t i = 1; i < group->route->copies; i++)
+        if (!open_peer(front, &front->peers[group->route->owners[i]]))
+            return PyErr_Occurred() ? -1 : 0;
+    return save_reply(group, payload, (size_t)(reader->end - payload)) ? 1 : -1;
+}
+
+static int on_fetched(Group *group, Reader *reader, const uint8_t *payload) {
+    size_t body_at = (size_t)(reader->ptr - payload), size = remaining(reader);
+    if (group->reply != NULL) { /* all replies must be equal */
+        const char *first = PyBytes_AS_STRING(group->reply) + group->body_at;
+        return size == (size_t)PyBytes_GET_SIZE(group->reply) - group->body_at &&
+               memcmp(first, reader->ptr, size) == 0;
+    }
+    if (read_array(reader) != group->count) return 0;
+    for (size_t i = 0; i < group->count; i++) {
+        Slice state = read_bytes(reader);
+        if (reader->failed) return 0;
+        if (state.ptr != NULL && clock_end(state.ptr, state.size) == 0) return 0;
+        group->req->rows[group->rows[i]].value = state;
+    }
+    /* The flag is false if the node may lack some of the partition's data. */
+    if (!read_bool(reader) || reader->failed || reader->ptr != reader->end) return 0;
+    group->body_at = body_at;
+    return save_reply(group, payload, body_at + size) ? 1 : -1;
+}
+
+/* Only the first majority of replies to a FetchExact counts. */
+static bool is_surplus(const Group *group) {
+    return group->req->kind == CLIENT_EXACT && group->replies >= group->req->quorum;
+}
+
+static int on_fetched_exact(Group *group, uint32_t owner, Reader *reader, const uint8_t *payload) {
+    size_t size = (size_t)(reader->end - payload);
+    if (is_surplus(group)) return 1;
+    if (!check_readings(group, reader)) return 0;
+    if (group->reply == NULL) return save_reply(group, payload, size) ? 1 : -1;
+    /* A handover needs this owner's ages too. */
+    PyObject *copy = PyBytes_FromStringAndSize((const char *)payload, (Py_ssize_t)size);
+    group->messages[owner].reply = copy;
+    return copy != NULL ? 1 : -1;
+}
+
+static void record_mint_rtt(Front *front, Peer *peer, const Pending *req) {
+    if (peer->mints < MAX_SAMPLES) peer->rtt_s[peer->mints] = (float)(front->now - req->start_time);
+    peer->mints++;
+}
+
+/* Process a node's reply to `call`. The reader is positioned just after the call id. */
+static int on_reply(Front *front, Peer *peer, Call call, size_t fields, Reader *reader,
+                    const uint8_t *payload) {
+    Group *group = call.group;
+    Pending *req = group->req;
+    uint64_t kind = read_uint(reader);
+    int rc = 0;
+    if (req->kind == CLIENT_GET)
+        rc = fields == 4 && kind == FETCHED ? on_fetched(group, reader, payload) : 0;
+    else if (req->kind == CLIENT_EXACT)
+        rc = fields == 4 && kind == FETCHED_EXACT
+                 ? on_fetched_exact(group, call.owner, reader, payload) : 0;
+    else if (call.owner == 0)
+        rc = fields == 5 && kind == MINTED ? on_minted(front, group, reader, payload) : 0;
+    else rc = fields == 2 && kind == MERGED && !reader->failed && reader->ptr == reader->end;
+    if (rc != 1) return rc;
+    remove_call(&peer->calls, call.id);
+    /* A handover replays replies by time, and a surplus one must come last even in a tie. */
+    group->messages[call.owner].replied_at = is_surplus(group) ? INFINITY : front->now;
+    group->replies++;
+    bool ok = true;
+    if (is_put(req) && call.owner == 0) {
+        record_mint_rtt(front, peer, req);
+        ok = send_merges(front, group);
+    }
+    if (ok && group->replies == req->quorum) ok = answer(front, req);
+    if (!ok) { /* the slow path continues the request, including this reply */
+        PyErr_Clear();
+        hand_over(front, req);
+    } else if (group->replies == group->route->copies && --req->incomplete == 0) {
+        list_remove(&front->open, req);
+        free_pending(front, req);
+    }
+    return 1;
+}
+
+int handle_reply(Front *front, Peer *peer, const uint8_t *payload, size_t size) {
+    Reader reader = {payload, payload + size, false};
+    size_t fields = read_array(&reader);
+    uint64_t id = read_uint(&reader);
+    const Call *call = reader.failed ? NULL : find_call(&peer->calls, id);
+    int rc = 0;
+    if (call != NULL && !call->group->req->handed_over) {
+        Pending *req = call->group->req;
+        rc = on_reply(front, peer, *call, fields, &reader, payload);
+        if (rc != 1) hand_over(front, req);
+    }
+    return rc;
+}
+
+/* Parse the arguments of `take` and `take_frames`: a connection index and the received bytes. */
+static Peer *parse_peer_args(Front *front, PyObject *const *args, Py_ssize_t count,
+                             Py_buffer *bytes) {
+    size_t pos = count == 2 ? PyLong_AsSize_t(args[0]) : front->peer_count;
+    if (PyErr_Occurred()) return NULL;
+    if (pos >= front->peer_count) {
+        PyErr_SetString(PyExc_IndexError,
+            "expected a valid connection index and the received bytes");
+        return NULL;
+    }
+    return PyObject_GetBuffer(args[1], bytes, PyBUF_SIMPLE) ? NULL : &front->peers[pos];
+}
+
+PyObject *front_take(Front *front, PyObject *const *args, Py_ssize_t count) {
+    Py_buffer bytes;
+    Peer *peer = parse_peer_args(front, args, count, &bytes);
+    if (peer == NULL) return NULL;
+    int rc = handle_reply(front, peer, bytes.buf, (size_t)bytes.len);
+    PyBuffer_Release(&bytes);
+    return rc < 0 ? NULL : PyBool_FromLong(rc);
+}
+
+PyObject *front_take_frames(Front *front, PyObject *const *args, Py_ssize_t count) {
+    Py_buffer bytes;
+    Peer *peer = parse_peer_args(front, args, count, &bytes);
+    if (peer == NULL) return NULL;
+    const uint8_t *pos = bytes.buf, *end = pos + bytes.len;
+    Slice payload;
+    int rc = 1;
+    while (rc == 1 && (payload = frame_payload(pos, (size_t)(end - pos))).ptr != NULL) {
+        rc = handle_reply(front, peer, payload.ptr, payload.size);
+        if (rc == 1) pos = payload.ptr + payload.size;
+    }
+    size_t consumed = (size_t)(pos - (const uint8_t *)bytes.buf);
+    PyBuffer_Release(&bytes);
+    return rc < 0 ? NULL : PyLong_FromSize_t(consumed);
+}

@@ -1,0 +1,213 @@
+/* Starts a client's request: groups its keys by route, in order of first appearance. */
+#include "front.h"
+
+static PyObject *deadline; /* attribute of the caller's handle */
+
+bool init_request_names(void) {
+    deadline = PyUnicode_InternFromString("deadline");
+    return deadline != NULL;
+}
+
+/* Map a key's MD5 digest to its partition: floor(digest / 2^128 * number of partitions). */
+static uint32_t partition_of(const Front *front, const uint8_t digest[16]) {
+    uint64_t carry = 0;
+    for (int i = 12; i >= 0; i -= 4)
+        carry = (read_u32(digest + i) * (uint64_t)front->partitions + carry) >> 32;
+    return (uint32_t)carry;
+}
+
+static void find_partitions(const Front *front, Row *rows, size_t count) {
+    uint8_t digests[MD5_LANES][16];
+    const uint8_t *pos[MD5_LANES];
+    size_t size[MD5_LANES];
+    for (size_t first = 0, n; first < count; first += n) {
+        bool all_short = count - first >= MD5_LANES;
+        for (size_t i = 0; all_short && i < MD5_LANES; i++) {
+            pos[i] = rows[first + i].key.ptr;
+            size[i] = rows[first + i].key.size;
+            all_short = size[i] <= MD5_SHORT;
+        }
+        n = all_short ? MD5_LANES : 1;
+        if (all_short) md5_16_x8(digests, pos, size);
+        else md5_16(digests[0], rows[first].key.ptr, rows[first].key.size);
+        for (size_t i = 0; i < n; i++) rows[first + i].partition = partition_of(front, digests[i]);
+    }
+}
+
+/* Count the keys per route. Returns the number of routes used, or 0 if one is unhealthy. */
+static size_t route_rows(Front *front) {
+    size_t groups = 0;
+    for (size_t r = 0; r < front->route_count; r++) front->route_keys[r] = 0;
+    find_partitions(front, front->parsed.rows, front->parsed.count);
+    for (size_t i = 0; i < front->parsed.count; i++) {
+        uint32_t route = front->route_of[front->parsed.rows[i].partition];
+        if (front->routes[route].copies == 0) return 0;
+        if (front->route_keys[route]++ == 0) front->used_routes[groups++] = route;
+    }
+    return groups;
+}
+
+/* Allocate the current request and group its rows by route. Returns NULL if out of memory. */
+static Pending *new_pending(const Front *front, size_t groups) {
+    size_t count = front->parsed.count;
+    size_t head = sizeof(Pending) + groups * sizeof(Group);
+    Pending *req = PyMem_Malloc(head + count * (sizeof(Row) + sizeof(uint32_t)));
+    if (req == NULL) return NULL;
+    memset(req, 0, head);
+    req->rows = (Row *)((uint8_t *)req + head);
+    req->order = (uint32_t *)(req->rows + count);
+    req->count = count;
+    req->group_count = req->open = req->incomplete = groups;
+    memcpy(req->rows, front->parsed.rows, count * sizeof(Row));
+    uint32_t *next = req->order;
+    for (size_t g = 0; g < groups; g++) {
+        uint32_t route = front->used_routes[g];
+        Group *group = &req->groups[g];
+        group->req = req;
+        group->route = &front->routes[route];
+        group->rows = next;
+        group->count = front->route_keys[route];
+        next += group->count;
+        front->route_keys[route] = (uint32_t)(group->rows - req->order); /* now a write cursor */
+    }
+    for (size_t i = 0; i < count; i++)
+        req->order[front->route_keys[front->route_of[req->rows[i].partition]]++] = (uint32_t)i;
+    return req;
+}
+
+uint64_t weight_of(const ClientRequest *request) {
+    uint64_t weight = 0;
+    for (size_t i = 0; i < request->count; i++) weight += KEY_COST + request->rows[i].value.size;
+    return weight;
+}
+
+Pending *prepare(Front *front) {
+    const ClientRequest *request = &front->parsed;
+    bool writes = request->kind == CLIENT_PUT;
+    uint32_t fallback = writes ? front->default_w : front->default_r;
+    uint32_t quorum = request->quorum ? request->quorum : fallback;
+    if (request->kind == CLIENT_EXACT) quorum = front->exact_quorum;
+    size_t groups = front->partitions && quorum ? route_rows(front) : 0;
+    for (size_t g = 0; g < groups; g++) {
+        const Route *route = &front->routes[front->used_routes[g]];
+        bool is_fast = quorum <= route->copies;
+        if (writes) is_fast = is_fast && route->accepts >= (request->is_strict ? ALL : SLOPPY);
+        for (uint32_t i = 0; is_fast && i < (writes ? 1 : route->copies); i++)
+            is_fast = open_peer(front, &front->peers[route->owners[i]]);
+        if (!is_fast) return NULL;
+    }
+    Pending *req = groups ? new_pending(front, groups) : NULL;
+    if (req == NULL) return NULL;
+    req->kind = request->kind;
+    req->quorum = quorum;
+    req->start_time = front->now;
+    req->weight = weight_of(request);
+    return req;
+}
+
+static void move_slice(Slice *slice, const uint8_t *from, const uint8_t *to) {
+    if (slice->ptr != NULL) slice->ptr = to + (slice->ptr - from);
+}
+
+bool copy_payload(Pending *req, Slice payload) {
+    req->source = PyBytes_FromStringAndSize((const char *)payload.ptr, (Py_ssize_t)payload.size);
+    if (req->source == NULL) return false;
+    req->payload = (Slice){(const uint8_t *)PyBytes_AS_STRING(req->source), payload.size};
+    for (size_t i = 0; i < req->count; i++) {
+        move_slice(&req->rows[i].key, payload.ptr, req->payload.ptr);
+        if (!is_put(req)) continue;
+        move_slice(&req->rows[i].value, payload.ptr, req->payload.ptr);
+        move_slice(&req->rows[i].put_id, payload.ptr, req->payload.ptr);
+    }
+    return true;
+}
+
+/* Send a request's first messages. `handle` is the caller's handle, which is returned with the
+ * answer. Returns false with an exception set if `handle.deadline` is not a number. */
+static bool start(Front *front, Pending *req, PyObject *handle, PyObject *source) {
+    PyObject *until = PyObject_GetAttr(handle, deadline);
+    req->deadline = until == NULL ? -1 : PyFloat_AsDouble(until);
+    Py_XDECREF(until);
+    if (PyErr_Occurred()) {
+        PyMem_Free(req);
+        return false;
+    }
+    req->handle = Py_NewRef(handle);
+    req->source = Py_NewRef(source);
+    start_pending(front, req);
+    return true;
+}
+
+/* submit(handle, columns, kind, is_strict, quorum): returns the request's weight, or 0. */
+PyObject *front_submit(Front *front, PyObject *args) {
+    PyObject *handle, *columns;
+    int kind, is_strict;
+    ClientRequest *request = &front->parsed;
+    if (!PyArg_ParseTuple(args, "OO!ipI", &handle, &PyTuple_Type, &columns, &kind, &is_strict,
+                          &request->quorum))
+        return NULL;
+    if (kind != CLIENT_PUT && kind != CLIENT_GET && kind != CLIENT_EXACT) return PyLong_FromLong(0);
+    request->kind = (uint64_t)kind;
+    request->is_strict = is_strict;
+    Pending *req = read_client_columns(request, &front->limits, columns) ? prepare(front) : NULL;
+    if (req == NULL) return PyErr_Occurred() ? NULL : PyLong_FromLong(0);
+    PyObject *result = PyLong_FromUnsignedLongLong(req->weight);
+    if (result == NULL) PyMem_Free(req);
+    if (result == NULL || !start(front, req, handle, columns)) {
+        Py_XDECREF(result);
+        return NULL;
+    }
+    return result;
+}
+
+/* Start the request in `payload`. Returns 1 if started, 0 for the slow path, and -1 on error. */
+static int submit_frame(Front *front, PyObject *admit, PyObject *source, Slice payload) {
+    ClientRequest *request = &front->parsed;
+    if (!read_client_frame(request, &front->limits, payload.ptr, payload.size)) return 0;
+    Pending *req = prepare(front);
+    if (req == NULL) return PyErr_Occurred() ? -1 : 0;
+    req->call = request->call;
+    req->payload = payload;
+    PyObject *handle = PyObject_CallFunction(
+        admit, "KiKK", (unsigned long long)request->call, (int)request->kind,
+        (unsigned long long)req->weight, (unsigned long long)request->expires_ms);
+    if (handle == NULL || handle == Py_None) { /* not admitted yet, or expired */
+        PyMem_Free(req);
+        Py_XDECREF(handle);
+        return handle == NULL ? -1 : 0;
+    }
+    bool ok = start(front, req, handle, source);
+    Py_DECREF(handle);
+    return ok ? 1 : -1;
+}
+
+/* submit_frames(admit, chunk): stops at a non-simple request, or if `admit` returns None. */
+PyObject *front_submit_frames(Front *front, PyObject *const *args, Py_ssize_t count) {
+    if (count != 2 || !PyBytes_CheckExact(args[1])) {
+        PyErr_SetString(PyExc_TypeError, "submit_frames() takes a callable and a bytes object");
+        return NULL;
+    }
+    const uint8_t *begin = (const uint8_t *)PyBytes_AS_STRING(args[1]), *pos = begin;
+    const uint8_t *end = pos + PyBytes_GET_SIZE(args[1]);
+    Slice payload;
+    int rc = 1;
+    while (rc == 1 && (payload = frame_payload(pos, (size_t)(end - pos))).ptr != NULL) {
+        rc = submit_frame(front, args[0], args[1], payload);
+        if (rc == 1) pos = payload.ptr + payload.size;
+    }
+    return rc < 0 ? NULL : PyLong_FromSize_t((size_t)(pos - begin));
+}
+
+/* submit_payload(admit, payload): the caller must have verified the frame's checksum. */
+PyObject *front_submit_payload(Front *front, PyObject *const *args, Py_ssize_t count) {
+    if (count != 2) {
+        PyErr_SetString(PyExc_TypeError, "submit_payload() takes 2 arguments: admit and payload");
+        return NULL;
+    }
+    PyObject *copy = PyBytes_FromObject(args[1]);
+    if (copy == NULL) return NULL;
+    Slice payload = {(const uint8_t *)PyBytes_AS_STRING(copy), (size_t)PyBytes_GET_SIZE(copy)};
+    int rc = submit_frame(front, args[0], copy, payload);
+    Py_DECREF(copy);
+    return rc < 0 ? NULL : PyBool_FromLong(rc);
+}
