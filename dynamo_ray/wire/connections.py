@@ -117,7 +117,9 @@ class Connection(asyncio.Protocol):
         self._reader = FrameReader(options.max_frame_bytes)
         self._out: list[bytes] = []
         self._out_bytes = 0
-        self._write: Callable[[bytes], None] = ignore
+        self._write: Callable[[bytes | memoryview], None] = ignore
+        # The unwritten rest of a chunk, if the transport paused in the middle of it.
+        self._unwritten: bytes | memoryview = b""
         # Writes the bytes that a borrower could not send, which are already encrypted.
         self._write_unsent: Callable[[bytes], None] = ignore
         self._cipher: Cipher | None = None
@@ -173,7 +175,7 @@ class Connection(asyncio.Protocol):
     @property
     def unsent_bytes(self) -> int:
         written = self._transport.get_write_buffer_size() if self._paused else 0
-        return self._out_bytes + written
+        return self._out_bytes + len(self._unwritten) + written
 
     def call(
         self,
@@ -384,6 +386,9 @@ class Connection(asyncio.Protocol):
         self.reclaim()
         if self.closed_by is None:
             self._paused = False  # the transport buffers what it cannot send yet
+            if self._unwritten:
+                self._transport.write(self._unwritten)
+            self._write = self._transport.write
             self.flush()
             self._end(reason)
             self._transport.close()
@@ -402,6 +407,7 @@ class Connection(asyncio.Protocol):
         self._flusher = scheduler_for(self._loop)
         if isinstance(transport, TlsTransport):
             self._cipher, self._write_unsent = transport.cipher, transport.write_records
+            self._write = self._write_pieces
         if (open_link := getattr(self._loop, "open_link", None)) is not None:
             self.link = open_link(self, transport)
             self.interceptor = self._interceptor  # binds it to the link
@@ -440,6 +446,8 @@ class Connection(asyncio.Protocol):
 
     def resume_writing(self) -> None:
         self._paused = False
+        if self._unwritten:
+            self._write_pieces(self._unwritten)
         self.flush()
         self._resume_reading()
 
@@ -457,6 +465,18 @@ class Connection(asyncio.Protocol):
         self._write(out[0] if len(out) == 1 else b"".join(out))
         if self._reading_paused:
             self._loop.call_soon(self._resume_reading)
+
+    def _write_pieces(self, chunk: bytes | memoryview) -> None:
+        """Write `chunk` to a TLS transport in pieces, to limit how much it encrypts and buffers."""
+        size = self._options.high_water_bytes
+        while len(chunk) > size and not self._paused:
+            self._transport.write(memoryview(chunk)[:size])
+            chunk = memoryview(chunk)[size:]
+        if self._paused:
+            self._unwritten = chunk
+        else:
+            self._unwritten = b""
+            self._transport.write(chunk)
 
     def _intercept(self, interceptor: FrameInterceptor, chunk: bytes) -> list[list[Any]]:
         if self._reader.at_boundary:

@@ -149,8 +149,12 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             return
         self.write_records(self._outgoing.read())
         self.cipher = new_cipher(self._tls, self._incoming, self._outgoing)
+        try:
+            self._protocol.connection_made(self)
+        except Exception as error:
+            self._fail_handshake(error)
+            return
         self._is_established = True
-        self._protocol.connection_made(self)
         self._handshake.set_result(None)
         self.data_received(b"")  # records may have followed the handshake's last message
 

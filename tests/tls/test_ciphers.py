@@ -160,3 +160,22 @@ def test_transport_exchanges_data_and_close_notify_with_a_strict_peer(
         assert await received == data
         await net.until(lambda: recorder.lost)
         assert recorder.lost == [None]
+
+
+def test_start_raises_the_error_of_a_protocol_that_refuses_the_connection(on_net, folder):
+    loaded = load_certificates(str(folder)).now()
+
+    class Refusing(Recorder):
+        def connection_made(self, transport):
+            raise OSError("the socket was reset")
+
+    @on_net
+    async def _(net):
+        near, far = socket.socketpair()
+        ends = (
+            TlsTransport(Refusing(), loaded.connecting, HERE),
+            TlsTransport(Recorder(), loaded.accepting),
+        )
+        starts = asyncio.gather(ends[0].start(near), ends[1].start(far), return_exceptions=True)
+        assert str((await asyncio.wait_for(starts, 10))[0]) == "the socket was reset"
+        ends[1].abort()

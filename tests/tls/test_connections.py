@@ -430,3 +430,15 @@ def test_connection_that_accepts_no_data_is_closed(on_net: Any, how: str) -> Non
         there.send(ECHO, [bytes(16_000_000)])
         await net.until(lambda: not there.connected)
         assert "accepted no data" in there.closed_by
+
+
+def test_large_message_is_encrypted_only_as_fast_as_it_is_sent(on_net: Any, how: str) -> None:
+    @on_net
+    async def _(net: Any) -> None:
+        listener = await net.listen(options=speaking(how))
+        connection = await net.connect(listener, CLIENT_S)
+        (there,) = listener.connections
+        connection._transport.pause_reading()
+        there.send(ECHO, [bytes(32_000_000)])
+        there.flush()
+        assert there._transport.get_write_buffer_size() < 4_000_000 < there.unsent_bytes
