@@ -65,12 +65,12 @@ class DirectCalls:
         return Found(state, seal, degraded, resolver)
 
     def get_exact(self, key: Key, arguments: Arguments, defaults: Arguments) -> ExactFound | None:
-        timeout = self._get_options
+        options = self._get_options
         if arguments or defaults:
             if not _are_supported(arguments, {"timeout_s"}, defaults):
                 return None
-            timeout = _overridden(timeout, "r", defaults, arguments)
-        result = self._send((key_bytes(key),), BatchOptions(timeout.timeout_s), is_exact=True)
+            options = _overridden(options, "r", defaults, arguments)
+        result = self._send((key_bytes(key),), BatchOptions(options.timeout_s), is_exact=True)
         return None if result is None else found_of(result)
 
     def put(

@@ -27,7 +27,7 @@ OUTCOME_TEXT = {
 class Step:
     """A message that a coordinator sent to a storage node in a traced request, and its outcome.
 
-    - `asks`: the message type: "mint", "merge", "fetch", "repair", or "operate" for exact keys.
+    - `asks`: the message type: "mint", "merge", "fetch", "repair", or "operate" (to a proposer).
     - `said`: the outcome. Success is "minted", "merged", "fetched", "exactdone" (exact keys) or
       "sent" (repairs get no reply). Failure is "refused", "lost" (the connection broke),
       "unreached" (the message was not delivered) or "silent" (no reply before the trace ended).

@@ -1,6 +1,6 @@
 /* A storage node's answer to a quorum read of exact keys, as in `Acceptor.on_fetch`.
  *
- * It covers registers that are fsynced and small, in partitions in which the node may vote. */
+ * It covers registers that are fsynced, in partitions in which the node may vote. */
 #include "node.h"
 #include "readings.h"
 
@@ -35,7 +35,7 @@ static bool decode_register(const Block *block, Register *reg) {
     if (rest.size < CONTENT_HEAD) return false;
     if (!rest.ptr[0]) return true; /* a tombstone */
     size_t value_at = CONTENT_HEAD + (size_t)read_u16(rest.ptr + COUNT_AT) * CONTENT_ENTRY;
-    if (rest.size < value_at || rest.size - value_at > LONG_BYTES) return false;
+    if (rest.size < value_at) return false;
     reg->since = (Slice){rest.ptr + SINCE_AT, SINCE_SIZE};
     reg->reading = (Reading){read_u64(rest.ptr + VERSION_AT), read_u64(rest.ptr + TTL_AT),
                              {rest.ptr + value_at, rest.size - value_at}};
@@ -109,7 +109,8 @@ int put_readings(Node *node, Request *request, Buffer *out) {
                          find_age(node, row, &reg);
         PyObject *lines = is_simple ? voting_lines(exact, row->partition) : NULL;
         if (lines == NULL) return PyErr_Occurred() ? -1 : 0;
-        put_reading(out, lines, &reg);
+        if (reg.reading.value.size > LONG_BYTES) put_bytes(out, NULL, 0);
+        else put_reading(out, lines, &reg);
     }
     put_array(out, request->count);
     for (size_t i = 0; i < request->count; i++) put_uint(out, request->rows[i].age_ms);

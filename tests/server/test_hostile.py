@@ -5,19 +5,27 @@ They assert little themselves. Under `make sanitize`, any out-of-bounds read fai
 
 from __future__ import annotations
 
+import asyncio
 import random
 from array import array
+from collections import Counter
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
+from dynamo_ray.core.membership.ring import partition_of
 from dynamo_ray.core.messages.encoding import to_fields
+from dynamo_ray.core.messages.exact import ClientExact, ExactDone, FetchedExact, FetchExact
 from dynamo_ray.core.messages.messages import GetDone, PutDone
+from dynamo_ray.core.messages.readings import encode_reading
 from dynamo_ray.native import module, new_map
 from dynamo_ray.storage.codec import Columns, encode_columns
 from dynamo_ray.storage.frames import BATCH
 from dynamo_ray.storage.frames import frame as frame_of_log
 from dynamo_ray.wire.frames import HEADER_BYTES, pack
+from tests.server.test_coordinator_fast_path import Clock, Cluster, clock  # noqa: F401
+from tests.server.test_exact_fast_path import KEYS, Owner
 from tests.server.test_node_fast_path import NODES, NOW_MS, RING, WALL_MS, Served, history
 
 pytestmark = [
@@ -50,6 +58,38 @@ def test_node_fast_path_survives_a_million_damaged_requests() -> None:
     assert 10_000 < taken < 500_000
 
 
+def test_quorum_reads_survive_damaged_requests_and_replies(clock: Clock) -> None:  # noqa: F811
+    async def scenario() -> None:
+        rng, owner, taken = random.Random(3), Owner(random.Random(3)), Counter()
+        front = Cluster(clock, with_fast_path=True)
+        front.server.exact_requests.has_quorum_reads = True
+        front.server._fast_path.begin(clock.now, WALL_MS)
+        compiled, partition = front.server._fast_path._compiled, partition_of(KEYS[0], 16)
+        fetch = pack((1, FetchExact.KIND, 0, RING.epoch_of(partition), [KEYS[0]], [partition]))
+        get = ClientExact([b"key"], [0], [None], [None], [0], [b""])
+        request = pack((1, get.KIND, 1 << 40, *to_fields(get)))[HEADER_BYTES:]
+        handle, reading = SimpleNamespace(deadline=1e9), encode_reading(b"stamp", b"v", 1, 900)
+        for _ in range(20_000):
+            owner.exact.on_synced(1 << 60)
+            owner.fast_path.begin(RING, NOW_MS, WALL_MS)
+            taken["node"] += owner.fast_path.take(damaged(rng, fetch[HEADER_BYTES:]))
+            owner.fast_path.end()
+            payload = damaged(rng, request) if rng.random() < 0.5 else request
+            taken["request"] += compiled.submit_payload(lambda *_: handle, payload)
+            compiled.end()
+            front.gather_all()
+            for node, _, call, _ in front.waiting:
+                reply = pack((call, FetchedExact.KIND, [reading], [5]))[HEADER_BYTES:]
+                index = front.server._fast_path._indexes[node]
+                taken["reply"] += compiled.take(index, damaged(rng, reply))
+            compiled.hand_over()
+            compiled.end()
+            front.waiting.clear()
+        assert all(10 < taken[one] < 19_000 for one in ("node", "request", "reply")), taken
+
+    asyncio.run(scenario())
+
+
 def test_client_fast_path_survives_a_million_damaged_answers() -> None:
     class Connection:
         def open_now(self) -> tuple[int, int]:
@@ -76,11 +116,13 @@ def test_client_fast_path_survives_a_million_damaged_answers() -> None:
     sender.is_open = True
     put = (b"key", b"value", None, bytes(16), 0), PutDone([b"c" * 69])
     get = (b"key",), GetDone([b"s" * 120], [b"c" * 18], False)
-    for row, reply in (put, get) * 500:
+    exact = (b"key",), ExactDone([0], [7], [b"value"], [1500])
+    for row, reply in (put, get, exact) * 333:
+        sender.detach()
         payload = pack((101, reply.KIND, *to_fields(reply)))[HEADER_BYTES:]
         for _ in range(1000):
             if not sender.is_waiting:
-                assert sender.submit(row, (2.0, (0, False))) is not None
+                assert sender.submit(row, (2.0, (0, False)), reply is exact[1]) is not None
             answered += sender.take(damaged(rng, payload, 30))
     assert 10_000 < answered < 900_000
 

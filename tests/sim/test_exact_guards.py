@@ -139,8 +139,8 @@ GUARDS = (
         "agreed-reads",
         "a quorum read needs equal readings from a majority",
         first_reading_is_trusted,
-        replace(SLOW, native=False),
-        first_owner_is_paused_three_times,
+        replace(HOT, native=False, operations=40, weather=Weather(slow_share=0.1, slow_us=60 * MS)),
+        lambda roles: [],
     ),
     Guard(
         "fsynced-votes",

@@ -110,8 +110,13 @@ class ExactRequests(BaseCoordinator[RowGroup]):
     def on_tick(self, now: float, wall_ms: int) -> list[Out]:
         """Fail timed-out operations, with "outcome unknown" if they may still take effect."""
         out = super().on_tick(now, wall_ms)
+        # Leave a slow quorum read to a proposer while that can still report why it fails.
+        until = now + self._times.tick_s + MARGIN_S
+        for group in [group for group in self._groups if group.deadline <= until]:
+            for read in {one.read for one in group.calls.values() if isinstance(one, ReadCall)}:
+                self._on_read(group, read, None)
         self._paused = {one: at for one, at in self._paused.items() if one.group in self._groups}
-        return out
+        return out + self._effects()
 
     def _split(self, request: QueuedRequest) -> tuple[ExactResults, list[RowGroup]]:
         message, ring = request.message, self.routing.ring
@@ -152,7 +157,7 @@ class ExactRequests(BaseCoordinator[RowGroup]):
             return
         for row, agreed in read.agreed():
             group.results.end_read(row, agreed)
-        if group.request.steps is not None:
+        if group.request.steps is not None and read.has_majority:
             for call in group.calls:
                 group.request.steps.on_unneeded(call)
         self._send_to_next(OwnerRequest(group, group.rows))

@@ -20,16 +20,20 @@ class QuorumRead:
         self._quorum = quorum
         self._replies: list[FetchedExact] = []
 
+    @property
+    def has_majority(self) -> bool:
+        return len(self._replies) == self._quorum
+
     def on_end(self, end: Any) -> None:
         """Count an owner's reply, or end the attempt if `end` is anything else."""
         is_reply = isinstance(end, FetchedExact) and len(end.readings) == len(self.rows)
         if is_reply:
             self._replies.append(end)
-        self.is_over = not is_reply or len(self._replies) == self._quorum
+        self.is_over = not is_reply or self.has_majority
 
     def agreed(self) -> Iterator[tuple[int, AgreedValue]]:
         """Yield each row on which a majority agrees, with its value."""
-        if len(self._replies) < self._quorum:
+        if not self.has_majority:
             return
         readings = zip(*[reply.readings for reply in self._replies], strict=True)
         ages_ms = zip(*[reply.ages_ms for reply in self._replies], strict=True)

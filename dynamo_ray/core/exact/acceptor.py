@@ -114,7 +114,10 @@ class Acceptor:
         return [self.registers.put(rows)] if rows else []
 
     def claimed(self, partition: int) -> PartitionMeta:
-        """Return the partition's metadata with any right to vote that is not logged yet."""
+        """Return the partition's metadata as it will be once the node has logged that it may vote.
+
+        A new node, or the receiver of a move, has all of its slot's votes before it can log that.
+        """
         memory, owned = self.memory(partition), self._slots.get(partition)
         if owned is None:
             return memory

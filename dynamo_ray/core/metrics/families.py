@@ -54,9 +54,9 @@ _OF_NODES = (
     Family(
         "dynamo_node_request_seconds",
         HISTOGRAM,
-        "Latency of requests at a storage node. Kinds: mint and merge (puts), fetch (gets), range "
-        "(key listings), operate and vote (exact keys), delivery (copies that must be fsynced), "
-        "upkeep (all others)",
+        "Latency of requests at a storage node. Kinds: mint and merge (puts), fetch (gets, also "
+        "of exact keys), range (key listings), operate and vote (consensus on exact keys), "
+        "delivery (copies that must be fsynced), upkeep (all others)",
         ("kind",),
     ),
     Family(
