@@ -28,6 +28,7 @@ from dynamo_ray.errors import (
     ValueTooLargeError,
 )
 from dynamo_ray.wire.flush_scheduler import scheduler_for
+from tests.client.test_results import longest, state_of
 
 UNKNOWN, BUSY = Refused(Code.UNKNOWN, "?"), Refused(Code.OVERLOADED, "busy")
 
@@ -274,3 +275,16 @@ def test_forked_process_uses_distinct_put_ids() -> None:
     assert len(mine) == 200 and os.read(reading, 16) not in mine
     os.close(reading)
     os.close(writing)
+
+
+def test_get_many_merges_siblings_with_the_resolver_of_its_client() -> None:
+    async def scenario() -> None:
+        session = Told(lambda message: GetDone([state_of(b"short", b"longer")], [b""], False, []))
+        client = AsyncClient(session, longest)  # type: ignore[arg-type]
+        # The key that is too long makes the call repeat itself with the valid keys only.
+        with pytest.raises(BatchError) as raised:
+            await client.get_many([b"key", b"k" * 100_000])
+        for found in (raised.value.results, await client.get_many([b"key"])):
+            assert found[b"key"].value == b"longer"
+
+    story(scenario)
