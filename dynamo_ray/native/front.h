@@ -46,10 +46,12 @@ struct Group {
     PyObject *reply; /* the first reply's payload; the rows' states point into it */
     size_t body_at;  /* offset in `reply` from which all Fetched replies must be identical */
     uint32_t sent, replies;
+    bool has_quorum;
+    double replied_at; /* the time of the last reply */
     struct {
         uint64_t call;
         double replied_at;  /* 0 until the reply arrives */
-        PyObject *reply;    /* set if the payload may differ from the group's `reply` */
+        PyObject *reply;    /* the payload of a FetchedExact, which may differ between owners */
     } messages[MAX_COPIES]; /* by the owner's index in the route */
 };
 
@@ -237,8 +239,9 @@ void record_latencies(Front *front, double now);
 
 /* ---- front_exact.c */
 
-/* Read the fields of a FetchedExact into the group's rows. False if it needs the slow path. */
-bool check_readings(Group *group, Reader *reader);
+/* Process an owner's FetchedExact, and set `has_quorum` once a majority agrees on every key.
+ * Returns 1, 0 if the slow path is needed, or -1 on error. */
+int on_fetched_exact(Group *group, uint32_t owner, Slice payload);
 
 /* Return the answer to a quorum read, as the frame or the columns of an ExactDone. */
 bool encode_exact_answer(Buffer *out, const Pending *req);

@@ -1,29 +1,88 @@
 /* A coordinator's quorum reads of exact keys, as in core/coordination/quorum_read.py.
  *
- * Each row's `value` holds the first owner's reading. Anything but a majority of equal readings of
- * unexpired values needs the slow path. */
+ * Once a majority agrees on every key, each row's `value` holds the agreed reading. A key that has
+ * expired, or on which no majority can agree, needs the slow path. */
 #include "front.h"
 #include "readings.h"
 
-bool check_readings(Group *group, Reader *reader) {
-    Row *rows = group->req->rows;
-    bool is_first = group->reply == NULL;
-    if (read_array(reader) != group->count) return false;
-    for (size_t i = 0; i < group->count; i++) {
-        Slice reading = read_bytes(reader), *first = &rows[group->rows[i]].value;
-        if (!is_reading(reading)) return false;
-        if (is_first) *first = reading;
-        else if (first->size != reading.size || memcmp(first->ptr, reading.ptr, reading.size) != 0)
-            return false;
+/* The two columns of a FetchedExact, each positioned at its next row. */
+typedef struct {
+    Reader readings, ages;
+} Columns;
+
+/* Find the columns of a reply with `count` rows. Returns false if it is anything else. */
+static bool open_columns(PyObject *payload, size_t count, Columns *columns) {
+    const uint8_t *start = (const uint8_t *)PyBytes_AS_STRING(payload);
+    Reader reader = {start, start + PyBytes_GET_SIZE(payload), false};
+    size_t fields = read_array(&reader);
+    read_uint(&reader); /* the call */
+    if (fields != 4 || read_uint(&reader) != FETCHED_EXACT || read_array(&reader) != count)
+        return false;
+    columns->readings = reader;
+    for (size_t i = 0; i < count; i++) {
+        Slice reading = read_bytes(&reader);
+        if (reading.ptr != NULL && !is_reading(reading)) return false;
     }
-    if (read_array(reader) != group->count) return false;
-    for (size_t i = 0; i < group->count; i++) {
-        Row *row = &rows[group->rows[i]];
-        uint64_t age_ms = read_uint(reader), ttl_ms = decode_reading(row->value).ttl_ms;
-        if (ttl_ms && age_ms >= ttl_ms) return false;
-        if (is_first || age_ms > row->age_ms) row->age_ms = age_ms;
+    if (read_array(&reader) != count) return false;
+    columns->ages = reader;
+    for (size_t i = 0; i < count; i++) read_uint(&reader);
+    return !reader.failed && reader.ptr == reader.end;
+}
+
+/* Read the next row of all replies. Store the most common reading in `row`, with the greatest age
+ * that came with it, and return the number of owners that gave it. */
+static uint32_t most_common(Columns *replies, uint32_t count, Row *row) {
+    Slice readings[MAX_COPIES];
+    uint64_t ages_ms[MAX_COPIES];
+    uint32_t best = 0;
+    for (uint32_t i = 0; i < count; i++) {
+        readings[i] = read_bytes(&replies[i].readings);
+        ages_ms[i] = read_uint(&replies[i].ages);
     }
-    return !reader->failed && reader->ptr == reader->end;
+    for (uint32_t i = 0; i < count - best; i++) {
+        uint32_t equal = 0;
+        uint64_t age_ms = 0;
+        for (uint32_t j = i; readings[i].ptr != NULL && j < count; j++) {
+            if (readings[j].size != readings[i].size) continue;
+            if (j > i && memcmp(readings[j].ptr, readings[i].ptr, readings[i].size) != 0) continue;
+            equal++;
+            if (ages_ms[j] > age_ms) age_ms = ages_ms[j];
+        }
+        if (equal <= best) continue;
+        best = equal;
+        row->value = readings[i];
+        row->age_ms = age_ms;
+    }
+    return best;
+}
+
+/* Compare the replies so far. Returns false if some key needs a proposer. */
+static bool compare(Group *group, Columns *replies, uint32_t count) {
+    bool is_agreed = true;
+    for (size_t i = 0; i < group->count; i++) {
+        Row *row = &group->req->rows[group->rows[i]];
+        uint32_t equal = most_common(replies, count, row), quorum = group->req->quorum;
+        if (equal + group->sent - count < quorum) return false;
+        uint64_t ttl_ms = equal < quorum ? 0 : decode_reading(row->value).ttl_ms;
+        if (ttl_ms && row->age_ms >= ttl_ms) return false;
+        is_agreed = is_agreed && equal >= quorum;
+    }
+    group->has_quorum = is_agreed;
+    return true;
+}
+
+int on_fetched_exact(Group *group, uint32_t owner, Slice payload) {
+    Columns replies[MAX_COPIES];
+    uint32_t count = 0;
+    PyObject *copy = PyBytes_FromStringAndSize((const char *)payload.ptr, (Py_ssize_t)payload.size);
+    if (copy == NULL) return -1;
+    group->messages[owner].reply = copy;
+    if (group->has_quorum) return open_columns(copy, group->count, replies);
+    for (uint32_t i = 0; i < group->sent; i++) {
+        PyObject *reply = group->messages[i].reply;
+        if (reply != NULL && !open_columns(reply, group->count, &replies[count++])) return 0;
+    }
+    return count < group->req->quorum || compare(group, replies, count);
 }
 
 static uint64_t left_ms(const Row *row) {

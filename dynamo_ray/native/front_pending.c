@@ -79,16 +79,22 @@ static bool is_mint_late(const Front *front, const Pending *req, double now) {
     return false;
 }
 
-/* hand_over_late(now, tick_s, margin_s): requests that are merely slow stay on the fast path,
- * because handing them over would slow a busy coordinator down further. A quorum read of exact keys
- * must end `margin_s` before its deadline. */
+/* Return whether a quorum read of exact keys waits because its first replies disagree. */
+static bool is_disputed(const Pending *req) {
+    for (size_t g = 0; req->kind == CLIENT_EXACT && g < req->group_count; g++)
+        if (req->groups[g].replies >= req->quorum && !req->groups[g].has_quorum) return true;
+    return false;
+}
+
+/* hand_over_late(now, tick_s): requests that are merely slow stay on the fast path, because
+ * handing them over would slow a busy coordinator down further. */
 PyObject *front_hand_over_late(Front *front, PyObject *args) {
-    double now, tick_s, margin_s;
-    if (!PyArg_ParseTuple(args, "ddd", &now, &tick_s, &margin_s)) return NULL;
+    double now, tick_s;
+    if (!PyArg_ParseTuple(args, "dd", &now, &tick_s)) return NULL;
     for (Pending *req = front->open.first, *next; req != NULL; req = next) {
         next = req->next;
-        double until = now + tick_s + (req->kind == CLIENT_EXACT ? margin_s : 0);
-        bool is_late = req->deadline <= until || is_mint_late(front, req, now + tick_s);
+        bool is_late = req->deadline <= now + tick_s || is_mint_late(front, req, now + tick_s) ||
+                       is_disputed(req);
         if (req->is_answered) is_late = req->answered_at + tick_s <= now;
         if (is_late) hand_over(front, req);
     }

@@ -2,8 +2,6 @@
  * on error. */
 #include "front.h"
 
-#include <math.h>
-
 /* Copy a reply's payload, and redirect the rows' state pointers into the copy. */
 static bool save_reply(Group *group, const uint8_t *payload, size_t size) {
     group->reply = PyBytes_FromStringAndSize((const char *)payload, (Py_ssize_t)size);
@@ -52,22 +50,6 @@ static int on_fetched(Group *group, Reader *reader, const uint8_t *payload) {
     return save_reply(group, payload, body_at + size) ? 1 : -1;
 }
 
-/* Only the first majority of replies to a FetchExact counts. */
-static bool is_surplus(const Group *group) {
-    return group->req->kind == CLIENT_EXACT && group->replies >= group->req->quorum;
-}
-
-static int on_fetched_exact(Group *group, uint32_t owner, Reader *reader, const uint8_t *payload) {
-    size_t size = (size_t)(reader->end - payload);
-    if (is_surplus(group)) return 1;
-    if (!check_readings(group, reader)) return 0;
-    if (group->reply == NULL) return save_reply(group, payload, size) ? 1 : -1;
-    /* A handover needs this owner's ages too. */
-    PyObject *copy = PyBytes_FromStringAndSize((const char *)payload, (Py_ssize_t)size);
-    group->messages[owner].reply = copy;
-    return copy != NULL ? 1 : -1;
-}
-
 static void record_mint_rtt(Front *front, Peer *peer, const Pending *req) {
     if (peer->mints < MAX_SAMPLES) peer->rtt_s[peer->mints] = (float)(front->now - req->start_time);
     peer->mints++;
@@ -79,26 +61,28 @@ static int on_reply(Front *front, Peer *peer, Call call, size_t fields, Reader *
     Group *group = call.group;
     Pending *req = group->req;
     uint64_t kind = read_uint(reader);
+    bool had_quorum = group->has_quorum;
     int rc = 0;
     if (req->kind == CLIENT_GET)
         rc = fields == 4 && kind == FETCHED ? on_fetched(group, reader, payload) : 0;
     else if (req->kind == CLIENT_EXACT)
-        rc = fields == 4 && kind == FETCHED_EXACT
-                 ? on_fetched_exact(group, call.owner, reader, payload) : 0;
+        rc = on_fetched_exact(group, call.owner, (Slice){payload, (size_t)(reader->end - payload)});
     else if (call.owner == 0)
         rc = fields == 5 && kind == MINTED ? on_minted(front, group, reader, payload) : 0;
     else rc = fields == 2 && kind == MERGED && !reader->failed && reader->ptr == reader->end;
     if (rc != 1) return rc;
     remove_call(&peer->calls, call.id);
-    /* A handover replays replies by time, and a surplus one must come last even in a tie. */
-    group->messages[call.owner].replied_at = is_surplus(group) ? INFINITY : front->now;
+    /* A handover replays the replies by time, so no two may have the same. */
+    group->replied_at = front->now > group->replied_at ? front->now : group->replied_at + 1e-7;
+    group->messages[call.owner].replied_at = group->replied_at;
     group->replies++;
+    if (req->kind != CLIENT_EXACT) group->has_quorum = group->replies >= req->quorum;
     bool ok = true;
     if (is_put(req) && call.owner == 0) {
         record_mint_rtt(front, peer, req);
         ok = send_merges(front, group);
     }
-    if (ok && group->replies == req->quorum) ok = answer(front, req);
+    if (ok && group->has_quorum && !had_quorum) ok = answer(front, req);
     if (!ok) { /* the slow path continues the request, including this reply */
         PyErr_Clear();
         hand_over(front, req);

@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Any
 import msgpack
 
 from dynamo_ray import runtime
-from dynamo_ray.core.coordination.exact_requests import MARGIN_S
 from dynamo_ray.core.coordination.routing import Route
 from dynamo_ray.core.coordination.takeover import (
     Allowance,
@@ -243,7 +242,7 @@ class CoordinatorFastPath:
 
     def on_tick(self, now: float) -> None:
         if self._compiled.in_flight:
-            self._compiled.hand_over_late(now, self._server.settings.times.tick_s, MARGIN_S)
+            self._compiled.hand_over_late(now, self._server.settings.times.tick_s)
             self.end()
         speculation = self._server.coordinator.speculation
         for index, count, took_s in self._compiled.mint_latencies():

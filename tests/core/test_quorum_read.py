@@ -71,6 +71,20 @@ def test_only_a_majority_of_equal_readings_is_an_answer() -> None:
     )
 
 
+@pytest.mark.parametrize("odd", [fetched(b"old", age_ms=99), FetchedExact([None], [0])])
+def test_one_owner_is_outvoted_by_the_last_reply(odd: FetchedExact) -> None:
+    assert outcome(odd, fetched()) == []
+    assert outcome(odd, fetched(), fetched()) == to_client(versions=[5], values=[b"value"])
+
+
+def test_only_a_read_with_differing_replies_ends_at_a_tick() -> None:
+    requests, _ = begin()
+    requests.on_reply(1, fetched(), 0.05, WALL)
+    assert requests.on_tick(0.06, WALL) == []
+    requests.on_reply(2, fetched(b"old"), 0.07, WALL)
+    assert requests.on_tick(0.1, WALL) == TO_PROPOSER
+
+
 def test_remaining_lifetime_follows_from_the_greatest_age() -> None:
     (answer,) = outcome(fetched(ttl_ms=100, age_ms=99), fetched(ttl_ms=100, age_ms=10))
     assert answer.message.left_ms == [1]
@@ -79,7 +93,7 @@ def test_remaining_lifetime_follows_from_the_greatest_age() -> None:
 @pytest.mark.parametrize(
     "replies",
     [
-        [fetched(), fetched(b"other ballot"), fetched()],
+        [fetched(), fetched(b"other ballot"), fetched(b"third ballot")],
         [FetchedExact([None], [0]), FetchedExact([None], [0])],
         [fetched(ttl_ms=100), fetched(ttl_ms=100, age_ms=100)],
         [CLOSED, fetched(), fetched()],

@@ -22,13 +22,12 @@ from dynamo_ray.core.messages.epochs import OTHER_EPOCH
 from dynamo_ray.core.messages.exact import ClientExact, ExactDone, FetchedExact, FetchExact, Vote
 from dynamo_ray.core.messages.readings import MAX_VALUE_BYTES, encode_reading
 from dynamo_ray.core.node.node import SendReply
-from dynamo_ray.errors import UnavailableError
+from dynamo_ray.errors import OperationTimeoutError, UnavailableError
 from dynamo_ray.native import compiled_node, new_map
 from dynamo_ray.wire.frames import HEADER_BYTES, FrameReader, pack
-from tests.client.exact_owner import without_quorum_reads
 from tests.core.histories import placement
 from tests.server import test_coordinator_fast_path as front
-from tests.server.loopback import Loopback, run, until
+from tests.server.loopback import Loopback, run
 from tests.server.test_coordinator_fast_path import Clock, Cluster, clock, outcome  # noqa: F401
 from tests.server.test_node_fast_path import (
     NODES,
@@ -240,29 +239,24 @@ def test_quorum_reads_stop_while_a_node_has_an_earlier_level(tmp_path: Path) -> 
     run(story())
 
 
-@pytest.mark.parametrize("stale", [1, 2])
-def test_get_repairs_an_owner_that_missed_a_write(tmp_path: Path, stale: int) -> None:
+@pytest.mark.parametrize("stale", [0, 1, 2])
+def test_owner_that_missed_a_write_is_outvoted_on_the_fast_path(tmp_path: Path, stale: int) -> None:
     async def story() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
             client, server = await cluster.connect(), cluster.coordinators["c1"]
             name = cluster.owners_of(b"key")[stale]
-            await client.exact.put_many({"key": b"old"})
+            await client.exact.put("key", b"old")
             await cluster.kill_node(name)
             await client.exact.put("key", b"new")
             await cluster.start_node(name, False)
             await cluster.settled()
-            without_quorum_reads(cluster)  # as if the stale owner had been among the first two
-            assert (await client.exact.get("key")).value == b"new"
-            partition = partition_of(b"key", server.ring.partitions)
-            acceptors = [node.node.exact.acceptor for node in cluster.nodes.values()]
-            await until(
-                lambda: len({one.register(partition, b"key")[1:] for one in acceptors}) == 1
-            )
+            assert [(await client.exact.get("key")).value for _ in range(20)] == [b"new"] * 20
+            assert server._fast_path.stats()[2][0] >= 18  # a tick may hand one over
 
     run(story())
 
 
-def test_get_without_a_majority_is_unavailable_within_its_timeout(tmp_path: Path) -> None:
+def test_get_that_times_out_reports_how_many_owners_replied(tmp_path: Path) -> None:
     async def story() -> None:
         async with Loopback(tmp_path, nodes=3, coordinators=1) as cluster:
             client, traces = await cluster.connect(), []
@@ -270,9 +264,10 @@ def test_get_without_a_majority_is_unavailable_within_its_timeout(tmp_path: Path
             hung = cluster.owners_of(b"key")[1:]
             for name in hung:
                 cluster.hang(name)
-            for one in (client, client.with_options(trace=traces.append)):
-                with pytest.raises(UnavailableError):
-                    await one.exact.get("key", timeout_s=0.45)
+            with pytest.raises(OperationTimeoutError, match="1 of 2 required"):
+                await client.exact.get("key", timeout_s=0.2)
+            with pytest.raises(UnavailableError):  # the owners are suspected before the time-out
+                await client.with_options(trace=traces.append).exact.get("key")
             steps = traces[0].attempts[0].steps
             assert {step.said for step in steps if step.node in hung} == {"silent"}
             for name in hung:

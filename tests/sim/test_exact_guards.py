@@ -84,8 +84,8 @@ def operation_ids_forgotten(patch: Patch) -> None:
 
 
 def first_reading_is_trusted(patch: Patch) -> None:
-    agreed = quorum_read.agreed_value
-    patch.setattr(quorum_read, "agreed_value", lambda readings, ages: agreed(readings[:1], ages))
+    common = quorum_read.most_common
+    patch.setattr(quorum_read, "most_common", lambda one, ages: common(one[:1] * len(one), ages))
 
 
 def one_owner_misses_writes_and_another_loses_its_disk(roles: Roles) -> list[Fault]:

@@ -33,10 +33,11 @@ NOT_DONE = "no owner of the key could complete the operation before the time-out
 class RowGroup(KeyGroup):
     """A group of operations on exact keys that belong to one request and have the same owners."""
 
-    __slots__ = ("epoch",)
+    __slots__ = ("epoch", "read")
     results: ExactResults
     epoch: bytes
     """The epoch of `owners`. The ring may change while the group is queued."""
+    read: QuorumRead | None
 
 
 class OwnerRequest:
@@ -110,11 +111,10 @@ class ExactRequests(BaseCoordinator[RowGroup]):
     def on_tick(self, now: float, wall_ms: int) -> list[Out]:
         """Fail timed-out operations, with "outcome unknown" if they may still take effect."""
         out = super().on_tick(now, wall_ms)
-        # Leave a slow quorum read to a proposer while that can still report why it fails.
-        until = now + self._times.tick_s + MARGIN_S
-        for group in [group for group in self._groups if group.deadline <= until]:
-            for read in {one.read for one in group.calls.values() if isinstance(one, ReadCall)}:
-                self._on_read(group, read, None)
+        # If the first replies disagree, wait only briefly for the others: their owners may hang.
+        for group in list(self._groups):
+            if group.read is not None and group.read.has_majority:
+                self._on_read(group, group.read, None)
         self._paused = {one: at for one, at in self._paused.items() if one.group in self._groups}
         return out + self._effects()
 
@@ -128,7 +128,7 @@ class ExactRequests(BaseCoordinator[RowGroup]):
             weight = KEY_COST * len(rows) + sum(len(message.values[row] or b"") for row in rows)
             owners, reads = ring.owners(partitions[rows[0]]), sum(map(results.is_read, rows))
             group = RowGroup(request, results, rows, owners, weight, reads)
-            group.epoch = epoch
+            group.epoch, group.read = epoch, None
             groups.append(group)
         return results, groups
 
@@ -144,9 +144,10 @@ class ExactRequests(BaseCoordinator[RowGroup]):
             self._send_to_next(OwnerRequest(group, group.rows))
 
     def _begin_read(self, group: RowGroup, owners: Sequence[bytes]) -> None:
-        read, message = QuorumRead(group.rows, self._quorum), group.results.fetch(group.rows)
+        group.read = QuorumRead(group.rows, self._quorum, len(owners))
+        message = group.results.fetch(group.rows)
         for owner in owners:
-            call = self._new_call(group, ReadCall(owner, read), "fetch", message)
+            call = self._new_call(group, ReadCall(owner, group.read), "fetch", message)
             self._out.append(ToNode(owner, call, message, group.deadline - self._now, group.epoch))
 
     def _on_read(self, group: RowGroup, read: QuorumRead, end: Any) -> None:
@@ -155,19 +156,20 @@ class ExactRequests(BaseCoordinator[RowGroup]):
         read.on_end(end)
         if not read.is_over:
             return
-        for row, agreed in read.agreed():
+        for row, agreed in read.agreed.items():
             group.results.end_read(row, agreed)
-        if group.request.steps is not None and read.has_majority:
+        if group.request.steps is not None and end is not None and read.has_majority:
             for call in group.calls:
                 group.request.steps.on_unneeded(call)
         self._send_to_next(OwnerRequest(group, group.rows))
 
     def _on_deadline(self, group: RowGroup) -> None:
-        results = group.results
+        results, read = group.results, group.read
+        received = 0 if read is None or read.has_majority else len(read.replies)
         for row in results.left.intersection(group.rows):
             is_open = results.is_read(row) or results.maybe_applied(row)
             code, text = (Code.UNKNOWN, "") if is_open else (Code.UNAVAILABLE, NOT_DONE)
-            results.fail(row, Failure(row, code, self._quorum, 0, text))
+            results.fail(row, Failure(row, code, self._quorum, received, text))
         self._close_if_done(group)
 
     def _close_if_done(self, group: RowGroup) -> None:

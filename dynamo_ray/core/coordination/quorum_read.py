@@ -2,44 +2,55 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from dynamo_ray.core.messages.exact import FetchedExact
-from dynamo_ray.core.messages.readings import AgreedValue, agreed_value
+from dynamo_ray.core.messages.readings import AgreedValue, agreed_value, most_common
 
 
 class QuorumRead:
-    """Collects the first majority of replies to a FetchExact. Any failure ends the attempt."""
+    """Collects the replies to a FetchExact until a majority agrees on each key, or cannot agree.
 
-    __slots__ = ("_quorum", "_replies", "is_over", "rows")
+    Any failure ends the attempt too. The keys that are not in `agreed` then need a proposer.
+    """
 
-    def __init__(self, rows: Sequence[int], quorum: int) -> None:
+    __slots__ = ("_asked", "_quorum", "agreed", "is_over", "replies", "rows")
+
+    def __init__(self, rows: Sequence[int], quorum: int, asked: int) -> None:
         self.rows = rows
+        self.replies: list[FetchedExact] = []
+        self.agreed: dict[int, AgreedValue] = {}
         self.is_over = False
-        self._quorum = quorum
-        self._replies: list[FetchedExact] = []
+        self._quorum, self._asked = quorum, asked
 
     @property
     def has_majority(self) -> bool:
-        return len(self._replies) == self._quorum
+        return len(self.replies) >= self._quorum
 
     def on_end(self, end: Any) -> None:
         """Count an owner's reply, or end the attempt if `end` is anything else."""
-        is_reply = isinstance(end, FetchedExact) and len(end.readings) == len(self.rows)
-        if is_reply:
-            self._replies.append(end)
-        self.is_over = not is_reply or self.has_majority
-
-    def agreed(self) -> Iterator[tuple[int, AgreedValue]]:
-        """Yield each row on which a majority agrees, with its value."""
-        if not self.has_majority:
+        if not isinstance(end, FetchedExact) or len(end.readings) != len(self.rows):
+            self.is_over = True
             return
-        readings = zip(*[reply.readings for reply in self._replies], strict=True)
-        ages_ms = zip(*[reply.ages_ms for reply in self._replies], strict=True)
-        for row, value in zip(self.rows, map(agreed_value, readings, ages_ms), strict=True):
-            if value is not None:
-                yield row, value
+        self.replies.append(end)
+        if self.has_majority:
+            self._compare()
+
+    def _compare(self) -> None:
+        by_row = zip(*[reply.readings for reply in self.replies], strict=True)
+        ages_by_row = zip(*[reply.ages_ms for reply in self.replies], strict=True)
+        self.agreed, is_hopeless = {}, False
+        for row, readings, all_ages_ms in zip(self.rows, by_row, ages_by_row, strict=True):
+            reading, ages_ms = most_common(readings, all_ages_ms)
+            if len(ages_ms) < self._quorum:
+                # An owner that missed a write is outvoted by the replies that are still due.
+                is_hopeless |= len(ages_ms) + self._asked - len(readings) < self._quorum
+            elif (value := agreed_value(reading, max(ages_ms))) is not None:
+                self.agreed[row] = value
+            else:
+                is_hopeless = True
+        self.is_over = is_hopeless or len(self.agreed) == len(self.rows)
 
 
 class ReadCall(NamedTuple):

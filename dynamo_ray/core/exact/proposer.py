@@ -32,7 +32,6 @@ from dynamo_ray.core.messages.messages import Code, Effect, Refused, Reply, Send
 
 MAX_BATCH = 256  # the most operations in one round; the content must remember all of them
 MAX_PREPARED = 4096
-REPAIRS_PER_TICK = 100  # bounds the writes that reads cause if an owner cannot be repaired
 BACKOFF_MS = 2
 MAX_BACKOFF_MS = 200
 UNRESPONSIVE_MS = 100
@@ -59,7 +58,6 @@ class PaxosRound:
         "began_ms",
         "content",
         "following",
-        "is_background",
         "is_removal",
         "lines",
         "lost",
@@ -75,26 +73,18 @@ class PaxosRound:
         "without_votes",
     )
 
-    def __init__(
-        self, place: KeyRef, waiting: list[PendingOperation], is_removal: bool = False
-    ) -> None:
+    def __init__(self, place: KeyRef, waiting: list[PendingOperation], tries: int) -> None:
         self.place = place
         self.waiting = waiting
-        self.tries = 0
+        self.tries = tries
         self.results: list[tuple[PendingOperation, Result, int]] = []
         self.ballot = self.following = self.own_accepted = NO_BALLOT
         self.own_content = b""  # with `own_accepted`, this node's register at the start
         self.lines = b""
         self.content = Content()
         self.applied: list[PendingOperation] = []
-        self.is_background = not waiting
-        """True if the round runs no operation, but repairs an owner or removes a tombstone."""
-        self.is_removal = is_removal
-
-    @property
-    def is_read_only(self) -> bool:
-        """Whether the round's operations have so far needed no accept."""
-        return not self.is_background and self.step in (PaxosPhase.READING, PaxosPhase.PREPARING)
+        self.is_removal = not waiting
+        """True if the round removes a tombstone, rather than running clients' operations."""
 
     def begin_step(self, step: PaxosPhase, lines: bytes, ballot: bytes, now_ms: int) -> None:
         self.step, self.lines, self.ballot, self.began_ms = step, lines, ballot, now_ms
@@ -120,7 +110,6 @@ class Proposer:
             int, tuple[Vote, list[PaxosRound], list[PaxosPhase], set[bytes]]
         ] = {}
         self._outbox: list[PaxosRound] = []
-        self._repairs_left = REPAIRS_PER_TICK
         self._unreachable: frozenset[bytes] = frozenset()
         self.now_ms = 0
         self.wall_ms = 0
@@ -179,8 +168,6 @@ class Proposer:
             is_current = self._rounds.get(one.place) is one and one.step is step
             if is_current and one.ballot == ballot:
                 self._on_vote(one, node, vote, out)
-            elif one.is_read_only and vote is not None and vote.done:
-                self._repair_if_stale(one, vote)
         return out + self._flush()
 
     def on_ring(self, ring: Ring, owned: frozenset[int]) -> list[Effect]:
@@ -197,7 +184,7 @@ class Proposer:
 
     def on_tick(self, now_ms: int, unreachable: frozenset[bytes]) -> list[Effect]:
         self.now_ms = max(self.now_ms, now_ms)
-        self._unreachable, self._repairs_left = unreachable, REPAIRS_PER_TICK
+        self._unreachable = unreachable
         out: list[Effect] = []
         for queue in self._queues.values():
             self._expire(queue, out)
@@ -225,27 +212,15 @@ class Proposer:
     def forget(self, place: KeyRef) -> list[Effect]:
         if place in self._rounds:
             return []
-        self._rounds[place] = current = PaxosRound(place, [], is_removal=True)
+        self._rounds[place] = current = PaxosRound(place, [], 0)
         self._prepare_again(current)
         return self._flush()
 
-    def _repair_if_stale(self, read: PaxosRound, late: KeyVote) -> None:
-        """Write a key back to all owners if a vote after the read's majority disagrees with it."""
-        # Until then, every quorum read that includes this owner needs a proposer.
-        if read.place in self._rounds or not self._acceptor.votes_for(read.place[0]):
-            return
-        is_stale = any(vote.accepted != late.accepted for vote in read.votes.values())
-        if is_stale and self._repairs_left:
-            self._repairs_left -= 1
-            self._outrank(late.promised)
-            self._rounds[read.place] = repair = PaxosRound(read.place, [])
-            self._prepare_again(repair)
-
     def _begin_next(self, place: KeyRef, out: list[Effect]) -> None:
         queue, current = self._queues.get(place), self._rounds.get(place)
-        if not queue or (current is not None and not current.is_background):
+        if not queue or (current is not None and not current.is_removal):
             return
-        self._rounds.pop(place, None)  # abandons a background round
+        self._rounds.pop(place, None)  # abandons a round that only removes a tombstone
         self._expire(queue, out)
         reachable = self._ring.copies
         if self._unreachable:
@@ -256,7 +231,7 @@ class Proposer:
             self._answer(one, out)
         if queue:
             together = [queue.popleft() for _ in range(min(len(queue), MAX_BATCH))]
-            self._rounds[place] = current = PaxosRound(place, together)
+            self._rounds[place] = current = PaxosRound(place, together, 0)
             self._begin_round(current, out)
 
     def _begin_round(self, current: PaxosRound, out: list[Effect]) -> None:
@@ -303,7 +278,7 @@ class Proposer:
             # An owner that refuses despite equal lines lacks votes, or is giving its slot away.
             if vote.lines == current.lines and current.place[0] not in self._acceptor.closed:
                 current.without_votes.add(node)
-            self._outrank(vote.promised)
+            self._number = max(self._number, ballot_counter(vote.promised))
             current.refused.add(node)
         else:
             current.votes[node] = vote
@@ -337,10 +312,9 @@ class Proposer:
         held, age_ms = _latest(votes, current.own_content)
         self._expire(current.waiting, out)
         after = self._apply_batch(current, _after_expiry(held, age_ms), age_ms)
-        if not current.is_background and (not current.waiting or (after == held and is_settled)):
+        if not current.waiting or (after == held and is_settled):
             self._end(current, out)
         elif current.step is PaxosPhase.READING:
-            self._outrank(max(vote.promised for vote in votes))
             self._prepare(current, current.lines)
         else:
             current.content = after
@@ -389,7 +363,7 @@ class Proposer:
                 self._answer(one, out)
         if current.waiting:
             self._pause(current, out)
-        else:  # a background round, or all operations have failed
+        else:  # a tombstone removal, or all operations have failed
             del self._rounds[current.place]
             self._begin_next(current.place, out)
 
@@ -421,10 +395,6 @@ class Proposer:
             current.results.append((one, answer, left_ms))
         current.content = pruned(content) if current.applied else content
         return current.content
-
-    def _outrank(self, ballot: bytes) -> None:
-        """Make this proposer's future ballots greater than `ballot`."""
-        self._number = max(self._number, ballot_counter(ballot))
 
     def _next_ballot(self, lines: bytes) -> bytes:
         self._number += 1

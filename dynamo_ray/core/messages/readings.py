@@ -38,13 +38,18 @@ def has_value(reading: bytes | None) -> bool:
     return reading is not None and bool(reading[0])
 
 
-def agreed_value(readings: Sequence[bytes | None], ages_ms: Sequence[int]) -> AgreedValue | None:
-    """Return the value that a majority's readings agree on, or None if a proposer must decide."""
-    first = readings[0]
-    if first is None or readings.count(first) < len(readings):
+def most_common(
+    readings: Sequence[bytes | None], ages_ms: Sequence[int]
+) -> tuple[bytes, list[int]]:
+    """Return the reading that most owners gave, and the ages that those owners reported."""
+    best = max(filter(None, readings), key=readings.count, default=b"")
+    return best, [age_ms for one, age_ms in zip(readings, ages_ms, strict=True) if one == best]
+
+
+def agreed_value(reading: bytes, age_ms: int) -> AgreedValue | None:
+    """Decode a majority's reading. Return None if it has expired, which only a vote can decide."""
+    is_present, version, ttl_ms, length = HEAD.unpack_from(reading)
+    if 0 < ttl_ms <= age_ms:
         return None
-    is_present, version, ttl_ms, length = HEAD.unpack_from(first)
-    left_ms = ttl_ms - max(ages_ms) if ttl_ms else 0
-    if ttl_ms and left_ms <= 0:  # only a vote can expire a value
-        return None
-    return AgreedValue(version, first[HEAD.size + length :] if is_present else None, left_ms)
+    value = reading[HEAD.size + length :] if is_present else None
+    return AgreedValue(version, value, ttl_ms - age_ms if ttl_ms else 0)
