@@ -273,7 +273,7 @@ class AsyncClient:
         options = self._options(self._get_options, "r", r, strict, timeout_s)
         with self._in_flight:
             results = await self._shared.gets.find(keys_bytes(list(valid)), options, self._resolver)
-        return outcomes_of(valid, results, iter, invalid)
+        return outcomes_of(valid, results, lambda found: found, invalid)
 
     async def put_many(
         self,

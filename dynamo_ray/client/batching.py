@@ -72,8 +72,10 @@ class BatchSender(Protocol):
         `awaits(i)` returns whether the caller of operation i is still waiting.
         """
 
-    def expect(self, is_expected: bool) -> None:
-        """Announce that several operations are about to be submitted, or that they have been."""
+    def begin_burst(self) -> None:
+        """Announce that several operations are about to be submitted, until `end_burst`."""
+
+    def end_burst(self) -> None: ...
 
     def hold(self, rows: Rows) -> None: ...
 
@@ -232,7 +234,7 @@ class Batch:
             # The callers run next, and are likely to submit more operations. Sending the first of
             # those at once would take two requests where one is enough.
             self._waking += 1
-            self._sender.expect(True)
+            self._sender.begin_burst()
             self._loop.call_soon(self._on_woken)
 
     def _on_woken(self) -> None:
@@ -241,7 +243,7 @@ class Batch:
             if self._waiting and not self._waking:
                 self._turn.now(self._send_waiting)
         finally:
-            self._sender.expect(False)
+            self._sender.end_burst()
 
 
 def _is_awaited(futures: Sequence[asyncio.Future[Any]], row: int) -> bool:

@@ -193,8 +193,11 @@ class OperationKind(ABC):
     def ends_at(self, since: float, timeout_s: float) -> float:
         return self._traffic.ends_at(since, timeout_s)
 
-    def expect(self, is_expected: bool) -> None:
-        self._traffic.expect(is_expected)
+    def begin_burst(self) -> None:
+        self._traffic.begin_burst()
+
+    def end_burst(self) -> None:
+        self._traffic.end_burst()
 
     def hold(self, rows: Rows) -> None:
         self._traffic.hold(self._size(rows))

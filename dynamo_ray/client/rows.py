@@ -217,7 +217,7 @@ def valid_puts(items: Mapping[Key, Any]) -> Checked:
     items = items_of(items)
     value_types = types_of(items.values())
     if value_types == {bytes} == types_of(items):  # the usual case
-        return items, {}
+        return dict(items), {}  # the caller may change its mapping during the call
     invalid: dict[Any, DynamoError] = {}
     if NoneType in value_types:
         message = "a value must be bytes, not NoneType; use delete_many to delete keys"

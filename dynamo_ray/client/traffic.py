@@ -59,7 +59,7 @@ class FlowControl:
         self.held = 0
         self.is_full = False
         self.calls = 0
-        self._expected = 0
+        self._bursts = 0
         # Called with True when a request is sent, and with False when none is left in flight.
         self.on_busy: Callable[[bool], None] = ignore
         self.single_sender: Any = None  # the most recently used fast-path sender
@@ -204,16 +204,17 @@ class FlowControl:
                 self._is_granting = self._is_waking = False
             self._check_idle()
 
-    def expect(self, is_expected: bool) -> None:
-        """Count as busy from a call with True until one with False, because a batch will follow."""
-        self._expected += 1 if is_expected else -1
-        if is_expected:
-            self.on_busy(True)
-        else:
-            self._check_idle()
+    def begin_burst(self) -> None:
+        """Count as busy until `end_burst`, because a batch will follow."""
+        self._bursts += 1
+        self.on_busy(True)
+
+    def end_burst(self) -> None:
+        self._bursts -= 1
+        self._check_idle()
 
     def _check_idle(self) -> None:
-        if not (self._held or self._window.in_flight or self._expected):
+        if not (self._held or self._window.in_flight or self._bursts):
             self.on_busy(False)
 
     def _on_busy(self, now: float) -> None:

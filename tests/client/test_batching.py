@@ -54,7 +54,10 @@ class Line:
     def ends_at(self, since: float, timeout_s: float) -> float:
         return (max(self.answered_at, since) if self.patient else since) + timeout_s
 
-    def expect(self, is_expected: bool) -> None:
+    def begin_burst(self) -> None:
+        pass
+
+    def end_burst(self) -> None:
         pass
 
     def hold(self, rows: Any) -> None:
