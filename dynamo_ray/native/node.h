@@ -80,11 +80,34 @@ typedef struct {
     NodeLease lease;
 } Node;
 
-extern PyTypeObject NodeType;
+extern PyTypeObject NodeType, ReadBatchType;
 
 static inline size_t change_count(const Node *node) {
     return node->changes != NULL ? node->changes->count : 0;
 }
+
+static inline Table *table_at(Node *node, uint32_t partition) {
+    return (Table *)PyList_GET_ITEM(node->maps, partition);
+}
+
+static inline PyObject *to_bytes(Slice bytes) {
+    return PyBytes_FromStringAndSize((const char *)bytes.ptr, (Py_ssize_t)bytes.size);
+}
+
+static inline Key row_key(const Row *row) { return (Key){row->key, row->hash}; }
+
+static inline size_t begin_reply(Buffer *buffer, size_t fields, const Request *request,
+                                 uint64_t kind) {
+    return begin_frame(buffer, fields, request->call, kind);
+}
+
+static inline bool end_reply(Buffer *buffer, size_t start) {
+    if (end_frame(buffer, start)) return true;
+    PyErr_NoMemory();
+    return false;
+}
+
+/* ---- node.c */
 
 /* Process one request. Returns 1 if done, 0 if it needs the slow path, and -1 on error. */
 int handle_request(Node *node, const uint8_t *payload, size_t size);
@@ -96,6 +119,19 @@ void clear_results(Node *node);
 void undo_batch(Node *node);
 
 void clear_node_lease(NodeLease *lease);
+
+/* ---- node_writes.c and node_reads.c: the handlers return the same as `handle_request` */
+
+int mint(Node *node, Request *request);
+int merge(Node *node, Request *request);
+int fetch(Node *node, Request *request);
+int fetch_exact(Node *node, Request *request);
+
+void undo(Node *node, size_t first);
+void prefetch_rows(Node *node, Request *request);
+bool record_read(Node *node, const Request *request, size_t count);
+PyObject *build_read_list(PyObject *owner, int field);
+void refresh_cache(Node *node);
 
 /* ---- node_exact.c */
 
